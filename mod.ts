@@ -1,6 +1,6 @@
 /**
- * distrilock for Deno programs: the client library, and the same API on a directory without a daemon.
- * Programs on npm use the package in `client/`, which has the same client.
+ * The Deno entry point: the client library, plus `openDirectory`, which provides the same API on a lock
+ * directory without a daemon. The npm package is built from `client/` and contains the same client.
  *
  * ```ts ignore
  * import { openDirectory } from "./mod.ts";

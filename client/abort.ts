@@ -1,12 +1,13 @@
 /**
- * Calls functions when a signal aborts, with a single event listener for each signal: Node warns of a leak
- * from the eleventh listener on.
+ * AbortSignal helpers. Callbacks share one event listener per signal, because Node prints a leak warning
+ * above 10 listeners.
  *
  * @module
  */
 
-// Here, since all that is disposable imports this. Some browsers and sandboxes (jest 29) lack the symbol, and
-// a program's own polyfill may come after the library. The key is the one that esbuild falls back to.
+// Polyfill `Symbol.asyncDispose` for browsers and sandboxes (Jest 29) that lack it. The application's
+// polyfill may load too late, and every disposable class imports this module. The key matches esbuild's
+// fallback.
 if (!Symbol.asyncDispose) Reflect.set(Symbol, "asyncDispose", Symbol.for("Symbol.asyncDispose"));
 
 /** The functions to call when one signal aborts. */
@@ -18,12 +19,9 @@ class Listeners extends Set<() => void> {
 
 const LISTENERS = new WeakMap<AbortSignal, Listeners>();
 
-/**
- * Calls `run` when the signal aborts, but not if it has aborted already. Returns a function that removes
- * `run`.
- */
+/** Calls `run` when the signal aborts, unless it is already aborted. Returns an unsubscribe function. */
 export function onAbort(signal: AbortSignal | undefined, run: () => void): () => void {
-  // Plain JavaScript may pass null, as to `fetch`.
+  // JavaScript callers may pass null, which `fetch` also accepts.
   if (!signal) return () => {};
   const listeners = LISTENERS.get(signal) ?? new Listeners();
   LISTENERS.set(signal, listeners.add(run));
@@ -36,7 +34,7 @@ export function onAbort(signal: AbortSignal | undefined, run: () => void): () =>
   };
 }
 
-/** Returns a controller that also aborts with the signal. It listens to that until it is aborted itself. */
+/** Returns a child controller that aborts when `signal` does. Abort the child to remove its listener. */
 export function abortingWith(signal: AbortSignal | undefined): AbortController {
   const controller = new AbortController();
   if (signal?.aborted) controller.abort(signal.reason);
@@ -44,7 +42,10 @@ export function abortingWith(signal: AbortSignal | undefined): AbortController {
   return controller;
 }
 
-/** Calls `check` whenever the state of the signal is read: a busy program may run no timers. */
+/**
+ * Runs `check` before each `signal.aborted` or `throwIfAborted()`, so that expiry is detected even when a
+ * blocked event loop delays timers.
+ */
 export function checkWhenRead(signal: AbortSignal, check: () => void): void {
   const isAborted = () => {
     check();

@@ -1,5 +1,5 @@
 /**
- * The client of a daemon: requests locks, lists holders and waiters, and breaks locks.
+ * The public client API: acquiring, inspecting and breaking locks, and administering a server.
  *
  * @module
  */
@@ -27,37 +27,37 @@ import type {
 import type { Session } from "./session.ts";
 import { type StatusStream, Watch, type WatchOptions } from "./watch.ts";
 
-/** Options of {@link Requester.tryAcquire}: those of an acquire that never waits. */
+/** Options for {@link Requester.tryAcquire}: the acquire options without `wait`. */
 export type TryOptions = Omit<AcquireOptions, "wait">;
 
-/** Options of {@link Requester.once}. */
+/** Options for {@link Requester.once}. */
 export interface OnceOptions extends Omit<AcquireOptions, "mode" | "every"> {
   /**
-   * The time from one run to the next: milliseconds, or a text such as `"24h"`, `"30m"`, `"7d"`. A run may
-   * come 5 % early.
+   * Interval between runs, in milliseconds or as a string such as `"30m"`, `"24h"` or `"7d"`. A run is
+   * allowed up to 5% early.
    */
   readonly every: number | string;
 }
 
-/** The result of work that is due once per period. */
+/** The result of {@link Requester.once}. */
 export type OnceResult<T> =
   | { readonly ran: true; readonly result: T }
-  /** The work had already been done: when, and by whom. */
+  /** The job was skipped. `done` says when it last completed and which client ran it. */
   | { readonly ran: false; readonly done: Done };
 
-/** Options of {@link Client.break}. */
+/** Options for {@link Client.break}. */
 export interface BreakOptions {
   /** The fencing token of the locks to break. */
   readonly token: number;
-  /** The slot whose token it is, since two slots of a name can have the same. Default: any. */
+  /** The semaphore slot to break, needed when several slots have the same token. Default: any slot. */
   readonly slot?: number | undefined;
-  /** The reason, which is told to the holders and written to the audit log. */
+  /** Explanation that is sent to the holders and written to the audit log. */
   readonly reason: string;
 }
 
-/** Options of {@link Client.list}. */
+/** Options for {@link Client.list}. */
 export interface ListOptions {
-  /** Lists only names that begin with this text. */
+  /** Lists only names with this prefix. */
   readonly prefix?: string | undefined;
 }
 
@@ -89,26 +89,26 @@ export class Requester {
   readonly #failover: Failover;
   readonly #defaults: RequestDefaults;
 
-  /** @internal Made by clients. */
+  /** @internal */
   constructor(failover: Failover, defaults: RequestDefaults) {
     this.#failover = failover;
     this.#defaults = defaults;
   }
 
-  /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
   get [Symbol.toStringTag](): string {
     return "Requester";
   }
 
   /**
-   * Waits for a lock on one name, or on several. Several names are granted all or none, as one lock.
+   * Waits for a lock and returns it. Several names are acquired atomically, as one lock.
    *
-   * When the session ends or the server leaves service, the request is repeated in the next session, at the
-   * end of the queue there. `wait` keeps counting. The same happens when it was decided during an outage, and
-   * has ended since.
+   * If the session ends or the server drains, the request is retried in a new session at the back of the
+   * queue, within the original `wait`. It is also retried if it was granted or rejected during an outage and
+   * is no longer active.
    *
-   * With `await using`, the end of the block reports no loss of the lock. Call `assertHeld` in the last line
-   * of the block, or use {@link request}.
+   * `await using` does not throw if the lock was lost. Call `assertHeld()` at the end of the block, or use
+   * {@link request}.
    *
    * ```ts ignore
    * await using lock = await client.acquire("invoice/42", { mode: "PR", wait: 5_000 });
@@ -116,21 +116,20 @@ export class Requester {
    * lock.assertHeld();
    * ```
    *
-   * @throws {LockTimeoutError} when `wait` expired.
-   * @throws {ConnectionError} when no server could be reached for the client's `connectTimeoutMs`, or for 2 s
-   *   with `wait: 0`, or the client was closed. A wait first waits for a session with a `grace`, until that
-   *   is over.
-   * @throws {LockError} when it was refused otherwise: `BUSY`, `DEADLOCK`, `QUEUE_FULL`, `BAD_REQUEST` for a
-   *   bad name, …
-   * @throws {LockLostError} when it was granted, but ran out or was broken on the way.
-   * @throws {TypeError} when `options` is no object, or inherits some.
-   * @throws the reason of `signal`, once the server confirmed that nothing is left of the wait, or was silent
-   *   for 2 s; 2 s after `wait` at the latest.
+   * @throws {LockTimeoutError} if `wait` expires.
+   * @throws {ConnectionError} if the client is closed, or no server is reachable for `connectTimeoutMs` (2 s
+   * with `wait: 0`). A waiting request first allows the session its grace period to resume.
+   * @throws {LockError} for other rejections, such as `BUSY`, `DEADLOCK`, `QUEUE_FULL`, or `BAD_REQUEST` for
+   * an invalid name.
+   * @throws {LockLostError} if the lock expired or was broken before it could be returned.
+   * @throws {TypeError} if `options` is not a plain object.
+   * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
+   * later than 2 s after `wait`.
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
-    // A copy: the lock reads them at its grant, and the caller may change its own meanwhile.
+    // Copy the options, because the caller may mutate them before the lock is granted.
     options = { ...checkedOptions(options) };
-    // All others are for the server, which refuses those that it does not know.
+    // The remaining options become request fields, and validation rejects unknown fields.
     const { wait, signal, onYield, onExpiring, renew: _renews, ...asked } = options;
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
@@ -144,13 +143,13 @@ export class Requester {
     const { clock } = this.#failover;
     const startMs = clock.now();
     const turn = this.#failover.nextTurn();
-    // An invalid `wait` stays as it is, so that it is refused by name before anything is sent.
+    // Pass an invalid `wait` through unchanged, so that validation reports it.
     const isTimed = typeof wait === "number" && wait > 0;
     const isWaiting = wait === undefined || isTimed;
     const left = () => isTimed ? Math.max(0, Math.ceil(startMs + wait - clock.now())) : wait;
     let [hasMoved, tryEndsMs] = [false, startMs + (isWaiting ? 0 : ANSWER_MS)];
     for (let leftMs = wait, failures = 0;; leftMs = left()) {
-      // With a session, requests are sent in the order in which they were made: do not await then.
+      // Avoid `await` when a session exists, so that requests are sent in call order.
       let session = this.#failover.current;
       if (session === undefined) {
         const limitMs = Math.max(0, tryEndsMs - clock.now());
@@ -159,7 +158,7 @@ export class Requester {
           : this.#failover.session({ signal, turn, limitMs }));
         leftMs = left();
       }
-      // Work that is due once per period stays due while no server answers.
+      // Time spent reconnecting must not shift the schedule of a periodic job.
       const overdue = asked.every === undefined
         ? asked.overdue
         : Math.round((asked.overdue ?? 0) + clock.now() - startMs);
@@ -171,26 +170,27 @@ export class Requester {
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockTimeoutError({ ...error, code: "TIMEOUT", message: error.message });
         }
-        // It ended before its caller heard of it: during an outage ([P-25]), or by `releaseAll`.
+        // The request ended before the caller saw a grant, during an outage ([P-25]) or through `releaseAll`.
+        // Retry.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
           if (!isWaiting || left() !== 0) continue;
           throw new LockTimeoutError({
             code: "TIMEOUT",
-            message: `Cannot lock within ${wait} ms`,
+            message: `Lock not acquired within ${wait} ms.`,
             cause: error,
           });
         }
-        // A wait goes on that an outage has ended: the store may be away for longer than its session lived.
+        // The store outage that ended the previous session may be ongoing, so keep retrying.
         if (hasMoved && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
           const pauseMs = Math.min(backoffMs(failures++, Math.random()), left() ?? Infinity);
           await keepingAlive(clock, pause(clock, pauseMs, signal));
           continue;
         }
-        // The session or its server has ended: another one can be asked.
+        // Retry in a new session if this session has ended or its server is draining.
         const isMoved = error.code === "DRAINING" ||
           (error instanceof ConnectionError && session.end !== undefined);
         if (!isMoved || !this.#failover.hasLeft(session)) throw error;
-        // It has outlived its time in a stall of this program, not for want of a server: it gets a last try.
+        // Being this far past the deadline means that the process stalled, so allow one final attempt.
         if (!hasMoved && clock.now() > startMs + (wait ?? 0) + ANSWER_MS) tryEndsMs = clock.now() + ANSWER_MS;
         hasMoved = true;
       }
@@ -198,15 +198,14 @@ export class Requester {
   }
 
   /**
-   * Requests a lock like {@link acquire}, but never waits: resolves to null when another holder or waiter has
-   * a conflicting mode.
+   * Like {@link acquire}, but resolves to null instead of waiting if a holder or waiter conflicts.
    *
    * ```ts ignore
    * await using lock = await client.tryAcquire(["a", "b"]);
    * if (lock === null) return;
    * ```
    *
-   * @throws like {@link acquire}.
+   * @throws the same errors as {@link acquire}, except `BUSY`.
    */
   async tryAcquire(names: string | readonly string[], options: TryOptions = {}): Promise<Lock | null> {
     try {
@@ -221,8 +220,8 @@ export class Requester {
   /** Holds a lock while `body` runs, and resolves to its result. See the other overload. */
   request<T>(names: string | readonly string[], body: Body<T>): Promise<Awaited<T>>;
   /**
-   * Holds a lock while `body` runs, releases it, and resolves to the result of `body`. An error of `body` is
-   * never hidden by an error of the release.
+   * Acquires a lock, runs `body`, releases the lock, and resolves to the result of `body`. If both `body` and
+   * the release fail, the error from `body` is thrown.
    *
    * ```ts ignore
    * const total = await client.request("invoice/42", { wait: 30_000, reason: "rebill" }, async (lock) => {
@@ -231,11 +230,11 @@ export class Requester {
    * });
    * ```
    *
-   * @throws {LockLostError} when `body` succeeded but the lock was lost before it ended: its work was not
-   *   guarded to the end. The result of `body` is the `result` of the error. Also in place of an `AbortError`
-   *   of `body` after the loss.
-   * @throws {TypeError} when `body` is a generator: it would run after the release.
-   * @throws like {@link acquire}.
+   * @throws {LockLostError} if the lock was lost while `body` ran, so part of the work was unprotected.
+   * `error.result` holds the return value of `body`. Also replaces an `AbortError` that `body` throws after
+   * the loss.
+   * @throws {TypeError} if `body` is a generator, which would run after the release.
+   * @throws the same errors as {@link acquire}.
    */
   request<T>(names: string | readonly string[], options: AcquireOptions, body: Body<T>): Promise<Awaited<T>>;
   async request<T>(
@@ -247,19 +246,21 @@ export class Requester {
   }
 
   /**
-   * Runs `body` unless it was finished within the last `every`, here or elsewhere. While another client runs
-   * it, this call waits, and runs `body` only if that client fails. The server stores the time across
-   * restarts. Connect with a `grace`: without one, a restart while `body` runs ends its lock, and the next
-   * caller runs it again. Use the name for nothing else.
+   * Runs `body` unless any client has completed it within the last `every`. If another client is running the
+   * job, waits and takes over only if that client fails. The completion time survives server restarts.
+   *
+   * Use a dedicated name, and connect with `grace`. Without a grace period, a server restart during `body`
+   * loses the lock and the next caller runs the job again.
    *
    * ```ts ignore
    * await client.once("nightly", { every: "24h" }, async (lock) => await backup(lock.signal));
    * ```
    *
-   * @throws the error of `body`: the work is then left to the next caller.
-   * @throws {LockLostError} when `body` succeeded but the lock was lost before it ended.
-   * @throws {TypeError} when `every` is not a duration, or a text without a unit; or `body` is a generator.
-   * @throws like {@link acquire}; `BUSY` with `wait: 0` while another client does the work.
+   * @returns `{ ran: true, result }`, or `{ ran: false, done }` if the job was skipped.
+   * @throws any error from `body`. The job then remains due.
+   * @throws {LockLostError} if `body` succeeded but the lock was lost while it ran.
+   * @throws {TypeError} if `every` is invalid or a string without a unit, or if `body` is a generator.
+   * @throws the same errors as {@link acquire}, including `BUSY` with `wait: 0` while the job runs elsewhere.
    */
   async once<T>(
     name: string,
@@ -268,9 +269,9 @@ export class Requester {
   ): Promise<OnceResult<Awaited<T>>> {
     const { every } = checkedOptions(options);
     const everyMs = typeof every === "number" ? every : parseDuration(every, LIFE_MS_MAX);
-    // The command line takes a text without a unit for seconds, and a number here is milliseconds.
+    // A string without a unit is ambiguous: the CLI reads it as seconds, but numbers here are milliseconds.
     if (everyMs === undefined || (typeof every === "string" && /\d$/.test(every))) {
-      throw new TypeError(`Cannot do work every ${every}: want a time like 30m, 24h, 7d`);
+      throw new TypeError(`Invalid every: expected a duration such as 30m, 24h or 7d, got ${every}.`);
     }
     let lock: Lock;
     try {
@@ -282,7 +283,7 @@ export class Requester {
     return { ran: true, result: await runHolding(lock, refusingGenerator(body), () => lock.markDone()) };
   }
 
-  /** Waits for a session for the rest of the wait. */
+  /** Waits for a session, and throws LockTimeoutError if the caller's `wait` expires first. */
   async #session(wait: Required<SessionWait>): Promise<Session> {
     const { clock } = this.#failover;
     const untilMs = clock.now() + wait.limitMs;
@@ -297,17 +298,17 @@ export class Requester {
   }
 }
 
-/** Whether an error is about the request itself. The reason of its abort may be the error of another one. */
+/** Whether `error` came from this request. An abort reason can also be a LockError, from another request. */
 function isRefusal(error: unknown, options: Pick<AcquireOptions, "signal">): error is LockError {
   return error instanceof LockError && error !== options.signal?.reason;
 }
 
-/** Throws a TypeError for a listener that is no function, and for a body, which only `request` would run. */
+/** Throws a TypeError if a listener is not a function, or if a body was passed, which only `request` runs. */
 function checkCallbacks(listeners: object, body: unknown): void {
   if (typeof body === "function") checkedOptions(body);
   for (const [name, listener] of Object.entries(listeners)) {
     if (listener && typeof listener !== "function") {
-      throw new TypeError(`Cannot call ${name}: want a function`);
+      throw new TypeError(`Option "${name}" must be a function.`);
     }
   }
 }
@@ -325,8 +326,8 @@ export async function runHolding<T>(
   try {
     result = await body(lock);
   } catch (error) {
-    // What the signal has aborted says less than why it did. Not `instanceof`: under jest the errors of the
-    // runtime are of another realm.
+    // The LockLostError is more informative than the AbortError that it caused. Check by name, because
+    // `instanceof` fails across realms in Jest.
     const isAborted = Object(error).name === "AbortError" && lock.signal.aborted;
     await lock[Symbol.asyncDispose]();
     throw isAborted ? thrownHere(lock.signal.reason) : error;
@@ -343,47 +344,46 @@ export async function runHolding<T>(
 }
 
 /**
- * Represents a program at a daemon, or at one of several. Its session owns its locks; when that ends, the
- * client opens another one. Made by `connect`.
+ * A distrilock client, created by `connect`. Locks belong to the client's session. If the session ends, its
+ * locks are lost and the client opens a new session.
  *
- * Any number of tasks may share a client. Their requests conflict with each other, like those of different
- * clients.
+ * Concurrent tasks can share a client. Locks are not reentrant: two requests from the same client conflict
+ * just like requests from different clients.
  */
 export class Client extends Requester implements AsyncDisposable {
   readonly #failover: Failover;
   readonly #defaults: RequestDefaults;
 
-  /** @internal Made by `connect`. */
+  /** @internal */
   constructor(failover: Failover, defaults: RequestDefaults = {}) {
     super(failover, defaults);
     this.#failover = failover;
     this.#defaults = defaults;
   }
 
-  /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
   override get [Symbol.toStringTag](): string {
     return "Client";
   }
 
-  /** The id of the current session, or of the last one, as others see it. It grants no access. */
+  /** The public id of the most recent session. It is not a credential. */
   get session(): string {
     return this.#failover.hello.session;
   }
 
-  /** @internal Returns the session of a lock; undefined when that has ended. */
+  /** @internal Returns the session that holds a lock, or undefined if the session has ended. */
   sessionOf({ session }: Lock): Pick<Session, "identity" | "guaranteedMs"> | undefined {
     return this.#failover.sessions.find(({ hello }) => hello.session === session);
   }
 
   /**
-   * How long the session outlives a lost connection, in milliseconds: the requested grace, or less if the
-   * server limits it; 0 = not at all.
+   * The effective grace period in milliseconds, or 0 for none. The server may grant less than you requested.
    */
   get grace(): number {
     return this.#failover.hello.grace ?? 0;
   }
 
-  /** What enforces exclusion: see {@link Guarantee}. */
+  /** The mechanism that enforces mutual exclusion. See {@link Guarantee}. */
   get guarantee(): Guarantee {
     return this.#failover.hello.guarantee;
   }
@@ -394,9 +394,8 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Returns the time by the clock of the daemon, in milliseconds since 1970: count the age of a lock by it,
-   * since the clocks of hosts differ. Undefined when the daemon does not tell. If that clock is set, this
-   * follows with the next heartbeat.
+   * Returns the estimated server time in Unix milliseconds, or undefined if the server does not report it.
+   * Use it to compute lock ages without clock skew. Each heartbeat updates the estimate.
    *
    * ```ts ignore
    * const { held } = await client.who("invoice/42");
@@ -408,16 +407,15 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Resolves when the client has ended, and never rejects. The value is null after {@link close}, else the
-   * error: every server refuses the client for good, or `reconnect` is false.
+   * Resolves to null after {@link close}, or to the error that shut the client down: every server rejected it
+   * permanently, or the session ended with `reconnect: false`. Never rejects.
    */
   get closed(): Promise<ConnectionError | null> {
     return this.#failover.closed;
   }
 
   /**
-   * Opens a stream of connection events from now on: connections made, lost and resumed, and servers that
-   * leave service.
+   * Streams future connection events, such as connects, disconnects, retries and drain notices.
    *
    * ```ts ignore
    * for await (const event of client.status()) console.log(event.type);
@@ -427,27 +425,32 @@ export class Client extends Requester implements AsyncDisposable {
     return this.#failover.status.open();
   }
 
-  /** The administration of the daemon: list its sessions, end one, or drain it. */
+  /** Administrative operations: list or kick sessions, read the server status, or drain the server. */
   get administrator(): Administrator {
     return new Administrator(this.#failover);
   }
 
   /**
-   * Returns a view of this client whose requests share an owner: one flow of control, such as a job. A
-   * request that would cause a deadlock between owners, or make an owner wait for itself, is refused with
-   * `DEADLOCK`. Requests of the client itself have no owner, and are never refused in this way.
+   * Returns a view of this client that enables deadlock detection for one task, the owner. A request that
+   * would deadlock with another owner, or with the owner itself, is rejected with `DEADLOCK`. Requests made
+   * directly on the client have no owner and are not checked.
+   *
+   * ```ts ignore
+   * const job = client.owner("job-17");
+   * await using from = await job.acquire("account/1");
+   * await using to = await job.acquire("account/2");
+   * ```
    */
   owner(owner: string): Requester {
     return new Requester(this.#failover, { ...this.#defaults, owner });
   }
 
   /**
-   * Breaks the locks on a name that have this token. Use it when you know that a holder is gone for good.
-   * Take the token, and the slot if there is one, from {@link who}, so that a late break hits no later
-   * holder. Locks in NL exclude no other lock, and are not broken.
+   * Forcibly releases the locks on `name` that have the given token. Use it only when you know that the
+   * holder is dead. Get the token and slot from {@link who}; they prevent a delayed break from affecting a
+   * later holder. `NL` locks block nothing and are never broken.
    *
-   * If the connection is lost before the answer, the request is sent again. A break that had already
-   * succeeded is then refused with `NOT_HELD`.
+   * The request is resent after a reconnect, and then fails with `NOT_HELD` if the first attempt succeeded.
    *
    * ```ts ignore
    * const { held: [holder] } = await client.who("invoice/42");
@@ -455,11 +458,11 @@ export class Client extends Requester implements AsyncDisposable {
    * if (token) await client.break("invoice/42", { token, slot, reason: "host is gone" });
    * ```
    *
-   * @returns the parties whose locks were broken.
-   * @throws {LockError} with the code `STALE_TOKEN` when the name is held with other tokens, `NOT_HELD` when
-   *   it is not held, `BAD_REQUEST` without `slot` when locks in several slots have the token.
-   * @throws {ConnectionError} when no server could be reached for `connectTimeoutMs`. If the request had been
-   *   sent before, the locks may be broken.
+   * @returns the holders whose locks were broken.
+   * @throws {LockError} `STALE_TOKEN` if the name is held with a different token, `NOT_HELD` if it is free,
+   * or `BAD_REQUEST` if several slots have the token and `slot` is missing.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`. The break may still have
+   * taken effect.
    */
   async break(name: string, { token, slot, reason }: BreakOptions): Promise<readonly Party[]> {
     const parties: Party[] = [];
@@ -468,7 +471,8 @@ export class Client extends Requester implements AsyncDisposable {
         const { broken } = await ask(this.#failover, "break", { name, token, slot, reason });
         parties.push(...broken);
         beganMs ??= this.now() ?? 0;
-        // The oldest go first. Readers that come back get the same token, and would keep this going.
+        // Locks are broken oldest first. Stop at locks granted since this call began, because readers that
+        // reacquire get the same token and would keep the loop running.
         if (broken.length < BREAK_LOCKS_MAX || broken.some(({ since }) => since > beganMs)) return parties;
       } catch (error) {
         const isNoneLeft = error instanceof LockError && ["NOT_HELD", "STALE_TOKEN"].includes(error.code);
@@ -479,11 +483,15 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Returns the holders and waiters of a name. With the directory store these are the sessions of this
-   * daemon; `outside` has what is known of other processes.
+   * Returns the holders and waiters of a name. With the directory store, `held` and `waiting` cover only this
+   * daemon, and `outside` reports locks held by other processes.
    *
-   * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the right to read it.
-   * @throws {ConnectionError} when no server could be reached for `connectTimeoutMs`.
+   * ```ts ignore
+   * const { held, waitingCount } = await client.who("invoice/42");
+   * ```
+   *
+   * @throws {LockError} `BAD_REQUEST` for an invalid name, or `DENIED` without the `read` permission.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
    */
   async who(name: string): Promise<NameReport> {
     const { id: _id, ok: _ok, ...report } = await ask(this.#failover, "who", { name });
@@ -491,14 +499,14 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Iterates over all names that are held or waited for at this daemon, sorted. They are fetched page by
-   * page, so a name that comes or goes meanwhile may be missed.
+   * Iterates in sorted order over the names that have holders or waiters on this server. Results are
+   * paginated, so concurrent changes may be missed.
    *
    * ```ts ignore
    * for await (const { name, heldCount } of client.list({ prefix: "invoice/" })) console.log(name, heldCount);
    * ```
    *
-   * @throws as {@link who}.
+   * @throws the same errors as {@link who}.
    */
   async *list(options: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
     const { prefix } = checkedOptions(options, ["prefix"]);
@@ -511,26 +519,26 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Explains who waits for whom. The first entry is the name, then come the names that its holders wait for,
-   * and so on, at most 20. Like {@link who}, it sees the sessions of one daemon only.
+   * Returns the wait chain for a name: first the name itself, then the names that its holders are waiting
+   * for, and so on, up to 20 names. Like {@link who}, it covers only one daemon's sessions.
    *
-   * @throws as {@link who}.
+   * @throws the same errors as {@link who}.
    */
   async explain(name: string): Promise<readonly ExplainedName[]> {
     return (await ask(this.#failover, "explain", { name })).names;
   }
 
   /**
-   * Returns all locks and waiting requests on names that begin with `prefix`; "" for all. Names may be missed
-   * as with {@link list}. At most 500 holders and 500 waiters of each name are returned.
+   * Returns the holders and waiters of all names with `prefix`, up to 500 of each per name. As with {@link
+   * list}, the result is not an atomic snapshot.
    *
-   * @throws as {@link who}.
+   * @throws the same errors as {@link who}.
    */
   async query(prefix: string = ""): Promise<Snapshot> {
     const held: NamedParty[] = [];
     const pending: NamedParty[] = [];
     for await (const listed of this.list({ prefix })) {
-      // A list has only the first parties of each name.
+      // `list` truncates the holders and waiters of each name, so fetch the rest with `who`.
       const isWhole = listed.heldCount === listed.held.length &&
         listed.waitingCount === listed.waiting.length;
       const { name, held: holders, waiting } = isWhole ? listed : await this.who(listed.name);
@@ -541,14 +549,14 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Watches the names that begin with `prefix`, at this daemon; "" for all.
+   * Streams this server's lock events for names with `prefix`, or for all names by default.
    *
    * ```ts ignore
    * for await (const event of client.watch("invoice/")) console.log(event);
    * ```
    */
   watch(prefix: string = "", options: WatchOptions = {}): Watch {
-    // Whatever has a signal will do: a controller, a lock, a term.
+    // Accept any object with a `signal`, such as an AbortController, a lock or a term.
     if (!options?.signal) checkedOptions(options, ["signal"]);
     return new Watch((prefix, listener) => this.#failover.watch(prefix, listener), prefix, options);
   }
@@ -556,11 +564,11 @@ export class Client extends Requester implements AsyncDisposable {
   /** Campaigns for leadership. See the other overload. */
   lead(name: string, body: TermBody): Promise<void>;
   /**
-   * Campaigns for the leadership of `name`, and runs `body` whenever this client leads. Campaigns again when
-   * leadership was lost or `body` has returned. Resolves when `signal` was aborted or the client was closed.
+   * Joins the leader election for `name` and runs `body` each time this client is elected. Rejoins when
+   * leadership is lost or `body` returns. Resolves when `signal` aborts or the client is closed.
    *
-   * A lost leadership aborts `term.signal`; the next term begins only after `body` has ended. Another client
-   * may lead by then, so stop at once. What the leader writes to should refuse lower tokens.
+   * When `term.signal` aborts, stop immediately, because another client may already be the leader. This
+   * client's next term starts only after `body` has settled. Use `term.token` to fence writes.
    *
    * ```ts ignore
    * await client.lead("scheduler", { value: "http://10.0.0.7:8080" }, async (term) => {
@@ -568,8 +576,8 @@ export class Client extends Requester implements AsyncDisposable {
    * });
    * ```
    *
-   * @throws the error of `body`, unless leadership was lost or the campaign ended before it.
-   * @throws {ConnectionError} when every server refuses the client for good.
+   * @throws any error from `body`, unless leadership was already lost or the campaign was aborted.
+   * @throws {ConnectionError} if every server rejects the client permanently.
    * @throws {LockError} when the name cannot be locked: `BAD_REQUEST`, `DENIED`, …
    */
   lead(name: string, options: LeadOptions, body: TermBody): Promise<void>;
@@ -579,33 +587,32 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Tells who leads: at once the present leader, or null while there is none, and then every change. A
-   * consumer that is slower than the changes is told the last one.
+   * Yields the current leader (null if there is none) and then each change. A slow consumer sees only the
+   * latest state. Nothing is yielded while no server is reachable.
    *
-   * With etcd, all changes are pushed. A daemon on a directory pushes those of its own clients; leaders at
-   * other daemons of the directory are found within some 1.5 s. While no server can be reached, nothing is
-   * told.
+   * Changes are pushed, except that with the directory store, leaders on other daemons are detected by
+   * polling, within about 1.5 s.
    *
-   * To end it from outside its loop, abort `signal`: as with any generator, `return()` waits for a pending
+   * To stop from outside the loop, abort `signal`. As with any generator, `return()` waits for a pending
    * `next()`.
    *
    * ```ts ignore
    * for await (const found of client.leader("scheduler")) console.log(found?.value ?? "nobody leads");
    * ```
    *
-   * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the right to read it, `LIMIT`
-   *   with too many watches: each stream is one, and a session has 16 by default.
-   * @throws {ConnectionError} when the client was closed, or when the stream cannot begin, since no server is
-   *   reached for `connectTimeoutMs`.
+   * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the `read` permission, or `LIMIT`
+   * if the session has too many watches. Each stream uses one watch, and the default limit is 16.
+   * @throws {ConnectionError} if the client is closed, or no server is reachable for `connectTimeoutMs` when
+   * the stream starts.
    */
   leader(name: string, options: WatchOptions = {}): AsyncGenerator<Leader | null, void, undefined> {
     return leader(this, name, options);
   }
 
   /**
-   * Releases all locks of the client, with one request for each session that has some. Waiting requests keep
-   * waiting; one that is granted at this moment does so at the end of the queue. A term of {@link lead} ends.
-   * The body of a `request` is not told, as after its own `release`: its `lock.held` is false.
+   * Releases all of this client's locks, which also ends any current {@link lead} term. Pending requests keep
+   * waiting, and a request that is granted concurrently rejoins the back of the queue. As with `release()`,
+   * `lock.held` becomes false but `lock.signal` does not abort.
    *
    * @returns the number of released locks; a lock on several names counts once.
    */
@@ -616,10 +623,11 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Ends the session, and with it all locks and waiting requests of this client. Idempotent; resolves when
-   * the server has ended it, or was silent for 2 s. With etcd the locks are free some milliseconds later:
-   * release them first where that matters. Without a connection the server cannot be told: it keeps the locks
-   * of a session with a grace until the grace is over.
+   * Closes the client, ending all its locks and pending requests. Idempotent. Resolves when the server
+   * confirms, or after 2 s without a response.
+   *
+   * With etcd, the locks become free a few milliseconds later, so release them first if that matters. If the
+   * client is disconnected, the server keeps the locks until the grace period expires.
    */
   close(): Promise<void> {
     return this.#failover.close();
@@ -631,23 +639,29 @@ export class Client extends Requester implements AsyncDisposable {
   }
 }
 
-/** Administers a daemon and its sessions. Available as `client.administrator`. */
+/**
+ * Server administration, available as `client.administrator`. Methods reject with `DENIED` without the
+ * `admin` permission.
+ *
+ * ```ts ignore
+ * for await (const { session, locks } of client.administrator.sessions()) console.log(session, locks);
+ * ```
+ */
 export class Administrator {
   readonly #failover: Failover;
 
-  /** @internal Made by clients. */
+  /** @internal */
   constructor(failover: Failover) {
     this.#failover = failover;
   }
 
-  /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
   get [Symbol.toStringTag](): string {
     return "Administrator";
   }
 
   /**
-   * Iterates over the sessions of the daemon, sorted by id. They are fetched page by page, so one that comes
-   * or goes meanwhile may be missed.
+   * Iterates over the server's sessions by id. Results are paginated, so concurrent changes may be missed.
    */
   async *sessions(): AsyncGenerator<SessionState, void, undefined> {
     let after: string | null | undefined;
@@ -659,8 +673,8 @@ export class Administrator {
   }
 
   /**
-   * Ends a session, with its locks and waiting requests. The reason is told to its client and written to the
-   * audit log.
+   * Terminates a session with its locks and pending requests. `reason` is sent to the session's client and
+   * written to the audit log.
    *
    * @throws {LockError} `SESSION_GONE` when there is no such session.
    */
@@ -674,21 +688,18 @@ export class Administrator {
     return status as DaemonStatus;
   }
 
-  /**
-   * Drains the daemon: it leaves service. Resolves to the longest time that holders have left, in
-   * milliseconds.
-   */
+  /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */
   async drain(): Promise<number> {
     return (await ask(this.#failover, "drain", {})).closesIn;
   }
 }
 
-/** Operations that change nothing, so that they can be asked again. */
+/** Read-only operations, which are safe to retry in another session. */
 const READS: ReadonlySet<Operation> = new Set(["who", "explain", "list", "sessions", "status"]);
 
 /**
- * Sends a request that is bound to no session. A read is repeated in the next session when its session ends
- * first. A request that is given up is not sent any more.
+ * Sends a request on any available session. Reads are retried in a new session if theirs ends. A request that
+ * timed out is never sent later.
  */
 async function ask<O extends Operation>(
   failover: Failover,
@@ -696,7 +707,7 @@ async function ask<O extends Operation>(
   fields: object,
 ): Promise<AnswerByOperation[O]> {
   for (;;) {
-    // A server that leaves service can still answer reads.
+    // A draining server still serves reads.
     const session = failover.current ?? failover.sessions.find(({ isConnected }) => isConnected) ??
       await failover.session();
     const { id, answer } = session.requests.send(op, fields, (answer) => answer);

@@ -1,28 +1,25 @@
 /**
- * The clock of the client: monotonic, so that no change of the wall clock lengthens a lock. A monotonic clock
- * may stop while the computer sleeps or a virtual machine is frozen, and other hosts go on. The time that the
- * wall clock gained on it is therefore added. Setting the wall clock forward ages the leases here, as a sleep
- * would; setting it back changes nothing.
+ * The clock for client-side leases. It is monotonic, so setting the wall clock back cannot extend a lock.
+ * However, a monotonic clock may stop during system suspend or a VM freeze while the server keeps counting,
+ * so any time that the wall clock gains is added. As a side effect, setting the wall clock forward shortens
+ * leases.
  *
  * Source: clock_gettime(2): CLOCK_MONOTONIC "does not count time that the system is suspended".
  *
  * @module
  */
 
-/** Tells the time, and runs timers. */
+/** An injectable time source with timers. */
 export interface Clock {
   /** Returns the milliseconds since an arbitrary moment; never decreases. */
   now(): number;
-  /**
-   * Calls `run` once after `ms` milliseconds, without an upper limit. Returns a function that cancels the
-   * timer.
-   */
+  /** Calls `run` after `ms`, which may exceed the `setTimeout` limit. Returns a cancel function. */
   after(ms: number, run: () => void): () => void;
   /** Keeps the process alive until the returned function is called. Absent if every timer keeps it alive. */
   hold?(): () => void;
 }
 
-/** Waits for a promise on behalf of the program: the process stays alive until it settles. */
+/** Awaits a promise and keeps the process alive until it settles. */
 export async function keepingAlive<T>(clock: Clock, promise: Promise<T>): Promise<T> {
   const letGo = clock.hold?.();
   try {
@@ -33,25 +30,26 @@ export async function keepingAlive<T>(clock: Clock, promise: Promise<T>): Promis
 }
 
 /**
- * By how much the wall clock may run ahead before the difference counts, in milliseconds. The clocks are read
- * one after the other, and in whole milliseconds. Up to this much of a sleep is missed.
+ * Wall-clock gain that is ignored as noise from rounding and from reading the two clocks in sequence. Up to
+ * this much of a suspend goes uncounted.
  */
 const AHEAD_MS_MAX = 100;
-/** Longest time between two checks for a sleep, in milliseconds. */
+/** Long timers wake at this interval to detect a suspend. */
 const SLICE_MS = 2_000;
 
-/** Combines a monotonic clock that may stop during sleep with a wall clock. The result counts sleep. */
+/** Returns a monotonic clock that includes suspended time, which it detects from the wall clock. */
 export function countingSleep(monotonic: () => number, wall: () => number): () => number {
   let sleptMs = 0;
   let aheadMs = wall() - monotonic();
   return () => {
-    // A stall between two readings is no sleep: the wall clock is read between two of the other.
+    // Read the monotonic clock before and after the wall clock, so a stall here is not mistaken for a
+    // suspend.
     const beforeMs = monotonic();
     const wallMs = wall();
     const nowMs = monotonic();
     const jumpMs = Math.max(0, wallMs - nowMs - aheadMs - AHEAD_MS_MAX);
     sleptMs += jumpMs;
-    // `aheadMs` follows down at once, but up only at a distance, so that no reading counts twice.
+    // Lower the offset immediately, but raise it only by the jump just counted, so no time is counted twice.
     aheadMs = Math.min(wallMs - beforeMs, aheadMs + jumpMs);
     return nowMs + sleptMs;
   };
@@ -64,11 +62,11 @@ function after(ms: number, run: () => void, isIdle = false): () => void {
   let timer: ReturnType<typeof setTimeout>;
   const sleep = (leftMs: number) => {
     timer = setTimeout(wake, Math.min(leftMs, SLICE_MS));
-    // Browsers have no processes: there `setTimeout` returns a number.
+    // In browsers, `setTimeout` returns a number with no `unref`.
     if (isIdle) (timer as { unref?(): void }).unref?.();
   };
   const wake = () => {
-    // The timers of a runtime may be a little early.
+    // Timers can fire slightly early.
     const leftMs = dueMs - now();
     if (leftMs > 0) sleep(leftMs);
     else run();
@@ -77,10 +75,10 @@ function after(ms: number, run: () => void, isIdle = false): () => void {
   return () => clearTimeout(timer);
 }
 
-/** The clock of the runtime. */
+/** The default clock, which counts suspended time. */
 export const RUNTIME_CLOCK: Clock = { now, after };
 
-/** The same, but its time does not count sleep: so it is never ahead of that of another thread. */
+/** A clock without suspend detection, so that it never advances faster than another thread's clock. */
 export const STEADY_CLOCK: Clock = { now: () => performance.now(), after };
 
 /** The clock of the runtime, with timers that do not keep the process alive. */

@@ -1,12 +1,12 @@
 /**
- * Connects to a daemon: turns addresses and options into a client.
+ * `connect`: validates addresses and options, and creates a client.
  *
  * @module
  */
 import { type Certificates, type Dial, dialer, parseAddress } from "./address.ts";
 import { Client } from "./client.ts";
 import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts";
-import { LockError } from "./errors.ts";
+import { LockError, sentence } from "./errors.ts";
 import { Failover } from "./failover.ts";
 import { checkedOptions } from "./lock.ts";
 import { LIFE_MS_MAX } from "./protocol/limits.ts";
@@ -16,79 +16,77 @@ import type { WebSocketMaker } from "./transport/websocket.ts";
 
 const CONNECT_MS_DEFAULT = 10_000;
 const CONNECT_MS_MAX = 2 ** 31 - 1;
-/** Shortest grace, in milliseconds: below it, network delays matter more than the clock. */
+/** Minimum grace period. A shorter period would be dominated by network latency. */
 const GRACE_MS_MIN = 1_000;
 
-/** Options of {@link connect}. Some describe the client to others who wait for its locks. */
+/** Options for {@link connect}. `name`, `host` and `pid` are visible to other clients and operators. */
 export interface ConnectOptions {
-  /** Names the program, e.g. `billing-1`. */
+  /** Display name of this client, such as `billing-1`. */
   readonly name?: string | undefined;
-  /** The host of the program. Default: the address that the server sees. */
+  /** Host name to display. Default: the client address that the server sees. */
   readonly host?: string | undefined;
-  /** The process id on that host. Default: that of this process, if there is one. */
+  /** Process id to display. Default: `process.pid`, where available. */
   readonly pid?: number | undefined;
   /** Default `reason` of requests. */
   readonly reason?: string | undefined;
   /** Default `labels` of requests. */
   readonly labels?: Labels | undefined;
   /**
-   * Authenticates the client: an access key, or, for keys that change, a function that is called before each
-   * connection. White space around the key, as at the end of a file, is ignored.
+   * Access key for authentication. To rotate keys, pass a function, which is called before each connection
+   * attempt. Surrounding whitespace is ignored.
    */
   readonly accessKey?: AccessKey | undefined;
   /**
-   * How long the session outlives a lost connection, in milliseconds, 1,000 to 366 days (a server may allow
-   * less). Within it the client resumes the session over another connection, with its locks and its places in
-   * queues; if it has any, new requests for locks wait until then, too. After it, all locks are lost. The
-   * client's own clock counts it from the last heartbeat request that was answered, less a margin. Absent or
-   * 0: locks end with their connection, at once.
+   * Grace period in milliseconds (1 s to 366 days; the server may lower it). After a disconnect, the session
+   * keeps its locks and queue positions this long while the client reconnects. If the session has any, new
+   * lock requests wait for the reconnect too. The client measures the period from its last successful
+   * heartbeat, minus a safety margin.
+   *
+   * Default: 0, so locks are lost as soon as the connection drops.
    */
   readonly grace?: number | undefined;
-  /** Aborts the attempt to connect; has no effect later. */
+  /** Cancels the initial connection attempt. Has no effect once connected. */
   readonly signal?: AbortSignal | undefined;
   /**
-   * How long the servers are tried, with exponential backoff, in milliseconds; default 10,000. Later, how
-   * long a request waits for a server when there is none.
+   * How long to keep trying the servers, in milliseconds. Also limits how long later requests wait for a
+   * reconnect. Default: 10,000.
    */
   readonly connectTimeoutMs?: number | undefined;
   /**
-   * True: the client does not keep the process alive, except while it waits for an answer; the next event
-   * of `watch` or `leader` is none. A process that ends without `close` loses its locks. Only over TCP, and
-   * not with `liveness: "process"`: a WebSocket and a worker keep their process alive.
+   * If true, the client keeps the process alive only while a request is pending. Waiting for a `watch` or
+   * `leader` event does not count. A process that exits without `close()` loses its locks. Has no effect over
+   * WebSocket or with `liveness: "process"`.
    */
   readonly unref?: boolean | undefined;
-  /** False: the client ends with its first session instead of opening another one. Default: true. */
+  /** Whether to open a new session when the current one ends. If false, the client closes. Default: true. */
   readonly reconnect?: boolean | undefined;
   /**
-   * What renews the session and the locks with a `ttl`. With `event-loop` (the default) the main thread does,
-   * and loses them when it is blocked for too long: a program that hangs should not hold locks. With
-   * `process` a worker holds the connection and renews as long as the process runs, however busy its main
-   * thread is. Only the main thread connects again: to survive a restart of the daemon, let `grace` be longer
-   * than it is ever busy. Use `maxHold` to limit locks that must not be held for ever. A web page has to be
-   * cross-origin isolated for that. In Firefox it does not help: a busy page holds up its workers' sockets.
+   * Selects the thread that renews the session and lock TTLs.
+   *
+   * - `"event-loop"` (default): the main thread, so an application that hangs loses its locks.
+   * - `"process"`: a worker thread, so locks survive a blocked event loop. Use `maxHold` to bound them.
+   *   Reconnecting still needs the main thread, so set `grace` above your longest blocking operation to
+   *   survive server restarts. Web pages must be cross-origin isolated. This mode does not help in Firefox,
+   *   where a busy page also blocks its workers' sockets.
    */
   readonly liveness?: "event-loop" | "process" | undefined;
   /**
-   * The file of the worker for `liveness: "process"` (`@distrilock/client/worker`). Needed only if a bundler
-   * did not include it. On Node a string is a path, unless it begins with `file:`.
+   * Location of the worker script (`@distrilock/client/worker`) for `liveness: "process"`. Needed only if
+   * your bundler omits it. On Node, a string is a path unless it starts with `file:`.
    */
   readonly worker?: string | URL | undefined;
   /**
-   * Certificates, in PEM, of the authorities to trust for `distrilocks://`; or, for those that change, a
-   * function that is called before each connection. Default: those that the runtime trusts. For `wss://` the
-   * runtime alone decides.
+   * CA certificates in PEM format for `distrilocks://`, or a synchronous function that returns them before
+   * each connection attempt. Default: the runtime's trust store, which `wss://` always uses.
    */
   readonly ca?: Certificates | undefined;
-  /**
-   * Makes WebSockets, for a runtime that has none, such as Node 20: for example the class of the package
-   * `ws`.
-   */
+  /** A WebSocket class, such as the one from the `ws` package, for runtimes that lack one (Node 20). */
   readonly webSocket?: WebSocketMaker | undefined;
 }
 
-/** What only the command line needs, and replacements for parts of the runtime, for tests. */
+/** Internal options for the CLI, and dependencies that tests replace. */
 export interface ConnectParts {
-  /** The client only asks, so a daemon that drains accepts it. */
+  /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit: true | undefined;
   readonly dial: Dial;
   readonly clock: Clock;
@@ -96,10 +94,11 @@ export interface ConnectParts {
 }
 
 /**
- * Connects to a daemon, or to the first of several that answers, and opens a session there. Several are an
- * array, or one text with commas, as `DISTRILOCK_SERVER` has for the command line. When the session ends, the
- * client opens another one at the next server that answers, until it is closed. The locks of an ended session
- * are lost, and report it; the client never acquires them again by itself.
+ * Connects to the first reachable server and opens a session. `urls` is an address, an array of addresses, or
+ * a comma-separated list as in `DISTRILOCK_SERVER`.
+ *
+ * If the session ends, the client automatically opens a new one on the next reachable server. The old
+ * session's locks are reported as lost and are never reacquired automatically.
  *
  * ```ts ignore
  * const client = await connect("distrilock://127.0.0.1:13123", { name: "billing-1" });
@@ -110,11 +109,10 @@ export interface ConnectParts {
  * ```
  *
  * @throws {TypeError} for an invalid address, or an unknown option.
- * @throws {RangeError} for an invalid timeout or grace, and without any address.
- * @throws {ConnectionError} with the code `UNREACHABLE` when no server could be reached for
- *   `connectTimeoutMs`, or that of a refusal; at once when all refuse and will do so again:
- *   `UNAUTHENTICATED`, `DENIED`, `UNSUPPORTED`, `BAD_REQUEST`.
- * @throws the reason of `signal`.
+ * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
+ * @throws {ConnectionError} after `connectTimeoutMs`, with `UNREACHABLE` or the code that a server returned.
+ * Thrown immediately if every server fails with `UNAUTHENTICATED`, `DENIED`, `UNSUPPORTED` or `BAD_REQUEST`.
+ * @throws `signal.reason` if `signal` aborts.
  */
 export function connect(
   urls: string | URL | readonly (string | URL)[],
@@ -123,24 +121,24 @@ export function connect(
   return connectWith(urls, options, {});
 }
 
-/** Connects like {@link connect}, with other parts than those of the runtime. */
+/** Like {@link connect}, with internal options and injected dependencies. */
 export async function connectWith(
   urls: string | URL | readonly (string | URL)[],
   options: ConnectOptions,
   parts: Partial<ConnectParts>,
 ): Promise<Client> {
-  // An array becomes a list with commas, too. An address may have others.
+  // `String` joins arrays with commas. Split only before a scheme, because a URL may itself contain commas.
   const list = String(urls ?? "");
-  if (list === "") throw new RangeError("Cannot connect: want distrilock://host:13123");
+  if (list === "") throw new RangeError("A server address is required, such as distrilock://host:13123.");
   const servers = list.split(/,(?= *\w+:)/).map(parseAddress);
-  // A browser has no process, and its polyfill may say 0.
+  // Browsers have no `process`, and polyfills may report a pid of 0.
   const ownPid = (globalThis as { process?: { pid?: number } }).process?.pid || undefined;
   const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
     options,
   );
   const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...ofDialer } = more;
-  checkTime("within", connectTimeoutMs, 1, CONNECT_MS_MAX);
-  if (grace !== undefined && grace !== 0) checkTime("with a grace of", grace, GRACE_MS_MIN, LIFE_MS_MAX);
+  checkTime("connectTimeoutMs", connectTimeoutMs, 1, CONNECT_MS_MAX);
+  if (grace !== undefined && grace !== 0) checkTime("grace", grace, GRACE_MS_MIN, LIFE_MS_MAX);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
   const { dial, end } = await openDialer(ofDialer, clock);
@@ -157,31 +155,31 @@ export async function connectWith(
   return new Client(await keepingAlive(clock, opening), { reason, labels });
 }
 
-/** Returns the function that dials servers, and the one to call when the client is closed. */
+/** Returns the dial function, and a cleanup function to call when the client closes. */
 async function openDialer(
   { liveness = "event-loop", worker, webSocket, ca, unref, ...unknown }: ConnectOptions,
   clock: Clock,
 ): Promise<{ readonly dial: Dial; readonly end: () => void }> {
   const [option] = Object.keys(unknown);
-  if (option) throw new TypeError(`Cannot connect with ${option}: there is no such option`);
+  if (option) throw new TypeError(`Unknown option "${option}".`);
   if (liveness === "event-loop") return { dial: dialer({ webSocket, ca, unref }), end() {} };
   if (liveness !== "process") {
-    throw new TypeError(`Cannot connect with liveness ${liveness}: it is none of event-loop process`);
+    throw new TypeError(`Invalid liveness: expected "event-loop" or "process", got "${liveness}".`);
   }
   if (webSocket !== undefined) {
     throw new TypeError(
-      "Cannot connect with webSocket and liveness process: a worker cannot be given a class",
+      'Cannot combine webSocket with liveness: "process", because a class cannot be passed to a worker.',
     );
   }
   const { startWorker } = await import("./worker/start.ts");
-  // The code says that trying again is useless.
+  // `UNSUPPORTED` marks the failure as permanent, so the client does not retry.
   const failure = ({ message }: Error) =>
-    new LockError({ code: "UNSUPPORTED", message: `Cannot go on without the worker: ${message}` });
+    new LockError({ code: "UNSUPPORTED", message: sentence(`The renewal worker failed: ${message}`) });
   return startWorker(clock, { worker, ca, failure });
 }
 
 function checkTime(what: string, ms: number, min: number, max: number): void {
   if (typeof ms === "number" && ms >= min && ms <= max) return;
   const shown = typeof ms === "string" ? `"${ms}"` : ms;
-  throw new RangeError(`Cannot connect ${what} ${shown} ms: not a number from ${min} to ${max}`);
+  throw new RangeError(`Invalid ${what}: expected a number from ${min} to ${max} ms, got ${shown}.`);
 }

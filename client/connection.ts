@@ -1,5 +1,5 @@
 /**
- * One connection of a session, and the requests, which outlive it.
+ * A single connection to a server, and the request queue that outlives individual connections.
  *
  * ```text
  * OPENING → OPEN    [open]
@@ -8,14 +8,14 @@
  * CLOSING → ENDED   [onClose]          the transport has ended
  * ```
  *
- * The listener is told only of an end that it did not request: the server or the network closed the
- * connection, the server sent a final error, or it was silent.
+ * The listener is notified only of unexpected disconnects: a close by the server or network, a fatal protocol
+ * error, or a heartbeat timeout.
  *
  * @module
  */
 import { onAbort } from "./abort.ts";
 import type { Clock } from "./clock.ts";
-import { ConnectionError, errorFrom, LockError } from "./errors.ts";
+import { ConnectionError, errorFrom, LockError, sentence } from "./errors.ts";
 import { checkRequest, decodeServerMessage, encodeRequest, isAnswerTo } from "./protocol/codec.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
 import { SILENT_BEATS_MAX } from "./protocol/limits.ts";
@@ -28,14 +28,13 @@ import type {
 } from "./protocol/messages.ts";
 import type { OpenTransport, Renewer, Transport, TransportEvents } from "./transport/transport.ts";
 
-/** How the error of a connection that failed begins. */
-export const BROKEN = "Cannot go on with the connection";
+/** Message prefix for connection failures. */
+export const BROKEN = "Connection lost";
 
-/** Listens to a connection. Neither method may throw. */
+/** Connection callbacks. They must not throw. */
 export interface ConnectionListener {
-  /** Handles a message. */
   onMessage(connection: Connection, message: ServerMessage): void;
-  /** Called once, as the last call, when the connection has failed and was not closed here. */
+  /** Called at most once, as the last callback, if the connection fails. Not called after `close`. */
   onBroken(connection: Connection, error: ConnectionError): void;
 }
 
@@ -44,7 +43,7 @@ export class Connection implements TransportEvents {
   readonly #listener: ConnectionListener;
   #transport: Transport | undefined;
   #isOver = false;
-  /** Why the connection failed; undefined while it works, and after it was closed here. */
+  /** Why the connection failed. Undefined while it is healthy and after a deliberate `close`. */
   error: ConnectionError | undefined;
   #wasHeard = true;
   #silentBeats = 0;
@@ -70,12 +69,12 @@ export class Connection implements TransportEvents {
     if (this.#isOver) this.#transport.close();
   }
 
-  /** Whether it has failed because nothing was heard of the server. */
+  /** Whether the connection failed because of a heartbeat timeout. */
   get wasSilent(): boolean {
     return this.#silentBeats === SILENT_BEATS_MAX;
   }
 
-  /** Renews leases while the program is busy; undefined without `liveness: "process"`. */
+  /** The renewal worker. Defined only with `liveness: "process"`. */
   get renewer(): Renewer | undefined {
     return this.#transport?.renewer;
   }
@@ -88,13 +87,14 @@ export class Connection implements TransportEvents {
   }
 
   /**
-   * Closes the connection when the server was silent for three heartbeats; after one, calls `ask` to request
-   * a sign of life (`docs/internals/protocol.md` [P-17]). Heartbeats are counted, not milliseconds: a client that was
-   * suspended itself first reads what arrived meanwhile, and then counts the next one.
+   * Monitors the server: pings after one silent interval, and fails the connection after three ([P-17]).
+   * Counting intervals instead of elapsed time lets a client that was suspended read its buffered input
+   * before it blames the server.
    */
   watch(clock: Clock, beatMs: number, ask: () => void): void {
     if (this.#isOver) return;
-    // What a worker hears may wait behind the timers of a busy thread.
+    // Worker renewals also count as traffic, because a busy thread may run timers before the worker's
+    // messages.
     const confirmedMs = this.renewer?.confirmedMs("session");
     this.#stopBeats = clock.after(beatMs, () => {
       this.#silentBeats = this.#wasHeard || confirmedMs !== this.renewer?.confirmedMs("session")
@@ -102,47 +102,44 @@ export class Connection implements TransportEvents {
         : this.#silentBeats + 1;
       this.#wasHeard = false;
       if (this.#silentBeats === SILENT_BEATS_MAX) {
-        return this.#break(`nothing was heard of the server for ${SILENT_BEATS_MAX * beatMs} ms`);
+        return this.#break(`no response from the server for ${SILENT_BEATS_MAX * beatMs} ms`);
       }
       this.watch(clock, beatMs, ask);
       if (this.#silentBeats === 1) ask();
     });
   }
 
-  /** Ends the {@link watch}. */
   unwatch(): void {
     this.#stopBeats();
   }
 
-  /** Closes the connection after sending what is queued. Idempotent; its listener is not called any more. */
+  /** Flushes queued frames and closes the connection, with no further listener calls. Idempotent. */
   close(): void {
     this.#isOver = true;
     this.#stopBeats();
     this.#transport?.close();
   }
 
-  /** Called by the transport alone. */
   onMessage(text: string): void {
     if (this.#isOver) return;
     this.#wasHeard = true;
     const message = decodeServerMessage(text);
     if (message === undefined) {
-      // A proxy says so while the server is away (RFC 9110, 15.6).
+      // Proxies return these statuses while the server is down (RFC 9110, 15.6), so the error is retryable.
       const status = /^HTTP\/1\.[01] (50[234])\b/.exec(text)?.[1];
       if (status) {
-        return this.#break(`a proxy answers with the HTTP status ${status}`, { code: "UNREACHABLE" });
+        return this.#break(`a proxy responded with HTTP status ${status}`, { code: "UNREACHABLE" });
       }
       return this.#break("the server does not speak this protocol", { code: "UNSUPPORTED" });
     }
     if (message === "ignored") return;
     if (!("push" in message) && !message.ok && message.id === null) {
-      // An error that answers no request is final: the server closes the connection.
+      // An error without a request id is fatal, and the server closes the connection next.
       return this.#break(message.error.message, { code: message.error.code });
     }
     this.#listener.onMessage(this, message);
   }
 
-  /** Called by the transport alone. */
   onClose(cause: Error | undefined): void {
     this.#break(cause?.message ?? "the server closed the connection", { cause });
     this.#resolveEnded();
@@ -150,7 +147,7 @@ export class Connection implements TransportEvents {
 
   #break(why: string, more: { readonly code?: ErrorCode; readonly cause?: unknown } = {}): void {
     if (this.#isOver) return;
-    this.error = new ConnectionError(`${BROKEN}: ${why}`, more);
+    this.error = new ConnectionError(sentence(`${BROKEN}: ${why}`), { ...more, detail: why });
     this.close();
     this.#listener.onBroken(this, this.error);
   }
@@ -159,58 +156,61 @@ export class Connection implements TransportEvents {
 /** A request that was sent. */
 export interface Asked<T> {
   readonly id: number;
-  /** The result of its answer. */
+  /** Resolves to the value that the `read` callback derives from the response. */
   readonly answer: Promise<T>;
 }
 
 /**
- * How many requests the server may have unread. It reads them in order, so the heartbeats and renewals of a
- * client would else wait behind thousands of others.
+ * Flow-control window: the maximum number of sent requests that the server has not yet read. Without it,
+ * heartbeats and renewals could queue behind thousands of other requests.
  */
 const UNREAD_MAX = 500;
 /**
- * What the client also asks for by itself. All other requests keep the process alive until they are answered;
- * with these, whoever waits for the answer does that.
+ * Operations that the client may also run in the background. They keep the process alive only if a caller
+ * awaits them with `keepingAlive`, whereas other requests always do.
  */
 const OWN: ReadonlySet<Operation> = new Set(["hello", "ping", "acquire", "convert", "renew", "cancel"]);
 const TIMES = ["wait", "ttl", "maxHold", "atLeast", "every", "grace"];
 
 interface Pending {
   readonly op: Operation;
-  /** How many requests had been sent with this one; undefined while it is still to be sent. */
+  /** Position in the send order, or undefined while the request is queued. */
   place: number | undefined;
-  /** Whether it was ever given to a connection: a server may have it. */
+  /** Whether the request was ever written to a connection, so that a server may have received it. */
   wasWritten?: boolean;
   isWithdrawn?: boolean;
-  /** Whether it is an acquire of which the server knew nothing at the last resume. */
+  /** Whether this is an acquire that the server did not know about at the last resume. */
   isNew?: boolean;
-  /** What to repeat over another connection; undefined for a request that belongs to one connection. */
+  /** The frame to resend after a resume. Undefined for a request that is tied to one connection. */
   readonly frame: string | undefined;
-  /** What it changes, if a later request can change that again: the mode, `ttl` or value of a lock. */
+  /**
+   * Identifies the lock property (mode, TTL or value) that the request sets and a later request may
+   * overwrite.
+   */
   readonly subject: string | undefined;
-  /** When it was made, in monotonic milliseconds. */
+  /** Creation time on the monotonic clock. */
   readonly madeMs: number;
-  /** An error made by the caller, for its stack. */
+  /** Captures the caller's stack trace. */
   readonly call: Error;
-  /** Handles the answer; returns false when the answer does not fit the request. */
+  /** Resolves the request. Returns false if the response is malformed. */
   accept(answer: Answer): boolean;
   reject(error: unknown): void;
 }
 
 /**
- * The requests of one session: numbers them, and passes each answer to its caller at the moment that it
- * arrives. They outlive a connection: unanswered requests are repeated over the next one under the same id,
- * which the protocol makes harmless ([P-25], [P-30], [P-42] of `docs/internals/protocol.md`).
+ * Assigns request ids and dispatches responses synchronously for one session. After a resume, pending
+ * requests are resent with their original ids, which the protocol makes idempotent ([P-25], [P-30], [P-42] in
+ * `docs/internals/protocol.md`).
  */
 export class Requests {
   readonly #clock: Clock;
   readonly #write: (frame: string) => boolean;
   readonly #pending = new Map<number, Pending>();
-  /** The ids of renewals that are still to be sent, and of other requests, which go after them. */
+  /** Ids of unsent requests. Renewals have priority over other requests. */
   readonly #renewals = new Set<number>();
   readonly #others = new Set<number>();
   #sentCount = 0;
-  /** How many of these the server has read, as its answers show. */
+  /** Number of sent requests that the server has read, inferred from its responses. */
   #readCount = 0;
   #isAskingForRead = false;
   #lastId: number;
@@ -218,7 +218,7 @@ export class Requests {
 
   /**
    * @param write Sends one frame, or returns false while there is no connection.
-   * @param lastId The ids begin after it: those of a session must rise.
+   * @param lastId New ids start above this value, since ids must increase within a session.
    */
   constructor(clock: Clock, write: (frame: string) => boolean, lastId: number = 0) {
     this.#lastId = lastId;
@@ -227,8 +227,9 @@ export class Requests {
   }
 
   /**
-   * Sends a request, over one given connection alone or over any. `read` sees its answer before any later
-   * message. After the end, or with an invalid request, the answer is rejected and nothing is sent.
+   * Sends a request. If `connection` is given, the request uses only that connection and is never resent.
+   * `read` processes the response before any later message. Rejects without sending if the request is invalid
+   * or the session has ended.
    */
   send<O extends Operation, T>(
     op: O,
@@ -259,7 +260,7 @@ export class Requests {
         },
         reject(error) {
           letGo?.();
-          // One error ends all requests of a session: each caller gets it with its own stack.
+          // All requests share the error that ended the session, so copy it with this caller's stack trace.
           reject(error instanceof ConnectionError ? errorFrom(error, call) : error);
         },
       });
@@ -287,11 +288,11 @@ export class Requests {
     }
   }
 
-  /** Sends a request, unless it was given up. */
+  /** Writes a request to the connection, unless it was cancelled. */
   #sendNow(id: number): void {
     const pending = this.#pending.get(id);
     if (pending === undefined) return;
-    // It would be granted before its cancel, and a minimum hold would outlast that.
+    // Do not resend a cancelled acquire: it could be granted, and a minimum hold would outlast the cancel.
     if (pending.isNew && pending.isWithdrawn) return this.fail(id);
     pending.place = ++this.#sentCount;
     const lateMs = Math.floor(this.#clock.now() - pending.madeMs);
@@ -299,7 +300,7 @@ export class Requests {
     if (this.#write(frame)) pending.wasWritten = true;
   }
 
-  /** Has the server show what it has read: it may have no other answer yet. */
+  /** Pings to learn how far the server has read, since blocked acquires produce no responses. */
   #askForRead(): void {
     if (this.#isAskingForRead) return;
     this.#isAskingForRead = true;
@@ -309,14 +310,14 @@ export class Requests {
     });
   }
 
-  /** Sends a request, and resolves to its answer. */
+  /** Sends a request and resolves to its response. */
   ask<O extends Operation>(op: O, fields: object): Promise<AnswerByOperation[O]> {
     return this.send(op, fields, (answer) => answer).answer;
   }
 
   /**
-   * Cancels a request, so that it neither waits nor will be done. Resolves to both outcomes when the cancel
-   * and the request have been answered; at once if it was never sent.
+   * Cancels a request. Resolves to the outcomes of the cancel and of the original request once both have
+   * settled, which is immediate if the request was never sent.
    */
   withdraw<T>(
     { id, answer }: Asked<T>,
@@ -327,42 +328,44 @@ export class Requests {
     return Promise.allSettled([cancel, answer]);
   }
 
-  /** Whether a request is unanswered that can be repeated over another connection. */
+  /** Whether any resendable request other than a ping is pending. */
   get isWaiting(): boolean {
     return [...this.#pending.values()].some(({ frame, op }) => frame !== undefined && op !== "ping");
   }
 
-  /** Returns how many requests the server has read; with an id, no more than up to that one. */
+  /** Returns how many requests the server has read, capped at the position of request `id` if given. */
   readCount(id = 0): number {
     return Math.min(this.#readCount, this.#pending.get(id)?.place ?? Infinity);
   }
 
-  /** Whether a request is not sent yet, since the server has {@link UNREAD_MAX} others to read. */
+  /** Whether flow control is holding a request back. See {@link UNREAD_MAX}. */
   isQueued(id = 0): boolean {
     return this.#others.has(id);
   }
 
-  /** Tells the renewer of a new connection of the acquires that may be granted over it. */
+  /** Registers pending acquires with a new connection's renewer, since their grants may arrive there. */
   announceTo(renewer: Renewer): void {
     for (const { op, frame } of this.#pending.values()) if (op === "acquire") renewer.expect(frame!);
   }
 
-  /** Whether any convert of a lock has no answer yet. */
+  /** Whether a conversion of this lock is pending. */
   isConverting(lock: number): boolean {
     const wanted = subjectOf("convert", { lock });
     return [...this.#pending.values()].some(({ subject }) => subject === wanted);
   }
 
-  /** Whether a request has no answer yet. */
+  /** Whether a request is still pending. */
   has(id: number): boolean {
     return this.#pending.has(id);
   }
 
   /**
-   * Repeats the unanswered requests, in their original order, but those that the server still has: a refusal
-   * may be on its way, and a convert that is sent again after that begins anew. Nor is one repeated that
-   * could undo a later one, whose answer may come first: it is rejected. So is an acquire that is withdrawn
-   * and not `held`.
+   * Resends pending requests in their original order after a resume, with three exceptions:
+   *
+   * - Requests still `waiting` on the server are skipped. A rejection may be in flight, and resending a
+   *   convert would then start a second conversion.
+   * - A request that could overwrite the effect of a later request is rejected.
+   * - A cancelled acquire is rejected unless it is `held`.
    */
   repeat(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
     this.#renewals.clear();
@@ -374,20 +377,19 @@ export class Requests {
       const { op, frame, subject, call } = pending;
       pending.place = waiting.has(id) ? this.#readCount : undefined;
       if (frame === undefined || waiting.has(id)) continue;
-      // Others may have set a value between two converts.
+      // A later convert also supersedes a set, because another client may have written between two
+      // conversions.
       const later = subject === undefined ? [] : [subject, subject.replace("set", "convert")];
       pending.isNew = op === "acquire" && !held.has(id);
       if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
       else {
-        const message = `Cannot ${op}: a later one took its place`;
+        const message = `The ${op} request was superseded by a later request.`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));
       }
     }
   }
 
-  /**
-   * Handles an answer. Returns false when it does not fit the request that it names, which then still waits.
-   */
+  /** Dispatches a response. Returns false, leaving the request pending, if the response is malformed. */
   answered(answer: Answer): boolean {
     const id = answer.id!;
     const pending = this.#pending.get(id);
@@ -400,14 +402,14 @@ export class Requests {
     return true;
   }
 
-  /** Rejects a request that will not be answered. */
+  /** Rejects a pending request locally. */
   fail(id: number, error?: unknown): void {
     this.#others.delete(id);
     this.#pending.get(id)?.reject(error);
     this.#pending.delete(id);
   }
 
-  /** Rejects all unanswered requests, and all later ones. */
+  /** Rejects all pending and future requests. */
   end(error: ConnectionError): void {
     this.#end = error;
     for (const pending of this.#pending.values()) pending.reject(error);
@@ -415,7 +417,7 @@ export class Requests {
   }
 }
 
-/** Rounds the times of a request up: programs compute them, and the protocol has no fractions. */
+/** Rounds durations up, because callers may compute fractions and the protocol requires integers. */
 function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
   for (const field of TIMES) {
     const ms = request[field];
@@ -432,10 +434,10 @@ function subjectOf(
   return lock !== undefined && (op === "convert" || (ttl ?? value) !== undefined) ? op + lock : undefined;
 }
 
-/** Returns the frame of a request that is sent `lateMs` after it was made: its times count from then. */
+/** Adjusts `wait` and `overdue` for a request that is sent `lateMs` after the call. */
 function sentLate(frame: string, lateMs: number): string {
   const request = JSON.parse(frame);
-  // It stays a wait: a try would be answered by `BUSY`.
+  // Keep `wait` above 0, so that the request fails with `TIMEOUT` rather than `BUSY`.
   if (request.wait > 0) request.wait = Math.max(1, request.wait - lateMs);
   if (request.every !== undefined) request.overdue = (request.overdue ?? 0) + lateMs;
   return JSON.stringify(request);

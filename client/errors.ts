@@ -1,14 +1,14 @@
 /**
- * Errors of the client. Programs check the class or `code`, never the message.
+ * The client's error classes. Check the class or `code`; message text may change between versions.
  *
  * ```text
- * LockError                 a request was refused: see code, blockedBy and cycle
- * ├─ LockTimeoutError       TIMEOUT: the wait has expired
+ * LockError                 a request was rejected: see code, blockedBy and cycle
+ * ├─ LockTimeoutError       TIMEOUT: the lock was not granted within `wait`
  * ├─ LockLostError          NOT_HELD: a lock ended before its holder released it
- * └─ ConnectionError        there is no session: no server was reached, or the connection ended
+ * └─ ConnectionError        no server is reachable, or the session ended
  * ```
  *
- * An abort by the caller is none of these errors: it rejects with the reason of the caller's signal.
+ * An aborted call rejects with `signal.reason` rather than with one of these errors.
  *
  * @module
  */
@@ -16,7 +16,7 @@ import type { ErrorCode } from "./protocol/codes.ts";
 import type { CycleParty, Done, ErrorBody, LossReason, Party } from "./protocol/messages.ts";
 
 /**
- * The server refused a request. The base class of all errors here.
+ * A request was rejected. This is the base class of all distrilock errors.
  *
  * ```ts ignore
  * try {
@@ -28,73 +28,76 @@ import type { CycleParty, Done, ErrorBody, LossReason, Party } from "./protocol/
  */
 export class LockError extends Error {
   override readonly name: string = "LockError";
-  /** The reason, for programs. */
+  /** Machine-readable error code, such as `BUSY` or `DENIED`. */
   readonly code: ErrorCode;
-  /**
-   * The parties that block the request, holders first, at most 8; empty when the refusal is not about others.
-   */
+  /** Up to 8 holders and waiters that block the request, holders first. Empty if there was no conflict. */
   readonly blockedBy: readonly Party[];
   /**
-   * With the code `DEADLOCK`: the cycle of waiting parties, beginning with the refused request; else empty.
-   * Of a longer cycle it has the first 100.
+   * For `DEADLOCK`: the requests in the wait cycle, starting with the rejected request and truncated to 100
+   * entries. Empty for other codes.
    */
   readonly cycle: readonly CycleParty[];
-  /** With the code `DONE`: when the work was done, and by whom. */
+  /** For `DONE`: when the job last completed, and which client ran it. */
   declare readonly done?: Done;
   /**
-   * The result of the body of a `request`, if the body succeeded before this error: the lock was lost
-   * meanwhile, or could not be released.
+   * The return value of the `request` callback, if the callback succeeded but the lock was lost or could not
+   * be released.
    */
   declare result?: unknown;
+  /** @internal See `ErrorBody.sessionUnknown`. */
+  declare readonly sessionUnknown?: true;
+  /** @internal See `ErrorBody.lastResumeId`. */
+  declare readonly lastResumeId?: number;
 
-  /** @internal Errors are made by the client. */
-  constructor(
-    { code, message, blockedBy = [], cycle = [], done, cause }: ErrorBody & { readonly cause?: unknown },
-  ) {
+  /** @internal */
+  constructor(body: ErrorBody & { readonly cause?: unknown }) {
+    const { code, message, blockedBy = [], cycle = [], done, sessionUnknown, lastResumeId, cause } = body;
     super(message, cause === undefined ? undefined : { cause });
     this.code = code;
     this.blockedBy = blockedBy;
     this.cycle = cycle;
     if (done) this.done = done;
+    if (sessionUnknown) this.sessionUnknown = sessionUnknown;
+    if (lastResumeId !== undefined) this.lastResumeId = lastResumeId;
   }
 }
 
 /**
- * `wait` expired; `blockedBy` names the parties that blocked the request. When no server answered, or let the
- * client in, its `cause` is a {@link ConnectionError}.
+ * The lock was not granted within `wait`. `blockedBy` lists the conflicting holders and waiters. If the wait
+ * timed out because no server accepted the connection, `cause` is a {@link ConnectionError}.
  */
 export class LockTimeoutError extends LockError {
   override readonly name: string = "LockTimeoutError";
 }
 
-/** Details of a loss besides its reason. */
+/** Additional context for a {@link LockLostError}. */
 export interface LossDetails {
-  /** Why the lock was broken or its session ended, in the words of the administrator. */
+  /** Human-readable explanation, such as the reason an administrator gave for a break or kick. */
   readonly why?: string | undefined;
   readonly cause?: unknown;
 }
 
 /**
- * A lock ended before its holder released it. This is the reason of `lock.signal`, and a later release is
- * rejected with it. From now on another client may hold the lock; its fencing token tells the two apart.
+ * A lock ended before its holder released it. This error becomes `lock.signal.reason`, and `lock.release()`
+ * rejects with it. Another client may already hold the lock, with a higher fencing token.
  */
 export class LockLostError extends LockError {
   override readonly name: string = "LockLostError";
   /** Name of the lock. */
   readonly lockName: string;
-  /** Its fencing token. */
+  /** Fencing token of the lost lock. */
   readonly token: number;
-  /** What ended the lock; `session` when the connection ended, or the client was closed. */
+  /** Why the lock was lost. `session` covers both a lost connection and a closed client. */
   readonly reason: LossReason;
 
-  /** @internal Errors are made by the client. */
+  /** @internal */
   constructor(
     lock: { readonly name: string; readonly token: number },
     reason: LossReason,
     { why, cause }: LossDetails = {},
   ) {
     const state = `${LOSS_TEXTS[reason] ?? reason}${why === undefined ? "" : `: ${why}`}`;
-    super({ code: "NOT_HELD", message: `Cannot keep ${lock.name}: ${state}`, cause });
+    super({ code: "NOT_HELD", message: sentence(`Lock "${lock.name}" was lost: ${state}`), cause });
     this.lockName = lock.name;
     this.token = lock.token;
     this.reason = reason;
@@ -102,40 +105,54 @@ export class LockLostError extends LockError {
 }
 
 /**
- * There is no session: no server could be reached, the server refused the client, or the connection ended.
- * All locks and waiting requests of the client have ended with it. Its code is `UNREACHABLE` when no server
- * could be reached, and `SESSION_GONE` when the session ended, unless the server gave another code.
+ * The client has no session: no server is reachable, the server rejected the client, or the connection was
+ * lost. A session's locks and pending requests end with it. `code` is the server's error code if it sent one,
+ * otherwise `UNREACHABLE` (could not connect) or `SESSION_GONE` (the session ended).
  */
 export class ConnectionError extends LockError {
   override readonly name: string = "ConnectionError";
+  /** @internal Why the connection failed, without the message prefix, for use in other messages. */
+  declare readonly detail?: string;
 
-  /** @internal Errors are made by the client. */
-  constructor(message: string, { code = "SESSION_GONE", cause }: { code?: ErrorCode; cause?: unknown } = {}) {
+  /** @internal */
+  constructor(
+    message: string,
+    { code = "SESSION_GONE", cause, detail }: { code?: ErrorCode; cause?: unknown; detail?: string } = {},
+  ) {
     super({ code, message, cause });
+    if (detail !== undefined) this.detail = detail;
   }
 }
 
 const LOSS_TEXTS: { readonly [R in LossReason]: string } = {
-  store: "the store lost it",
+  store: "the store no longer guarantees it",
   broken: "an administrator broke it",
-  expired: "its time to live ran out",
-  "max-hold": "it was held as long as allowed",
+  expired: "its TTL expired",
+  "max-hold": "its maximum hold time was exceeded",
   session: "its session ended",
 };
 
-/** Makes the error for a refusal or a lost connection, with the stack of `call`, an error of the caller. */
+/** Adds a final period, unless the message ends with an embedded message that already has one. */
+export function sentence(message: string): string {
+  return /[.?!]$/.test(message) ? message : `${message}.`;
+}
+
+/** Creates the error for a failed request. The second argument supplies the caller's stack trace. */
 export function errorFrom(body: ErrorBody, { stack = "" }: Error): LockError {
   const error = body instanceof ConnectionError
     ? new ConnectionError(body.message, body)
     : body.code === "TIMEOUT"
     ? new LockTimeoutError(body)
     : new LockError(body);
-  // The first line is the name of the other error: replace it by ours.
+  // The first line of a stack trace holds the name and message, so replace it with the new error's.
   error.stack = `${error}${stack.slice(stack.indexOf("\n"))}`;
   return error;
 }
 
-/** Gives an error the stack of the caller: that of a loss has only a timer, or a socket. */
+/**
+ * Recaptures the stack trace at the call site. A loss is detected in a timer or socket callback, whose stack
+ * does not help the user.
+ */
 export function thrownHere(error: Error): Error {
   (Error as { captureStackTrace?(error: Error): void }).captureStackTrace?.(error);
   return error;

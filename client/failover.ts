@@ -1,22 +1,22 @@
 /**
- * Failover: chooses the server and the session of a client. When the session ends, another one is opened at
- * the next server that answers, and waiting requests are repeated there. A lock that was _held_ is never
- * acquired again: it is lost, and reports it.
+ * Selects the server and session for a client. When a session ends, the client opens a new session on the
+ * next reachable server and retries pending requests there. Locks that were already held are reported as lost
+ * and are never reacquired automatically.
  *
  * ```text
- * CONNECTED → SEARCHING [onEnded]      its session has ended; its locks are lost
- * CONNECTED → SEARCHING [onDraining]   its server leaves service; the session lives on for its locks
- * CONNECTED → CONNECTED [#resume]      the connection was lost, and the session resumed over another one
- * SEARCHING → CONNECTED [#search]      a server answered
- * SEARCHING → CLOSED    [#search]      no server supports its protocol any more
+ * CONNECTED → SEARCHING [onEnded]      the session ended and its locks are lost
+ * CONNECTED → SEARCHING [onDraining]   the server is draining; the old session keeps its locks
+ * CONNECTED → CONNECTED [#resume]      the connection dropped and the session was resumed
+ * SEARCHING → CONNECTED [#search]      a server accepted a new session
+ * SEARCHING → CLOSED    [#search]      no server supports this protocol version any more
  * CONNECTED, SEARCHING → CLOSED [close]
  * ```
  *
- * - CONNECTED: requests go to the current session. While that is being resumed, requests for locks wait for
- *   it, and all others at most `connectTimeoutMs`.
- * - SEARCHING: requests wait for the next one, at most `connectTimeoutMs`; the servers are tried one after
- *   the other, with exponential backoff between the rounds. While one is silent, the next is tried beside it.
- * - CLOSED: requests are rejected; no timer, no connection.
+ * - CONNECTED: requests use the current session. During a resume, lock requests wait for the outcome and
+ *   other requests wait up to `connectTimeoutMs`.
+ * - SEARCHING: requests wait up to `connectTimeoutMs` for a new session. Servers are tried in order, with
+ *   exponential backoff between rounds. If a server is slow to respond, the next is tried in parallel.
+ * - CLOSED: requests are rejected, and no timers or connections remain.
  *
  * @module
  */
@@ -24,43 +24,40 @@ import { abortingWith, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { BROKEN } from "./connection.ts";
-import { ConnectionError, LockError } from "./errors.ts";
+import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
-import { type ErrorCode, isErrorCode, SESSION_UNKNOWN } from "./protocol/codes.ts";
+import { type ErrorCode, isErrorCode } from "./protocol/codes.ts";
 import type { HelloAnswer } from "./protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
 import type { OpenTransport } from "./transport/transport.ts";
 import { StatusBoard, type WatchListener } from "./watch.ts";
 
-/** Shortest time for another round, in milliseconds. */
+/** Minimum remaining time that justifies another round of connection attempts. */
 export const ROUND_MS_MIN = 100;
-/** From this delay of a timer on, the program counts as having been busy, in milliseconds. */
+/** A timer that fires this late indicates that the event loop was blocked. */
 const LATE_MS = 100;
-/** Longest delay after the first round, and longest delay at all, in milliseconds. */
+/** Upper bounds for the first backoff delay and for all later delays. */
 const BACKOFF_MS_FIRST = 100;
 export const BACKOFF_MS_MAX = 5_000;
-/** The longest delay while a session waits to be resumed: its locks are at stake. */
+/** Backoff cap during a resume. It is lower than usual because held locks are about to expire. */
 const RESUME_MS_MAX = 1_000;
 /**
- * How long a server may be silent before the next one is tried beside it, and the last one before all are
- * tried again, in milliseconds. A resume gives each the longer time: a new hello ends the one before.
+ * How long to wait for a server before trying the next in parallel, and for the last server before starting a
+ * new round. A resume may give each server the longer time, because a new hello cancels the previous hello.
  */
 export const NEXT_MS = 1_000;
 const ROUND_MS = 5_000;
 /**
- * How long an attempt then goes on, in milliseconds: each look-up of a name takes 5 s when the first name
- * server is dead, or 20 s at worst.
+ * How long a slow attempt continues in the background. With a dead name server, each DNS lookup takes 5 to 20
+ * s.
  */
 const BESIDE_MS = 20_000;
-/** How long a daemon of a cluster tries to record a request before it refuses that, in milliseconds. */
+/** How long a clustered daemon tries to write a request to etcd before rejecting the request. */
 const RECORD_MS = 5_000;
-/**
- * Whether this is a browser. It begins no WebSocket handshake while an earlier one with that server is
- * unanswered (RFC 6455, 4.1).
- */
+/** Browsers allow only one pending WebSocket handshake per server (RFC 6455, 4.1). */
 const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
-/** Why a search is over, and with it the other attempts. No caller sees it. */
+/** Internal abort reason that cancels the remaining attempts once one has succeeded. */
 const FOUND = new ConnectionError(BROKEN);
 
 export interface FailoverOptions {
@@ -70,11 +67,11 @@ export interface FailoverOptions {
   readonly clock: Clock;
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
-  /** What each session tells its server about the client. */
+  /** Client details sent in the hello of each session. */
   readonly introduction: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
-  /** Time limit for all servers together to answer, in milliseconds. */
+  /** Total connection timeout across all servers. */
   readonly connectTimeoutMs: number;
-  /** False: the client ends with its first session. */
+  /** If false, the client closes when its first session ends. */
   readonly reconnect: boolean;
   /** Called when the client was closed and all its connections have ended. */
   readonly onClosed: () => void;
@@ -84,48 +81,51 @@ export interface SessionWait {
   /** Time limit in milliseconds; at most `connectTimeoutMs`. */
   readonly limitMs?: number;
   readonly signal?: AbortSignal | undefined;
-  /** Place among the waiting callers; last by default. See {@link Failover.nextTurn}. */
+  /** Position among the waiting callers. Defaults to last. See {@link Failover.nextTurn}. */
   readonly turn?: number;
 }
 
-/** A session that has not ended, and its server. */
+/** A live session and its server. */
 interface Entry {
   readonly session: Session;
   address: URL;
-  /** When its connection was opened. */
+  /** When the current connection was opened. */
   sinceMs: number;
-  /** The servers that may still read a hello for it: one that was paused can take it at a later restart. */
+  /**
+   * Servers with an unanswered resume request. A paused server may process the request much later, and take
+   * over the session when its current daemon restarts.
+   */
   readonly asked: Set<URL>;
 }
 
-/** Why each server could not be reached, or refused the client. */
+/** The latest connection error for each server. */
 type Failures = Map<URL, ConnectionError>;
 
-/** The attempts of a search whose transports are not open yet. */
+/** Connection attempts that are still opening their transport. */
 type Opening = Map<URL, AbortController>;
 
-/** Where a session may be while it is resumed. */
+/** Tracks which servers might own a session during a resume. */
 interface Doubt {
-  /** The servers that were asked for it, and may have taken it. */
+  /** Servers that received a resume request and may have taken over the session. */
   readonly mayHave: Set<URL>;
-  /** Whether its own server has said that it does not know it. */
+  /** Whether the session's previous server has responded with `SESSION_GONE`. */
   isGoneAtHome: boolean;
 }
 
 interface Waiter {
   readonly turn: number;
-  /** Undefined: there is none in time, or the client was closed. */
+  /** Receives undefined on timeout or when the client closes. */
   resolve(session: Session | undefined): void;
   reject(reason: unknown): void;
 }
 
-/** A watch that continues in the next session when its own has ended. */
+/** A watch that is restarted in each new session. */
 interface StandingWatch {
   readonly prefix: string;
   readonly listener: WatchListener;
-  /** The session in which it runs, or is being started. */
+  /** The session in which the watch is running or starting. */
   session: Session;
-  /** Its id in that session; undefined until it has started. */
+  /** The watch id in that session, once the server has confirmed the watch. */
   id: number | undefined;
 }
 
@@ -139,14 +139,14 @@ export class Failover implements SessionEvents {
   readonly #watches = new Set<StandingWatch>();
   readonly #tasks = new Set<Promise<void>>();
   readonly #closing = new AbortController();
-  /** Aborted when the program closes the client. */
+  /** Aborted when the application calls `close`. */
   readonly #quitting = new AbortController();
   #current: Entry | undefined;
-  /** The current session, or the last one. */
+  /** The most recent session, even if it has ended. */
   #last: Session | undefined;
   /** Index of the server to try first. */
   #next = 0;
-  /** Number of failed rounds since a connection lasted. */
+  /** Failed rounds since the last stable connection. Determines the backoff delay. */
   #rounds = 0;
   #turns = 0;
   /** Why the last round of the search failed. */
@@ -155,7 +155,7 @@ export class Failover implements SessionEvents {
   #shutting: Promise<void> | undefined;
   #resolveClosed!: (error: ConnectionError | null) => void;
 
-  /** Resolves when the client is closed: to null if by its program, else to the reason. Never rejects. */
+  /** Resolves to null after `close`, or to the error that shut the client down. Never rejects. */
   readonly closed: Promise<ConnectionError | null> = new Promise((resolve) => this.#resolveClosed = resolve);
 
   private constructor(options: FailoverOptions) {
@@ -164,10 +164,10 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Opens the first session, at the first server that accepts it, within `connectTimeoutMs`.
+   * Opens the initial session on the first server that accepts the client.
    *
-   * @throws {ConnectionError} when none accepts it.
-   * @throws the reason of `signal`.
+   * @throws {ConnectionError} if no server accepts the client within `connectTimeoutMs`.
+   * @throws `signal.reason` if `signal` aborts.
    */
   static async open(options: FailoverOptions, signal: AbortSignal): Promise<Failover> {
     const failover = new Failover(options);
@@ -175,45 +175,46 @@ export class Failover implements SessionEvents {
     const untilMs = options.clock.now() + options.connectTimeoutMs;
     try {
       await failover.#search(search, untilMs);
-      // If that session has ended at once, the next one is on its way.
+      // The session may have ended immediately. In that case, wait for its replacement.
       await failover.session({ limitMs: untilMs - options.clock.now(), signal });
       return failover;
     } catch (error) {
       search.abort();
       await failover.close();
       if (error === signal.reason) throw error;
-      // Made here, so that its stack has the caller.
+      // Recreate the error so that its stack trace includes the caller.
       throw error instanceof ConnectionError ? new ConnectionError(error.message, error) : error;
     }
   }
 
-  /** The server's answer when the current session, or the last one, was opened or resumed. */
+  /** The hello response of the most recent session. */
   get hello(): HelloAnswer {
     return this.#last!.hello;
   }
 
-  /** The time by the server's clock, in milliseconds since 1970; undefined: the server does not tell. */
+  /** Estimated server time in Unix milliseconds, or undefined if the server does not report its time. */
   get serverMs(): number | undefined {
     return this.#last!.serverMs;
   }
 
-  /** The session for new requests; undefined when there is none now. */
+  /** The session for new requests, or undefined while searching. */
   get current(): Session | undefined {
-    // Ends a session whose time ran out during a stall: the server would grant it what nobody gets.
+    // Expire the session if its lease ran out during a stall. Otherwise the server would grant it locks that
+    // no caller receives.
     this.#current?.session.remainingMs();
     return this.#current?.session;
   }
 
-  /** All sessions that have not ended: the current one, and earlier ones that still hold locks. */
+  /** All live sessions: the current session, and earlier sessions that still hold locks. */
   get sessions(): readonly Session[] {
     return [...this.#entries.keys()];
   }
 
   /**
-   * Waits for the session for new requests. Check {@link current} first where the order of requests matters.
+   * Waits for a usable session. If request order matters, check {@link current} first to avoid an `await`.
    *
-   * @throws {ConnectionError} when there is none in time.
-   * @throws the reason of `signal`.
+   * @throws {ConnectionError} on timeout.
+   * @throws `signal.reason` if `signal` aborts.
    */
   async session({ limitMs = Infinity, signal, turn = Infinity }: SessionWait = {}): Promise<Session> {
     signal?.throwIfAborted();
@@ -236,14 +237,14 @@ export class Failover implements SessionEvents {
     }
   }
 
-  /** Returns a number above all earlier ones, so that the first caller is served first in every session. */
+  /** Returns the next sequence number, which keeps requests in call order when they move to a new session. */
   nextTurn(): number {
     return ++this.#turns;
   }
 
   /**
-   * Calls `giveUp` when `session` has no connection after `connectTimeoutMs`, or after a multiple of it.
-   * Returns the function that prevents that.
+   * Checks `session` every `connectTimeoutMs` and calls `giveUp` if it is disconnected. Returns a cancel
+   * function.
    */
   whileAway(session: Session, giveUp: (error: ConnectionError) => void): () => void {
     const ms = this.#options.connectTimeoutMs;
@@ -254,19 +255,21 @@ export class Failover implements SessionEvents {
     return () => cancel();
   }
 
-  /** Whether requests that ended with `session` may be repeated in another one. */
+  /** Whether the client has moved on from `session`, so that its failed requests can be retried elsewhere. */
   hasLeft(session: Session): boolean {
     return this.#options.reconnect && this.#end === undefined && this.current !== session;
   }
 
-  /** Starts a watch; rejected when its session refuses it or ends first. */
+  /**
+   * Starts a watch and returns its stop function. Rejects if the server refuses it or the session ends first.
+   */
   async watch(prefix: string, listener: WatchListener): Promise<() => void> {
     const session = this.current ?? await this.session();
     const watch: StandingWatch = { prefix, listener, session, id: undefined };
     this.#watches.add(watch);
     try {
       const id = await session.watch(prefix, listener);
-      // The watch may have moved before its answer arrived.
+      // The watch may have moved to a new session before the response arrived.
       if (watch.session === session) watch.id = id;
     } catch (error) {
       if (watch.session === session) {
@@ -286,10 +289,9 @@ export class Failover implements SessionEvents {
    */
   close(): Promise<void> {
     this.#quitting.abort();
-    return this.#shut(new ConnectionError("Cannot go on with the session: the client was closed"), null);
+    return this.#shut(new ConnectionError("Session ended: the client was closed."), null);
   }
 
-  /** Called by sessions alone. */
   onDetached(session: Session, error: ConnectionError): void {
     const entry = this.#entries.get(session);
     if (entry === undefined || this.#end !== undefined) return;
@@ -298,7 +300,6 @@ export class Failover implements SessionEvents {
     this.#run(this.#resume(entry, search).finally(() => search.abort()));
   }
 
-  /** Called by sessions alone. */
   onDraining(session: Session, closesInMs: number): void {
     const entry = this.#entries.get(session);
     if (entry === undefined || this.#end !== undefined) return;
@@ -306,14 +307,13 @@ export class Failover implements SessionEvents {
     if (entry === this.#current && this.#options.reconnect) this.#leave(entry);
   }
 
-  /** Called by sessions alone. */
   onEnded(session: Session, error: ConnectionError): void {
     const entry = this.#entries.get(session);
     this.#entries.delete(session);
     if (entry === undefined || this.#end !== undefined) return;
     if (session.isConnected) {
-      // Only its lease is over, as when this program stood still: the server would keep its locks for the
-      // grace. Their holders get time to stop first, unless the program closes the client.
+      // The lease expired locally (after a stall, for example), but the server would keep the locks for the
+      // grace period. End the session there too, after giving holders time to stop. `close` skips that delay.
       const rest = pause(this.clock, STOP_MS_MAX, this.#quitting.signal);
       this.#run(rest.then(() => session.close(error)));
     }
@@ -322,12 +322,11 @@ export class Failover implements SessionEvents {
     if (entry === this.#current) this.#leave(entry);
   }
 
-  /** Called by sessions alone. */
   onReleaseFailed({ name }: Lock, error: LockError): void {
     this.status.tell({ type: "release-failed", name, error });
   }
 
-  /** Leaves the current session, and searches for the next one, first at the other servers. */
+  /** Stops using the current session and searches for a new one, starting with the next server. */
   #leave({ address }: Entry): void {
     const { servers } = this.#options;
     this.#next = (servers.indexOf(address) + 1) % servers.length;
@@ -349,9 +348,9 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Tries the servers until one of them accepts this client. Later ends of that session start a new search.
+   * Tries the servers in rounds until one accepts a new session.
    *
-   * @throws {ConnectionError} when trying again is useless, or `untilMs` has passed.
+   * @throws {ConnectionError} if every server failed permanently, or `untilMs` has passed.
    */
   async #search(search: AbortController, untilMs: number = Infinity): Promise<void> {
     const { servers, connectTimeoutMs } = this.#options;
@@ -388,8 +387,8 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Opens a session at a server, and makes it the current one. `needsStore`: unless the server does not reach
-   * its store, which another one may ([P-106]).
+   * Opens a session and makes it current. With `needsStore`, skips a server whose store is unavailable, since
+   * another server may be healthy ([P-106]).
    */
   async #enter(
     { address, search, needsStore }: {
@@ -405,7 +404,7 @@ export class Failover implements SessionEvents {
     if (signal.aborted || (needsStore && session.hello.storeAway)) {
       this.#run(session.close(FOUND));
       signal.throwIfAborted();
-      throw new ConnectionError("it does not reach its store", { code: "STORE_UNAVAILABLE" });
+      throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
     }
     search.abort(FOUND);
     const entry = { session, address, sinceMs: this.clock.now(), asked: new Set<URL>() };
@@ -416,41 +415,44 @@ export class Failover implements SessionEvents {
     this.#failure = undefined;
     const waiters = [...this.#waiters].sort((one, other) => one.turn < other.turn ? -1 : 1);
     for (const waiter of waiters) waiter.resolve(session);
-    // The session may have ended before it had an entry here.
+    // Replay state changes that occurred before the session was registered in `#entries`.
     if (session.end !== undefined) this.onEnded(session, session.end);
     else if (session.isDraining) this.onDraining(session, 0);
     else if (!session.isConnected) {
-      this.onDetached(session, new ConnectionError(BROKEN));
+      this.onDetached(session, new ConnectionError(`${BROKEN}.`));
     }
   }
 
   /**
-   * Tries the servers until a session without a connection is resumed or has ended: its grace is over, or a
-   * server said that it is gone. In a cluster every daemon can resume it.
+   * Tries to resume a detached session until that succeeds, the grace period expires, or a server confirms
+   * that the session is gone. In a cluster, any daemon can resume a session.
    */
   async #resume(entry: Entry, search: AbortController): Promise<void> {
     const { session, address: home } = entry;
     const { servers, reconnect } = this.#options;
     const isCluster = session.hello.guarantee === "quorum";
     const others = servers.filter((address) => address !== home);
-    // Another daemon of a directory continues the session only once this one has ended.
+    // With the directory store, another daemon can take over only after the home daemon exits, so try home
+    // first.
     const places = isCluster && session.wasSilent ? [...others, home] : [home, ...others];
-    // Until the first request is recorded, others may not know the session. It would get that lock later.
+    // Other daemons may not know the session until its first request is written to etcd. Giving up before
+    // then could leave a lock granted to an abandoned session.
     const knownMs = this.clock.now() + (session.locks.size === 0 && !session.isIdle ? RECORD_MS : 0);
     const rounds = this.#rounds;
-    // A lock may have less time than its session: pauses leave it some more attempts.
+    // A lock's TTL may be shorter than the grace period, so cap the delay to fit several attempts into it.
     const delayMs = (round: number) =>
       Math.min(this.#delayMs(round), RESUME_MS_MAX, Math.max(session.locks.remainingMs() / 4, ROUND_MS_MIN));
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
     const doubt: Doubt = { mayHave: new Set(entry.asked), isGoneAtHome: false };
-    // A cluster may only be slow, and each hello ends the one before: so the next one has more time.
+    // Each hello cancels the previous one. Double the timeout after an unanswered hello so a slow cluster can
+    // finish.
     let slowMs = 0;
     for (let round = rounds;; round++) {
       for (const address of places) {
         if (session.end !== undefined) return;
-        // Leaves time for a second round. When all have stood still, an answer takes a while.
+        // Reserve time for a second round, but allow for slow responses after all servers have stalled.
         const leftMs = session.remainingMs();
         const shareMs = Math.min(Math.max(leftMs / (places.length + 1), NEXT_MS), ROUND_MS);
         const aloneMs = Math.max(shareMs, Math.min(slowMs, leftMs * 2 / 3));
@@ -473,8 +475,9 @@ export class Failover implements SessionEvents {
         }
       }
       const error = together(failures);
-      // An idle session loses nothing, and the next one may be opened at another server. But a cluster may
-      // still have what a daemon has refused: only a resume finds that out ([P-15] of `docs/internals/protocol.md`).
+      // An idle session has nothing to lose, so replace it with a new session on any server. A cluster is the
+      // exception: etcd may have stored a request that the daemon rejected, and only a resume reveals that
+      // ([P-15]).
       if (reconnect && session.isIdle && !isCluster) session.over(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
@@ -482,8 +485,8 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Resumes a session at one server, or ends it if that says with authority that it is gone. From `knownMs`
-   * on, all of a cluster know the session.
+   * Tries to resume a session on one server, and ends the session on an authoritative `SESSION_GONE`. After
+   * `knownMs`, every daemon in a cluster is authoritative.
    */
   async #resumeAt(
     { session, address: home, asked }: Entry,
@@ -504,16 +507,17 @@ export class Failover implements SessionEvents {
       const failure = refusal(address, error);
       if (failure.code === "STORE_UNAVAILABLE") mayHave.add(address);
       if (failure.code !== "SESSION_GONE") throw error;
-      const { message } = error as Error;
+      const { message, sessionUnknown } = error as LockError;
       asked.delete(address);
       mayHave.delete(address);
-      // Another daemon of a directory may have taken it, and its answer was late or lost.
+      // Another daemon on the same directory may have taken over the session without its response reaching
+      // us.
       const isFinal = session.hello.guarantee === "quorum"
         ? address === home || this.clock.now() >= knownMs
-        : address === home && !(mayHave.size > 0 && message.startsWith(SESSION_UNKNOWN));
+        : address === home && !(mayHave.size > 0 && sessionUnknown);
       if (isFinal) session.over(failure, message);
       if (address === home) {
-        // It may have been kicked before a restart: from now on, silence is no reason to wait.
+        // The session may have been kicked before a restart, so stop waiting for unresponsive servers.
         doubt.isGoneAtHome = true;
         mayHave.clear();
       }
@@ -522,11 +526,11 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Opens a transport to a server, and runs `work` with it, which aborts the search with {@link FOUND} when
-   * it succeeds. After `aloneMs` the attempt goes on beside the next one: what is slow now would be so again.
-   * Its failure is noted in `failures`, also when it comes that late.
+   * Dials a server and runs `work`, which must abort the search with {@link FOUND} on success. After
+   * `headStartMs` this method rejects, but the attempt continues in the background, because a retry would be
+   * just as slow. Late errors are still recorded in `failures`.
    *
-   * @throws {ConnectionError} with the address, when the attempt failed, was refused or goes on.
+   * @throws {ConnectionError} if the attempt failed or is still pending after `headStartMs`.
    * @throws the reason why the search was aborted.
    */
   async #attempt(
@@ -542,7 +546,7 @@ export class Failover implements SessionEvents {
     search.signal.throwIfAborted();
     const controller = abortingWith(search.signal);
     const { signal } = controller;
-    // What the last attempt found says more than the silence of one that is cut short.
+    // Keep the previous error if this attempt is too short for a timeout to be informative.
     if (aloneMs >= NEXT_MS) failures.delete(address);
     const fail = (failure: ConnectionError) => {
       if (failure.code !== "UNREACHABLE" || !failures.has(address)) failures.set(address, failure);
@@ -551,8 +555,8 @@ export class Failover implements SessionEvents {
     let stop = () => {};
     const silence = new Promise<never>((_resolve, reject) =>
       stop = this.#afterSilence(aloneMs, () => {
-        const why = `no answer within ${Math.round(aloneMs)} ms`;
-        const message = `Cannot connect to ${shownAddress(address)}: ${why}`;
+        const why = `no response within ${Math.round(aloneMs)} ms`;
+        const message = `Cannot connect to ${shownAddress(address)}: ${why}.`;
         reject(fail(new ConnectionError(message, { code: "UNREACHABLE" })));
       })
     );
@@ -573,8 +577,8 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Calls `giveUp` after `ms`; returns the function that prevents that. If the timer is late, the program was
-   * too busy to hear an answer: then the server has one more second.
+   * Calls `giveUp` after `ms` and returns a cancel function. A late timer means that the event loop was
+   * blocked and a response may be unread, so the timeout is then extended by one second.
    */
   #afterSilence(ms: number, giveUp: () => void): () => void {
     const lateMs = this.clock.now() + ms + LATE_MS;
@@ -590,7 +594,7 @@ export class Failover implements SessionEvents {
     if (before === session) return;
     watch.session = session;
     watch.id = undefined;
-    // The session of a draining server may live on for its locks.
+    // The old session may still be open if its server is draining.
     if (idBefore !== undefined) before.unwatch(idBefore);
     try {
       const id = await session.watch(
@@ -608,7 +612,7 @@ export class Failover implements SessionEvents {
     }
   }
 
-  /** Ends everything; `reason` is what the program is told. */
+  /** Shuts the client down once. Requests fail with `error`, and `closed` resolves to `reason`. */
   #shut(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
     return this.#shutting ??= this.#shutDown(error, reason);
   }
@@ -630,7 +634,7 @@ export class Failover implements SessionEvents {
   /** Runs a background task, which {@link close} waits for. */
   #run(task: Promise<void>): void {
     const watched = task.catch((cause: unknown) => {
-      const message = "Cannot go on: the client broke a rule of its own";
+      const message = "Internal client error. See the cause for details.";
       const error = new ConnectionError(message, { code: "INTERNAL", cause });
       void this.#shut(error, error);
     }).finally(() => this.#tasks.delete(watched));
@@ -647,7 +651,7 @@ export class Failover implements SessionEvents {
     await this.#rest(delayMs, signal);
   }
 
-  /** Waits before the next round: about a second at most when requests wait for it. */
+  /** Sleeps between rounds, but wakes within a second if a request is waiting for a session. */
   async #rest(delayMs: number, signal: AbortSignal): Promise<void> {
     for (let leftMs = delayMs; leftMs > 0; leftMs -= RESUME_MS_MAX) {
       await pause(this.clock, Math.min(leftMs, RESUME_MS_MAX), signal);
@@ -661,24 +665,24 @@ export class Failover implements SessionEvents {
   }
 
   #tellDisconnected(entry: Entry, error: ConnectionError, resumable: boolean): void {
-    // Short-lived connections are opened again with backoff, like failed ones.
+    // Count a short-lived connection as a failure, so that a flapping server also triggers backoff.
     this.#rounds = this.clock.now() - entry.sinceMs >= BACKOFF_MS_MAX ? 0 : this.#rounds + 1;
     this.status.tell({ type: "disconnected", ...placeOf(entry), error, resumable });
   }
 
-  /** Returns why there is no session. Call it where the stack has the caller of the client. */
+  /** Creates the "no session" error. Call it on the request path so the stack trace includes the caller. */
   #unreachable(ms: number): ConnectionError {
     if (this.#end !== undefined) return new ConnectionError(this.#end.message, this.#end);
     const { code = "UNREACHABLE", message } = this.#failure ?? {};
-    const why = message === undefined ? "" : `: ${message}`;
-    const told = `Cannot reach a server: no answer within ${Math.round(ms)} ms${why}`;
+    const why = message === undefined ? "" : ` ${message}`;
+    const told = `No server was available within ${Math.round(ms)} ms.${why}`;
     return new ConnectionError(told, { code, cause: this.#failure });
   }
 }
 
 /**
- * Returns the backoff after `round` failed rounds, in milliseconds; 0 for the first one. It grows, and
- * differs between the clients of a server that went away. `random` is a number from 0 to 1.
+ * Returns the exponential backoff in milliseconds for a zero-based `round`. `random` (0 to 1) adds jitter, so
+ * that the clients of a failed server do not all reconnect together.
  *
  * Source: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015. Half of each delay is
  * fixed, so that no client retries at once.
@@ -710,13 +714,13 @@ export async function pause(clock: Clock, ms: number, signal: AbortSignal | unde
   });
 }
 
-/** Opens a transport, and ends the earlier attempt that still opens one to that address. */
+/** Wraps `open` to abort any pending handshake with the same address, which would block it in a browser. */
 function replacing(
   open: OpenTransport,
   { opening, address, controller }: { opening: Opening; address: URL; controller: AbortController },
 ): OpenTransport {
   return async (events) => {
-    // In this order, the look-up of the host's name can go on.
+    // Start the new attempt before aborting the old one, so that the browser's DNS lookup continues.
     const transport = open(events);
     opening.get(address)?.abort();
     opening.set(address, controller);
@@ -726,17 +730,17 @@ function replacing(
   };
 }
 
-/** Returns what status events say about a session. */
+/** Returns the fields that identify a session in status events. */
 function placeOf({ address, session }: Entry): { readonly server: string; readonly session: string } {
   return { server: shownAddress(address), session: session.hello.session };
 }
 
-/** Formats an address for people and logs: without its query, which may hold secrets. */
+/** Formats an address for display. Omits the query string, which may contain secrets. */
 export function shownAddress({ protocol, host, pathname }: URL): string {
   return `${protocol}//${host}${pathname}`;
 }
 
-/** Codes that a server, or this runtime, would give again at every attempt. */
+/** Error codes for which retrying the connection cannot help. */
 export const LASTING_CODES: ReadonlySet<ErrorCode> = new Set([
   "UNSUPPORTED",
   "UNAUTHENTICATED",
@@ -745,25 +749,26 @@ export const LASTING_CODES: ReadonlySet<ErrorCode> = new Set([
 ]);
 
 /**
- * Whether trying again is useless. A client that was accepted before (`wasIn`) keeps trying: its access key
- * may be in renewal, or a proxy answers while the server is away. Only the server itself can say that it no
- * longer supports the protocol.
+ * Whether a connection error is permanent. A client that has connected before keeps retrying, because its
+ * access key may be mid-rotation or a proxy may be responding during an outage. For such a client, only
+ * `UNSUPPORTED` from the server itself is permanent.
  */
 function isLasting({ code, cause }: ConnectionError, wasIn: boolean): boolean {
   if (!wasIn) return LASTING_CODES.has(code);
   return code === "UNSUPPORTED" && cause instanceof LockError && !(cause instanceof ConnectionError);
 }
 
-/** Makes the error of a failed attempt; its cause is what happened. */
+/** Wraps the error of a failed connection attempt with the server address. */
 export function refusal(address: URL, error: unknown): ConnectionError {
-  // The program's function for the access key may throw anything.
+  // The application's `accessKey` callback can throw any value.
   const { code, name, message = String(error) } = Object(error);
-  // An attempt on several IP addresses of one name fails with an error that has a code but no text.
-  const why = String(message || (code ?? name)).replace(`${BROKEN}: `, "");
-  // The connection ended before there was a session, and the server gave no reason.
+  const detail = error instanceof ConnectionError ? error.detail : undefined;
+  // If all IP addresses of a host fail, the error has a code but an empty message.
+  const why = sentence(detail ?? String(message || (code ?? name)));
+  // The server closed the connection during the handshake without sending an error.
   const isSilent = error instanceof ConnectionError && code === "SESSION_GONE";
   const advice = isSilent && address.protocol === "distrilock:"
-    ? "; if it speaks TLS, want distrilocks://"
+    ? " Use distrilocks:// if the server requires TLS."
     : "";
   return new ConnectionError(`Cannot connect to ${shownAddress(address)}: ${why}${advice}`, {
     code: isErrorCode(code) && !isSilent ? code : "UNREACHABLE",
@@ -771,9 +776,9 @@ export function refusal(address: URL, error: unknown): ConnectionError {
   });
 }
 
-/** Combines the failures into one error, with the code and the cause of the first server that answered. */
+/** Combines per-server errors. The code and cause come from the first server that responded. */
 function together(failures: Failures): ConnectionError {
   const all = [...failures.values()];
   const telling = all.find(({ code }) => code !== "UNREACHABLE") ?? all[0];
-  return new ConnectionError(all.map(({ message }) => message).join("; "), telling);
+  return new ConnectionError(all.map(({ message }) => message).join(" "), telling);
 }

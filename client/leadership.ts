@@ -1,6 +1,6 @@
 /**
- * Leadership: of all candidates for a name, the one that holds its lock leads. The others wait for it, first
- * in, first out.
+ * Leader election. The candidate that holds the exclusive lock on a name is the leader, and the other
+ * candidates wait in FIFO order.
  *
  * ```text
  * CAMPAIGNING → LEADING      [lead]  the lock was granted
@@ -8,9 +8,9 @@
  * CAMPAIGNING, LEADING → ENDED       the signal was aborted, the client was closed, or the body failed
  * ```
  *
- * What a leader tells others, such as its address, is the `reason` of its lock. So it arrives together with
- * the news of the grant. The value block of the name is for the next holder: it is set after the grant, and
- * at first still has the text of the previous leader.
+ * The leader publishes its value (such as its address) in the lock's `reason`, so observers see it atomically
+ * with the grant. A stored lock value would not work: it can be set only after the grant, so it would briefly
+ * show the previous leader's value.
  *
  * Sources: etcd, `client/v3/concurrency/election.go`; Kubernetes, `client-go/tools/leaderelection`.
  *
@@ -26,15 +26,15 @@ import type { ErrorCode } from "./protocol/codes.ts";
 import type { ClientProfile, EventName, Guarantee, NameReport } from "./protocol/messages.ts";
 import type { Watch, WatchOptions } from "./watch.ts";
 
-/** Options of {@link lead}. */
+/** Options for {@link lead}. */
 export interface LeadOptions
   extends Pick<AcquireOptions, "labels" | "owner" | "ttl" | "maxHold" | "onYield" | "onExpiring"> {
   /**
-   * What {@link leader} tells others of this leader, such as its address: at most 256 bytes. It is the
-   * `reason` of the lock. Default: the `reason` of the client.
+   * A value for observers of {@link leader}, such as this leader's address. At most 256 bytes. Stored as the
+   * lock's `reason`, and defaults to the client's `reason`.
    */
   readonly value?: string | undefined;
-  /** Ends the campaign. During a term it aborts the signal of the term, and the campaign ends with `body`. */
+  /** Leaves the election. During a term, aborts `term.signal` and waits for `body` to settle. */
   readonly signal?: AbortSignal | undefined;
 }
 
@@ -50,12 +50,12 @@ export const LEAD_OPTIONS = [
   "onExpiring",
 ] as const;
 
-/** The time for which a candidate leads. */
+/** One uninterrupted period of leadership. */
 export interface Term {
-  /** Aborts when the lock is lost, as `lock.signal` does, or released; and when the campaign has to end. */
+  /** Aborts when the lock is lost or released, or when the candidate leaves the election. */
   readonly signal: AbortSignal;
   /**
-   * The fencing token: greater than that of every earlier leader. What the leader writes to should check it.
+   * A fencing token greater than that of every previous leader. Send it with writes to protected resources.
    */
   readonly token: number;
   readonly lock: Lock;
@@ -64,10 +64,13 @@ export interface Term {
 /** Runs while the candidate leads. */
 export type TermBody = (term: Term) => unknown;
 
-/** Shortest time from one term to the next campaign, in milliseconds: a body may return at once. */
+/**
+ * Minimum time from the start of a term to the next campaign. Prevents a busy loop if `body` returns
+ * immediately.
+ */
 const TERM_MS_MIN = 1_000;
 
-/** Codes of a refusal that the next request would get, too. */
+/** Acquire errors for which retrying cannot help. */
 const LASTING_CODES: ReadonlySet<ErrorCode> = new Set(["BAD_REQUEST", "DENIED", "UNSUPPORTED", "DEADLOCK"]);
 
 /** The part of `Client` that elections use. */
@@ -109,7 +112,9 @@ export async function lead(
 
 const CLOSED = new WeakMap<ElectionClient, AbortSignal>();
 
-/** Returns a signal that aborts with the result of `client.closed`. A promise would keep all listeners. */
+/**
+ * Exposes `client.closed` as a signal. Promise callbacks cannot be removed, so they would leak per campaign.
+ */
 function closedSignal(client: ElectionClient): AbortSignal {
   if (!CLOSED.has(client)) {
     const controller = new AbortController();
@@ -119,7 +124,7 @@ function closedSignal(client: ElectionClient): AbortSignal {
   return CLOSED.get(client)!;
 }
 
-/** Waits for the lock, also while no server can grant it. Resolves to undefined when `signal` aborts. */
+/** Waits for the lock, retrying through outages. Resolves to undefined if `signal` aborts. */
 async function campaign(
   client: ElectionClient,
   name: string,
@@ -131,7 +136,7 @@ async function campaign(
       return await client.acquire(name, options);
     } catch (error) {
       if (signal.aborted) break;
-      // Without a session the client itself decides whether trying again is useless, and then it is closed.
+      // Always retry connection errors. If one is permanent, the client closes itself, which aborts `signal`.
       const isPassing = error instanceof LockError && !LASTING_CODES.has(error.code);
       if (!isPassing && !(error instanceof ConnectionError)) throw error;
       await pause(RUNTIME_CLOCK, backoffMs(failures, Math.random()), signal);
@@ -151,22 +156,26 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
   });
   ON_RELEASE.set(lock, () => {
     controller.abort(
-      new LockError({ code: "NOT_HELD", message: `Cannot lead ${lock.name}: it was released` }),
+      new LockError({
+        code: "NOT_HELD",
+        message: `Leadership of "${lock.name}" ended: the lock was released.`,
+      }),
     );
   });
-  // A lock that expired by the clock aborts its signal when it is asked, and this one with it.
+  // Reading `lock.held` checks for expiry, which aborts the lock's signal and therefore the term's.
   checkWhenRead(signal, () => void lock.held);
   try {
     if (!signal.aborted) await body({ signal, token: lock.token, lock });
   } catch (error) {
-    // After the end of a term, an error is how its work stopped. But a body may fail after its own release.
+    // Errors are expected once the term is aborted. But if `body` released the lock itself, report real
+    // failures.
     const isAbort = signal.aborted && (error === signal.reason || Object(error).name === "AbortError");
     if (!isAbort && !lock.signal.aborted && !ending.aborted) throw error;
   } finally {
     ON_RELEASE.delete(lock);
     for (const each of unlisten) each();
     const released = lock[Symbol.asyncDispose]();
-    // After an abort, a server that is away is told when it is back.
+    // After an abort, wait only briefly. If the server is unreachable, the release is sent on reconnect.
     if (
       await isSettledFirst(released, ending) ||
       await isSettledFirst(released, AbortSignal.timeout(ANSWER_MS))
@@ -176,23 +185,20 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
 
 /** The leader of a name. */
 export interface Leader {
-  /** The name, host and process id of its client, as far as it told them. */
+  /** The name, host and process id that the leader's client reported. */
   readonly client: ClientProfile;
-  /** When it began to lead, in milliseconds since 1970 by the server's clock. */
+  /** Start of the term, in Unix milliseconds on the server's clock. */
   readonly since: number;
-  /** Its fencing token. */
+  /** The leader's fencing token, if known. */
   readonly token: number | undefined;
-  /** The `value` of {@link lead}: for example its address. */
+  /** The `value` that the leader passed to {@link lead}, such as its address. */
   readonly value: string | undefined;
 }
 
-/**
- * Time between two looks at a name whose lock may be held at another daemon, which tells of no events, in
- * milliseconds.
- */
+/** Polling interval for a leader on another daemon, whose events do not reach this client. */
 const LOOK_MS = 1_000;
 
-/** Events of candidates that do not lead. */
+/** Events that concern only waiters, and so cannot change the leader. */
 const WAITS: ReadonlySet<EventName> = new Set(["waiting", "gave-up"]);
 
 /** See `Client.leader`. */
@@ -207,7 +213,7 @@ export async function* leader(
   let wake = () => {};
   const reading = (async () => {
     for await (const event of watch) {
-      // Other names may begin with this one, and those that wait change nothing.
+      // The watch matches by prefix, so skip other names as well as waiter events.
       if (event.event !== "resync" && (event.name !== name || WAITS.has(event.event))) continue;
       hasNews = true;
       wake();
@@ -220,7 +226,7 @@ export async function* leader(
   try {
     let told: Leader | null | undefined;
     const { signal } = options;
-    // An abort ends the stream also while the server is away.
+    // An abort must end the stream even while the server is unreachable.
     if (await isSettledFirst(watch.ready, signal)) await watch.ready;
     while (!isOver && !signal?.aborted) {
       hasNews = false;
@@ -241,7 +247,7 @@ export async function* leader(
   }
 }
 
-/** Identifies a term, by its token if that is known: `since` depends on a daemon and its clock. */
+/** Returns a comparison key for a term. Prefers the token, because `since` can differ between daemons. */
 function termOf(leader: Leader | null): string {
   return JSON.stringify(leader && { ...leader, since: leader.token ?? leader.since });
 }
@@ -252,7 +258,7 @@ async function leaderNow(client: ElectionClient, name: string): Promise<Leader |
   try {
     report = await client.who(name);
   } catch (error) {
-    // The watch tells of the end of the client.
+    // If the client has closed, the watch reports that error.
     const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
     if (isPassing || error instanceof ConnectionError) return undefined;
     throw error;

@@ -1,10 +1,9 @@
 /**
- * The lease of a lock or of a session, as counted by its holder. It is renewed in time, warns before its end,
- * and expires here before the server may grant the lock to another client.
+ * Client-side tracking of a lock or session lease. Schedules renewals, warns before expiry, and expires
+ * locally before the server can grant the lock to another client.
  *
- * A lease counts from when the request that began it was _sent_: the server begins to count later, so its
- * lease ends later. A margin shortens it, for clocks that run at different speeds and for the holder to stop
- * its work.
+ * The client counts from when it _sent_ the request. The server starts counting later, so its lease also ends
+ * later. A safety margin further allows for clock drift and gives the holder time to stop.
  *
  * @module
  */
@@ -13,24 +12,24 @@ import { LockError } from "./errors.ts";
 import { LIFE_MS_MIN } from "./protocol/limits.ts";
 import type { LossReason } from "./protocol/messages.ts";
 
-/** Share of the lease by which two clocks may differ: each may be wrong by 1 %. */
+/** Fraction of the lease reserved for clock drift. Client and server may each drift by 1%. */
 const DRIFT = 0.02;
-/** Share of the lease that is left for the holder to stop, and its maximum in milliseconds. */
+/** Fraction of the lease reserved for the holder to stop, capped at `STOP_MS_MAX`. */
 const STOP = 0.03;
 export const STOP_MS_MAX = 1_000;
 
-/** How long a lease lasts, and whom it calls. */
+/** Durations and callbacks of a lease. Timestamps are on `clock`. */
 export interface LeaseOptions {
   readonly clock: Clock;
-  /** When the lease began by the clock, or earlier. */
+  /** The time from which the lease is counted. */
   readonly sinceMs: number;
-  /** When it was asked for, if it may have begun before `sinceMs`. */
+  /** When the request was sent, if the lease may have started before `sinceMs`. */
   readonly askedMs?: number;
-  /** Milliseconds from the beginning or the last renewal; absent: the lease needs no renewal. */
+  /** Lifetime from the start or the last renewal. If absent, the lease needs no renewal. */
   readonly ttlMs?: number | undefined;
-  /** Milliseconds from the beginning, renewed or not. */
+  /** Maximum lifetime, regardless of renewals. */
   readonly maxHoldMs?: number | undefined;
-  /** False: the lease is renewed by explicit calls of the program only. */
+  /** Whether to renew automatically. */
   readonly renews: boolean;
   /** Asks the server for a renewal, and calls {@link Lease.renewed}. */
   readonly renew: () => Promise<void>;
@@ -50,17 +49,17 @@ interface Deadline {
   isWarned: boolean;
 }
 
-/** A requested renewal that is not answered yet. */
+/** The deadline that a pending TTL change would set. */
 export type AskedLife = Deadline;
 
 /** Renews the lease of one lock or one session, until it expires or is stopped. */
 export class Lease {
   readonly #options: LeaseOptions;
   readonly #hold: Deadline | undefined;
-  /** Until when `maxHoldMs` lasts at least. */
+  /** A lower bound on when the server's maximum hold expires. */
   #provenMs: number;
   #life: Deadline | undefined;
-  /** Renewals without an answer. The shortest of them already limits the lease. */
+  /** Pending TTL changes. The server may already have applied them, so the shortest limits the lease. */
   readonly #asked = new Set<AskedLife>();
   #renewalMs = Infinity;
   #isRenewing = false;
@@ -78,45 +77,45 @@ export class Lease {
   }
 
   /**
-   * Returns the milliseconds until the lease expires; `Infinity` when it does not end by itself. When it is
-   * 0, it expires during this call.
+   * Returns the milliseconds until expiry, or `Infinity`. If none remain, expires the lease synchronously.
    */
   remainingMs(): number {
-    // The clock first: the worker goes on renewing while this thread stalls.
+    // Read the clock first. In the other order, a stall between the two reads would hide the worker's latest
+    // renewals.
     const nowMs = this.#options.clock.now();
     this.look();
     const leftMs = Math.min(...this.#deadlines().map(endOf)) - nowMs;
     if (leftMs > 0) return leftMs;
-    // Timers may be late in a busy program.
+    // The expiry timer may not have fired yet if the event loop is busy.
     this.#wake();
     return 0;
   }
 
-  /** The least duration that a renewal gives, in milliseconds; undefined when the program renews. */
+  /** The shortest TTL that an automatic renewal may yield. Undefined if there is no automatic renewal. */
   get renewedLifeMs(): number | undefined {
     const lifeMs = Math.min(this.#life?.lifeMs ?? Infinity, ...[...this.#asked].map((one) => one.lifeMs));
     return this.#options.renews && lifeMs < Infinity ? lifeMs : undefined;
   }
 
-  /** Whether a renewal is due, or on its way. */
+  /** Whether a renewal is due or in flight. */
   get isStale(): boolean {
     this.look();
     return this.#renewalMs <= this.#options.clock.now();
   }
 
-  /** Reads the renewals that the worker made. */
+  /** Applies renewals that the worker thread has completed. */
   look(): void {
     const confirmedMs = this.#options.confirmedMs();
     if (this.#life !== undefined && confirmedMs > this.#life.sinceMs) {
       this.#live(confirmedMs, this.#life.lifeMs);
     }
-    // Whichever of the two the server carries out last, it counts from then.
+    // The new TTL counts from the TTL change or the worker's renewal, whichever the server processes last.
     for (const asked of this.#asked) asked.sinceMs = Math.max(asked.sinceMs, confirmedMs);
   }
 
-  /** Records that a renewal is sent now. Returns the requested lease, if its duration is new. */
+  /** Records that a renewal is being sent. Returns the pending deadline if the renewal sets a TTL. */
   renewing(ttlMs: number | undefined): AskedLife | undefined {
-    // An invalid duration will not be sent either; a fraction is rounded up.
+    // Ignore a TTL that request validation will reject after rounding it up.
     if (ttlMs === undefined || !(Math.ceil(ttlMs) >= LIFE_MS_MIN)) return undefined;
     const asked = deadline(this.#options.clock.now(), ttlMs, "expired");
     this.#asked.add(asked);
@@ -124,19 +123,20 @@ export class Lease {
     return asked;
   }
 
-  /** Records that the renewal sent at `sentMs` succeeded; `leftMs` is what the server said is left. */
+  /** Records that the renewal sent at `sentMs` succeeded. `leftMs` is the server's `expiresIn`. */
   renewed(sentMs: number, asked?: AskedLife, leftMs: number = Infinity): void {
     this.look();
     if (asked !== undefined) this.#asked.delete(asked);
     this.#cause = undefined;
     const lifeMs = asked?.lifeMs ?? this.#life?.lifeMs;
-    // A renewal that was repeated over another connection may be older than the last successful one.
+    // A renewal that was resent after a resume may predate the last successful renewal.
     const isNews = asked !== undefined || sentMs >= (this.#life?.sinceMs ?? sentMs);
     if (lifeMs !== undefined && isNews) this.#live(Math.max(sentMs, asked?.sinceMs ?? sentMs), lifeMs);
     const hold = this.#hold;
-    // `leftMs` counts from some moment since `sentMs`. Within those bounds the known end stays.
+    // The server measured `leftMs` between `sentMs` and now. Clamp the known deadline to the range this
+    // implies.
     if (leftMs < Infinity) this.#provenMs = Math.max(this.#provenMs, sentMs + leftMs);
-    // The server counts `maxHold` from the grant, whose answer may have been delayed.
+    // The server counts `maxHold` from the grant, and the grant response may have been delayed.
     if (hold !== undefined && leftMs < (lifeMs ?? Infinity)) {
       this.#provenMs = Math.min(this.#provenMs, this.#options.clock.now() + leftMs);
       hold.sinceMs = this.#provenMs - hold.lifeMs;
@@ -150,7 +150,7 @@ export class Lease {
     if (asked !== undefined) this.#asked.delete(asked);
     const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
     const { sinceMs = Infinity, lifeMs = Infinity } = this.#life ?? {};
-    // The server may count the old duration or the new one ([P-43] of `docs/internals/protocol.md`).
+    // The server may or may not have applied the new TTL, so assume the shorter of the two ([P-43]).
     if (isUnsure && asked !== undefined && asked.lifeMs < lifeMs) {
       this.#live(Math.min(asked.sinceMs, sinceMs + lifeMs - asked.lifeMs), asked.lifeMs);
     }
@@ -158,10 +158,7 @@ export class Lease {
     this.#arm();
   }
 
-  /**
-   * The server says that the end is near: renews the lease if the timer for that is late, else warns the
-   * holder, unless it was warned already.
-   */
+  /** Handles an `expiring` push: renews if the renewal timer is late, and otherwise warns the holder once. */
   expiring(): void {
     this.look();
     const [next] = this.#deadlines().sort((one, other) => endOf(one) - endOf(other));
@@ -169,7 +166,7 @@ export class Lease {
     else if (next !== undefined) this.#warn(next);
   }
 
-  /** Renews the lease if that is due: browsers slow the timers of a hidden tab down to one a minute. */
+  /** Renews without waiting for the timer, which browsers throttle to once a minute in hidden tabs. */
   renewIfDue(): void {
     this.look();
     if (!this.#isStopped && this.#isDue()) void this.#renew();
@@ -188,7 +185,7 @@ export class Lease {
     this.#arm();
   }
 
-  /** Replaces the current lease by a new one. */
+  /** Restarts the TTL at `sinceMs`. */
   #live(sinceMs: number, lifeMs: number): void {
     this.#life = deadline(sinceMs, lifeMs, "expired");
     this.#renewalMs = this.#options.renews ? sinceMs + lifeMs / 3 : Infinity;
@@ -210,7 +207,7 @@ export class Lease {
     this.#disarm = clock.after(Math.max(0, dueMs - clock.now()), () => this.#wake());
   }
 
-  /** Warns, renews or expires, as is due now. */
+  /** Performs any expiry, warning or renewal that is due. */
   #wake(): void {
     if (this.#isStopped) return;
     const nowMs = this.#options.clock.now();
@@ -245,7 +242,7 @@ export class Lease {
       if (!(error instanceof LockError)) throw error;
     } finally {
       this.#isRenewing = false;
-      // A renewal that failed, or that gave less than a whole lease, is not repeated at once.
+      // Wait a third of the remaining time, so that failed or partial renewals do not cause a tight loop.
       if (this.#life !== undefined) {
         const { sinceMs, lifeMs } = this.#life;
         this.#renewalMs = startedMs + (sinceMs + lifeMs - startedMs) / 3;
@@ -263,7 +260,7 @@ function endOf({ sinceMs, lifeMs }: Deadline): number {
   return sinceMs + withoutMargin(lifeMs);
 }
 
-/** Returns for how long a holder counts on a lease of `lifeMs`, in milliseconds. */
+/** Returns the usable part of a lease in milliseconds, after subtracting the safety margin. */
 export function withoutMargin(lifeMs: number): number {
   return lifeMs * (1 - DRIFT) - Math.min(lifeMs * STOP, STOP_MS_MAX);
 }

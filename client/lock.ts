@@ -1,15 +1,15 @@
 /**
- * A lock: the options of its request, the methods for its holder, and how it ends.
+ * The public `Lock` interface, its implementation, and the set of locks in a session.
  *
  * ```text
- * HELD → RELEASED [releasing]          the server was asked to release it
- * HELD → RELEASED [withdrawn]          a cancel released it before its caller got it
- * HELD → LOST     [lose, #over, lapse] the signal is aborted: the lock, its session or its guarantee ended
- * RELEASED → LOST [lose]               the same: the server had ended it before it heard of the release
+ * HELD → RELEASED [markReleasing]          a release request was sent
+ * HELD → RELEASED [markCancelled]          a cancel released the lock before the caller received it
+ * HELD → LOST     [lose, #expire, lapse]   the lock, its session or its validity ended; the signal aborts
+ * RELEASED → LOST [lose]                   the server ended the lock before it received the release
  * ```
  *
- * The client renews its lease only while it is HELD. A lock is never HELD again: after a failed release, the
- * server may have released it all the same.
+ * The client renews a lock only while it is HELD. A lock never returns to HELD, because even a release that
+ * failed may have taken effect on the server.
  *
  * @module
  */
@@ -22,6 +22,7 @@ import {
   LockLostError,
   LockTimeoutError,
   type LossDetails,
+  sentence,
   thrownHere,
 } from "./errors.ts";
 import { Lease, type LeaseOptions, STOP_MS_MAX } from "./lease.ts";
@@ -40,88 +41,90 @@ import type {
 import type { Mode, ModeName } from "./protocol/modes.ts";
 import type { Renewer } from "./transport/transport.ts";
 
-/**
- * Listeners for the events of a lock. An error that a listener throws is not caught, as with any event
- * listener.
- */
+/** Callbacks for lock events. As with any event listener, errors that they throw are uncaught. */
 export interface LockListeners {
-  /** Called when `by` begins to wait for a name of the lock, or is the first who waits at its grant. */
+  /**
+   * Called when another request, `by`, starts waiting for this lock. If requests are already queued when the
+   * lock is granted, it is called for the first.
+   */
   readonly onYield?: ((lock: Lock, by: Party) => void) | undefined;
   /**
-   * Called when a third of the lock's `ttl` or `maxHold` is left, because it is not or cannot be renewed, or
-   * the server is silent. `lock.remaining()` returns the time that is left to stop.
+   * Called when only a third of `ttl` or `maxHold` remains, or when the server has stopped responding and the
+   * lock is about to expire. `lock.remaining()` returns the time left.
    */
   readonly onExpiring?: ((lock: Lock) => void) | undefined;
 }
 
-/** Options of a lock request. */
+/** Options for acquiring a lock. All durations are in milliseconds. */
 export interface AcquireOptions extends LockListeners {
-  /** Default `EX`. */
+  /** `"exclusive"` (default), `"shared"`, `"update"`, or one of `NL`, `CR`, `CW`, `PR`, `PW` and `EX`. */
   readonly mode?: ModeName | undefined;
   /**
-   * Takes the names as paths, and locks everything below them too: a lock on `repo/src` keeps out path locks
-   * on `repo` and on `repo/src/db`, as their modes say. Other locks meet it only at the very same name.
+   * Treats each name as a path and locks its whole subtree. A tree lock on `repo/src` conflicts with tree
+   * locks on `repo` and `repo/src/db` if the modes are incompatible. It conflicts with ordinary locks only on
+   * the exact name.
    */
   readonly tree?: boolean | undefined;
-  /** Takes this many of the names, whichever are free first, the earlier ones rather than the later ones. */
+  /** Acquires only this many of the names, whichever are free first. Earlier names are preferred. */
   readonly any?: number | undefined;
   /**
-   * Lets this many hold the name at once, 1 to 64, each in a slot of its own: see `Lock.slot`. All requests
-   * for the name must give the same number. For one name in `EX`.
+   * Makes the name a semaphore with this many slots (1 to 64). All requests for the name must use the same
+   * number. Requires a single name in exclusive mode. See `Lock.slot`.
    */
   readonly slots?: number | undefined;
-  /** Takes this many slots, all or none. Default 1. */
+  /** Number of semaphore slots to acquire atomically. Default: 1. */
   readonly take?: number | undefined;
-  /** Milliseconds until the server gives up: 0 = try once, absent = wait without limit. */
+  /** Maximum time to wait, in milliseconds. 0 fails immediately if the lock is busy. Default: no limit. */
   readonly wait?: number | undefined;
-  /** Tells waiters why the lock is held: at most 256 bytes. */
+  /** Why you need the lock, shown to other clients and operators. At most 256 bytes. */
   readonly reason?: string | undefined;
-  /** Labels that are shown with the lock: at most 8, names and values at most 64 bytes each. */
+  /** Up to 8 metadata labels. Keys and values are limited to 64 bytes each. */
   readonly labels?: Labels | undefined;
-  /** Names the flow of control that requests the lock, 1 to 64 bytes: see `Client.owner`. */
+  /**
+   * Identifies the task that requests the lock, for deadlock detection. 1 to 64 bytes. See `Client.owner`.
+   */
   readonly owner?: string | undefined;
   /**
-   * Ends the lock this many milliseconds after its last renewal, 100 to 366 days. Absent: it ends with the
-   * session only.
+   * Time to live in milliseconds (100 ms to 366 days). The lock expires this long after its last renewal.
+   * Default: the lock lasts as long as the session.
    */
   readonly ttl?: number | undefined;
   /**
-   * False: the lock is renewed by calls of `lock.renew` only. Default: the client renews a lock with a `ttl`
-   * whenever a third of the `ttl` has passed.
+   * Whether to renew automatically after each third of `ttl`. If false, call `lock.renew()`. Default: true.
    */
   readonly renew?: boolean | undefined;
-  /** Ends the lock this many milliseconds after its grant, renewed or not, 100 to 366 days. */
+  /** Maximum hold time in milliseconds (100 ms to 366 days). Renewals do not extend it. */
   readonly maxHold?: number | undefined;
   /**
-   * Keeps the names taken for at least this many milliseconds after the grant, even if the holder releases
-   * them, ends or dies. For work that is shorter than the clock difference of its hosts. At most an hour
-   * (`--grace-max`).
+   * Minimum hold time in milliseconds. The name stays locked this long after the grant, even if the holder
+   * releases it or crashes. Use it to stop a short scheduled job from running again on a host whose clock is
+   * behind. Limited by the server's `--grace-max` (one hour by default).
    */
   readonly atLeast?: number | undefined;
   /**
-   * Refuses the lock with `DONE` when `lock.markDone` was called within this many milliseconds. For one name
-   * in `EX`. See `Client.once`.
+   * Rejects the request with `DONE` if `lock.markDone()` was called within this many milliseconds. Requires a
+   * single name in exclusive mode. See `Client.once`.
    */
   readonly every?: number | undefined;
   /**
-   * With `every`: for how many milliseconds the work has been due already; 0 by default. The period counts
-   * from then, not from when a server was reached.
+   * With `every`: how many milliseconds ago the job became due. The period is measured from that time, so
+   * connection delays do not shift the schedule. Default: 0.
    */
   readonly overdue?: number | undefined;
-  /** Ends the wait only: it has no effect on a lock that was granted. */
+  /** Cancels the wait. Has no effect once the lock is granted. */
   readonly signal?: AbortSignal | undefined;
 }
 
-/** Options of a conversion. */
+/** Options for {@link Lock.convert}. */
 export interface ConvertOptions {
-  /** Milliseconds until the server gives up: 0 = try once, absent = wait without limit. */
+  /** Maximum time to wait, in milliseconds. 0 fails immediately on a conflict. Default: no limit. */
   readonly wait?: number | undefined;
-  /** Ends the wait; a conversion that is already done stays done. */
+  /** Cancels the wait. Does not undo a conversion that has already completed. */
   readonly signal?: AbortSignal | undefined;
 }
 
 /**
- * A lock that was granted. Release it, or dispose of it with `await using`.
+ * A granted lock. Call `release()`, or declare it with `await using` to release it automatically.
  *
  * ```ts ignore
  * await using lock = await client.acquire("invoice/42", { ttl: 10_000 });
@@ -132,173 +135,176 @@ export interface ConvertOptions {
 export interface Lock extends AsyncDisposable {
   /** The lock name; for several names, the first of {@link names}. */
   readonly name: string;
-  /** All names of the lock, sorted; with `any`, those that it has, in the order of the request. */
+  /** All locked names, sorted. With `any`, the granted names in request order. */
   readonly names: readonly string[];
-  /** The current mode, never an alias. {@link convert} changes it. */
+  /** The current mode in its two-letter form, such as `EX`. {@link convert} changes it. */
   readonly mode: Mode;
   /**
-   * The fencing token of {@link name}. Pass it to the resource that the lock guards, which must refuse lower
-   * tokens. A conversion upward changes it, so read it when you use it.
+   * The fencing token for {@link name}. Send it with each write, and have the protected resource reject
+   * tokens lower than the highest it has seen. Upgrading the mode issues a new token, so do not cache it.
    */
   readonly token: number;
-  /** The fencing token of each name; with slots, that of the first slot. */
+  /** Fencing tokens by name. For a semaphore, the token of the first slot. */
   readonly tokens: ReadonlyMap<string, number>;
-  /** The number of its slot, counted from 0; with several, the first. Undefined without `slots`. */
+  /** The zero-based semaphore slot (the first, if several were taken). Undefined for other locks. */
   readonly slot: number | undefined;
-  /**
-   * The fencing token of each of its slots. A resource that checks tokens must do so for each slot by itself.
-   */
+  /** Fencing tokens by semaphore slot. The protected resource must track each slot's token separately. */
   readonly slots: ReadonlyMap<number, number>;
-  /** What enforces exclusion: see {@link Guarantee}. */
+  /** The mechanism that enforces mutual exclusion. See {@link Guarantee}. */
   readonly guarantee: Guarantee;
   /** The id of the lock within its session. */
   readonly id: number;
-  /** The id of its session. After a drain that is not `client.session`, which is that for new requests. */
-  readonly session: string;
   /**
-   * True until the release of the lock is requested, or the lock is lost, by the clock at this moment: see
-   * {@link signal}.
+   * The id of the session that holds the lock. After a server drains, this can differ from `client.session`.
    */
+  readonly session: string;
+  /** True until you call `release()` or the lock is lost. Each read checks for expiry. See {@link signal}. */
   readonly held: boolean;
   /**
-   * Aborts with a {@link LockLostError} when the lock ends before it is released; never on a release. This
-   * client's own clock decides, even when its timers are late, so the lock is lost here a little before
-   * others can get it. That is before its `ttl` or `maxHold` is over, or after silence of the server for the
-   * grace of the session; without a grace, for three heartbeats (45 s by default).
+   * Aborts with a {@link LockLostError} if the lock is lost. A normal release does not abort it.
+   *
+   * The client tracks expiry on its own clock, so the signal aborts shortly before the server can expire the
+   * lock. That happens when `ttl` or `maxHold` runs out, or when the server has not responded for the grace
+   * period (without one, for three heartbeats: 45 s by default). Reading `aborted` is accurate even if timers
+   * are delayed.
    */
   readonly signal: AbortSignal;
   /**
-   * When the lock ends by itself, in milliseconds since 1970 by the server's clock as it went at the grant or
-   * last renewal; undefined: never. For logs: {@link remaining} is right also when a clock is set.
+   * Expiry time in Unix milliseconds on the server's clock, as of the grant or last renewal. Undefined if the
+   * lock does not expire. Use it for logging only; {@link remaining} is not affected by clock differences.
    */
   readonly expires: number | undefined;
   /**
-   * The value that the last holder left on the name, read at the grant and at each conversion upward;
-   * undefined: none. For several names: that of the first. After {@link setValue} do not rely on it until
-   * the next conversion upward.
+   * The value that a previous holder stored on {@link name}, if any. It is read at the grant and at each mode
+   * upgrade, and may be stale after {@link setValue}.
    */
   readonly value: ValueBlock | undefined;
-  /** The value of each name that has one. */
+  /** Stored values by name. Names without a value are omitted. */
   readonly values: ReadonlyMap<string, ValueBlock>;
   /**
-   * Returns the milliseconds until {@link signal} aborts if the server stays silent. 0 when the lock is not
-   * held, `Infinity` when nothing ends it, as with a server without heartbeats.
+   * Returns the milliseconds until {@link signal} aborts, assuming no further renewal succeeds. Returns 0 if
+   * the lock is not held, and `Infinity` if it has no deadline, as on a server with heartbeats disabled.
    */
   remaining(): number;
   /**
-   * Throws unless the lock is held: a check before work that cannot be undone.
+   * Throws if the lock is no longer held. Call it before an irreversible step.
    *
-   * @throws {LockLostError} when it was lost.
-   * @throws {LockError} with the code `NOT_HELD` when it was released.
+   * @throws {LockLostError} if the lock was lost.
+   * @throws {LockError} `NOT_HELD` if the lock was released.
    */
   assertHeld(): void;
   /**
-   * Changes the mode without releasing the lock. Until this is settled, do only what both modes allow. If the
-   * conversion is refused, times out or is aborted, the old mode is still held. But if the server has not
-   * confirmed that in time, or there is no connection, it may still convert the lock: {@link mode} and
-   * {@link token} change when it answers. So after a conversion to a weaker mode, count on that one only.
-   * {@link value} is read again by a conversion upward.
+   * Changes the mode without releasing the lock. An upgrade also refreshes {@link value}. Until the promise
+   * settles, do only what both modes allow.
+   *
+   * If the conversion is rejected, times out or is aborted, you keep the old mode. However, an unresponsive
+   * server may still apply it later, and {@link mode} and {@link token} then change. After requesting a
+   * downgrade, always assume the weaker mode.
    *
    * ```ts ignore
    * await lock.convert("EX", { wait: 5_000 });
    * ```
    *
-   * @throws {LockTimeoutError} when `wait` expired.
-   * @throws {LockError} with the code `BUSY`, with `DEADLOCK` (see its `cycle`) when this and another
-   *   conversion wait for each other, or with `BAD_REQUEST` for a lock of several names.
-   * @throws {LockLostError} when the lock was lost, before or meanwhile. Without a connection that may come
-   *   as late as the end of the grace: {@link signal} tells at once.
-   * @throws the reason of `signal`, once the server confirmed that the old mode is held as before, or was
-   *   silent for 2 s; 2 s after `wait` at the latest; at once without a connection.
+   * @throws {LockTimeoutError} if `wait` expires.
+   * @throws {LockError} `BUSY` on a conflict with `wait: 0`, `DEADLOCK` if two conversions wait for each
+   * other (see `cycle`), or `BAD_REQUEST` for a multi-name lock.
+   * @throws {LockLostError} if the lock was lost. While disconnected, this can take until the end of the
+   * grace period, whereas {@link signal} aborts immediately.
+   * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
+   * later than 2 s after `wait`. While disconnected, an abort rejects immediately.
    */
   convert(mode: ModeName, options?: ConvertOptions): Promise<void>;
   /**
-   * Renews the lock for `ttl` milliseconds. Default: the previous ttl. Needed only with `renew: false`, or to
-   * change the ttl. A fraction is rounded up, as in all times that are sent.
+   * Extends the lock by `ttl` milliseconds from now (rounded up; default: the current TTL). You need this
+   * only with `renew: false` or to change the TTL.
    *
-   * @throws {LockLostError} when the lock has ended: a lost lock is never acquired again.
-   * @throws {LockError} with the code `STORE_UNAVAILABLE`: then the shorter of the two ttls counts. So it
-   *   does after `CANCELLED`: the connection was lost, and a later call with a `ttl` took its place.
-   *   Overlapping calls of {@link convert} and {@link setValue} end in the same way; such a value may or may
-   *   not be stored.
+   * ```ts ignore
+   * await lock.renew(60_000);
+   * ```
+   *
+   * @throws {LockLostError} if the lock was lost. Renewing never reacquires a lock.
+   * @throws {LockError} `STORE_UNAVAILABLE`, or `CANCELLED` if a later call with a `ttl` superseded this call
+   * during a reconnect. In both cases the shorter TTL applies. Overlapping {@link convert} and {@link
+   * setValue} calls can be superseded too, and a superseded value may or may not be stored.
    */
   renew(ttl?: number): Promise<void>;
   /**
-   * Verifies with the server, and there with the kernel, that the lock is held. Resolves to false when it is
-   * not; a lost lock is never acquired again.
+   * Asks the server to check the lock against its store. Resolves to whether the lock is still held, and
+   * never reacquires it.
    *
-   * @throws {LockError} with the code `STORE_UNAVAILABLE` when the store of the server has not answered for
-   *   half a minute. The lock stays as it is.
+   * @throws {LockError} `STORE_UNAVAILABLE` if the store is unavailable for 30 s. The lock is unaffected.
    */
   verify(): Promise<boolean>;
   /**
-   * Stores a text of at most 1,024 bytes of UTF-8 for later holders, on a lock of one name in `PW` or `EX`.
-   * Later holders see it as invalid if this holder dies before it releases the lock.
+   * Stores a string of up to 1,024 UTF-8 bytes for later holders. Requires a single name in mode `PW` or
+   * `EX`. If this holder dies without releasing the lock, later holders see `valid: false`.
    *
-   * @throws {LockError} with the code `BAD_REQUEST` for a longer text, or another lock: also one with
-   *   `tree`, `slots` or `every`, as that of `once`.
+   * ```ts ignore
+   * await lock.setValue(JSON.stringify({ cursor: 42 }));
+   * ```
+   *
+   * @throws {LockError} `BAD_REQUEST` if the string is too long or the lock does not support values. That
+   * includes locks with `tree`, `slots` or `every`, and therefore `once`.
    */
   setValue(text: string): Promise<void>;
   /**
-   * Records that the work of the lock is done now, for requests with `every`. `Client.once` calls it. Tries
-   * again for half a minute while the store of the server does not answer.
+   * Records that the job has completed, for a lock acquired with `every`. `Client.once` calls this for you.
+   * Retries for 30 s while the server's store is unavailable.
    *
-   * @throws {LockLostError} when the lock was lost before.
+   * @throws {LockLostError} if the lock was lost.
    */
   markDone(): Promise<void>;
   /**
-   * Releases the lock. Idempotent: later calls send nothing and end the same way. Without a connection, a
-   * session with a grace waits for the next one, or for the end of the grace.
+   * Releases the lock. Idempotent: repeated calls share the first call's result. While disconnected, waits
+   * until the session is resumed or its grace period expires.
    *
-   * @throws {LockLostError} when the lock was lost before: its work was not guarded to the end.
-   * @throws {LockError} when the server could not release it, as with `STORE_UNAVAILABLE`. The lock does not
-   *   count as held any more, but may keep others out: call this again.
+   * @throws {LockLostError} if the lock was already lost, so part of your work ran unprotected.
+   * @throws {LockError} if the release failed, for example with `STORE_UNAVAILABLE`. You no longer hold the
+   * lock, but it may still block others, so call `release()` again.
    */
   release(): Promise<void>;
   /** Returns the fields for a log entry. `JSON.stringify` and loggers call it. */
   toJSON(): Pick<Lock, "names" | "mode" | "token" | "guarantee" | "held" | "expires">;
   /**
-   * Releases the lock if it is still held. Never throws a {@link LockError}, which would hide the error of
-   * the block. A loss is reported by {@link signal} and {@link assertHeld} alone.
+   * Releases the lock if it is still held. Never throws a {@link LockError}, which could mask an error from
+   * the block. Use {@link signal} or {@link assertHeld} to detect a loss.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
 
-/** What to call when a lock is released: its signal tells only of a loss. */
+/** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */
 export const ON_RELEASE: WeakMap<Lock, () => void> = new WeakMap();
 
-/** What locks need of their session. */
+/** The part of `Session` that locks depend on. */
 export interface LockSession {
   readonly hello: Pick<HelloAnswer, "session">;
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
-  /** Why it has ended, if it has. */
+  /** The error that ended the session, if any. */
   readonly end: ConnectionError | undefined;
-  /** Why a server has refused to resume it, if one did. */
+  /** The error from the most recent rejected resume, if any. */
   readonly refusal: LockError | undefined;
-  /** Renews leases while the program is busy; undefined without `liveness: "process"`. */
+  /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer: Renewer | undefined;
-  /** Returns the milliseconds that the session still lives at least. Expires its lease when that is due. */
+  /** Returns the time left on the session lease, and expires the lease if none is left. */
   remainingMs(): number;
-  /**
-   * Returns the milliseconds for which the server guarantees the locks. Expires that lease when that is due.
-   */
+  /** Returns the time left on the validity lease, and expires the lease if none is left. */
   validMs(): number;
-  /** Whether less of those times is left than usual, as after a pause of the program. */
+  /** Whether either lease is overdue for renewal, for example after a process stall. */
   needsProof(): boolean;
-  /** Asks the server to confirm the locks. */
+  /** Pings the server to renew both leases. */
   prove(): Promise<void>;
-  /** Cancels a failed acquire if the session has ended only here: it would keep out its own next attempt. */
+  /** Cancels a failed acquire if the session has ended only locally, so that it cannot block the retry. */
   abandon(request: number): void;
   /** Reports that the release of a disposed lock failed. */
   releaseFailed(lock: Lock, error: LockError): void;
 }
 
-/** Node's symbol for the text that a console shows; Deno and Bun support it, too. */
+/** Customizes `console.log` output in Node, Deno and Bun. */
 const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 
-/** How long {@link SessionLock.insist} tries, and how often, in milliseconds. */
+/** Total duration and retry interval of {@link SessionLock.insist}. */
 const INSIST_MS = 30_000;
 const INSIST_PAUSE_MS = 500;
 
@@ -312,9 +318,9 @@ class SessionLock implements Lock {
   readonly values: Map<string, ValueBlock> = new Map();
   readonly guarantee: Guarantee;
   readonly id: number;
-  /** During a release: the ends that the server may yet report to have come before it. */
+  /** While a release is in flight: the loss reasons that would mean the lock was lost before the release. */
   readonly earlierEnds: Set<LossReason> = new Set();
-  // What changes is private, so that a program may freeze the lock.
+  // Mutable state uses private fields so that the lock still works after `Object.freeze`.
   #mode: Mode;
   #expires: number | undefined;
   readonly #locks: Locks;
@@ -323,12 +329,12 @@ class SessionLock implements Lock {
   readonly #lease: Lease;
   readonly #controller = new AbortController();
   #held = true;
-  /** True when the lock expired by our own clock: the server may still hold it for us. */
+  /** True if the lock expired on the client's clock, in which case the server may still consider it held. */
   #isForsaken = false;
   #released: Promise<void> | undefined;
-  /** Who waits, as told before the caller got the lock; undefined once it has it. */
+  /** Yield notices that arrived before the caller received the lock. Undefined after `handOver`. */
   #earlyWishes: Party[] | undefined = [];
-  /** Stops the timer of {@link lapse}. */
+  /** Cancels the delayed release scheduled by {@link lapse}. */
   #stopRelease = () => {};
 
   constructor(
@@ -363,11 +369,11 @@ class SessionLock implements Lock {
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,
       lose: (reason, cause) => this.#over(reason, cause),
     });
-    // A lock that has expired aborts its signal at the latest when that is read.
+    // Check for expiry whenever the signal is read, in case timers are delayed.
     checkWhenRead(this.signal, () => void this.held);
   }
 
-  /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
   get [Symbol.toStringTag](): string {
     return "Lock";
   }
@@ -410,7 +416,7 @@ class SessionLock implements Lock {
     if (this.held) return;
     throw this.signal.aborted ? thrownHere(this.signal.reason) : new LockError({
       code: "NOT_HELD",
-      message: `Cannot go on with ${this.name}: it was released`,
+      message: `Lock "${this.name}" was already released.`,
     });
   }
 
@@ -427,9 +433,9 @@ class SessionLock implements Lock {
     const withdraw = () => requests.withdraw(asked);
     const end = await endOfWait(this.#session, asked, { wait, signal, withdraw });
     if (end === undefined) await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
-    // A conversion that succeeded before its cancel arrived stays done.
+    // If the conversion completed before the cancel arrived, report success.
     else if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
-    // The answer may be older than a stall of this program.
+    // The process may have stalled since the response was sent, and the lock may have expired meanwhile.
     this.signal.throwIfAborted();
   }
 
@@ -460,7 +466,7 @@ class SessionLock implements Lock {
     });
   }
 
-  /** Asks again while the store does not answer, and the lock is held. Rejects with the last refusal. */
+  /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */
   async insist(ask: () => Promise<void>): Promise<void> {
     const { clock } = this.#session;
     for (const untilMs = clock.now() + INSIST_MS;;) {
@@ -488,8 +494,8 @@ class SessionLock implements Lock {
   }
 
   /**
-   * Returns the text for a console: `Lock { name: "a", mode: "EX", token: 7, held: true }`. Some test runners
-   * pass no `inspect`.
+   * Formats the lock as `Lock { name: "a", mode: "EX", token: 7, held: true }`. Some test runners omit the
+   * `inspect` argument.
    */
   [INSPECT](_depth: number, options: object, inspect?: (value: object, options: object) => string): string {
     const { name, mode, token, held } = this;
@@ -508,8 +514,8 @@ class SessionLock implements Lock {
   }
 
   /**
-   * Hands the renewals to the worker, over the current connection, if the client renews the lock. If not, the
-   * worker ends those that it began at the grant.
+   * Delegates automatic renewal to the worker on the current connection. If the lock should not be renewed,
+   * stops the renewals that the worker started when it saw the grant.
    */
   confide(): void {
     const { renewer } = this.#session;
@@ -518,11 +524,14 @@ class SessionLock implements Lock {
     else renewer?.keep(this.id, lifeMs);
   }
 
-  /** Handles what a resume found: converts may have changed the token, and left the mode as it was. */
+  /**
+   * Reconciles with the server's state after a resume. Conversions can change the token even if the mode ends
+   * up the same.
+   */
   resumed(now: Pick<Lock, "mode" | "token">): void {
-    // A convert was done, and its answer is lost. What follows may be a refusal.
+    // A conversion may have succeeded without its response arriving, and the resent request may be rejected.
     if (now.mode === this.mode || this.#session.requests.isConverting(this.id)) this.#converted(now);
-    // The daemon answered a convert when it could not reach its store.
+    // The daemon acknowledged a conversion that never reached its store, so repeat the conversion.
     else this.convert(this.mode).catch(() => {});
   }
 
@@ -531,7 +540,7 @@ class SessionLock implements Lock {
     this.tokens.set(this.name, token);
   }
 
-  /** Marks the lock as lost: the server has ended it. Does nothing after a release that came in time. */
+  /** Marks the lock as lost and aborts its signal, unless the lock was released first. */
   lose(reason: LossReason, details: LossDetails = {}): void {
     this.#stopRelease();
     this.#isForsaken = false;
@@ -541,8 +550,8 @@ class SessionLock implements Lock {
   }
 
   /**
-   * Marks the lock as lost, since the server no longer guarantees it, but may still hold it. It is released
-   * when its holder had time to stop.
+   * Marks the lock as lost because its validity expired. The server may still consider it held, so release it
+   * after giving the holder time to stop.
    */
   lapse(cause?: unknown): void {
     if (!this.#held) return;
@@ -550,22 +559,22 @@ class SessionLock implements Lock {
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
-  /** Records that the server was asked to release the lock. It may be asked again if `answer` is rejected. */
+  /** Records that a release was sent. If the request fails, `release` can be called again. */
   releasing(answer: Promise<unknown>): void {
     this.#stopRelease();
     this.#end();
-    // By our clock its time was not over, nor that for which the store has vouched.
+    // The lock and any validity lease were unexpired at this point, so a later expiry is not a loss.
     const isVouched = this.#session.validMs() < Infinity;
     this.earlierEnds.add("broken").add("session");
     if (!isVouched) this.earlierEnds.add("store");
     this.#released = answer.then(() => {}, (error) => {
-      // The lock has ended with its session, as wanted.
+      // The session has ended, which also releases the lock.
       if (error instanceof ConnectionError) return;
       this.#released = undefined;
       this.earlierEnds.clear();
       throw error;
     }).then(() => this.signal.throwIfAborted());
-    // A caller that does not await the release ignores its error.
+    // Avoid an unhandled rejection if the caller does not await the release.
     this.#released.catch(() => {});
     ON_RELEASE.get(this)?.();
   }
@@ -578,12 +587,12 @@ class SessionLock implements Lock {
     this.#released = Promise.resolve();
   }
 
-  /** Reads the renewals of the worker, before its connection is forgotten. */
+  /** Collects the worker's renewals before they are discarded with the connection. */
   look(): void {
     this.#lease.look();
   }
 
-  /** Warns the holder, unless it was warned already: the server says that the lock will end soon. */
+  /** Handles an `expiring` push from the server. */
   expiring(): void {
     if (this.#held) this.#lease.expiring();
   }
@@ -594,14 +603,17 @@ class SessionLock implements Lock {
     if (this.#held && onExpiring) queueMicrotask(() => onExpiring(this));
   }
 
-  /** Tells the holder that `by` waits for a name of the lock. */
+  /** Delivers a yield notice: `by` is waiting for this lock. */
   yieldTo(by: Party): void {
     const { onYield } = this.#listeners;
     if (this.#earlyWishes !== undefined) this.#earlyWishes.push(by);
     else if (this.#held && onYield) queueMicrotask(() => onYield(this, by));
   }
 
-  /** Called when the caller gets the lock: until it has it, no listener must give it away. */
+  /**
+   * Enables yield notices as the lock is returned. Any earlier, `onYield` could release a lock that the
+   * caller has not received yet.
+   */
   handOver(): this {
     for (const by of this.#earlyWishes!) this.#session.clock.after(0, () => this.yieldTo(by));
     this.#earlyWishes = undefined;
@@ -618,7 +630,7 @@ class SessionLock implements Lock {
     this.#session.renewer?.drop(this.id);
   }
 
-  /** Marks the lock as lost by our own clock. */
+  /** Marks the lock as lost because it expired on the client's clock. */
   #over(reason: LossReason, cause: unknown): void {
     this.lose(reason, { cause });
     this.#isForsaken = true;
@@ -633,7 +645,7 @@ class SessionLock implements Lock {
     await this.#heeding(this.#session.requests.send(op, { lock: this.id, ...fields }, read).answer);
   }
 
-  /** Waits for an answer. If it says that the lock is not held, or none can come, the lock is lost. */
+  /** Awaits a response, and reports `NOT_HELD` or the end of the session as a lost lock. */
   async #heeding(answer: Promise<void>): Promise<void> {
     try {
       await answer;
@@ -650,7 +662,7 @@ class SessionLock implements Lock {
     const sentMs = this.#session.clock.now();
     const { renewedLifeMs } = this.#lease;
     const asked = this.#lease.renewing(ttl);
-    // The program may be busy when the answer comes.
+    // Give the worker the shorter TTL now, because the event loop may be blocked when the response arrives.
     if (this.#lease.renewedLifeMs !== renewedLifeMs) this.confide();
     try {
       await this.#ask("renew", { ttl }, ({ expires, expiresIn }) => {
@@ -667,7 +679,7 @@ class SessionLock implements Lock {
   }
 
   async #releaseLost(): Promise<void> {
-    // The server may still count it as held: release it now, so that others need not wait.
+    // The server may still consider the lock held. Release it so that waiters need not wait for expiry.
     if (this.#isForsaken) {
       await this.#releaseThere().catch((error) => {
         if (!(error instanceof LockError)) throw error;
@@ -677,7 +689,7 @@ class SessionLock implements Lock {
   }
 
   async #releaseThere(): Promise<void> {
-    // At the moment of the answer: the connection may end in the next one.
+    // Runs synchronously on the response, so that a disconnect right afterwards is not reported as a loss.
     const end = () => {
       this.#isForsaken = false;
       this.#locks.forget(this.id);
@@ -685,7 +697,7 @@ class SessionLock implements Lock {
     try {
       await this.#session.requests.send("release", { lock: this.id }, end).answer;
     } catch (error) {
-      // The lock is not held, as wanted. If it was lost before, the server has said so by now.
+      // `NOT_HELD` counts as success. If the lock had been lost, a `lost` push would already have arrived.
       if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw error;
       end();
     }
@@ -693,16 +705,16 @@ class SessionLock implements Lock {
 }
 
 /**
- * How long after the end of a wait its answer may arrive, in milliseconds: a second for the server ([I-17] of
- * `docs/internals/guarantees.md`), and one for the network.
+ * How long to wait for a response after `wait` expires: 1 s for the server ([I-17] in
+ * `docs/internals/guarantees.md`) and 1 s for the network.
  */
 export const ANSWER_MS = 2_000;
 
-/** Keeps the locks of one session by their ids: sends their requests, and passes on the server's messages. */
+/** The locks of one session, by id. Acquires locks and routes server pushes to them. */
 export class Locks {
   readonly session: LockSession;
   readonly #locks = new Map<number, SessionLock>();
-  /** The ids of releases of all locks; all unanswered ones are among them. */
+  /** Ids of recent `releaseAll` requests, including all that are still pending. */
   #releasesOfAll: number[] = [];
 
   constructor(session: LockSession) {
@@ -714,7 +726,6 @@ export class Locks {
     return this.#locks.size;
   }
 
-  /** Whether one of them has that id. */
   has(id: number): boolean {
     return this.#locks.has(id);
   }
@@ -727,12 +738,12 @@ export class Locks {
   }
 
   /**
-   * Sends an acquire with these fields. After an abort, the promise is rejected when the server has confirmed
-   * that the request is gone, or is {@link ANSWER_MS} late with that; a lock that was granted meanwhile is
-   * released. Without a connection the promise is rejected at once, and the server is told later.
+   * Sends an acquire request. On abort, rejects once the server confirms the cancellation or {@link
+   * ANSWER_MS} passes, and releases any lock granted in the meantime. While disconnected, an abort rejects
+   * immediately and the cancel is sent after the resume.
    *
-   * @throws {LockTimeoutError} also when the wait is over and the server is silent.
-   * @throws {LockError} with the code `NOT_HELD` when it was granted, and ended before its caller got it.
+   * @throws {LockTimeoutError} if `wait` expires, even if the server does not respond.
+   * @throws {LockError} `NOT_HELD` if the lock was granted but ended before the caller received it.
    */
   async acquire(fields: Pick<AcquireOptions, "wait">, options: AcquireOptions): Promise<Lock> {
     const { ttl = Infinity, maxHold = Infinity, signal } = options;
@@ -742,7 +753,8 @@ export class Locks {
     let isLate = false;
     const { id, answer } = requests.send("acquire", fields, (grant: GrantAnswer) => {
       const nowMs = clock.now();
-      // What the wait takes of a `ttl` comes back with the next renewal; what it takes of `maxHold` does not.
+      // Counting from `sentMs` charges the wait to the lease. A renewal restores the TTL but not `maxHold`,
+      // hence the tighter threshold for `maxHold`.
       isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsProof();
       const lock = new SessionLock(grant, this, options, {
         sinceMs: isLate ? nowMs : sentMs,
@@ -750,15 +762,15 @@ export class Locks {
       });
       this.#locks.set(lock.id, lock);
       if (this.#releasesOfAll.some((request) => id < request && requests.has(request))) {
-        // The server frees it, too ([P-45]): its caller must never get it.
+        // The pending `releaseAll` also frees this lock ([P-45]), so the caller must never receive it.
         isLate = true;
         void lock.release();
       }
       lock.confide();
       return lock;
     });
-    // After a wait, the delay of the grant's answer is unknown. A renewal starts at a known time, and returns
-    // what is left.
+    // After a long wait, the client cannot tell when the lock was granted. Renew it to learn the remaining
+    // time from a known starting point.
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
     confirmed.catch(() => this.session.abandon(id));
     const asked = { id, answer: confirmed };
@@ -768,10 +780,10 @@ export class Locks {
     throw end.reason;
   }
 
-  /** Releases all locks with one request. Resolves to their number at the server. */
+  /** Releases all locks with one request. Resolves to the number that the server released. */
   releaseAll(): Promise<number> {
-    // This runs when the answer arrives. The request also released what was granted before the answer and
-    // requested before it ([P-45]).
+    // The server also releases locks that were requested earlier but granted while this request was in flight
+    // ([P-45]).
     const { id: request, answer } = this.session.requests.send("releaseAll", {}, ({ released }) => {
       for (const [id, lock] of this.#locks) {
         if (id >= request) continue;
@@ -785,7 +797,7 @@ export class Locks {
     return answer;
   }
 
-  /** Handles a message of the server about a lock. */
+  /** Routes a server push to its lock. */
   onPush(push: Push & { readonly lock: number }): void {
     const lock = this.#locks.get(push.lock);
     switch (push.push) {
@@ -802,14 +814,14 @@ export class Locks {
     }
   }
 
-  /** Compares with what the server still has when the session was resumed: all other locks have ended. */
+  /** Reconciles the locks after a resume. Any lock that the server does not list has ended. */
   onResumed({ locks: held = [], lost = [] }: HelloAnswer): void {
     const heldById = new Map(held.map((each) => [each.lock, each]));
     for (const [id, lock] of this.#locks) {
       const now = heldById.get(id);
       const loss = lost.find(({ lock }) => lock === id);
       if (!lock.held && !loss) {
-        // Repeats a release that failed; one without an answer was repeated with the other requests.
+        // Retry a failed release. A release that is merely unanswered has already been resent.
         void lock.release();
       } else if (!now) {
         lock.lose(loss?.reason ?? "session", { why: loss?.why });
@@ -819,7 +831,6 @@ export class Locks {
     this.forEach((lock) => lock.confide());
   }
 
-  /** Calls `run` with each lock. */
   forEach(run: (lock: SessionLock) => void): void {
     this.#locks.forEach(run);
   }
@@ -835,17 +846,17 @@ export class Locks {
     this.#locks.delete(id);
   }
 
-  /** Cancels an acquire, so that it neither is nor becomes a lock. */
+  /** Cancels an acquire, and releases the lock if it was already granted. */
   async #withdraw(asked: Asked<SessionLock>): Promise<void> {
     const [cancel, result] = await this.session.requests.withdraw(asked);
     this.forget(asked.id);
     if (result.status === "rejected") return;
-    // The cancel released a lock that was granted before it arrived.
+    // A successful cancel also releases the lock on the server.
     if (cancel.status === "fulfilled") result.value.withdrawn();
     else await result.value[Symbol.asyncDispose]();
   }
 
-  /** Resolves to the lock when a renewal has shown that it still exists, and the server guarantees it. */
+  /** Confirms a delayed grant by renewing the lock and, if necessary, the session's leases. */
   async #confirmed(lock: SessionLock): Promise<SessionLock> {
     try {
       if (this.session.needsProof()) await this.session.prove();
@@ -854,7 +865,7 @@ export class Locks {
       return lock;
     } catch (error) {
       await lock[Symbol.asyncDispose]();
-      // Its caller still waits, and has nothing to lose: an outage ends this wait as it ends any other.
+      // The caller never received the lock, so report an outage rather than a lost lock.
       if (this.session.end) throw this.session.end;
       if (!(error instanceof LockLostError) || error.reason !== "store") throw error;
       throw new LockError({ code: "STORE_UNAVAILABLE", message: error.message, cause: error });
@@ -863,9 +874,9 @@ export class Locks {
 }
 
 /**
- * Waits for the answer to a request that waits at the server. Resolves to undefined when it arrived. Else it
- * calls `withdraw`, and resolves to why the wait is over; after an abort also to the result of `withdraw`, if
- * that came in time.
+ * Waits for a blocking request, enforcing `wait` and `signal` on the client side. Resolves to undefined if
+ * the caller should await the response. On timeout or abort, calls `withdraw` and resolves to the error to
+ * throw. After an abort, the result includes the outcome of `withdraw` if it arrived in time.
  */
 async function endOfWait<T>(
   session: LockSession,
@@ -875,12 +886,12 @@ async function endOfWait<T>(
   const { clock, requests } = session;
   const overdue = new AbortController();
   let stop = () => {};
-  // A try has no time of its own that could be over: it waits for its turn while the server answers others.
-  // A wait does so only behind hundreds of requests, until the server has read it. An abort ends both.
+  // Extend the deadline while the server is making progress on a backlog. This applies to `wait: 0`, and to a
+  // request held back by flow control until the server has read it. An abort stops the extensions.
   const awaitsTurn = wait === 0 || requests.isQueued(id);
   const look = (readBefore: number) => {
     const readCount = awaitsTurn ? requests.readCount(wait === 0 ? undefined : id) : 0;
-    // The first look never ends it: this process may have been too busy to hear the answer.
+    // Never time out on the first poll: the event loop may have been blocked with the response still unread.
     if (readCount === readBefore || (readBefore >= 0 && signal?.aborted)) overdue.abort();
     else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
   };
@@ -889,7 +900,7 @@ async function endOfWait<T>(
     if (await keepingAlive(clock, isSettledFirst(answer, signal, overdue.signal))) return undefined;
     const withdrawn = withdraw?.();
     if (signal?.aborted) {
-      // The cancel is awaited like a try, but no longer than the request would have been.
+      // Await the cancel like a `wait: 0` request, but not beyond the original deadline.
       const isConfirmed = withdrawn && session.isConnected &&
         !await endOfWait(session, { answer: withdrawn }, { wait: 0, signal: overdue.signal });
       return { reason: signal.reason, withdrawn: isConfirmed ? await withdrawn : undefined };
@@ -897,44 +908,47 @@ async function endOfWait<T>(
   } finally {
     stop();
   }
-  // Made here, and not by the timer, so that its stack has the caller.
+  // Create the error here rather than in the timer, so that its stack trace includes the caller.
   const { code, message: why } = session.refusal?.code === "UNAUTHENTICATED"
     ? session.refusal
-    : { code: "UNREACHABLE", message: "the server does not answer" } as const;
-  const message = `Cannot lock within ${wait} ms: ${why}`;
+    : { code: "UNREACHABLE", message: "the server is not responding" } as const;
+  const message = sentence(`Lock not acquired within ${wait} ms: ${why}`);
   const cause = new ConnectionError(message, { code });
-  // A try has no time that could be over: its caller must not think that another one has the lock.
+  // With `wait: 0`, a timeout error would wrongly suggest that another client holds the lock.
   return { reason: wait === 0 ? cause : new LockTimeoutError({ code: "TIMEOUT", message, cause }) };
 }
 
 /**
- * Returns options of which none would be ignored, or throws a TypeError. Other libraries take a function or a
- * time in their place; a copy would lack inherited ones. `known`: all names, where the server checks none.
+ * Throws a TypeError for options that would be silently ignored: a callback or duration in place of the
+ * object (as other libraries accept), or inherited properties, which spreading drops. Pass `known` to reject
+ * unknown names when request validation will not see them.
  */
 export function checkedOptions<T>(options: T, known?: readonly (keyof T & string)[]): T {
   const kind = options === null ? "null" : typeof options;
   if (kind !== "object") {
-    const hint = kind === "function" ? ", or request(name, options, body)" : "";
-    throw new TypeError(`Cannot take a ${kind} as options: want an object with their names${hint}`);
+    const hint = kind === "function" ? " To run a callback, use request(name, options, body)." : "";
+    throw new TypeError(`Options must be an object, got ${kind}.${hint}`);
   }
   for (let at = options; (at = Object.getPrototypeOf(at)) && at !== Object.prototype;) {
-    // An object of another realm, as under jest, has another Object.prototype.
+    // Objects from another realm (in Jest, for example) have a different Object.prototype.
     const name = Object.getOwnPropertyNames(at).find((name) => !(name in {}) && name !== "__proto__");
-    if (name) throw new TypeError(`Cannot take options that inherit ${name}: want a plain object`);
+    if (name) throw new TypeError(`Option "${name}" is inherited. Pass a plain object.`);
   }
   const unknown = known && Object.keys(options!).find((name) => !known.includes(name as never));
-  if (unknown) throw new TypeError(`Cannot take the option ${unknown}: want one of ${known.join(", ")}`);
-  // They would take the place of those of the request.
+  if (unknown) throw new TypeError(`Unknown option "${unknown}". Expected one of: ${known.join(", ")}.`);
+  // These would overwrite the request's own `id` and `op`.
   const own = ["id", "op"].find((name) => name in (options as object));
-  if (own) throw new TypeError(`Cannot take the option ${own}: there is no such option`);
+  if (own) throw new TypeError(`Unknown option "${own}".`);
   return options;
 }
 
-/** Wraps `body` to throw a TypeError when it is a generator: its work would begin after the release. */
+/** Wraps `body` to throw a TypeError if it returns a generator, which would run only after the release. */
 export function refusingGenerator<A, T>(body: (held: A) => T): (held: A) => T {
   return (held) => {
     const result = body(held);
     if (!/ (Async)?Generator]$/.test(Object.prototype.toString.call(result))) return result;
-    throw new TypeError("Cannot run a generator under a lock: want a function that does the work");
+    throw new TypeError(
+      "Cannot run a generator under a lock: it would run after the release. Pass a function.",
+    );
   };
 }

@@ -1,32 +1,32 @@
 /**
- * One session at a server, over one connection after another.
+ * The client side of a session, which can span several consecutive connections.
  *
  * ```text
- * OPENING  → OPEN      [open]            the server answered the hello
- * OPENING  → ENDED     [open]            it refused, or the connection ended before
- * OPEN     → DETACHED  [onBroken]        the connection ended, and the session has a grace
- * DETACHED → OPEN      [resume]          the server resumes it, over another connection
- * OPEN     → ENDED     [onBroken]        the connection ended, and the session has no grace
- * OPEN     → ENDED     [#leave]          the server was silent for the grace, or for three heartbeats
- * DETACHED → ENDED     [#leave, over]    the grace is over by our own clock, or no server will resume it
- * OPEN, DETACHED → ENDED [close]         the program closed its client
+ * OPENING  → OPEN      [open]              the server accepted the hello
+ * OPENING  → ENDED     [open]              the hello was rejected, or the connection dropped
+ * OPEN     → DETACHED  [onBroken]          the connection dropped, and there is a grace period
+ * DETACHED → OPEN      [resume]            the session was resumed on a new connection
+ * OPEN     → ENDED     [onBroken]          the connection dropped, and there is no grace period
+ * OPEN     → ENDED     [#endLocally]       no response for the grace period or three heartbeats
+ * DETACHED → ENDED     [#endLocally, terminate]  the grace period expired, or resuming is impossible
+ * OPEN, DETACHED → ENDED [close]           the application closed the client
  * ```
  *
- * - OPEN: requests are sent at once.
- * - DETACHED: requests are kept until the session is resumed. Its locks count as held until their leases end.
- * - ENDED: every request was rejected, every lock lost, and later requests are rejected at once.
+ * - OPEN: requests are sent immediately.
+ * - DETACHED: requests are queued for the resume. Locks count as held until their leases expire.
+ * - ENDED: all locks are lost, and pending and future requests are rejected.
  *
- * Two leases are renewed by pings. That of the _session_ lasts for its grace, or, without one, for three
- * heartbeats, after which the server ends the session, too ([P-17] of `docs/internals/protocol.md`). The _validity_
- * ([P-18]) is the time for which the server guarantees the locks, if it limits that: after it they are lost,
- * and the session goes on.
+ * Pings renew two leases. The _session lease_ lasts for the grace period, or for three heartbeats if there is
+ * none, after which the server also ends the session ([P-17] in `docs/internals/protocol.md`). The _validity
+ * lease_ exists if the server guarantees locks only for a limited time ([P-18]). When it expires, the locks
+ * are lost but the session continues.
  *
  * @module
  */
 import { onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "./connection.ts";
-import { ConnectionError, LockError } from "./errors.ts";
+import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Lease } from "./lease.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
 import { isErrorCode } from "./protocol/codes.ts";
@@ -36,28 +36,28 @@ import { PROTOCOL_VERSION } from "./protocol/version.ts";
 import type { LeaseId, OpenTransport, Renewer } from "./transport/transport.ts";
 import type { WatchListener } from "./watch.ts";
 
-/** How long a server may take to hang up after a bye, in milliseconds. */
+/** How long to wait for the server to close the connection after a `bye`. */
 const BYE_MS_MAX = 1_000;
 
-/** Authenticates the client: an access key, or a function that returns the current one. */
+/** An access key, or a callback that returns the current key. */
 export type AccessKey = string | (() => string | undefined | PromiseLike<string | undefined>);
 
 export interface SessionOptions {
   readonly client: { readonly [K in keyof ClientProfile]?: ClientProfile[K] | undefined };
   readonly accessKey?: AccessKey | undefined;
-  /** How long the session should outlive a connection, in milliseconds; undefined = not at all. */
+  /** Requested grace period. If undefined, the session ends with its connection. */
   readonly graceMs?: number | undefined;
-  /** Whether the client only asks, so that a daemon which drains accepts it. */
+  /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit?: true | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
 
-/** Listens to the state of a session. None of these methods may throw. */
+/** Callbacks for session state changes. They must not throw. */
 export interface SessionEvents {
   /** The connection ended; call {@link Session.resume}. */
   onDetached(session: Session, error: ConnectionError): void;
-  /** The server leaves service. */
+  /** The server has started draining. */
   onDraining(session: Session, closesInMs: number): void;
   /** The session has ended. Called once, as the last call, and not for a session that never opened. */
   onEnded(session: Session, error: ConnectionError): void;
@@ -65,7 +65,7 @@ export interface SessionEvents {
   onReleaseFailed(lock: Lock, error: LockError): void;
 }
 
-/** Keeps one session, with its requests, locks and watches. */
+/** A session with its requests, locks and watches. */
 export class Session implements ConnectionListener, LockSession {
   readonly clock: Clock;
   readonly requests: Requests;
@@ -75,21 +75,21 @@ export class Session implements ConnectionListener, LockSession {
   /** The connections that have not ended yet. */
   readonly #connections = new Set<Connection>();
   #connection: Connection | undefined;
-  /** A connection on which the hello was sent, but not answered yet. */
+  /** The connection that is waiting for its hello response. */
   #arriving: Connection | undefined;
   #helloId = 0;
   #hello: HelloAnswer | undefined;
-  /** What the server's clock is ahead of that of this client, in milliseconds. */
+  /** Server time minus the client's monotonic time. */
   #aheadMs: number | undefined;
   #identity: Resume | undefined;
-  /** Undefined if neither grace nor heartbeats end the session. */
+  /** The session lease. Undefined if there is no grace period and heartbeats are disabled. */
   #lease: Lease | undefined;
-  /** Undefined if the server guarantees the locks as long as the session lives. */
+  /** The validity lease. Undefined if the server guarantees locks for the lifetime of the session. */
   #validity: Lease | undefined;
-  /** The server's last refusal to resume the session. */
+  /** The error from the most recent rejected resume. */
   refusal: LockError | undefined;
   isDraining = false;
-  /** Whether its last connection was given up because the server was silent. */
+  /** Whether the last connection was closed because of a heartbeat timeout. */
   wasSilent = false;
   #end: ConnectionError | undefined;
 
@@ -104,7 +104,7 @@ export class Session implements ConnectionListener, LockSession {
    *
    * @throws {LockError} when the server refuses the hello.
    * @throws the error of the transport when it cannot be opened.
-   * @throws the reason of `signal`.
+   * @throws `signal.reason` if `signal` aborts.
    */
   static async open(
     openTransport: OpenTransport,
@@ -120,31 +120,31 @@ export class Session implements ConnectionListener, LockSession {
   /**
    * Resumes the session over another connection.
    *
-   * @throws {LockError} when the server refuses: with `SESSION_GONE` it does not know the session.
+   * @throws {LockError} if the server rejects the resume, for example with `SESSION_GONE`.
    * @throws {ConnectionError} when the session has ended meanwhile.
    * @throws the error of the transport when it cannot be opened.
-   * @throws the reason of `signal`.
+   * @throws `signal.reason` if `signal` aborts.
    */
   async resume(openTransport: OpenTransport, signal: AbortSignal): Promise<void> {
     await this.#greet(openTransport, { resume: this.#identity! }, signal);
   }
 
-  /** The server's answer when the session was opened or last resumed. */
+  /** The most recent hello response. */
   get hello(): HelloAnswer {
     return this.#hello!;
   }
 
-  /** The time by the server's clock, in milliseconds since 1970; undefined: the server does not tell. */
+  /** Estimated server time in Unix milliseconds, or undefined if the server does not report its time. */
   get serverMs(): number | undefined {
     return this.#aheadMs === undefined ? undefined : Math.round(this.clock.now() + this.#aheadMs);
   }
 
-  /** The credentials to resume the session; undefined without a grace. */
+  /** Credentials for resuming the session. Undefined without a grace period. */
   get identity(): Resume | undefined {
     return this.#identity;
   }
 
-  /** What ended the session; undefined while it lives. */
+  /** The error that ended the session, or undefined while it is alive. */
   get end(): ConnectionError | undefined {
     return this.#end;
   }
@@ -153,12 +153,12 @@ export class Session implements ConnectionListener, LockSession {
     return this.#connection !== undefined;
   }
 
-  /** Whether a hello was sent, and has no answer yet. */
+  /** Whether a hello is awaiting its response. */
   get isArriving(): boolean {
     return this.#arriving !== undefined;
   }
 
-  /** Whether nothing is held or waited for; in a cluster, waiting requests may have been granted by now. */
+  /** Whether there are no locks and no pending requests, which a cluster might already have granted. */
   get isIdle(): boolean {
     return this.locks.size === 0 && !this.requests.isWaiting;
   }
@@ -167,7 +167,7 @@ export class Session implements ConnectionListener, LockSession {
     return this.#connection?.renewer;
   }
 
-  /** The longest time for which a sign of life guarantees the locks, in milliseconds. */
+  /** The longest time for which one successful ping guarantees the locks. */
   get guaranteedMs(): number {
     return Math.min(this.#lease?.renewedLifeMs ?? Infinity, this.#validity?.renewedLifeMs ?? Infinity);
   }
@@ -178,7 +178,7 @@ export class Session implements ConnectionListener, LockSession {
 
   validMs(): number {
     const validMs = this.#validity?.remainingMs() ?? Infinity;
-    // After it has expired, the lease is stopped until the next confirmation.
+    // An expired lease stops its timers. Restart them once the server has confirmed validity again.
     if (validMs > 0 && this.#end === undefined) this.#validity?.resume();
     return validMs;
   }
@@ -199,7 +199,7 @@ export class Session implements ConnectionListener, LockSession {
     if (this.#end) this.#cancel(request);
   }
 
-  /** Sends a cancel at once, whose answer nobody awaits. */
+  /** Sends a fire-and-forget cancel, bypassing the request queue. */
   #cancel(request: number): void {
     this.#connection?.send(JSON.stringify({ id: this.#helloId, op: "cancel", request }));
   }
@@ -209,8 +209,7 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /**
-   * Starts a watch; its listener is told all events after the answer. Resolves to the id of the watch.
-   * `onBegun` is called when the answer arrives.
+   * Starts a watch and resolves to its id. Calls `onStarted` on the response, before delivering any event.
    */
   watch(prefix: string, listener: WatchListener, onBegun?: () => void): Promise<number> {
     return this.requests.send("watch", { prefix }, ({ id }) => {
@@ -220,34 +219,29 @@ export class Session implements ConnectionListener, LockSession {
     }).answer;
   }
 
-  /** Stops a watch. Awaits no answer: its listener is told nothing more, and the server may be away. */
+  /** Stops a watch immediately. Does not await the response, since the server may be unreachable. */
   unwatch(id: number): void {
     this.#watches.delete(id);
     this.requests.ask("cancel", { request: id }).catch(() => {});
   }
 
-  /**
-   * Ends the session, with all its locks and waiting requests, also at the server. Resolves when the
-   * connection has ended, too.
-   */
+  /** Ends the session locally and on the server. Resolves once all its connections have closed. */
   async close(error: ConnectionError): Promise<void> {
     const connection = this.#connection;
     this.#connection = undefined;
-    // Tells the holders first: after the bye, others get the locks.
+    // Notify holders first, because the `bye` lets other clients acquire their locks.
     this.#leave(error);
     if (connection !== undefined) {
       connection.send(JSON.stringify({ id: this.#helloId, op: "bye" }));
-      // The server hangs up when the session has ended. If the client did, a proxy might end the wait sooner.
+      // Let the server close the connection, which signals that the session has ended. If the client closed
+      // first, a proxy could complete the close before the locks are free.
       const stop = this.clock.after(BYE_MS_MAX, () => connection.close());
       void connection.ended.then(stop);
     }
     await keepingAlive(this.clock, Promise.all([...this.#connections].map(({ ended }) => ended)));
   }
 
-  /**
-   * Ends the session here, for a reason that this client found or that its owner knows; `why` is told
-   * with the lost locks.
-   */
+  /** Ends the session and closes its connection without a `bye`. `why` appears in each `LockLostError`. */
   over(error: ConnectionError, why?: string): void {
     if (this.#end !== undefined) return;
     this.#connection?.close();
@@ -256,13 +250,13 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /**
-   * Ends the session unasked by the server, which may keep it until {@link close}: locks that are being
-   * released were held until then.
+   * Ends the session on the client's initiative. The server may keep the session until {@link close}, so
+   * locks with a release in flight count as released rather than lost.
    */
   #leave(error: ConnectionError, why?: string): void {
     if (this.#end !== undefined) return;
     this.locks.forEach(({ earlierEnds }) => earlierEnds.clear());
-    // Pings are not sent any more.
+    // No more pings will be sent, so silence no longer indicates a dead server.
     this.#connection?.unwatch();
     this.#lose(error, why);
   }
@@ -279,39 +273,39 @@ export class Session implements ConnectionListener, LockSession {
     if (this.#hello !== undefined) this.#options.events.onEnded(this, error);
   }
 
-  /** Called by connections alone. */
   onMessage(connection: Connection, message: ServerMessage): void {
     if (connection !== this.#connection && connection !== this.#arriving) return;
     if ("push" in message) return this.#onPush(message);
-    // A watch that is sent again after a resume may be refused.
+    // The server may reject a watch that was resent after a resume.
     if (!message.ok) this.#watches.get(message.id!)?.listener.end(new LockError(message.error));
     if (this.requests.answered(message)) {
-      // A server that hears requests asks for no sign of life, and the timers of a hidden tab are late.
+      // Browsers throttle timers in hidden tabs, and the server does not ping an active client. Use each
+      // response as a chance to renew.
       this.#lease?.renewIfDue();
       return this.#validity?.renewIfDue();
     }
     connection.close();
-    this.over(gone("an answer does not fit its request", "UNSUPPORTED"));
+    this.over(gone("the server sent a malformed response", "UNSUPPORTED"));
   }
 
-  /** Called by connections alone. */
   onBroken(connection: Connection, error: ConnectionError): void {
     if (connection === this.#arriving) {
       this.#arriving = undefined;
       return this.requests.fail(this.#helloId, error);
     }
     if (connection !== this.#connection) return;
-    // The worker's renewals are forgotten with the connection.
+    // Collect the worker's renewals now, because they are discarded with the connection.
     this.#lease?.look();
     this.#validity?.look();
     this.locks.forEach((lock) => lock.look());
     this.#connection = undefined;
     this.wasSilent = connection.wasSilent;
-    // A server that speaks another protocol will not change; a draining one has no locks of ours.
+    // Resuming is pointless after a protocol mismatch, or for an idle session on a draining server.
     const isDone = error.code === "UNSUPPORTED" || (this.isDraining && this.isIdle);
     if (this.#identity === undefined || isDone) this.over(error);
     else {
-      // A release that was sent may have been done. Only a break would then be told of.
+      // An in-flight release may already have succeeded. From now on, only a break proves that the lock was
+      // lost first.
       this.locks.forEach(({ earlierEnds }) => {
         earlierEnds.delete("session");
         earlierEnds.delete("store");
@@ -328,22 +322,22 @@ export class Session implements ConnectionListener, LockSession {
     void connection.ended.then(() => this.#connections.delete(connection));
     let helloId: number | undefined;
     const unlisten = onAbort(signal, () => {
-      // Closes the connection only if the session did not open on it.
+      // Keep the connection if the handshake has already succeeded.
       if (this.#connection !== connection) connection.close();
       if (helloId !== undefined) this.requests.fail(helloId, signal.reason);
     });
     try {
       await connection.open(openTransport);
       signal.throwIfAborted();
-      // The connection may have ended since: then no answer would ever arrive.
+      // If the connection has already failed, the hello would never get a response.
       if (connection.error !== undefined) throw connection.error;
-      // Of several attempts to resume, one may succeed: for the server the newest hello counts ([P-16]).
-      const isElsewhere = gone("it is resumed over another connection");
+      // Only one concurrent resume attempt may win, and the server honours the newest hello ([P-16]).
+      const isElsewhere = gone("it was resumed on another connection");
       if (this.#connection !== undefined) throw isElsewhere;
       this.#arriving?.close();
       this.requests.fail(this.#helloId, isElsewhere);
       this.#arriving = connection;
-      // Before the hello: a grant may follow its answer at once.
+      // Register pending acquires before the hello, because a grant can immediately follow its response.
       if (connection.renewer) this.requests.announceTo(connection.renewer);
       const sentMs = this.clock.now();
       const hello = { version: PROTOCOL_VERSION, accessKey, ...fields };
@@ -362,7 +356,7 @@ export class Session implements ConnectionListener, LockSession {
     }
   }
 
-  /** Continues on a connection, when the server answers its hello. */
+  /** Handles a successful hello response and makes `connection` the active connection. */
   #welcomed(connection: Connection, hello: HelloAnswer, sentMs: number): void {
     const isNew = this.#hello === undefined;
     this.#arriving = undefined;
@@ -373,8 +367,8 @@ export class Session implements ConnectionListener, LockSession {
     this.#hearTime(hello);
     const { session, secret, grace, heartbeatMs, validFor } = hello;
     if (grace !== undefined) {
-      // Silence has to be detected early enough to resume within the grace. Without a grace, it ends the
-      // session.
+      // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
+      // session lease handles this.
       const beatMs = Math.min(heartbeatMs || Infinity, grace / SILENT_BEATS_MAX ** 2);
       connection.watch(this.clock, beatMs, () => this.#showLife());
     }
@@ -384,13 +378,14 @@ export class Session implements ConnectionListener, LockSession {
     } else {
       const waiting = new Set(hello.waiting);
       const held = new Set(hello.locks?.map(({ lock }) => lock));
-      // What was given up without a connection would keep out its own next attempt.
+      // Cancel requests that were abandoned while disconnected, or they would block a retry for the same
+      // name.
       for (const id of [...held, ...waiting]) {
         if (!this.locks.has(id) && !this.requests.has(id)) this.#cancel(id);
       }
-      // Before a listener is told of a loss: it may send new requests, and ids must rise.
+      // Resend before reporting losses: a listener may send new requests, and ids must increase.
       this.requests.repeat(waiting, held);
-      // Another daemon does not know them, nor does the same one if it was restarted.
+      // Resubscribe, because a different or restarted daemon does not know the watches.
       for (const [id, { prefix }] of this.#watches) {
         connection.send(JSON.stringify({ id, op: "watch", prefix }));
       }
@@ -415,18 +410,18 @@ export class Session implements ConnectionListener, LockSession {
       });
     const lifeMs = grace ?? (heartbeatMs ? SILENT_BEATS_MAX * heartbeatMs : undefined);
     this.#lease = begin("session", lifeMs, () => {
-      const why = this.refusal?.message ?? `nothing was heard of the server for ${lifeMs} ms`;
+      const why = this.refusal?.message ?? `no response from the server for ${lifeMs} ms`;
       this.#leave(gone(why), why);
     });
     this.#validity = begin("validity", validFor, (cause) => this.locks.forEach((lock) => lock.lapse(cause)));
   }
 
   /**
-   * Records an answered ping that was sent at `sentMs`; the server guarantees the locks for `validFor` ms.
+   * Extends both leases after a successful ping sent at `sentMs`. `validFor` is the server's guarantee in ms.
    */
   #proved(sentMs: number, validFor: number = 0): void {
     this.#lease?.renewed(sentMs);
-    // Shifts the start back if the server guarantees the locks for less time than at first.
+    // Backdate the renewal if `validFor` is shorter than the lease's original duration.
     this.#validity?.renewed(sentMs + validFor - this.#validity.renewedLifeMs!);
     this.validMs();
   }
@@ -435,7 +430,7 @@ export class Session implements ConnectionListener, LockSession {
     if (now !== undefined) this.#aheadMs = now - this.clock.now();
   }
 
-  /** Sends a ping. The connection notices a missing answer. */
+  /** Sends a ping and ignores errors, since the heartbeat monitor detects a missing response. */
   #showLife(): void {
     this.prove().catch(() => {});
   }
@@ -459,25 +454,25 @@ export class Session implements ConnectionListener, LockSession {
         this.#options.events.onDraining(this, push.closesIn);
         break;
       case "closing":
-        this.over(gone(`the server ended it: ${push.reason}`), push.reason);
+        this.over(gone(`closed by the server: ${push.reason}`), push.reason);
         break;
     }
   }
 }
 
 function gone(why: string, code: "SESSION_GONE" | "UNSUPPORTED" = "SESSION_GONE"): ConnectionError {
-  return new ConnectionError(`Cannot go on with the session: ${why}`, { code });
+  return new ConnectionError(sentence(`Session ended: ${why}`), { code });
 }
 
-/** Returns the access key for the next hello. Rejects with the error of the program's function. */
+/** Resolves the access key for the next hello. Rejects if the application's callback throws. */
 async function currentAccessKey(
   accessKey: AccessKey | undefined,
   signal: AbortSignal,
 ): Promise<string | undefined> {
-  // A file that was read without an encoding is a `Buffer`.
+  // `toString` handles a `Buffer` from a key file that was read without an encoding.
   if (typeof accessKey !== "function") return accessKey?.toString().trim();
   const asked = new Promise<string | undefined>((resolve) => resolve(accessKey())).catch((cause) => {
-    // Its code would be taken for the answer of the server.
+    // Hide a distrilock error code, which would be mistaken for the server's response to the hello.
     throw isErrorCode(cause?.code) ? new Error(cause.message, { cause }) : cause;
   });
   if (!await isSettledFirst(asked, signal)) throw signal.reason;

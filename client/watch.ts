@@ -1,14 +1,13 @@
 /**
- * Streams of events: those of lock names, and those of a client's connections.
+ * Async iterators for lock events (`Watch`) and connection events (`StatusStream`).
  *
- * A watch of names:
+ * States of a watch:
  *
  * ```text
- * OPENING → OPEN    the server answered: from here on a resync reports every gap
- * OPENING → ENDED   it refused, or as below
- * OPEN    → OPEN    the session ended, and the watch started again in the next one: a resync says so
- * OPEN    → ENDED   the consumer left it, its signal was aborted, the client was closed, or the next server
- *                   refused it
+ * OPENING → OPEN    the server confirmed the watch; from now on, every gap produces a resync event
+ * OPENING → ENDED   the server rejected the watch, or as below
+ * OPEN    → OPEN    the watch was restarted in a new session, which produces a resync event
+ * OPEN    → ENDED   the consumer stopped, the signal aborted, the client closed, or a restart was rejected
  * ```
  *
  * @module
@@ -17,7 +16,7 @@ import { onAbort } from "./abort.ts";
 import type { ConnectionError, LockError } from "./errors.ts";
 import type { EventName, EventPush, Party, ResyncPush } from "./protocol/messages.ts";
 
-/** An event of a lock name. */
+/** A state change of a holder or waiter. */
 export interface NameEvent {
   readonly event: EventName;
   readonly name: string;
@@ -28,8 +27,8 @@ export interface NameEvent {
 }
 
 /**
- * Events are missing here: the consumer or the server was too slow, or the server was restarted, or another
- * one goes on. List the names again.
+ * Events were dropped because of a slow consumer or server, a restart, or a failover. Call `list` to reload
+ * the current state.
  */
 export interface MissedEvents {
   readonly event: "resync";
@@ -51,7 +50,7 @@ export interface ConnectedEvent {
   readonly server: string;
   /** Id of the session. */
   readonly session: string;
-  /** True: the same session as before, with its locks. False: a new one without locks. */
+  /** True if the previous session was resumed with its locks, and false for a new session. */
   readonly resumed: boolean;
 }
 
@@ -62,11 +61,13 @@ export interface DisconnectedEvent {
   /** Id of the session. */
   readonly session: string;
   readonly error: ConnectionError;
-  /** True: the session lives on for its grace, and is being resumed. False: its locks are lost. */
+  /**
+   * True if the client is trying to resume within the grace period. If false, the session's locks are lost.
+   */
   readonly resumable: boolean;
 }
 
-/** No server could be reached, or all refused the client; they are tried again after the delay. */
+/** Connecting failed on every server. The client retries after `delayMs`. */
 export interface RetryingEvent {
   readonly type: "retrying";
   readonly error: ConnectionError;
@@ -74,19 +75,17 @@ export interface RetryingEvent {
   readonly delayMs: number;
 }
 
-/** A server leaves service: its locks stay until they are released, and new requests go to another server. */
+/** A server is shutting down. Existing locks remain held, and new requests go to another server. */
 export interface DrainingEvent {
   readonly type: "draining";
   readonly server: string;
   /** Id of the session. */
   readonly session: string;
-  /** Milliseconds after which the server ends at the latest. */
+  /** Maximum milliseconds until the server exits. */
   readonly closesInMs: number;
 }
 
-/**
- * The server could not be told of the release of a disposed lock, which ends with its session or its `ttl`.
- */
+/** Releasing a disposed lock failed. The server frees the lock when its session ends or its TTL expires. */
 export interface ReleaseFailedEvent {
   readonly type: "release-failed";
   /** The lock name. */
@@ -94,7 +93,7 @@ export interface ReleaseFailedEvent {
   readonly error: LockError;
 }
 
-/** The client has ended: closed by its program (null), or refused by every server for good. */
+/** The client has shut down. `error` is null after `close()`, and otherwise gives the permanent failure. */
 export interface ClosedEvent {
   readonly type: "closed";
   readonly error: ConnectionError | null;
@@ -109,20 +108,12 @@ export type StatusEvent =
   | ReleaseFailedEvent
   | ClosedEvent;
 
-/**
- * Maximum of events that wait for the consumer of a watch. Later ones are dropped, and reported by a resync.
- */
+/** Buffer size of a watch. On overflow, new events are dropped and replaced by a resync event. */
 export const WATCH_EVENTS_MAX = 10_000;
-/**
- * Maximum of events that wait for the consumer of a status; the oldest are dropped, since only the newest
- * matter.
- */
+/** Buffer size of a status stream. On overflow, the oldest events are dropped, since they matter least. */
 export const STATUS_EVENTS_MAX = 1_000;
 
-/**
- * Passes events to one consumer, which reads them in a loop. Leave the loop, or dispose of the stream, to end
- * it.
- */
+/** A buffered, single-consumer async iterator. Break out of the loop or dispose of the stream to close it. */
 export abstract class EventStream<T>
   implements AsyncIterator<T, undefined, undefined>, AsyncIterable<T>, AsyncDisposable {
   /** @internal Events that the consumer has not read yet. */
@@ -135,9 +126,8 @@ export abstract class EventStream<T>
   /**
    * Resolves to the next event.
    *
-   * @throws {LockError} when a watch was refused: `LIMIT`, `BAD_REQUEST` for a bad prefix, …
-   * @throws {ConnectionError} when the client of a watch was closed, or could reach no server to start it
-   *   at.
+   * @throws {LockError} if the watch was rejected, for example with `LIMIT` or `BAD_REQUEST`.
+   * @throws {ConnectionError} if the client was closed, or no server was reachable to start the watch.
    */
   async next(): Promise<IteratorResult<T, undefined>> {
     for (;;) {
@@ -174,7 +164,7 @@ export abstract class EventStream<T>
     this.#wake();
   }
 
-  /** @internal Ends the stream. Events that wait can still be read; then the error, if any, is thrown. */
+  /** @internal Ends the stream. The consumer receives the buffered events first, then `error` if given. */
   protected end(error?: unknown): void {
     if (this.#isEnded) return;
     this.#isEnded = true;
@@ -182,7 +172,7 @@ export abstract class EventStream<T>
     this.#wake();
   }
 
-  /** @internal Tells the source that its consumer has left. */
+  /** @internal Unsubscribes from the event source. */
   protected abstract leave(): void;
 
   #wake(): void {
@@ -193,7 +183,7 @@ export abstract class EventStream<T>
 
 /** Listens to a watch. */
 export interface WatchListener {
-  /** Handles an event, or a report of missing ones. */
+  /** Handles a lock event or a resync notice. */
   tell(push: EventPush | ResyncPush): void;
   /** Called when no more events will come. */
   end(error: LockError): void;
@@ -217,12 +207,12 @@ export class Watch extends EventStream<WatchedEvent> {
   readonly #unlisten: () => void;
 
   /**
-   * Resolves when the watch has started: a list that is requested after that misses no event between the two.
-   * Rejected as {@link next}.
+   * Resolves once the watch is active. Await it before calling `list`, so that no change falls between the
+   * listing and the first event. Rejects with the same errors as {@link next}.
    */
   readonly ready: Promise<void>;
 
-  /** @internal Made by clients. */
+  /** @internal */
   constructor(begin: BeginWatch, prefix: string, { signal }: WatchOptions = {}) {
     super();
     this.#unlisten = onAbort(signal, () => void this.return());
@@ -233,7 +223,7 @@ export class Watch extends EventStream<WatchedEvent> {
     if (signal?.aborted) void this.return();
   }
 
-  /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
   get [Symbol.toStringTag](): string {
     return "Watch";
   }
@@ -241,14 +231,14 @@ export class Watch extends EventStream<WatchedEvent> {
   /** @internal */
   protected override leave(): void {
     this.#unlisten();
-    // Not awaited: the server may be away. {@link ready} reports the error of a watch that never started.
+    // Do not await, since the server may be unreachable. `ready` already reports startup errors.
     this.#begun.then((stop) => stop(), () => {});
   }
 
   #tell(push: EventPush | ResyncPush): void {
     const { length } = this.values;
     if (length > WATCH_EVENTS_MAX) return;
-    // The last event that is kept is a resync, which reports the dropped ones.
+    // A full buffer ends with one resync event that stands for all dropped events.
     if (length === WATCH_EVENTS_MAX || push.push === "resync") return this.push({ event: "resync" });
     const { event, name, party, reason } = push;
     this.push({ event, name, party, ...(reason === undefined ? {} : { reason }) });
@@ -270,13 +260,13 @@ export class Watch extends EventStream<WatchedEvent> {
 export class StatusStream extends EventStream<StatusEvent> {
   readonly #streams: Set<StatusStream>;
 
-  /** @internal Made by clients. */
+  /** @internal */
   constructor(streams: Set<StatusStream>) {
     super();
     this.#streams = streams.add(this);
   }
 
-  /** Keeps frameworks that wrap plain objects in proxies, as Vue does, from doing so. */
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
   get [Symbol.toStringTag](): string {
     return "StatusStream";
   }
@@ -294,19 +284,18 @@ export class StatusStream extends EventStream<StatusEvent> {
   }
 }
 
-/** Passes events to all status streams of one client. */
+/** Broadcasts connection events to all status streams of a client. */
 export class StatusBoard {
   readonly #streams = new Set<StatusStream>();
   #last: ClosedEvent | undefined;
 
-  /** Opens a stream of events from now on; for a closed client, only of its end. */
+  /** Opens a stream of future events. If the client is closed, the stream yields only the `closed` event. */
   open(): StatusStream {
     const stream = new StatusStream(this.#streams);
     if (this.#last !== undefined) this.tell(this.#last);
     return stream;
   }
 
-  /** Passes an event to all streams. */
   tell(event: StatusEvent): void {
     for (const stream of this.#streams) stream.tell(event);
     if (event.type !== "closed") return;

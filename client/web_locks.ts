@@ -1,7 +1,6 @@
 /**
- * The Web Locks API over a client. It works like `navigator.locks` for the tabs of one browser, but between
- * processes and hosts. A lock can be lost, which rejects its request with `AbortError`; `docs/web-locks.md`
- * of the project lists the other differences.
+ * The Web Locks API (`navigator.locks`) across processes and hosts. Unlike in a browser, a lock can be lost
+ * through a network or server failure, which rejects its request with `AbortError`.
  *
  * ```ts ignore
  * import { connect, WebLocks } from "@distrilock/client";
@@ -31,31 +30,31 @@ import { lockNameFault, lockNameOf, textOf } from "./protocol/names.ts";
 /** The modes of the Web Locks API. */
 export type WebLockMode = "exclusive" | "shared";
 
-/** Options beyond the standard: how others see the request, and how long the lock may last. */
+/** Non-standard options for metadata and expiry. */
 type MoreOptions = Pick<AcquireOptions, "reason" | "labels" | "ttl" | "maxHold">;
 
-/** Options of a lock request: those of the standard, and some of `Client.acquire`. */
+/** The standard request options, plus `reason`, `labels`, `ttl` and `maxHold` from `Client.acquire`. */
 export interface WebLockOptions extends MoreOptions {
   /** Default `exclusive`. */
   readonly mode?: WebLockMode | undefined;
-  /** True: when the lock is not available now, the callback is called with null. */
+  /** If true and the lock is busy, calls the callback with null instead of waiting. */
   readonly ifAvailable?: boolean | undefined;
-  /** True: its holders lose the lock, and the request precedes all waiters. */
+  /** If true, takes the lock from its current holders, ahead of all waiters. */
   readonly steal?: boolean | undefined;
-  /** Ends the wait only. */
+  /** Cancels the wait. Has no effect once the callback has started. */
   readonly signal?: AbortSignal | undefined;
 }
 
-/** Options of {@link WebLocks}. */
+/** Options for {@link WebLocks}. */
 export interface WebLocksOptions {
   /**
-   * The prefix of all lock names here; `query()` returns no others. It separates applications as an origin
-   * does in a browser. Default `""`.
+   * A prefix for all lock names, which also limits `query()`. Use it to separate applications, as origins do
+   * in a browser. Default: `""`.
    */
   readonly prefix?: string | undefined;
   /**
-   * Time limit for a steal, in milliseconds; default {@link STEAL_MS}. Holders at other daemons may not be
-   * breakable from here.
+   * Timeout for `steal` in milliseconds, needed because locks held through another daemon may not be
+   * breakable. Default: {@link STEAL_MS}.
    */
   readonly stealMs?: number | undefined;
 }
@@ -68,11 +67,11 @@ interface NameAndMode {
 
 /** One request or lock, as `query()` returns it. */
 export interface WebLockInfo extends NameAndMode {
-  /** The session of the client that made it. */
+  /** The session id of the requesting client. */
   readonly clientId: string;
-  /** Beyond the standard: the lock name at the daemon. */
+  /** Non-standard: the prefixed and escaped name on the server. */
   readonly lockName: string;
-  /** Beyond the standard: the party that holds or requests the lock, since when, and why. */
+  /** Non-standard: details of the holder or waiter. */
   readonly party: Party;
 }
 
@@ -84,26 +83,26 @@ export interface WebLockSnapshot {
 
 /** The lock that the callback of a request receives. */
 export class WebLock {
-  /** Beyond the standard: the lock itself. It is released when the callback ends. */
+  /** Non-standard: the underlying lock, which is released when the callback settles. */
   readonly lock: Lock;
   /** The name that was requested. */
   readonly name: string;
   /** The mode that was requested. */
   readonly mode: WebLockMode;
 
-  /** @internal Made by requests. */
+  /** @internal */
   constructor(lock: Lock, { name, mode }: NameAndMode) {
     this.lock = lock;
     this.name = name;
     this.mode = mode;
   }
 
-  /** Beyond the standard: the fencing token. */
+  /** Non-standard: the fencing token. */
   get token(): number {
     return this.lock.token;
   }
 
-  /** Beyond the standard: aborts when the lock is lost, also when it is stolen. */
+  /** Non-standard: aborts if the lock is lost or stolen. */
   get signal(): AbortSignal {
     return this.lock.signal;
   }
@@ -116,12 +115,12 @@ export class WebLock {
 /** Default of `stealMs`, in milliseconds. */
 export const STEAL_MS = 10_000;
 
-/** The lock modes for those of the API. */
+/** Maps Web Locks modes to distrilock modes. */
 const MODES = { exclusive: "EX", shared: "PR" } as const satisfies Record<WebLockMode, Mode>;
 
 /**
- * How the API shows each lock mode: one that excludes shared locks is exclusive, and one that excludes no
- * other is not shown.
+ * Maps distrilock modes to Web Locks modes for `query()`. A mode that blocks shared locks counts as
+ * exclusive. NL blocks nothing and is omitted.
  */
 const SHOWN_AS: Readonly<Record<Mode, WebLockMode | undefined>> = {
   NL: undefined,
@@ -132,21 +131,27 @@ const SHOWN_AS: Readonly<Record<Mode, WebLockMode | undefined>> = {
   EX: "exclusive",
 };
 
-/** Manages locks as `navigator.locks` does. */
+/**
+ * A distributed equivalent of `navigator.locks`.
+ *
+ * ```ts ignore
+ * await new WebLocks(client).request("invoice/42", (lock) => rebill(lock.token));
+ * ```
+ */
 export class WebLocks {
   readonly #client: Client;
   readonly #prefix: string;
   readonly #stealMs: number;
   /**
-   * The requests that wait for a steal to end, by lock name. It takes several round trips: a request that was
-   * sent meanwhile could pass it, and be broken by it.
+   * Requests deferred until a steal finishes, by lock name. A steal takes several round trips, so a later
+   * request could otherwise overtake the steal and then be broken by it.
    */
   readonly #behindSteal = new Map<string, Set<(failure?: unknown) => void>>();
 
-  /** @throws {TypeError} for a prefix with which no lock name can begin. */
+  /** @throws {TypeError} if `prefix` is not a valid start of a lock name. */
   constructor(client: Client, { prefix = "", stealMs = STEAL_MS }: WebLocksOptions = {}) {
     const fault = lockNameFault(`${prefix}x`);
-    if (fault !== undefined) throw new TypeError(`Cannot put lock names after ${prefix}: ${fault}`);
+    if (fault !== undefined) throw new TypeError(`Invalid prefix "${prefix}": ${fault}.`);
     this.#client = client;
     this.#prefix = prefix;
     this.#stealMs = stealMs;
@@ -158,9 +163,8 @@ export class WebLocks {
    * Calls `callback` while it holds the lock, and resolves to its result, once the lock is released.
    *
    * @throws {TypeError} for invalid arguments.
-   * @throws {DOMException} `NotSupportedError` for options that exclude each other, for a name that begins
-   * with `-`, and for one that is too long as a lock name. `AbortError` as soon as the lock is lost, stolen
-   * or not: its `cause` says why.
+   * @throws {DOMException} `NotSupportedError` for incompatible options, or a name that is too long or starts
+   * with `-`. `AbortError` as soon as the lock is lost or stolen, with details in `cause`.
    * @throws the reason of `signal`, when the wait was aborted.
    * @throws {LockError} when the server refused, or cannot be reached.
    * @throws what `callback` throws.
@@ -188,10 +192,7 @@ export class WebLocks {
     return await whileHeld(lock, () => request.callback(new WebLock(lock, request)));
   }
 
-  /**
-   * Returns the held and requested locks at this daemon. The result combines several answers, so it may miss
-   * changes in between.
-   */
+  /** Returns this server's held and pending locks. Uses several requests, so the snapshot is not atomic. */
   async query(): Promise<WebLockSnapshot> {
     const { held, pending } = await this.#client.query(this.#prefix);
     const converting = held.flatMap((party) =>
@@ -207,7 +208,7 @@ export class WebLocks {
     return "LockManager";
   }
 
-  /** Converts a party for `query()`; returns nothing for one that the API does not show. */
+  /** Converts a holder or waiter to a `query()` entry. Returns an empty array for NL. */
   #shown({ name: lockName, ...party }: NamedParty, mode: Mode): WebLockInfo[] {
     const shown = SHOWN_AS[mode];
     if (shown === undefined) return [];
@@ -219,7 +220,7 @@ export class WebLocks {
     const { name, mode, ifAvailable, steal, signal, more } = request;
     const lockName = this.#prefix + lockNameOf(name);
     const fault = lockNameFault(lockName);
-    if (fault !== undefined) throw notSupported(lockName, fault);
+    if (fault !== undefined) throw notSupported(`"${lockName}"`, fault);
     const queue = this.#behindSteal.get(lockName);
     if (queue && !signal?.aborted) {
       if (ifAvailable) return Promise.resolve(null);
@@ -242,7 +243,7 @@ export class WebLocks {
     return this.#client.acquire(lockName, { ...options, signal });
   }
 
-  /** Holds back later requests for a name until its steal has ended, and returns that steal. */
+  /** Defers later requests for `lockName` until `stealing` settles, and returns `stealing`. */
   #holdBackOthers(lockName: string, stealing: Promise<Lock>): Promise<Lock> {
     const queue = new Set<(failure?: unknown) => void>();
     this.#behindSteal.set(lockName, queue);
@@ -260,12 +261,12 @@ function msUntil(untilMs: number): number {
 }
 
 /**
- * Resolves to the result of `body` if the lock was held until `body` ended, and is released. Rejects at once
- * when the lock is lost; does not start `body` after a loss.
+ * Runs `body`, releases the lock and resolves to the result. Rejects as soon as the lock is lost, and does
+ * not start `body` if it already is.
  */
 async function whileHeld<T>(lock: Lock, body: () => T): Promise<Awaited<T>> {
   const { signal, name } = lock;
-  const loss = () => domException("AbortError", `Cannot keep lock ${name}: it was lost`, signal.reason);
+  const loss = () => domException("AbortError", `Lock "${name}" was lost.`, signal.reason);
   if (signal.aborted) {
     await lock[Symbol.asyncDispose]();
     throw loss();
@@ -290,13 +291,12 @@ interface WebLockRequest<C> extends NameAndMode {
 }
 
 /**
- * Parses the arguments of `request()` as a browser does: first their types (a wrong one is a `TypeError`),
- * then the rules of the specification (a `NotSupportedError`), in its order. The acquire checks last whether
- * the signal is aborted.
+ * Validates the arguments of `request()` in the order that the specification requires: types first
+ * (`TypeError`), then option rules (`NotSupportedError`). The acquire checks for an aborted signal last.
  */
 function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
-  if (args.length < 2) throw wrong(`${args.length} arguments given, at least 2 wanted`);
-  // Web IDL converts in the order of the arguments, and options in that of their names; a symbol throws here.
+  if (args.length < 2) throw wrong(`expected at least 2 arguments, got ${args.length}`);
+  // Web IDL converts arguments in order and options alphabetically. A symbol throws here, as required.
   const name = `${args[0]}`;
   const given = args.length === 2 ? undefined : args[1];
   const isObject = typeof given === "object" || typeof given === "function";
@@ -306,7 +306,7 @@ function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
   const { mode: modeGiven } = options;
   const mode = modeGiven === undefined ? "exclusive" : `${modeGiven}`;
   if (mode !== "exclusive" && mode !== "shared") {
-    throw wrong(`the mode is ${mode}, neither exclusive nor shared`);
+    throw wrong(`mode must be "exclusive" or "shared", got "${mode}"`);
   }
   const { signal } = options;
   if (signal !== undefined && !(signal instanceof AbortSignal)) {
@@ -317,13 +317,13 @@ function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
   const callback = args.length === 2 ? args[1] : args[2];
   if (typeof callback !== "function") throw wrong("the callback is not a function");
   const fault = name.startsWith("-")
-    ? "its name begins with -"
+    ? "names must not start with a hyphen"
     : steal && ifAvailable
-    ? "steal and ifAvailable exclude each other"
+    ? "steal cannot be combined with ifAvailable"
     : steal && mode !== "exclusive"
-    ? "only an exclusive lock can be stolen"
+    ? "steal requires exclusive mode"
     : signal !== undefined && (steal || ifAvailable)
-    ? "a signal and steal or ifAvailable exclude each other"
+    ? "signal cannot be combined with steal or ifAvailable"
     : undefined;
   if (fault !== undefined) throw notSupported(JSON.stringify(name), fault);
   const more = { reason, labels, ttl, maxHold };
@@ -331,14 +331,14 @@ function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
 }
 
 function wrong(why: string): TypeError {
-  return new TypeError(`Cannot request a lock: ${why}`);
+  return new TypeError(`Invalid lock request: ${why}.`);
 }
 
 function notSupported(name: string, fault: string): DOMException {
-  return domException("NotSupportedError", `Cannot request lock ${name}: ${fault}`);
+  return domException("NotSupportedError", `Cannot request lock ${name}: ${fault}.`);
 }
 
-/** Makes a `DOMException` with a cause, which its constructor does not take on some platforms. */
+/** Creates a `DOMException` with a `cause`, which the constructor does not accept on every platform. */
 function domException(name: string, message: string, cause?: unknown): DOMException {
   const error = new DOMException(message, name);
   if (cause !== undefined) {
@@ -347,21 +347,20 @@ function domException(name: string, message: string, cause?: unknown): DOMExcept
   return error;
 }
 
-/** Shortest and longest time between two checks for holders that block a steal, in milliseconds. */
+/** Bounds of the polling interval for holders that block a steal. */
 const LOOK_MS_MIN = 5;
 const LOOK_MS_MAX = 200;
 
 /**
- * Takes a lock in EX away from its holders at this daemon, and precedes all waiters.
+ * Takes an exclusive lock from its holders on this daemon, ahead of all waiters.
  *
- * A broken lock goes to the next waiter, so breaking before asking would hit one waiter after the other. But
- * conversions precede waiters. So an NL lock, which is always granted, is converted to EX, and then the
- * holders are broken, each by its token. Of two callers that steal, the later one waits behind the conversion
- * of the earlier one, and breaks it in turn: the last caller gets the lock.
+ * Simply breaking the lock would pass it to the next waiter. Conversions have priority over waiters, so this
+ * acquires NL (always granted), requests a conversion to EX, and then breaks each holder by token. With
+ * concurrent steals, each breaks its predecessor, so the last caller wins.
  *
- * @throws {LockTimeoutError} when holders that could not be broken still held it after `waitMs`; `blockedBy`
- *   names them. Also when the server has not answered 2 s after that.
- * @throws {LockError} when the server refused, for instance `DENIED` without the right to break.
+ * @throws {LockTimeoutError} if unbreakable holders remain after `waitMs` (see `blockedBy`), or the server
+ * has not responded 2 s later.
+ * @throws {LockError} if the server rejects a step, for example with `DENIED` without the `break` permission.
  */
 async function stealLock(client: Client, name: string, waitMs: number, more: MoreOptions): Promise<Lock> {
   const untilMs = RUNTIME_CLOCK.now() + waitMs;
@@ -374,7 +373,7 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Mor
     await conversion;
     return lock;
   } catch (error) {
-    // Not awaited: the server may be silent.
+    // Do not await the release, since the server may be unresponsive.
     void lock[Symbol.asyncDispose]();
     throw error;
   } finally {
@@ -382,14 +381,14 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Mor
   }
 }
 
-/** Breaks the other holders of the name of a lock, until `signal` aborts. */
+/** Repeatedly breaks all other holders of `lock.name` until `signal` aborts. */
 async function breakOthers(client: Client, lock: Lock, signal: AbortSignal): Promise<void> {
   for (let lookMs = LOOK_MS_MIN; !signal.aborted; lookMs = Math.min(2 * lookMs, LOOK_MS_MAX)) {
     const { held, outsideHolder } = await client.who(lock.name);
     const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
-    // Its daemon has ended, and it has not come back.
+    // A holder whose daemon has exited, and which has not resumed its session, can be broken from here.
     if (outsideHolder?.keptUntil !== undefined) others.push(outsideHolder);
-    // Tokens of locks in NL are harmless here: a break skips these locks.
+    // NL holders need no filtering, because a break skips them.
     for (const token of new Set(others.map(({ token }) => token))) {
       if (token !== undefined && !signal.aborted) await breakToken(client, lock.name, token);
     }
@@ -401,7 +400,7 @@ async function breakToken(client: Client, name: string, token: number): Promise<
   try {
     await client.break(name, { token, reason: "stolen by a Web Locks request" });
   } catch (error) {
-    // The holder released the lock meanwhile: the next check finds the new one.
+    // The holder has already released the lock. The next poll finds any new holder.
     const isGone = error instanceof LockError && (error.code === "NOT_HELD" || error.code === "STALE_TOKEN");
     if (!isGone) throw error;
   }

@@ -1,6 +1,5 @@
 /**
- * Holds a lock while it works, and shows that nobody else can have it meanwhile. Needs a daemon on this
- * machine.
+ * Acquires a lock and shows that a second attempt fails while it is held. Requires a local daemon.
  *
  * @module
  */

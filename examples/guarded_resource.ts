@@ -1,7 +1,6 @@
 /**
- * A resource that a lock guards, done right: it refuses a token lower than the greatest that it has seen. In
- * real life this is a column of a table, a conditional put, a check in a server: `examples/fencing/`,
- * `docs/fencing.md`.
+ * A minimal fenced resource, which rejects tokens lower than the highest it has seen. See `examples/fencing/`
+ * for databases, object stores and HTTP servers.
  *
  * @module
  */
@@ -12,12 +11,11 @@ export class GuardedNumber {
   #value = 0;
   #greatestToken = 0;
 
-  /** The number. */
   get value(): number {
     return this.#value;
   }
 
-  /** Writes the number. Throws a StaleTokenError when a later holder was here already. */
+  /** Stores the value. Throws StaleTokenError if a newer holder has already written. */
   write(value: number, token: number): void {
     if (token < this.#greatestToken) throw new StaleTokenError("the number", token);
     this.#greatestToken = token;

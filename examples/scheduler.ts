@@ -1,6 +1,6 @@
 /**
- * A scheduler with three candidates: one leads and starts the jobs, the others stand by. The leader is
- * killed, and the next one goes on. Needs a daemon on this machine, or at `DISTRILOCK_SERVER`:
+ * Leader election among three schedulers. The leader starts jobs until it is killed, then a standby takes
+ * over. Requires a daemon on localhost or at `DISTRILOCK_SERVER`:
  *
  *     deno run -A examples/scheduler.ts
  *
@@ -12,19 +12,19 @@ const SERVER = Deno.env.get("DISTRILOCK_SERVER") ?? "distrilock://127.0.0.1:1312
 /** Time between two jobs, in milliseconds. */
 const JOB_MS = 200;
 
-/** What each candidate runs, on its own host. */
+/** Runs one candidate. In production, each candidate runs on a separate host. */
 async function schedule(name: string): Promise<void> {
   await using client = await connect(SERVER, { name });
   await client.lead("scheduler", { value: `http://${name}.example:8080` }, async ({ signal, token }) => {
     for (let job = 1; !signal.aborted; job++) {
-      // Whoever takes the job refuses lower tokens than the greatest that it has seen.
+      // The worker that receives the job should reject tokens lower than the highest it has seen.
       console.log(`  ${name} starts job ${job} with token ${token}`);
       await new Promise((resolve) => setTimeout(resolve, JOB_MS));
     }
   });
 }
 
-/** Starts the candidates, follows who leads, and kills the first leader. */
+/** Starts the candidates, watches leadership changes, and kills the first leader. */
 async function play(): Promise<void> {
   const candidates = new Map(
     ["app1", "app2", "app3"].map((name) => {
@@ -32,7 +32,7 @@ async function play(): Promise<void> {
       return [name, new Deno.Command(Deno.execPath(), { args }).spawn()];
     }),
   );
-  await using client = await connect(SERVER, { name: "onlooker" });
+  await using client = await connect(SERVER, { name: "observer" });
   const seen = new Set<string>();
   for await (const found of client.leader("scheduler")) {
     const { name = "" } = found?.client ?? {};
@@ -48,7 +48,7 @@ async function play(): Promise<void> {
     try {
       candidate.kill("SIGKILL");
     } catch (error) {
-      // The first leader has ended already.
+      // The first leader has already exited.
       if (!(error instanceof TypeError)) throw error;
     }
     await candidate.status;

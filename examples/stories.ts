@@ -1,9 +1,9 @@
 /**
- * Plays the stories of `docs/internals/guarantees.md` against real daemons, and prints what happened:
+ * Runs the failure scenarios from `docs/internals/guarantees.md` against real daemons:
  *
  *     deno run -A examples/stories.ts
  *
- * Exits with 1 when a story ended otherwise than the page says.
+ * Exits with status 1 if a scenario violates the documented guarantee.
  *
  * @module
  */
@@ -16,11 +16,11 @@ for (const { title, play } of STORIES) {
   await using stage = new Stage();
   try {
     await play(stage);
-    console.log("  as promised");
+    console.log("  passed");
   } catch (error) {
     failed++;
-    console.log(`  NOT as promised: ${error instanceof Error ? error.message : error}`);
+    console.log(`  FAILED: ${error instanceof Error ? error.message : error}`);
   }
 }
-console.log(`\n${STORIES.length - failed} stories as promised, ${failed} not`);
+console.log(`\n${STORIES.length - failed} scenarios passed, ${failed} failed`);
 Deno.exit(failed === 0 ? 0 : 1);

@@ -1,6 +1,6 @@
 /**
- * The error numbers of Linux that the file calls of this program can return, and their kinds. The numbers are
- * the same on x86-64 and arm64.
+ * The Linux errno values that our file calls can return, and their classification. The values are the same on
+ * x86-64 and arm64.
  *
  * Sources: Linux `include/uapi/asm-generic/errno-base.h` and `errno.h`; errno(3), open(2), fcntl(2),
  * pread(2), fsync(2).
@@ -9,17 +9,17 @@
  */
 
 /**
- * The kind of an error number, by which callers decide:
+ * The errno categories that callers act on:
  *
- * - `busy`: another process uses it now; worth trying again
- * - `interrupted`: a signal arrived; try again at once
- * - `descriptors`: this process or this host has too many open files
- * - `space`: no space: disk, quota, file size, memory or the kernel's memory for locks
- * - `permission`: this user has no permission, or the file system is read-only
- * - `gone`: it does not exist (any more)
- * - `io`: the device or the file server failed; locks may be lost
- * - `unsupported`: this kernel or this file system does not support it
- * - `bug`: a valid call cannot fail in this way: a mistake of this program, or a planted file of a wrong kind
+ * - `busy`: in use by another process; retry later
+ * - `interrupted`: a signal arrived; retry immediately
+ * - `descriptors`: the process or host has too many open files
+ * - `space`: out of disk space, quota, file size, memory or kernel lock records
+ * - `permission`: access denied, or a read-only file system
+ * - `gone`: the file does not exist
+ * - `io`: the device or NFS server failed; locks may be lost
+ * - `unsupported`: not supported by the kernel or file system
+ * - `bug`: a programming error, or a file of the wrong type at one of our paths
  */
 export type ErrnoClass =
   | "busy"
@@ -51,7 +51,7 @@ const TABLE = {
   EFBIG: [27, "space"],
   ENOSPC: [28, "space"],
   EROFS: [30, "permission"],
-  EDEADLK: [35, "bug"], // only lock calls that wait return it, and none is made
+  EDEADLK: [35, "bug"], // only returned by blocking lock calls, which we never make
   ENAMETOOLONG: [36, "bug"],
   ENOLCK: [37, "space"],
   ENOSYS: [38, "unsupported"],
@@ -84,7 +84,7 @@ export function errnoClass(errno: number): ErrnoClass {
 }
 
 /**
- * Names a (positive) error number, for people.
+ * Returns the symbolic name of a positive errno.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -97,21 +97,21 @@ export function errnoName(errno: number): string {
   return ROWS.find(([, [number]]) => number === errno)?.[0] ?? `errno ${errno}`;
 }
 
-/** What people can do something about, in words. */
+/** Descriptions of the errors that an operator can fix. */
 const TEXTS: { readonly [Name in ErrnoName]?: string } = {
-  ENOSPC: "the daemon's disk is full",
-  EDQUOT: "the daemon's disk quota is used up",
-  EROFS: "the daemon's file system is read-only",
-  EACCES: "the daemon has no permission",
+  ENOSPC: "the server's disk is full",
+  EDQUOT: "the server's disk quota is exceeded",
+  EROFS: "the server's file system is read-only",
+  EACCES: "permission denied on the server",
 };
 
 /**
- * Describes a (positive) error number of a call to the files of a daemon, for its clients.
+ * Describes a positive errno from the daemon's file I/O, for use in client-facing errors.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(errnoText(28), "the daemon's disk is full (ENOSPC)");
+ * equal(errnoText(28), "the server's disk is full (ENOSPC)");
  * equal(errnoText(5), "EIO");
  * ```
  */
@@ -130,10 +130,10 @@ export function lockRefused(errno: number): boolean {
 }
 
 /**
- * Whether a call must be repeated: a signal arrived, or errno has a number that no such call returns
- * (`stray`). The runtime may leave such a number between the call and the read of errno. When it allocates
- * memory that is ENOENT: glibc reads `/sys/devices/system/cpu/online` when a second thread first does so, and
- * not every machine has that file. When it waits for its other threads that is EAGAIN, from futex(2).
+ * Whether to retry a call: after EINTR, or once after an errno that the call cannot produce (`stray`). The
+ * runtime can overwrite errno before we read it. A memory allocation can leave ENOENT, because glibc reads
+ * `/sys/devices/system/cpu/online` on a second thread's first allocation and some machines lack that file.
+ * Waiting for another thread can leave EAGAIN from futex(2).
  */
 export function isToRepeat(failure: number, isFirst: boolean, stray: number = ERRNO.ENOENT): boolean {
   return failure === -ERRNO.EINTR || (failure === -stray && isFirst);

@@ -1,27 +1,26 @@
 /**
- * The file calls that the directory store needs: the interface between its decisions and the kernel, which
- * arbitrates between processes. `libc.ts` makes the real calls, and tests replace them by fakes.
+ * The system call interface of the directory store. `libc.ts` implements it, and tests substitute fakes.
  *
- * Every call returns a number: zero or more on success, the *negative* error number of `errno.ts` on failure.
- * Failures of the system never throw, so that a hot path needs no `try` and a test can inject any failure. A
- * call that a signal interrupted is repeated inside; only {@link FileCalls.close} is not, see there.
+ * Every call returns zero or more on success, and a *negative* errno (`errno.ts`) on failure. System errors
+ * never throw, so hot paths need no `try` and tests can inject any failure. All calls except {@link
+ * FileCalls.close} are retried on EINTR.
  *
- * Locks are open file description locks. They belong to the descriptor that {@link FileCalls.open} returned,
- * and conflict between two descriptors of one process as between processes. They end when that descriptor is
- * closed or the process dies. The kernel releases them with the last copy of the descriptor, and a program
- * that is just being started has one until it executes; so closing unlocks first. The classic record locks of
- * POSIX instead end when *any* descriptor of the file in the process is closed.
+ * Locks are open file description (OFD) locks. They belong to the descriptor that {@link FileCalls.open}
+ * returned, so two descriptors in one process conflict just as two processes do. Classic POSIX record locks,
+ * by contrast, are released when the process closes *any* descriptor of the file. The kernel releases OFD
+ * locks when the last duplicate of the descriptor is closed, including at process exit. A child process holds
+ * a duplicate between fork and exec, so `close` unlocks explicitly first.
  *
  * Sources: fcntl_locking(2), fcntl(2), open(2), pread(2), fsync(2), statx(2), unlink(2).
  *
  * @module
  */
 
-/** A lock that conflicts with write locks of others only (`F_RDLCK`). */
+/** A shared lock (`F_RDLCK`). */
 export const LOCK_READ = 0;
-/** A lock that conflicts with every lock of others (`F_WRLCK`). */
+/** An exclusive lock (`F_WRLCK`). */
 export const LOCK_WRITE = 1;
-/** No lock: releases a range; as an answer, "no conflicting lock" (`F_UNLCK`). */
+/** Unlocks a range. As a query result, means that no lock conflicts (`F_UNLCK`). */
 export const LOCK_UNLOCK = 2;
 
 /**
@@ -30,7 +29,7 @@ export const LOCK_UNLOCK = 2;
  */
 export type LockType = typeof LOCK_READ | typeof LOCK_WRITE | typeof LOCK_UNLOCK;
 
-/** A length that means "to the end of all offsets", for any size of the file. */
+/** A length that extends a lock to infinity, regardless of the file's size. */
 export const LOCK_TO_END = 0;
 
 /**
@@ -44,7 +43,7 @@ export type OpenMode = "existing" | "create-new" | "open-or-create";
 
 /** The properties of a file, written by {@link FileCalls.status}. The caller owns and reuses the object. */
 export interface FileStatus {
-  /** Number of names of the file; 0 = it was unlinked and exists only for those that have it open. */
+  /** The hard link count, which is 0 once the file has been unlinked. */
   links: number;
   /** True for a regular file, false for directories, pipes, devices and the like. */
   regular: boolean;
@@ -63,11 +62,10 @@ export interface FileStatus {
 /** Calls on files. Descriptors are the numbers that {@link FileCalls.open} returned. */
 export interface FileCalls {
   /**
-   * Opens a file for reading and writing, and returns its descriptor. Never follows a symbolic link in the
-   * last part of the path (ELOOP), and never waits for the other end of a planted pipe. Programs that are
-   * started later do not inherit the descriptor. New files get the owner of their directory if this user may
-   * set it, with mode 0600; if the group of the directory may create files, they get that group, too, with
-   * mode 0660. The opened file may be of another kind than a regular file: check {@link FileCalls.status}.
+   * Opens a file for reading and writing, and returns a close-on-exec descriptor. Does not follow a symlink
+   * in the last path component (ELOOP), and does not block on a FIFO. A new file gets mode 0600 and, if
+   * permitted, its directory's owner. In a group-writable directory it also gets that group and mode 0660.
+   * The result may not be a regular file, so check {@link FileCalls.status}.
    */
   open(path: string, mode: OpenMode): number;
 
@@ -79,17 +77,15 @@ export interface FileCalls {
   close(fd: number): number;
 
   /**
-   * Locks, converts or unlocks the bytes `[start, start + length)` at once or not at all, never waiting.
-   * Returns 0, or a negative error number; `lockRefused` of `errno.ts` says whether another process holds a
-   * conflicting lock. A refused conversion leaves the old lock as it was. `length` {@link LOCK_TO_END}
-   * reaches to infinity.
+   * Atomically locks, converts or unlocks the bytes `[start, start + length)` without blocking. Returns 0 or
+   * a negative errno; `lockRefused` in `errno.ts` identifies a conflict. A refused conversion keeps the old
+   * lock. A `length` of {@link LOCK_TO_END} extends to infinity.
    */
   tryLock(fd: number, type: LockType, start: number, length: number): number;
 
   /**
-   * Returns what would conflict with {@link FileCalls.tryLock} with the same arguments, at this moment. That
-   * is the {@link LockType} of one conflicting lock of another open file description ({@link LOCK_READ} or
-   * {@link LOCK_WRITE}), or {@link LOCK_UNLOCK} when there is none; else a negative error number.
+   * Tests a lock without taking it (`F_OFD_GETLK`). Returns the type of a conflicting lock ({@link LOCK_READ}
+   * or {@link LOCK_WRITE}), {@link LOCK_UNLOCK} if there is none, or a negative errno.
    */
   conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number;
 
@@ -115,12 +111,12 @@ export interface FileCalls {
   status(fd: number, into: FileStatus): number;
 
   /**
-   * Returns the number of names of an open file: 0 when it was unlinked. A fast part of {@link
+   * Returns an open file's hard link count, which is 0 once it is unlinked. Cheaper than {@link
    * FileCalls.status}.
    */
   links(fd: number): number;
 
-  /** Removes a name. */
+  /** Removes a directory entry. */
   unlink(path: string): number;
 }
 
@@ -129,7 +125,10 @@ export function emptyStatus(): FileStatus {
   return { links: 0, regular: false, size: 0, inodeHigh: 0, inodeLow: 0, deviceMajor: 0, deviceMinor: 0 };
 }
 
-/** Whether both are of the same file. Only valid while at least one of them is open. */
+/**
+ * Whether two statuses describe the same inode. One file must still be open, because inode numbers are
+ * reused.
+ */
 export function sameFile(a: FileStatus, b: FileStatus): boolean {
   return a.inodeLow === b.inodeLow && a.inodeHigh === b.inodeHigh &&
     a.deviceMinor === b.deviceMinor && a.deviceMajor === b.deviceMajor;

@@ -1,5 +1,5 @@
 /**
- * Calls the C library, and turns `-1` and errno into one negative number. Only this file calls `Deno.dlopen`.
+ * Bindings to the C library that report failure as a negative errno. Only this file calls `Deno.dlopen`.
  *
  * How the calls are declared, and why that is correct:
  *
@@ -14,8 +14,8 @@
  *   isolate stays on its thread: open one {@link Libc} per isolate. It is valid because nothing runs between
  *   a synchronous call and the copy.
  *
- * Both architectures are little-endian, so a 64-bit number is two 32-bit words, lower half first. Structures
- * are buffers of the Libc, and written again by every call.
+ * Both architectures are little-endian, so a 64-bit number is two 32-bit words, lower half first. C structs
+ * live in per-instance buffers that every call reuses.
  *
  * Sources: fcntl_locking(2), open(2), pread(2), statx(2), fstatfs(2), getrlimit(2), clock_gettime(2),
  * readdir(3), errno(3); Linux `include/uapi/asm-generic/fcntl.h` and `include/uapi/linux/stat.h`; System V
@@ -37,7 +37,7 @@ import {
   type OpenMode,
 } from "./file_calls.ts";
 
-/** Parameters and results of the used functions, by name. */
+/** The signatures of the C functions that we call. */
 const SYMBOLS = {
   open: { parameters: ["buffer", "i32", "u32"], result: "i32" },
   close: { parameters: ["i32"], result: "i32" },
@@ -75,18 +75,18 @@ const O_RDWR = 0o2;
 /** `O_CREAT` and `O_EXCL`: creates a file that does not exist yet. */
 const CREATE_NEW = 0o100 | 0o200;
 /**
- * `O_NOCTTY`, `O_CLOEXEC` and `O_NONBLOCK`. With the last one, a pipe without another end, or a file under a
- * lease (fcntl(2)), returns at once instead of blocking the daemon.
+ * `O_NOCTTY`, `O_CLOEXEC` and `O_NONBLOCK`. `O_NONBLOCK` keeps open(2) from blocking the daemon on a FIFO or
+ * a leased file (fcntl(2)).
  */
 const OPEN_ALWAYS = 0o400 | 0o2000000 | 0o4000;
-/** Mode of new files: for their owner. */
+/** New files are accessible only to their owner. */
 const FILE_MODE = 0o600;
 const DIRECTORY_MODE = 0o700;
-/** The group of a directory may create files there. */
+/** Group-writable. */
 const S_IWGRP = 0o020;
-/** All may create files there. */
+/** World-writable. */
 const S_IWOTH = 0o002;
-/** Only its owner may remove a file there. */
+/** The sticky bit: only a file's owner may remove it from the directory. */
 const S_ISVTX = 0o1000;
 /** New files in the directory get its group. */
 const S_ISGID = 0o2000;
@@ -94,12 +94,12 @@ const S_IFMT = 0o170000;
 const S_IFREG = 0o100000;
 /** For `fchown`: keeps the owner. */
 const SAME_USER = 2 ** 32 - 1;
-/** How often an open is tried for a file that others create and remove all the time. */
+/** Maximum attempts to open a file that other processes keep creating and removing. */
 const CREATE_TRIES = 100;
-/** `PATH_MAX`, including the closing zero. */
+/** `PATH_MAX`, including the terminating NUL. */
 const PATH_BYTES_MAX = 4096;
 
-/** In a `struct dirent`: the offsets of its length, which has 16 bits, and of its name. */
+/** The offsets of `d_reclen` (16 bits) and `d_name` in `struct dirent`. */
 const DIRENT_LENGTH_AT = 16;
 const DIRENT_NAME_AT = 19;
 
@@ -110,7 +110,7 @@ const FLOCK_WORDS = 8;
 const AT_FDCWD = -100;
 /** The empty path means the open descriptor itself. */
 const AT_EMPTY_PATH = 0x1000;
-/** Asks the file server, whatever is cached. */
+/** Bypasses the attribute cache and queries the NFS server. */
 const AT_STATX_FORCE_SYNC = 0x2000;
 const NO_PATH = new Uint8Array(1);
 const STATX_WORDS = 64;
@@ -122,14 +122,14 @@ const STATX_CHANGED = 0x40;
 /** `STATX_MODE`, `STATX_UID` and `STATX_GID`. */
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
 
-/** Time since the start of the machine, without and with sleep; the same for all threads and processes. */
+/** System-wide clocks since boot, excluding and including suspend. */
 const CLOCK_MONOTONIC = 1;
 const CLOCK_BOOTTIME = 7;
 const POLLOUT = 4;
 const TWO_32 = 2 ** 32;
 
 /**
- * The C library of this system, with the calls of this program.
+ * A handle to the system's C library.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -169,9 +169,9 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Opens the C library: the one at `path`, else the first of the usual places for which `--allow-ffi` was
-   * granted. Never requests a permission. Throws {@link LibcUnavailableError}, or an {@link
-   * UnsupportedPlatformError} if this is not Linux on x86-64 or arm64.
+   * Loads the C library from `path`, or from the first standard location that `--allow-ffi` permits. Never
+   * prompts for a permission. Throws {@link LibcUnavailableError}, or {@link UnsupportedPlatformError} on
+   * anything but Linux on x86-64 or arm64.
    */
   static open(path?: string): Libc {
     const { arch } = platform();
@@ -220,12 +220,12 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {
-    assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a safe integer from 0");
+    assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a non-negative safe integer");
     return this.#repeated(() => this.#call.pread(fd, into, BigInt(into.length), BigInt(offset)));
   }
 
   write(fd: number, from: Uint8Array<ArrayBuffer>, offset: number): number {
-    assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a safe integer from 0");
+    assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a non-negative safe integer");
     return this.#repeated(() => this.#call.pwrite(fd, from, BigInt(from.length), BigInt(offset)));
   }
 
@@ -253,12 +253,12 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Returns 1 if `path` leads to an open file, 0 if it does not, or a negative error number. On NFS this is
-   * one GETATTR, and a LOOKUP if another host has changed the directory.
+   * Returns 1 if `path` still refers to the open file, 0 if not, or a negative errno. On NFS this costs one
+   * GETATTR, plus a LOOKUP if another host has changed the directory.
    */
   linksAt(fd: number, path: string): number {
     const identity = () => `${this.#statx.subarray(8, 10)} ${this.#statx.subarray(34, 36)}`;
-    // The kernel trusts the names that it has cached until it sees that their directory has changed.
+    // Refresh the directory's attributes first. The kernel trusts cached entries until it sees them change.
     let failure =
       this.#describePath(path.slice(0, path.lastIndexOf("/") + 1), STATX_LINKS, AT_STATX_FORCE_SYNC) ||
       this.#describePath(path, STATX_INODE);
@@ -269,7 +269,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Returns when the file was last changed, by the clock of its server: milliseconds since 1970, or an error.
+   * Returns the file's mtime in Unix milliseconds, or a negative errno. On NFS it comes from the server's
+   * clock.
    */
   changedMs(fd: number): number {
     const failure = this.#describeFile(fd, STATX_CHANGED);
@@ -315,8 +316,9 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Yields the names in a directory, also `.` and `..`; an error ends them. Takes a descriptor until then, or
-   * until `return`. The runtime reads all at once, which takes seconds for a million.
+   * Lazily yields a directory's entries, including `.` and `..`, and stops on an error. Holds a descriptor
+   * until exhausted or closed with `return`. Deno's own API reads all entries at once, which takes seconds
+   * for a million files.
    */
   *list(directory: string): Generator<string, void> {
     const stream = this.#setPath(directory) ? this.#call.opendir(this.#path) : null;
@@ -341,28 +343,28 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return failure < 0 ? failure : readStatfs(words);
   }
 
-  /** Reads a limit of this process as two numbers, soft and hard. */
+  /** Reads a soft and hard resource limit with getrlimit(2). */
   readLimit(resource: number, into: BigUint64Array<ArrayBuffer>): number {
     assert(into.length === 2, "a limit is a soft and a hard number");
     return this.#answer(this.#call.getrlimit(resource, into));
   }
 
-  /** Sets a limit of this process from two numbers, soft and hard. */
+  /** Sets a soft and hard resource limit with setrlimit(2). */
   writeLimit(resource: number, from: BigUint64Array<ArrayBuffer>): number {
     assert(from.length === 2, "a limit is a soft and a hard number");
     return this.#answer(this.#call.setrlimit(resource, from));
   }
 
   /**
-   * Returns the milliseconds since the start of the machine, including sleep; the same for all threads and
-   * processes, also in containers.
+   * Returns the milliseconds since boot, including suspend. All processes agree on it, even across
+   * containers.
    */
   bootMs(): number {
     assert(this.#call.clock_gettime(CLOCK_BOOTTIME, this.#time) === 0, "the kernel has that clock");
     return milliseconds(this.#time) - this.#aheadMs.boottime;
   }
 
-  /** Like {@link bootMs}, but without sleep, as `performance.now()`. */
+  /** Like {@link bootMs}, but excludes suspend, as `performance.now()` does. */
   monotonicMs(): number {
     assert(this.#call.clock_gettime(CLOCK_MONOTONIC, this.#time) === 0, "the kernel has that clock");
     return milliseconds(this.#time) - this.#aheadMs.monotonic;
@@ -378,8 +380,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Writes what a terminal takes at once. Returns how many bytes that were, or a negative error number. It is
-   * opened anew: the shell shares the flags of `fd`, and must not get `O_NONBLOCK`.
+   * Writes to a terminal without blocking, and returns the byte count or a negative errno. The terminal is
+   * reopened because setting `O_NONBLOCK` on `fd` would also affect the shell.
    */
   writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number {
     this.#setPath(`/proc/self/fd/${fd}`);
@@ -390,15 +392,14 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return written === -ERRNO.EAGAIN ? 0 : written;
   }
 
-  /** Sends a signal to one process: the runtime allows that only to programs that may run any other. */
+  /** Sends a signal to a process. `Deno.kill` would require unrestricted `--allow-run`. */
   kill(pid: number, signal: number): number {
-    assert(pid > 0, "0 and below are groups of processes");
+    assert(pid > 0, "the pid is positive, so it is not a process group");
     return this.#answer(this.#call.kill(pid, signal));
   }
 
   /**
-   * Sends one datagram at once or not at all, never waiting. Returns 0, or a negative error number. `address`
-   * is from {@link unixAddress}.
+   * Sends a datagram to an address from {@link unixAddress} without blocking. Returns 0 or a negative errno.
    */
   sendDatagram(address: Uint8Array<ArrayBuffer>, message: Uint8Array<ArrayBuffer>): number {
     const fd = this.#call.socket(AF_UNIX, SOCK_DGRAM_CLOEXEC, 0);
@@ -411,11 +412,10 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Makes the kernel send small writes at once, and detect within a minute that the host of a peer is gone;
-   * at a listener, for all future connections. A peer that reads nothing is given up after `deafMs`; 0: after
-   * the kernel's default. The runtime does not return descriptors: the socket is the first with this local
-   * port. With `bufferBytes` the kernel keeps about that much at most in each direction. Returns whether that
-   * succeeded.
+   * Enables `TCP_NODELAY` and keepalive probes that detect a dead host within a minute. Connections inherit
+   * these options from their listener. A peer that stops reading is disconnected after `userTimeoutMs` (0 for
+   * the kernel's default). `bufferBytes` roughly caps the kernel buffer in each direction. Deno does not
+   * expose descriptors, so this uses the first socket bound to `port`. Returns whether it succeeded.
    */
   tuneSocket(port: number, deafMs: number, bufferBytes?: number): boolean {
     const address = new Uint8Array(ADDRESS_BYTES);
@@ -439,10 +439,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return false;
   }
 
-  /**
-   * Makes a call on a descriptor, and repeats it after an interruption. Returns its result or the error
-   * number.
-   */
+  /** Makes a call, retrying on EINTR. Returns its result or a negative errno. */
   #repeated(call: () => number): number {
     for (let isFirst = true;; isFirst = false) {
       const result = call();
@@ -465,8 +462,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Makes the kernel write a `struct statx`. Fields that the file system does not provide are zero, and zero
-   * links mean "unlinked", so all requested fields must be there.
+   * Calls statx(2) on a descriptor. Fails unless the file system provides all requested fields, because a
+   * missing link count would read as 0, meaning unlinked.
    */
   #describeFile(fd: number, mask: number): number {
     if (this.#call.statx(fd, NO_PATH, AT_EMPTY_PATH, mask, this.#statx) === -1) return this.#failure();
@@ -506,8 +503,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /**
-   * Creates a file with the owner and group of its directory. If they have to be changed, the file gets its
-   * name after that: otherwise others that open it in between would be refused.
+   * Creates a file with its directory's owner and group. If that needs a chown, the file is prepared under a
+   * temporary name, so that other users never get EACCES in between.
    */
   #create(path: string, flags: number): number {
     const directory = path.slice(0, path.lastIndexOf("/") + 1);
@@ -537,7 +534,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   #ownerOf(directory: string): Owner | undefined {
     if (this.#describePath(directory, STATX_OWNER) < 0) return undefined;
     const [user = 0, group = 0, mode = 0] = this.#statx.subarray(5, 8);
-    // As /tmp: it was not given to its group.
+    // A public directory such as /tmp is group-writable, but not meant to be shared with its group.
     const isPublic = (mode & (S_ISGID | S_ISVTX | S_IWOTH)) === (S_ISVTX | S_IWOTH);
     return { user, group, isForGroup: (mode & S_IWGRP) !== 0 && !isPublic, inherited: mode & S_ISGID };
   }
@@ -558,7 +555,7 @@ interface Owner {
   readonly group: number;
   /** Whether the group may create files there. */
   readonly isForGroup: boolean;
-  /** The bit by which new directories in it get that group, too. */
+  /** The setgid bit, which new subdirectories inherit. */
   readonly inherited: number;
 }
 
@@ -567,15 +564,15 @@ interface Owner {
  * type and whence (16 bits each), padding, start (2), length (2), process id, padding.
  */
 function describeLock(words: Int32Array, type: LockType, start: number, length: number): void {
-  assert(Number.isSafeInteger(start) && start >= 0, "a lock starts at a safe integer from 0");
-  assert(Number.isSafeInteger(length) && length >= 0, "the length of a lock is a safe integer from 0");
+  assert(Number.isSafeInteger(start) && start >= 0, "a lock starts at a non-negative safe integer");
+  assert(Number.isSafeInteger(length) && length >= 0, "the length of a lock is a non-negative safe integer");
   words[0] = type;
   // Storing into the array keeps the lower 32 bits of the integer part, which is exactly the needed half.
   words[2] = start;
   words[3] = start / TWO_32;
   words[4] = length;
   words[5] = length / TWO_32;
-  // The kernel requires 0 for locks of open file descriptions, and writes -1 when it answers.
+  // `l_pid` must be 0 for OFD locks, and a previous query may have set it to -1.
   words[6] = 0;
 }
 
@@ -596,23 +593,23 @@ export class LibcUnavailableError extends Error {
     const forbidden = tried.every((attempt) => attempt.state === NOT_GRANTED);
     const paths = tried.map((attempt) => attempt.path).join(", ");
     super(
-      `Cannot open the C library: ${forbidden ? "no permission for" : "tried"} ${paths}, ` +
-        `start with --allow-ffi=PATH for the one of this system, as in --allow-ffi=${tried[0]?.path}`,
+      `Cannot open the C library: ${forbidden ? "no permission for" : "tried"} ${paths}. ` +
+        `Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=${tried[0]?.path}.`,
     );
     this.tried = tried;
   }
 }
 
-/** The program runs on a platform where its calls of the C library would have another meaning. */
+/** Our C library bindings do not match this platform's ABI. */
 export class UnsupportedPlatformError extends Error {
   override readonly name = "UnsupportedPlatformError";
-  /** The operating system and architecture, in the words of `Deno.build`. */
+  /** The operating system and architecture, as reported by `Deno.build`. */
   readonly found: { readonly os: string; readonly arch: string };
 
   constructor(found: { readonly os: string; readonly arch: string }) {
     super(
       `Cannot lock files on ${found.os} ${found.arch}: ` +
-        "the directory store runs on linux x86_64 and linux aarch64",
+        "the directory store requires Linux on x86_64 or aarch64.",
     );
     this.found = found;
   }
@@ -663,10 +660,10 @@ export function libcCandidates(arch: string): readonly string[] {
   ];
 }
 
-/** The calls that are needed to read texts of the kernel. */
+/** The calls needed to read files in `/proc` and `/sys`. */
 export type KernelTextCalls = Pick<Libc, "openForReading" | "read" | "close">;
 
-/** Returns how far the clocks of this process are ahead of the machine's, in ms: time_namespaces(7). */
+/** Returns this process's clock offsets from the host, in milliseconds. See time_namespaces(7). */
 function readAhead(libc: KernelTextCalls): { readonly boottime: number; readonly monotonic: number } {
   const text = readKernelText(libc, "/proc/self/timens_offsets") ?? "";
   const aheadMs = (clock: string) => {
@@ -746,10 +743,7 @@ export type LimitCalls = Pick<Libc, "readLimit" | "writeLimit">;
 /** `RLIMIT_NOFILE`, the same number on x86-64 and arm64. */
 const RESOURCE_DESCRIPTORS = 7;
 
-/**
- * Returns how many descriptors this process may have open: the present limit, and how far the process may
- * raise it. Infinity = no limit.
- */
+/** Returns the soft and hard limits on open descriptors. Infinity means unlimited. */
 export function descriptorLimit(libc: LimitCalls): { readonly soft: number; readonly hard: number } {
   const limit = new BigUint64Array(2);
   assert(libc.readLimit(RESOURCE_DESCRIPTORS, limit) === 0, "the limit on descriptors can always be read");
@@ -782,7 +776,7 @@ const KEEP_ALIVE = [
   [IPPROTO_TCP, 6, 3],
 ] as const;
 const TCP_NODELAY = 1;
-/** How long data may stay unacknowledged, in milliseconds: there are no probes meanwhile. */
+/** How long data may stay unacknowledged, in milliseconds. Keepalive probes are not sent during that time. */
 const TCP_USER_TIMEOUT = 18;
 const SO_SNDBUF = 7;
 const SO_RCVBUF = 8;

@@ -1,5 +1,5 @@
 /**
- * A daemon: its store, its sessions, and the ports through which clients reach them.
+ * Assembles a daemon from its store, sessions and ports, and manages its lifecycle.
  *
  * ```text
  *   start ──▶ SERVING ──▶ DRAINING ──▶ STOPPED
@@ -8,8 +8,8 @@
  * ```
  *
  * - SERVING: accepts connections, sessions and requests.
- * - DRAINING: accepts new sessions only for a visit, grants no new lock, and has ended all waits. Holders
- *   keep their locks until they release them, or the drain time is over.
+ * - DRAINING: all waits are cancelled, no locks are granted, and only `visit` sessions can be opened. Holders
+ *   keep their locks until they release them or the drain timeout expires.
  * - STOPPED: no port, connection, lock, timer or file descriptor is left.
  *
  * @module
@@ -75,38 +75,32 @@ import { Scheduler } from "./runtime/scheduler.ts";
 
 /** Longest delay of the daemon's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;
-/** Time limit for peers to close their side of a connection that the daemon ended, in milliseconds. */
+/** How long shutdown waits for peers to disconnect and for the store to finish pending work. */
 const FAREWELL_MS = 2_000;
-/** Length of a session id: no two sessions of any daemons ever share one. */
+/** Long enough for random session ids to be unique across all daemons. */
 const SESSION_ID_BYTES = 12;
-/** Length of a session's secret, which must not be guessed. */
+/** Long enough for session secrets to be unguessable. */
 const SECRET_BYTES = 16;
-/** Length of a stream's name, and of a lock's key, which must not be guessed. */
+/** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
 const WORD_BYTES = 12;
 const KEY_SECRET_BYTES = 32;
 
-/** What a daemon needs besides its configuration. */
+/** A daemon's injected dependencies. */
 export interface DaemonOptions {
   readonly log: Log;
-  /** Default: the audit log is part of the log. */
+  /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
-  /** Further observers of the sessions, such as traces; metrics are always collected. */
+  /** Additional session observers, such as tracing. Metrics are always collected. */
   readonly onlookers?: readonly Observer[] | undefined;
   readonly clock?: Clock;
   /**
-   * Called after an internal error, or when the disk has failed. The process should end within the call: the
-   * kernel then releases every lock.
+   * Called on an internal error or a disk failure. The callback should exit the process without returning, so
+   * that the kernel releases every lock.
    */
   readonly onBroken: (error: unknown) => void;
-  /**
-   * Opens the store on an etcd cluster, if one is configured. It is passed in, not imported, so that a
-   * program with an embedded lock table loads no gRPC.
-   */
+  /** Opens the etcd store. Injected so that programs that embed the daemon do not load gRPC. */
   readonly openEtcdStore?: typeof openEtcdStore;
-  /**
-   * Makes the application for HTTP requests; without it the HTTP port accepts WebSockets only. Passed in for
-   * the same reason.
-   */
+  /** Creates the HTTP routes, and is injected for the same reason. Without it, only WebSockets are served. */
   readonly createApp?: (parts: HttpParts) => Pick<HttpApp, "answer">;
 }
 
@@ -125,7 +119,7 @@ export class Daemon {
   readonly #reloads = new Reloads();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
-  /** Whether the timer waits for a look at the sockets. */
+  /** Whether the timer is suspended until the event loop has polled for I/O. */
   #isResting = false;
   #isWoken = false;
   #drained: { readonly promise: Promise<void>; resolve(): void } | undefined;
@@ -146,7 +140,7 @@ export class Daemon {
     this.#log = log;
     this.#clock = clock;
     this.guarantee = store.guarantee;
-    // Throttled, since clients can cause errors of their connections at will.
+    // Throttled so that clients cannot flood the log with connection errors.
     const throttled = throttledLog(log, resources.use(new Throttle()));
     const afterBatch = () => this.#afterBatch();
     const commit = () => store.commit?.();
@@ -188,15 +182,15 @@ export class Daemon {
     this.#addReloads(config);
   }
 
-  /** The addresses on which it listens. */
+  /** The listening addresses. */
   get addresses(): DaemonAddresses {
     return this.#ports.addresses;
   }
 
   /**
-   * Starts a daemon. Rejects with a LibcUnavailableError, UnsupportedPlatformError, UnfitDirectoryError,
-   * LedgerError, LimitsError, AccessKeysFileError, TlsFilesError or an error of the operating system (the
-   * directory cannot be created, an address is in use). Everything that was opened is then closed again.
+   * Starts a daemon. On failure, closes everything opened so far and rejects with an error about the
+   * platform, libc, the directory, the ledger, the limits, the access keys or the TLS files, or with a system
+   * error such as an address in use.
    */
   static async start(config: Config, options: DaemonOptions): Promise<Daemon> {
     using opening = new DisposableStack();
@@ -209,12 +203,13 @@ export class Daemon {
       started = new Daemon(config, options, opened, resources);
       started.#afterBatch();
       const { heartbeatMs } = opened.limits;
-      // Not sooner than by heartbeats: without them a program may stand still for as long as it likes.
+      // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
+      // client may stall indefinitely.
       const deafMs = heartbeatMs && Math.max(60_000, SILENT_BEATS_MAX * heartbeatMs);
       const ports = started.#ports.numbers;
       for (const port of ports) opened.libc.tuneSocket(port, deafMs, SOCKET_BUFFER_BYTES);
       if (ports.length > 0) {
-        await started.#poll.open().catch((error) => options.log.warn("daemon.unwatched", { error }));
+        await started.#poll.open().catch((error) => options.log.warn("daemon.io_poll_failed", { error }));
       }
       started.#logReady(config);
       return started;
@@ -224,29 +219,25 @@ export class Daemon {
     }
   }
 
-  /** Connects a client in this process, in the native protocol; `events` receives the daemon's messages. */
+  /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
   join(events: TransportEvents): Transport {
     return joinInProcess(this.#connections, this.#dialects.native, events);
   }
 
-  /**
-   * The parts that can be reloaded, by name. Each throws, or rejects, when it fails and keeps its old state.
-   */
+  /** The reload function of each component, by name. On failure it throws and keeps the previous state. */
   get reloads(): ReadonlyMap<string, () => void | Promise<void>> {
     return this.#reloads.parts;
   }
 
-  /**
-   * Reloads files that may have changed, and reopens the audit file. A part that fails keeps its old state.
-   */
+  /** Reloads the access keys and the TLS certificate, and reopens the audit log. */
   async reload(): Promise<void> {
     await this.#reloads.run(this.#log, this.#opened.audit);
   }
 
   /**
-   * Drains the daemon: it leaves service, and stops when no session is left, at the latest when the drain
-   * time is over. Sessions with a grace continue at the next daemon of the directory; `isFinal`: there will
-   * be none, so they may finish here as well. Resolves when it has stopped.
+   * Shuts down gracefully, and resolves once the daemon has stopped: when no session is left or the drain
+   * timeout expires. Sessions with a grace period are left for the directory's next daemon to resume.
+   * `isFinal` means that there will be no next daemon, so the drain waits for those sessions too.
    */
   async drain(isFinal = false): Promise<void> {
     const { sessions, store, limits: { drainTimeoutMs } } = this.#opened;
@@ -271,7 +262,7 @@ export class Daemon {
     return this.#gone.promise;
   }
 
-  /** Stops the daemon: ends every session and releases everything. Resolves when that is done. */
+  /** Stops without draining: closes every session and frees all resources. Idempotent. */
   stop(): Promise<void> {
     return this.#stopped ??= this.#stop();
   }
@@ -288,7 +279,8 @@ export class Daemon {
     await Promise.race([Promise.all([empty, this.#ports.settled(), settled]), late]);
     clearTimeout(patience);
     if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: FAREWELL_MS });
-    // Not before: the next daemon at this address would tell clients that their sessions are gone.
+    // Keep the ports bound until now. A replacement daemon that started earlier would tell resuming clients
+    // that their sessions are gone.
     this.#ports.close();
     this.#connections.batch(() => this.#connections.destroyAll());
     await this.#ports.stop();
@@ -304,7 +296,7 @@ export class Daemon {
     this.#gone.resolve();
   }
 
-  /** Sets the single timer for the next deadline. The work itself is done in later turns. */
+  /** Completes a finished drain, and arms the daemon's single timer for the next deadline. */
   #afterBatch(): void {
     const { store, timers, sessions } = this.#opened;
     if (this.#drained && sessions.isDrained()) this.#drained.resolve();
@@ -315,11 +307,15 @@ export class Daemon {
     this.#timerDueMs = dueMs;
     const delayMs = Math.min(Math.max(0, dueMs - this.#clock.now()), TIMER_MS_MAX);
     this.#timer = setTimeout(() => this.#onTimer(), delayMs);
-    // Without ports the daemon is part of another program, whose client keeps it alive while it waits.
+    // An embedded daemon must not keep the host process alive. Its client does that while a request is
+    // pending.
     if (!this.addresses.tcp && !this.addresses.http) Deno.unrefTimer(this.#timer);
   }
 
-  /** Does what is due. The rest waits for the sockets, which get no turn between timers that are due. */
+  /**
+   * Runs due work. If more is already due, waits for an I/O poll first, because the runtime would otherwise
+   * run due timers back to back and starve the sockets.
+   */
   async #onTimer(): Promise<void> {
     this.#connections.batch(() => this.#tick());
     if (this.#timerDueMs > this.#clock.now()) return;
@@ -340,7 +336,7 @@ export class Daemon {
     sessions.endCommand();
   }
 
-  /** Starts a turn soon for work of the store, once for any number of calls. */
+  /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
   #wake(): void {
     if (this.#isWoken) return;
     this.#isWoken = true;
@@ -359,13 +355,13 @@ export class Daemon {
       const hasOtherRules = reloadAccessKeys();
       this.#connections.batch(() => {
         sessions.endWithdrawn();
-        // Watches were told nothing of names that they may read now [P-62].
+        // Watchers need a resync, because they missed events for names that have just become readable [P-62].
         if (hasOtherRules) sessions.watches.missed(sessions.clock.now());
       });
     });
   }
 
-  /** Returns the parts for health checks and metrics. */
+  /** Builds the data sources for the health and metrics endpoints. */
   #operation(): OperationParts {
     const { store, storeKind, sessions, limits, locks, operations, audit } = this.#opened;
     const readiness = () => {
@@ -396,7 +392,7 @@ export class Daemon {
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
       connectionCount: () => this.#connections.size,
       drain: () => {
-        // Starts the drain after the turn of the request: it is a separate turn.
+        // Draining runs its own batch, so it must start after the request's batch.
         queueMicrotask(() => void this.drain(true).catch(this.#options.onBroken));
         return sessions.drainsInMs ?? limits.drainTimeoutMs;
       },
@@ -427,37 +423,32 @@ function processFigures(startSeconds: number): ProcessFigures {
   return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
 }
 
-/** Answers HTTP requests of a daemon without an application. */
+/** The HTTP handler used when `createApp` is not given. */
 const NOT_FOUND: Answerer = () => Promise.resolve({ status: 404, headers: {} });
 
-/** The store of a daemon with its sessions, and what they need. */
+/** An open store with its sessions and their dependencies. */
 interface OpenedStore {
   readonly libc: Libc;
   readonly clock: TurnClock;
   readonly serverName: string;
-  /** As configured, but with at most as many connections as there are file descriptors for. */
+  /** The configured limits, lowered to fit the available memory and file descriptors. */
   readonly limits: Limits;
   readonly plan: DescriptorPlan;
-  /** All tasks of the daemon that are due at some time. */
   readonly timers: Timers;
   readonly store: Store;
-  /** The kind of store, for people: `directory` or `etcd`. */
+  /** `directory` or `etcd`, for display. */
   readonly storeKind: string;
   readonly sessions: Sessions;
   readonly audit: NonNullable<DaemonOptions["audit"]>;
-  /**
-   * Throws an AccessKeysFileError, and then keeps the old access keys. Undefined when there is no such file.
-   */
+  /** Undefined without an access key file. On an AccessKeysFileError the previous keys stay in effect. */
   readonly reloadAccessKeys: (() => boolean) | undefined;
-  /** Counts the events of locks. */
   readonly locks: LockTally;
-  /** Counts the operations of the store. */
   readonly operations: StoreTally;
 }
 
 /**
- * Opens the configured store; it calls `wake` when it has work or effects outside of a turn. Everything that
- * is opened is added to `resources`. Throws the errors of {@link Daemon.start}.
+ * Opens the configured store, which calls `wake` when it has work to do outside a batch. Registers everything
+ * it opens with `resources`. Throws the errors listed at {@link Daemon.start}.
  */
 function openStoreFor(
   config: Config,
@@ -473,7 +464,7 @@ function openStoreFor(
   const facts = etcd ? undefined : lookAtNfs(libc, directory);
   const { plan, limits: fitted } = fitLimits(config, libc);
   const limits = { ...fitted, ...clientLimits(config.limits, facts?.leaseMs, log) };
-  // Reads the host name from the kernel, since asking the runtime takes one more permission.
+  // `Deno.hostname()` would require an additional permission.
   const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   const serverName = config.serverName ?? host ?? "distrilock";
   const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
@@ -483,7 +474,7 @@ function openStoreFor(
   const parts = { ...options, effects, clock, timers, limits, daemon: `${serverName}[${Deno.pid}]`, libc };
   const open = (): Store => {
     if (etcd) {
-      assert(options.openEtcdStore, "who may be told of a cluster can open it");
+      assert(options.openEtcdStore, "openEtcdStore is provided when etcd is configured");
       return options.openEtcdStore(config, parts, resources);
     }
     const { keepFiles, sole } = config;
@@ -537,11 +528,11 @@ function fitLimits(config: Config, libc: Libc) {
   return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
 }
 
-/** Creates the directory if it is missing, and refuses one that is unfit for locks. */
+/** Creates the lock directory if needed, and throws if it does not support reliable locking. */
 function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): void {
   const { directory, force, limits } = config;
-  // Only its owner gets access: any process that can open a lock file can lock it. That is the owner of the
-  // folder around it, also if root comes first. An existing directory keeps its permissions.
+  // A new directory is private to its owner, because anyone who can open a lock file can lock it. It inherits
+  // its parent's owner even when root creates it. An existing directory keeps its permissions.
   const make = (path: string): number => {
     const failure = libc.makeDirectory(path);
     const isDeep = failure === -ERRNO.ENOENT && dirname(path) !== path;
@@ -549,21 +540,21 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
   };
   if (make(directory) < 0) {
     orSay(
-      `Cannot make the directory ${JSON.stringify(directory)}`,
+      `Cannot create the directory ${JSON.stringify(directory)}`,
       () => Deno.mkdirSync(directory, { recursive: true, mode: 0o700 }),
     );
   }
-  // It may exist already. The examination has better advice for most other problems, so it comes first.
+  // Report a failure to create the subdirectory only after the directory checks, which give better advice.
   const own = `${directory}/${PRIVATE_DIRECTORY}`;
   const failure = libc.makeDirectory(own);
   admitDirectory({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
   if (failure < 0 && failure !== -ERRNO.EEXIST) {
-    orSay(`Cannot make the directory ${JSON.stringify(own)}`, () => Deno.mkdirSync(own, { mode: 0o700 }));
+    orSay(`Cannot create the directory ${JSON.stringify(own)}`, () => Deno.mkdirSync(own, { mode: 0o700 }));
   }
   libc.makeDirectory(`${own}/${ENDED}`);
 }
 
-/** Logs the failures of a directory. Clients are told which file is at fault, but not its path. */
+/** Logs directory failures, and strips the directory's path from the error that clients receive. */
 function failureReporter(directory: string, log: Log): <T extends Fault>(fault: T) => T {
   const folders = [`${directory}/`, `${Deno.realPathSync(directory)}/`];
   return (fault) => {
@@ -575,10 +566,7 @@ function failureReporter(directory: string, log: Log): <T extends Fault>(fault: 
   };
 }
 
-/**
- * Throttles denials in the audit log to one line a second, since clients without rights can cause them at
- * will.
- */
+/** Limits repeated denials to one audit record per second, so that clients cannot flood the audit log. */
 function throttledAudit(audit: Audit, throttle: Throttle): (event: string, fields: LogFields) => void {
   return (event, fields) => {
     if (!event.startsWith("denied.")) return audit.record(event, fields);
@@ -607,20 +595,19 @@ function makeDialects(
 }
 
 /**
- * Parts of a daemon that are reloaded or reopened on SIGHUP, so that files can be changed or moved while it
- * runs. Each part is independent: one that fails keeps its old state.
+ * The components that reload their files on SIGHUP. A component that fails keeps its previous state and does
+ * not affect the others.
  */
 export class Reloads {
-  /** Number of successful and failed reloads of parts. */
   readonly counts = { done: 0, failed: 0 };
   readonly parts = new Map<string, () => void | Promise<void>>();
 
-  /** Adds a part; `reload` throws when it keeps its old state. */
+  /** Registers a component. On failure, `reload` must throw and keep the previous state. */
   add(part: string, reload: () => void | Promise<void>): void {
     this.parts.set(part, reload);
   }
 
-  /** Reloads every part, and logs each result. Never rejects because of a part. */
+  /** Reloads every component. Failures are logged, not thrown. */
   async run(log: Log, audit: Audit): Promise<void> {
     for (const [part, reload] of this.parts) {
       try {

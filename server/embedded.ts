@@ -1,7 +1,7 @@
 /**
- * Locks on a directory within this process, without a separate daemon. Inside it runs a daemon without ports,
- * with one client connected in memory. Other processes and daemons that use the same directory exclude each
- * other with this one.
+ * Embedded mode: locks on a directory without a separate server. Runs a daemon without ports in this process
+ * and connects one client to it in memory. The locks exclude all other processes and daemons that use the
+ * same directory.
  *
  * @module
  */
@@ -14,37 +14,34 @@ import { runtimeFault } from "./runtime/system_error.ts";
 import { readConfig } from "./config/config.ts";
 import type { Daemon } from "./daemon.ts";
 
-/** The address of the daemon inside, which has no port. */
+/** A placeholder address for the embedded daemon. */
 const ADDRESS = "distrilock://in-process";
 
-/** How to open a directory, and how to describe this process to others that wait for its locks. */
+/** Options for {@link openDirectory}, including how this process appears to other clients. */
 export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" | "reason" | "labels"> {
   /** Path of the C library; found automatically by default. */
   readonly libc?: string | undefined;
-  /** True: unused lock files are never removed. */
+  /** Keep unused lock files instead of deleting them. Default: false. */
   readonly keepFiles?: boolean | undefined;
   /**
-   * True: also opens a directory where locks may not exclude, such as one on a file system without lock
-   * support.
+   * Open the directory even if mutual exclusion is not guaranteed, for example on a file system without lock
+   * support. Default: false.
    */
   readonly force?: boolean | undefined;
-  /**
-   * Receives the lines of the log, one JSON object each, such as doubts about the directory. Default: no log.
-   */
+  /** Receives each log line as JSON, including warnings about the directory. Default: no logging. */
   readonly log?: ((line: string) => void) | undefined;
 }
 
 /**
- * Opens a directory of locks, and creates it if it is missing. Resolves to a normal client with one session.
- * Its locks are kernel locks of this process, so they end with it in any case. Closing the client closes all
- * files. A relative path counts from the working directory at the time of the call.
+ * Opens a lock directory, creating it if needed, and returns a regular client that needs no server. The locks
+ * are kernel locks, so they are released whenever this process exits. Closing the client closes all files. A
+ * relative path is resolved against the current working directory.
  *
- * It needs Linux, and the permissions of a daemon except for the network: `--allow-ffi` (the C library), and
- * `--allow-read` and `--allow-write` (the directory).
+ * Requires Linux, `--allow-ffi` for the C library, and `--allow-read` and `--allow-write` for the directory.
  *
- * Like a client with `unref`, it keeps the process alive only while it waits for an answer or a lock. A held
- * lock does not, nor does the next event of `watch` or `leader`. NFS is the exception: there, workers (loaded
- * like files) renew the locks with the server, and keep the process alive until the client is closed.
+ * Like a client with `unref`, it keeps the process alive only while a request is pending, not while it holds
+ * a lock or waits for a `watch` or `leader` event. On NFS, worker threads (loaded from separate files) renew
+ * the locks with the file server and keep the process alive until you close the client.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -60,8 +57,7 @@ export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" |
  * Deno.removeSync(directory, { recursive: true });
  * ```
  *
- * @throws {Error} when the directory cannot be used, there is no C library, or Deno is older than 2.9: the
- *   message says which and why.
+ * @throws {Error} if the directory is unusable, the C library is not found, or Deno is older than 2.9.
  * @throws {LockError} with the code `BAD_REQUEST` for an invalid name.
  */
 export async function openDirectory(directory: string, options: DirectoryOptions = {}): Promise<Client> {
@@ -70,12 +66,12 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   }
   const { name, host, reason, labels } = options;
   const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
-  // Files are opened by their paths later, when the working directory may be another one. `resolve` would
-  // change what `link/..` means.
+  // Make the path absolute now, because the working directory may change. `resolve` is unsuitable because it
+  // would change the meaning of `symlink/..`.
   const path = /^[^/]/.test(directory) ? `${Deno.cwd()}/${directory}` : directory;
   const daemon = await startPortless(path, options, onBroken);
   const dial = () => Promise.resolve(openerFor(daemon, broken));
-  // Reconnecting is useless: the only daemon ends with its client.
+  // The daemon stops when its only client disconnects, so there is nothing to reconnect to.
   const introduction = { name, host, reason, labels, reconnect: false, unref: true };
   try {
     return await connectWith(ADDRESS, introduction, { dial });
@@ -85,7 +81,7 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   }
 }
 
-/** Returns the function that opens the channel to the daemon. The daemon stops when the channel ends. */
+/** Returns a factory for the in-process transport. Closing the transport stops the daemon. */
 function openerFor(daemon: Daemon, broken: Promise<never>): OpenTransport {
   return (events) => {
     let isOver = false;
@@ -93,8 +89,8 @@ function openerFor(daemon: Daemon, broken: Promise<never>): OpenTransport {
       if (!isOver) events.onClose(cause);
       isOver = true;
     };
-    // After an internal error no state is reliable. The kernel keeps the locks until the process ends, so no
-    // other process can get them.
+    // After an internal error the daemon's state cannot be trusted, so only disconnect the client. The kernel
+    // keeps the locks until the process exits, which preserves mutual exclusion.
     broken.catch((cause) => end(new Error(`the lock table has failed (${cause})`, { cause })));
     const onClose = () => void daemon.stop().then(() => end(undefined), end);
     return Promise.resolve(daemon.join({ onMessage: (text) => isOver || events.onMessage(text), onClose }));
@@ -106,10 +102,10 @@ async function startPortless(
   options: DirectoryOptions,
   onBroken: (error: unknown) => void,
 ): Promise<Daemon> {
-  // Loaded here, so that a program that only connects to a daemon does not load one.
+  // Imported lazily, so that programs that only use the network client do not load the server.
   const { Daemon } = await import("./daemon.ts");
   const { libc, keepFiles = false, force = false, log: write } = options;
-  // Both ends are in this process: heartbeats are useless.
+  // An in-process connection needs no heartbeats.
   const flags = ["--heartbeat=0s", `--directory=${directory}`];
   if (libc !== undefined) flags.push(`--libc=${libc}`);
   if (keepFiles) flags.push("--keep-files");

@@ -1,6 +1,6 @@
 /**
- * The main program: the commands of the client and those of the daemon. Without a command it runs the daemon.
- * Each command loads only what it needs: a client command starts in half the time of the daemon.
+ * Entry point of the full binary, with both client and daemon commands. The default command is `serve`.
+ * Daemon modules are imported lazily, which halves the startup time of client commands.
  *
  * @module
  */
@@ -9,9 +9,9 @@ import { run } from "../client/cli/main.ts";
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
   const fault = (await import("./runtime/system_error.ts")).runtimeFault();
-  // A compiled program has no other runtime to choose: its daemon warns.
+  // A compiled binary cannot switch runtimes, so `serve` only logs a warning there.
   if (fault && !Deno.build.standalone) {
-    console.error(`distrilock: Cannot run: ${fault}`);
+    console.error(`distrilock: Cannot run: ${fault}.`);
     Deno.exit(EXIT_CODES.unreachable);
   }
   const { OUTPUT_OPTION } = await import("../client/cli/output.ts");
@@ -21,47 +21,47 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
     {
       name: "serve",
       operands: "",
-      summary: "run the daemon (also without a command)",
-      about: `Serves the locks of one directory, or of an etcd cluster (--etcd, --etcd-managed).
+      summary: "Run the server (the default command)",
+      about: `Runs the lock server. Locks are stored in a directory, or in etcd for high availability.
 
-Each option is also an environment variable (DISTRILOCK_HTTP_ADDRESS for --http-address) and a key of the JSON file given by --config (httpAddress). Flags win over the environment, and the environment over the file. A TIME is a number of seconds, or has a unit: 500ms, 30s, 5m, 2h, 1d.`,
+Every option can also be set in the environment or in the --config file: --http-address becomes DISTRILOCK_HTTP_ADDRESS or "httpAddress". Flags override the environment, which overrides the file. TIME is in seconds unless it has a unit: 500ms, 30s, 5m, 2h, 1d.`,
       options,
-      examples: [["distrilock serve --directory /srv/locks", "the locks of one directory"]],
+      examples: [["distrilock serve --directory /srv/locks", "Run a single server on localhost"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).serve(args),
     },
     {
       name: "doctor",
       operands: "",
-      summary: "check whether a directory or a cluster is fit for locks",
+      summary: "Check that a directory or etcd cluster is safe for locks",
       about:
-        `Checks whether a daemon can keep locks in a directory: the file system and its mount, whether files can be made and locks exclude (also between two processes), open files, free space, and the clock. With --etcd it checks the cluster: whether a majority answers, versions, room, and a lease with a key on trial. Exit code 1 when locks may not exclude, else 0.
+        `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions and free space, and writes a test key with a lease. Exits with 1 if a check fails.
 
-A daemon does the same before it serves, but for the second process. All options of serve are taken, also from the environment and --config.`,
+The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
       options: [
         OUTPUT_OPTION,
-        ...options.map((option) =>
+        ...options.map(({ group: _group, isAdvanced: _isAdvanced, ...option }) =>
           /^(directory|etcd|config)/.test(option.name) ? option : { ...option, help: "" }
         ),
       ],
-      examples: [["distrilock doctor --directory /srv/locks", "before locks depend on it"]],
+      examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
     {
       name: "access-key",
       operands: "new|hash|check …",
-      summary: "make an access key and its line for a file of access keys",
+      summary: "Generate, hash or check access keys",
       about:
-        `new SUBJECT RULE… [expires:DATE] makes an access key. Standard error has it, once; standard output has the line for the file of access keys (--access-keys of serve).
+        `"new SUBJECT RULE… [expires:DATE]" generates an access key. It prints the secret key to standard error, and the entry for the server's --access-keys file to standard output.
 
-hash SUBJECT RULE… [expires:DATE] makes the line for an access key that is read from standard input.
+"hash SUBJECT RULE… [expires:DATE]" prints the entry for an existing key, read from standard input.
 
-check FILE tells whether a daemon would take the file.
+"check FILE" validates an access keys file.
 
-A RULE has rights and names, like read,acquire:invoice/* or !break:invoice/* or read,acquire,break,admin:*. A DATE is like 2027-07-01 or 2027-07-01T12:00Z.`,
+SUBJECT names the user or service. RULE grants permissions on lock names, as in read,acquire:invoice/* or read,acquire,break,admin:*. A leading ! denies them, as in !break:invoice/*. DATE has the form 2027-07-01 or 2027-07-01T12:00Z.`,
       options: [],
       examples: [[
         "distrilock access-key new billing 'read,acquire:*' >>access-keys 2>billing.key",
-        "for the clients of one program",
+        "Create a key for the billing service",
       ]],
       run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
     },
@@ -70,8 +70,9 @@ A RULE has rights and names, like read,acquire:invoice/* or !break:invoice/* or 
 }
 
 /**
- * Loads the server for agents. Its packages are fetched only then: the name of a module that is known before
- * would have them fetched at the first start of a daemon. `deno task compile` includes it by name.
+ * Loads the MCP server. The specifier is computed because Deno prefetches the dependencies of literal
+ * imports, which would download the MCP packages on the daemon's first start. `deno task compile` includes
+ * the module explicitly.
  */
 async function loadAgentServer(): Promise<typeof import("./cli/mcp.ts")> {
   return await import(new URL("./cli/mcp.ts", import.meta.url).href);
@@ -80,44 +81,44 @@ async function loadAgentServer(): Promise<typeof import("./cli/mcp.ts")> {
 async function loadAgentCommands(): Promise<readonly Command[]> {
   const { SERVER_OPTIONS } = await import("../client/cli/commands.ts");
   const { REPOSITORY_OPTIONS } = await import("./cli/repository.ts");
-  const help = "claim at these daemons; without it no daemon is asked, whatever DISTRILOCK_SERVER says";
+  const help = "Store claims on these servers instead of in a local directory; DISTRILOCK_SERVER is ignored";
   const serverOptions = SERVER_OPTIONS.map((each) => each.name === "server" ? { ...each, help } : each);
   return [
     {
       name: "mcp",
       operands: "",
-      summary: "let coding agents claim files and names before they change them",
+      summary: "Run an MCP server that lets coding agents claim files",
       about:
-        `Serves one coding agent over the Model Context Protocol, on standard input and output: put it into the settings of the agent. All agents and people that work in the repository see who has claimed what. What an agent has claimed is free when its process ends; with --server, 30 s after a crash or SIGKILL.
+        `Runs a Model Context Protocol server on standard input and output. Add it to each coding agent's configuration so that agents can claim files before editing them and see each other's claims. Claims are released when the agent exits. With --server, they expire 30 s after a crash or SIGKILL.
 
-Without --server the claims are in the repository's own .git/distrilock, and no daemon is needed.`,
+By default, claims are stored in .git/distrilock and no lock server is needed.`,
       options: [...REPOSITORY_OPTIONS, ...serverOptions],
       examples: [[
         "claude mcp add distrilock -- distrilock mcp",
-        "for one agent; others have a settings file",
+        "Register with Claude Code",
       ]],
       run: async (words) => await (await loadAgentServer()).serveAgent(words),
     },
     {
       name: "guard",
       operands: "[PATH…]",
-      summary: "tell whether you may write to a path that others may have claimed",
+      summary: "Check whether another agent has claimed a path",
       about:
-        `Ends with 0 when each PATH is free, or claimed by the agent that this runs for, and with 2 when another one has claimed it, or something above or below it. Says which in one sentence. It claims nothing itself.`,
+        `Exits with 0 if every PATH is unclaimed or claimed by the calling agent. Exits with 2 and names the holder if someone else has claimed a PATH, a parent directory, or anything under it. Does not create claims.`,
       options: [
         {
           name: "hook",
-          help: "read the path from the JSON that hooks of coding agents get on standard input",
+          help: "Read paths from a coding agent's hook JSON on standard input",
         },
-        { name: "claimed", help: "refuse what is free, too: it has to be claimed first" },
+        { name: "claimed", help: "Also reject paths that the caller has not claimed" },
         ...REPOSITORY_OPTIONS,
         ...serverOptions,
       ],
       examples: [
-        ["distrilock guard --hook", "in the hook of an agent that runs before each edit"],
+        ["distrilock guard --hook", "In an agent's pre-edit hook"],
         [
           "git diff --cached --name-only --no-renames -z | xargs -0 distrilock guard --",
-          "in .git/hooks/pre-commit",
+          "In .git/hooks/pre-commit",
         ],
       ],
       run: async (words) => await (await import("./cli/guard.ts")).guard(words),
@@ -127,7 +128,7 @@ Without --server the claims are in the repository's own .git/distrilock, and no 
 
 const [first = "serve", second, ...rest] = Deno.args;
 if (first === "doctor" && second === "--rival") {
-  // The second process of an examination by `doctor`.
+  // Internal mode: `doctor` spawns this second process to test mutual exclusion.
   const { playRival } = await import("./cli/doctor.ts");
   console.log(JSON.stringify(playRival(rest)));
 } else {

@@ -12,24 +12,24 @@ import type { SourceFile } from "./tidy/source_file.ts";
 import { readTree } from "./tidy/tree.ts";
 import { checkClocks, checkConsole, checkConstructs, checkPurity, checkUnfinished } from "./tidy/words.ts";
 
-/** Each check is seen failing, on a planted violation, in `tests/tidy/*_test.ts`. */
+/** `tests/tidy/*_test.ts` verifies that each check detects a violation. */
 const CHECKS: Readonly<Record<string, (files: readonly SourceFile[]) => string[]>> = {
-  "imports follow the floors": checkFloors,
-  "imports make no circle": checkCircles,
-  "packages are agreed": checkPackages,
-  "deciding is pure": checkPurity,
-  "the client lives by a monotonic clock": checkClocks,
+  "imports respect the layers": checkFloors,
+  "there are no import cycles": checkCircles,
+  "only approved packages are imported": checkPackages,
+  "decision logic is pure": checkPurity,
+  "the client uses a monotonic clock": checkClocks,
   "comments are no wider than code": checkCommentWidths,
   "functions are short": checkFunctionLengths,
-  "files have names in snake case": checkFileNames,
-  "files say what they are for": checkModuleComments,
-  "constructs are those of the house": checkConstructs,
-  "only edges talk to people": checkConsole,
-  "nothing is unfinished": checkUnfinished,
+  "file names are snake_case": checkFileNames,
+  "modules have a header comment": checkModuleComments,
+  "no banned language constructs are used": checkConstructs,
+  "library code does not use the console": checkConsole,
+  "there are no markers of unfinished work": checkUnfinished,
   "every rule has a test": checkRulesHaveTests,
-  "every rule that is named exists": checkRulesExist,
-  "links in documents lead somewhere": checkLinks,
-  "the version is one": checkVersions,
+  "every cited rule exists": checkRulesExist,
+  "documentation links resolve": checkLinks,
+  "version numbers agree": checkVersions,
 };
 
 const files = readTree();

@@ -1,7 +1,6 @@
 /**
- * Packs `client/` as an npm package: `deno pack` compiles it, its manifest is completed, programs that
- * `require` get one CommonJS file, and `npm pack` makes the tarball, so that it has the modes, times and
- * order of every npm package: the same sources give the same bytes.
+ * Builds the npm package from `client/`: compiles with `deno pack`, completes the manifest and adds a
+ * CommonJS bundle. `npm pack` normalizes file modes, times and order, so the tarball is reproducible.
  *
  * Sources: https://docs.npmjs.com/cli/v11/configuring-npm/package-json, https://nodejs.org/api/packages.html
  * (conditions), https://webpack.js.org/guides/package-exports/ (`module`)
@@ -18,8 +17,8 @@ import { buildSync } from "esbuild";
 const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
 /**
- * What the manifest has besides the fields that `deno pack` takes from `client/deno.json`. There is no
- * `repository` and no `homepage` as long as the project has no public address.
+ * Manifest fields added to those from `client/deno.json`. `repository` and `homepage` are omitted until the
+ * project has a public URL.
  */
 const FIELDS = {
   description:
@@ -38,7 +37,7 @@ const FIELDS = {
   exports: {
     ".": {
       import: { types: "./mod.d.ts", default: "./mod.js" },
-      // Bundlers take the modules also for `require`, so that a bundle has them once.
+      // Bundlers use the ES modules even for `require`, which avoids bundling the library twice.
       module: "./mod.js",
       require: { types: "./commonjs/mod.d.ts", default: "./commonjs/mod.js" },
     },
@@ -48,19 +47,19 @@ const FIELDS = {
     },
     "./package.json": "./package.json",
   },
-  // For what knows no `exports`: TypeScript with `moduleResolution` node10, bundlers of old.
+  // Fallbacks for tools that ignore `exports`: older bundlers, and `moduleResolution: node10`.
   main: "./commonjs/mod.js",
   types: "./commonjs/mod.d.ts",
   typesVersions: { "*": { worker: ["./worker/distrilock_worker.d.ts"] } },
   module: "./mod.js",
   bin: { distrilock: "cli/distrilock.js" },
-  // What needs Node is not for browsers, which their bundlers learn here.
+  // Browser replacements for Node-only modules.
   browser: {
     "./transport/sockets.js": "./transport/no_sockets.js",
     "./worker/thread.js": "./worker/browser/thread.js",
   },
   engines: { node: ">=20" },
-  // Programs; all other modules can be left out when nothing of them is used.
+  // Entry points. All other modules can be tree-shaken.
   sideEffects: [
     "./cli/distrilock.js",
     "./worker/distrilock_worker.js",
@@ -68,17 +67,17 @@ const FIELDS = {
   ],
 };
 
-/** Makes the tarball in a directory, which is made if missing, and gives its path. Needs `tar` and `npm`. */
+/** Writes the tarball to `directory`, creating it if needed, and returns its path. Needs `tar` and `npm`. */
 export async function packClient(directory: string): Promise<string> {
   await Deno.mkdir(directory, { recursive: true });
   const output = await Deno.realPath(directory);
   const scratch = await Deno.makeTempDir({ prefix: "distrilock-pack-" });
   try {
     const compiled = `${scratch}/compiled.tgz`;
-    // Source maps would name the directory that the package was built in.
+    // Source maps would embed the build directory.
     const how = ["pack", "--allow-dirty", "--no-source-maps", "--output", compiled];
     const said = await run(Deno.execPath(), how, `${ROOT}client`);
-    // It only warns, and leaves all declarations out, when a type that others can see has to be inferred.
+    // If an exported type needs inference, `deno pack` omits all declarations but still succeeds.
     if (/^error\[/m.test(said)) {
       throw new Error(`Cannot pack the client: a type is missing\n${said}`);
     }
@@ -97,7 +96,7 @@ export async function packClient(directory: string): Promise<string> {
   }
 }
 
-/** Finishes every file that was compiled, where the compiler leaves something to do. */
+/** Post-processes the compiler's output recursively. */
 async function finish(directory: string): Promise<void> {
   for (const { name, isDirectory } of await Array.fromAsync(Deno.readDir(directory))) {
     const path = `${directory}/${name}`;
@@ -105,14 +104,14 @@ async function finish(directory: string): Promise<void> {
     if (!/\.(?:js|d\.ts)$/.test(name)) continue;
     const text = await Deno.readTextFile(path);
     const finished = name.endsWith(".js") ? nameWorkers(text) : nameLibraries(moveComments(text));
-    // An empty declaration, as that of a worker's program, would be no module.
+    // An empty declaration file, such as a worker entry point's, is not a module.
     await Deno.writeTextFile(path, finished.trim() ? finished : "export {};\n");
   }
 }
 
 /**
- * Names the programs of workers as they are packed: only imports are renamed by the compiler. A bundler for
- * Node knows the class of the worker by the old name of its module.
+ * Rewrites worker URLs to `.js`, because the compiler only rewrites imports. Also drops the `node:` prefix
+ * from `worker_threads`, so that bundlers recognize the Worker class.
  */
 function nameWorkers(code: string): string {
   if (!code.includes("import.meta.url")) return code;
@@ -121,30 +120,24 @@ function nameWorkers(code: string): string {
 }
 
 /**
- * Moves each comment that the compiler puts between `readonly` and a name to the front. If it has a line end,
- * `readonly` is taken for a name.
+ * Moves comments that the compiler emits after `readonly` in front of it. A line break in such a comment
+ * would make `readonly` parse as a property name.
  */
 function moveComments(declarations: string): string {
   return declarations.replace(/readonly (\/\*\*[^]*?\*\/) /g, "$1\n readonly ");
 }
 
-/**
- * Has declarations name the part of the standard library that they lean on. Otherwise whoever compiles for an
- * older standard, as most do for browsers, gets errors out of them.
- */
+/** Adds `lib` references so that the declarations compile in projects with an older target. */
 function nameLibraries(declarations: string): string {
   if (!/\bAsyncDisposable\b|\bSymbol\.asyncDispose\b/.test(declarations)) return declarations;
   return `/// <reference lib="es2020" />\n/// <reference lib="esnext.disposable" />\n${declarations}`;
 }
 
-/**
- * Adds the library as one CommonJS file, in a folder whose own manifest makes its declarations those of
- * CommonJS modules, too.
- */
+/** Adds the CommonJS bundle in a folder whose package.json marks the declarations as CommonJS too. */
 async function addCommonJs(built: string): Promise<void> {
   const target = `${built}/commonjs`;
   buildSync({
-    // The paths in its comments are relative to this folder, whose name differs each time.
+    // Keeps the random temporary path out of the bundle's comments.
     absWorkingDir: built,
     entryPoints: [`${built}/mod.js`],
     outfile: `${target}/mod.js`,
@@ -152,7 +145,7 @@ async function addCommonJs(built: string): Promise<void> {
     format: "cjs",
     platform: "node",
     target: "node20",
-    // The worker's program is the one of the modules.
+    // Reuse the ES module build's worker script.
     define: { "import.meta.url": "moduleUrl" },
     banner: {
       js: `const moduleUrl = require("node:url").pathToFileURL(__dirname + "/../worker/thread.js");`,
@@ -169,7 +162,7 @@ async function addCommonJs(built: string): Promise<void> {
   }
 }
 
-/** Runs a program to its end, and gives all that it said. Throws with that when it fails. */
+/** Runs a program and returns its output. On failure, throws an error that includes the output. */
 async function run(program: string, args: readonly string[], cwd: string): Promise<string> {
   const command = new Deno.Command(program, { args: [...args], cwd, stdin: "null", env: { NO_COLOR: "1" } });
   const { success, stdout, stderr } = await command.output();

@@ -1,6 +1,6 @@
 /**
- * Makes the pictures of the README: of the real web page, of a real daemon, where a chain of waits hangs on
- * one lock. The daemon's clock runs ahead in steps, so that the scene is minutes old within a second.
+ * Takes the README screenshots of the web UI, showing a chain of waiters blocked by one lock. The daemon's
+ * clock is fast-forwarded to produce minutes of history in a second.
  *
  * ```sh
  * deno task pictures
@@ -18,7 +18,7 @@ import { eventually } from "../tests/support/eventually.ts";
 
 const FOLDER = fileURLToPath(new URL("../docs/pictures/", import.meta.url));
 const SIZE = { width: 1_200, height: 900 };
-/** Percent; text stays sharp. */
+/** WebP quality in percent, high enough to keep text sharp. */
 const QUALITY = 80;
 /** Pixels below the table of locks. */
 const MARGIN = 16;
@@ -26,7 +26,7 @@ const MINUTE_MS = 60_000;
 /** How long ago the scene begins. */
 const SCENE_MS = 13 * MINUTE_MS;
 
-/** A clock that begins in the past and is moved on by hand, until it shows the present. */
+/** Starts in the past and is advanced manually to the present. */
 class SceneClock implements Clock {
   #behindMs = SCENE_MS;
 
@@ -44,7 +44,7 @@ class SceneClock implements Clock {
 }
 
 interface Act {
-  /** How long before the picture. */
+  /** Time before the screenshot. */
   readonly minutesAgo: number;
   readonly client: string;
   readonly host: string;
@@ -54,7 +54,7 @@ interface Act {
   readonly mode?: "PR";
 }
 
-/** Who asks for what; who comes late waits. */
+/** The acquire requests, in chronological order. */
 const ACTS: readonly Act[] = [
   {
     minutesAgo: 12.4,
@@ -81,7 +81,7 @@ if (import.meta.main) await makePictures();
 
 async function makePictures(): Promise<void> {
   const chromium = findChromium();
-  if (chromium === undefined) throw new Error("Cannot make pictures: want Chromium");
+  if (chromium === undefined) throw new Error("Screenshots require Chromium. Install it and retry.");
   using directory = temporaryDirectory();
   await using stack = new AsyncDisposableStack();
   const clock = new SceneClock();
@@ -109,7 +109,7 @@ async function makePictures(): Promise<void> {
     await page.locator("#feed-rows > li:nth-child(4)").waitFor();
     const locks = await page.locator("#locks").boundingBox();
     const height = Math.ceil((locks?.y ?? 0) + (locks?.height ?? 0) + MARGIN);
-    // The driver itself writes no WebP, which is a third as large.
+    // Use CDP because Playwright cannot write WebP, which is a third of the size.
     const session = await browser.newCDPSession(page);
     const { data } = await session.send("Page.captureScreenshot", {
       format: "webp",
@@ -128,7 +128,7 @@ interface Stage {
   readonly stack: AsyncDisposableStack;
 }
 
-/** Plays the acts, each at its time; gives the number of each step that the clock has moved on. */
+/** Sends each request at its scheduled time, and yields a step number after each clock advance. */
 async function* play({ url, clock, stack }: Stage): AsyncGenerator<number> {
   const clients = new Map<string, Client>();
   const acts = [...ACTS];
@@ -141,9 +141,9 @@ async function* play({ url, clock, stack }: Stage): AsyncGenerator<number> {
       const client = clients.get(name) ?? stack.use(await connect(url, { name, host, pid }));
       clients.set(name, client);
       const before = await client.who(lock);
-      // A wait ends with its client.
+      // Pending requests reject when their client closes.
       client.acquire(lock, wish).catch(() => {});
-      await eventually("the request is there", async () => {
+      await eventually("the request reaches the daemon", async () => {
         const { held, waiting } = await client.who(lock);
         return held.length + waiting.length > before.held.length + before.waiting.length;
       });

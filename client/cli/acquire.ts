@@ -1,10 +1,10 @@
 /**
- * `distrilock acquire`, `renew` and `release`: hold a lock from one command to another, as the steps of a CI
- * job and the hooks of a service manager need it.
+ * `distrilock acquire`, `renew` and `release`: hold a lock across separate invocations, such as CI steps or
+ * service hooks.
  *
- * Between the commands the session of the lock has no connection: it is _detached_ ([P-15] of
- * `docs/internals/protocol.md`). Its id and secret are the key with which a later command resumes it. The lock has a
- * `ttl`, so it ends by itself when no later command comes.
+ * Between invocations the lock's session is detached [P-15]. The lock key consists of the session id and
+ * secret, which a later invocation uses to resume the session. The TTL frees the lock if no invocation
+ * follows.
  *
  * @module
  */
@@ -23,23 +23,23 @@ import { PROTOCOL_VERSION } from "../protocol/version.ts";
 import { EXIT_CODES, UsageError, type Words } from "./command.ts";
 import { acquireLock, withSignals } from "./lock.ts";
 import { type LockPlan, readLockPlan } from "./lock_options.ts";
-import { durationText, printData, process, tell } from "./output.ts";
+import { durationText, printData, process, quoteNames, tell } from "./output.ts";
 import { connectTo, inTime, REACH_MS, readServers, type Servers, tellIfSlow } from "./session.ts";
 
-/** Shortest `--ttl`: that of a grace, in milliseconds. */
+/** `--ttl` doubles as the grace period, so it has the same minimum. */
 const TTL_MS_MIN = 1_000;
 /**
- * How long a lock lives until its key is written, in milliseconds. When this process is killed while it
- * waits, its session goes on waiting: nobody would have the key of what it is granted.
+ * The initial TTL, extended to `--ttl` after the grant. If the CLI is killed while waiting, its detached
+ * session stays queued and may be granted a lock that nobody has the key to release.
  */
 const UNCLAIMED_MS = 10_000;
 
-/** Waits for a lock, and ends without releasing it. */
+/** Waits for a lock and exits without releasing it. */
 export async function acquire(words: Words): Promise<number> {
   const ttlMs = words.duration("ttl", LIFE_MS_MAX) ?? 0;
   if (ttlMs < TTL_MS_MIN) {
     throw new UsageError(
-      "Cannot acquire a lock: want --ttl TIME, 1s at least, after which it ends by itself",
+      "Option --ttl is required and must be at least 1s.",
     );
   }
   const plan = readLockPlan(words, ["distrilock acquire"]);
@@ -54,12 +54,13 @@ export async function acquire(words: Words): Promise<number> {
       try {
         const text = keyText(client, await take(client, { plan, ttlMs, servers, signal }));
         if (keyFile === undefined && !await printData(text)) {
-          throw new UsageError("Cannot print the key: its reader has ended");
+          throw new UsageError("Cannot print the lock key: standard output is closed.");
         }
         signal.throwIfAborted();
         if (keyFile !== undefined) writeKeyFile(keyFile, text);
         isAcquired = true;
-        // The client is not closed, which would end the session: only its connection ends, with this process.
+        // Closing the client would release the lock. Exiting only drops the connection and detaches the
+        // session.
         return EXIT_CODES.ok;
       } catch (error) {
         await inTime(client.close());
@@ -72,7 +73,7 @@ export async function acquire(words: Words): Promise<number> {
   }
 }
 
-/** Acquires the lock, and makes it live for its `ttl` from now on. */
+/** Acquires the lock with the short initial TTL, then renews it for the full `ttlMs`. */
 async function take(
   client: Client,
   { plan, ttlMs, ...how }: {
@@ -83,48 +84,50 @@ async function take(
   },
 ): Promise<Lock> {
   if (client.grace < ttlMs) {
-    const most = client.grace === 0 ? "not at all" : `for ${durationText(client.grace)} at most`;
     throw new UsageError(
-      `Cannot use --ttl ${
-        durationText(ttlMs)
-      }: the daemon keeps a lock without a connection ${most} (its --grace-max, or less on NFS)`,
+      `Cannot use --ttl ${durationText(ttlMs)}: the server's maximum grace period is ` +
+        `${durationText(client.grace)} (set by --grace-max, and lower on NFS).`,
     );
   }
   const times = { ...plan.times, ttlMs: Math.min(ttlMs, UNCLAIMED_MS) };
   const lock = await acquireLock(client, { ...plan, times }, how);
   const renewed = lock.renew(ttlMs);
-  // When it is given up, it fails with the client's end.
+  // After a timeout or a signal, nothing awaits this promise, and it rejects when the client closes.
   renewed.catch(() => {});
   const silence = AbortSignal.timeout(how.servers.connectTimeoutMs ?? REACH_MS);
   if (await isSettledFirst(renewed, how.signal, silence)) return await renewed.then(() => lock);
   how.signal.throwIfAborted();
   throw new ConnectionError(
-    `Cannot keep ${lock.names.join(" ")}: no daemon answers; it is free after --ttl at the latest`,
+    `Cannot confirm lock ${
+      quoteNames(lock.names)
+    }: no server is responding. The lock will expire within --ttl.`,
     { code: "UNREACHABLE" },
   );
 }
 
-/** Formats the key and the lock as variables, for shells, systemd and CI systems alike. */
+/** Formats the lock key and details as `NAME=value` lines that shells, systemd and CI systems can load. */
 function keyText(client: Client, lock: Lock): string {
   const { names, tokens, slots } = lock;
   const identity = client.sessionOf(lock)?.identity;
-  if (identity === undefined) throw new ConnectionError("Cannot keep the lock: its session has just ended");
+  if (identity === undefined) {
+    throw new ConnectionError("The lock was lost: its session closed right after the grant.");
+  }
   const variables = {
     DISTRILOCK_KEY: `${identity.session}.${identity.secret}`,
     DISTRILOCK_NAME: names.join(" "),
     DISTRILOCK_TOKEN: names.map((name) => tokens.get(name)).join(" "),
     ...(slots.size === 0 ? {} : { DISTRILOCK_SLOT: [...slots.keys()].join(" ") }),
   };
-  // Some readers take quotes as a part of the value.
+  // Quote only when necessary, because some consumers treat quotes as part of the value.
   const quoted = (value: string) => /[ ~]/.test(value) ? `"${value}"` : value;
   return Object.entries(variables).map(([name, value]) => `${name}=${quoted(value)}\n`).join("");
 }
 
-/** Makes the lock live for its `ttl` again, from now on. */
+/** Resets the lock's TTL. */
 export async function renew(words: Words): Promise<number> {
   const key = readKey(words);
   if (key === undefined) {
-    tell(`Cannot renew the lock: ${noKeyText(words)}, so it was not acquired, or was released`);
+    tell(`Cannot renew the lock: ${noKeyText(words)}. The lock was never acquired or is already released.`);
     return EXIT_CODES.lost;
   }
   const found = await withSession(key, readServers(words), async ({ requests, hello: { locks = [] } }) => {
@@ -134,21 +137,21 @@ export async function renew(words: Words): Promise<number> {
   return found === "held" ? EXIT_CODES.ok : EXIT_CODES.lost;
 }
 
-/** Releases the lock, and removes the file with its key. */
+/** Releases the lock and deletes its key file. */
 export async function release(words: Words): Promise<number> {
   const key = readKey(words);
   if (key === undefined) {
-    tell(`${noKeyText(words)}: nothing to release`);
+    tell(`Nothing to release: ${noKeyText(words)}.`);
     return EXIT_CODES.ok;
   }
   let wasHeld = false;
   const giveBack = async ({ requests, hello: { locks = [] } }: ResumedSession) => {
-    // A repetition finds no lock when only the answer to the release was lost.
+    // Remember across retries: if only the release response was lost, the retry finds no lock.
     wasHeld ||= locks.length > 0;
-    // Answered when the lock is free for others, which the end of a session is not.
+    // Unlike `bye`, `releaseAll` responds only once other clients can acquire the lock.
     await requests.ask("releaseAll", {});
     await requests.ask("bye", {}).catch((error) => {
-      // The lock is released: without a connection, or the store, the rest of the session ends by itself.
+      // The lock is already released. If the daemon or store is unavailable, the empty session just expires.
       const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
       if (!isPassing && !(error instanceof ConnectionError)) throw error;
     });
@@ -156,15 +159,14 @@ export async function release(words: Words): Promise<number> {
   };
   const found = await withSession(key, readServers(words), giveBack, { mayBeGone: () => wasHeld });
   const keyFile = words.text("key-file");
-  // An unknown key may be that of a lock at other daemons, or of another subject ([P-83]).
+  // Keep an unrecognized key: its lock may be on other daemons or belong to another subject [P-83].
   if (keyFile !== undefined && found !== "unknown") removeKeyFile(keyFile);
   return found === "held" ? EXIT_CODES.ok : EXIT_CODES.lost;
 }
 
 /**
- * Resumes the session of a key for `work`, which may be repeated and resolves to whether the lock was held.
- * Resolves to what became of the lock, and says why if it was not held. `mayBeGone` returns whether the end
- * of the session is a success by now.
+ * Resumes the key's session and runs `work`, which must be safe to retry and resolves to whether the lock was
+ * held. Prints the reason if it was not. `mayBeGone` returns true once a missing session counts as success.
  */
 async function withSession(
   key: Resume,
@@ -200,15 +202,15 @@ async function withSession(
 }
 
 /**
- * Creates an empty key file, which only its owner can read. It replaces an old one whose lock has ended.
+ * Creates an empty key file with mode 0600, replacing a stale one.
  *
- * @throws {LockError} when that is still held, or its daemon is away: only the key can release it.
+ * @throws {LockError} if the existing file's lock is still held or cannot be checked. Overwriting the key
+ * would make that lock impossible to release.
  */
 async function beginKeyFile(path: string, servers: Servers): Promise<void> {
   const key = findKey(readKeyFile(path));
   if (key !== undefined && await isHeld(key, servers)) {
-    const message =
-      `Cannot replace --key-file ${path}: it has the key of a lock that is still held, release it first`;
+    const message = `Cannot replace --key-file ${path}: its lock is still held. Release it first.`;
     throw new LockError({ code: "BUSY", message });
   }
   try {
@@ -217,12 +219,12 @@ async function beginKeyFile(path: string, servers: Servers): Promise<void> {
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code !== "EEXIST") throw keyFileError("write", path, error);
     throw new UsageError(
-      `Cannot write --key-file ${path}: it is a directory, a device or a link, want a file; without it the key is printed`,
+      `Cannot write --key-file ${path}: not a regular file. Omit the option to print the key instead.`,
     );
   }
 }
 
-/** Whether the session of a key still has a lock. */
+/** Whether the key's session still holds a lock. */
 async function isHeld(key: Resume, servers: Servers): Promise<boolean> {
   try {
     const session = await resume(key, servers);
@@ -231,7 +233,8 @@ async function isHeld(key: Resume, servers: Servers): Promise<boolean> {
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
     if (error.code === "SESSION_GONE") return false;
-    const message = `Cannot find out whether the lock of the old --key-file is still held: ${error.message}`;
+    const message =
+      `Cannot check whether the lock in the existing --key-file is still held. ${error.message}`;
     throw new LockError({ code: error.code, message, cause: error });
   }
 }
@@ -244,10 +247,7 @@ function writeKeyFile(path: string, text: string): void {
   }
 }
 
-/**
- * Removes a key file that is of no more use, or says why not. A device such as `/dev/null`, or a link such as
- * `/dev/stdin`, stays.
- */
+/** Deletes a key file, warning on failure. Leaves devices (`/dev/null`) and symlinks (`/dev/stdin`) alone. */
 function removeKeyFile(path: string): void {
   try {
     if (isFile(path)) rmSync(path, { force: true });
@@ -256,7 +256,7 @@ function removeKeyFile(path: string): void {
   }
 }
 
-/** Returns the text of a key file; none when there is no file, or a device or a link in its place. */
+/** Returns a key file's content, or "" if the path is missing or not a regular file. */
 function readKeyFile(path: string): string {
   try {
     return isFile(path) ? readFileSync(path, "utf8") : "";
@@ -270,13 +270,14 @@ function isFile(path: string): boolean {
 }
 
 /**
- * Returns the key from the file, or else from the environment; undefined when the file has none, since
- * `acquire` did not get the lock.
+ * Reads the lock key from `--key-file`, or else from the environment. Returns undefined for a missing or
+ * empty file, which is what a failed `acquire` leaves.
  */
 function readKey(words: Words): Resume | undefined {
   const path = words.text("key-file");
-  // As from a variable that is not set: to find no key there would leave the lock held, without an error.
-  if (path === "") throw new UsageError("Cannot use --key-file: it is empty, want a path");
+  // An empty path usually comes from an unset variable. Treating it as a missing file would silently leave
+  // the lock held.
+  if (path === "") throw new UsageError("Invalid --key-file: the path is empty.");
   let text = process.env.DISTRILOCK_KEY ?? "";
   if (path !== undefined) {
     try {
@@ -289,11 +290,11 @@ function readKey(words: Words): Resume | undefined {
   }
   const key = findKey(text);
   if (key !== undefined) return key;
-  // Never shows the text itself: even a part of a key is a secret.
+  // Never echo the content: even a partial key is a secret.
   throw new UsageError(
     path === undefined
-      ? "Cannot find the lock: want --key-file PATH, or DISTRILOCK_KEY exported as distrilock acquire printed it"
-      : `Cannot use --key-file ${path}: distrilock acquire did not write it`,
+      ? 'No lock key found. Pass --key-file PATH, or export the DISTRILOCK_KEY printed by "distrilock acquire".'
+      : `Invalid --key-file ${path}: the file was not written by "distrilock acquire".`,
   );
 }
 
@@ -310,21 +311,22 @@ function findKey(text: string): Resume | undefined {
 
 function keyFileError(verb: string, path: string, error: unknown): UsageError {
   const { code, message } = error as NodeJS.ErrnoException;
-  return new UsageError(`Cannot ${verb} --key-file ${path}: ${code ?? message}`, { cause: error });
+  return new UsageError(`Cannot ${verb} --key-file ${path}: ${code ?? message}.`, { cause: error });
 }
 
-const ENDED = "the lock had ended before: its time was over, it was released, or its session was kicked";
-const UNKNOWN = `${ENDED}; or it was acquired at other daemons, or with the access key of another subject`;
+const ENDED = "The lock is no longer held: it expired, was released, or its session was terminated.";
+const UNKNOWN =
+  `${ENDED} Alternatively, it was acquired on another server or with another subject's access key.`;
 
-const SILENT = new ConnectionError("no answer in time", { code: "UNREACHABLE" });
+const SILENT = new ConnectionError("Timed out waiting for a response.", { code: "UNREACHABLE" });
 
-/** How often a command resumes a session again that other commands took over. */
+/** Retry limit for when concurrent commands with the same key take the session from each other. */
 const TAKEOVERS_MAX = 10;
 
 /**
- * Resumes a session at the daemon that has it.
+ * Resumes a session, trying each daemon until the connect timeout expires.
  *
- * @throws {LockError} `SESSION_GONE` when no daemon of a directory has it.
+ * @throws {LockError} `SESSION_GONE` if the daemons use the directory store and none has the session.
  */
 async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
   const { addresses, connectTimeoutMs = REACH_MS } = servers;
@@ -335,7 +337,7 @@ async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
     for (const address of addresses) {
       const leftMs = untilMs - RUNTIME_CLOCK.now();
       const silence = abortingWith(AbortSignal.timeout(Math.max(1, Math.round(leftMs / addresses.length))));
-      // The lock may end while one is silent: the next is tried soon, and each has more time in each round.
+      // The lock could expire while one daemon hangs, so move on quickly and double the timeout each round.
       const aloneMs = Math.min(NEXT_MS * 2 ** round, leftMs);
       const next = addresses.length > 1 ? setTimeout(() => silence.abort(SILENT), aloneMs) : undefined;
       try {
@@ -346,7 +348,7 @@ async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
         clearTimeout(next);
       }
     }
-    // Says more than that others are away, or do not know the session.
+    // An authentication error is more useful to report than an unreachable daemon or an unknown session.
     refused = failures.find(({ code }) => code === "UNAUTHENTICATED") ?? refused;
     const passing = failures.find(({ code }) => code !== "SESSION_GONE" && !LASTING_CODES.has(code));
     if (passing === undefined) throw refused ?? failures[0];
@@ -363,8 +365,9 @@ interface ResumeOptions {
 }
 
 /**
- * Resumes a session at one daemon. The ids of its hellos must rise ([P-16]), and the commands have nothing in
- * common but the time. If another host's clock is ahead, the refusal tells the id to go on from.
+ * Resumes a session on one daemon. Hello ids must increase [P-16], and separate invocations share no counter,
+ * so ids start at the current time. If another host's clock was ahead, the error carries the last id to retry
+ * from.
  */
 async function resumeAt(address: URL, options: ResumeOptions): Promise<ResumedSession> {
   for (let tries = 0, lastId = 0;; tries++) {
@@ -374,18 +377,18 @@ async function resumeAt(address: URL, options: ResumeOptions): Promise<ResumedSe
       return session;
     } catch (error) {
       session.leave();
-      const [, told] = error instanceof LockError && /is not above (\d+)/.exec(error.message) || [];
-      if (told === undefined || tries === TAKEOVERS_MAX) throw error;
-      lastId = Number(told);
+      const lastResumeId = error instanceof LockError ? error.lastResumeId : undefined;
+      if (lastResumeId === undefined || tries === TAKEOVERS_MAX) throw error;
+      lastId = lastResumeId;
     }
   }
 }
 
-/** A session that another process opened, on one connection. */
+/** A single connection to a session that another process opened. */
 class ResumedSession implements ConnectionListener {
   readonly requests: Requests;
   readonly #connection = new Connection(this);
-  /** The server's answer. */
+  /** Set by `open`. */
   hello!: HelloAnswer;
 
   constructor(lastId: number) {
@@ -393,8 +396,8 @@ class ResumedSession implements ConnectionListener {
   }
 
   /**
-   * Connects and resumes. A session that a daemon of a cluster does not know has ended: a new one, which has
-   * no locks, takes its place. When the signal aborts, the connection and all its requests end.
+   * Connects and resumes the session. On etcd, a session unknown to one daemon is gone everywhere, so this
+   * falls back to a new, empty session. Aborting `signal` closes the connection and rejects pending requests.
    */
   async open(address: URL, { key, servers: { accessKey, ca }, signal }: ResumeOptions): Promise<void> {
     onAbort(signal, () => {
@@ -408,23 +411,21 @@ class ResumedSession implements ConnectionListener {
     } catch (error) {
       if (!(error instanceof LockError) || error.code !== "SESSION_GONE") throw error;
       const fresh = await this.requests.ask("hello", hello).catch(() => undefined);
-      // Another daemon of a directory may have the session.
+      // With the directory store, another daemon may still have the session.
       if (fresh?.guarantee !== "quorum") throw error;
       this.hello = fresh;
     }
   }
 
-  /** Closes the connection. The session lives on for its grace. */
+  /** Closes the connection, leaving the session detached for its grace period. */
   leave(): void {
     this.#connection.close();
   }
 
-  /** Called by the connection alone. */
   onMessage(_connection: Connection, message: ServerMessage): void {
     if (!("push" in message)) this.requests.answered(message);
   }
 
-  /** Called by the connection alone. */
   onBroken(_connection: Connection, error: ConnectionError): void {
     this.requests.end(error);
   }

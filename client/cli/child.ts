@@ -1,10 +1,9 @@
 /**
- * Runs the command under a lock, with all processes that it starts: its family. Also handles the signals that
- * this process receives for it.
+ * Starts the command that runs under a lock, tracks its process tree and forwards signals to it.
  *
- * With a terminal, the command stays in the process group of its parent, so that the terminal's job control
- * (Ctrl-C, Ctrl-Z, password prompts) reaches both. Without one, it leads a session, which can be ended as a
- * whole. `docs/internals/design/0011` says why.
+ * With a controlling terminal, the command stays in the CLI's process group so that job control (Ctrl-C,
+ * Ctrl-Z) and password prompts work. Without a terminal, the command gets its own session, which lets the CLI
+ * signal the whole tree at once. See `docs/internals/design/0011`.
  *
  * Sources: proc_pid_stat(5), proc_pid_environ(5), signal(7), nohup(1).
  *
@@ -24,48 +23,48 @@ import { process, tell } from "./output.ts";
 type CommandLine = readonly [string, ...string[]];
 
 export interface ChildOptions {
-  /** Variables that are added to those of this process, or removed where undefined. */
+  /** Overrides for the inherited environment. `undefined` removes a variable. */
   readonly environment: Readonly<Record<string, string | undefined>>;
-  /** One of these variables, as `NAME=value`, that identifies the family, also in other sessions. */
+  /** A `NAME=value` entry of `environment` that identifies descendants, even in other sessions. */
   readonly mark: string;
-  /** Signals that the command ignores from its start, as its parent did. */
+  /** Signals that the command should inherit as ignored. */
   readonly ignored: readonly NodeJS.Signals[];
 }
 
-/** How often the steps of a command that has ended are checked, in milliseconds. */
+/** Poll interval while waiting for subprocesses that outlived the command. */
 const STEPS_MS = 50;
-/** After this time a wait is reported to people, in milliseconds. */
+/** How long the CLI waits before it prints what it is waiting for. */
 export const PATIENCE_MS = 2_000;
 
 /** A running command. */
 export class Child {
-  /** Undefined when it could not be started. */
+  /** Undefined if `spawn` threw. */
   #process: ChildProcess | undefined;
   readonly #mark: string;
   readonly #hasOwnSession = !hasTerminal();
   readonly #groupProbe = new SignalProbe(false);
   readonly #sessionProbe = this.#hasOwnSession ? new SignalProbe(true) : undefined;
-  /** Signals for which it is not known yet whether the command received them, too. */
+  /** Received signals whose target the probes are still determining. */
   readonly #undecided = new Set<NodeJS.Signals>();
-  /** The other signals that this process received, and for whom the last of each was. */
+  /** The target of each signal's latest delivery: every process, the CLI's group, or only the CLI. */
   readonly #received = new Map<NodeJS.Signals, "all" | "group" | "self">();
-  /** Those for which the command had a handler: it may have passed them on itself. */
+  /** Signals that the command had a handler for, and so may have forwarded to its own children. */
   readonly #handled = new Set<NodeJS.Signals>();
   #steps: readonly ProcessRow[] = [];
   #hasEnded = false;
   #endedBy: NodeJS.Signals | undefined;
-  /** The family at the last search, with the start of each: it includes orphans that have lost the mark. */
+  /** Start time by pid from the last scan, so that orphans without the marker variable stay tracked. */
   #known = new Map<number, number>();
 
   /**
-   * Resolves to the exit code when the command has ended or could not be started. If a signal for this
-   * process ended it, its steps have ended, too. Never rejects.
+   * Resolves to the exit code once the command exits or fails to start. If a signal sent to the CLI
+   * terminated the command, also waits for the command's foreground subprocesses. Never rejects.
    */
   readonly ended: Promise<number>;
 
-  /** Starts a command with the parent's input, output and environment. */
+  /** Starts the command with the CLI's standard streams and environment. */
   constructor(command: CommandLine, { environment, mark, ignored }: ChildOptions) {
-    // Without PATH, Deno searches nowhere. A shell has a default, as execvp(3) does.
+    // Deno has no default search path when PATH is unset. A shell does, like execvp(3).
     const PATH = searchPath();
     const needsShell = ignored.length > 0 || PATH === undefined;
     const [program, ...args] = needsShell ? ignoring(ignored, command) : command;
@@ -80,7 +79,7 @@ export class Child {
         resolve(exitCode);
       };
       const fail = (error: NodeJS.ErrnoException) => {
-        tell(`Cannot run ${command[0]}: ${directoryFault() ?? startFault(command[0], error)}`);
+        tell(`Cannot run "${command[0]}": ${directoryFault() ?? startFault(command[0], error)}.`);
         void end(error.code === "ENOENT" ? EXIT_CODES.notFound : EXIT_CODES.notExecutable);
       };
       try {
@@ -90,7 +89,7 @@ export class Child {
           detached: this.#hasOwnSession,
         });
       } catch (error) {
-        // Node emits some errors of the system, and throws the others, such as ENOTDIR and E2BIG.
+        // Node emits some spawn errors as events but throws others, such as ENOTDIR and E2BIG.
         if ((error as NodeJS.ErrnoException).syscall === undefined) throw error;
         return fail(error as NodeJS.ErrnoException);
       }
@@ -99,21 +98,19 @@ export class Child {
     });
   }
 
-  /** Undefined when it could not be started. */
+  /** Undefined if the command failed to start. */
   get pid(): number | undefined {
     return this.#process?.pid;
   }
 
-  /**
-   * The session that the command leads; undefined when it shares that of its parent, or could not be started.
-   */
+  /** The command's own session id. Undefined if it shares the CLI's session or failed to start. */
   get session(): number | undefined {
     return this.#hasOwnSession ? this.#process?.pid : undefined;
   }
 
   /**
-   * Forwards a signal that this process received, unless the command received it as well: many programs take
-   * a second signal as an order to quit without cleaning up.
+   * Forwards a signal unless the command already received it directly. Many programs treat a second signal as
+   * a request to exit without cleaning up.
    */
   async forward(signal: NodeJS.Signals): Promise<void> {
     if (this.#undecided.has(signal)) return;
@@ -125,17 +122,17 @@ export class Child {
     const { pid, session } = this;
     if (pid === undefined || (this.#hasEnded && this.#steps.length === 0)) return;
     if (signalsOf(pid, "SigCgt").includes(signal)) this.#handled.add(signal);
-    // Under flock(1) the command and its steps would be in this group.
+    // Match flock(1), where the command and its subprocesses would be in the signalled group.
     if (session !== undefined && this.#received.get(signal) === "group") {
       send(-session, signal);
-      // As timeout(1) does: a stopped step would never end.
+      // A stopped process cannot exit until it is continued. timeout(1) does the same.
       if (!signal.startsWith("SIGUSR")) send(-session, "SIGCONT");
     }
     if (this.#hasEnded) this.#passToSteps(signal);
     else if (this.#hasMissed(session ?? readProcess(`${pid}`)?.group, signal)) send(pid, signal);
   }
 
-  /** Whether a signal has not reached a process group. Some make their own, as timeout(1) does. */
+  /** Whether `signal` missed `group`. Some commands, such as timeout(1), create their own process group. */
   #hasMissed(group: number | undefined, signal: NodeJS.Signals): boolean {
     const whom = this.#received.get(signal);
     return whom === "self" || (whom === "group" && group !== (this.session ?? readProcess("self")?.group));
@@ -143,23 +140,23 @@ export class Child {
 
   #passToSteps(signal: NodeJS.Signals): void {
     const missed = this.#findSteps().filter(({ group }) => this.#hasMissed(group, signal));
-    // No new process escapes a signal to its group.
+    // Signal whole groups where possible, to include processes forked since the scan.
     for (const target of new Set(missed.map(({ pid, group }) => this.#hasOwnSession ? -group : pid))) {
       send(target, signal);
       send(target, "SIGCONT");
     }
   }
 
-  /** A shell dies of a signal at once, while the step that it runs goes on, or cleans up. */
+  /** Waits for subprocesses: a signalled shell exits at once, while its current child may keep running. */
   async #awaitSteps(signal: NodeJS.Signals): Promise<void> {
     if (this.#findSteps().length === 0) return;
-    // The end of the command may be reported before a signal that both received.
+    // When both processes are signalled, the command's exit event can precede the CLI's signal event.
     if (!this.#received.has(signal)) await delay(SPREAD_MS);
     else if (!this.#handled.has(signal)) this.#passToSteps(signal);
     if (!this.#received.has(signal) && !this.#undecided.has(signal)) return;
     const patience = setTimeout(() => {
       const pids = this.#steps.map(({ pid }) => pid).join(" ");
-      tell(`the command has ended, waiting for its processes ${pids}: further signals go to them`);
+      tell(`The command exited. Waiting for its subprocesses ${pids}, which will receive further signals.`);
     }, PATIENCE_MS);
     for (let [step] = this.#steps; step; [step] = this.#steps) {
       await delay(STEPS_MS);
@@ -170,15 +167,15 @@ export class Child {
   }
 
   /**
-   * Finds what a command that a signal ended has left in its session, except for what runs in the background:
-   * `&` in a script ignores INT and QUIT, nohup(1) ignores HUP.
+   * Finds the foreground subprocesses left in the session after a signal terminated the command. Background
+   * jobs are recognized by the signals they ignore: INT and QUIT for `&` in a script, HUP for nohup(1).
    */
   #findSteps(): readonly ProcessRow[] {
     const signal = this.#endedBy;
     if (signal === undefined) return [];
     const own = this.session ?? readProcess("self")?.session;
     const isBackground = (pid: number) => {
-      // A step may begin to ignore signals while it cleans up.
+      // A known foreground subprocess stays tracked even if it starts ignoring signals during cleanup.
       if (signal === "SIGTERM" || this.#steps.some((step) => step.pid === pid)) return false;
       const ignored = signalsOf(pid, "SigIgn");
       return ignored.includes(signal) && (signal !== "SIGINT" || ignored.includes("SIGQUIT"));
@@ -187,18 +184,19 @@ export class Child {
     return this.#steps = rows.filter(({ pid, session }) => session === own && !isBackground(pid));
   }
 
-  /** Sends a signal to the command and all that it started. */
+  /** Sends a signal to the command and all its descendants. */
   signalFamily(signal: NodeJS.Signals): void {
     const { session } = this;
-    // Children are found by their parents, so these live until after the search. KILL cannot wait for it.
+    // The scan follows parent links, so it must precede the kill. Stop the group now because the scan is
+    // slow.
     if (session !== undefined && signal === "SIGKILL") send(-session, "SIGSTOP");
     const family = this.#family();
-    // Signals the group first, in a single step: no new process can escape that.
+    // Signalling the group is atomic, so it also reaches processes forked since the scan.
     if (session !== undefined) send(-session, signal);
     for (const { pid, group } of family) if (group !== session) send(pid, signal);
   }
 
-  /** The remaining processes of the command and all that it started. */
+  /** The pids of the command and its descendants that are still running. */
   get family(): readonly number[] {
     return this.#family().map(({ pid }) => pid);
   }
@@ -208,11 +206,11 @@ export class Child {
     if (child === undefined) return [];
     const rows = allProcesses();
     if (rows === undefined) {
-      // Without a list of processes, a single signal has to show whether any is left.
+      // Without /proc, signal 0 is the only way to check whether the group still exists.
       const isLeft = this.#hasOwnSession ? send(-child, 0) : !this.#hasEnded;
       return isLeft ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
     }
-    // Older processes cannot have inherited the mark, and reading their variables is half of a search.
+    // Processes older than the CLI cannot have the marker. Skipping their environment halves the scan time.
     const ownStart = rows.find(({ pid }) => pid === process.pid)?.startedAt ?? 0;
     const isRoot = ({ pid, session, startedAt }: ProcessRow) =>
       (pid === child && !this.#hasEnded) || session === this.session || this.#known.get(pid) === startedAt ||
@@ -223,7 +221,7 @@ export class Child {
   }
 }
 
-/** Whether this process has a terminal, which could prompt or stop its children. */
+/** Whether the CLI has a controlling terminal. */
 function hasTerminal(): boolean {
   const own = readProcess("self");
   if (own !== undefined) return own.terminal !== 0;
@@ -231,47 +229,46 @@ function hasTerminal(): boolean {
 }
 
 /**
- * Returns a message when this user may not enter the working directory, as after `sudo -u`. Deno enters it
- * again for each child, and can then start none.
+ * Returns an explanation if the working directory is inaccessible, as can happen after `sudo -u`. Deno calls
+ * chdir for every child process, so every spawn then fails.
  */
 function directoryFault(): string | undefined {
   try {
     statSync("./.");
     return undefined;
   } catch {
-    return `this user may not enter the working directory ${process.cwd()}, want another one (cd /)`;
+    return `permission denied for the working directory ${process.cwd()}. Change directory first (cd /)`;
   }
 }
 
-/** Returns `PATH`; undefined when this process got none, and Deno has made one for its own `node`. */
+/** Returns the inherited `PATH`, ignoring the one that Deno creates for its `node` shim when none is set. */
 function searchPath(): string | undefined {
   const { PATH } = process.env;
   return /^[^:]*\/node_compat_bin$/.test(PATH ?? "") ? undefined : PATH;
 }
 
-/** Returns the `PATH` for the system's tools: that of a service may have only its own programs. */
+/** Returns `PATH` plus the standard system directories, which a service's `PATH` may omit. */
 export function toolPath(): string {
   return [searchPath() || [], "/usr/bin:/bin"].flat().join(":");
 }
 
 function startFault(program: string, { code, message }: NodeJS.ErrnoException): string {
   if (code !== "ENOENT") return code ?? message;
-  if (/\s/.test(program)) return "it is not found; for several words or commands use sh -c '…'";
+  if (/\s/.test(program)) return "command not found. To run a shell command line, use sh -c '…'";
   const isThere = program.includes("/") && existsSync(program);
-  return isThere ? "the program in its first line (#!) is not found" : "it is not found";
+  return isThere ? "the interpreter in its #! line was not found" : "command not found";
 }
 
-/**
- * Returns the exit code that a shell reports for a process that a signal ended: 128 plus the signal's number.
- */
+/** Returns the shell's exit code for termination by a signal: 128 plus the signal number. */
 export function exitCodeOfSignal(signal: NodeJS.Signals): number {
   return 128 + constants.signals[signal];
 }
 
 /**
- * Sends a signal; returns false when the process has ended, or belongs to another user. Does not use the
- * `kill` method of a child. On Deno that works only once, and any later end of the command is reported as a
- * death by that signal.
+ * Sends a signal. Returns false if the process has exited or belongs to another user.
+ *
+ * Avoids `ChildProcess.kill`, which on Deno works only once and makes any later exit look like termination by
+ * that signal.
  */
 export function send(pid: number | undefined, signal: NodeJS.Signals | 0): boolean {
   if (pid === undefined) return false;
@@ -286,9 +283,8 @@ export function send(pid: number | undefined, signal: NodeJS.Signals | 0): boole
 }
 
 /**
- * Returns the same command with signals ignored from its start. Neither Node nor Deno can start a child in
- * this way, but a shell can that replaces itself with the command. It does not interpret the words of the
- * command.
+ * Wraps a command so that it starts with `signals` ignored. Neither Node nor Deno supports this, so a shell
+ * sets the traps and then execs the command. The shell does not interpret the arguments.
  */
 function ignoring(signals: readonly NodeJS.Signals[], command: CommandLine): CommandLine {
   const traps = signals.map((signal) => `trap '' ${signal.slice("SIG".length)}; `).join("");
@@ -296,27 +292,24 @@ function ignoring(signals: readonly NodeJS.Signals[], command: CommandLine): Com
 }
 
 /**
- * Returns the words that set the variables again which a shell drops, since they have no names for it:
- * functions of bash, `discovery.type`. They go before the program.
+ * Returns an `env NAME=value…` prefix that restores the variables a shell drops because their names are not
+ * valid identifiers, such as exported bash functions or `discovery.type`.
  */
 function lostVariables(program: string): string[] {
   const lost = Object.entries(process.env).filter(([name]) => !SHELL_NAME.test(name));
-  // env(1) would take such a program for a variable.
+  // env(1) would parse a program name containing "=" as an assignment.
   return lost.length === 0 || program.includes("=") ? [] : ["env", ...lost.map((pair) => pair.join("="))];
 }
 
 const SHELL_NAME = /^[A-Za-z_]\w*$/;
 
-/**
- * What Linux stores about the start of a process: texts that each end with a zero, with one character for
- * each byte.
- */
+/** A process's raw arguments and environment: NUL-terminated strings, decoded as one character per byte. */
 export interface StartBytes {
   readonly cmdline: string;
   readonly environ: string;
 }
 
-/** Reads the arguments and the environment of this process; undefined if the system does not show them. */
+/** Reads the CLI's raw arguments and environment. Returns undefined without `/proc`. */
 export function readStartBytes(): StartBytes | undefined {
   try {
     const read = (file: string) => readFileSync(`/proc/self/${file}`, "latin1");
@@ -327,18 +320,18 @@ export function readStartBytes(): StartBytes | undefined {
 }
 
 /**
- * Returns the command with the exact bytes that this process received, in its words and its variables. The
- * runtimes read all text as UTF-8, and change or drop other bytes (`caf\xe9.txt`). For such text a shell
- * creates the bytes again, and replaces itself with the command.
+ * Preserves arguments and variables that are not valid UTF-8, such as `caf\xe9.txt`, which JavaScript
+ * runtimes replace or drop. If there are any, returns a shell wrapper that rebuilds the original bytes and
+ * execs the command.
  *
- * @param command The last words of this process.
- * @throws {UsageError} when a word was changed and its bytes are not available.
+ * @param command The trailing arguments of the CLI's own command line.
+ * @throws {UsageError} if an argument was altered and the original bytes are unavailable.
  */
 export function withExactBytes(command: CommandLine, start: StartBytes | undefined): CommandLine {
   const isChanged = command.some((word) => word.includes("\ufffd"));
   if (start === undefined) {
     if (!isChanged) return command;
-    throw new UsageError(`Cannot run ${command[0]}: want words in UTF-8, others cannot be passed on here`);
+    throw new UsageError(`Cannot run "${command[0]}": arguments must be valid UTF-8 on this system.`);
   }
   const isPlain = (bytes: string) => isUtf8(Buffer.from(bytes, "latin1"));
   const variables = splitAtZeros(start.environ).flatMap((bytes) => {
@@ -347,7 +340,7 @@ export function withExactBytes(command: CommandLine, start: StartBytes | undefin
   });
   if (!isChanged && variables.length === 0) return command;
   const script = [
-    // A command substitution drops line ends at the end of its text.
+    // The added "." protects trailing newlines, which command substitution would strip.
     'word() { distrilock_word=$(printf %b "$1."); distrilock_word=${distrilock_word%.}; }',
     ...variables.map(({ name, value }) => `word '${escaped(value)}'; export ${name}="$distrilock_word"`),
   ];
@@ -357,7 +350,7 @@ export function withExactBytes(command: CommandLine, start: StartBytes | undefin
     return `"$distrilock_${index}"`;
   });
   script.push(["exec", ...lostVariables(command[0]).map(quoted), ...words].join(" "));
-  // A single word can have 128 KiB, all together much more (execve(2)).
+  // Split the script because execve(2) limits each argument to 128 KiB.
   const parts = script.join("\n").match(/.{1,30000}/gsu) ?? [];
   return ["/bin/sh", "-c", 'IFS=; eval "$*"', "sh", ...parts];
 }
@@ -378,23 +371,23 @@ function escaped(bytes: string): string {
   );
 }
 
-/** One running process, as `/proc` shows it. */
+/** A process, as described by `/proc/PID/stat`. */
 export interface ProcessRow {
   readonly pid: number;
-  /** The name of its program, at most 15 bytes. */
+  /** The executable name, truncated to 15 bytes. */
   readonly program: string;
   readonly parent: number;
   readonly group: number;
   readonly session: number;
-  /** Number of its controlling terminal; 0: none. */
+  /** Device number of the controlling terminal, or 0 for none. */
   readonly terminal: number;
-  /** In clock ticks since the boot. */
+  /** Clock ticks since boot. */
   readonly startedAt: number;
-  /** The process has ended, but its parent has not waited for it yet. */
+  /** The process has exited but has not been reaped. */
   readonly isZombie: boolean;
 }
 
-/** Returns all processes; undefined if the system does not show them. */
+/** Lists all processes. Returns undefined without `/proc`. */
 export function allProcesses(): readonly ProcessRow[] | undefined {
   let names: readonly string[];
   try {
@@ -406,10 +399,10 @@ export function allProcesses(): readonly ProcessRow[] | undefined {
   return rows.length === 0 ? undefined : rows;
 }
 
-/** Has room for the 52 fields of `/proc/PID/stat`. */
+/** Large enough for the 52 fields of `/proc/PID/stat`. */
 const STAT_LINE = Buffer.alloc(2_048);
 
-/** Returns the process with that id, or this one for `self`; undefined if the system does not show it. */
+/** Reads a process by pid or `"self"`. Returns undefined if `/proc` has no such entry. */
 export function readProcess(name: string): ProcessRow | undefined {
   try {
     // On Deno, `readFileSync` takes twice as long.
@@ -420,18 +413,18 @@ export function readProcess(name: string): ProcessRow | undefined {
       closeSync(fd);
     }
   } catch {
-    // The process has ended since the directory was read, or there is no /proc.
+    // The process has exited, or there is no /proc.
     return undefined;
   }
 }
 
 /**
- * Parses a line of `/proc/PID/stat`; undefined for an invalid one.
+ * Parses `/proc/PID/stat`. Returns undefined if the line is malformed.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * // The name of a program may have anything in it.
+ * // An executable name can contain spaces and parentheses.
  * equal(parseStat("42 (a ) b) S 7 40 39 34816 40 4194304 0")?.parent, 7);
  * ```
  */
@@ -439,22 +432,22 @@ export function parseStat(line: string): ProcessRow | undefined {
   const [, pid, program = "", state = "", numbers = ""] = /^(\d+) \((.*)\) (\S) (.*)$/s.exec(line) ?? [];
   if (pid === undefined) return undefined;
   const [parent = 0, group = 0, session = 0, terminal = 0, ...more] = numbers.split(" ").map(Number);
-  // The state is that of the first thread: others may go on after its pthread_exit(3).
+  // The state describes only the main thread. Other threads can keep running after it calls pthread_exit(3).
   const isZombie = "ZX".includes(state) && (more[12] ?? 1) <= 1;
   return { pid: Number(pid), program, parent, group, session, terminal, startedAt: more[14] ?? 0, isZombie };
 }
 
-/** Whether a process started with `NAME=value` in its environment; false if this user may not read that. */
+/** Whether a process started with `NAME=value` in its environment. False if that is unreadable. */
 export function hasVariable(pid: number, variable: string): boolean {
   try {
     return `\0${readFileSync(`/proc/${pid}/environ`, "latin1")}`.includes(`\0${variable}\0`);
   } catch {
-    // The process has ended, or belongs to another user.
+    // The process has exited or belongs to another user.
     return false;
   }
 }
 
-/** Returns the running processes for which `isRoot` is true, their descendants and the sessions they lead. */
+/** Returns the live processes matching `isRoot`, their descendants, and members of sessions they lead. */
 export function familyOf(
   rows: readonly ProcessRow[],
   isRoot: (row: ProcessRow) => boolean,
@@ -471,17 +464,13 @@ export function familyOf(
 
 const WATCHED_SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"] as const;
 
-/** Keeps signals from ending this process before its lock is released, until {@link stop}. */
+/** Catches signals until {@link stop}, so that the CLI can release its lock before exiting. */
 export class SignalWatch {
   readonly #listeners = new Map<NodeJS.Signals, () => void>();
 
-  /**
-   * Signals that were ignored when the process started, as under nohup or in the background of a script.
-   * `onSignal` is not called for them.
-   */
+  /** Signals inherited as ignored (from nohup, or `&` in a script). These do not trigger `onSignal`. */
   readonly ignored: readonly NodeJS.Signals[] = signalsOf("self", "SigIgn");
 
-  /** @param onSignal Called for each signal. */
   constructor(onSignal: (signal: NodeJS.Signals) => void) {
     for (const signal of WATCHED_SIGNALS) {
       // Ignored signals need a listener, too: Deno restores the default effect of some of them as soon as any
@@ -492,13 +481,13 @@ export class SignalWatch {
     }
   }
 
-  /** Restores the default effect of the signals. */
+  /** Restores default signal handling. */
   stop(): void {
     for (const [signal, listener] of this.#listeners) process.off(signal, listener);
   }
 }
 
-/** Returns the signals that a process ignores or catches now, if the system shows them (Linux does). */
+/** Returns the watched signals that a process ignores or catches. Empty without Linux's `/proc`. */
 function signalsOf(pid: number | "self", field: "SigIgn" | "SigCgt"): readonly NodeJS.Signals[] {
   let status: string;
   try {
@@ -511,45 +500,42 @@ function signalsOf(pid: number | "self", field: "SigIgn" | "SigCgt"): readonly N
   return WATCHED_SIGNALS.filter((signal) => (mask >> BigInt(constants.signals[signal] - 1)) & 1n);
 }
 
-/**
- * How long after a signal the probe checks which other processes received it, in milliseconds: a service
- * manager signals the processes of a unit one after the other.
- */
+/** Time allowed for a signal to reach the probe: service managers signal a unit's processes one by one. */
 const SPREAD_MS = 100;
-/** How much earlier the end of the probe may be reported than the signal that ended it, in milliseconds. */
+/** How far the probe's exit event may precede the CLI's own event for the same signal. */
 const EARLY_MS = 1_000;
 
 /**
- * Distinguishes a signal to this process alone from one that others received as well. A terminal signals its
- * foreground group, `timeout` its own group, systemd all processes of a unit. No runtime reports the target
- * of a signal. So an idle `cat` runs in the group of this process, or in a session of its own: a signal that
- * ended it was for that group, or for all.
+ * Detects whether a signal was sent only to the CLI or to other processes too. A terminal signals its
+ * foreground group, `timeout` its own group, and systemd every process in a unit.
+ *
+ * Runtimes do not report a signal's target, so the probe runs an idle `cat` as a canary. If a `cat` in the
+ * CLI's process group dies, the group was signalled. If a `cat` in its own session dies, every process was.
  */
 export class SignalProbe {
   readonly #hasOwnSession: boolean;
   #process: ChildProcess;
-  /** The signal that ended the last probe, and the time, until that signal is checked. */
+  /** The signal that killed the previous `cat`, kept until `hasSpread` consumes it. */
   #end: { readonly signal: NodeJS.Signals; readonly atMs: number } | undefined;
   #isStopped = false;
 
-  /** @param hasOwnSession Whether the probe leads a session. */
   constructor(hasOwnSession: boolean) {
     this.#hasOwnSession = hasOwnSession;
     this.#process = this.#start();
   }
 
-  /** Resolves to whether a signal that has just arrived has reached the probe, too. */
+  /** Resolves to whether the probe also got a signal that the CLI just received. */
   async hasSpread(signal: NodeJS.Signals): Promise<boolean> {
     const probe = this.#process;
     const isKnown = this.#end?.signal === signal && RUNTIME_CLOCK.now() - this.#end.atMs < EARLY_MS;
     if (!isKnown) {
       await delay(SPREAD_MS);
       if (probe.exitCode === null && probe.signalCode === null && probe.pid !== undefined) {
-        // Waits for an answer: an earlier signal ends the probe before it can send one.
+        // Echo a byte through `cat`. A pending signal kills it before it can reply.
         await new Promise<void>((resolve) => {
           probe.stdout?.once("data", () => resolve());
           probe.once("exit", () => resolve());
-          // It may have been stopped with its group.
+          // The probe may have been suspended along with its process group.
           send(probe.pid, "SIGCONT");
           probe.stdin?.write("?");
         });
@@ -560,14 +546,14 @@ export class SignalProbe {
     return true;
   }
 
-  /** Ends the probe. */
   stop(): void {
     this.#isStopped = true;
     this.#process.stdin?.end();
   }
 
   #start(): ChildProcess {
-    // By the marks of outer locks, their guards find the probe as they find the command.
+    // Keep the marker variables of enclosing `distrilock lock` commands, so that their supervisors signal the
+    // probe along with the command.
     const marks = Object.entries(process.env).filter(([name]) => name.startsWith("DISTRILOCK_IN_"));
     const probe = spawn("/bin/sh", ["-c", "ulimit -c 0; exec cat"], {
       cwd: "/",

@@ -1,6 +1,5 @@
 /**
- * Defines commands of the command line. Each is a row of a table, from which its parsing, its help, its
- * completion and the check of its manual page are derived. Also the exit codes.
+ * Command and option specifications, argument parsing, and the CLI's exit codes.
  *
  * Sources: `sysexits.h` for 64, 69, 75 and 77; POSIX "Shell Command Language" 2.8.2 for 126 and 127;
  * V. I. Levenshtein, "Binary codes capable of correcting deletions, insertions and reversals", 1966.
@@ -14,19 +13,23 @@ import { WAIT_MS_MAX } from "../protocol/limits.ts";
 import { lockNameFault, lockPrefixFault } from "../protocol/names.ts";
 
 export interface OptionSpec {
-  /** Its long name, without the dashes. */
+  /** The long name, without dashes. */
   readonly name: string;
-  /** Its short name, one letter. */
+  /** A one-letter alias. */
   readonly short?: string;
-  /** The name of its value; absent: the option is a switch. */
+  /** The value's placeholder in help output. Omitted for boolean flags. */
   readonly value?: string;
-  /** What it does, with its default in brackets at the end; empty: the option is hidden. */
+  /** The description, ending with the default in parentheses. An empty string hides the option. */
   readonly help: string;
-  /** All allowed values, if they are few. */
+  /** The heading under which help lists the option. Defaults to "Options". */
+  readonly group?: string;
+  /** Listed only by `--help-all`. */
+  readonly isAdvanced?: true;
+  /** The allowed values of an enumerated option. */
   readonly choices?: readonly string[];
-  /** Its value is a path. */
+  /** Shells complete the value as a file name. */
   readonly isPath?: true;
-  /** It may be given more than once. */
+  /** The option may be repeated. */
   readonly repeats?: true;
 }
 
@@ -34,46 +37,48 @@ export interface OptionSpec {
 export interface WordsSpec {
   readonly name: string;
   /**
-   * The words besides options, as the usage shows them: `[PREFIX]` is optional, `NAME…` stands for several,
-   * `a|b` for one of both, `-- CMD` for another command. NAME and PREFIX must be lock names.
+   * Positional arguments in usage syntax: `[PREFIX]` is optional, `NAME…` repeats, `a|b` is a choice, and `--
+   * CMD` is a command to run. NAME and PREFIX are validated as a lock name and a name prefix.
    */
   readonly operands: string;
-  /** Its options, without `--help`, which every command has. */
+  /** Excludes the help flags, which {@link optionsOf} adds. */
   readonly options: readonly OptionSpec[];
 }
 
 export interface Command extends WordsSpec {
   /** One line, for the list of commands. */
   readonly summary: string;
-  /** Paragraphs, with an empty line between. */
+  /** The description in `--help`, with blank lines between paragraphs. */
   readonly about: string;
-  /** Example lines with their purpose. */
   readonly examples: readonly (readonly [line: string, purpose: string])[];
   /**
-   * Runs the command. Resolves to the exit code; undefined stands for 0. `args` are the original words.
-   * `--help` is handled before.
+   * Runs the command and resolves to its exit code (undefined means 0). `args` are the unparsed arguments.
+   * Not called for `--help`.
    */
   run(words: Words, args: readonly string[]): Promise<number | void>;
 }
 
+/** Returns a command's options plus `--help`, and `--help-all` if it has advanced options. */
 export function optionsOf({ options }: WordsSpec): readonly OptionSpec[] {
-  return [...options, { name: "help", short: "h", help: "print this text" }];
+  const all = [...options, { name: "help", short: "h", help: "Show this help" }];
+  if (!options.some(({ isAdvanced }) => isAdvanced)) return all;
+  return [...all, { name: "help-all", help: "Show all options, including limits and tuning" }];
 }
 
-/** Exit codes for all ends other than that of the child process. */
+/** The CLI's own exit codes, as opposed to those passed through from a child process. */
 export const EXIT_CODES = {
   ok: 0,
-  /** The requested thing does not exist. */
+  /** The requested value does not exist. */
   nothing: 1,
   /** The command line is invalid. */
   usage: 64,
-  /** No daemon could be reached, or it cannot serve now. */
+  /** The daemon is unreachable or temporarily unable to serve. */
   unreachable: 69,
-  /** The lock was not acquired (`-E` changes it). */
+  /** The lock was not acquired. `-E` overrides this code. */
   notAcquired: 75,
   /** The lock was lost while the command ran. */
   lost: 76,
-  /** The daemon does not allow it. */
+  /** Authentication failed or permission was denied. */
   denied: 77,
   /** The command exists, but cannot be run. */
   notExecutable: 126,
@@ -87,7 +92,7 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   CANCELLED: EXIT_CODES.notAcquired,
   DEADLOCK: EXIT_CODES.notAcquired,
   DONE: EXIT_CODES.ok,
-  // No other holder is the reason, so `-E 0` must not hide it: every run of a job may be refused.
+  // Limits are not lock contention, so `-E 0` must not hide them: the job might not be running on any host.
   QUEUE_FULL: EXIT_CODES.unreachable,
   LIMIT: EXIT_CODES.unreachable,
   NOT_HELD: EXIT_CODES.lost,
@@ -103,22 +108,22 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   DENIED: EXIT_CODES.denied,
 };
 
-/** The command line, or the configuration of a daemon, is invalid: exit code 64. */
+/** Invalid arguments or daemon configuration. The CLI exits with 64. */
 export class UsageError extends Error {
   override readonly name = "UsageError";
 }
 
-/** The words of one command, parsed and checked by its row of the table. */
+/** Command-line arguments, parsed and validated against a command's specification. */
 export class Words {
   readonly #values = new Map<string, readonly string[]>();
-  /** The words that are no options. */
+  /** Positional arguments. */
   readonly operands: readonly string[];
-  /** The words after `--`; undefined without one. */
+  /** The arguments after `--`, or undefined if there is no `--`. */
   readonly tail: readonly string[] | undefined;
 
-  /** @throws {UsageError} when the command does not take these words. */
+  /** @throws {UsageError} if the arguments do not match `spec`. */
   constructor(args: readonly string[], spec: WordsSpec) {
-    // Before a text or a path, `--` ends the options: these may begin with a dash.
+    // For TEXT and PATH operands, which may start with a dash, `--` only marks the end of the options.
     const end = /TEXT|PATH/.test(spec.operands) ? -1 : args.indexOf("--");
     this.tail = end < 0 ? undefined : args.slice(end + 1);
     const options = optionsOf(spec);
@@ -129,8 +134,7 @@ export class Words {
         type: value === undefined ? "boolean" : "string",
         ...(short === undefined ? {} : { short }),
       }])),
-      // In strict mode the messages would not be ours, and would suggest no option. The tokens have all that
-      // is needed.
+      // Validate the tokens below instead of using strict mode, whose errors offer no suggestions.
       strict: false,
       allowPositionals: true,
       tokens: true,
@@ -143,15 +147,19 @@ export class Words {
       if (option === undefined) throw unknownOption(typed, spec, options);
       const before = this.texts(option.name);
       if (before.length > 0 && option.value !== undefined && !option.repeats) {
-        throw new UsageError(`Cannot use ${token.rawName} twice: once is the most`);
+        throw new UsageError(`Option ${token.rawName} can only be used once.`);
       }
       this.#values.set(option.name, [...before, checkedValue(option, token)]);
     }
     this.operands = positionals;
-    if (!this.has("help")) checkOperands(spec, this);
+    if (!this.requestsHelp) checkOperands(spec, this);
   }
 
-  /** Returns the value of an option, the last one of several; undefined when it was not given. */
+  get requestsHelp(): boolean {
+    return this.has("help") || this.has("help-all");
+  }
+
+  /** Returns the option's last value, or undefined if the option is absent. */
   text(option: string): string | undefined {
     return this.#values.get(option)?.at(-1);
   }
@@ -160,15 +168,15 @@ export class Words {
     return this.#values.get(option) ?? [];
   }
 
-  /** Whether a switch is on. */
+  /** Whether a boolean flag is set. */
   has(option: string): boolean {
     return this.text(option) === "true";
   }
 
   /**
-   * Returns the value of an option in milliseconds; undefined when it was not given.
+   * Parses an option as a duration in milliseconds. Returns undefined if the option is absent.
    *
-   * @throws {UsageError} when it is not a duration, or longer than `msMax`.
+   * @throws {UsageError} if the value is malformed or exceeds `msMax`.
    */
   duration(option: string, msMax: number = WAIT_MS_MAX): number | undefined {
     const text = this.text(option);
@@ -177,16 +185,16 @@ export class Words {
     if (ms !== undefined) return ms;
     const days = Math.floor(msMax / MS_BY_UNIT.d);
     throw new UsageError(
-      `Cannot use --${option} ${text}: want a time like 30, 500ms, 30s, 5m, 2h or 1d, ${days} days at most`,
+      `Invalid --${option} ${text}: expected a duration such as 30, 500ms, 30s, 5m, 2h or 1d, up to ${days} days.`,
     );
   }
 }
 
-/** Without `--` the command that is to be run would be taken for further names, and its options for ours. */
+/** Detects a missing `--`, which would turn the command into lock names and its flags into CLI options. */
 function checkDashes({ name }: WordsSpec, [lock = "", program = "", ...rest]: readonly string[]): void {
   if (!/^\w/.test(lock) || !/^[\w./]/.test(program) || rest.includes("--help")) return;
   const meant = ["distrilock", name, lock, "--", program, ...rest].join(" ");
-  throw new UsageError(`Cannot run ${name}: want -- before the command, as in: ${meant}`);
+  throw new UsageError(`Missing -- before the command. Try: ${meant}`);
 }
 
 interface OptionToken {
@@ -198,12 +206,12 @@ interface OptionToken {
 function checkedValue(option: OptionSpec, { rawName, value, inlineValue }: OptionToken): string {
   const { value: wanted, choices = wanted === undefined ? ["true", "false"] : undefined } = option;
   if (wanted === undefined && value === undefined) return "true";
-  // In "--reason --server x" the value was forgotten; "--reason=--server" still allows such a value.
+  // Treat "--reason --server x" as a missing value. "--reason=--server" passes such a value explicitly.
   if (value === undefined || (inlineValue === false && value.startsWith("--"))) {
-    throw new UsageError(`Cannot use ${rawName} without a value: want ${wanted}`);
+    throw new UsageError(`Option ${rawName} requires a value (${wanted}).`);
   }
   if (choices === undefined || choices.includes(value)) return value;
-  throw new UsageError(`Cannot use ${rawName} ${JSON.stringify(value)}: want one of ${choices.join(", ")}`);
+  throw new UsageError(`Invalid ${rawName} ${JSON.stringify(value)}: expected one of ${choices.join(", ")}.`);
 }
 
 function checkOperands(spec: WordsSpec, { operands, tail }: Words): void {
@@ -211,27 +219,27 @@ function checkOperands(spec: WordsSpec, { operands, tail }: Words): void {
   const kinds = operandKinds(spec);
   const missing = kinds[operands.length];
   if (missing !== undefined && !/^[[…]/.test(missing)) {
-    throw new UsageError(`Cannot run ${name}: want ${missing}`);
+    throw new UsageError(`Missing argument ${missing} for "${name}".`);
   }
   for (const [index, word] of operands.entries()) {
     const kind = kinds[index] ?? kinds.slice(-1).find((last) => /…]?$/.test(last));
     const fault = kind === undefined
       ? `${name} takes ${kinds.length === 0 ? "options only" : usage}`
       : kind.includes("|") && !kind.split("|").includes(word)
-      ? `want ${kind}`
+      ? `expected ${kind}`
       : kind.includes("NAME")
       ? lockNameFault(word)
       : kind.includes("PREFIX")
       ? lockPrefixFault(word)
       : undefined;
-    if (fault !== undefined) throw new UsageError(`Cannot use ${JSON.stringify(word)}: ${fault}`);
+    if (fault !== undefined) throw new UsageError(`Invalid argument ${JSON.stringify(word)}: ${fault}.`);
   }
   if (tail !== undefined && !usage.includes("-- CMD")) {
-    throw new UsageError(`Cannot use --: ${name} runs no command`);
+    throw new UsageError(`Unexpected --: "${name}" does not run a command.`);
   }
 }
 
-/** Returns the kinds of operands in a usage: the words before the first option. */
+/** Returns the positional placeholders of a usage string, such as `["NAME", "[TEXT]"]`. */
 export function operandKinds({ operands }: WordsSpec): readonly string[] {
   return operands.replace(/ ?(?:\[OPTION|--).*/, "").match(/\S+/g) ?? [];
 }
@@ -245,19 +253,19 @@ function unknownOption(
   const meant = nearest(rawName, options.map(({ name }) => `--${name}`));
   const wanted = insteadOf(rawName, spec);
   const hint = wanted !== undefined
-    ? `; want ${wanted}`
+    ? ` Use ${wanted}.`
     : meant !== undefined
-    ? `; did you mean ${meant}?`
+    ? ` Did you mean ${meant}?`
     : operands.includes("[TEXT]")
-    ? "; want -- before a text that begins with -"
+    ? " Put -- before a value that starts with a dash."
     : "";
-  return new UsageError(`Cannot use ${rawName}: ${name} has no such option${hint}`);
+  return new UsageError(`Unknown option ${rawName} for "${name}".${hint}`);
 }
 
-/** Returns what to write for an option of flock(1) or Consul, or for one that came too early. */
+/** Suggests a replacement for a flock(1) or Consul option, or for an option placed before the command. */
 function insteadOf(option: string, { name, operands }: WordsSpec): string | undefined {
   if (name === "serve" && option === "--server") {
-    return "the command in front of it, as in distrilock ls --server …";
+    return 'it after the command name, as in "distrilock ls --server URL"';
   }
   if (!operands.includes("-- CMD")) return undefined;
   if (["-c", "--command"].includes(option)) return "-- sh -c '…'";
@@ -268,11 +276,11 @@ function insteadOf(option: string, { name, operands }: WordsSpec): string | unde
   return option === "--timeout" ? "--wait" : undefined;
 }
 
-/** With more than one mistake in this many letters, it is another word. */
+/** A suggestion may differ from the input by one edit per this many letters. */
 const LETTERS_PER_MISTAKE = 2;
 
 /**
- * Returns which of `words` a mistyped word probably means; undefined when none is similar.
+ * Returns the closest match for a mistyped word, or undefined if no candidate is similar.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -291,7 +299,7 @@ export function nearest(word: string, words: readonly string[]): string | undefi
   return likely?.known ?? (begun.length === 1 ? begun[0] : undefined);
 }
 
-/** Returns how many letters have to be inserted, deleted or replaced. */
+/** Returns the Levenshtein distance between two strings. */
 function mistakesBetween(one: string, other: string): number {
   let row = Array.from({ length: other.length + 1 }, (_, column) => column);
   for (const [line, letter] of [...one].entries()) {

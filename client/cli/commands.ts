@@ -1,6 +1,6 @@
 /**
- * The commands of the client in one table, from which their parsing, their help, their completion and the
- * check of `docs/reference/cli.md` are derived. To add a command, add a row here and the function that it names.
+ * The table of client commands. It drives argument parsing, help, shell completion and the test of
+ * `docs/reference/cli.md`. To add a command, add an entry here and implement its `run` function.
  *
  * @module
  */
@@ -23,57 +23,59 @@ import {
   who,
 } from "./requests.ts";
 
-/** The options for reaching a daemon. */
+/** Connection options shared by all commands that contact a daemon. */
 export const SERVER_OPTIONS: readonly OptionSpec[] = [
   {
     name: "server",
     value: "URL,…",
     help:
-      "the daemons, tried in this order: distrilock://host:port, ws:// or wss:// (DISTRILOCK_SERVER, or distrilock://127.0.0.1:13123)",
+      "Servers to try, in order: distrilock://host:port, distrilocks://, ws:// or wss:// (default $DISTRILOCK_SERVER, or distrilock://127.0.0.1:13123)",
   },
   {
     name: "access-key-file",
     value: "PATH",
     isPath: true,
-    help: "file with the access key that says who you are (DISTRILOCK_ACCESS_KEY_FILE, or none)",
+    help: "Authenticate with the access key in this file (default $DISTRILOCK_ACCESS_KEY_FILE)",
   },
   {
     name: "ca-file",
     value: "PATH",
     isPath: true,
     help:
-      "PEM file of the authorities to trust for distrilocks:// (DISTRILOCK_CA_FILE, or those of the runtime)",
+      "CA certificates (PEM) to trust for distrilocks:// (default $DISTRILOCK_CA_FILE, or the runtime's CAs)",
   },
   {
     name: "connect-timeout",
     value: "TIME",
-    help: "how long to try to reach a daemon (2s; mcp 10s, locks and verify 60s, once 1h)",
+    help:
+      "How long to keep trying to connect (default 2s for queries, 10s for mcp, 60s for locking commands and verify, 1h for once)",
   },
 ];
 
 const ASK_OPTIONS = [OUTPUT_OPTION, ...SERVER_OPTIONS];
 
 const WAIT_OPTIONS: readonly OptionSpec[] = [
-  { name: "no-wait", short: "n", help: "do not wait: end at once when the lock is not free" },
+  { name: "no-wait", short: "n", help: "Fail immediately if the lock is unavailable" },
   {
     name: "wait",
     short: "w",
     value: "TIME",
-    help: "longest wait for the lock: seconds, or 500ms, 30s, 5m, 2h (for ever)",
+    help:
+      "Maximum time to wait for the lock, in seconds or with a unit: 500ms, 30s, 5m, 2h (default unlimited)",
   },
 ];
 
-const TOKEN_OPTION: OptionSpec = { name: "token", value: "N", help: "the fencing token of the lock" };
+const TOKEN_OPTION: OptionSpec = { name: "token", value: "N", help: "The lock's fencing token" };
 
 const SLOT_OPTION: OptionSpec = {
   name: "slot",
   value: "N",
-  help: "the slot whose token it is, since two slots can have the same (any)",
+  help: "Match only this semaphore slot; different slots can have the same token",
 };
 const WHY_OPTION: OptionSpec = {
   name: "reason",
   value: "TEXT",
-  help: "why: for the client and the daemon's audit log",
+  help: "Explanation sent to the affected client and recorded in the audit log",
 };
 
 const MODE_OPTION: OptionSpec = {
@@ -81,109 +83,118 @@ const MODE_OPTION: OptionSpec = {
   short: "m",
   value: "MODE",
   choices: ["NL", "CR", "CW", "PR", "PW", "EX", "shared", "update", "exclusive"],
-  help: "NL CR CW PR PW EX, or shared (PR), update (PW), exclusive (EX)",
+  help: "Lock mode: shared (PR), update (PW), exclusive (EX), NL, CR or CW (default exclusive)",
 };
 
 const TREE_OPTION: OptionSpec = {
   name: "tree",
-  help: "take NAME as a path, and lock everything below it too",
+  help: "Treat NAME as a path and also lock everything under it",
 };
 
 const CHOICE_OPTIONS: readonly OptionSpec[] = [
-  { name: "any", value: "N", help: "take N of the names, whichever are free first" },
-  { name: "slots", value: "N", help: "let N hold the name at once (64 at most), each in a slot of its own" },
-  { name: "take", value: "N", help: "take N of the --slots, all or none (1)" },
+  { name: "any", value: "N", help: "Acquire whichever N of the names are available first" },
+  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 64)" },
+  { name: "take", value: "N", help: "Acquire N semaphore slots atomically (default 1)" },
 ];
 
 const LABEL_OPTION: OptionSpec = {
   name: "label",
   value: "KEY=VALUE",
   repeats: true,
-  help: "a word for people and their tools, shown wherever the lock is; at most 8",
+  help: "Attach a metadata label; can be used up to 8 times",
 };
 
 const KEY_FILE_OPTION: OptionSpec = {
   name: "key-file",
   value: "PATH",
   isPath: true,
-  help: "the file with the key that acquire wrote (DISTRILOCK_KEY)",
+  help: "Read the lock key from this file, written by acquire (default: use the key in $DISTRILOCK_KEY)",
 };
 
 /** The options of `lock` and `once`. */
 const RUN_OPTIONS: readonly OptionSpec[] = [
   ...WAIT_OPTIONS,
-  { name: "exit-code", short: "E", value: "CODE", help: "exit code when the lock was not acquired (75)" },
+  {
+    name: "exit-code",
+    short: "E",
+    value: "CODE",
+    help: "Exit code if the lock is not acquired (default 75)",
+  },
   {
     name: "quiet",
     short: "q",
-    help: "do not say who holds the lock after 2 s of waiting, nor that it was not acquired",
+    help: "Suppress messages about waiting and about a busy lock",
   },
-  { name: "reason", value: "TEXT", help: "why, for those who wait (the first word of CMD)" },
+  {
+    name: "reason",
+    value: "TEXT",
+    help: "Description shown to other clients (default CMD without its arguments)",
+  },
   LABEL_OPTION,
   {
     name: "grace",
     value: "TIME",
     help:
-      "how long the daemon keeps the lock when the connection is lost: to reconnect, or to end CMD; 0: not at all (30s, for once 10m, four times --kill-after, or --at-least, whichever is longest)",
+      "How long the server keeps the lock after a disconnect; 0 releases it immediately (default 30s, up to 10m for once; raised to cover --at-least and 4 times --kill-after)",
   },
   {
     name: "ttl",
     value: "TIME",
-    help: "end the lock this long after its last renewal; it is renewed while CMD runs (none)",
+    help: "Expire the lock this long after its last renewal; renewal is automatic while CMD runs",
   },
   {
     name: "at-least",
     value: "TIME",
     help:
-      "keep the name locked at least this long, also when CMD ends before: for short commands that cron starts on many hosts, whose clocks differ (not at all)",
+      "Hold the lock at least this long, even if CMD exits sooner, so that clock skew between hosts cannot make a short cron job run twice",
   },
-  { name: "max-hold", value: "TIME", help: "end CMD and the lock after this time (never)" },
+  { name: "max-hold", value: "TIME", help: "Terminate CMD and release the lock within this time" },
   {
     name: "on-lost",
-    value: "WHAT",
+    value: "ACTION",
     choices: ["term", "kill", "ignore"],
-    help: "what happens to CMD when the lock is lost: term, kill, or ignore (term)",
+    help: "What to do with CMD if the lock is lost: term, kill or ignore (default term)",
   },
   {
     name: "kill-after",
     value: "TIME",
     help:
-      "how long CMD may clean up after the TERM of --on-lost; at most half of --grace, --ttl and --max-hold (5s)",
+      "Delay between SIGTERM and SIGKILL if the lock is lost; at most half of --grace, --ttl and --max-hold (default 5s)",
   },
   ...SERVER_OPTIONS,
 ];
 
-/** The commands, in the order of the help. */
+/** The commands, in the order that `--help` lists them. */
 export const COMMANDS: readonly Command[] = [
   {
     name: "lock",
     operands: "NAME… [OPTION…] -- CMD [ARG…]",
-    summary: "run a command while holding a lock",
+    summary: "Run a command while holding a lock",
     about:
-      `Waits for the lock, runs CMD without a shell while holding it, and ends with CMD's exit code (128+n when signal n ended it). Input, output and signals are CMD's. The lock is released as soon as CMD ends. Several names are locked all or none.
+      `Waits for the lock, runs CMD without a shell, and releases the lock when CMD exits. Multiple names are acquired atomically. Standard streams, signals and the exit code (128+n for signal n) are passed through.
 
-CMD finds its lock in DISTRILOCK_NAME, _TOKEN, _MODE, _SESSION, _SLOT if it has one, and _EXPIRES (milliseconds since 1970) if it expires. Several names are sorted, their tokens in the same order, with a space between.
+CMD receives DISTRILOCK_NAME, DISTRILOCK_TOKEN, DISTRILOCK_MODE and DISTRILOCK_SESSION, plus DISTRILOCK_SLOT and DISTRILOCK_EXPIRES (Unix time in milliseconds) where they apply. Multiple names are sorted and space-separated, with their tokens in the same order.
 
-When the lock is lost, or will soon be uncertain, CMD and all that it started is ended: before another client gets the lock, where that can be foreseen. The exit code is 76 then.`,
+If the lock is lost or about to expire, CMD and its subprocesses are terminated and the exit code is 76. On expiry, they are terminated before another client can acquire the lock.`,
     options: [MODE_OPTION, TREE_OPTION, ...CHOICE_OPTIONS, ...RUN_OPTIONS],
     examples: [
       [
         "distrilock lock deploy -- make deploy",
-        "one host at a time; each runs it: for once a night see once",
+        "Deploy from one host at a time",
       ],
       [
         "distrilock lock rotate -n -E 0 --at-least 1m -- /usr/local/bin/rotate",
-        "in cron: one host runs it, those that start within a minute do nothing",
+        "In cron: run on one host, and skip on hosts that start within a minute",
       ],
-      ['distrilock lock deploy -w 5m --reason "$USER: release 7" -- make deploy', "wait for five minutes"],
+      ['distrilock lock deploy -w 5m --reason "$USER: release 7" -- make deploy', "Wait up to five minutes"],
       [
         "distrilock lock report -m shared -- sh -c 'psql -v token=$DISTRILOCK_TOKEN -f report.sql'",
-        "readers together, with the fencing token",
+        "Take a shared lock and pass its fencing token to the database",
       ],
-      ["distrilock lock site/assets --tree -- make assets", "nothing below site/assets is built meanwhile"],
+      ["distrilock lock site/assets --tree -- make assets", "Lock site/assets and everything under it"],
       [
         "distrilock lock api --slots 5 -- ./import.sh",
-        "five at once; DISTRILOCK_SLOT tells which of them it is",
+        "Allow five concurrent imports, each with its own DISTRILOCK_SLOT",
       ],
     ],
     run: lock,
@@ -191,23 +202,23 @@ When the lock is lost, or will soon be uncertain, CMD and all that it started is
   {
     name: "once",
     operands: "NAME --every TIME [OPTION…] -- CMD [ARG…]",
-    summary: "run a command unless it was done on any host within a time",
+    summary: "Run a command once per interval across all hosts",
     about:
-      `Runs CMD under a lock, as lock does, unless it was done on any host within --every; then it ends with 0, and says so at a terminal only. While CMD runs on another host it waits, and runs CMD if that one fails. CMD is done when it ends with 0.
+      `Runs CMD under a lock unless it has already succeeded (exited with 0) on any host within the --every interval. A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run and takes over if it fails.
 
-The daemon remembers when it was done, also after a restart. Use the NAME for nothing else.`,
+The server keeps the completion record across restarts. Do not use NAME for anything else.`,
     options: [
       {
         name: "every",
         value: "TIME",
-        help: "the time from one run to the next, 24h for a daily one",
+        help: "Interval between runs, such as 24h for a daily job",
       },
       ...RUN_OPTIONS,
     ],
     examples: [
       [
         "17 3 * * *  /usr/local/bin/distrilock once nightly --every 24h -- /usr/local/bin/backup",
-        "in the crontab of every host",
+        "Add to every host's crontab for one backup per night",
       ],
     ],
     run: once,
@@ -215,218 +226,223 @@ The daemon remembers when it was done, also after a restart. Use the NAME for no
   {
     name: "lead",
     operands: "NAME [OPTION…] -- CMD [ARG…]",
-    summary: "run a command on one host, and on another when that fails",
+    summary: "Run a command on one elected host, with failover",
     about:
-      `Start it on several hosts: one of them leads and runs CMD, the others wait for their turn. When leadership is lost, CMD is ended as by lock, and starts again when this host leads again. When CMD ends by itself, another host may lead.
+      `Start this on several hosts. One becomes the leader and runs CMD while the others stand by. If leadership is lost, CMD is terminated. If CMD exits, leadership passes to the next host. In both cases this host rejoins the queue and restarts CMD when it is re-elected.
 
-A signal that ends CMD ends lead, with CMD's exit code. So does a CMD that cannot be run.`,
+Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be started.`,
     options: [
       {
         name: "value",
         value: "TEXT",
-        help: "what others read of this leader, for example its address (nothing)",
+        help: "Value to publish while leading, such as this host's address",
       },
       LABEL_OPTION,
       {
         name: "grace",
         value: "TIME",
-        help: "how long nobody else can lead when the connection is lost (30s, or four times --kill-after)",
+        help:
+          "How long leadership is kept after a disconnect (default 30s, or 4 times --kill-after if longer)",
       },
       {
         name: "kill-after",
         value: "TIME",
-        help: "how long CMD may clean up after the TERM; at most half of --grace (5s)",
+        help: "Delay between SIGTERM and SIGKILL if leadership is lost; at most half of --grace (default 5s)",
       },
       ...SERVER_OPTIONS,
     ],
     examples: [
       [
         "distrilock lead scheduler --value http://$HOSTNAME:8080 -- /usr/local/bin/scheduler",
-        "the same service on three hosts",
+        "Run on every host to keep one scheduler active",
       ],
-      ["distrilock who scheduler", "who leads, and where?"],
+      ["distrilock who scheduler", "Show the current leader"],
     ],
     run: lead,
   },
   {
     name: "acquire",
     operands: "NAME… --ttl TIME [OPTION…]",
-    summary: "lock, and leave the release to a later command",
+    summary: "Acquire a lock and keep it after exiting",
     about:
-      `For the steps of a CI job, and for service managers; where one command can do all the work, use lock. Waits for the lock and ends with 0 while it is held: until release, or until --ttl is over, if renew does not come before.
+      `Waits for the lock and exits with 0, leaving it held until you run "release" or the TTL expires. Use this to hold a lock across CI steps or service hooks. For a single command, prefer "lock".
 
-Whoever has the key can renew and release the lock, at the same daemons and with an access key of the same subject. It is written to --key-file, or else printed, as lines for a shell: DISTRILOCK_KEY, DISTRILOCK_NAME, and DISTRILOCK_TOKEN with the fencing token.`,
+Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the fencing token) as shell assignments to --key-file or standard output. "renew" and "release" need the lock key, the same servers, and an access key for the same subject.`,
     options: [
-      { name: "ttl", value: "TIME", help: "end the lock this long after acquire or the last renew" },
+      { name: "ttl", value: "TIME", help: "Expire the lock after this time unless it is renewed" },
       {
         name: "key-file",
         value: "PATH",
         isPath: true,
         help:
-          "file for the key, which only its owner may read; one whose lock has ended is replaced (standard output)",
+          "Write the lock key to this file (mode 0600) instead of standard output; replaces an existing file unless its lock is still held",
       },
       MODE_OPTION,
       TREE_OPTION,
       ...CHOICE_OPTIONS,
       ...RUN_OPTIONS.filter(({ name }) => ["no-wait", "wait", "exit-code", "quiet", "label"].includes(name)),
-      { name: "reason", value: "TEXT", help: "why, for those who wait (distrilock acquire)" },
+      {
+        name: "reason",
+        value: "TEXT",
+        help: 'Description shown to other clients (default "distrilock acquire")',
+      },
       ...SERVER_OPTIONS,
     ],
     examples: [
-      ["distrilock acquire deploy --ttl 10m -w 30m --key-file deploy.key", "the first step"],
-      ["distrilock release --key-file deploy.key", "the last step, also after a failure"],
+      ["distrilock acquire deploy --ttl 10m -w 30m --key-file deploy.key", "First step of a CI job"],
+      ["distrilock release --key-file deploy.key", "Last step, even if the job failed"],
     ],
     run: acquire,
   },
   {
     name: "renew",
     operands: "",
-    summary: "keep what acquire locked for another --ttl",
+    summary: "Renew a lock taken with acquire",
     about:
-      "The lock lives for the --ttl of its acquire again, from now on. Exit code 76 when it has ended before.",
+      "Resets the lock's TTL to the --ttl passed to acquire. Exits with 76 if the lock is no longer held.",
     options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
-    examples: [["distrilock renew --key-file deploy.key", "before a long step"]],
+    examples: [["distrilock renew --key-file deploy.key", "Renew before a long CI step"]],
     run: renew,
   },
   {
     name: "release",
     operands: "",
-    summary: "release what acquire locked",
+    summary: "Release a lock taken with acquire",
     about:
-      "Releases the lock and removes the --key-file. Exit code 76 when the lock had ended before: the work was not guarded to the end. A key that the daemons do not know stays in its file: its lock may be elsewhere. Without a key in the --key-file, acquire did not get the lock, and there is nothing to do.",
+      "Releases the lock and deletes the key file. Exits with 76 if the lock was already lost, which means that some work may have run unprotected. If the servers do not recognize the key, the file is kept because the lock may be on another server. Does nothing if the file is missing or empty.",
     options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
-    examples: [["distrilock release --key-file deploy.key", "the last step, also after a failure"]],
+    examples: [["distrilock release --key-file deploy.key", "Last step of a CI job, even if the job failed"]],
     run: release,
   },
   {
     name: "ls",
     operands: "[PREFIX]",
-    summary: "list the names that are held or waited for",
-    about: "Lists the names that sessions of the daemon hold or wait for, those that begin with PREFIX.",
+    summary: "List locks that have holders or waiters",
+    about: "Lists the server's locks with their holders and waiters, optionally filtered by name prefix.",
     options: ASK_OPTIONS,
     examples: [
-      ["distrilock ls invoice/", "everything below invoice/"],
-      ["distrilock ls -o jsonl | jq -r 'select(.waitingCount > 0).name'", "names with a queue"],
+      ["distrilock ls invoice/", "List locks under invoice/"],
+      ["distrilock ls -o jsonl | jq -r 'select(.waitingCount > 0).name'", "List locks that have waiters"],
     ],
     run: ls,
   },
   {
     name: "who",
     operands: "NAME",
-    summary: "show who holds and who waits for a name",
+    summary: "Show a lock's holders and waiters",
     about:
-      "Shows who holds a lock and who waits for it, since when and why. Of other daemons of the same directory, and of other programs, it shows the holder as far as they say who they are.",
+      "Shows who holds or is waiting for a lock, for how long, and why. Includes holders in other servers or programs that share the lock directory, with their identity if they recorded it.",
     options: ASK_OPTIONS,
     examples: [
-      ["distrilock who deploy", "who is it?"],
-      ["distrilock who deploy -o json | jq .held[].token", "the token for break"],
+      ["distrilock who deploy", "Show who is deploying"],
+      ["distrilock who deploy -o json | jq .held[].token", "Get the holder's fencing token"],
     ],
     run: who,
   },
   {
     name: "explain",
     operands: "NAME",
-    summary: "show who waits for whom, and why",
+    summary: "Show what is blocking a lock",
     about:
-      "Shows why a lock is not granted: who holds it, who waits for it (in their order) and whom each one waits for (←), then the same of the names that its holders wait for. With -o jsonl there is a line for each name.",
+      "Shows a lock's holders and queue, marking what blocks each waiter with ←. Then does the same for any locks that those holders are waiting for. With -o jsonl, prints one line per lock.",
     options: ASK_OPTIONS,
-    examples: [["distrilock explain invoice/42", "why does it take so long?"]],
+    examples: [["distrilock explain invoice/42", "Find out why a request is still waiting"]],
     run: explain,
   },
   {
     name: "watch",
     operands: "[PREFIX]",
-    summary: "print what happens to names, as it happens",
+    summary: "Stream lock events",
     about:
-      "Prints the events of the names that begin with PREFIX, until it is interrupted: waiting, granted, converted, released, lost, broken, gave-up. After resync some events are missing, because they came faster than they were read: use ls. It has no end, so -o json is not possible.",
+      "Prints events for locks that start with PREFIX until interrupted: waiting, granted, converted, released, lost, broken and gave-up. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.",
     options: ASK_OPTIONS,
     examples: [
-      ["distrilock watch invoice/", "follow the invoices"],
-      ["distrilock watch -o jsonl >>/var/log/locks.jsonl", "keep a log, with the time of each event"],
+      ["distrilock watch invoice/", "Watch locks under invoice/"],
+      ["distrilock watch -o jsonl >>/var/log/locks.jsonl", "Log all events with timestamps"],
     ],
     run: watch,
   },
   {
     name: "value",
     operands: "NAME [TEXT]",
-    summary: "print or set the value of a name",
+    summary: "Get or set the value stored with a lock",
     about:
-      `Without TEXT: prints the value that the last holder left on NAME. Exit code 1 when there is none, 76 when it is invalid because its writer died before it released the lock; it is printed all the same. Does not wait for the lock.
+      `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, the value is invalid: it is still printed, but the exit code is 76.
 
-With TEXT: locks NAME in the mode PW, sets the value to TEXT (at most ${VALUE_BYTES_MAX} bytes; '' removes it) and releases NAME. Exit code 75 when NAME does not become free in time.`,
+With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_MAX} bytes; '' deletes the value) and releases the lock. Exits with 75 if the lock is not acquired in time.`,
     options: [...WAIT_OPTIONS, ...ASK_OPTIONS],
     examples: [
-      ["distrilock value import", "how far did the last one come?"],
-      ["distrilock value import 'page 7'", "leave a note for the next one"],
+      ["distrilock value import", "Read the last import's checkpoint"],
+      ["distrilock value import 'page 7'", "Save a checkpoint"],
     ],
     run: value,
   },
   {
     name: "verify",
     operands: "[NAME --token N]",
-    summary: "check whether a lock is still held",
+    summary: "Check whether a lock is still held",
     about:
-      `Asks the daemon whether NAME is held with the fencing token N; exit code 0 when it is, 76 when not. Without words it asks about the locks of the distrilock lock that it runs under: a check before a step that cannot be undone.
+      `Exits with 0 if NAME is held with fencing token N, and with 76 if not. Without arguments, checks the locks of the enclosing "distrilock lock" command.
 
-The answer may be out of date when it arrives: what you write to should check the token.`,
+The lock can be lost right after the check. For full protection, have the resource you write to check the fencing token.`,
     options: [TOKEN_OPTION, SLOT_OPTION, ...SERVER_OPTIONS],
     examples: [
-      ["distrilock verify && rm -rf /srv/old", "in a script that distrilock lock runs"],
-      ["distrilock verify deploy --token 1805", "is it still that one?"],
+      ["distrilock verify && rm -rf /srv/old", "Under distrilock lock: check before an irreversible step"],
+      ["distrilock verify deploy --token 1805", "Check a specific token"],
     ],
     run: verify,
   },
   {
     name: "sessions",
     operands: "",
-    summary: "list the sessions of the daemon",
+    summary: "List client sessions",
     about:
-      "Lists the sessions of the daemon: this command's, those that are connected, and those that are detached, which lost their connection and can be resumed until they expire.",
+      "Lists the server's sessions, including this command's own. A detached session has lost its connection and can be resumed until its grace period expires.",
     options: ASK_OPTIONS,
     examples: [[
       "distrilock sessions -o jsonl | jq -r 'select(.locks > 10).client.host'",
-      "hosts with many locks",
+      "Find hosts with a session that holds more than 10 locks",
     ]],
     run: sessions,
   },
   {
     name: "status",
     operands: "",
-    summary: "show version, uptime and counts of the daemon",
+    summary: "Show server status",
     about:
-      "Shows the version and uptime of the daemon, what its locks guarantee, and how many there are; with -o wide also its limits.",
+      "Shows the server's version, uptime, guarantee level and usage counts. Add -o wide to include its limits.",
     options: ASK_OPTIONS,
-    examples: [["distrilock status -o json | jq .counts.waiters", "how many wait?"]],
+    examples: [["distrilock status -o json | jq .counts.waiters", "Count waiting requests"]],
     run: status,
   },
   {
     name: "break",
     operands: "NAME --token N --reason TEXT",
-    summary: "end a lock of another client",
+    summary: "Force-release another client's lock",
     about:
-      "Ends the locks of NAME that have this fencing token, and tells their holders. For a holder that is gone for good (who says: not connected), or has to give way. Take the token from who: if the lock has passed to another holder meanwhile, nothing happens, and the exit code is 76. With -o json it prints whose locks they were.",
+      'Force-releases the locks on NAME that have this fencing token and notifies their holders. Use it when a holder is dead or stuck. Get the token from "distrilock who". If the lock has changed hands since, nothing is released and the exit code is 76. With -o json, prints the former holders.',
     options: [TOKEN_OPTION, SLOT_OPTION, WHY_OPTION, ...ASK_OPTIONS],
-    examples: [["distrilock break deploy --token 1805 --reason 'app3 burnt down'", "see who deploy"]],
+    examples: [["distrilock break deploy --token 1805 --reason 'app3 crashed'", "Free a dead host's lock"]],
     run: breakLock,
   },
   {
     name: "kick",
     operands: "SESSION --reason TEXT",
-    summary: "end a session of another client",
+    summary: "Terminate another client's session",
     about:
-      "Ends a session, with its locks and waits, and tells its client. Take SESSION from sessions. If there is no such session the exit code is 76.",
+      'Terminates a session, releases its locks, cancels its pending requests and notifies the client. Get the session id from "distrilock sessions". Exits with 76 if the session does not exist.',
     options: [WHY_OPTION, ...ASK_OPTIONS],
-    examples: [["distrilock kick hq2v7m1x --reason 'hangs since noon'", "see sessions"]],
+    examples: [["distrilock kick hq2v7m1x --reason 'stuck since noon'", "Remove a stuck client"]],
     run: kick,
   },
   {
     name: "drain",
     operands: "",
-    summary: "make the daemon leave service",
+    summary: "Shut the server down gracefully",
     about:
-      "Makes the daemon leave service as SIGTERM does: it takes no new sessions and grants no new locks, holders keep theirs until they release them or its --drain-timeout is over, then its process ends. Does not wait for that; with -o json it prints the milliseconds that are left in closesIn.",
+      "The server stops accepting sessions and granting locks, then exits once all locks are released or its --drain-timeout expires. This command returns immediately. With -o json, prints the remaining milliseconds as closesIn.",
     options: ASK_OPTIONS,
-    examples: [["distrilock drain --server distrilock://app3", "before app3 is switched off"]],
+    examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
   },
 ];

@@ -1,5 +1,5 @@
 /**
- * `distrilock completion`: prints the script with which a shell completes the command line.
+ * `distrilock completion`: generates shell completion scripts from the command table.
  *
  * Sources: bash(1) "Programmable Completion", zshcompsys(1), fish complete(1).
  *
@@ -8,18 +8,21 @@
 import { type Command, operandKinds, optionsOf, type OptionSpec } from "./command.ts";
 import { printData } from "./output.ts";
 
-/** Makes the command `completion` for a program with these other commands. */
+/** Creates the `completion` command, whose scripts cover `others` and the command itself. */
 export function completion(others: readonly Command[]): Command {
   const command: Command = {
     name: "completion",
     operands: "bash|zsh|fish",
-    summary: "print what a shell needs to complete words",
-    about: "Prints a script for a shell, which then completes commands, options and their values.",
+    summary: "Print a shell completion script",
+    about: "Prints a script that adds tab completion for commands, options and option values.",
     options: [],
     examples: [
-      ['eval "$(distrilock completion bash)"', "in ~/.bashrc"],
-      ["distrilock completion zsh >~/.zfunc/_distrilock", "in a directory of fpath"],
-      ["distrilock completion fish >~/.config/fish/completions/distrilock.fish", "for fish"],
+      ['eval "$(distrilock completion bash)"', "bash: add this line to ~/.bashrc"],
+      ["distrilock completion zsh >~/.zfunc/_distrilock", "zsh: save to a directory in $fpath"],
+      [
+        "distrilock completion fish >~/.config/fish/completions/distrilock.fish",
+        "fish: save to the completions directory",
+      ],
     ],
     async run({ operands: [shell] }) {
       const script = shell === "bash" ? bashScript : shell === "zsh" ? zshScript : fishScript;
@@ -29,7 +32,7 @@ export function completion(others: readonly Command[]): Command {
   return command;
 }
 
-/** Returns the possible first operands of a command, if they are few. */
+/** Returns the choices for a command's first operand if it has the form `a|b`. */
 function operandChoices(command: Command): readonly string[] {
   const [first = ""] = operandKinds(command);
   return first.includes("|") ? first.split("|") : [];
@@ -58,7 +61,7 @@ _distrilock() {
     COMPREPLY=($(compgen -W '${commands.map(({ name }) => name).join(" ")} --help --version' -- "$word"))
     return
   fi
-  # After -- the words are those of another command.
+  # After --, delegate to the completion of the wrapped command.
   for ((index = 2; index < COMP_CWORD; index++)); do
     if [ "\${COMP_WORDS[index]}" = -- ]; then
       if declare -F _comp_command_offset >/dev/null; then _comp_command_offset $((index + 1))
@@ -79,7 +82,7 @@ complete -F _distrilock distrilock
 `;
 }
 
-/** Returns each option once. If its values differ between commands, it has all of them. */
+/** Deduplicates options by name, merging their choices across commands. */
 function distinctOptions(commands: readonly Command[]): readonly OptionSpec[] {
   const options = new Map<string, OptionSpec>();
   for (const option of commands.flatMap(optionsOf)) {

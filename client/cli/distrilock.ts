@@ -1,6 +1,6 @@
 #!/usr/bin/env node
 /**
- * The program of the npm package: the commands of the client. The daemon is another program.
+ * Entry point of the npm package's CLI, which has only the client commands.
  *
  * @module
  */
@@ -11,6 +11,6 @@ import { process } from "./output.ts";
 
 const terminals = [0, 1, 2].filter((fd) => isatty(fd));
 const exitCode = await run(process.argv.slice(2));
-// At its exit Node restores the terminal's settings, and aborts if that has hung up.
+// Node restores terminal settings on exit and aborts if the terminal has hung up, so close it first.
 for (const fd of terminals) if (!isatty(fd)) closeSync(fd);
 process.exit(exitCode);

@@ -2,11 +2,11 @@
  * `distrilock lock`, `once` and `lead`: run a command while holding a lock.
  *
  * ```text
- * WAITING → RUNNING  the lock was granted; from here on signals go to the command
- * WAITING → ended    refused, or a signal arrived: the wait is withdrawn
- * RUNNING → LOST     the lock is lost, or will be soon; the command is ended, unless --on-lost says ignore
- * RUNNING → ended    the command ended: the lock is released
- * LOST    → ended    all processes of the command have ended
+ * WAITING → RUNNING  lock granted; signals are now forwarded to the command
+ * WAITING → exit     request rejected, or cancelled by a signal
+ * RUNNING → LOST     lock lost or about to expire; the command is terminated unless --on-lost is ignore
+ * RUNNING → exit     the command exited and the lock is released
+ * LOST    → exit     the command's whole process tree has exited
  * ```
  *
  * @module
@@ -33,25 +33,22 @@ import {
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, UsageError, type Words } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLockPlan } from "./lock_options.ts";
-import { allTold, describe, durationText, holderText, tell } from "./output.ts";
+import { allTold, describe, durationText, holderText, quoteNames, tell } from "./output.ts";
 import { inTime, REACH_MS, readServers, type Servers, withClientOf } from "./session.ts";
 import { Supervisor, Watchdog } from "./supervisor.ts";
 
-/**
- * How long a job that is due once per period tries to reach a daemon and its store, in milliseconds: nobody
- * is there to start it again.
- */
+/** Default connect timeout of `once`. It is long because nobody is there to retry a scheduled job. */
 const ONCE_PATIENCE_MS = 3_600_000;
-/** How often a store is asked that does not answer, in milliseconds. */
+/** Retry interval while the store is unavailable. */
 const STORE_PAUSE_MS = 2_000;
-/** A daemon whose store is away refuses a new request within this time, in milliseconds. */
+/** A daemon whose store is unavailable rejects new requests within this time. */
 const REFUSAL_MS_MAX = 10_000;
 
-/** Runs a command unless it was done before. */
+/** Runs a command unless it has already succeeded within the interval. */
 export async function once(words: Words): Promise<number> {
   if (words.text("every") !== undefined) return await lock(words);
   throw new UsageError(
-    "Cannot run a command once: want --every TIME, from one run to the next",
+    "Missing --every TIME, the interval between runs.",
   );
 }
 
@@ -71,11 +68,11 @@ export async function lock(words: Words): Promise<number> {
   );
 }
 
-/** Runs a command whenever this host leads. */
+/** Runs a command whenever this host is the leader. */
 export async function lead(words: Words): Promise<number> {
   const value = words.text("value");
   const fault = value === undefined ? undefined : textFault(value);
-  if (fault !== undefined) throw new UsageError(`Cannot use --value: ${fault}`);
+  if (fault !== undefined) throw new UsageError(`Invalid --value: ${fault}.`);
   const plan = readLockPlan(words);
   const command = withExactBytes(plan.command, readStartBytes());
   const servers = readServers(words);
@@ -88,10 +85,10 @@ export async function lead(words: Words): Promise<number> {
       const patience = setTimeout(() => void tellHolder(client, [name]), PATIENCE_MS);
       let isLeading = false;
       const leaveIfTold = () => {
-        // The command may have ended while its family still needs the lock.
+        // Do not resign while leading: subprocesses may still need the lock after the command has exited.
         if (isLeading || !signals.waiting.aborted) return;
         ending.abort();
-        // The daemon then needs no cancel, and no answer is awaited.
+        // Closing the client withdraws the request without waiting for a cancel response.
         void client.close();
       };
       onAbort(signals.waiting, leaveIfTold);
@@ -106,9 +103,9 @@ export async function lead(words: Words): Promise<number> {
         exitCode = code ?? EXIT_CODES.unreachable;
         if (code === undefined || signals.haveEnded(code) || NOT_RUN.has(code)) return ending.abort();
         if (lock.signal.aborted) return;
-        // That code is ours when the command was ended ahead of a loss.
-        const how = code === EXIT_CODES.lost ? "has ended" : `ended with ${code}`;
-        tell(`the command ${how}: it starts again when this host leads again`);
+        // Omit code 76, which may come from the supervisor terminating the command before the lease expired.
+        const how = code === EXIT_CODES.lost ? "exited" : `exited with ${code}`;
+        tell(`The command ${how}. It will restart when this host is re-elected.`);
       }).finally(() => clearTimeout(patience));
     });
     signals.waiting.throwIfAborted();
@@ -116,18 +113,21 @@ export async function lead(words: Words): Promise<number> {
   });
 }
 
-/** Says once when daemons begin to refuse a client, which goes on trying: it could never take over. */
+/**
+ * Reports a persistent connection error, such as a revoked access key, once per outage. Otherwise a standby
+ * that can never take over would retry silently.
+ */
 async function tellRefusals(status: StatusStream): Promise<void> {
   let isTold = false;
   for await (const event of status) {
     if (event.type === "connected") isTold = false;
     if (event.type !== "retrying" || isTold || !LASTING_CODES.has(event.error.code)) continue;
     isTold = true;
-    tell(`${event.error.message}: still trying`);
+    tell(`${event.error.message} Still trying.`);
   }
 }
 
-/** Runs `work`, and turns a refusal of its lock, or a signal that ended the wait, into the exit code. */
+/** Runs `work` with signal handling, and maps a lock error or an interrupted wait to an exit code. */
 export async function withSignals(
   plan: LockPlan,
   work: (signals: CommandSignals) => Promise<number>,
@@ -140,13 +140,13 @@ export async function withSignals(
     if (!(error instanceof LockError)) throw error;
     return tellRefusal(error, plan);
   } finally {
-    // A signal that comes until then does not change the exit code.
+    // Flush before removing the handlers, so that a signal during the flush cannot change the exit code.
     await allTold();
     signals.stop();
   }
 }
 
-/** The exit codes of a command that would not start the next time either. */
+/** Exit codes meaning that the command cannot be started, so `lead` should not retry it. */
 const NOT_RUN: ReadonlySet<number> = new Set([EXIT_CODES.notExecutable, EXIT_CODES.notFound]);
 
 function connectOptions(
@@ -154,38 +154,38 @@ function connectOptions(
   { waiting }: CommandSignals,
 ): Parameters<typeof withClientOf>[1] {
   const connectTimeoutMs = patienceOf(everyMs);
-  // `once` waits for an hour so that a late daemon costs no night: cron should send no mail about that.
+  // `once` is expected to wait out a daemon outage. Stay quiet, because cron mails any output.
   isQuiet ||= everyMs !== undefined;
   return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs, isQuiet };
 }
 
-/** Passes signals to the command. While there is none, a signal ends the wait for it. */
+/** Forwards signals to the running command. If no command is running, a signal aborts `waiting`. */
 export class CommandSignals {
   readonly #waiting = new AbortController();
   readonly #watch = new SignalWatch((signal) => this.#receive(signal));
   readonly #received = new Set<NodeJS.Signals>();
   #child: Child | undefined;
-  /** Aborted by a signal that came while there was no command. */
+  /** Aborts when a signal arrives while no command is running. */
   readonly waiting = this.#waiting.signal;
-  /** Signals that the command has to ignore. */
+  /** Signals that the command should inherit as ignored. */
   readonly ignored = this.#watch.ignored;
 
-  /** Passes signals to this command from now on, until it has ended. */
+  /** Forwards signals to `child` until it exits. */
   passTo(child: Child): void {
     this.#child = child;
     void child.ended.then(() => this.#child = undefined);
   }
 
   /**
-   * Whether the command, which ended with `code`, was told to end by a signal. Many commands go on after a
-   * HUP.
+   * Whether a signal requested termination. SIGHUP counts only if the command's exit `code` shows that it
+   * died of the signal, because many programs reload on SIGHUP.
    */
   haveEnded(code: number): boolean {
     return ["SIGINT", "SIGTERM", "SIGQUIT"].some((signal) => this.#received.has(signal as NodeJS.Signals)) ||
       (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
   }
 
-  /** Restores the default effect of the signals. */
+  /** Restores default signal handling. */
   stop(): void {
     this.#watch.stop();
   }
@@ -207,14 +207,14 @@ interface HeldRun {
 }
 
 /**
- * Runs the command under its lock, and releases that. Resolves to the exit code; undefined when the command
- * was not run, since the server guarantees the lock for too short a time.
+ * Runs the command and releases the lock. Resolves to the exit code, or to undefined if the server's lease is
+ * too short to run the command safely.
  */
 async function runHolding(run: HeldRun): Promise<number | undefined> {
   const { client, lock, plan, command, servers, signals } = run;
-  // A signal may arrive after the grant, when there is no command yet to receive it.
+  // A signal may have arrived between the grant and this point.
   signals.waiting.throwIfAborted();
-  // Not `lock.remaining()`: a pause of this process shortens that, whatever the server gives.
+  // Use the full lease duration. `lock.remaining()` also shrinks when this process is paused.
   const { ttlMs = Infinity, maxHoldMs = Infinity } = plan.times;
   const lifeMs = Math.min(client.sessionOf(lock)?.guaranteedMs ?? Infinity, ttlMs, maxHoldMs);
   const guaranteedMs = withoutMargin(lifeMs);
@@ -223,7 +223,7 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
     await lock[Symbol.asyncDispose]();
     return undefined;
   }
-  // One for each lock, so that what runs under several is found by all of them.
+  // The marker's name includes the session, so nested `lock` commands do not overwrite each other's markers.
   const family = `DISTRILOCK_IN_${Buffer.from(lock.session).toString("hex")}`;
   const mark = `${family}=1`;
   const environment = { ...servers.environment, ...environmentOf(lock), [family]: "1" };
@@ -239,63 +239,62 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
     : await runGuarded(run, { times, mark, start });
 }
 
-/** How long a command runs before the named daemons are asked about its lock, in milliseconds. */
+/** How long the command runs before the CLI checks that all `--server` addresses share a store. */
 const CHECKED_AFTER_MS = 1_000;
-/** How long each of them is tried, in milliseconds. */
+/** Connect timeout per daemon for the shared-store check. */
 const CHECK_MS = 10_000;
 
 /**
- * Warns of each named daemon that would give the lock to others, since it has another store. The command does
- * not wait for that.
+ * Warns about each `--server` address that uses a different store and could therefore grant the same lock
+ * again. Runs in the background.
  */
 function warnOfOtherStores({ lock, servers }: HeldRun): void {
   const { addresses } = servers;
-  // Other daemons of a directory see neither an NL lock nor the slots after the first.
+  // Daemons that share a directory cannot see each other's NL locks, or semaphore slots after the first.
   if (addresses.length === 1 || lock.mode === "NL" || (lock.slot ?? 0) > 0) return;
-  // The client does not tell which of them has the lock: that one is asked, too.
+  // The client does not expose which daemon granted the lock, so query all of them.
   for (const address of addresses) {
     const server = { ...servers, addresses: [address], connectTimeoutMs: CHECK_MS };
     withClientOf(server, { reconnect: false }, async (client) => {
-      // A lock that is still held was also held when the daemon was asked.
+      // Verify afterwards, to rule out that the lock was released before the query.
       if (await isKnownAt(client, lock.name, lock.session) || !await lock.verify()) return;
       tell(
-        `${shownAddress(address)} does not know of this lock, and would give it to others: ` +
-          "name only daemons that share a directory or an etcd cluster",
+        `${shownAddress(address)} cannot see this lock and could grant it to another client. ` +
+          "All servers in --server must share a directory or an etcd cluster.",
       );
-      // One that is away, or refuses to answer, is no reason to warn, nor to disturb the command.
+      // The check is best effort: ignore daemons that are unreachable or deny the query.
     }).catch(() => {});
   }
 }
 
 /**
- * Whether a daemon sees the lock of a session. Rejects when it cannot tell. A token would prove nothing: two
- * stores can give the same one.
+ * Whether a daemon sees the lock held by `session`. Rejects if the query fails. Compares sessions because
+ * independent stores can issue the same token.
  */
 async function isKnownAt(client: Client, name: string, session: string): Promise<boolean> {
   const isSeen = async () => {
     const { held, heldCount, outside } = await client.who(name);
     return outside !== null || heldCount > held.length || held.some((party) => party.session === session);
   };
-  // A daemon of a cluster may be behind. Once it grants NL, which conflicts with no lock, it knows of all
-  // earlier locks.
+  // A daemon's view of etcd can lag. Acquiring NL, which conflicts with nothing, forces it to catch up.
   return await isSeen() || await client.request(name, { mode: "NL", wait: 0, reason: "check" }, isSeen);
 }
 
 /** A signal arrived before the lock was granted. */
 class SignalDuringWait extends Error {
   constructor(readonly signal: NodeJS.Signals) {
-    super(`Cannot wait for the lock: ended by ${signal}`);
+    super(`Interrupted by ${signal} while waiting for the lock.`);
   }
 }
 
-/** For how long a command tries to reach a daemon and its store, in milliseconds. */
+/** Returns the default timeout for reaching a daemon and its store, in milliseconds. */
 function patienceOf(everyMs: number | undefined): number {
   return everyMs === undefined ? REACH_MS : Math.min(everyMs, ONCE_PATIENCE_MS);
 }
 
 /**
- * Waits for the lock until a signal arrives, also while the store is away. Work that is due once per period
- * has been due since `startMs`, by the steady clock: a host that boots may set its wall clock meanwhile.
+ * Waits for the lock, retrying while the store is unavailable, until `signal` aborts. `startMs` is when a
+ * `once` job became due. It uses the monotonic clock because a booting host may step its wall clock.
  */
 export async function acquireLock(
   client: Client,
@@ -308,13 +307,13 @@ export async function acquireLock(
 ): Promise<Lock> {
   const { wait: waitMs = Infinity, everyMs } = plan;
   const reachMs = servers.connectTimeoutMs ?? patienceOf(everyMs);
-  // While another host does the work of `once`, waiting is normal: cron should send no mail about it.
+  // `once` routinely waits while another host runs the job. Stay quiet, because cron mails any output.
   const isQuiet = plan.isQuiet || (everyMs !== undefined && !isatty(2));
   let passing: LockError | undefined;
   let awaySinceMs = RUNTIME_CLOCK.now();
   const tellWhy = () =>
     passing?.code === "STORE_UNAVAILABLE"
-      ? tell(`${passing.message}: still trying`)
+      ? tell(`${passing.message} Still trying.`)
       : void tellHolder(client, plan.names);
   const patience = isQuiet ? undefined : setTimeout(tellWhy, PATIENCE_MS);
   try {
@@ -326,26 +325,27 @@ export async function acquireLock(
         return await askForLock(client, { ...plan, wait }, { signal, overdue });
       } catch (thrown) {
         if (!(thrown instanceof LockError)) throw thrown;
-        // No other holder is the reason then, so `-E 0` must not hide it.
+        // A timeout caused by a connection failure is not contention, so `-E 0` must not hide it.
         const error = thrown.code === "TIMEOUT" && thrown.cause instanceof ConnectionError
           ? thrown.cause
           : thrown;
-        // Nor is it when the daemon granted an earlier try too late, and keeps the name for `--at-least`.
+        // Being blocked by our own earlier attempt, granted late and kept for `--at-least`, is not contention
+        // either.
         if (passing && error.blockedBy.some(({ session }) => session === client.session)) throw passing;
         if (asker !== client.session && error.blockedBy.some(({ session }) => session === asker)) {
           const message =
-            `${error.message}, which is this command's earlier session: that ended while it asked`;
+            `${error.message} The blocker is this command's previous session, which closed during the request.`;
           throw new LockError({ code: "SESSION_GONE", message });
         }
-        // Only once: a `--ttl` may be shorter than the way to the daemon.
+        // Retry a grant that expired in transit only once, since `--ttl` may be shorter than the round trip.
         const wasLate = error instanceof LockLostError && error.reason === "expired" &&
           !(passing instanceof LockLostError);
         const isPassing = error.code === "STORE_UNAVAILABLE" ||
           (error.code === "UNREACHABLE" && waitMs === 0);
         const refusedMs = RUNTIME_CLOCK.now();
-        // Time in the queue is no part of an outage.
+        // Time spent in the queue does not count towards the outage timeout.
         if (waitMs > 0 && (!passing || refusedMs - nowMs > REFUSAL_MS_MAX)) awaySinceMs = refusedMs;
-        // One that does not wait for others waits for the store, as for a daemon: the name may be free.
+        // `--no-wait` still waits for the store to recover, because the lock may be free.
         const untilMs = Math.min(awaySinceMs + reachMs, askedMs + (waitMs || Infinity));
         if (!wasLate && (!isPassing || refusedMs >= untilMs)) throw error;
         passing = error;
@@ -359,8 +359,8 @@ export async function acquireLock(
 }
 
 /**
- * Asks for the lock. When a signal arrives, the wait ends with the connection, which is closed next, so the
- * daemon needs no cancel and no answer is awaited.
+ * Sends one acquire request. If `signal` aborts, throws without sending a cancel: the caller closes the
+ * client, which withdraws the request.
  */
 async function askForLock(
   client: Client,
@@ -372,7 +372,7 @@ async function askForLock(
   const choice = { mode, tree, any, slots, take };
   const terms = { ttl, maxHold, atLeast, every, overdue };
   const acquired = client.owner("command").acquire(names, { ...choice, wait, reason, labels, ...terms });
-  // After a signal it is not awaited: it fails when the connection is closed.
+  // After a signal, nothing awaits this promise, and it rejects when the client closes.
   acquired.catch(() => {});
   await isSettledFirst(acquired, signal);
   signal.throwIfAborted();
@@ -382,22 +382,22 @@ async function askForLock(
 async function tellHolder(client: Client, names: readonly string[]): Promise<void> {
   try {
     const reports = await Promise.all(names.map((name) => client.who(name)));
-    // A daemon that was away answers after the grant.
+    // After an outage, the response can arrive when the lock has already been granted.
     if (reports.some(({ held }) => held.some(({ session }) => session === client.session))) return;
     const report = reports.find(({ heldCount, outside, paths }) =>
       heldCount > 0 || outside !== null || paths
     ) ?? reports.find(({ waiting: [first] }) => first && first.session !== client.session);
     const what = report === undefined
-      ? names.join(" ")
-      : `${report.name}, ${holderText(report, client.now())}`;
+      ? quoteNames(names)
+      : `"${report.name}", ${holderText(report, client.now())}`;
     const { DISTRILOCK_SESSION: own } = process.env;
     const isOwn = own !== undefined && report?.held.some(({ session }) => session === own);
-    tell(`waiting for ${what}${isOwn ? ", the lock of a command around this one: a deadlock" : ""}`);
+    tell(`Waiting for ${what}.${isOwn ? " Deadlock: an enclosing distrilock command holds this lock." : ""}`);
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
-    // Without the right to read names, or without a daemon just now, the wait itself goes on.
+    // The lookup can fail (no read permission, or an outage) without affecting the pending acquire.
     const isStoreAway = error.code === "STORE_UNAVAILABLE";
-    tell(isStoreAway ? `${error.message}: still trying` : `waiting for ${names.join(" ")}`);
+    tell(isStoreAway ? `${error.message} Still trying.` : `Waiting for ${quoteNames(names)}.`);
   }
 }
 
@@ -406,29 +406,26 @@ function tellRefusal(error: LockError, { notAcquiredCode, isQuiet }: LockPlan): 
   const known = EXIT_CODE_BY_ERROR[error.code];
   const isRefused = known === EXIT_CODES.notAcquired;
   const code = isRefused ? notAcquiredCode : known;
-  // `-E 0` makes this a success: cron would mail any output, every night, from every host.
+  // A skipped run (`-E 0` or `once`) is a success. Print nothing, or cron would send mail from every host.
   const isExpected = code === EXIT_CODES.ok && !isatty(2);
   if (!isExpected && !(isQuiet && isRefused)) tell(describe(error));
   return code;
 }
 
-/** Shortens the times of the plan to the time for which the server guarantees the lock. */
+/** Fits the plan's timing to the server's lease, and warns if that shortens the cleanup time. */
 function fittedTimes({ lock: { guarantee }, plan }: HeldRun, guaranteedMs: number): LockTimes {
   const times = fitToGuarantee(plan.times, { guarantee, guaranteedMs });
   if (times.killAfterMs < plan.times.killAfterMs && plan.onLost !== "ignore") {
     tell(
-      `without a grace the lock is certain for a short time only: if the connection is lost, the command has ${
+      `With --grace 0, the command has only ${
         durationText(times.killAfterMs)
-      } to end`,
+      } to exit if the connection is lost.`,
     );
   }
   return times;
 }
 
-/**
- * Whether the command can be ended while the lock is still guaranteed: a server may grant less time than
- * requested.
- */
+/** Whether the lease leaves enough time to terminate the command. Servers may grant less than requested. */
 function isCertainEnough(
   { client, lock }: HeldRun,
   { graceMs, killAfterMs, leadMs }: LockTimes,
@@ -436,19 +433,21 @@ function isCertainEnough(
 ): boolean {
   if (client.grace === 0 && graceMs > 0) {
     tell(
-      "the server gives no grace: when the connection is lost, the lock is free while the command is still being ended",
+      "The server allows no grace period. After a disconnect, the lock may be released before the command has exited.",
     );
   }
   if (guaranteedMs > leadMs) return true;
   const certain = durationText(Math.floor(guaranteedMs));
   tell(
-    `Cannot keep ${lock.names.join(" ")}: the server guarantees it for ${certain} only, ` +
-      `want --kill-after below ${durationText(killAfterMs)}, or a server with a greater --grace-max`,
+    `The server guarantees lock ${
+      quoteNames(lock.names)
+    } for only ${certain}, too short to stop the command. ` +
+      `Set --kill-after below ${durationText(killAfterMs)}, or raise the server's --grace-max.`,
   );
   return false;
 }
 
-/** Returns the variables that describe the lock to the command; undefined removes that of an outer lock. */
+/** Describes the lock in environment variables. `undefined` clears a value set by an enclosing lock. */
 function environmentOf(lock: Lock): Record<string, string | undefined> {
   return {
     DISTRILOCK_NAME: lock.names.join(" "),
@@ -460,17 +459,14 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
   };
 }
 
-/**
- * How long the release of a lock is tried when its daemon is away, in milliseconds: a restart should be over.
- * A signal ends it.
- */
+/** How long to retry a release, unless a signal interrupts. Long enough to cover a daemon restart. */
 const RELEASE_MS = 10_000;
-/** In a cluster a silent daemon is left for another one within half of the grace, and within this time. */
+/** Cap on the extra release time for failover in a cluster, which takes up to half the grace period. */
 const LEAVE_MS_MAX = 60_000;
-/** In that time a daemon that is there has answered, in milliseconds. */
+/** A healthy daemon responds within this time. */
 const ANSWER_MS = 1_000;
 
-/** Runs a command that goes on when its lock is lost: the loss is only reported. */
+/** Implements `--on-lost ignore`: reports a lost lock but lets the command finish. */
 async function runToItsEnd(run: HeldRun, child: Child): Promise<number> {
   const { lock } = run;
   const tellLoss = () => tell((lock.signal.reason as Error).message);
@@ -483,8 +479,8 @@ async function runToItsEnd(run: HeldRun, child: Child): Promise<number> {
 }
 
 /**
- * Runs a command that must have ended before another client can get the lock. `mark` is the variable that
- * identifies all of its processes.
+ * Runs the command under a supervisor that terminates it before another client can acquire the lock. `mark`
+ * is the environment variable that identifies the command's process tree.
  */
 async function runGuarded(
   run: HeldRun,
@@ -498,13 +494,13 @@ async function runGuarded(
   const watchdog = new Watchdog({ mark, killAfterMs: times.killAfterMs });
   const status = client.status();
   try {
-    // This process may be suspended as soon as the command runs, so the watchdog needs its time limit before.
+    // Arm the watchdog first, because the CLI could be suspended right after starting the command.
     const leftMs = lock.remaining() - times.leadMs;
     if (leftMs !== Infinity) await watchdog.arm(leftMs);
     signals.waiting.throwIfAborted();
-    // It may have been suspended since the grant, too.
+    // The CLI may also have been suspended since the grant.
     if (lock.remaining() <= times.leadMs) {
-      tell(`Cannot be sure of the lock any longer: ${run.plan.command[0]} is not started`);
+      tell(`The lock may have expired, so "${run.plan.command[0]}" was not started.`);
       await Promise.all([watchdog.stop(), inTime(lock[Symbol.asyncDispose]())]);
       return EXIT_CODES.lost;
     }
@@ -517,12 +513,12 @@ async function runGuarded(
     supervisor.check();
     supervisor.stop();
     if (!supervisor.hasGivenUp && !watchdog.hasActed) {
-      // Processes that the command left in the background go on during the release.
+      // Stop the watchdog now, so that it does not kill background processes during a slow release.
       const [isReleased] = await Promise.all([release(run, code), watchdog.stop()]);
       return isReleased ? code : EXIT_CODES.lost;
     }
     if (supervisor.hasGivenUp) await supervisor.over;
-    // If it has ended their parents, only the watchdog knows of some processes.
+    // Wait for the watchdog: only it can still track processes whose parents it killed.
     await watchdog.stop();
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
     await inTime(lock[Symbol.asyncDispose]());
@@ -540,28 +536,30 @@ async function followConnection(
   supervisor: Supervisor,
 ): Promise<void> {
   let isKnown = true;
-  // Of the present connection, which may say so before it is reported.
+  // Applies to the current connection, whose `draining` event can precede its `connected` event.
   let isDraining = false;
   for await (const event of status) {
-    // After a drain the client has a second session, which holds nothing.
+    // After a drain, the client opens a second session that holds no locks.
     if ("session" in event && event.session !== lock.session) continue;
     if (event.type === "disconnected" && event.resumable) {
       isDraining = false;
-      tell(`lost the connection to ${event.server}, trying to come back`);
+      tell(`Lost the connection to ${event.server}. Reconnecting.`);
     } else if (event.type === "retrying" && event.error.code !== "SESSION_GONE") {
       const { code, message } = event.error;
       supervisor.refusal = code === "UNREACHABLE" ? undefined : message;
     } else if (event.type === "retrying" && isKnown) {
-      // Daemons that share no store exclude nobody: whoever set them up should hear of it.
+      // An unknown session may mean that the daemons do not share a store, which the operator needs to know.
       isKnown = false;
       tell(event.error.message);
     } else if (event.type === "connected" && event.resumed) {
       supervisor.refusal = undefined;
       if (!isDraining) supervisor.goesOn();
-      tell(`came back to ${event.server}${lock.signal.aborted ? "" : ", with the lock"}`);
+      tell(`Reconnected to ${event.server}.${lock.signal.aborted ? "" : " The lock is still held."}`);
     } else if (event.type === "draining") {
       const soon = durationText(Math.ceil(event.closesInMs / 1_000) * 1_000);
-      tell(`${event.server} leaves service: the lock ends within ${soon}, and the command with it`);
+      tell(
+        `${event.server} is shutting down. The command will be terminated and its lock released within ${soon}.`,
+      );
       isDraining = true;
       supervisor.endsIn(event.closesInMs);
     }
@@ -569,45 +567,51 @@ async function followConnection(
 }
 
 /**
- * Releases the lock of a command that ended with `code`, and first records that its work is done, if it is.
- * Resolves to false when the lock was lost before, so that it did not cover the whole run of the command.
+ * Releases the lock after the command exited with `code`, first recording a successful `once` run. Resolves
+ * to false if the lock was already lost and so may not have covered the whole run.
  */
 async function release({ client, lock, plan, signals }: HeldRun, code: number): Promise<boolean> {
   const doneForMs = code === 0 ? plan.everyMs : undefined;
   const leaveMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), LEAVE_MS_MAX) : 0;
-  const names = lock.names.join(" ");
+  const names = quoteNames(lock.names);
   const isDone = doneForMs !== undefined;
   let isRecorded = !isDone;
   const impatient = new AbortController();
   const released = (async () => {
-    // Work that was not recorded would be done again: this is tried for as long as the lock is held.
+    // An unrecorded run would be repeated, so keep trying for as long as the lock is held.
     if (isDone) await lock.markDone();
     isRecorded = true;
     onAbort(AbortSignal.timeout(leaveMs + RELEASE_MS), () => impatient.abort());
     await lock.release();
   })();
-  // When it is given up, this process ends.
+  // After a timeout or a signal, the CLI exits without awaiting this promise.
   released.catch(() => {});
   try {
-    // A signal that comes while the daemon is there does not keep the work from being recorded.
+    // Ignore signals briefly, so that a healthy daemon always gets to record the run.
     const isQuick = await isSettledFirst(released, AbortSignal.timeout(ANSWER_MS));
     if (isQuick || await isSettledFirst(released, signals.waiting, impatient.signal)) {
       await released;
-      // Who repairs a job by hand should know that the next run may be left out.
+      // Someone running the job by hand should know that the next scheduled run may be skipped.
       if (isDone && isatty(2)) {
-        tell(`${names} counts as done for ${durationText(doneForMs)}: to run it all the same, use lock`);
+        tell(
+          `Job ${names} is done and will be skipped for ${
+            durationText(doneForMs)
+          }. Use "distrilock lock" to run it anyway.`,
+        );
       }
-    } else tell(`Cannot release ${names}: no daemon answers; it is free when the time of --grace is over`);
+    } else {tell(
+        `Cannot release ${names}: no server is responding. The lock will expire after the grace period.`,
+      );}
     return true;
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
     const isLost = error instanceof LockLostError;
-    // A lock that cannot be released ends with its session, which is closed next.
-    tell(isLost ? error.message : `${error.message}; ${names} is free when its session has ended`);
+    // Closing the session, which happens next, also releases the lock.
+    tell(isLost ? error.message : `${error.message} Lock ${names} will be released when its session closes.`);
     return !isLost;
   } finally {
     if (!isRecorded) {
-      tell(`Cannot make sure that the work of ${names} counts as done: the next run may do it again`);
+      tell(`Could not confirm that job ${names} was recorded as done. It may run again.`);
     }
   }
 }

@@ -1,9 +1,9 @@
 /**
- * Parses the options of `distrilock lock` and `distrilock once`, and checks that their times fit together:
- * the command must have ended before another client can get the lock.
+ * Parses the options of the locking commands and validates their timing. The child process must be dead
+ * before another client can acquire the lock.
  *
  * ```text
- *  last sign of life                                  TERM            KILL   others may get the lock
+ *  last heartbeat                                     TERM            KILL   others may get the lock
  *  |----------------------- grace (or ttl) -----------|---------------|------|
  *                                                     |<-killAfterMs->|
  *                                                     |<------ leadMs ------>| by the client's clock
@@ -27,54 +27,54 @@ import { durationText } from "./output.ts";
 
 /** The parsed options of one run. */
 export interface LockPlan {
-  /** At least one, none twice. */
+  /** Non-empty and without duplicates. */
   readonly names: readonly string[];
   readonly mode: Mode;
-  /** The names are paths, and locked with everything below them. */
+  /** Treat the names as paths and lock their subtrees. */
   readonly tree: boolean;
-  /** As in a request of the client, each if it was given. */
+  /** `any`, `slots` and `take` are passed to the client's `acquire` unchanged. */
   readonly any?: number;
   readonly slots?: number;
   readonly take?: number;
-  /** Milliseconds; 0 = try once, undefined = without limit. */
+  /** In milliseconds. 0 tries once, and undefined waits indefinitely. */
   readonly wait: number | undefined;
   readonly reason: string | undefined;
   readonly labels: Labels | undefined;
   /** Exit code when the lock was not acquired. */
   readonly notAcquiredCode: number;
-  /** Reports neither a wait nor a lock that was not acquired. */
+  /** Suppress messages about waiting and about a busy lock. */
   readonly isQuiet: boolean;
   /** What happens to the command when its lock is lost. */
   readonly onLost: "term" | "kill" | "ignore";
   readonly times: LockTimes;
-  /** The period in which the command is due once, in milliseconds; undefined: it always runs. */
+  /** The interval of `once`. Undefined for other commands. */
   readonly everyMs: number | undefined;
   /** The command and its arguments. */
   readonly command: readonly [string, ...string[]];
 }
 
 /**
- * Parses the words after `distrilock lock`. `tail` is the command with its arguments.
+ * Parses the arguments of `distrilock lock`. `tail` is the command to run.
  *
- * @throws {UsageError} when they are invalid.
+ * @throws {UsageError} if an argument is invalid.
  */
 export function readLockPlan(words: Words, tail: readonly string[] = words.tail ?? []): LockPlan {
   const { operands } = words;
   const [program, ...programArgs] = tail;
-  // As the completion of file names leaves them.
+  // Strip the trailing slash that shell completion adds to directories.
   const names = words.has("tree") ? operands.map((path) => path.replace(/\/+$/, "")) : operands;
   if (names.length > NAMES_PER_REQUEST_MAX) {
-    throw new UsageError(`Cannot lock ${names.length} names: ${NAMES_PER_REQUEST_MAX} are the most`);
+    throw new UsageError(`Cannot lock ${names.length} names: the maximum is ${NAMES_PER_REQUEST_MAX}.`);
   }
   const twice = names.find((name, index) => names.indexOf(name) < index);
-  if (twice !== undefined) throw new UsageError(`Cannot lock ${twice}: it is there twice`);
-  if (!program) throw new UsageError(`Cannot lock ${names.join(" ")}: want a command after --`);
+  if (twice !== undefined) throw new UsageError(`Lock "${twice}" is listed twice.`);
+  if (!program) throw new UsageError("Missing command: specify the command to run after --.");
   const onLost = (words.text("on-lost") ?? "term") as LockPlan["onLost"];
   const time = (option: string, leastMs = 0) => {
     const ms = words.duration(option, LIFE_MS_MAX);
     if (ms === undefined || ms >= leastMs) return ms;
     throw new UsageError(
-      `Cannot use --${option} ${words.text(option)}: want at least ${durationText(leastMs)}`,
+      `Invalid --${option} ${words.text(option)}: expected at least ${durationText(leastMs)}.`,
     );
   };
   const everyMs = time("every", LIFE_MS_MIN);
@@ -104,14 +104,14 @@ export function readLockPlan(words: Words, tail: readonly string[] = words.tail 
 }
 
 /**
- * Returns how long to wait, in milliseconds: 0 = try once, undefined = without limit.
+ * Returns the wait timeout in milliseconds: 0 for `--no-wait`, or undefined to wait indefinitely.
  *
- * @throws {UsageError} for an invalid time, or for both options.
+ * @throws {UsageError} if `--wait` is invalid or combined with `--no-wait`.
  */
 export function readWait(words: Words): number | undefined {
   const wait = words.duration("wait");
   if (!words.has("no-wait")) return wait;
-  if (wait !== undefined) throw new UsageError("Cannot use -n with -w: choose one");
+  if (wait !== undefined) throw new UsageError("Cannot combine --no-wait (-n) with --wait (-w).");
   return 0;
 }
 
@@ -120,31 +120,31 @@ function readCount(words: Words, option: string): [string, number][] {
   if (text === undefined) return [];
   const count = Number(text);
   if (Number.isInteger(count) && count >= 1 && count <= SLOTS_MAX) return [[option, count]];
-  throw new UsageError(`Cannot use --${option} ${text}: want a number from 1 to ${SLOTS_MAX}`);
+  throw new UsageError(`Invalid --${option} ${text}: expected an integer from 1 to ${SLOTS_MAX}.`);
 }
 
 function readReason(text: string | undefined, program: string): string | undefined {
-  // The path of a program may have any characters: as the default reason it is dropped, not refused.
+  // The default reason is the program path. If the protocol would reject it, omit it instead of failing.
   if (text === undefined) return textFault(program) === undefined ? program : undefined;
   const fault = textFault(text);
-  if (fault !== undefined) throw new UsageError(`Cannot use --reason: ${fault}`);
+  if (fault !== undefined) throw new UsageError(`Invalid --reason: ${fault}.`);
   return text;
 }
 
 function readLabels(texts: readonly string[]): Labels | undefined {
   if (texts.length === 0) return undefined;
   if (texts.length > LABELS_MAX) {
-    throw new UsageError(`Cannot use ${texts.length} labels: ${LABELS_MAX} are the most`);
+    throw new UsageError(`Cannot attach ${texts.length} labels: the maximum is ${LABELS_MAX}.`);
   }
   const labels = new Map<string, string>();
   for (const text of texts) {
     const [, name = "", value = ""] = /^([^=]+)=(.*)$/s.exec(text) ?? [];
     const fault = name === ""
-      ? "want KEY=VALUE"
+      ? "expected KEY=VALUE"
       : labels.has(name)
-      ? `${name} is there twice`
+      ? `duplicate key "${name}"`
       : textFault(name, WORD_BYTES_MAX) ?? textFault(value, WORD_BYTES_MAX);
-    if (fault !== undefined) throw new UsageError(`Cannot use --label ${text}: ${fault}`);
+    if (fault !== undefined) throw new UsageError(`Invalid --label ${text}: ${fault}.`);
     labels.set(name, value);
   }
   return Object.fromEntries(labels);
@@ -152,60 +152,59 @@ function readLabels(texts: readonly string[]): Labels | undefined {
 
 function readExitCode(text: string = String(EXIT_CODES.notAcquired)): number {
   if (/^\d{1,3}$/.test(text) && Number(text) <= 255) return Number(text);
-  throw new UsageError(`Cannot use --exit-code ${text}: want a number from 0 to 255`);
+  throw new UsageError(`Invalid --exit-code ${text}: expected an integer from 0 to 255.`);
 }
 
-/** Default grace of a session, in milliseconds. */
 const GRACE_MS_DEFAULT = 30_000;
 /**
- * The same for a job that is due once per period, in milliseconds, or a quarter of that: a job that ends
- * while the daemon is away should not be done again.
+ * Cap on the default grace period of `once`, which is a quarter of the interval. A long grace period lets a
+ * job that finishes during a daemon outage still record its completion, so that it does not run again.
  */
 const ONCE_GRACE_MS_DEFAULT = 600_000;
-/** Shortest grace: less is too short to reconnect, or to end a command. */
+/** A shorter grace period leaves no time to reconnect or to terminate the command. */
 const GRACE_MS_MIN = 1_000;
-/** Default time for a command to clean up, in milliseconds. */
+/** Default delay between SIGTERM and SIGKILL. */
 const KILL_AFTER_MS_DEFAULT = 5_000;
 /**
- * Largest share of a lock's duration without renewal that a command may use to clean up. The rest is for
- * reconnecting, and for renewals, which are sent when a third of the time has passed.
+ * The largest fraction of the grace period, TTL or maximum hold that the command may spend on cleanup. The
+ * rest is needed for reconnects and for renewals, which are sent after a third of the time.
  */
 const CLEAN_UP_SHARE_MAX = 1 / 2;
 /**
- * By default the grace is at least this many times as long: noticing a silent daemon takes half of it, and
- * trying that address again up to a sixth.
+ * Minimum default ratio of the grace period to `--kill-after`. Detecting an unresponsive daemon takes half of
+ * the grace period, and retrying its address takes up to another sixth.
  */
 const GRACE_FACTOR = 4;
-/** The reserve for killing processes: a share of the shortest time, and at most this many milliseconds. */
+/** Time reserved for SIGKILL to take effect, as a fraction of the shortest time limit. */
 const RESERVE_SHARE = 1 / 20;
 const RESERVE_MS_MAX = 250;
 
 /** The time limits of a run, in milliseconds. */
 export interface LockTimes {
-  /** How long the session outlives its connection; 0: not at all. */
+  /** How long the session survives a disconnect. */
   readonly graceMs: number;
-  /** From asking the command to end (TERM) until killing it (KILL); 0: it is killed at once. */
+  /** Delay between SIGTERM and SIGKILL. 0 sends SIGKILL immediately. */
   readonly killAfterMs: number;
   readonly ttlMs: number | undefined;
   readonly maxHoldMs: number | undefined;
-  /** How long the name stays taken at least, whether the command runs or not. */
+  /** The minimum hold, which applies even after the command exits. */
   readonly atLeastMs: number | undefined;
-  /** How long before the end of the guarantee the command is asked to end. */
+  /** How long before the lease expires the command receives SIGTERM. */
   readonly leadMs: number;
 }
 
-/** The times from the command line; undefined for those that are absent. */
+/** The durations that the user specified. */
 export type GivenTimes =
   & { readonly [T in Exclude<keyof LockTimes, "leadMs">]?: number | undefined }
   & {
-    /** Whether the command is asked to end before it is killed. */
+    /** Whether SIGTERM precedes SIGKILL. */
     readonly isGentle: boolean;
-    /** The period of the job. */
+    /** The interval of `once`. */
     readonly everyMs?: number | undefined;
   };
 
 /**
- * Completes the times: given ones stay, and the defaults adapt.
+ * Fills in unspecified durations with defaults that are consistent with the specified ones.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -215,11 +214,12 @@ export type GivenTimes =
  * equal(fitTimes({ isGentle: true, everyMs: 72_000_000 }).graceMs, 600_000);
  * ```
  *
- * @throws {UsageError} when the given times do not fit.
+ * @throws {UsageError} if a specified duration is too short or conflicts with another.
  */
 export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: GivenTimes): LockTimes {
   const cleanUpMs = isGentle ? given.killAfterMs ?? 0 : 0;
-  // With etcd a lock outlives its daemon by the grace, which must therefore cover the minimum hold.
+  // On etcd, a lock outlives its daemon only by the grace period, which must therefore cover the minimum
+  // hold.
   const graceMs = given.graceMs ?? Math.max(
     GRACE_MS_DEFAULT,
     Math.min(ONCE_GRACE_MS_DEFAULT, Math.floor((given.everyMs ?? 0) / 4)),
@@ -227,7 +227,7 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
     atLeastMs ?? 0,
   );
   const lives = [
-    // A grace of 0 is no grace.
+    // `--grace 0` disables the grace period, so the minimum does not apply.
     { name: "grace", ms: graceMs || undefined, leastMs: GRACE_MS_MIN },
     { name: "ttl", ms: ttlMs, leastMs: LIFE_MS_MIN },
     { name: "max-hold", ms: maxHoldMs, leastMs: LIFE_MS_MIN },
@@ -235,7 +235,7 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
   for (const { name, ms = Infinity, leastMs } of lives) {
     if (ms < leastMs) {
       throw new UsageError(
-        `Cannot use --${name} ${durationText(ms)}: want at least ${durationText(leastMs)}`,
+        `Invalid --${name} ${durationText(ms)}: expected at least ${durationText(leastMs)}.`,
       );
     }
     if (cleanUpMs <= ms * CLEAN_UP_SHARE_MAX) continue;
@@ -243,7 +243,7 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
     const least = durationText(Math.floor(cleanUpMs / CLEAN_UP_SHARE_MAX));
     throw new UsageError(
       `Cannot use --kill-after ${durationText(cleanUpMs)} with --${name} ${durationText(ms)}: the command ` +
-        `could still run when another client gets the lock; want --kill-after ${most} at most, or --${name} ${least} at least`,
+        `could still be running when another client gets the lock. Lower --kill-after to ${most} or raise --${name} to ${least}.`,
     );
   }
   const shortestMs = Math.min(...lives.map(({ ms = Infinity }) => ms));
@@ -256,20 +256,20 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
 }
 
 /**
- * Smallest share of the guaranteed time ([P-18] of `docs/internals/protocol.md`) that is left in normal operation. A
- * third may have passed since the server heard from its own store, and it is asked again after a third of
- * what it said.
+ * A lower bound on the fraction of the store's lease [P-18] that remains during normal operation. Up to a
+ * third has elapsed since the daemon last renewed it, and the client refreshes after a third of the
+ * remainder.
  */
 const VOUCHED_SHARE = 1 / 4;
 /**
- * The same for a session without a grace. It lasts for three heartbeats after each sign of life ([P-17]), and
- * asks for one after the first.
+ * The equivalent bound when only heartbeats limit the session. It stays valid for three heartbeat intervals
+ * after each message [P-17], and the client pings after the first.
  */
 const HEARD_SHARE = 3 / 5;
 
 /**
- * Shortens the times of a session without a grace to the time for which the server guarantees the lock at
- * most. With the full times the command would be ended in normal operation.
+ * Shortens the cleanup time of a session without a grace period to fit the server's lease. Otherwise the
+ * supervisor would terminate a healthy command between two renewals.
  */
 export function fitToGuarantee(
   times: LockTimes,

@@ -1,6 +1,5 @@
 /**
- * The main program: finds the command, runs it, and turns its errors into messages and exit codes. It runs on
- * Deno and on Node. Also makes the help texts from the table of commands.
+ * Dispatches CLI commands, maps errors to messages and exit codes, and renders help. Runs on Deno and Node.
  *
  * @module
  */
@@ -20,12 +19,12 @@ import { COMMANDS } from "./commands.ts";
 import { completion } from "./completion.ts";
 import { allTold, describe, printData, tell } from "./output.ts";
 
-/** Commands of the full program that the client's program lacks. */
+/** Commands that are in the full binary but not in the npm package. */
 const DAEMON_COMMANDS: readonly string[] = ["serve", "doctor", "access-key", "mcp", "guard"];
 
 /**
- * Runs one command, given without the program's name. Resolves to its exit code, with which the caller ends
- * the process. `loadOthers` loads the caller's commands besides those of the client.
+ * Runs the command in `argv` (which excludes the program name) and resolves to the exit code. `loadOthers`
+ * lazily supplies additional commands.
  */
 export async function run(
   argv: readonly string[],
@@ -41,12 +40,14 @@ export async function run(
       command = find(name, all);
     }
     const words = new Words(args, command);
-    if (!words.has("help")) return await command.run(words, args) ?? EXIT_CODES.ok;
-    await printData(commandHelp(command));
+    if (!words.requestsHelp) return await command.run(words, args) ?? EXIT_CODES.ok;
+    await printData(commandHelp(command, { showAll: words.has("help-all") }));
     return EXIT_CODES.ok;
   } catch (error) {
     if (error instanceof UsageError) {
-      tell(`${error.message}\ndistrilock: see distrilock ${command === undefined ? "" : `${name} `}--help`);
+      tell(
+        `${error.message}\ndistrilock: See "distrilock ${command === undefined ? "" : `${name} `}--help".`,
+      );
       return EXIT_CODES.usage;
     }
     if (!(error instanceof LockError)) throw error;
@@ -57,7 +58,7 @@ export async function run(
   }
 }
 
-/** Prints the version or a help text; returns false when the word requests neither. */
+/** Handles a request for the version or for help. Returns false for any other argument. */
 async function printAbout(
   word: string,
   [topic]: readonly string[],
@@ -72,15 +73,15 @@ async function printAbout(
 function find(name: string, commands: readonly Command[]): Command {
   const command = commands.find((command) => command.name === name);
   if (command !== undefined) return command;
-  if (name === "") throw new UsageError("Cannot run: no command was given");
+  if (name === "") throw new UsageError("No command specified.");
   if (DAEMON_COMMANDS.includes(name)) {
     throw new UsageError(
-      `Cannot run ${name}: this is the client alone, its README says how to get the daemon`,
+      `Command "${name}" is not available in this client-only package. See the README to install the server.`,
     );
   }
   const meant = name === "unlock" ? "release or break" : nearest(name, commands.map(({ name }) => name));
   throw new UsageError(
-    `Cannot run ${name}: no such command${meant === undefined ? "" : `; did you mean ${meant}?`}`,
+    `Unknown command "${name}".${meant === undefined ? "" : ` Did you mean ${meant}?`}`,
   );
 }
 
@@ -91,28 +92,37 @@ const LEFT_MAX = 24;
 export function programHelp(commands: readonly Command[]): string {
   const width = Math.max(...commands.map(({ name }) => name.length)) + 2;
   const missing = DAEMON_COMMANDS.filter((name) => commands.every((command) => command.name !== name));
-  const note = `This is the client alone: ${missing.join(", ")} come with the whole program, see its README.`;
+  const note = `This client-only package omits ${
+    missing.join(", ")
+  }. See the README to install the full binary.`;
   return `Usage: distrilock [COMMAND] [OPTION…]
 
 Commands
 ${commands.map(({ name, summary }) => `  ${name.padEnd(width)}${summary}\n`).join("")}
-  -h, --help  print this text; COMMAND --help tells more
-  --version   print the version
+  -h, --help  Show this help; use COMMAND --help for a command's options
+  --version   Print the version
 
 ${missing.length === 0 ? "" : `${wrap(note, WIDTH).join("\n")}\n\n`}\
-Exit codes of the client commands: 0 done, 64 wrong usage, 69 no daemon could be
-reached, 75 lock not acquired, 76 lock lost, 77 denied; lock ends as its command
-does, 126 when it cannot be run, 127 when there is none, 128+n after signal n.
+Client exit codes: 0 success, 64 usage error, 69 server unavailable, 75 lock not
+acquired, 76 lock lost, 77 permission denied. "lock" returns the exit code of
+the command it runs: 126 if not executable, 127 if not found, 128+n on signal n.
 `;
 }
 
-export function commandHelp(command: Command): string {
+/** Renders a command's help. Advanced options are listed only with `showAll`. */
+export function commandHelp(command: Command, { showAll = false } = {}): string {
   const { name, operands, about, examples } = command;
+  const groups = new Map<string, string[]>();
+  for (const option of optionsOf(command)) {
+    if (option.help === "" || (option.isAdvanced && !showAll)) continue;
+    const { group = "Options" } = option;
+    groups.set(group, [...groups.get(group) ?? [], ...optionLines(option)]);
+  }
   const usage = `Usage: distrilock ${name} ${operands}`.trimEnd();
   return [
     operands.includes("[OPTION…]") ? usage : `${usage} [OPTION…]`,
     ...about.split("\n\n").map((paragraph) => wrap(paragraph, WIDTH).join("\n")),
-    ["Options", ...optionsOf(command).flatMap(optionLines)].join("\n"),
+    ...[...groups].map(([heading, lines]) => [heading, ...lines].join("\n")),
     ["Examples", ...examples.flatMap(([line, purpose]) => [`  # ${purpose}`, `  ${line}`])].join("\n"),
   ].join("\n\n") + "\n";
 }
@@ -124,15 +134,14 @@ export function optionHead({ name, short, value }: OptionSpec): string {
 }
 
 function optionLines(option: OptionSpec): string[] {
-  if (option.help === "") return [];
   const head = optionHead(option);
   const lines = wrap(option.help, WIDTH - LEFT_MAX - 2);
-  // A long head gets its own line.
+  // A flag that overflows the left column gets its own line.
   const rights = head.length > LEFT_MAX - 2 ? ["", ...lines] : lines;
   return rights.map((line, index) => `  ${(index === 0 ? head : "").padEnd(LEFT_MAX)}${line}`.trimEnd());
 }
 
-/** Breaks a text between words into lines of at most `width` characters. */
+/** Word-wraps text to `width` columns. */
 function wrap(text: string, width: number): string[] {
   const lines: string[] = [];
   for (const word of text.split(/\s+/)) {

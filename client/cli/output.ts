@@ -1,6 +1,5 @@
 /**
- * Prints the output of commands: data to the standard output, messages for people to the standard error
- * output.
+ * Formats and prints CLI output. Data goes to stdout and diagnostics go to stderr.
  *
  * @module
  */
@@ -15,43 +14,41 @@ import { clientText } from "../protocol/text.ts";
 import { type OptionSpec, UsageError, type Words } from "./command.ts";
 
 /**
- * The process, from the global object. An import of `node:process` has Node open the standard streams, which
- * makes their pipes non-blocking also for other programs: these then fail to write to them.
+ * The global `process`. Importing `node:process` makes Node open the standard streams and set their pipes to
+ * non-blocking mode, which causes write errors in other programs that share those pipes.
  */
 export const process: NodeJS.Process = globalThis.process;
 
-/** How long a command waits until people are told, in milliseconds: the reader may stand still. */
+/** Timeout for flushing stderr, whose reader may be stalled. */
 const TOLD_MS = 1_000;
-/** A pipe takes so many bytes as a whole, or not at all (PIPE_BUF of pipe(7) on Linux). */
+/** Pipe writes up to this size are atomic on Linux. See pipe(7). */
 const PIPE_BUF = 4_096;
-/** Time until the next try to write to a full pipe that does not block, in milliseconds. */
+/** Retry interval for writing to a full non-blocking pipe. */
 const FULL_MS = 20;
 
-/** Resolves when all messages for people are written. */
+/** Resolves when all queued diagnostics have been written. */
 let told: Promise<void> = Promise.resolve();
 
 /**
- * Prints a message for people, on a line that begins with the program's name. The lock and its command never
- * wait for that, as the reader may stand still (Ctrl-S, `less`). They also go on where it cannot be written,
- * as on a full disk.
+ * Queues a diagnostic for stderr, prefixed with the program name. Never blocks or throws, so that a stalled
+ * reader (Ctrl-S, `less`) or a full disk cannot disrupt lock renewal or supervision.
  */
 export function tell(text: string): void {
   told = told.then(() => write(2, `distrilock: ${text}\n`)).catch(() => {});
 }
 
-/** Waits until all messages for people are written, with a time limit. */
+/** Waits for queued diagnostics to be written, up to a timeout. */
 export async function allTold(): Promise<void> {
   await isSettledFirst(told, AbortSignal.timeout(TOLD_MS));
 }
 
 /**
- * Prints data. Resolves to true when it is written, to false when its reader has ended (as in `distrilock ls
- * | head`).
+ * Writes to stdout. Resolves to false if the reader closed the pipe, as in `distrilock ls | head`.
  *
- * @throws {UsageError} when it cannot be written, as on a full disk.
+ * @throws {UsageError} on any other write error, such as a full disk.
  */
 export async function printData(text: string): Promise<boolean> {
-  // Both outputs may be the same terminal.
+  // Preserve ordering when stdout and stderr are the same terminal.
   await allTold();
   try {
     await write(1, text);
@@ -59,11 +56,11 @@ export async function printData(text: string): Promise<boolean> {
   } catch (error) {
     const { code, message } = error as NodeJS.ErrnoException;
     if (code === "EPIPE") return false;
-    throw new UsageError(`Cannot write to the standard output: ${code ?? message}`, { cause: error });
+    throw new UsageError(`Cannot write to standard output: ${code ?? message}.`, { cause: error });
   }
 }
 
-/** Writes to the standard output (1) or the standard error output (2), without blocking this process. */
+/** Writes all of `text` to stdout (1) or stderr (2) without blocking the event loop. */
 async function write(to: 1 | 2, text: string): Promise<void> {
   for (let bytes = new TextEncoder().encode(text); bytes.length > 0;) {
     try {
@@ -75,19 +72,19 @@ async function write(to: 1 | 2, text: string): Promise<void> {
   }
 }
 
-/** Writes the first bytes, and resolves to their number. */
+/** Writes a prefix of `bytes` and resolves to the number of bytes written. */
 async function writeSome(to: 1 | 2, bytes: Uint8Array): Promise<number> {
-  // Deno does not tell how much it has written when it fails: a full pipe takes all of a piece, or nothing.
+  // Deno does not report partial progress when a write fails, so keep each write atomic.
   const piece = bytes.subarray(0, PIPE_BUF);
-  // On Deno, the functions of `node:fs` block the process.
+  // On Deno, `node:fs` writes block the event loop.
   if ("Deno" in globalThis) return await (to === 1 ? Deno.stdout : Deno.stderr).write(piece);
   return (await promisify(fsWrite)(to, piece)).bytesWritten;
 }
 
 export interface TableLook {
-  /** Now by the clock of the daemon, in milliseconds since 1970: times are shown as ages. */
+  /** The daemon's current Unix time, used to show timestamps as ages. */
   readonly nowMs: number;
-  /** Shows all columns, in full. */
+  /** Show every column without truncation. */
   readonly isWide: boolean;
   /** Characters per line. */
   readonly width: number;
@@ -96,9 +93,9 @@ export interface TableLook {
 export const OUTPUT_OPTION: OptionSpec = {
   name: "output",
   short: "o",
-  value: "FORM",
+  value: "FORMAT",
   choices: ["table", "wide", "json", "jsonl"],
-  help: "table for people, wide with all columns, json for one document, jsonl for one a line (table)",
+  help: "Output format: table, wide (all columns), json or jsonl (one object per line) (default table)",
 };
 
 /** Prints the result of a command, as formatted by {@link resultText}. */
@@ -112,8 +109,8 @@ export async function printResult(
 }
 
 /**
- * Formats the result of a command as `-o` requires; `text` makes the form for people. An array is one
- * document in `json`, and one document per item in `jsonl`. `nowMs` is now by the clock of the daemon.
+ * Formats a result according to `--output`. `text` renders the human-readable formats. In `jsonl`, each array
+ * element gets its own line. `nowMs` is the daemon's current time.
  */
 export function resultText(
   words: Words,
@@ -128,7 +125,7 @@ export function resultText(
     return documents.map((document) => `${JSON.stringify(document)}\n`).join("");
   }
   const isWide = form === "wide";
-  // Output to another program is not truncated, nor that to a terminal that does not know its width: 0.
+  // Truncate only for a terminal with a known width. An unknown width is reported as 0.
   const width = isWide || !isatty(1) ? Infinity : process.stdout.columns || Infinity;
   return text({ nowMs, isWide, width });
 }
@@ -152,8 +149,8 @@ const PARTY_HEADINGS = [
 type PartyRow = { readonly [H in typeof PARTY_HEADINGS[number]]?: string | undefined };
 
 /**
- * Formats names as a table with a row for each holder and waiter; empty when there are none. Tokens, which
- * `break` needs, are shown for a single name, and in a wide table.
+ * Formats one row per holder and waiter, or an empty string if there are none. Fencing tokens are shown only
+ * for a single lock or in wide format.
  */
 export function partyTable(states: readonly (NameState | NameReport)[], look: TableLook): string {
   const { nowMs, isWide } = look;
@@ -195,7 +192,7 @@ export function partyTable(states: readonly (NameState | NameReport)[], look: Ta
   return table(PARTY_HEADINGS, rows, look);
 }
 
-/** Formats rows below their headings; a column without any text is left out. */
+/** Formats a table with headings, omitting empty columns. */
 export function table<H extends string>(
   headings: readonly H[],
   rows: readonly { readonly [heading in H]?: string | undefined }[],
@@ -205,13 +202,12 @@ export function table<H extends string>(
   return layOut(columns.filter(([_heading, ...cells]) => cells.some((cell) => cell !== "")), width);
 }
 
-/** Smallest width of the last column, which is for people, before others are truncated. */
+/** The last column holds free text, and shrinks to this width before other columns are truncated. */
 const LAST_WIDTH_MIN = 8;
 
 /**
- * Formats columns side by side, each as wide as its widest cell. All must have the same number of cells; the
- * result is empty when there are none. If a line has more than `widthMax` characters, the last column is
- * truncated, then the widest ones, but never a token: `break` wants a whole one.
+ * Aligns columns, which must all have the same number of cells. To fit `widthMax`, truncates the last column
+ * first and then the widest ones. Tokens are never truncated because users copy them into `break`.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -239,8 +235,7 @@ export function layOut(columns: readonly (readonly string[])[], widthMax: number
 }
 
 /**
- * Formats the answer to an explain for people: each name with its holders and waiters. `nowMs` is now, in
- * milliseconds since 1970.
+ * Formats an `explain` response as a list of locks with their holders and waiters.
  *
  * ```text
  * invoice/42
@@ -249,7 +244,7 @@ export function layOut(columns: readonly (readonly string[])[], widthMax: number
  * ```
  */
 export function explanationText(names: readonly ExplainedName[], nowMs: number): string {
-  // Ids of sessions contain no space.
+  // A space is a safe separator because session ids never contain one.
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const clients = new Map(
     names.flatMap(({ held, waiting }) => [...held, ...waiting]).map((
@@ -263,7 +258,7 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
   const paths = names.flatMap(({ held, outsideHolder }) => [...held, outsideHolder])
     .flatMap((holder) => holder?.path ?? []);
   return names.map(({ name, held, waiting, heldCount, waitingCount, outside, outsideHolder }) => {
-    // A path lock is listed at the directories above its path, too.
+    // A path lock is also listed under its ancestors, so show which path it is on.
     const modeText = ({ mode, path = name }: Party) => path === name ? mode : `${mode} on ${path}`;
     const heldRow = (party: Party, ...more: (string | undefined)[]) => {
       return [
@@ -323,7 +318,7 @@ function holdText(party: Party, nowMs: number): string {
   ].join(", ");
 }
 
-/** Formats when a lock or a wait ends by itself; empty if it does not. */
+/** Formats the time until a lock or a pending request expires. Empty if it has no expiry. */
 function endText({ expires = Infinity, detachedUntil = Infinity }: Party, nowMs: number): string {
   const endsMs = Math.min(expires, detachedUntil);
   if (endsMs === Infinity) return "";
@@ -341,9 +336,8 @@ function ordinal(position: number): string {
 }
 
 /**
- * Formats the holders of a name for the end of a sentence: `held by billing-1@app3[4711] for 3m12s (rebill)`;
- * without any, who is first in its queue. `nowMs` is now by the clock of the daemon, in milliseconds since
- * 1970.
+ * Describes a lock's holder as a sentence fragment, such as `held by billing-1@app3[4711] for 3m12s
+ * (rebill)`. Falls back to the first waiter if there is no holder. `nowMs` is the daemon's current Unix time.
  */
 export function holderText(report: NameReport, nowMs: number = Date.now()): string {
   const { held, heldCount, waiting, outside, outsideHolder, paths } = report;
@@ -368,14 +362,19 @@ function ownerText({ client, session, owner }: Party): string {
   return owner === undefined ? name : `${name}/${owner}`;
 }
 
-/** Formats a refusal, with what to do where no daemon could be reached. */
+/** Formats lock names for a message: `"a", "b"`. */
+export function quoteNames(names: readonly string[]): string {
+  return names.map((name) => `"${name}"`).join(", ");
+}
+
+/** Returns the error's message, with a hint if the server is unreachable. */
 export function describe({ code, message }: LockError): string {
-  const hint = "is a daemon running there? --server names another one";
+  const hint = "Check that the server is running, or pass a different address with --server.";
   return code === "UNREACHABLE" ? `${message}\ndistrilock: ${hint}` : message;
 }
 
 /**
- * Formats a duration in the greatest unit that divides it, as options take it.
+ * Formats a duration in option syntax, using the largest unit that divides it evenly.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -391,7 +390,7 @@ export function durationText(ms: number): string {
 }
 
 /**
- * Formats a time span in its two greatest units.
+ * Formats a duration using its two most significant units.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

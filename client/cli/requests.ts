@@ -1,6 +1,6 @@
 /**
- * The commands that send one request to a daemon and print the answer: all but those that lock. Their words
- * are defined in `commands.ts`, and were checked by that table.
+ * The query and administration commands. Their arguments have already been validated against the table in
+ * `commands.ts`.
  *
  * @module
  */
@@ -28,12 +28,12 @@ import {
 } from "./output.ts";
 import { ASKING, readServers, type Servers, withClient, withClientOf } from "./session.ts";
 
-/** Lists the names that are held or waited for. */
+/** Lists locks that have holders or waiters. */
 export async function ls(words: Words): Promise<void> {
   const [prefix = ""] = words.operands;
   await withClient(words, async (client) => {
     const states = await gathered(client.list({ prefix }));
-    if (states.length === 0) tell("nothing that you may see is held or waited for");
+    if (states.length === 0) tell("No active locks are visible to you.");
     await printResult(words, states, (look) => partyTable(states, look), client.now());
   });
 }
@@ -48,27 +48,27 @@ export async function who(words: Words): Promise<void> {
   });
 }
 
-/** Shows who waits for whom, and why. */
+/** Shows what is blocking a lock. */
 export async function explain(words: Words): Promise<void> {
   const [name = ""] = words.operands;
   await withClient(words, async (client) => {
     const names = await client.explain(name);
     await printResult(words, names, ({ nowMs }) => explanationText(names, nowMs), client.now());
-    // Only `who` tells of path locks above the name and below it.
+    // Only `who` reports path locks on the name's ancestors and descendants.
     if (names[0]?.heldCount === 0) tellIfFree(await client.who(name));
   });
 }
 
-/** Says that a name is free, and when the work of `once` was last done. */
+/** If the lock is free, reports that along with the last completed `once` run. */
 function tellIfFree({ name, heldCount, waitingCount, outside, paths, done }: NameReport): void {
   if (heldCount + waitingCount > 0 || outside !== null || paths) return;
   const time = (ms: number) => new Date(ms).toISOString();
   const due = done?.due === undefined ? "" : `due ${time(done.due)}, `;
-  const work = done ? `; its work was ${due}done ${time(done.at)} by ${done.by}` : "";
-  tell(`nobody holds or waits for ${name}${work}`);
+  const work = done ? ` Its last run was ${due}completed ${time(done.at)} by ${done.by}.` : "";
+  tell(`Lock "${name}" has no holders or waiters.${work}`);
 }
 
-/** Reads the value of a name, whoever holds it. */
+/** Reads a lock's value in NL mode, which does not conflict with any holder. */
 function readValue(client: Client, name: string): Promise<ValueBlock | undefined> {
   return client.request(name, { mode: "NL", wait: 0, reason: "value" }, ({ value }) => value);
 }
@@ -121,19 +121,18 @@ export async function status(words: Words): Promise<void> {
   });
 }
 
-/** Prints events until the connection has ended, or the reader of the output has. */
+/** Prints lock events until the client closes or stdout is closed. */
 export async function watch(words: Words): Promise<void> {
   const [prefix = ""] = words.operands;
   const form = words.text("output");
-  // A stream has no end, so it cannot be one document.
-  if (form === "json") throw new UsageError("Cannot use --output json: a watch has no end, want jsonl");
-  // Without a listener, Node opens a debugger for all users of the host.
+  if (form === "json") throw new UsageError("Cannot stream events with --output json. Use --output jsonl.");
+  // Without a SIGUSR1 listener, Node would open a debugger port that any local user can connect to.
   process.on("SIGUSR1", () => {});
   await withClientOf(readServers(words), { reconnect: true, visit: true }, async (client) => {
     const events = client.watch(prefix);
     await events.ready;
     if (form !== "jsonl") await printData(eventRow(["TIME", "EVENT", "NAME", "MODE", "CLIENT"]));
-    tell(`watching ${prefix === "" ? "all names" : `${prefix}…`}`);
+    tell(`Watching ${prefix === "" ? "all locks" : `locks that start with "${prefix}"`}.`);
     for await (const event of events) {
       const time = new Date();
       if (!await printData(form === "jsonl" ? jsonLine(event, time) : tableLine(event, time))) break;
@@ -141,12 +140,12 @@ export async function watch(words: Words): Promise<void> {
   });
 }
 
-/** Formats an event as a line of JSON, with the time of its arrival. */
+/** Formats an event as a JSON line, stamped with its arrival time. */
 export function jsonLine(event: WatchedEvent, time: Date): string {
   return JSON.stringify({ time: time.toISOString(), ...event }) + "\n";
 }
 
-/** Formats an event as a row for people. */
+/** Formats an event as a table row. */
 export function tableLine(event: WatchedEvent, time: Date): string {
   const clock = time.toTimeString().slice(0, "HH:MM:SS".length);
   if (event.event === "resync") return eventRow([clock, "resync", "(events are missing here)"]);
@@ -156,27 +155,29 @@ export function tableLine(event: WatchedEvent, time: Date): string {
   return eventRow([clock, event.event, name, modes, reason === undefined ? by : `${by}  ${reason}`]);
 }
 
-/** Formats one row; the widths are fixed, since the next rows are not known yet. */
+/** Uses fixed column widths because rows are printed as they arrive. */
 function eventRow(cells: readonly string[]): string {
   return cells.map((cell, column) => cell.padEnd([8, 9, 24, 4][column] ?? 0)).join("  ").trimEnd() + "\n";
 }
 
-/** Prints the value of a name, or sets it. */
+/** Gets or sets a lock's value. */
 export async function value(words: Words): Promise<number> {
   const [name = "", text] = words.operands;
   if (text !== undefined) return await setValue(name, text, words);
   if (words.text("wait") !== undefined || words.has("no-wait")) {
-    throw new UsageError("Cannot wait for a value: it is read at once, -n and -w are for setting one");
+    throw new UsageError(
+      "Options --wait and --no-wait apply only when setting a value. Reading never waits.",
+    );
   }
   const read = await withClient(words, (client) => readValue(client, name), { locks: true });
-  // An empty text removes the value.
+  // A deleted value is represented as an empty string.
   const found = read?.valid && read.text === "" ? undefined : read;
   await printResult(words, found ?? null, () => found === undefined ? "" : `${found.text}\n`);
   if (found === undefined) {
-    tell(`${name} has no value`);
+    tell(`Lock "${name}" has no value.`);
     return EXIT_CODES.nothing;
   }
-  if (!found.valid) tell(`the value of ${name} is invalid: its writer died before it released the lock`);
+  if (!found.valid) tell(`The value of "${name}" is invalid: its writer died before it released the lock.`);
   return found.valid ? EXIT_CODES.ok : EXIT_CODES.lost;
 }
 
@@ -185,14 +186,14 @@ async function setValue(name: string, text: string, words: Words): Promise<numbe
   const { length } = new TextEncoder().encode(text);
   if (length > VALUE_BYTES_MAX) {
     throw new UsageError(
-      `Cannot set the value of ${name} to ${length} bytes: ${VALUE_BYTES_MAX} are the most`,
+      `Cannot set the value of "${name}" to ${length} bytes: the maximum is ${VALUE_BYTES_MAX}.`,
     );
   }
   const { DISTRILOCK_NAME = "", DISTRILOCK_MODE = "" } = process.env;
   const isHeldAbove = DISTRILOCK_NAME.split(" ").includes(name) && !["NL", "CR"].includes(DISTRILOCK_MODE);
   if (wait === undefined && isHeldAbove) {
     throw new UsageError(
-      `Cannot set the value of ${name}: the distrilock lock that this runs under holds it, so it would never become free`,
+      `Cannot set the value of "${name}": the enclosing "distrilock lock" holds the lock, so waiting would deadlock.`,
     );
   }
   await withClient(words, async (client) => {
@@ -205,9 +206,9 @@ async function setValue(name: string, text: string, words: Words): Promise<numbe
 export async function verify(words: Words): Promise<number> {
   const locks = readKnownLocks(words);
   const servers = readServers(words);
-  // A job must not fail for a restart that its lock survives.
+  // Reconnect, so that a daemon restart that preserves the lock does not fail the job.
   return await withClientOf(servers, { reconnect: true, visit: true }, async (client) => {
-    // Of what another daemon of a directory holds, one holder is shown at most.
+    // A daemon sees at most one holder from other daemons that share its directory, so query those directly.
     const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
     for (const lock of locks) {
       const here = await isHeld(client, lock);
@@ -219,8 +220,8 @@ export async function verify(words: Words): Promise<number> {
       const isUnknown = answers.includes(undefined);
       tell(
         isUnknown
-          ? `Cannot tell whether ${name} is held with token ${token}: it has more holders than are shown`
-          : `${name} is not held with token ${token}`,
+          ? `Cannot determine whether "${name}" is held with token ${token}: the server truncated the list of holders.`
+          : `Lock "${name}" is not held with token ${token}.`,
       );
       return isUnknown ? EXIT_CODES.unreachable : EXIT_CODES.lost;
     }
@@ -228,7 +229,7 @@ export async function verify(words: Words): Promise<number> {
   });
 }
 
-/** How often `verify` looks for a lock among more holders than are shown, and its pause in milliseconds. */
+/** How many times `verify` polls when the list of holders is truncated. */
 const LOOKS_MAX = 10;
 const LOOK_MS = 500;
 
@@ -239,7 +240,7 @@ interface KnownLock {
   readonly session?: string | undefined;
 }
 
-/** Asks one of several daemons. One that cannot be asked is reported, and shows no lock. */
+/** Checks the lock on one daemon. If the query fails, prints the error and returns false. */
 async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promise<boolean | undefined> {
   const server = { ...servers, addresses: [address], connectTimeoutMs: undefined };
   try {
@@ -251,7 +252,7 @@ async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promis
   }
 }
 
-/** Whether a daemon shows a lock as held; undefined: it does not show all holders. */
+/** Whether the daemon reports the lock as held. Undefined if a truncated holder list leaves that open. */
 async function isHeld(
   client: Client,
   { name, token, slot, session }: KnownLock,
@@ -261,10 +262,10 @@ async function isHeld(
     (slot === undefined || slot === (party.slot ?? 0));
   for (let looks = 1;; looks++) {
     const { held, heldCount, outside, outsideHolder } = await client.who(name);
-    // One of several at another daemon may have left since it was noted.
+    // Trust another daemon's holder note only in single-holder modes. In shared modes it can be stale.
     const isSole = outsideHolder?.mode === outside && (outside === "EX" || outside === "PW");
     if (held.some(isIt) || (isSole && isIt(outsideHolder))) return true;
-    // Only a list has the locks whose clients have not come back since a restart, and only a few of them.
+    // Locks not yet resumed after a restart appear only in `list`, which may truncate them.
     const { value: listed } = await client.list({ prefix: name }).next();
     const all = listed?.name === name ? listed : { held, heldCount };
     if (all.held.some(isIt)) return true;
@@ -274,10 +275,7 @@ async function isHeld(
   }
 }
 
-/**
- * Returns the locks to check: that of the words, in any session, or those of the environment that `distrilock
- * lock` made.
- */
+/** Returns the lock named in the arguments, or else the locks of the enclosing `distrilock lock`. */
 function readKnownLocks(
   words: Words,
 ): readonly KnownLock[] {
@@ -286,13 +284,13 @@ function readKnownLocks(
   const slot = readSlot(words);
   if (name !== undefined && token !== undefined) return [{ name, token, slot }];
   if ((name ?? token ?? slot) !== undefined) {
-    throw new UsageError("Cannot verify: want a NAME and its --token, or neither");
+    throw new UsageError("Pass both NAME and --token, or neither.");
   }
   const { DISTRILOCK_NAME = "", DISTRILOCK_TOKEN = "", DISTRILOCK_SESSION: session } = process.env;
   const names = DISTRILOCK_NAME.split(" ");
   const tokens = DISTRILOCK_TOKEN.split(" ").map(Number);
   if (DISTRILOCK_NAME === "" || names.length !== tokens.length || !tokens.every(Number.isSafeInteger)) {
-    throw new UsageError("Cannot verify: this does not run under distrilock lock, want NAME and --token");
+    throw new UsageError('NAME and --token are required when not running under "distrilock lock".');
   }
   return names.map((name, index) => ({ name, token: tokens[index]!, session }));
 }
@@ -307,14 +305,15 @@ export async function breakLock(words: Words): Promise<void> {
   );
   for (const { mode, client, session, since } of broken) {
     const at = new Date(since).toISOString();
-    tell(`broke ${name} in ${mode}, held by ${clientText(client, session)} since ${at}`);
+    tell(`Broke lock "${name}" (${mode}), held by ${clientText(client, session)} since ${at}.`);
   }
   await printResult(words, broken);
 }
 
 /**
- * Runs `work` at one daemon after the other, as long as they refuse it with a code of `missing`: each has
- * its own sessions, and on a directory its own locks. Those that cannot be asked are reported.
+ * Tries `work` on each daemon in turn, moving on after a connection error or an error code in `missing`. Each
+ * daemon manages only its own sessions and, with the directory store, its own locks. If all fail, prints the
+ * connection errors and throws the most informative error.
  */
 async function atAnyDaemon<T>(
   words: Words,
@@ -341,15 +340,15 @@ async function atAnyDaemon<T>(
 }
 
 /**
- * Parses the name, the token and the reason of a break.
+ * Parses the arguments of `distrilock break`.
  *
- * @throws {UsageError} when one is missing or invalid.
+ * @throws {UsageError} if an option is missing or invalid.
  */
 export function readBreak(words: Words): BreakOptions & { name: string } {
   const [name = ""] = words.operands;
   const token = readToken(words);
   if (token === undefined) {
-    throw new UsageError(`Cannot break ${name}: want --token N, which distrilock who ${name} tells`);
+    throw new UsageError(`Missing --token N. Run "distrilock who ${name}" to find the token.`);
   }
   return { name, token, slot: readSlot(words), reason: readWhy(words) };
 }
@@ -358,7 +357,7 @@ function readSlot(words: Words): number | undefined {
   const text = words.text("slot");
   if (text === undefined) return undefined;
   if (/^\d+$/.test(text) && Number(text) < SLOTS_MAX) return Number(text);
-  throw new UsageError(`Cannot use --slot ${text}: want a number from 0 to ${SLOTS_MAX - 1}`);
+  throw new UsageError(`Invalid --slot ${text}: expected an integer from 0 to ${SLOTS_MAX - 1}.`);
 }
 
 function readToken(words: Words): number | undefined {
@@ -366,39 +365,39 @@ function readToken(words: Words): number | undefined {
   if (text === undefined) return undefined;
   const number = /^\d+$/.test(text) ? Number(text) : 0;
   if (number >= 1 && Number.isSafeInteger(number)) return number;
-  throw new UsageError(`Cannot use --token ${text}: want a fencing token`);
+  throw new UsageError(`Invalid --token ${text}: expected a positive integer.`);
 }
 
 function readWhy(words: Words): string {
   const reason = words.text("reason");
-  if (!reason) throw new UsageError("Cannot do that without a reason: want --reason TEXT");
+  if (!reason) throw new UsageError("Missing --reason TEXT, which is required for the audit log.");
   const fault = textFault(reason);
-  if (fault !== undefined) throw new UsageError(`Cannot use --reason: ${fault}`);
+  if (fault !== undefined) throw new UsageError(`Invalid --reason: ${fault}.`);
   return reason;
 }
 
-/** Ends the session of another client. */
+/** Terminates another client's session. */
 export async function kick(words: Words): Promise<number> {
   const [session = ""] = words.operands;
   const reason = readWhy(words);
   try {
     await atAnyDaemon(words, ["SESSION_GONE"], ({ administrator }) => administrator.kick(session, reason));
   } catch (error) {
-    // Only a missing session gets this exit code, not a daemon that cannot be reached.
+    // Exit with 76 only for an unknown session, not for an unreachable daemon.
     if (!(error instanceof LockError) || error instanceof ConnectionError || error.code !== "SESSION_GONE") {
       throw error;
     }
     tell(error.message);
     return EXIT_CODES.lost;
   }
-  tell(`kicked ${session}`);
+  tell(`Terminated session ${session}.`);
   await printResult(words, { session });
   return EXIT_CODES.ok;
 }
 
-/** Drains the daemon: it leaves service. */
+/** Starts a graceful shutdown of the daemon. */
 export async function drain(words: Words): Promise<void> {
   const closesIn = await withClient(words, ({ administrator }) => administrator.drain());
-  tell(`the daemon leaves service, within ${durationText(Math.ceil(closesIn / 1_000) * 1_000)}`);
+  tell(`The server is draining and will exit within ${durationText(Math.ceil(closesIn / 1_000) * 1_000)}.`);
   await printResult(words, { closesIn });
 }

@@ -1,5 +1,5 @@
 /**
- * Connects the client of one command: finds the daemons and the access key, and closes the connection.
+ * Resolves the CLI's connection settings (servers, access key, CA) and manages each command's client.
  *
  * @module
  */
@@ -15,20 +15,18 @@ import { textFault } from "../protocol/text.ts";
 import { UsageError, type Words } from "./command.ts";
 import { process, tell } from "./output.ts";
 
-/** How a command with a single request connects by default: a person waits for the answer. */
+/** Connection defaults for one-off queries, which fail fast because a user is waiting. */
 export const ASKING = { reconnect: false, connectTimeoutMs: 2_000, visit: true } as const;
-/** Silence after which a command that tries for longer says so at a terminal, in milliseconds. */
+/** Delay before a slow connection attempt is reported on a terminal. */
 const SILENCE_MS = 1_000;
-/** The same without a terminal: cron would mail it, and a daemon that restarts is back before. */
+/** The delay without a terminal, long enough that a daemon restart does not trigger cron mail. */
 const UNATTENDED_SILENCE_MS = 10_000;
-/**
- * Time limit for closing a connection, in milliseconds: a dead network must not keep a command from ending.
- */
+/** Timeout for closing a connection, so that a network outage cannot keep the CLI from exiting. */
 const FAREWELL_MS = 1_000;
 
 /**
- * Connects with the common options, runs `body`, and closes the connection in any case. Unless it `locks`,
- * a daemon that drains will do.
+ * Connects, runs `body` and always closes the client. A draining daemon accepts the connection unless `locks`
+ * is set.
  */
 export async function withClient<T>(
   words: Words,
@@ -39,12 +37,12 @@ export async function withClient<T>(
 }
 
 /**
- * How long commands that hold a lock try to reach a daemon, in milliseconds: one that restarts may wait for
- * others to release theirs (`--drain-timeout`).
+ * Default connect timeout for locking commands. It covers a daemon restart, including the wait for holders to
+ * release their locks (`--drain-timeout`).
  */
 export const REACH_MS = 60_000;
 
-/** How a command connects, beside what its user has chosen. */
+/** Connection options chosen by the command rather than by the user. */
 export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
@@ -53,7 +51,7 @@ export type ClientOptions =
     readonly isQuiet?: boolean;
   };
 
-/** Does the same with parsed options, and further ones of the client. */
+/** Like {@link withClient}, but takes parsed server settings and explicit client options. */
 export async function withClientOf<T>(
   servers: Servers,
   options: ClientOptions,
@@ -67,13 +65,13 @@ export async function withClientOf<T>(
   }
 }
 
-/** Connects, and tells the daemon about this process. */
+/** Connects and identifies this process by user name, host and pid. */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
   { visit, isQuiet, ...options }: ClientOptions,
 ): Promise<Client> {
   const host = hostname();
-  // Others are told whom to ask.
+  // The user name shows waiters whom to contact about a lock.
   const name = process.env.USER || process.env.LOGNAME || ofUser(() => userInfo().username) || "distrilock";
   const connecting = connectWith(addresses, {
     name: textFault(name) === undefined ? name : "distrilock",
@@ -87,19 +85,19 @@ export async function connectTo(
   return await (options.reconnect ? tellIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }
 
-/** Waits until a daemon is reached, and says so if that takes long; with `isQuiet` only at a terminal. */
+/** Awaits a connection attempt and prints a notice if it is slow. `isQuiet` limits that to terminals. */
 export function tellIfSlow<T>(
   reaching: Promise<T>,
   { addresses, isQuiet }: Pick<Servers, "addresses"> & { readonly isQuiet?: boolean | undefined },
 ): Promise<T> {
   if (isQuiet && !isatty(2)) return reaching;
   const where = addresses.map(({ href }) => href).join(" or ");
-  const tellSilence = () => tell(`no daemon answers yet at ${where}, still trying`);
+  const tellSilence = () => tell(`No response yet from ${where}. Still trying.`);
   const silence = setTimeout(tellSilence, isatty(2) ? SILENCE_MS : UNATTENDED_SILENCE_MS);
   return reaching.finally(() => clearTimeout(silence));
 }
 
-/** Returns what the system knows of the user; "" when that has no entry there, as in a container. */
+/** Runs a passwd lookup. Returns "" if the user has no entry, which is common in containers. */
 function ofUser(find: () => string): string {
   try {
     return find();
@@ -108,7 +106,7 @@ function ofUser(find: () => string): string {
   }
 }
 
-/** Waits for the end of a connection or a release, with a time limit. */
+/** Waits for a close or a release, but gives up silently after a short timeout. */
 export async function inTime(farewell: PromiseLike<void>): Promise<void> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const late = new Promise<void>((resolve) => timer = setTimeout(resolve, FAREWELL_MS));
@@ -121,42 +119,42 @@ export async function inTime(farewell: PromiseLike<void>): Promise<void> {
 
 export const SERVER_DEFAULT = "distrilock://127.0.0.1:13123";
 
-/**
- * The settings that a file may have, one `NAME=value` per line. It is for shells, cron and services alike, in
- * the user's home directory or else for the whole host.
- */
+/** The variables allowed in a `client.env` settings file, which has one `NAME=value` per line. */
 const SETTINGS = ["DISTRILOCK_SERVER", "DISTRILOCK_ACCESS_KEY_FILE", "DISTRILOCK_CA_FILE"] as const;
 
 type Settings = Partial<Record<typeof SETTINGS[number], string>>;
 
-/** Longest access key, in bytes: the usual limit of an HTTP header. */
+/** Matches a common size limit for HTTP headers. */
 const ACCESS_KEY_BYTES_MAX = 4_096;
 
 /** The daemons, and how to connect to them. */
 export interface Servers {
-  /** At least one, in the order in which they are tried. */
+  /** Non-empty, in failover order. */
   readonly addresses: readonly URL[];
-  /** Reads the access key, again each time since it may have been replaced; undefined: there is none. */
+  /** Returns the access key, if any. Rereads the file on each call to support key rotation. */
   readonly accessKey: () => string | undefined;
-  /** Certificates, in PEM, of the authorities to trust; undefined: those that the runtime trusts. */
+  /** Returns the trusted CA certificates as PEM. If undefined, the runtime's CAs are used. */
   readonly ca: (() => string) | undefined;
-  /** Milliseconds; undefined: not given. */
+  /** The value of `--connect-timeout`, if specified. */
   readonly connectTimeoutMs: number | undefined;
-  /** Variables with which another command connects to the same daemons in the same way. */
+  /** Environment variables that pass these settings on to nested commands. */
   readonly environment: Settings;
 }
 
 /**
- * Reads the common options, then the environment, then the settings files, and the files that they name.
+ * Resolves connection settings from flags, the environment and the settings file, in that order of
+ * precedence.
  *
  * @throws {UsageError} for an invalid address, or a file that is missing or invalid.
  * @throws {LockError} with the code `DENIED` for a file that this user may not read.
  */
 export function readServers(words: Words): Servers {
   const connectTimeoutMs = words.duration("connect-timeout");
-  if (connectTimeoutMs === 0) throw new UsageError("Cannot use --connect-timeout 0: want more");
+  if (connectTimeoutMs === 0) {
+    throw new UsageError("Invalid --connect-timeout 0: expected a positive duration.");
+  }
   const server = words.text("server") ?? (process.env.DISTRILOCK_SERVER || undefined);
-  // An access key is used only for the servers in the same source.
+  // Ignore the settings file if a server was specified elsewhere, so that its access key is never sent there.
   const settings = server === undefined ? readSettings() : {};
   const path = (option: string, variable: keyof Settings) => {
     const path = words.text(option) ?? (process.env[variable] || settings[variable]);
@@ -191,24 +189,26 @@ function readAddresses(text: string): readonly URL[] {
 
 /** Reads the first settings file that exists. */
 function readSettings(): Settings {
-  // A service of root has no HOME.
+  // System services that run as root have no HOME.
   const home = process.env.HOME ?? ofUser(homedir);
   const paths = [`${home}/.config/distrilock/client.env`, "/etc/distrilock/client.env"];
   const path = paths.find(isThere);
   if (path === undefined) return {};
   return Object.fromEntries(
-    readText("the settings", path).split("\n").flatMap((line, index) => {
+    readText("the settings file", path).split("\n").flatMap((line, index) => {
       if (/^\s*(?:#|$)/.test(line)) return [];
       const [, name, value] = /^(\w+)=([^\s"']+)\s*$/.exec(line) ?? [];
       if (SETTINGS.some((known) => known === name)) return [[name, value]];
-      // Does not show the line itself: it could be a secret.
+      // Do not echo the line, which could contain a secret.
       const wanted = SETTINGS.map((known) => `${known}=…`).join(" or ");
-      throw new UsageError(`Cannot use ${path}, line ${index + 1}: want ${wanted}, without quotes`);
+      throw new UsageError(
+        `Invalid setting in ${path}, line ${index + 1}: expected ${wanted}, without quotes.`,
+      );
     }),
   );
 }
 
-/** Whether a file exists; on Deno, false also when the program may not read it. */
+/** Whether a file exists. Also false if Deno's permissions deny reading it. */
 function isThere(path: string): boolean {
   try {
     return existsSync(path);
@@ -219,8 +219,8 @@ function isThere(path: string): boolean {
 }
 
 /**
- * Reads a file, and returns a function that reads it again, since it may have been replaced. A pipe, as of
- * the shell's `<(…)`, can be read only once. What was read last also stands in for a file that is gone.
+ * Reads a file now and returns a function that rereads it, to support rotation. The function returns the
+ * previous content if the file was deleted or is a pipe, such as `<(…)`, which can be read only once.
  */
 function reader(read: (path: string) => string, path: string): () => string {
   let last = read(path);
@@ -232,29 +232,29 @@ function readText(what: string, path: string): string {
     return readFileSync(path, "utf8");
   } catch (error) {
     const { code, message } = error as NodeJS.ErrnoException;
-    const told = `Cannot read ${what} ${path}: ${code ?? message}`;
+    const told = `Cannot read ${what} ${path}: ${code ?? message}.`;
     if (code !== "EACCES") throw new UsageError(told, { cause: error });
-    const remedy = "Name one of your own in ~/.config/distrilock/client.env";
-    throw new LockError({ code: "DENIED", message: `${told}. ${remedy}`, cause: error });
+    const remedy = "Configure a file that you can read in ~/.config/distrilock/client.env.";
+    throw new LockError({ code: "DENIED", message: `${told} ${remedy}`, cause: error });
   }
 }
 
 function readCertificates(path: string): string {
   const text = readText("the CA file", path);
   if (/-----BEGIN [A-Z0-9 ]*CERTIFICATE-----/.test(text)) return text;
-  throw new UsageError(`Cannot use the CA file ${path}: it has no certificate, want one in PEM`);
+  throw new UsageError(`Invalid CA file ${path}: no PEM certificate found.`);
 }
 
 function readAccessKey(path: string): string {
   const accessKey = readText("the access key", path).trim();
-  // Never shows the text itself: even an invalid key is a secret.
+  // Never echo the content: even an invalid key may be a secret.
   const fault = accessKey === ""
-    ? "it is empty"
+    ? "the file is empty"
     : /\s/.test(accessKey)
-    ? "want one access key in it"
+    ? "expected a single key without whitespace"
     : accessKey.length > ACCESS_KEY_BYTES_MAX
-    ? `want at most ${ACCESS_KEY_BYTES_MAX} bytes`
+    ? `expected at most ${ACCESS_KEY_BYTES_MAX} bytes`
     : undefined;
-  if (fault !== undefined) throw new UsageError(`Cannot use the access key ${path}: ${fault}`);
+  if (fault !== undefined) throw new UsageError(`Invalid access key file ${path}: ${fault}.`);
   return accessKey;
 }

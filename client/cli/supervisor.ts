@@ -1,17 +1,17 @@
 /**
- * Ends a command when its lock ends: before another client can get the lock, if the end is known in advance,
- * else at once.
+ * Terminates a command that loses its lock. When the lease is running out, the command is killed before
+ * another client can acquire the lock. After an unexpected loss, termination starts immediately.
  *
  * ```text
- * WATCHING → ENDING  [#giveUp]  the lock is lost, or will be soon: the family gets TERM
- * WATCHING → OVER    [stop]     the command ended by itself
- * ENDING   → KILLING [#kill]    it did not end in time
- * ENDING   → OVER    [#look]    all of its processes have ended
- * KILLING  → OVER    [#look]    the same, or they cannot be killed
+ * WATCHING → ENDING  [#terminate]  lock lost or about to expire: SIGTERM to the process tree
+ * WATCHING → OVER    [stop]        the command exited on its own
+ * ENDING   → KILLING [#kill]       cleanup timed out: SIGKILL
+ * ENDING   → OVER    [#poll]       all processes exited
+ * KILLING  → OVER    [#poll]       all processes exited, or cannot be killed
  * ```
  *
- * The {@link Supervisor} does so in this process. The {@link Watchdog} is a small separate process, in case
- * this one is killed, or is suspended while its lock expires.
+ * The {@link Supervisor} runs inside the CLI. The {@link Watchdog} is a separate shell process that takes
+ * over if the CLI is killed or suspended.
  *
  * Sources: proc_uptime(5), proc_pid_stat(5).
  *
@@ -26,25 +26,19 @@ import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
 import { tell } from "./output.ts";
 
-/** Shortest and longest time until the next check of the lock, in milliseconds. */
+/** Bounds on the interval between lock checks. */
 const CHECK_MS_MIN = 20;
 const CHECK_MS_MAX = 60_000;
-/** Time until the next check of a family that is ending, in milliseconds. */
+/** Poll interval while waiting for the process tree to exit. */
 const LOOK_MS = 20;
-/**
- * Time limit for killing, in milliseconds. A process that waits for a device cannot be killed, nor can
- * another user's.
- */
+/** How long to retry SIGKILL. Processes in uninterruptible sleep or owned by another user survive it. */
 const KILL_PATIENCE_MS = 5_000;
-/**
- * Share of the reserve for killing by which the watchdog acts later than this process: it is needed only when
- * this process does not act.
- */
+/** The watchdog is a fallback, so it fires after the supervisor by this fraction of the SIGKILL reserve. */
 const WATCHDOG_SHARE = 1 / 2;
 
-/** How much later than the lock the command may have begun, in milliseconds. */
+/** Allowance for the delay between the grant and the start of the command. */
 const HELD_SLACK_MS = 1_000;
-/** What a short wait leaves of `maxHoldMs` at least. */
+/** The minimum fraction of `maxHoldMs` that remains after a short wait for the lock. */
 const HELD_SHARE = 0.99;
 
 export interface SupervisorOptions
@@ -53,30 +47,30 @@ export interface SupervisorOptions
   readonly child: Pick<Child, "family" | "signalFamily">;
   readonly watchdog: Pick<Watchdog, "feed" | "expire">;
   readonly clock: Clock;
-  /** Prints a message for people. */
+  /** Prints a diagnostic. */
   readonly tell: (text: string) => void;
 }
 
-/** Watches one lock and one command. */
+/** Monitors a lock and terminates the command's process tree before the lease expires. */
 export class Supervisor {
   readonly #options: SupervisorOptions;
   #resolveOver!: () => void;
   readonly #onLoss = () => this.check();
   #stage: "watching" | "ending" | "killing" | "over" = "watching";
-  /** Whether the command had to be ended. */
+  /** Whether the supervisor has started terminating the command. */
   hasGivenUp = false;
-  /** Why no daemon continues the session, if one has answered that. */
+  /** The error message with which a daemon last rejected a reconnect. */
   refusal: string | undefined;
   #mustEndMs = Infinity;
-  /** About when the lock takes `maxHoldMs` for over. */
+  /** The approximate time at which the maximum hold expires. */
   readonly #heldUntilMs: number;
-  /** The end of the guaranteed time, by the last check. A lock that is lost before the first has none. */
+  /** The lease deadline as of the last check. `-Infinity` if the lock was lost before the first check. */
   #certainUntilMs = -Infinity;
   #killsUntilMs = Infinity;
   #disarm = () => {};
   #disarmKill = () => {};
 
-  /** Resolves when all processes of a command that had to be ended are gone. */
+  /** Resolves when termination of the process tree is complete. Stays pending after a normal exit. */
   readonly over: Promise<void> = new Promise((resolve) => this.#resolveOver = resolve);
 
   constructor(options: SupervisorOptions) {
@@ -86,19 +80,19 @@ export class Supervisor {
     this.check();
   }
 
-  /** Records that the lock will end in `ms` milliseconds, even if its own clock says otherwise. */
+  /** Sets a deadline `ms` from now, when a draining daemon will drop the lock regardless of its lease. */
   endsIn(ms: number): void {
     this.#mustEndMs = Math.min(this.#mustEndMs, this.#options.clock.now() + ms);
     this.check();
   }
 
-  /** Takes {@link endsIn} back: the lock goes on at another daemon. */
+  /** Cancels {@link endsIn} after the session has resumed on another daemon. */
   goesOn(): void {
     this.#mustEndMs = Infinity;
     this.check();
   }
 
-  /** Checks the lock, and ends the command when it is time. */
+  /** Terminates the command if the lock is lost or about to expire. Otherwise schedules the next check. */
   check(): void {
     if (this.#stage !== "watching") return;
     this.#disarm();
@@ -111,44 +105,43 @@ export class Supervisor {
     if (leftMs === Infinity) return;
     watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_SHARE);
     const nextMs = Math.min(leftMs, Math.max(leftMs / 2, CHECK_MS_MIN), CHECK_MS_MAX);
-    // A stall since `nowMs` has made the watchdog late.
+    // If the CLI stalled after reading `nowMs`, the watchdog's deadline is too late. Recheck immediately.
     this.#disarm = clock.after(clock.now() > nowMs + CHECK_MS_MIN ? 0 : nextMs, () => this.check());
   }
 
-  /**
-   * Stops the supervision: the command has ended. If it had to be ended, the rest of its family is still
-   * killed.
-   */
+  /** Stops monitoring after the command exits. A termination in progress still kills remaining processes. */
   stop(): void {
     if (this.#stage === "watching") this.#finish();
   }
 
   #endingText(): string {
-    if (this.#certainUntilMs === this.#mustEndMs) return "Cannot keep the lock: its daemon leaves service";
-    // An end that comes sooner is that of the time for which the daemon was heard.
+    if (this.#certainUntilMs === this.#mustEndMs) {
+      return "The lock is about to expire: the server is shutting down.";
+    }
+    // A deadline well before the maximum hold means that the lease was not renewed.
     const isHeldOut = this.#certainUntilMs >= this.#heldUntilMs - HELD_SLACK_MS;
     return isHeldOut
-      ? "Cannot keep the lock: the time of --max-hold is nearly over"
-      : `Cannot be sure of the lock any longer: ${this.refusal ?? "nothing is heard of the daemon"}`;
+      ? "The lock is about to expire: --max-hold is almost reached."
+      : `The lock could not be renewed. ${this.refusal ?? "The server is not responding."}`;
   }
 
   #giveUp(why: string): void {
-    // To ask the lock may be what tells of its loss.
+    // Reading the lock's state in `check` can fire its abort event and re-enter this method.
     if (this.#stage !== "watching") return;
     const { clock, leadMs, tell, watchdog } = this.#options;
     const reserveMs = leadMs - this.#options.killAfterMs;
-    // A late check has less time left: the end of the lock does not move.
+    // The lease deadline is fixed, so a late check shortens the cleanup time.
     const leftMs = this.#certainUntilMs - reserveMs - clock.now();
     const killAfterMs = Math.max(0, Math.min(this.#options.killAfterMs, leftMs));
     this.#stage = "ending";
     this.hasGivenUp = true;
-    tell(`${why}, ending the command`);
+    tell(`${why} Terminating the command.`);
     const isOursToAsk = watchdog.expire(killAfterMs + reserveMs * WATCHDOG_SHARE);
     if (killAfterMs === 0) return this.#kill();
     void isOursToAsk.then((isOurs) => {
       if (this.#stage !== "ending") return;
       if (isOurs) this.#ask();
-      // Not before TERM: the command would lose the time of this search.
+      // Poll only after SIGTERM, so that the process scan does not use up the command's cleanup time.
       this.#look();
     });
     this.#disarmKill = clock.after(killAfterMs, () => this.#kill());
@@ -175,7 +168,9 @@ export class Supervisor {
       this.#disarm = clock.after(LOOK_MS, () => this.#look());
       return;
     }
-    if (family.length > 0) tell(`Cannot end ${family.join(" ")}: they do not go, without a lock from now on`);
+    if (family.length > 0) {
+      tell(`Cannot kill processes ${family.join(" ")}. They are now running without the lock.`);
+    }
     this.#finish();
     this.#resolveOver();
   }
@@ -188,38 +183,39 @@ export class Supervisor {
   }
 }
 
-/** How often the watchdog tries to kill processes that do not end, ten times a second. */
+/** How many times the watchdog retries SIGKILL, at 100 ms intervals. */
 const KILLS_MAX = 20;
 /**
- * For how long before KILL is due the watchdog does not search for the family: milliseconds, a multiple of
- * ten. This is long enough for a search on a busy machine, and too short for the system to reuse a process
- * id.
+ * The watchdog stops scanning processes this long before SIGKILL is due. That is long enough for a scan to
+ * finish on a busy host, but too short for pid reuse. Must be a multiple of 10.
  */
 const LAST_LOOK_MS = 1_000;
 
 /**
- * The program of the watchdog, for a POSIX shell with `timeout` and `grep -z`, as GNU and BusyBox have them.
- * Its arguments are the mark of the family, and how long the family may go on after TERM. It reads lines:
+ * The watchdog script. Requires a POSIX shell, `timeout` and `grep -z` (GNU or BusyBox). Its arguments are
+ * the process tree's marker variable and the delay between SIGTERM and SIGKILL. The CLI sends it these lines:
  *
- * - `group N`: the command leads this group and session; `command N`: it is this process, and leads neither
- * - `LIMIT KILL`: the family is ended when no other line comes within LIMIT seconds, and killed at KILL
- * - `ask`: this process wants to send TERM to the family
- * - `done`: the end; if the input ends without it, this process was killed
+ * - `group N`: the command leads process group and session N.
+ * - `command N`: the command has pid N and shares the CLI's group.
+ * - `LIMIT KILL`: terminate the tree unless another line arrives within LIMIT seconds, and kill it at time
+ *   KILL.
+ * - `ask`: the CLI requests permission to send SIGTERM.
+ * - `done`: exit. EOF without this line means that the CLI was killed.
  *
- * Both processes may decide at the same time to end the family, and many programs take a second TERM as an
- * order to quit without cleaning up. So the shell alone decides who sends it: it answers `ask` with `yours`,
- * or has said `mine` before.
+ * The CLI and the watchdog may both decide to terminate the command, and many programs skip cleanup on a
+ * second SIGTERM. The watchdog therefore arbitrates: it replies `yours` to `ask`, unless it has already
+ * printed `mine`.
  *
- * Times are hundredths of a second. KILL is a point in time, counted from the start of the machine. On a busy
- * machine each step before it (reading a line, starting a program, finding the family) takes tens of
- * milliseconds, which would add up. At that time the family is stopped without starting any program, and
- * killed after one more search.
+ * Times other than LIMIT are in centiseconds. KILL is an absolute uptime, because on a busy host every read,
+ * fork and scan takes tens of milliseconds and relative delays would drift. At that time the watchdog sends
+ * SIGSTOP without forking, scans once more, and sends SIGKILL.
  *
- * `look` finds the same family as {@link Child} does, and like it before any parent is ended. `seenPID` is
- * the last round in which that process belonged to it. With a signal, the marked processes get that at once.
+ * `look` scans for the same process tree as {@link Child}, and likewise must run before any parent is killed.
+ * `seenPID` holds the last scan that found PID in the tree. Given a signal, `look` sends it to each marked
+ * process immediately.
  *
- * `next` ends with 0 for a line, 1 for the end of the input, and 124 or 137 when none came in time. Its
- * `timeout` sends KILL, since the shell below ignores the rest. It does not inherit that through `timeout`.
+ * `next` returns 0 for a line, 1 for EOF, and 124 or 137 on timeout. Its inner shell must repeat the traps,
+ * which `timeout` resets, so `timeout` has to use SIGKILL.
  */
 const SCRIPT = `
 trap '' HUP INT QUIT TERM TSTP USR1 USR2 PIPE
@@ -239,7 +235,7 @@ look() {
     : $((seen$pid = round))
     if [ -n "$1" ]; then kill -s "$1" "$pid"; fi
   done
-  # "/proc/PID/stat:) STATE PARENT GROUP SESSION" for each process; for a zombie only if it has more threads.
+  # Prints "/proc/PID/stat:) STATE PARENT GROUP SESSION" per process, skipping zombies without live threads.
   rows=$(grep -soE '[)] ([A-Wt]( [0-9]+){3}|Z( -?[0-9]+){16} ([2-9]|1[0-9]))' /proc/[0-9]*/stat)
   if [ -z "$rows" ]; then return; fi
   : $((seen$group = round))
@@ -251,7 +247,7 @@ look() {
       set -- $row
       if [ $((seen$3 < round && (seen$3 == last || seen$6 >= last || seen$8 >= last))) = 0 ]; then continue; fi
       grew=$((seen$3 = round))
-      # What is in the group is hit with it, and not once more.
+      # Group members are signalled through the group. Listing them would signal them twice.
       if [ "$7" != "$group" ]; then family="$family $3"; fi
     done
   done
@@ -271,7 +267,7 @@ finish() {
     look
     if [ -z "$asked" ]; then echo mine 2>/dev/null; hit TERM; hit CONT; fi
     while clock; left=$((killat - now)); [ "$left" -gt 0 ] && hit 0; do
-      # In the last moments no program is started: it might take longer than that.
+      # Busy-wait near the deadline, because forking sleep could overshoot it.
       if [ "$left" -gt 20 ]; then sleep 0.1; fi
       if [ "$left" -gt ${LAST_LOOK_MS / 10} ]; then look; fi
     done
@@ -282,25 +278,25 @@ finish() {
   hit KILL
   look
   while [ "$kills" -gt 0 ] && hit KILL; do kills=$((kills - 1)); sleep 0.1; look; done
-  # The release waits for this shell, which must not wait for the reader of the message.
+  # Print in the background: the release waits for this shell, and stderr may be blocked.
   exec >&2
-  if [ "$ended" = yes ] && [ -z "$asked" ]; then echo "distrilock: $1, the command was ended" & fi
+  if [ "$ended" = yes ] && [ -z "$asked" ]; then echo "distrilock: $1, so the command was terminated." & fi
   exit
 }
 while :; do
   next
   case $? in
     0) ;;
-    1) finish 'the process that kept the lock is gone' ;;
+    1) finish 'The process holding the lock died' ;;
     124 | 137)
-      # After an "ask" it keeps track of the family: the id of one that has ended may be used again.
+      # Keep scanning during cleanup, because the pid of an exited process can be reused.
       clock
       if [ -n "$asked" ] && [ $((killat - now)) -gt ${2 * LAST_LOOK_MS / 10} ]; then look; continue; fi
-      finish 'the process that keeps the lock stood still'
+      finish 'The process holding the lock stalled'
       ;;
-    # A signal for all processes of a unit came before the trap.
+    # A signal sent to the whole unit hit the inner shell before it set its traps.
     129 | 130 | 131 | 143) continue ;;
-    # There is no such program here: what is left is to wait for the end of the input.
+    # timeout(1) is unavailable, so only EOF can be detected.
     *) limit=; timed=no; continue ;;
   esac
   case $line in
@@ -317,37 +313,35 @@ while :; do
 done
 `;
 
-/** A separate process that watches this one, and ends the command when this process cannot. */
+/** A separate process that terminates the command if the CLI dies or stalls. */
 export class Watchdog {
   readonly #process: ChildProcess;
   readonly #ended: Promise<void>;
   readonly #armed: Promise<void>;
-  /** Whether this process sends TERM to the family, and not the watchdog. */
+  /** Resolves to true if the CLI should send SIGTERM, or false if the watchdog sent it. */
   readonly #isOursToAsk: Promise<boolean>;
   readonly #killAfterMs: number;
-  /** Whether it has ended the command, since this process stood still. */
+  /** Whether the watchdog terminated the command because the CLI stalled. */
   hasActed = false;
   #isOver = false;
   #isExpired = false;
 
   /**
-   * Starts the watchdog. If that fails, a message says so, and the command runs without one.
+   * Starts the watchdog. On failure, prints a warning and lets the command run without one.
    *
-   * @param options.mark A variable as `NAME=value` with which all of the family started, and no other
-   * process.
-   * @param options.killAfterMs How long the family may go on after it was asked to end, in milliseconds; 0:
-   *   it is not asked.
+   * @param options.mark The `NAME=value` environment entry that identifies the command's process tree.
+   * @param options.killAfterMs Delay between SIGTERM and SIGKILL. 0 skips SIGTERM.
    */
   constructor({ mark, killAfterMs }: { readonly mark: string; readonly killAfterMs: number }) {
     this.#killAfterMs = killAfterMs;
     const graceTime = String(Math.floor(killAfterMs / 10));
     this.#process = spawn("/bin/sh", ["-c", 'eval "$GUARD"', "distrilock-guard", mark, graceTime], {
-      // A separate directory and environment: the watchdog keeps no file system busy, and does not have the
-      // mark.
+      // Run in / with a clean environment, so that the watchdog neither blocks an unmount nor inherits a
+      // marker.
       cwd: "/",
       env: { PATH: toolPath(), GUARD: SCRIPT },
       stdio: ["pipe", "pipe", "inherit"],
-      // In a separate session the watchdog does not receive the signals of this process.
+      // A separate session shields the watchdog from signals sent to the CLI's process group.
       detached: true,
     });
     this.#process.unref();
@@ -357,7 +351,7 @@ export class Watchdog {
         resolve();
       };
       this.#process.once("error", (error: NodeJS.ErrnoException) => end(error.code ?? error.message));
-      this.#process.once("exit", () => end("it ended"));
+      this.#process.once("exit", () => end("unexpected exit"));
     });
     this.#armed = new Promise((resolve) => this.#process.stdout?.on("data", () => resolve()));
     this.#isOursToAsk = new Promise((resolve) => {
@@ -368,32 +362,29 @@ export class Watchdog {
       });
       void this.#ended.then(() => resolve(true));
     });
-    // Ignores errors of writing after its end, which its exit reports.
+    // Writes fail once the watchdog has exited, which the exit handler already reports.
     this.#process.stdin?.on("error", () => {});
   }
 
-  /** Tells the watchdog of the command, which may not keep the mark. */
+  /** Registers the command's pid, in case the command clears the marker from its environment. */
   watch({ pid, session }: Child): void {
     if (pid !== undefined) this.#say(`${pid === session ? "group" : "command"} ${pid}`);
   }
 
-  /** Calls {@link feed}. Resolves when the watchdog has received it, or cannot. */
+  /** Calls {@link feed} and waits until the watchdog acknowledges or exits. */
   async arm(ms: number): Promise<void> {
     this.feed(ms);
     await Promise.race([this.#armed, this.#ended]);
   }
 
-  /**
-   * Sets the time limit again: TERM is sent in `ms` milliseconds, and KILL `killAfterMs` later, unless this
-   * is called before.
-   */
+  /** Resets the timer: SIGTERM in `ms` and SIGKILL `killAfterMs` later, unless fed again first. */
   feed(ms: number): void {
     this.#endAfter(ms, ms + this.#killAfterMs);
   }
 
   /**
-   * Sets KILL to `ms` milliseconds from now: the family has to end. Resolves to whether this process is to
-   * send TERM: false when the watchdog has done so.
+   * Schedules SIGKILL in `ms`. Resolves to true if the caller should send SIGTERM, or false if the watchdog
+   * already has.
    */
   expire(ms: number): Promise<boolean> {
     this.#isExpired = true;
@@ -402,7 +393,7 @@ export class Watchdog {
     return this.#isOursToAsk;
   }
 
-  /** Stops the watchdog without ending the family. Resolves when it has ended. */
+  /** Tells the watchdog to exit without signalling the command, and waits until it has exited. */
   async stop(): Promise<void> {
     if (this.#isOver) return;
     this.#say("done");
@@ -415,7 +406,7 @@ export class Watchdog {
   #endAfter(limitMs: number, killMs: number): void {
     const uptime = uptimeMs();
     const killAt = uptime === undefined ? "" : Math.floor((uptime + killMs) / 10);
-    // A limit of 0 would mean none.
+    // timeout(1) treats 0 as no timeout.
     this.#say(`${(Math.max(1, limitMs) / 1_000).toFixed(3)} ${killAt}`);
   }
 
@@ -423,23 +414,22 @@ export class Watchdog {
     const { pid, stdin } = this.#process;
     if (this.#isOver || pid === undefined) return;
     stdin?.write(line + "\n");
-    // If somebody has stopped it, it guards nothing, and its answer or its end would be awaited for ever.
+    // A suspended watchdog would neither protect the command nor respond, so always continue it.
     send(-pid, "SIGCONT");
   }
 
   #fail(why: string): void {
     if (this.#isOver) return;
     this.#isOver = true;
-    // An expired watchdog ends when its work is done: that is no failure.
+    // After `expire`, the watchdog is expected to exit.
     if (this.#isExpired) return;
-    tell(`Cannot guard the command: ${why}; it goes on without its lock when this process is killed`);
+    tell(
+      `The watchdog failed (${why}). If distrilock is killed, the command will keep running without the lock.`,
+    );
   }
 }
 
-/**
- * Returns the milliseconds since the start of the machine, in steps of ten; undefined if the system does not
- * show them.
- */
+/** Returns the system uptime with 10 ms resolution, or undefined without `/proc`. */
 function uptimeMs(): number | undefined {
   try {
     return parseFloat(readFileSync("/proc/uptime", "latin1")) * 1_000;

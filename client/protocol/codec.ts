@@ -1,10 +1,10 @@
 /**
- * Encodes and decodes the messages of the native protocol, one per frame (`docs/internals/protocol.md` sections 2 to
- * 4), by the tables in `operations.ts`: first requests, then answers and pushes. The check for each word of
- * the tables is here: in `CHECKS` for requests, in `SHAPES` for answers.
+ * Encodes, decodes and validates native protocol messages (`docs/internals/protocol.md`), driven by the
+ * schemas in `operations.ts`. Each field type has a validator: in `VALIDATORS` for requests, and in `SHAPES`
+ * for responses and pushes.
  *
- * Nothing here throws because of what a peer sent: an invalid request gives a fault to answer, an invalid
- * answer undefined.
+ * Invalid input from a peer never throws. An invalid request decodes to a fault that the server sends back,
+ * and an invalid response decodes to undefined.
  *
  * @module
  */
@@ -48,8 +48,8 @@ import { isAccessKeyText, textFault } from "./text.ts";
 import { PROTOCOL_VERSION } from "./version.ts";
 
 /**
- * Decodes one frame as a request ([P-5], [P-8], [P-9]), with its defaults filled in. A fault has the
- * request's id if that could be read.
+ * Decodes a request frame and applies defaults ([P-5], [P-8], [P-9]). Returns a fault if the request is
+ * invalid.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
@@ -59,17 +59,17 @@ import { PROTOCOL_VERSION } from "./version.ts";
  *   fault: true,
  *   id: 3,
  *   code: "UNSUPPORTED",
- *   message: 'Cannot do "dance": no such operation',
+ *   message: 'Unknown operation "dance".',
  * });
  * ```
  */
 export function decodeRequest(text: string): CheckedRequest | RequestFault {
   const fields = parseObject(text);
-  if (fields === undefined) return badRequest(null, "Cannot read the frame: it is not a JSON object");
+  if (fields === undefined) return badRequest(null, "Invalid frame: expected a JSON object.");
   return checkRequest(fields);
 }
 
-/** Parses a JSON object; returns undefined for any other text. */
+/** Parses a JSON object. Returns undefined for invalid JSON and for other JSON values. */
 export function parseObject(text: string): Fields | undefined {
   let value: unknown;
   try {
@@ -82,11 +82,10 @@ export function parseObject(text: string): Fields | undefined {
 }
 
 /**
- * Checks the fields of a request, and fills in its defaults. The object itself becomes the request, so pass
- * one that is not shared. A field that is undefined counts as absent.
+ * Validates a request and applies defaults. Mutates `fields`, so do not pass a shared object. Undefined
+ * fields count as absent.
  *
- * The server checks what it received, the client what its program requested: it sends nothing that would be
- * refused.
+ * The client runs the same validation as the server, so it never sends a malformed request.
  *
  * ```ts
  * import { equal, ok } from "node:assert/strict";
@@ -99,13 +98,13 @@ export function parseObject(text: string): Fields | undefined {
 export function checkRequest(fields: Fields): CheckedRequest | RequestFault {
   const { id, op } = fields;
   if (!isWithin(id, 1, REQUEST_ID_MAX)) {
-    const message = `Cannot read field id: ${shown(id)} is not an integer from 1 to ${REQUEST_ID_MAX}`;
+    const message = `Invalid field "id": ${shown(id)} is not an integer from 1 to ${REQUEST_ID_MAX}.`;
     return badRequest(null, message);
   }
-  if (typeof op !== "string") return badRequest(id, `Cannot read field op: ${shown(op)} is not a text`);
+  if (typeof op !== "string") return badRequest(id, `Invalid field "op": ${shown(op)} is not a string.`);
   const reader = READERS.get(op);
   if (reader === undefined) {
-    return { fault: true, id, code: "UNSUPPORTED", message: `Cannot do ${shown(op)}: no such operation` };
+    return { fault: true, id, code: "UNSUPPORTED", message: `Unknown operation ${shown(op)}.` };
   }
   try {
     return readRequest(reader, fields as Draft) as CheckedRequest;
@@ -115,13 +114,13 @@ export function checkRequest(fields: Fields): CheckedRequest | RequestFault {
   }
 }
 
-/** Why a request is invalid. Tell it from a {@link CheckedRequest} by `"fault" in result`. */
+/** A validation failure. Use `"fault" in result` to distinguish it from a {@link CheckedRequest}. */
 export interface RequestFault {
   readonly fault: true;
-  /** The id to answer to: null when it could not be read. */
+  /** The request id, or null if it could not be parsed. */
   readonly id: number | null;
   readonly code: ErrorCode;
-  /** For people; names the invalid field. */
+  /** Human-readable message that names the invalid field. */
   readonly message: string;
 }
 
@@ -129,17 +128,17 @@ function badRequest(id: number | null, message: string): RequestFault {
   return { fault: true, id, code: "BAD_REQUEST", message };
 }
 
-/** The fields of a JSON object that is not checked yet. */
+/** A JSON object that has not been validated. */
 export type Fields = { readonly [name: string]: unknown };
 
-/** Encodes a checked request as one frame, without further checks. */
+/** Encodes an already validated request as one frame. */
 export function encodeRequest(request: CheckedRequest): string {
   if (request.op !== "acquire" || request.names.length > 1) return JSON.stringify(request);
   const { id, op, names: [name], ...rest } = request;
   return JSON.stringify({ id, op, name, ...rest });
 }
 
-/** How the fields of a request, or of an object within it, are read. */
+/** The compiled schema of a request or of a nested object. */
 interface Reader {
   readonly op: string;
   readonly checks: ReadonlyMap<string, { readonly check: Check; readonly isRequired: boolean }>;
@@ -156,21 +155,22 @@ function readerOf(op: string, fields: Words, defaults: Fields = {}): Reader {
   return { op, checks: new Map(checks), requiredCount, defaults };
 }
 
-/** Fields that are checked and completed in place. */
+/** An object that is being validated and normalized in place. */
 type Draft = Record<string, unknown>;
 
-/** Checks a request, with the rules between its fields. */
+/** Validates a request, including constraints that span several fields. */
 function readRequest(reader: Reader, fields: Draft): object {
   switch (reader.op) {
     case "acquire":
       return readAcquire(reader, fields);
     case "hello": {
       const { id, op, version, client, grace, resume } = fields;
-      // The fields of another version are not checked: its hello is refused as a whole [P-10].
+      // Another protocol version may have different fields. Skip them, since the hello is rejected anyway
+      // [P-10].
       if (isVersion(version) && version !== PROTOCOL_VERSION) return { id, op, version };
       if (resume !== undefined && (client !== undefined || grace !== undefined)) {
         const field = client === undefined ? "grace" : "client";
-        throw new FieldFault(field, "a session that is resumed keeps its own");
+        throw new FieldFault(field, "cannot be changed when resuming a session");
       }
       return readFields(reader, fields);
     }
@@ -185,7 +185,7 @@ function readRequest(reader: Reader, fields: Draft): object {
   }
 }
 
-/** Checks the fields of a request, or of an object within it, whose name is then `path`. */
+/** Validates each field. For a nested object, `path` is the prefix of field names in error messages. */
 function readFields({ op, checks, requiredCount }: Reader, fields: Draft, path = ""): Draft {
   let missing = requiredCount;
   for (const name in fields) {
@@ -205,26 +205,30 @@ function readFields({ op, checks, requiredCount }: Reader, fields: Draft, path =
   return fields;
 }
 
-/** Checks an acquire, and sets all its fields, so that all have one shape: the engine then runs faster. */
+/**
+ * Validates an acquire. The result always has every property, which keeps V8's property access monomorphic.
+ */
 function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acquire">, "name">> {
   if (fields.name !== undefined && fields.names !== undefined) {
-    throw new FieldFault("names", "there is a name too, and only one of both may be");
+    throw new FieldFault("names", 'cannot be combined with "name"');
   }
   const read = readFields(reader, fields) as unknown as Checked<"acquire">;
   const { id, op, name, tree, any, slots, take, wait, owner, reason, labels } = read;
   const { ttl, maxHold, atLeast, every, overdue } = read;
   const { names = [name ?? readName(name, "name")], mode = OPERATIONS.acquire.defaults.mode } = read;
   if (atLeast !== undefined && atLeast > Math.min(ttl ?? Infinity, maxHold ?? Infinity)) {
-    throw new FieldFault("atLeast", "the lock would end before, by its ttl or maxHold");
+    throw new FieldFault("atLeast", 'must not exceed "ttl" or "maxHold"');
   }
   const isPlain = names.length === 1 && mode === "EX" && !tree;
   if (every !== undefined && (!isPlain || slots !== undefined)) {
-    throw new FieldFault("every", "it is for a lock of one name in EX");
+    throw new FieldFault("every", 'requires a single name in mode EX, without "tree" or "slots"');
   }
   if (overdue !== undefined && every === undefined) {
-    throw new FieldFault("overdue", "it is for work with every");
+    throw new FieldFault("overdue", 'requires "every"');
   }
-  if (slots !== undefined && !isPlain) throw new FieldFault("slots", "they are for a lock of one name in EX");
+  if (slots !== undefined && !isPlain) {
+    throw new FieldFault("slots", 'requires a single name in mode EX, without "tree"');
+  }
   if (take !== undefined) checkCount("take", take, slots ?? 0, "slots");
   if (any !== undefined) checkCount("any", any, tree || slots !== undefined ? 0 : names.length, "names");
   return {
@@ -249,26 +253,28 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
   };
 }
 
-/** Checks how many of `most` things a request wants. */
+/** Validates `take` or `any` against the number of slots or names available. */
 function checkCount(field: string, count: number, most: number, things: string): void {
-  if (most === 0) throw new FieldFault(field, `it is for a lock with ${things} to choose from`);
-  if (count > most) throw new FieldFault(field, `${count} are more than its ${most} ${things}`);
+  if (most === 0) throw new FieldFault(field, `requires a lock with ${things} to choose from`);
+  if (count > most) throw new FieldFault(field, `${count} exceeds the number of ${things} (${most})`);
   if (count > NAMES_PER_REQUEST_MAX) {
-    throw new FieldFault(field, `${count} are more than ${NAMES_PER_REQUEST_MAX}`);
+    throw new FieldFault(field, `${count} exceeds the maximum of ${NAMES_PER_REQUEST_MAX}`);
   }
 }
 
-/** A field is invalid. Thrown, so that valid requests need no checks of intermediate results. */
+/**
+ * An invalid field. Thrown rather than returned, so the success path has no intermediate results to check.
+ */
 class FieldFault extends Error {
   constructor(field: string, state: string) {
-    super(`Cannot read field ${field}: ${state}`);
+    super(`Invalid field "${field}": ${state}.`);
   }
 }
 
-/** Returns a value as the request has it, or throws a {@link FieldFault}. Undefined is refused. */
+/** Returns the normalized value, or throws a {@link FieldFault}. Undefined is always invalid. */
 type Check<T = unknown> = (value: unknown, field: string, op: string) => T;
 
-/** The checks of {@link OPERATIONS}. */
+/** Validators for the request field types in {@link OPERATIONS}. */
 const CHECKS = {
   id: integer(1, REQUEST_ID_MAX),
   version(value, field) {
@@ -277,9 +283,9 @@ const CHECKS = {
   },
   accessKey(value, field) {
     if (typeof value === "string" && isAccessKeyText(value)) return value;
-    // The value is never shown: messages end up in logs.
-    const wanted = `1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters without a space`;
-    throw new FieldFault(field, `it is not a text of ${wanted}`);
+    // Never include the key in the message, because messages end up in logs.
+    const wanted = `1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters without spaces`;
+    throw new FieldFault(field, `expected ${wanted}`);
   },
   profile: (value, field) => readObject<ClientProfile>(PROFILE, value, field),
   pid: integer(1, Number.MAX_SAFE_INTEGER),
@@ -288,23 +294,23 @@ const CHECKS = {
   session: text(SESSION_WORD_BYTES_MAX),
   secret(value, field) {
     if (typeof value === "string" && value.length <= SESSION_WORD_BYTES_MAX) return value;
-    // The value is never shown, like an access key.
-    throw new FieldFault(field, `it is not a text of at most ${SESSION_WORD_BYTES_MAX} bytes`);
+    // Never include the secret in the message, because messages end up in logs.
+    throw new FieldFault(field, `expected a string of at most ${SESSION_WORD_BYTES_MAX} bytes`);
   },
   name: readName,
   names(value, field) {
     if (!Array.isArray(value)) throw new FieldFault(field, `${shown(value)} is not an array`);
     if (value.length < 1 || value.length > NAMES_PER_REQUEST_MAX) {
-      throw new FieldFault(field, `${value.length} are not from 1 to ${NAMES_PER_REQUEST_MAX}`);
+      throw new FieldFault(field, `expected 1 to ${NAMES_PER_REQUEST_MAX} names, got ${value.length}`);
     }
     const names = value.map((one) => readName(one, field));
-    if (new Set(names).size < names.length) throw new FieldFault(field, "one of them is there twice");
+    if (new Set(names).size < names.length) throw new FieldFault(field, "contains a duplicate name");
     return names;
   },
   prefix(value, field) {
-    const fault = typeof value === "string" ? lockPrefixFault(value) : "it is not a text";
+    const fault = typeof value === "string" ? lockPrefixFault(value) : "it is not a string";
     if (fault === undefined) return value as string;
-    throw new FieldFault(field, `${shown(value)} begins no lock name, ${fault}`);
+    throw new FieldFault(field, `${shown(value)} is not a valid name prefix: ${fault}`);
   },
   limit: integer(1, LIST_NAMES_MAX),
   slots: integer(1, SLOTS_MAX),
@@ -312,24 +318,27 @@ const CHECKS = {
   mode(value, field) {
     const mode = typeof value === "string" ? parseMode(value) : undefined;
     if (mode !== undefined) return mode;
-    throw new FieldFault(field, `${shown(value)} is none of ${MODES.join(" ")} shared update exclusive`);
+    throw new FieldFault(
+      field,
+      `expected ${MODES.join(", ")}, shared, update or exclusive, got ${shown(value)}`,
+    );
   },
   wait: integer(0, WAIT_MS_MAX, " (milliseconds)"),
   life: integer(LIFE_MS_MIN, LIFE_MS_MAX, " (milliseconds)"),
   owner(value, field) {
-    if (value === "") throw new FieldFault(field, "it is empty");
+    if (value === "") throw new FieldFault(field, "must not be empty");
     return readWord(value, field);
   },
   text: text(),
   reason(value, field, op) {
-    if (value === undefined || value === "") throw new FieldFault(field, `a ${op} needs one`);
+    if (value === undefined || value === "") throw new FieldFault(field, `a ${op} requires a reason`);
     return text()(value, field);
   },
   labels(value, field) {
     if (!isFields(value)) throw new FieldFault(field, `${shown(value)} is not an object`);
     const entries = Object.entries(value);
     if (entries.length > LABELS_MAX) {
-      throw new FieldFault(field, `${entries.length} are more than ${LABELS_MAX}`);
+      throw new FieldFault(field, `expected at most ${LABELS_MAX} labels, got ${entries.length}`);
     }
     for (const [name, label] of entries) {
       readWord(name, field);
@@ -339,7 +348,7 @@ const CHECKS = {
   },
   flag(value, field) {
     if (typeof value === "boolean") return value;
-    throw new FieldFault(field, `${shown(value)} is neither true nor false`);
+    throw new FieldFault(field, `${shown(value)} is not a boolean`);
   },
   value: readValue,
   true: readTrue,
@@ -348,24 +357,24 @@ const CHECKS = {
 const readWord = text(WORD_BYTES_MAX);
 
 function readName(value: unknown, field: string): string {
-  const fault = typeof value === "string" ? lockNameFault(value) : "it is not a text";
+  const fault = typeof value === "string" ? lockNameFault(value) : "it is not a string";
   if (fault === undefined) return value as string;
-  throw new FieldFault(field, `${shown(value)} is no lock name, ${fault}`);
+  throw new FieldFault(field, `${shown(value)} is not a valid lock name: ${fault}`);
 }
 
-/** Checks the text of a value block: any characters, since only programs read it. */
+/** Validates a lock value. Control characters are allowed, because values are not meant for display. */
 function readValue(value: unknown): string {
   if (typeof value !== "string" || !value.isWellFormed()) {
-    throw new FieldFault("value", `${shown(value)} is not a text`);
+    throw new FieldFault("value", `${shown(value)} is not a string`);
   }
   const { length } = new TextEncoder().encode(value);
   if (length <= VALUE_BYTES_MAX) return value;
-  throw new FieldFault("value", `it is ${length} bytes long, and ${VALUE_BYTES_MAX} are the most`);
+  throw new FieldFault("value", `${length} bytes exceeds the maximum of ${VALUE_BYTES_MAX}`);
 }
 
 function readTrue(value: unknown, field: string): true {
   if (value === true) return value;
-  throw new FieldFault(field, "it is neither true nor absent");
+  throw new FieldFault(field, "must be true or omitted");
 }
 
 function readObject<T>(reader: Reader, value: unknown, field: string): T {
@@ -381,13 +390,13 @@ function integer(min: number, max: number, unit = ""): (value: unknown, field: s
   };
 }
 
-/** Makes the check for a free text. */
+/** Creates a validator for free-form text. */
 function text(bytesMax?: number): (value: unknown, field: string) => string {
   return (value, field) => {
-    if (value === undefined) throw new FieldFault(field, "nothing is not a text");
-    const fault = typeof value === "string" ? textFault(value, bytesMax) : "it is not a text";
+    if (value === undefined) throw new FieldFault(field, "a string is required");
+    const fault = typeof value === "string" ? textFault(value, bytesMax) : "it is not a string";
     if (fault === undefined) return value as string;
-    throw new FieldFault(field, `${shown(value)} is refused, ${fault}`);
+    throw new FieldFault(field, `${shown(value)} is not allowed: ${fault}`);
   };
 }
 
@@ -399,18 +408,16 @@ function isWithin(value: unknown, min: number, max: number): value is number {
   return Number.isSafeInteger(value) && (value as number) >= min && (value as number) <= max;
 }
 
-/** Whether a value is an object as JSON defines it. */
+/** Whether a value is a JSON object, which excludes arrays and null. */
 export function isFields(value: unknown): value is Fields {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
 const SHOWN_CHARACTERS_MAX = 48;
 
-/**
- * Formats a value for a message. Only the beginning of a plain one is shown, since it may be long or deep.
- */
+/** Formats an untrusted value for an error message. Truncates strings and omits the contents of objects. */
 export function shown(value: unknown): string {
-  if (value === undefined) return "nothing";
+  if (value === undefined) return "undefined";
   if (Array.isArray(value)) return "an array";
   if (typeof value === "object" && value !== null) return "an object";
   if (typeof value !== "string") return String(value);
@@ -429,8 +436,8 @@ const ROWS = Object.entries<Row>(OPERATIONS);
 const READERS = new Map(ROWS.map(([op, row]) => [op, readerOf(op, row.fields, row.defaults)]));
 
 /**
- * Encodes an answer or a push as one frame. Its values are the server's own, so they are not checked: a lock
- * name that passed [P-20] needs no escape.
+ * Encodes a response or push as one frame. The values come from the server, so they are not validated, and a
+ * valid lock name ([P-20]) needs no JSON escaping.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -439,8 +446,7 @@ const READERS = new Map(ROWS.map(([op, row]) => [op, readerOf(op, row.fields, ro
  * ```
  */
 export function encodeMessage(message: ServerMessage): string {
-  // A busy server sends mostly grants and releases: built by hand they take a tenth of the time of
-  // JSON.stringify.
+  // Fast path for simple grants, which dominate on a busy server: 10 times faster than JSON.stringify.
   if (
     "guarantee" in message && "lock" in message && message.all === undefined && message.slot === undefined &&
     message.expires === undefined && message.value === undefined
@@ -452,11 +458,11 @@ export function encodeMessage(message: ServerMessage): string {
 }
 
 /**
- * Decodes one frame from a server: an answer, a push, `"ignored"` for a push that this version does not know
- * ([P-9]), or undefined for an invalid frame. Unknown fields are accepted. {@link isAnswerTo} checks whether
- * an answer fits its request.
+ * Decodes a frame from the server. Returns the response or push, `"ignored"` for an unknown push type
+ * ([P-9]), or undefined for an invalid frame. Unknown fields are allowed. Use {@link isAnswerTo} to validate
+ * a response against its request.
  *
- * An unknown error code is read as `INTERNAL`, so that the request still gets its answer.
+ * Unknown error codes become `INTERNAL`, so that the request still settles.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -479,7 +485,7 @@ export function decodeServerMessage(text: string): ServerMessage | "ignored" | u
 
 function readError({ id, error }: Fields): ErrorAnswer | undefined {
   if ((id !== null && !Number.isSafeInteger(id)) || !isFields(error)) return undefined;
-  const { code, message, blockedBy, cycle, done } = error;
+  const { code, message, blockedBy, cycle, done, sessionUnknown, lastResumeId } = error;
   if (typeof code !== "string" || typeof message !== "string") return undefined;
   return {
     id: id as number | null,
@@ -490,11 +496,13 @@ function readError({ id, error }: Fields): ErrorAnswer | undefined {
       ...(isParties(blockedBy) ? { blockedBy } : {}),
       ...(isParties(cycle) ? { cycle: cycle as readonly CycleParty[] } : {}),
       ...(isDone(done) ? { done } : {}),
+      ...(sessionUnknown === true ? { sessionUnknown } : {}),
+      ...(isWithin(lastResumeId, 0, REQUEST_ID_MAX) ? { lastResumeId } : {}),
     },
   };
 }
 
-/** Whether an answer has the fields of a successful request. It may have more. */
+/** Whether a response is a well-formed success response to `operation`. Extra fields are allowed. */
 export function isAnswerTo<O extends Operation>(
   operation: O,
   answer: Answer,
@@ -502,7 +510,7 @@ export function isAnswerTo<O extends Operation>(
   return answer.ok && ANSWERS.get(operation)!(answer);
 }
 
-/** Whether a value in an answer has the type that its word names. */
+/** A type check for one response field. */
 type Shape = (value: unknown) => boolean;
 
 const isNumber: Shape = Number.isSafeInteger;
@@ -510,8 +518,8 @@ const isText: Shape = (value) => typeof value === "string";
 const isFlag: Shape = (value) => typeof value === "boolean";
 
 /**
- * The words of answers that do not stand for a text. (A later server may know more modes, states and
- * reasons.)
+ * Checks for the non-string field types. Enums are checked only as strings, because a newer server may add
+ * modes, states and reasons.
  */
 const SHAPES: Readonly<Record<string, Shape>> = {
   id: isNumber,
@@ -550,12 +558,11 @@ function shapeOfFields(fields: Words): Shape {
 
 const ANSWERS = new Map(ROWS.map(([op, { answer }]) => [op, shapeOfFields(answer)]));
 
-/** The check for each of the {@link PUSHES}, by their names. */
+/** Type checks for {@link PUSHES}, keyed by push type. */
 const PUSH_SHAPES: ReadonlyMap<unknown, Shape> = new Map(
   Object.entries(PUSHES).map(([push, fields]) => [push, shapeOfFields(fields)]),
 );
 
 export const isParties = shapeOf("party[]") as (value: unknown) => value is readonly Party[];
 
-/** Whether a value says when work was done. */
 const isDone = shapeOf("done") as (value: unknown) => value is Done;

@@ -1,5 +1,5 @@
 /**
- * Parses durations as people write them.
+ * Parses human-readable durations such as `30s` or `1.5h`.
  *
  * @module
  */
@@ -11,8 +11,8 @@ const DURATION = /^(\d+(?:\.\d+)?)(ms|s|m|h|d)?$/;
 export const MS_BY_UNIT = { ms: 1, s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 } as const;
 
 /**
- * Returns a duration in milliseconds, at most `msMax`: a number of seconds, or one with a unit of `ms`, `s`,
- * `m`, `h`, `d`. Returns undefined for an invalid one.
+ * Parses a duration into milliseconds. The unit is `ms`, `s` (the default), `m`, `h` or `d`. Returns
+ * undefined if the string is invalid or the duration exceeds `msMax`.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

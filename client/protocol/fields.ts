@@ -7,10 +7,10 @@
 import type { ErrorCode } from "./codes.ts";
 import type { Mode } from "./modes.ts";
 
-/** The words that a table may use for a field. */
+/** A type name in a schema, with an optional modifier. */
 export type Word = keyof Values | `${keyof Values}${"?" | "[]" | "[]?" | "|null"}`;
 
-/** The words that stand for one value. */
+/** Maps schema type names to TypeScript types. */
 export interface Values extends Records, Record<NumberWord, number>, Record<TextWord, string> {
   flag: boolean;
   true: true;
@@ -50,7 +50,7 @@ type TextWord =
   | "reason"
   | "value";
 
-/** The words that stand for an object, whose fields are listed in `operations.ts`. */
+/** The nested object types. Their schemas are in `operations.ts`. */
 export interface Records {
   server: { readonly name: string; readonly version: string };
   connectionLimits: {
@@ -75,70 +75,69 @@ export interface Records {
   counts: DaemonStatus["counts"];
 }
 
-/** What enforces exclusion: one kernel, an NFSv4 server, or an etcd majority. */
+/** The mechanism that enforces mutual exclusion: the local kernel, an NFSv4 server, or an etcd quorum. */
 export type Guarantee = "local" | "nfs" | "quorum";
 
 /** Why a lock ended although its holder did not release it. */
 export type LossReason = "store" | "broken" | "expired" | "max-hold" | "session";
 
-/**
- * The state of a cancelled request when the cancel arrived: a wait, a lock (now released), a watch, or none
- * of them any more.
- */
+/** The state of a request when its cancel arrived. `held` means that the cancel released the lock. */
 export type CancelledState = "waiting" | "held" | "watching" | "ended";
 
-/** The events of a request for a name, as a watch reports them. */
+/** The lock event types that a watch reports. */
 export type EventName = "waiting" | "granted" | "converted" | "released" | "lost" | "broken" | "gave-up";
 
-/** Free labels that a client attaches to a lock, for people and their tools. */
+/** Arbitrary key-value metadata attached to a lock. */
 export type Labels = Readonly<Record<string, string>>;
 
-/** What a client says about itself; others see it when they wait for its locks. */
+/** A client's self-reported identity, shown to other clients and operators. */
 export interface ClientProfile {
-  /** The name of the program, for people, e.g. `billing-1`. */
+  /** Display name, such as `billing-1`. */
   readonly name?: string;
-  /** The host of the program. */
+  /** The client's host name or address. */
   readonly host?: string;
   /** The process id on that host. */
   readonly pid?: number;
 }
 
-/** One lock or waiter as others see it. */
+/** A holder or waiter. Timestamps are Unix milliseconds on the server's clock. */
 export interface Party {
   readonly session: string;
-  /** The id of its acquire within that session. */
+  /** The id of the acquire request within `session`. */
   readonly request: number;
   readonly mode: Mode;
   /** When the lock was granted, or the wait began. */
   readonly since: number;
-  /** The fencing token; only for a lock. */
+  /** The fencing token. Absent for waiters. */
   readonly token?: number;
   readonly client?: ClientProfile;
   readonly owner?: string;
   readonly reason?: string;
   readonly labels?: Labels;
-  /** When the lock ends by itself, if it does. */
+  /** Expiry time. Absent if the lock does not expire. */
   readonly expires?: number;
-  /** The name stays taken until then, even if its holder releases it or ends: the lock has a minimum hold. */
+  /** End of the minimum hold. The name stays locked until then, even if the holder releases it or dies. */
   readonly keptUntil?: number;
   /**
-   * Its client has lost its connection: the lock or the wait ends then, unless the client comes back. Told in
-   * answers of the daemon of its session only, not in events.
+   * End of the grace period, if the client is disconnected. Reported only in responses from the session's own
+   * daemon, and not in events.
    */
   readonly detachedUntil?: number;
-  /** The daemon of the session, if it is not the one that answers. */
+  /** The daemon that owns the session, if different from the responding daemon. */
   readonly daemon?: string;
-  /** The mode to which a held lock is being converted, while that waits. */
+  /** The target mode of a pending conversion. */
   readonly convertingTo?: Mode;
-  /** Of a path lock: the path that it covers. Its mode and token are those of that path. */
+  /** For a tree lock: the locked path, to which `mode` and `token` refer. */
   readonly path?: string;
-  /** The number of the slot that it holds, counted from 0; for several slots, the first. */
+  /** The zero-based semaphore slot (the first, if several are held). */
   readonly slot?: number;
-  /** Of a wait for slots, or for `any` of several names: how many it needs. */
+  /** For a waiter with `slots` or `any`: the number of slots or names that it needs. */
   readonly take?: number;
 }
 
-/** One step of a cycle of waits: this party waits for `name`, which the next one holds or waits for. */
+/**
+ * One edge of a deadlock cycle: this request waits for `name`, which the next entry holds or is queued for.
+ */
 export interface CycleParty extends Party {
   readonly name: string;
 }
@@ -159,47 +158,45 @@ export interface NameState {
   /** The total number of holders; with slots, the number of slots that are held. */
   readonly heldCount: number;
   readonly waitingCount: number;
-  /** How many may hold the name at once; absent unless it is used with slots. */
+  /** The semaphore size. Absent if the name is not a semaphore. */
   readonly slots?: number;
 }
 
 /** The holders and waiters of a name, here and in other processes. */
 export interface NameReport extends NameState {
   /**
-   * The strongest mode that other processes seem to hold, or null. `EX` if they exclude everybody, `PR` if
-   * readers could still enter. The kernel reports this, but neither the holder nor the time.
+   * The strongest mode that other processes appear to hold, or null: `EX` if they block everyone, `PR` if
+   * readers are still allowed. This comes from the kernel, which reports neither the holder nor the time.
    */
   readonly outside: Mode | null;
-  /** A holder at another daemon, once that daemon has announced it. Never another program. */
+  /** A holder on another daemon, once that daemon has published it. Never set for third-party programs. */
   readonly outsideHolder?: Party;
-  /** Holders of path locks above the name, and below it; absent when there are none. */
+  /** Holders of tree locks on ancestors or descendants of the name, if any. */
   readonly paths?: readonly Party[];
-  /** When the work of `once` on the name was last done; absent without such a record. */
+  /** The last completion of the `once` job with this name, if any. */
   readonly done?: Done;
 }
 
-/** A holder, with the parties that it waits for while it is being converted. */
+/** A holder, with the requests that block its pending conversion, if any. */
 export interface ExplainedHolder extends Party {
   readonly blockedBy?: readonly PartyRef[];
 }
 
-/** A waiter, with its place in the queue and the parties that it waits for. */
+/** A waiter, with its queue position and the requests that block it. */
 export interface ExplainedWaiter extends Party {
-  /** 1 = the first in the queue of the name. */
+  /** Queue position, starting at 1. */
   readonly position: number;
-  /** The parties that block it at this name, holders first: at most {@link BLOCKED_BY_MAX}. */
+  /** Up to {@link BLOCKED_BY_MAX} blocking requests on this name, holders first. */
   readonly blockedBy: readonly PartyRef[];
 }
 
-/**
- * One name with its holders and waiters, and whom they wait for: at most {@link EXPLAIN_PARTIES_MAX} of each.
- */
+/** A name with up to {@link EXPLAIN_PARTIES_MAX} holders and waiters each, and what blocks them. */
 export interface ExplainedName extends Omit<NameReport, "done"> {
   readonly held: readonly ExplainedHolder[];
   readonly waiting: readonly ExplainedWaiter[];
 }
 
-/** The value that an earlier holder left on a name. */
+/** A value that a previous holder stored on a name. */
 export interface ValueBlock {
   readonly text: string;
   /**
@@ -209,14 +206,12 @@ export interface ValueBlock {
   readonly valid: boolean;
 }
 
-/** When work that is due once per period was last done. Times are by the clocks of the daemons. */
+/** The last completion of a periodic job. Timestamps are Unix milliseconds on the server's clock. */
 export interface Done {
   readonly at: number;
-  /**
-   * When its lock was asked for: the period counts from then. Absent where it was not locked for a period.
-   */
+  /** When the lock was requested, which is the start of the period. Absent if the lock had no `every`. */
   readonly due?: number;
-  /** The client and its host, for people. */
+  /** Display name and host of the client that ran the job. */
   readonly by: string;
 }
 
@@ -224,13 +219,13 @@ export interface Done {
 export interface Fenced {
   readonly name: string;
   readonly token: number;
-  /** The number of the slot, counted from 0; the token is of this slot. Absent without slots. */
+  /** The zero-based semaphore slot to which `token` belongs, if any. */
   readonly slot?: number;
-  /** Absent when none was ever set. */
+  /** The value stored on the name, if any. */
   readonly value?: ValueBlock;
 }
 
-/** A lock as its own session sees it. */
+/** A held lock, as reported to its own session. */
 export interface HeldLock {
   readonly lock: number;
   /** The lock name; for several names, the first. */
@@ -239,15 +234,15 @@ export interface HeldLock {
   readonly token: number;
   /** As in {@link Fenced}. */
   readonly slot?: number;
-  /** When the lock ends by itself; absent: never. */
+  /** Expiry time. Absent if the lock does not expire. */
   readonly expires?: number;
   /** All names with their tokens; only for a lock of several names. */
   readonly all?: readonly Fenced[];
   /** As in a {@link Party}. */
   readonly keptUntil?: number;
-  /** As in its acquire. */
+  /** The `every` period of the acquire request, in milliseconds. */
   readonly every?: number;
-  /** With `every`: when the lock was asked for. */
+  /** With `every`: when the lock was requested. */
   readonly asked?: number;
 }
 
@@ -267,10 +262,10 @@ export interface Resume {
   readonly secret: string;
 }
 
-/** One session as others see it. */
+/** A session as listed for administrators. Timestamps are Unix milliseconds on the server's clock. */
 export interface SessionState {
   readonly session: string;
-  /** The owner of the access key: authenticated, unlike {@link client}. */
+  /** The authenticated subject of the access key. In contrast, {@link client} is self-reported. */
   readonly subject?: string;
   readonly client?: ClientProfile;
   /** Whether the session has a connection now. */
@@ -279,11 +274,11 @@ export interface SessionState {
   readonly transport: string;
   /** When the session was opened. */
   readonly since: number;
-  /** How long the session outlives its connection, in milliseconds; absent: not at all. */
+  /** Grace period in milliseconds, if any. */
   readonly grace?: number;
-  /** When the session ends unless it is resumed; only for a detached one. */
+  /** For a detached session: when it expires unless resumed. */
   readonly expires?: number;
-  /** The number of its locks, and of its waiting requests. */
+  /** Number of held locks and of pending requests. */
   readonly locks: number;
   readonly waits: number;
 }
@@ -309,24 +304,28 @@ export interface DaemonStatus {
     readonly locks: number;
     readonly waiters: number;
   };
-  /** Every limit of the daemon by its name. */
+  /** The daemon's configured limits, by name. */
   readonly limits: Readonly<Record<string, number>>;
 }
 
 /** The details of an error. */
 export interface ErrorBody {
   readonly code: ErrorCode;
-  /** For people only. */
+  /** Human-readable description. Do not parse it. */
   readonly message: string;
-  /** With `BUSY` and `TIMEOUT`: the parties that block the request, at most {@link BLOCKED_BY_MAX}. */
+  /** With `BUSY` and `TIMEOUT`: up to {@link BLOCKED_BY_MAX} conflicting holders and waiters. */
   readonly blockedBy?: readonly Party[] | undefined;
-  /** With `DEADLOCK`: the cycle of waiting parties, beginning with the refused one; at most 100. */
+  /** With `DEADLOCK`: the wait cycle, starting with the rejected request. At most 100 entries. */
   readonly cycle?: readonly CycleParty[] | undefined;
   /** With `DONE`: when the work was done, and by whom. */
   readonly done?: Done | undefined;
+  /** With `SESSION_GONE` on a resume: this daemon does not know the session, but another might ([P-15]). */
+  readonly sessionUnknown?: true | undefined;
+  /** With `BAD_REQUEST` on a resume: the id of the latest resume. Retry with a greater id ([P-16]). */
+  readonly lastResumeId?: number | undefined;
 }
 
-/** Answer to a refused request; `id` is null when it could not be read. */
+/** An error response. `id` is null if the request id could not be parsed. */
 export interface ErrorAnswer {
   readonly id: number | null;
   readonly ok: false;

@@ -1,13 +1,12 @@
 /**
- * Splits a stream of bytes into the lines of the native protocol on TCP (`docs/internals/protocol.md` [P-1], [P-3],
- * [P-4], [P-6], [P-7]).
+ * Splits a TCP byte stream into lines (`docs/internals/protocol.md` [P-1], [P-3], [P-4], [P-6], [P-7]).
  *
- * The parser is pushed: it never waits, and keeps no reference to the caller's buffer, so that one buffer can
- * serve all reads.
+ * This is a synchronous push parser. It keeps no reference to its input, so callers can reuse one read
+ * buffer.
  *
  * ```text
- * OPEN → OPEN    [push]  a line may be unfinished: its bytes are in the tail, and fewer than frameBytesMax
- * OPEN → FAULTY  [push]  a line was too long or not UTF-8; the tail is empty, and reading has stopped
+ * OPEN → OPEN    [push]  an incomplete line (shorter than frameBytesMax) is buffered in the tail
+ * OPEN → FAULTY  [push]  a line is too long or not UTF-8; the tail is discarded and parsing stops
  * ```
  *
  * @module
@@ -21,21 +20,17 @@ const NO_BYTES = new Uint8Array(0);
 const NO_LINES: readonly string[] = [];
 const TAIL_BYTES_MIN = 256;
 /**
- * An empty tail above this size is released: ten thousand idle connections should not keep the memory of
- * their longest line.
+ * A tail buffer larger than this is freed after use, so that idle connections do not retain memory for the
+ * longest line they ever received.
  */
 const TAIL_BYTES_KEPT = 1_024;
 
-// Not fatal: the fatal decoder takes more than twice as long. If the result has a replacement character, the
-// fatal one checks the line. A byte order mark is kept, or it would vanish only from lines at the beginning
-// of a packet.
+// The strict decoder is more than twice as slow, so it runs only if the lenient result contains U+FFFD. Both
+// keep byte order marks, which would otherwise be stripped only when a line happens to start a packet.
 const LENIENT = new TextDecoder("utf-8", { ignoreBOM: true });
 const STRICT = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
 
-/**
- * Why a stream cannot be read further: `LIMIT` for a line too long [P-3], `BAD_REQUEST` for one that is not
- * UTF-8 [P-4].
- */
+/** A fatal framing error: `LIMIT` for an oversized line [P-3], `BAD_REQUEST` for invalid UTF-8 [P-4]. */
 export type FrameFault = Fault<"LIMIT" | "BAD_REQUEST">;
 
 /**
@@ -59,8 +54,8 @@ export class LineFrames {
   #tailBytes = 0;
 
   /**
-   * @param frameBytesMax Longest line that is accepted, in bytes with its end.
-   * @param which Whether empty lines are given as well, for a dialect where they mean something.
+   * @param frameBytesMax Maximum line length in bytes, including the line terminator.
+   * @param which Whether to return empty lines, which are significant in some protocols.
    */
   constructor(
     frameBytesMax: number = FRAME_BYTES_MAX_DEFAULT,
@@ -71,14 +66,14 @@ export class LineFrames {
   }
 
   /**
-   * Why reading has stopped, or undefined. Check it after the lines of each push: those came before the
-   * fault.
+   * The error that stopped parsing, if any. Process the lines from `push` first, since they precede the
+   * error.
    */
   get fault(): FrameFault | undefined {
     return this.#fault;
   }
 
-  /** Takes the bytes that were read, and returns the lines that they complete, without line ends. */
+  /** Consumes a chunk and returns the lines that it completes, without terminators. */
   push(bytes: Uint8Array): readonly string[] {
     if (this.#fault !== undefined) return NO_LINES;
     const last = bytes.lastIndexOf(LF);
@@ -95,14 +90,15 @@ export class LineFrames {
       this.#tailBytes = 0;
       if (this.#tail.length > TAIL_BYTES_KEPT) this.#tail = NO_BYTES;
     }
-    // The last byte of the block, an LF, is left out: so a block without another LF is one line.
+    // Exclude the final LF, so that a block with no LF in it is exactly one line.
     if (start <= last && this.#fault === undefined) this.#read(bytes.subarray(start, last), lines);
     if (this.#fault === undefined) this.#keep(bytes.subarray(last + 1));
     return lines;
   }
 
   /**
-   * Decodes a block of whole lines at once if it can have no fault: an LF never is part of a UTF-8 character.
+   * Fast path: decodes several complete lines in one call. This is safe because LF never occurs inside a
+   * multi-byte UTF-8 sequence.
    */
   #read(block: Uint8Array, lines: string[]): void {
     if (block.length >= this.#frameBytesMax) return this.#readEach(block, lines);
@@ -116,7 +112,7 @@ export class LineFrames {
     this.#addLine(text, { start, end: text.length }, lines);
   }
 
-  /** Decodes a block of whole lines one by one, up to the first faulty one. */
+  /** Slow path: decodes lines one at a time and stops at the first invalid line. */
   #readEach(block: Uint8Array, lines: string[]): void {
     for (let start = 0; start <= block.length && this.#fault === undefined;) {
       const found = block.indexOf(LF, start);
@@ -127,7 +123,7 @@ export class LineFrames {
         text = STRICT.decode(block.subarray(start, end));
       } catch (error) {
         if (error instanceof TypeError) {
-          return this.#fail("BAD_REQUEST", "Cannot read the frame: it is not UTF-8");
+          return this.#fail("BAD_REQUEST", "Invalid frame: not valid UTF-8.");
         }
         throw error;
       }
@@ -136,7 +132,7 @@ export class LineFrames {
     }
   }
 
-  /** Adds bytes without an LF to the tail; returns false when the line became too long. */
+  /** Buffers part of a line. Returns false if the line exceeds the limit. */
   #keep(bytes: Uint8Array): boolean {
     const length = this.#tailBytes + bytes.length;
     if (length >= this.#frameBytesMax) {
@@ -157,7 +153,7 @@ export class LineFrames {
   #failTooLong(): void {
     this.#fail(
       "LIMIT",
-      `Cannot read the frame: it is longer than frameBytesMax, ${this.#frameBytesMax} bytes`,
+      `Frame too large: the limit is ${this.#frameBytesMax} bytes (frameBytesMax).`,
     );
   }
 

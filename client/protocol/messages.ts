@@ -1,11 +1,11 @@
 /**
- * The messages of the native protocol, the same on TCP (one JSON object a line) and on WebSocket (one JSON
- * object a text frame). `docs/internals/protocol.md` is normative.
+ * Message types of the native protocol. Each message is a JSON object, sent as one line over TCP or one text
+ * frame over WebSocket. `docs/internals/protocol.md` is normative.
  *
- * A client sends requests, the server sends answers (one for each request, in any order) and pushes. Their
- * types are derived from the tables in `operations.ts`; the types of their fields are in `fields.ts`.
+ * The client sends requests. The server sends one response per request, in any order, and unsolicited pushes.
+ * The types are derived from the schemas in `operations.ts` and the field types in `fields.ts`.
  *
- * Durations are milliseconds, points in time are milliseconds since 1970-01-01 UTC by the server's clock.
+ * Durations are in milliseconds. Timestamps are Unix milliseconds on the server's clock.
  *
  * @module
  */
@@ -18,29 +18,29 @@ export type * from "./fields.ts";
 /** The operations of the native protocol. */
 export type Operation = keyof typeof OPERATIONS;
 
-/** A checked request: defaults are filled in, and a mode is no alias. */
+/** A validated request, with defaults applied and mode aliases resolved. */
 export type CheckedRequest = { [O in Operation]: Checked<O> }[Operation];
 
-/** A checked request of one operation. */
+/** A validated request for one operation. */
 export type Checked<O extends Operation> =
   & { readonly id: number; readonly op: O }
   & Shaped<typeof OPERATIONS[O]["fields"]>;
 
-/** A request as a client may write it. */
+/** A request as sent, before validation. */
 export type Request = {
   [O in Operation]:
     & { readonly id: number; readonly op: O; readonly mode?: ModeName }
     & Partial<Omit<Shaped<typeof OPERATIONS[O]["fields"]>, "mode">>;
 }[Operation];
 
-/** The answer to each operation when it succeeds. */
+/** The success response of each operation. */
 export type AnswerByOperation = {
   readonly [O in Operation]:
     & { readonly id: number; readonly ok: true }
     & Shaped<typeof OPERATIONS[O]["answer"]>;
 };
 
-/** Any answer. */
+/** A success or error response. */
 export type Answer = AnswerByOperation[Operation] | ErrorAnswer;
 
 /** Any message that the server sends without a request. */
@@ -51,31 +51,31 @@ export type Push = {
 /** Any message from the server. */
 export type ServerMessage = Answer | Push;
 
-/** An object with the fields of a table. Those whose word ends with `?` may be absent or undefined. */
+/** The object type for a schema. Fields whose type name ends in `?` are optional. */
 type Shaped<Fields> =
   & { readonly [F in keyof Fields as Fields[F] extends `${string}?` ? never : F]: Value<Fields[F]> }
   & {
     readonly [F in keyof Fields as Fields[F] extends `${string}?` ? F : never]?: Value<Fields[F]> | undefined;
   };
 
-/** The type that a word of a table stands for. */
+/** Maps a type name in a schema to its TypeScript type. */
 type Value<Word> = Word extends `${infer One}?` ? Value<One>
   : Word extends `${infer One}|null` ? Value<One> | null
   : Word extends `${infer One}[]` ? readonly Value<One>[]
   : Word extends keyof Values ? Values[Word]
   : never;
 
-/** Answer to a hello. */
+/** Response to a hello. */
 export type HelloAnswer = AnswerByOperation["hello"];
-/** Answer to a ping. */
+/** Response to a ping. */
 export type PingAnswer = AnswerByOperation["ping"];
-/** Answer to an acquire, when the lock is granted. */
+/** Response to an acquire, when the lock is granted. */
 export type GrantAnswer = AnswerByOperation["acquire"];
-/** Answer to a cancel. */
+/** Response to a cancel. */
 export type CancelAnswer = AnswerByOperation["cancel"];
-/** Answer to a list. */
+/** Response to a list. */
 export type ListAnswer = AnswerByOperation["list"];
-/** Reports an event of a name to a watch. */
+/** A lock event for a watch. */
 export type EventPush = Push & { readonly push: "event" };
-/** Reports to a watch that events are missing here. */
+/** Notifies a watch that events were dropped. */
 export type ResyncPush = Push & { readonly push: "resync" };

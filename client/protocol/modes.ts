@@ -1,6 +1,5 @@
 /**
- * The names of the lock modes on the wire. Which modes conflict (the matrix) is known to the server alone, in
- * `server/lock/mode.ts`.
+ * Lock mode names on the wire. Only the server needs the compatibility matrix: see `server/lock/mode.ts`.
  *
  * Source: HP OpenVMS Programming Concepts Manual, "Lock Modes".
  *
@@ -16,7 +15,7 @@ export const MODES = ["NL", "CR", "CW", "PR", "PW", "EX"] as const;
 /** One of the six lock {@link MODES}. */
 export type Mode = typeof MODES[number];
 
-/** Words that are accepted in place of a mode. */
+/** Readable aliases for the common modes. */
 export const MODE_ALIASES = { shared: "PR", update: "PW", exclusive: "EX" } as const satisfies Record<
   string,
   Mode
@@ -31,7 +30,7 @@ const MODE_BY_NAME: ReadonlyMap<string, Mode> = new Map<string, Mode>([
 ]);
 
 /**
- * Returns the mode that a word names, or undefined. Modes are upper case, aliases lower case.
+ * Parses a mode (upper case) or alias (lower case). Returns undefined for any other string.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

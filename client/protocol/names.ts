@@ -2,19 +2,19 @@
  * Checks lock names (`docs/internals/protocol.md` [P-20]): 1 to 200 bytes of `A-Z a-z 0-9 . _ - : / @ ~ + =`, not
  * beginning with `/`, without a `.` or `..` path segment.
  *
- * Some interfaces accept any text as a name: the Web Locks API, GoDistLock, DoubleDutch. Characters that a
- * lock name cannot have are escaped for them: `~XX`, or `~uXXXX` above U+00FF, for each UTF-16 code unit. So
- * a text that is not well-formed has its own name, too. The empty text is `~`.
+ * The Web Locks, GoDistLock and DoubleDutch interfaces accept arbitrary strings as names. For them, each
+ * disallowed UTF-16 code unit is escaped as `~XX`, or `~uXXXX` above U+00FF, so even strings with lone
+ * surrogates map to distinct names. The empty string maps to `~`.
  *
  * @module
  */
 import { LOCK_NAME_BYTES_MAX } from "./limits.ts";
 
 const NAME_CHARACTERS = /^[A-Za-z0-9._\-:/@~+=]+$/;
-/** Matches most names in a single check: they have no dot. */
+/** Fast path for validation: most names contain no dot. */
 const PLAIN_NAME = /^[A-Za-z0-9_\-:@~+=][A-Za-z0-9_\-:/@~+=]*$/;
 const DOT_SEGMENT = /(?:^|\/)\.{1,2}(?:\/|$)/;
-/** Most texts need no look at what is to be escaped in them. */
+/** Fast path for escaping: most strings need no escapes. */
 const TEXT_WITHOUT_ESCAPES = /^[A-Za-z0-9_\-:@+=][A-Za-z0-9_\-:/@+=]*$/;
 /** A `~` is escaped only where it would be read as the beginning of an escape. */
 const TO_ESCAPE = /[^A-Za-z0-9._\-:/@~+=]|~(?=u[0-9a-f]{4}|[0-9a-f]{2})|^~$|^\//g;
@@ -23,7 +23,7 @@ const ESCAPE = /~(?:u([0-9a-f]{4})|([0-9a-f]{2}))/g;
 const EMPTY = "~";
 
 /**
- * Returns what is wrong with a lock name, as the second half of a sentence, or undefined when it is valid.
+ * Validates a lock name. Returns a clause for an error message, or undefined if the name is valid.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -42,10 +42,7 @@ export function lockNameFault(name: string): string | undefined {
   return undefined;
 }
 
-/**
- * Returns what is wrong with the prefix of a list: like {@link lockNameFault}, but it may be empty and end
- * anywhere.
- */
+/** Like {@link lockNameFault} for a name prefix, which may be empty or end in the middle of a segment. */
 export function lockPrefixFault(prefix: string): string | undefined {
   if (prefix.length === 0) return undefined;
   if (prefix.length > LOCK_NAME_BYTES_MAX) return `it is longer than ${LOCK_NAME_BYTES_MAX} bytes`;
@@ -54,8 +51,8 @@ export function lockPrefixFault(prefix: string): string | undefined {
 }
 
 /**
- * Returns the lock name for any text: the text itself if it is a lock name without an escape. The result may
- * be too long for a lock name: nothing is cut off, since two texts could then have the same name.
+ * Escapes an arbitrary string as a lock name. The result may exceed the length limit, because truncating it
+ * could make two strings collide.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -74,7 +71,7 @@ export function lockNameOf(text: string): string {
   );
 }
 
-/** Returns why a text has no lock name by {@link lockNameOf}, or is empty. */
+/** Like {@link lockNameFault}, applied after escaping with {@link lockNameOf}. Rejects the empty string. */
 export function escapedNameFault(text: string): string | undefined {
   const name = text && lockNameOf(text);
   const fault = lockNameFault(name);
@@ -82,7 +79,7 @@ export function escapedNameFault(text: string): string | undefined {
 }
 
 /**
- * Returns the text for a lock name, or undefined when {@link lockNameOf} returns that name for no text.
+ * The inverse of {@link lockNameOf}. Returns undefined if the name is not a canonical escaped form.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

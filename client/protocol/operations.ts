@@ -1,9 +1,10 @@
 /**
- * Every operation of the native protocol as a row of one table: the fields of its request with their checks,
- * the right that it needs, and the fields of its answer. `docs/internals/protocol.md` is normative.
+ * The schema of each native protocol operation: its request fields, required permission and response fields.
+ * `docs/internals/protocol.md` is normative.
  *
- * To add an operation, add a row here and its handler in `server/session/session.ts`. The types of requests
- * and answers (`messages.ts`), their checks on both sides and the OpenAPI document are derived from the row.
+ * To add an operation, add an entry here and a handler in `server/session/session.ts`. The TypeScript types
+ * (`messages.ts`), validation on both sides and the OpenAPI document are derived from the entry. Field types
+ * are written as strings:
  *
  * ```text
  * "life"      a duration; required, unless the row has a default
@@ -17,18 +18,18 @@
 import { LIST_NAMES_DEFAULT } from "./limits.ts";
 import type { Party, Records, Word } from "./fields.ts";
 
-/** Fields, each with the word for its type. */
+/** Maps field names to type names. */
 export type Words = Readonly<Record<string, Word>>;
 
-/** One operation. */
+/** The schema of one operation. */
 export interface Row {
-  /** The fields of the request, besides `id` and `op`: each with its check, one of `CHECKS` in `codec.ts`. */
+  /** Request fields other than `id` and `op`. Each type needs an entry in `VALIDATORS` in `codec.ts`. */
   readonly fields: Words;
   /** Values for absent fields. */
   readonly defaults?: Readonly<Record<string, unknown>>;
-  /** The right that it needs. Absent: none, since it concerns the session's own locks. */
+  /** The required permission. Omitted for operations that affect only the caller's own session. */
   readonly right?: "read" | "acquire" | "break" | "admin";
-  /** The fields of the answer, besides `id` and `ok`. */
+  /** The fields of the response, besides `id` and `ok`. */
   readonly answer: Words;
 }
 
@@ -57,124 +58,118 @@ export const OPERATIONS = {
       /** Authenticates the client, if the daemon requires that; otherwise it is ignored. */
       accessKey: "accessKey?",
       client: "profile?",
-      /** How long the session should outlive its connection, in ms. Absent or 0: it ends with it. */
+      /** Requested grace period in ms. If absent or 0, the session ends with its connection. */
       grace: "grace?",
       /** The session to resume; then `client` and `grace` must be absent. */
       resume: "resume?",
-      /** The client has come to ask, not to lock: a daemon that drains accepts it, too. */
+      /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
       visit: "flag?",
     },
     answer: {
       version: "count",
-      /** The session's id: public, it grants no access. */
+      /** The public session id. It is not a credential. */
       session: "text",
       guarantee: "guarantee",
       server: "server",
       limits: "connectionLimits",
-      /** After this many ms of silence each side asks the other for a sign of life; 0 or absent: never. */
+      /** Each side pings the other after this many ms of silence. 0 or absent disables heartbeats. */
       heartbeatMs: "ms?",
-      /** The time by the clock of the daemon: ages are counted by it, since the clocks of hosts differ. */
+      /** The server's time, so that clients can compute ages without clock skew. */
       now: "time?",
       /**
-       * For how many ms the server guarantees all present and future locks of the session, unless it says
-       * otherwise: see [P-18]. Absent: as long as the session lives.
+       * The server guarantees the session's current and future locks for this many ms, unless it reports a
+       * loss ([P-18]). If absent, the guarantee lasts as long as the session.
        */
       validFor: "ms?",
-      /** True when the daemon does not reach its store now: see [P-106]. */
+      /** Set while the daemon's store is unavailable ([P-106]). */
       storeAway: "true?",
-      /**
-       * How long the session outlives its connection, in ms: at most the requested time. Absent: not at all.
-       */
+      /** The granted grace period in ms, which may be less than requested. Absent if there is none. */
       grace: "ms?",
-      /** The secret to resume the session in a later hello. Only for a new session with a grace. */
+      /** The credential for resuming. Sent only for a new session with a grace period. */
       secret: "text?",
-      /** True when the session was resumed; then the fields below are there. */
+      /** Set if the session was resumed, in which case the following fields are present. */
       resumed: "true?",
       /** The locks that the session holds now. */
       locks: "heldLock[]?",
       /** The ids of the waiting acquires and converts. */
       waiting: "id[]?",
-      /** The last locks that it lost, including those that were reported before. */
+      /** Recently lost locks, including losses that were already reported. */
       lost: "lostLock[]?",
     },
   },
-  /** Shows that the client is alive. */
+  /** A heartbeat. */
   ping: {
     fields: {},
     answer: {
-      /** As in the answer to the hello, from now on. */
+      /** Updated values of the same fields in the hello response. */
       now: "time?",
       validFor: "ms?",
     },
   },
-  /** Ends the session at once, without its grace. */
+  /** Ends the session immediately, skipping the grace period. */
   bye: { fields: {}, answer: {} },
-  /**
-   * Requests a lock of one name, or of several that are granted all or none. Its `id` identifies the wait,
-   * and the lock when it is granted.
-   */
+  /** Acquires one name, or several atomically. The request `id` also identifies the resulting lock. */
   acquire: {
     fields: {
-      /** Either this or `names`; short for a list with this name alone. */
+      /** Shorthand for `names` with one element. The two fields are mutually exclusive. */
       name: "name?",
       names: "names",
       mode: "mode",
-      /** The names are paths, and locked with everything below them. */
+      /** Treats the names as paths and locks their subtrees. */
       tree: "flag?",
-      /** Enough are this many of the names, whichever are free first. */
+      /** Acquires only this many of the names, whichever are free first. */
       any: "slots?",
-      /** This many may hold the name at once, each in a slot of its own. */
+      /** Makes the name a semaphore with this many slots. */
       slots: "slots?",
       /** How many slots to take; absent: one. */
       take: "slots?",
       /** 0 = try once; a number = give up after that many ms; absent = wait without limit. */
       wait: "wait?",
-      /** The flow of control that requests the lock: the unit of deadlock detection. */
+      /** Identifies the requesting task for deadlock detection. */
       owner: "owner?",
-      /** Why the lock is requested, for people. */
+      /** Human-readable purpose of the lock. */
       reason: "text?",
       labels: "labels?",
-      /** The lock ends this many ms after its grant or last renewal. Absent: never by itself. */
+      /** The lock expires this many ms after its grant or last renewal. */
       ttl: "life?",
-      /** The lock ends this many ms after its grant, renewed or not. */
+      /** Maximum hold in ms. Renewals do not extend it. */
       maxHold: "life?",
-      /** The holder wants a push when another request waits for the lock. */
+      /** Requests a `yield` push when another request waits for the lock. */
       yield: "flag?",
-      /** The name stays taken for this many ms after the grant, even if its holder releases it or ends. */
+      /** Minimum hold in ms. The name stays locked even if the holder releases it or dies. */
       atLeast: "life?",
       /**
-       * The lock is for work that is due once per this many ms. If the work was done within them, the acquire
-       * is refused with `DONE`. For one name, in EX.
+       * Rejects the acquire with `DONE` if the job completed within this many ms. Requires one name in EX.
        */
       every: "life?",
-      /** With `every`: the work was due this many ms ago, since its client could not ask before. */
+      /** With `every`: how many ms ago the job became due, to compensate for connection delays. */
       overdue: "wait?",
     },
     defaults: { names: [], mode: "EX" },
     right: "acquire",
     answer: {
-      /** Equal to `id`: release takes it. */
+      /** The lock id for later requests. Equal to the request `id`. */
       lock: "id",
       /** The lock name; for several names, the first in their order. */
       name: "text",
       mode: "mode",
-      /** The fencing token of that name: greater than that of every earlier conflicting grant of it. */
+      /** The fencing token for `name`, greater than that of every earlier conflicting grant. */
       token: "token",
       guarantee: "guarantee",
-      /** The number of its slot, counted from 0; the token is of this slot. */
+      /** The zero-based semaphore slot to which `token` belongs. */
       slot: "count?",
-      /** The value block of that name; absent if it never had one. */
+      /** The value stored on `name`, if any. */
       value: "valueBlock?",
-      /** All names, or slots, with their tokens; only for a lock of several. */
+      /** Every name or slot with its token. Present only if the lock covers several. */
       all: "fenced[]?",
-      /** When the lock ends by itself; absent: never. */
+      /** Expiry time. Absent if the lock does not expire. */
       expires: "time?",
     },
   },
   /** Releases a lock. */
   release: {
     fields: {
-      /** The id of the acquire that was granted, here and below. */
+      /** In all operations, `lock` is the id of the acquire request. */
       lock: "id",
     },
     answer: { lock: "id" },
@@ -183,7 +178,7 @@ export const OPERATIONS = {
   releaseAll: {
     fields: {},
     answer: {
-      /** The number of released locks; one of several names counts once. */
+      /** The number of locks released. A multi-name lock counts once. */
       released: "count",
     },
   },
@@ -193,9 +188,9 @@ export const OPERATIONS = {
     answer: {
       lock: "id",
       mode: "mode",
-      /** A new one after a conversion upward. */
+      /** An upgrade issues a new token. */
       token: "token",
-      /** What was on the name at its last conversion upward, or else at its grant. */
+      /** The stored value as of the latest upgrade, or else the grant. */
       value: "valueBlock?",
     },
   },
@@ -208,9 +203,9 @@ export const OPERATIONS = {
     },
     answer: {
       lock: "id",
-      /** When the lock ends now; absent: never by itself. */
+      /** The new expiry time. Absent if the lock does not expire. */
       expires: "time?",
-      /** The same as a duration from the answer on, which does not depend on how the clocks are set. */
+      /** Milliseconds until expiry. Unlike `expires`, this is unaffected by clock skew. */
       expiresIn: "ms?",
     },
   },
@@ -219,33 +214,33 @@ export const OPERATIONS = {
     fields: { lock: "id" },
     answer: { lock: "id", token: "token" },
   },
-  /** Stores a value on the name of a lock, for later holders, or records that its work is done. */
+  /** Stores a value for later holders, or marks a periodic job as completed. */
   set: {
     fields: {
       /** A lock of one name, held in PW or EX. */
       lock: "id",
       /** Either this or `done`. */
       value: "value?",
-      /** The work of a lock that was acquired with `every` is done now. */
+      /** Marks the job as completed. Requires a lock acquired with `every`. */
       done: "true?",
     },
     answer: { lock: "id" },
   },
-  /** Cancels an acquire or a convert, so that it neither is nor becomes a grant. Ends a watch. */
+  /** Cancels an acquire, convert or watch. An acquire that was already granted is released. */
   cancel: { fields: { request: "id" }, answer: { request: "id", was: "cancelledState" } },
   /** Breaks the locks of a name that have this token, in all sessions. */
   break: {
     fields: {
       name: "name",
       token: "id",
-      /** The slot whose token it is; absent: any. */
+      /** Restricts the break to one semaphore slot. */
       slot: "slot?",
       /** The reason for the holder and the audit log. */
       reason: "reason",
     },
     right: "break",
     answer: {
-      /** The parties whose locks were broken. */
+      /** The holders whose locks were broken. */
       broken: "party[]",
     },
   },
@@ -255,7 +250,7 @@ export const OPERATIONS = {
     right: "read",
     answer: { ...NAME_REPORT, done: "done?" },
   },
-  /** Explains who waits for whom, beginning with one name. */
+  /** Returns the wait chain that starts at a name. */
   explain: {
     fields: { name: "name" },
     right: "read",
@@ -269,9 +264,9 @@ export const OPERATIONS = {
     fields: {
       /** Only names that begin with this text. */
       prefix: "prefix",
-      /** Only names after this one: the `next` of the previous answer. */
+      /** Pagination cursor: `next` from the previous response. */
       after: "prefix?",
-      /** Most names in the answer. */
+      /** Maximum number of names in the response. */
       limit: "limit",
     },
     defaults: { prefix: "", limit: LIST_NAMES_DEFAULT },
@@ -282,21 +277,21 @@ export const OPERATIONS = {
       next: "text|null",
     },
   },
-  /** Reports the events of all names that begin with a prefix, until a cancel of its `id`. */
+  /** Subscribes to lock events for a name prefix, until the request is cancelled. */
   watch: {
     fields: { prefix: "prefix" },
     defaults: { prefix: "" },
     right: "read",
     answer: {},
   },
-  /** Lists the sessions of the daemon, in order of their ids. `after`, `limit` and `next` as in a list. */
+  /** Lists the daemon's sessions by id. Paginated like `list`. */
   sessions: {
     fields: { after: "session?", limit: "limit" },
     defaults: { limit: LIST_NAMES_DEFAULT },
     right: "admin",
     answer: { sessions: "sessionState[]", next: "text|null" },
   },
-  /** Ends a session of another client, which is told the reason. */
+  /** Terminates a session and sends the reason to its client. */
   kick: {
     fields: { session: "session", reason: "reason" },
     right: "admin",
@@ -318,7 +313,7 @@ export const OPERATIONS = {
       limits: "numbers",
     },
   },
-  /** Drains the daemon: it leaves service, and ends. */
+  /** Starts a graceful shutdown of the daemon. */
   drain: {
     fields: {},
     right: "admin",
@@ -340,30 +335,30 @@ export const PUSHES = {
     /** Only for a broken lock: the administrator's reason. */
     why: "text?",
   },
-  /** A lock will end soon unless it is renewed, if it can be. */
+  /** A lock is about to reach its TTL or maximum hold. */
   expiring: { lock: "id", expiresIn: "ms" },
-  /** A client, `by`, waits for a lock whose holder asked to be told. */
+  /** Yield notice: `by` is waiting for a lock that was acquired with `yield`. */
   yield: { lock: "id", name: "text", by: "party" },
-  /** The daemon leaves service, and closes the connection after this many ms at most. */
+  /** The daemon is shutting down and will close the connection within `closesIn` ms. */
   draining: { closesIn: "ms" },
-  /** Asks a silent client for a sign of life: any frame is one. */
+  /** Heartbeat probe for an idle client. Any frame counts as a reply. */
   ping: {},
   /** The connection is closed now: its session was kicked, or resumed elsewhere. */
   closing: { reason: "text" },
-  /** Reports an event of a name to a watch. */
+  /** A lock event for a watch. */
   event: {
     /** The id of the watch. */
     watch: "id",
-    /** 1 for the first push of the watch, then rising by one. */
+    /** Consecutive sequence number within the watch, starting at 1. */
     seq: "count",
     event: "eventName",
     name: "text",
-    /** The party concerned. */
+    /** The holder or waiter that the event is about. */
     party: "party",
     /** Why the lock was lost or broken. */
     reason: "text?",
   },
-  /** Events are missing here, since the client read too slowly: it has to list the names again. */
+  /** Events were dropped because the client read too slowly. It must reload the state with `list`. */
   resync: { watch: "id", seq: "count" },
 } as const;
 
@@ -387,7 +382,7 @@ const PARTY: { readonly [F in keyof Party]-?: Word } = {
   take: "count?",
 };
 
-/** The fields of the records of `messages.ts`, for the checks of answers and pushes. */
+/** Schemas of the nested object types, used to validate responses and pushes. */
 export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Records[R]]-?: Word } } = {
   server: { name: "text", version: "text" },
   connectionLimits: { frameBytesMax: "count", locksPerSessionMax: "count", waitersPerSessionMax: "count" },

@@ -1,8 +1,8 @@
 /**
- * Checks free texts of the native protocol (`docs/internals/protocol.md` [P-14], [P-28]): at most 256 bytes of UTF-8
- * without control characters, so that any terminal and any log line can show them. Characters that embed,
- * override or isolate a text direction are refused as well: they change the order in which later text is
- * shown (Unicode Standard Annex 9, section 2).
+ * Validates free-form text (`docs/internals/protocol.md` [P-14], [P-28]): at most 256 UTF-8 bytes with no
+ * control characters, so that it is safe to print in terminals and logs. Bidirectional embedding, override
+ * and isolate characters are also rejected, because they reorder the text that follows (Unicode Standard
+ * Annex 9, section 2).
  *
  * @module
  */
@@ -12,7 +12,7 @@ import type { ClientProfile } from "./messages.ts";
 const CONTROL_CHARACTER = /[\p{Cc}\u202a-\u202e\u2066-\u2069]/u;
 
 /**
- * Returns what is wrong with a free text, as the second half of a sentence, or undefined when it is valid.
+ * Validates free-form text. Returns a clause for an error message, or undefined if the text is valid.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -22,19 +22,19 @@ const CONTROL_CHARACTER = /[\p{Cc}\u202a-\u202e\u2066-\u2069]/u;
  * ```
  */
 export function textFault(text: string, bytesMax: number = TEXT_BYTES_MAX): string | undefined {
-  // A UTF-16 unit takes at most three bytes of UTF-8, so most texts need no count.
+  // A UTF-16 code unit needs at most 3 UTF-8 bytes, so short strings can skip the encoding.
   if (text.length * 3 > bytesMax && new TextEncoder().encode(text).length > bytesMax) {
     return `it is longer than ${bytesMax} bytes`;
   }
   if (CONTROL_CHARACTER.test(text)) return "it has a control character";
-  // JSON can escape half of a surrogate pair, which no UTF-8 text has.
+  // JSON escapes can produce a lone surrogate, which UTF-8 cannot represent.
   if (!text.isWellFormed()) return "it has half of a surrogate pair";
   return undefined;
 }
 
 /**
- * Whether a text may be an access key: printable ASCII without a space, so that it fits into a header and a
- * line.
+ * Whether a string has the syntax of an access key: printable ASCII without spaces, which is safe in HTTP
+ * headers and line-based protocols.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -48,7 +48,7 @@ export function isAccessKeyText(text: string): boolean {
 }
 
 /**
- * Formats a client for people. One with neither name nor process id has `unnamed` in place of its name.
+ * Formats a client for display. Uses `unnamed` if the client has neither a name nor a process id.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

@@ -1,7 +1,7 @@
 """
-Tests the client against real daemons, which tests/e2e/python_test.ts starts. A line `!kill 2` on standard output
-has it kill a daemon, `!cut` and `!freeze` are about the connections of the relay. A line comes back when that
-is done.
+Tests the client against real daemons started by tests/e2e/python_test.ts. That harness takes commands from
+our standard output and acknowledges each with a line: `!kill 2` kills a daemon, and `!cut` and `!freeze`
+disconnect or stall the relay's connections.
 """
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ import distrilock
 
 SERVERS = os.environ["TEST_SERVERS"].split(",")
 RELAY = os.environ["TEST_RELAY"]
-# Wants access keys, and speaks TLS.
+# This daemon requires an access key and TLS.
 GUARDED = os.environ["TEST_GUARDED"]
 CA = os.environ["TEST_CA"] or None
-# Longest wait for what has to come: only a failure lasts that long.
-PATIENCE = 20.0
+# Timeout for expected events. Only failing tests wait this long.
+TIMEOUT = 20.0
 
 
 def command(words: str) -> None:
@@ -47,8 +47,8 @@ def command(words: str) -> None:
 
 
 def until_waiting(client: distrilock.Client, name: str, count: int = 1) -> None:
-    """Returns when that many requests wait for the name."""
-    end = time.monotonic() + PATIENCE
+    """Blocks until the name has the given number of waiters."""
+    end = time.monotonic() + TIMEOUT
     while client.who(name)["waitingCount"] != count:
         assert time.monotonic() < end, f"{count} do not wait for {name}"
         time.sleep(0.01)
@@ -63,7 +63,7 @@ def is_free(client: distrilock.Client, name: str, **options: Any) -> bool:
 
 
 def refuse_a_thread(name: str) -> Any:
-    """Has the first thread of that name not start, as in a process that has too many."""
+    """Makes the first thread with this name fail to start, as at the thread limit."""
     refusals = [RuntimeError("can't start new thread")]
     really = threading.Thread.start
 
@@ -112,7 +112,7 @@ class ClientTest(unittest.TestCase):
         self.assertRaises(distrilock.LockLost, lock.check)
         self.assertTrue(is_free(self.other, "a"))
 
-    def test_server_of_another_protocol_is_called_so(self) -> None:
+    def test_server_with_another_protocol_is_reported(self) -> None:
         def answer(server: socket.socket, line: bytes) -> None:
             with contextlib.suppress(OSError):
                 while True:
@@ -127,14 +127,14 @@ class ClientTest(unittest.TestCase):
                     distrilock.connect(f"distrilock://127.0.0.1:{server.getsockname()[1]}", connect_timeout=1)
                 server.shutdown(socket.SHUT_RDWR)
 
-    def test_callback_that_returns_its_work_undone_is_reported(self) -> None:
+    def test_callback_returning_deferred_work_is_reported(self) -> None:
         errors: queue.Queue[Any] = queue.Queue()
         with mock.patch("threading.excepthook", errors.put):
             with self.client.acquire("a", on_yield=lambda _: asyncio.sleep(0)):
                 self.assertRaises(distrilock.LockTimeout, self.other.acquire, "a", wait=0.1)
-                self.assertRegex(str(errors.get(timeout=PATIENCE).exc_value), "^on_yield.. wants a function")
+                self.assertRegex(str(errors.get(timeout=TIMEOUT).exc_value), "^on_yield.. requires a synchronous function")
 
-    def test_work_that_would_begin_after_the_release_is_refused(self) -> None:
+    def test_coroutines_and_generators_are_rejected(self) -> None:
         async def later(_: object = None) -> None: ...
 
         def steps(_: object = None) -> Iterator[None]:
@@ -149,13 +149,13 @@ class ClientTest(unittest.TestCase):
                 self.assertRaises(TypeError, lambda: lock("a")(work))  # type: ignore[operator]
         blocks = (contextlib.contextmanager(steps), contextlib.asynccontextmanager(later_steps))
         for hidden in (lambda _: later(), lambda _: steps(), lambda _: later_steps(), *blocks):
-            self.assertRaisesRegex(TypeError, "once.. wants", self.client.once, "undone", hidden, every=60)
+            self.assertRaisesRegex(TypeError, "once.. requires", self.client.once, "undone", hidden, every=60)
             decorated = self.client.lock("a")(hidden)  # type: ignore[operator]
-            self.assertRaisesRegex(TypeError, "lock.. wants", decorated, None)
+            self.assertRaisesRegex(TypeError, "lock.. requires", decorated, None)
         self.assertEqual(self.client.lock("a")(abs)(-1), 1)  # type: ignore[operator]
         self.assertTrue(self.client.once("undone", lambda _: None, every=60))
 
-    def test_slots_let_several_hold_a_name(self) -> None:
+    def test_semaphore_admits_several_holders(self) -> None:
         with self.client.lock("api", slots=3, take=2) as first, self.other.lock("api", slots=3) as other:
             self.assertEqual((first.slot, list(first.slots), other.slot), (0, [0, 1], 2))
             self.assertEqual(first.token, first.slots[0])
@@ -183,7 +183,7 @@ class ClientTest(unittest.TestCase):
         with open(path) as file:
             self.assertEqual(file.read().split()[0], "100")
 
-    def test_client_without_a_name_is_known_by_its_user_and_host(self) -> None:
+    def test_client_name_defaults_to_user_and_host(self) -> None:
         host = socket.gethostname()
         # The server would refuse the second.
         for user, shown in (("ann", {"name": "ann"}), ("two\nlines", {})):
@@ -192,7 +192,7 @@ class ClientTest(unittest.TestCase):
                     [held] = self.other.who("a")["held"]
             self.assertEqual(held["client"], {**shown, "host": host, "pid": os.getpid()})
 
-    def test_timeout_tells_who_blocks(self) -> None:
+    def test_timeout_lists_blockers(self) -> None:
         with self.client.lock(["b", "a"], reason="rebill") as lock:
             self.assertEqual(list(lock.tokens), ["a", "b"])
             with self.assertRaises(distrilock.LockTimeout) as caught:
@@ -205,7 +205,7 @@ class ClientTest(unittest.TestCase):
             with self.assertRaises(distrilock.LockBusy):
                 self.other.acquire("a", wait=0)
 
-    def test_loss_by_a_break_is_told_by_event_callback_and_the_end_of_the_block(self) -> None:
+    def test_break_is_reported_by_event_callback_and_block_exit(self) -> None:
         told: List[distrilock.Lock] = []
         called = threading.Event()
 
@@ -216,8 +216,8 @@ class ClientTest(unittest.TestCase):
         with self.assertRaises(distrilock.LockLost) as caught:
             with self.client.lock("a", on_lost=on_lost) as lock:
                 self.other.ask("break", name="a", token=lock.token, reason="host is gone")
-                self.assertTrue(lock.lost.wait(PATIENCE))
-                self.assertTrue(called.wait(PATIENCE))
+                self.assertTrue(lock.lost.wait(TIMEOUT))
+                self.assertTrue(called.wait(TIMEOUT))
         self.assertIn("host is gone", str(caught.exception))
         self.assertEqual(told, [lock])
         self.assertFalse(lock.release())
@@ -226,7 +226,7 @@ class ClientTest(unittest.TestCase):
         with self.assertRaises(ZeroDivisionError):
             with self.client.lock("a") as lock:
                 self.other.ask("break", name="a", token=lock.token, reason="test")
-                lock.lost.wait(PATIENCE)
+                lock.lost.wait(TIMEOUT)
                 raise ZeroDivisionError
         with self.assertRaises(ZeroDivisionError):
             with self.client.lock("a"):
@@ -246,13 +246,13 @@ class ClientTest(unittest.TestCase):
             with self.client.lock("a"):
                 self.fail("granted")
         thread.join()
-        # An answer that comes after the cancel.
+        # This round trip ensures that the cancel was processed.
         self.assertEqual(self.client.who("a")["waitingCount"], 0)
         holder.release()
         self.assertTrue(is_free(self.other, "a"))
 
     def test_interrupt_at_any_line_leaves_the_client_usable_and_no_lock_behind(self) -> None:
-        # Besides Ctrl-C, what handlers of SIGALRM raise: the client catches such errors of its own.
+        # Also use errors typical of SIGALRM handlers, since the client catches those types internally.
         for make in (KeyboardInterrupt, TimeoutError, lambda: distrilock.LockLost("of another", "NOT_HELD")):
             with self.subTest(error=make()):
                 self.interrupt_each_line(make)
@@ -275,21 +275,21 @@ class ClientTest(unittest.TestCase):
                 break
             except type(error) as caught:
                 self.assertIs(caught, error)
-                with self.other.lock("a", wait=PATIENCE):
+                with self.other.lock("a", wait=TIMEOUT):
                     pass
             finally:
                 sys.settrace(None)
         self.assertIsNone(error.__traceback__, "it was swallowed")
         self.assertGreater(line, 0)
 
-    def test_child_of_a_signal_handler_that_interrupted_a_wait_waits_too(self) -> None:
+    def test_child_forked_in_a_signal_handler_continues_the_wait(self) -> None:
         holder = self.other.acquire("a")
         children: List[int] = []
 
         def fork(*_: object) -> None:
             children.append(os.fork())
             if children == [0]:
-                signal.alarm(int(PATIENCE))
+                signal.alarm(int(TIMEOUT))
 
         def interrupt() -> None:
             try:
@@ -309,7 +309,7 @@ class ClientTest(unittest.TestCase):
         thread.join()
         self.assertEqual(os.waitpid(children[0], 0)[1], 0)
 
-    def test_signal_handler_may_ask_at_any_line_of_a_wait_for_a_loss(self) -> None:
+    def test_signal_handler_can_send_requests_during_lost_wait(self) -> None:
         for line in itertools.count():
             lock = self.client.acquire("a")
             lines = itertools.count()
@@ -351,7 +351,7 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(released, [True])
         self.assertTrue(is_free(self.other, "a"))
 
-    def test_garbage_collector_may_release_locks_and_close_a_client_in_the_thread_of_a_session(self) -> None:
+    def test_finalizer_can_release_and_close_in_the_io_thread(self) -> None:
         def read() -> Generator[int, None, None]:
             with self.client.lock("b"):
                 yield 1
@@ -366,7 +366,7 @@ class ClientTest(unittest.TestCase):
             Garbage(end)
         lock._session.run(gc.collect)
         for name in "abc":
-            with self.other.lock(name, wait=PATIENCE):
+            with self.other.lock(name, wait=TIMEOUT):
                 lock.check()
         self.assertTrue(lock.release())
 
@@ -394,32 +394,32 @@ class ClientTest(unittest.TestCase):
                     lock.convert(mode)
                     self.assertEqual(lock.values, values)
 
-    def test_holder_is_told_that_somebody_waits_and_may_release(self) -> None:
+    def test_holder_can_release_on_a_yield_notice(self) -> None:
         self.client.acquire("a", on_yield=lambda lock: lock.release())
-        with self.other.lock("a", wait=PATIENCE) as lock:
+        with self.other.lock("a", wait=TIMEOUT) as lock:
             lock.check()
 
-    def test_new_holder_is_told_of_who_waits_already_once_it_has_the_lock(self) -> None:
+    def test_yield_notice_is_deferred_until_acquire_returns(self) -> None:
         first = self.other.acquire("a")
         with concurrent.futures.ThreadPoolExecutor() as pool:
             # After a wait, the grant of a lock with a max_hold is confirmed.
             second = pool.submit(self.client.acquire, "a", max_hold=5, on_yield=lambda lock: lock.release())
             until_waiting(self.other, "a")
-            third = pool.submit(self.other.acquire, "a", wait=PATIENCE)
+            third = pool.submit(self.other.acquire, "a", wait=TIMEOUT)
             until_waiting(self.other, "a", 2)
             time.sleep(0.1)
             first.release()
             self.assertLess(second.result().token, third.result().token)
             self.assertFalse(second.result().lost.is_set())
 
-    def test_lock_that_is_another_s_is_lost_here_although_nothing_was_heard(self) -> None:
+    def test_lock_expires_locally_without_server_contact(self) -> None:
         with distrilock.connect(RELAY) as client:
             for options in ({"max_hold": 1.0}, {"ttl": 1.0}):
                 lock = client.acquire("a", **options)  # type: ignore[arg-type]
                 command("freeze")
                 with self.other.lock("a"):
                     self.assertTrue(lock.lost.is_set())
-                with self.assertRaisesRegex(distrilock.LockLost, "its ttl or max_hold is over"):
+                with self.assertRaisesRegex(distrilock.LockLost, "its ttl or max_hold expired"):
                     lock.check()
                 command("cut")
 
@@ -427,7 +427,7 @@ class ClientTest(unittest.TestCase):
         with distrilock.connect(RELAY) as client:
             lock = client.acquire("a", max_hold=1.0)
             command("freeze")
-            # This clock stands still during a sleep.
+            # This clock stops during system suspend.
             with mock.patch("time.monotonic", return_value=time.monotonic()), self.other.lock("a"):
                 self.assertFalse(lock.held)
             command("cut")
@@ -445,7 +445,7 @@ class ClientTest(unittest.TestCase):
             self.client.acquire("nightly", every=3_600)
         self.assertIn("one", (caught.exception.done or {})["by"])
 
-    def test_set_done_tries_again_when_the_store_does_not_answer_at_first(self) -> None:
+    def test_set_done_retries_while_the_store_is_unavailable(self) -> None:
         faults = [distrilock.LockError("etcd does not answer", "STORE_UNAVAILABLE")]
         with self.client.lock("weekly", every=3_600) as lock:
             really = lock._session.send
@@ -457,7 +457,7 @@ class ClientTest(unittest.TestCase):
                 lock.set_done()
         self.assertFalse(self.other.once("weekly", self.fail, every=3_600))
 
-    def test_environment_names_server_and_access_key_as_for_the_command_line(self) -> None:
+    def test_environment_configures_server_and_access_key(self) -> None:
         path = os.path.join(os.environ["TEST_DIRECTORY"], "key")
         with open(path, "w") as file:
             file.write(os.environ["TEST_ACCESS_KEY"] + "\n")
@@ -467,7 +467,7 @@ class ClientTest(unittest.TestCase):
                 lock.check()
                 self.assertEqual(self.client.who("a/1")["heldCount"], 0)
 
-    def test_lock_goes_on_though_the_files_of_key_and_authority_are_out_of_reach(self) -> None:
+    def test_lock_survives_unreadable_key_and_ca_files(self) -> None:
         self.addCleanup(os.chdir, os.getcwd())
         texts = {"ACCESS_KEY_FILE": os.environ["TEST_ACCESS_KEY"], "CA_FILE": distrilock._read(CA) if CA else ""}
         for how in ("chdir", "removed", "closed", "pipe"):
@@ -491,16 +491,16 @@ class ClientTest(unittest.TestCase):
                 for name in texts if how == "removed" else ():
                     os.remove(name)
                 client._session()._socket.shutdown(socket.SHUT_RDWR)
-                client.acquire("a/after", wait=PATIENCE)
+                client.acquire("a/after", wait=TIMEOUT)
                 lock.check()
 
-    def test_loss_names_the_error_of_the_function_for_the_access_key(self) -> None:
+    def test_loss_includes_the_access_key_callback_error(self) -> None:
         key = mock.Mock(return_value=None)
         with distrilock.connect(SERVERS[0], access_key=key, grace=3) as client:
             lock = client.acquire("keyless")
             key.side_effect = RuntimeError("the vault is sealed")
             client._session()._socket.shutdown(socket.SHUT_RDWR)
-            lock.lost.wait(PATIENCE)
+            lock.lost.wait(TIMEOUT)
             self.assertRaisesRegex(distrilock.LockLost, "the vault is sealed", lock.check)
 
     def test_settings_file_names_the_server_and_a_wrong_line_is_refused(self) -> None:
@@ -523,10 +523,10 @@ class ClientTest(unittest.TestCase):
                 write(wrong)
                 with self.subTest(wrong), self.assertRaises(ValueError) as caught:
                     distrilock.connect(connect_timeout=0)
-                self.assertIn(f"{path}, line 3: want DISTRILOCK_SERVER=", str(caught.exception))
+                self.assertIn(f"{path}, line 3: expected DISTRILOCK_SERVER=", str(caught.exception))
                 self.assertNotIn("s3cret", str(caught.exception))
 
-    def test_rights_are_refused(self) -> None:
+    def test_missing_permissions_are_rejected(self) -> None:
         away = "distrilock://127.0.0.1:1"
         for servers in ([GUARDED], [GUARDED, away], [away, GUARDED]):
             with self.subTest(servers), self.assertRaises(distrilock.LockDenied) as caught:
@@ -539,7 +539,7 @@ class ClientTest(unittest.TestCase):
                     client.acquire("b/1")
             self.assertEqual(getattr(denied.exception, "code"), "DENIED")
 
-    def test_session_is_resumed_over_cut_connections(self) -> None:
+    def test_session_resumes_after_disconnects(self) -> None:
         holder = self.other.acquire("b")
         granted: List[int] = []
         with distrilock.connect(RELAY, grace=30) as client:
@@ -559,15 +559,15 @@ class ClientTest(unittest.TestCase):
                 lock.check()
         self.assertEqual(len(granted), 1)
 
-    def test_pause_is_made_when_a_connection_breaks_soon_after_it_was_opened(self) -> None:
-        soon = mock.patch("distrilock.RESUME_SECONDS_MAX", PATIENCE)
+    def test_short_lived_connection_triggers_backoff(self) -> None:
+        soon = mock.patch("distrilock.RESUME_SECONDS_MAX", TIMEOUT)
         with soon, distrilock.connect(RELAY, grace=30) as client, client.lock("a"):
             with mock.patch("distrilock._backoff", return_value=0) as backoff:
                 command("cut")
                 client.who("a")
             backoff.assert_called()
 
-    def test_request_that_was_decided_while_the_client_was_away_is_made_again(self) -> None:
+    def test_request_that_ended_while_disconnected_is_retried(self) -> None:
         done: List[bool] = []
         with distrilock.connect(RELAY, grace=30) as client:
             thread = threading.Thread(target=lambda: done.append(client.once("away", self.fail, every=60)))
@@ -583,14 +583,14 @@ class ClientTest(unittest.TestCase):
             thread.join()
         self.assertEqual(done, [False])
 
-    def test_request_that_could_undo_a_later_one_is_not_sent_again(self) -> None:
+    def test_superseded_request_is_not_resent(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client:
             with client.lock("a", ttl=300) as lock:
                 command("freeze")
-                earlier, later = lock._ask_to_renew(100), lock._ask_to_renew(200)
+                earlier, later = lock._send_renewal(100), lock._send_renewal(200)
                 lock._session.run(lambda: command("cut"))
                 self.assertGreater(later.result()["expiresIn"], 100_000)
-                with self.assertRaisesRegex(distrilock.LockError, "a later one took its place"):
+                with self.assertRaisesRegex(distrilock.LockError, "superseded by a later request"):
                     earlier.result()
 
     def test_wait_that_is_sent_again_counts_from_its_call(self) -> None:
@@ -604,17 +604,17 @@ class ClientTest(unittest.TestCase):
             cut.join()
             self.assertEqual(len(caught.exception.blocked_by), 1)
 
-    def test_exception_is_not_held_up_by_a_server_that_is_away_and_the_lock_is_released_later(self) -> None:
+    def test_exception_propagates_during_an_outage_and_the_release_follows_later(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client:
             with contextlib.suppress(ZeroDivisionError), client.lock("a"):
                 command("freeze")
                 raise ZeroDivisionError
             self.assertEqual(self.other.who("a")["heldCount"], 1)
             command("cut")
-            with self.other.lock("a", wait=PATIENCE):
+            with self.other.lock("a", wait=TIMEOUT):
                 pass
 
-    def test_wait_that_ended_before_it_reached_the_server_takes_no_name_later(self) -> None:
+    def test_expired_unsent_request_never_acquires_the_lock(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client, client.lock("a") as lock:
             command("freeze")
             self.assertRaises(distrilock.LockTimeout, client.acquire, "ghost", wait=0.1, at_least=60)
@@ -622,23 +622,23 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
             self.assertEqual(client.who("ghost")["heldCount"], 0)
 
-    def test_cut_connection_without_a_grace_loses_the_lock(self) -> None:
+    def test_disconnect_without_grace_period_loses_the_lock(self) -> None:
         with distrilock.connect(RELAY) as client:
             lock = client.acquire("a")
             command("cut")
-            self.assertTrue(lock.lost.wait(PATIENCE))
+            self.assertTrue(lock.lost.wait(TIMEOUT))
             with client.lock("a") as second:
                 self.assertGreater(second.token, lock.token)
 
-    def test_losses_are_told_although_no_thread_can_start_at_first(self) -> None:
+    def test_loss_is_reported_despite_a_thread_start_failure(self) -> None:
         told: "queue.SimpleQueue[distrilock.Lock]" = queue.SimpleQueue()
         with distrilock.connect(RELAY) as client, refuse_a_thread("on_lost"):
             locks = [client.acquire(name, on_lost=told.put) for name in "ab"]
             command("cut")
-            self.assertEqual([told.get(timeout=PATIENCE) for _ in locks], locks)
+            self.assertEqual([told.get(timeout=TIMEOUT) for _ in locks], locks)
             self.assertEqual([lock.held for lock in locks], [False, False])
 
-    def test_access_key_or_thread_that_cannot_be_had_once_is_had_at_the_next_attempt(self) -> None:
+    def test_access_key_and_thread_start_failures_are_retried(self) -> None:
         key = mock.Mock(side_effect=KeyError("test"))
         self.assertRaises(KeyError, distrilock.connect, SERVERS[0], access_key=key)
         for grace in (30, None):
@@ -655,7 +655,7 @@ class ClientTest(unittest.TestCase):
                     client.acquire("c")
                 self.assertEqual(lock.held, grace is not None)
 
-    def test_access_key_that_is_refused_for_a_while_ends_no_wait(self) -> None:
+    def test_wait_survives_a_temporary_access_key_rejection(self) -> None:
         right = os.environ["TEST_ACCESS_KEY"]
         with distrilock.connect(GUARDED, access_key=right, ca_file=CA) as other, other.lock("a/rotated") as lock:
             key = mock.Mock(return_value=right)
@@ -663,10 +663,10 @@ class ClientTest(unittest.TestCase):
                 key.side_effect = itertools.chain(["wrong", "wrong"], itertools.repeat(right))
                 client._session()._socket.shutdown(socket.SHUT_RDWR)
                 threading.Timer(1, lock.release).start()
-                client.acquire("a/rotated", wait=PATIENCE)
+                client.acquire("a/rotated", wait=TIMEOUT)
                 self.assertGreater(key.call_count, 3)
 
-    def test_proxy_that_answers_without_tls_for_a_while_ends_no_wait(self) -> None:
+    def test_wait_survives_temporary_plaintext_proxy_responses(self) -> None:
         address = distrilock._address(GUARDED)
         right = socket.getaddrinfo(address.hostname, address.port, 0, socket.SOCK_STREAM)
         with socket.create_server(("127.0.0.1", 0)) as proxy:
@@ -684,10 +684,10 @@ class ClientTest(unittest.TestCase):
                 places = itertools.chain([wrong, wrong], itertools.repeat(right))
                 with mock.patch("socket.getaddrinfo", side_effect=places):
                     client._session()._socket.shutdown(socket.SHUT_RDWR)
-                    client.acquire("a/proxied", wait=PATIENCE)
+                    client.acquire("a/proxied", wait=TIMEOUT)
                     thread.join()
 
-    def test_access_key_that_comes_too_late_for_one_connection_is_used_for_the_next(self) -> None:
+    def test_slow_access_key_is_used_for_the_next_connection(self) -> None:
         calls = itertools.count()
         is_asked_again, is_over = threading.Event(), threading.Event()
         self.addCleanup(is_over.set)
@@ -707,7 +707,7 @@ class ClientTest(unittest.TestCase):
                 client.acquire("b")
                 lock.check()
 
-    def test_attempt_to_connect_goes_on_when_the_time_of_its_caller_is_over(self) -> None:
+    def test_connecting_continues_after_the_caller_times_out(self) -> None:
         key = mock.Mock(return_value=None)
         is_over = threading.Event()
         self.addCleanup(is_over.set)
@@ -715,8 +715,8 @@ class ClientTest(unittest.TestCase):
             lock = client.acquire("a")
             key.side_effect = lambda: None if is_over.wait() else "x"
             command("cut")
-            lock.lost.wait(PATIENCE)
-            with mock.patch("distrilock.ANSWER_SECONDS", 0):
+            lock.lost.wait(TIMEOUT)
+            with mock.patch("distrilock.RESPONSE_SECONDS", 0):
                 self.assertRaises(distrilock.ServerGone, client.acquire, "a", wait=0)
             is_over.set()
             client.acquire("a", wait=0)
@@ -731,7 +731,7 @@ class ClientTest(unittest.TestCase):
                 second.renew(seconds)
             lock.check()
 
-    def test_time_that_is_no_number_of_seconds_is_refused(self) -> None:
+    def test_invalid_duration_is_rejected(self) -> None:
         lock = self.client.acquire("a")
         acquire = functools.partial(self.client.acquire, "b")
         calls: List[Tuple[Callable[..., object], str]] = [
@@ -742,7 +742,7 @@ class ClientTest(unittest.TestCase):
         for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1, True, 1e10)):
             with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
                 call(**{option: odd})
-            self.assertEqual(str(caught.exception), f"Cannot use {option}={odd!r}: want a number of seconds")
+            self.assertEqual(str(caught.exception), f"Invalid {option}={odd!r}: expected a number of seconds.")
 
     def test_recipe_for_asyncio_serves_more_tasks_than_asyncio_has_threads(self) -> None:
         with open("README.md", encoding="utf-8") as file:
@@ -759,30 +759,30 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(work.await_count, 40)
 
     def test_connect_names_the_argument_that_is_wrong(self) -> None:
-        self.assertRaisesRegex(ValueError, "Cannot use servers", distrilock.connect, [])
+        self.assertRaisesRegex(ValueError, "Invalid servers", distrilock.connect, [])
         keys: List[Any] = [b"key", lambda: b"key"]
         for key in keys:
-            with self.assertRaisesRegex(TypeError, "Cannot use an access_key of type bytes"):
+            with self.assertRaisesRegex(TypeError, "access_key must be a str, got bytes"):
                 distrilock.connect(GUARDED, ca_file=CA, access_key=key)
 
-    def test_mistakes_that_would_go_unnoticed_are_refused(self) -> None:
+    def test_silent_misuse_is_rejected(self) -> None:
         misspelt: Any = {"on_loss": print}
-        self.assertRaisesRegex(TypeError, "Cannot use on_loss: want ", self.client.acquire, "a", **misspelt)
+        self.assertRaisesRegex(TypeError, "Unknown callback on_loss. Expected ", self.client.acquire, "a", **misspelt)
         for callback in ("on_lost", "on_expiring", "on_yield"):
             for odd in (asyncio.sleep, threading.Event()):
-                with self.assertRaisesRegex(TypeError, f"Cannot use {callback}=.*: want a plain function"):
+                with self.assertRaisesRegex(TypeError, f"Invalid {callback}=.*: expected a synchronous function"):
                     self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
         for name in (b"a", 42):
-            self.assertRaisesRegex(TypeError, "Cannot use a name of type .*: want a str", self.client.acquire, name)
+            self.assertRaisesRegex(TypeError, "Lock name must be a str, got .*", self.client.acquire, name)
         for option in ("id", "op", "maxHold"):
-            with self.assertRaisesRegex(TypeError, f"Cannot use {option}: there is no such option"):
+            with self.assertRaisesRegex(TypeError, f"Unknown option {option}"):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
         for op in ("releaseAll", "release", "cancel", "convert", "renew"):
-            self.assertRaisesRegex(ValueError, f"Cannot ask for {op}: ", self.client.ask, op)
-        self.assertRaisesRegex(TypeError, "wants every", self.client.once, "a", print, every=None)
+            self.assertRaisesRegex(ValueError, f"does not support {op}[.] ", self.client.ask, op)
+        self.assertRaisesRegex(TypeError, "requires every", self.client.once, "a", print, every=None)
         block = self.client.lock("a")
         with block:
-            self.assertRaisesRegex(RuntimeError, r"call lock\(\) for each", block.__enter__)
+            self.assertRaisesRegex(RuntimeError, r"Call lock\(\) for each", block.__enter__)
         with self.assertRaisesRegex(distrilock.LockError, "/no/such.pem"):
             distrilock.connect("distrilocks://127.0.0.1:1", ca_file="/no/such.pem")
 
@@ -793,8 +793,8 @@ class ClientTest(unittest.TestCase):
         with self.assertRaises(distrilock.LockLost), self.client.acquire("a", max_hold=0.1) as lock:
             lock.lost.wait()
 
-    def test_grace_in_milliseconds_is_more_than_the_server_gives_which_is_told(self) -> None:
-        with self.assertWarnsRegex(UserWarning, "gives a grace of 3600 seconds, not of 10000 seconds") as caught:
+    def test_reduced_grace_period_emits_a_warning(self) -> None:
+        with self.assertWarnsRegex(UserWarning, "grace period from 10000 s to 3600 s") as caught:
             distrilock.connect(SERVERS[0], grace=10_000).close()
         self.assertEqual(caught.filename, __file__)
 
@@ -805,7 +805,7 @@ class ClientTest(unittest.TestCase):
             connection = getattr(lock._session, "_socket")
 
             def child() -> None:
-                # gevent goes on to watch the number of the connection, and ends a child where it is free.
+                # gevent keeps polling the descriptor, and terminates the child if it is closed.
                 assert connection.fileno() >= 0
                 lost = lock.lost.is_set(), lock.release()
                 with self.client.lock("b") as own:
@@ -814,18 +814,18 @@ class ClientTest(unittest.TestCase):
 
             process = context.Process(target=child)
             process.start()
-            process.join(PATIENCE)
+            process.join(TIMEOUT)
             self.assertEqual(process.exitcode, 0)
             self.assertEqual(told.get(), ((True, False), True, True))
             self.assertEqual(self.other.who("a")["heldCount"], 1)
             lock.check()
 
-    def test_child_may_use_the_number_of_the_connection_for_a_file(self) -> None:
+    def test_child_can_reuse_the_socket_descriptor(self) -> None:
         context = multiprocessing.get_context("fork")
         number = getattr(self.client.acquire("a")._session, "_socket").fileno()
 
         def child() -> None:
-            # As a program does that closes all descriptors to become a daemon, and then opens its log.
+            # Mimic a process that daemonizes: it closes all descriptors and then opens its log.
             os.dup2(os.open(os.devnull, os.O_WRONLY), number)
             self.client.acquire("b")
             gc.collect()
@@ -836,10 +836,10 @@ class ClientTest(unittest.TestCase):
 
         process = context.Process(target=child)
         process.start()
-        process.join(PATIENCE)
+        process.join(TIMEOUT)
         self.assertEqual(process.exitcode, 0)
 
-    def test_garbage_collector_may_release_a_lock_where_the_thread_of_a_callback_begins(self) -> None:
+    def test_finalizer_can_release_during_callback_thread_startup(self) -> None:
         gc.disable()
         self.addCleanup(gc.enable)
         really = getattr(threading.Thread, "_bootstrap_inner")
@@ -852,10 +852,10 @@ class ClientTest(unittest.TestCase):
         Garbage(self.client.acquire("a").release)
         with mock.patch("threading.Thread._bootstrap_inner", begin):
             self.client.acquire("b", on_yield=lambda lock: lock.release())
-            self.other.acquire("b", wait=PATIENCE)
+            self.other.acquire("b", wait=TIMEOUT)
         self.other.acquire("a", wait=0)
 
-    def test_garbage_collector_may_release_a_lock_in_a_child_while_that_is_forked(self) -> None:
+    def test_finalizer_can_release_in_the_child_during_fork(self) -> None:
         gc.disable()
         self.addCleanup(gc.enable)
         Garbage(self.client.acquire("a").release)
@@ -863,11 +863,11 @@ class ClientTest(unittest.TestCase):
         with mock.patch("distrilock._gone", lambda why: gc.collect() and really(why)):
             process = multiprocessing.get_context("fork").Process(target=int)
             process.start()
-        process.join(PATIENCE)
+        process.join(TIMEOUT)
         self.assertEqual(process.exitcode, 0)
 
     def test_close_ends_locks_waits_and_the_thread(self) -> None:
-        before = set(threading.enumerate())  # some of other tests may end meanwhile
+        before = set(threading.enumerate())  # threads from other tests may exit meanwhile
         refused: List[str] = []
         client = distrilock.connect(SERVERS[0], grace=30)
         lock = client.acquire("a")
@@ -890,7 +890,7 @@ class ClientTest(unittest.TestCase):
         self.assertRaises(distrilock.ServerGone, client.acquire, "a")
         self.assertTrue(is_free(self.other, "a"))
 
-    def test_threads_get_errors_of_their_own_when_their_session_ends(self) -> None:
+    def test_each_thread_gets_its_own_session_error(self) -> None:
         errors: Dict[str, BaseException] = {}
 
         def wait(name: str) -> None:
@@ -913,7 +913,7 @@ class ClientTest(unittest.TestCase):
         contexts = {name: repr(error.__context__) for name, error in errors.items()}
         self.assertEqual(contexts, {"b": "KeyError('b')", "c": "KeyError('c')"})
 
-    def test_daemon_threads_that_wait_end_in_silence_at_the_exit(self) -> None:
+    def test_waiting_daemon_threads_exit_silently_at_shutdown(self) -> None:
         program = (
             "import atexit, os, sys, threading\n"
             "atexit.register(lambda: [thread.join() for thread in threads])\n"
@@ -931,15 +931,15 @@ class ClientTest(unittest.TestCase):
 
 
 class FakeServer:
-    """A daemon for one connection, which says of itself what a test wants, and grants everything."""
+    """A single-connection server with a configurable hello response that grants every request."""
 
     def __init__(self, hello: Dict[str, Any], port: int = 0) -> None:
         self.hello = hello
         self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
-        self.refusal = "Cannot do that: test"
-        self.answers: Dict[str, Dict[str, Any]] = {}  # by operation, in place of the usual ones
-        # Called before an operation is answered. May return the code of a refusal.
+        self.error_fields: Dict[str, Any] = {}  # added to each error response
+        self.answers: Dict[str, Dict[str, Any]] = {}  # response overrides by operation
+        # Hooks that run before each response. A hook can return an error code to reject the request.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
         self.listener = socket.create_server(("127.0.0.1", port))
         self.url = f"distrilock://127.0.0.1:{self.listener.getsockname()[1]}"
@@ -951,7 +951,7 @@ class FakeServer:
         limits = {"frameBytesMax": 65_536}
         hello = {"session": "s", "guarantee": "nfs", "limits": limits, "heartbeatMs": 0, **self.hello}
         grant = {"name": "a", "mode": "EX", "token": 7, "guarantee": "nfs"}
-        # A client may leave before it has read an answer.
+        # The client may disconnect before reading a response.
         with contextlib.suppress(ConnectionError), self.listener, connection, connection.makefile("rb") as lines:
             for line in lines:
                 self.request = request = json.loads(line)
@@ -966,7 +966,7 @@ class FakeServer:
                 answer = {"id": request["id"], "ok": True, **answers.get(request["op"], {})}
                 code = self.before.get(request["op"], lambda: None)()
                 if code is not None:
-                    error = {"code": code, "message": self.refusal}
+                    error = {"code": code, "message": "Cannot do that: test", **self.error_fields}
                     answer = {"id": request["id"], "ok": False, "error": error}
                 if not self.is_silent:
                     connection.sendall(json.dumps(answer).encode() + b"\n")
@@ -979,26 +979,26 @@ class FakeServer:
         return self
 
     def __exit__(self, failure: object, *_: object) -> None:
-        if failure:  # Its client may never come.
+        if failure:  # The client may never connect.
             with contextlib.suppress(OSError):
                 socket.create_connection(self.listener.getsockname()).close()
         self.thread.join()
 
 
 class ClockTest(unittest.TestCase):
-    def test_version_is_that_of_the_project(self) -> None:
+    def test_version_matches_the_project(self) -> None:
         self.assertEqual(distrilock.__version__, os.environ["TEST_VERSION"])
 
-    def test_lock_is_lost_and_released_when_the_server_vouches_for_it_no_longer(self) -> None:
-        # Each answer to a ping is without `validFor` here, as that of a daemon that has lost its store.
+    def test_lock_is_lost_and_released_when_validity_expires(self) -> None:
+        # Ping responses omit `validFor`, as when a daemon has lost its store.
         with FakeServer({"validFor": 1_500}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
-            self.assertTrue(lock.lost.wait(PATIENCE))
-            while server.heard.get(timeout=PATIENCE) != "release":
+            self.assertTrue(lock.lost.wait(TIMEOUT))
+            while server.heard.get(timeout=TIMEOUT) != "release":
                 pass
             self.assertEqual(client.ask("status")["ok"], True)
 
-    def test_lock_is_not_held_from_when_its_release_was_asked_even_if_that_fails(self) -> None:
+    def test_lock_is_not_held_after_a_failed_release(self) -> None:
         held: List[bool] = []
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
@@ -1016,7 +1016,7 @@ class ClockTest(unittest.TestCase):
             heard = [server.heard.get() for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "release", "release"])
 
-    def test_next_server_is_taken_when_one_does_not_reach_its_store(self) -> None:
+    def test_server_with_unavailable_store_is_skipped(self) -> None:
         with FakeServer({"storeAway": True}) as cut_off, FakeServer({}) as other:
             with distrilock.connect([cut_off.url, other.url]) as client:
                 self.assertTrue(client.acquire("a", wait=0).held)
@@ -1024,19 +1024,19 @@ class ClockTest(unittest.TestCase):
         with FakeServer({"storeAway": True}) as only, distrilock.connect(only.url) as client:
             self.assertTrue(client.ask("status")["ok"])
 
-    def test_wait_that_an_outage_has_ended_goes_on_while_the_store_is_away(self) -> None:
+    def test_wait_continues_through_a_store_outage_after_failover(self) -> None:
         with FakeServer({}) as first, FakeServer({}) as second:
             first.before["acquire"] = lambda: "DRAINING"
             with distrilock.connect([first.url, second.url]) as client:
                 refusals = iter(["STORE_UNAVAILABLE"] * 3 + [None, "STORE_UNAVAILABLE"])
                 second.before["acquire"] = lambda: next(refusals)
                 self.assertTrue(client.acquire("a").held)
-                # What did not wait before is refused.
+                # A new request is rejected instead of retried.
                 with self.assertRaises(distrilock.LockError) as refusal:
                     client.acquire("b")
                 self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
-    def test_wait_goes_on_when_its_session_ends_while_the_store_does_not_confirm_the_grant(self) -> None:
+    def test_wait_continues_if_the_session_ends_before_the_grant_is_confirmed(self) -> None:
         def refuse_and_end() -> str:
             first.connection.shutdown(socket.SHUT_RD)
             return "STORE_UNAVAILABLE"
@@ -1046,7 +1046,7 @@ class ClockTest(unittest.TestCase):
             with distrilock.connect([first.url, second.url]) as client:
                 self.assertTrue(client.acquire("a", max_hold=10).held)
 
-    def test_grant_that_the_store_loses_before_it_is_confirmed_is_an_outage_and_no_loss(self) -> None:
+    def test_unconfirmed_grant_lost_by_the_store_is_reported_as_an_outage(self) -> None:
         def lose() -> str:
             push = {"push": "lost", "lock": server.request["lock"], "name": "a", "reason": "store"}
             server.connection.sendall(json.dumps(push).encode() + b"\n")
@@ -1058,9 +1058,9 @@ class ClockTest(unittest.TestCase):
                 client.acquire("a", max_hold=10)
             self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
-    def test_error_of_a_signal_handler_is_not_taken_for_the_answer(self) -> None:
+    def test_signal_handler_error_is_not_mistaken_for_the_response(self) -> None:
         calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [
-            ("acquire", lambda client: client.once("a", id, every=60, wait=PATIENCE)),
+            ("acquire", lambda client: client.once("a", id, every=60, wait=TIMEOUT)),
             ("set", lambda client: client.acquire("a", every=60).set_done()),
             ("release", lambda client: client.acquire("a").release()),
             ("bye", lambda client: client.close()),
@@ -1072,7 +1072,7 @@ class ClockTest(unittest.TestCase):
                 raise pending.pop()
 
         def interrupt() -> None:
-            # Again: a signal that comes just before a wait begins does not end it.
+            # Repeat the signal, because one that arrives just before the wait does not interrupt it.
             mine = pending
             while mine:
                 signal.pthread_kill(main, signal.SIGUSR1)
@@ -1089,16 +1089,16 @@ class ClockTest(unittest.TestCase):
                     call(client)
                 self.assertIs(caught.exception, error)
 
-    def test_conversion_that_is_done_after_its_time_changes_mode_and_token(self) -> None:
+    def test_late_conversion_updates_mode_and_token(self) -> None:
         is_over = threading.Event()
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", mode="EX")
-            server.before["convert"] = lambda: None if is_over.wait(PATIENCE) else "INTERNAL"
-            with mock.patch("distrilock.ANSWER_SECONDS", 0):
+            server.before["convert"] = lambda: None if is_over.wait(TIMEOUT) else "INTERNAL"
+            with mock.patch("distrilock.RESPONSE_SECONDS", 0):
                 self.assertRaises(distrilock.LockTimeout, lock.convert, "PW", 0)
             self.assertEqual((lock.mode, lock.token), ("EX", 7))
             is_over.set()
-            client.ask("status")  # is answered after it
+            client.ask("status")  # its response follows the conversion's
             self.assertEqual((lock.mode, lock.token), ("PW", 8))
 
     def test_lock_is_renewed_as_before_when_another_ttl_is_refused(self) -> None:
@@ -1108,12 +1108,12 @@ class ClockTest(unittest.TestCase):
             with self.assertRaises(distrilock.LockError):
                 lock.renew(60)
             del server.before["renew"]
-            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew"])
             lock.check()
             self.assertTrue(lock.release())
 
-    def test_lock_is_renewed_by_a_shorter_ttl_that_the_store_did_not_answer(self) -> None:
+    def test_shorter_ttl_applies_after_store_unavailable(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", ttl=3_600)
             for code, ttl in (("BAD_REQUEST", 0.000_1), ("STORE_UNAVAILABLE", 2)):
@@ -1122,11 +1122,11 @@ class ClockTest(unittest.TestCase):
                     lock.renew(ttl)
                 lock.check()
             del server.before["renew"]
-            heard = [server.heard.get(timeout=PATIENCE) for _ in range(6)]
+            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(6)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew", "renew"])
             self.assertTrue(lock.release())
 
-    def test_lock_without_an_end_is_kept_after_its_first_ttl_was_refused(self) -> None:
+    def test_lock_without_expiry_survives_rejection_of_its_first_ttl(self) -> None:
         now, delays = distrilock._now(), [0]
         with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
@@ -1138,15 +1138,15 @@ class ClockTest(unittest.TestCase):
                     delays.append(10)
                     lock.renew()
 
-    def test_shorter_ttl_counts_when_it_is_refused_behind_a_longer_one(self) -> None:
+    def test_rejected_shorter_ttl_applies_after_a_pending_longer_ttl(self) -> None:
         now, delays = distrilock._now(), [0]
         with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", ttl=60)
                 sent, refusals = threading.Event(), iter([None, "STORE_UNAVAILABLE"])
-                server.before["renew"] = lambda: next(refusals, None) if sent.wait(PATIENCE) else "INTERNAL"
-                lock._ask_to_renew(120)
-                shorter = lock._ask_to_renew(15)
+                server.before["renew"] = lambda: next(refusals, None) if sent.wait(TIMEOUT) else "INTERNAL"
+                lock._send_renewal(120)
+                shorter = lock._send_renewal(15)
                 sent.set()
                 self.assertRaises(distrilock.LockError, shorter.result)
                 server.answers["renew"] = {"expiresIn": 120_000}
@@ -1154,39 +1154,39 @@ class ClockTest(unittest.TestCase):
                 delays.append(15)
                 self.assertFalse(lock.held)
 
-    def test_late_grant_is_renewed_again_when_the_store_does_not_answer_at_first(self) -> None:
+    def test_late_grant_confirmation_retries_on_store_unavailable(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             refusals = iter(["STORE_UNAVAILABLE"])
             server.before = {"acquire": lambda: time.sleep(0.4), "renew": lambda: next(refusals, None)}
             self.assertTrue(client.acquire("a", max_hold=30).release())
-            heard = [server.heard.get(timeout=PATIENCE) for _ in range(5)]
+            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(5)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "release"])
 
     def test_wait_ends_in_time_when_its_late_grant_is_not_confirmed(self) -> None:
         is_over = threading.Event()
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.before["acquire"] = lambda: time.sleep(0.4)
-            server.before["renew"] = lambda: None if is_over.wait(PATIENCE) else "INTERNAL"
+            server.before["renew"] = lambda: None if is_over.wait(TIMEOUT) else "INTERNAL"
             self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.5, max_hold=30)
             is_over.set()
-            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "cancel"])
 
-    def test_lock_has_one_renewal_under_way_at_a_time(self) -> None:
+    def test_only_one_renewal_is_in_flight(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", ttl=1.5)
             server.is_silent = True
-            self.assertTrue(lock.lost.wait(PATIENCE))
+            self.assertTrue(lock.lost.wait(TIMEOUT))
             server.is_silent = False
-            heard = [server.heard.get(timeout=PATIENCE) for _ in range(4)]
+            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "release"])
 
-    def test_slow_renewal_is_not_taken_from_max_hold(self) -> None:
+    def test_slow_renewal_does_not_shorten_max_hold(self) -> None:
         now, delays = distrilock._now(), [0]
         with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", max_hold=600)
-                # Its answer says that 2 s are left.
+                # The response reports 2 s remaining.
                 server.before["renew"] = lambda: delays.append(500)
                 lock.renew()
                 lock.check()
@@ -1196,20 +1196,20 @@ class ClockTest(unittest.TestCase):
         with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", ttl=30, max_hold=600)
-                # Its answer says that 2 s are left, of which a ttl of 30 s leaves 0.9 s to stop.
+                # The response reports 2 s remaining. With a 30 s TTL, 0.9 s of that is the stop margin.
                 lock.renew()
                 lock.check()
                 delays.append(1.1)
                 self.assertFalse(lock.held)
 
-    def test_wait_is_not_taken_from_max_hold(self) -> None:
+    def test_waiting_does_not_shorten_max_hold(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.before["acquire"] = lambda: time.sleep(0.4)
             self.assertTrue(client.acquire("a", max_hold=30).release())
-            heard = [server.heard.get(timeout=PATIENCE) for _ in range(3)]
+            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(3)]
             self.assertEqual(heard, ["hello", "acquire", "renew"])
 
-    def test_what_is_asked_of_a_lock_whose_connection_ends_says_that_it_is_lost(self) -> None:
+    def test_lock_operations_raise_lock_lost_on_disconnect(self) -> None:
         asks: List[Tuple[str, Callable[[distrilock.Lock], None]]] = [
             ("convert", lambda lock: lock.convert("PR")), ("renew", lambda lock: lock.renew()),
             ("set", lambda lock: lock.set_value("x")), ("set", lambda lock: lock.set_done()),
@@ -1229,42 +1229,42 @@ class ClockTest(unittest.TestCase):
             server.before["bye"] = lambda: held.append(lock.held)
         self.assertEqual(held, [False])
 
-    def test_server_that_vouches_for_less_is_asked_again_sooner(self) -> None:
+    def test_shorter_validity_increases_the_ping_rate(self) -> None:
         with FakeServer({"validFor": 3_600_000}) as server, distrilock.connect(server.url) as client:
             server.answers["ping"] = {"validFor": 300}
             [session] = client._sessions
             session.ping()
-            self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "ping", "ping"])
+            self.assertEqual([server.heard.get(timeout=TIMEOUT) for _ in range(3)], ["hello", "ping", "ping"])
 
     def test_lock_is_renewed_by_the_thread(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             with client.lock("a", ttl=2):
-                heard = [server.heard.get(timeout=PATIENCE) for _ in range(5)]
+                heard = [server.heard.get(timeout=TIMEOUT) for _ in range(5)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew"])
 
     def test_lock_is_lost_when_the_server_says_that_less_time_is_left_than_expected(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", max_hold=600)
             lock.renew()
-            self.assertTrue(lock.lost.wait(PATIENCE))
+            self.assertTrue(lock.lost.wait(TIMEOUT))
 
     def test_lock_is_lost_when_the_server_is_silent(self) -> None:
         with FakeServer({"heartbeatMs": 500}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
             server.is_silent = True
-            self.assertTrue(lock.lost.wait(PATIENCE))
+            self.assertTrue(lock.lost.wait(TIMEOUT))
             self.assertRaises(distrilock.LockLost, lock.check)
 
-    def test_holder_has_time_to_stop_before_its_lost_lock_is_given_back(self) -> None:
+    def test_holder_has_time_to_stop_before_an_expired_lock_is_released(self) -> None:
         with FakeServer({}) as server, mock.patch("distrilock.STOP_SECONDS", 600):
             with distrilock.connect(server.url) as client:
-                self.assertTrue(client.acquire("a", max_hold=0.1).lost.wait(PATIENCE))
+                self.assertTrue(client.acquire("a", max_hold=0.1).lost.wait(TIMEOUT))
                 client.ask("status")
-            heard = list(iter(lambda: server.heard.get(timeout=PATIENCE), "bye"))
-            # After a slow grant the client asks by one renewal how much time is left.
+            heard = list(iter(lambda: server.heard.get(timeout=TIMEOUT), "bye"))
+            # After a slow grant, the client renews once to learn the remaining time.
             self.assertIn(heard, (["hello", "acquire", "status"], ["hello", "acquire", "renew", "status"]))
 
-    def test_lock_that_was_granted_while_the_program_stood_still_is_asked_for_again(self) -> None:
+    def test_lock_granted_during_a_stall_is_requested_again(self) -> None:
         really, asleep = distrilock._now, [0.0]
         hello = {"grace": 2_000, "secret": "x"}
         with FakeServer(hello) as one, FakeServer(hello) as two:
@@ -1273,7 +1273,7 @@ class ClockTest(unittest.TestCase):
                 with distrilock.connect([one.url, two.url]) as client:
                     self.assertTrue(client.acquire("a").held)
 
-    def test_try_or_short_wait_gets_its_answer_though_the_program_stood_still(self) -> None:
+    def test_short_wait_gets_its_response_after_a_stall(self) -> None:
         really, asleep = distrilock._now, [0.0]
         hello = {"grace": 2_000, "secret": "x"}
         for wait in (0, 1):
@@ -1292,16 +1292,16 @@ class ClockTest(unittest.TestCase):
             time.sleep(0.1)
 
         with FakeServer({}) as server, mock.patch.multiple(
-            distrilock, BESIDE_SECONDS=50, SLICE_SECONDS=0.01, _now=lambda: really() + passed[0]
+            distrilock, HEAD_START_SECONDS=50, SLICE_SECONDS=0.01, _now=lambda: really() + passed[0]
         ):
             server.before["hello"] = delay
             distrilock.connect(server.url, connect_timeout=50).close()
 
-    def test_grant_that_is_read_only_after_a_stop_beyond_the_wait_is_taken(self) -> None:
+    def test_grant_read_after_a_stall_past_the_deadline_is_accepted(self) -> None:
         program = "import distrilock, sys; print(distrilock.connect(sys.argv[1]).acquire('a', wait=1).token)"
 
         def stop() -> None:
-            for pause, number in ((0.1, signal.SIGSTOP), (1 + distrilock.ANSWER_SECONDS, signal.SIGCONT)):
+            for pause, number in ((0.1, signal.SIGSTOP), (1 + distrilock.RESPONSE_SECONDS, signal.SIGCONT)):
                 time.sleep(pause)
                 child.send_signal(number)
             time.sleep(0.05)  # The thread that waits wakes first.
@@ -1309,9 +1309,9 @@ class ClockTest(unittest.TestCase):
         with FakeServer({}) as server:
             server.before["acquire"] = stop
             child = subprocess.Popen([sys.executable, "-c", program, server.url], stdout=subprocess.PIPE)
-            self.assertEqual(child.communicate(timeout=PATIENCE)[0], b"7\n")
+            self.assertEqual(child.communicate(timeout=TIMEOUT)[0], b"7\n")
 
-    def test_grant_after_a_pause_is_held_if_the_server_vouches_for_it_again(self) -> None:
+    def test_grant_after_a_stall_is_held_once_validity_is_confirmed(self) -> None:
         really, asleep = distrilock._now, [0.0]
         for ping in ({"validFor": 60_000}, {}):
             with FakeServer({"validFor": 60_000}) as server:
@@ -1326,13 +1326,13 @@ class ClockTest(unittest.TestCase):
                                 client.acquire("a")
                             self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
-    def test_client_that_stood_still_for_longer_than_its_grace_says_bye(self) -> None:
+    def test_client_sends_bye_after_stalling_past_its_grace_period(self) -> None:
         really = distrilock._now
         with FakeServer({"grace": 1_500, "secret": "x"}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
             with mock.patch("distrilock._now", lambda: really() + 2):
-                self.assertTrue(lock.lost.wait(PATIENCE))
-                while server.heard.get(timeout=PATIENCE) != "bye":
+                self.assertTrue(lock.lost.wait(TIMEOUT))
+                while server.heard.get(timeout=TIMEOUT) != "bye":
                     pass
 
     def test_lock_is_lost_in_time_while_a_name_or_an_access_key_is_looked_up(self) -> None:
@@ -1350,14 +1350,14 @@ class ClockTest(unittest.TestCase):
                     lock = client.acquire("a")
                     with away:
                         server.hang_up()
-                        self.assertTrue(lock.lost.wait(PATIENCE))
+                        self.assertTrue(lock.lost.wait(TIMEOUT))
 
-    def test_reads_and_attempts_give_up_while_the_session_waits_for_its_server(self) -> None:
+    def test_reads_and_tries_time_out_while_disconnected(self) -> None:
         with FakeServer({"grace": 20_000, "secret": "x"}) as server:
             with distrilock.connect(server.url, connect_timeout=1) as client:
                 lock = client.acquire("a")
                 server.hang_up()
-                with mock.patch("distrilock.ANSWER_SECONDS", 0):
+                with mock.patch("distrilock.RESPONSE_SECONDS", 0):
                     for give_up in (lambda: client.who("a"), lambda: client.acquire("b", wait=0)):
                         with self.assertRaises(distrilock.ServerGone) as caught:
                             give_up()
@@ -1365,14 +1365,14 @@ class ClockTest(unittest.TestCase):
                     self.assertRaises(distrilock.LockTimeout, client.acquire, "b", wait=0.05)
                 lock.check()
 
-    def test_wait_that_is_over_while_no_server_answers_is_a_timeout(self) -> None:
+    def test_wait_expiring_during_an_outage_raises_timeout(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.hang_up()
             with self.assertRaises(distrilock.LockTimeout) as caught:
                 client.acquire("a", wait=0.05)
             self.assertIsInstance(caught.exception.__cause__, distrilock.ServerGone)
 
-    def test_exception_is_held_up_once_by_a_silent_server_however_much_there_is_to_end(self) -> None:
+    def test_cleanup_shares_one_timeout_on_an_unresponsive_server(self) -> None:
         waits: List[float] = []
         really = distrilock._Latch.wait
 
@@ -1380,7 +1380,7 @@ class ClockTest(unittest.TestCase):
             waits.append(timeout)
             return really(latch, timeout)
 
-        with FakeServer({}) as server, mock.patch("distrilock.ANSWER_SECONDS", 0.5):
+        with FakeServer({}) as server, mock.patch("distrilock.RESPONSE_SECONDS", 0.5):
             with mock.patch("distrilock._Latch.wait", wait), self.assertRaises(ZeroDivisionError):
                 with distrilock.connect(server.url) as client, client.lock("a"), client.lock("a"):
                     server.is_silent = True
@@ -1389,16 +1389,16 @@ class ClockTest(unittest.TestCase):
         self.assertEqual(len(waits), 3)
         self.assertLess(sum(waits), 3 * 0.5)
 
-    def test_clients_that_are_open_at_the_exit_end_at_once(self) -> None:
-        # None of the servers answers before all have heard of the end.
+    def test_open_clients_close_concurrently_at_exit(self) -> None:
+        # No server responds until all have received the bye.
         everywhere = threading.Barrier(3)
 
         def bye() -> None:
-            everywhere.wait(PATIENCE)
+            everywhere.wait(TIMEOUT)
 
         program = (
             "import distrilock, sys\n"
-            "distrilock.ANSWER_SECONDS = 1_000\n"
+            "distrilock.RESPONSE_SECONDS = 1_000\n"
             "clients = [distrilock.connect(url) for url in sys.argv[1:]]\n"
         )
         with contextlib.ExitStack() as stack:
@@ -1415,8 +1415,8 @@ class ClockTest(unittest.TestCase):
         with FakeServer({}) as server:
             server.before["hello"] = child.start
             distrilock.connect(server.url).close()
-            # It ends with the last copy of the connection.
-            server.thread.join(PATIENCE)
+            # The server exits once every copy of the socket is closed.
+            server.thread.join(TIMEOUT)
             is_ended = not server.thread.is_alive()
             is_over.set()
             child.join()
@@ -1425,10 +1425,10 @@ class ClockTest(unittest.TestCase):
 
 @contextlib.contextmanager
 def hole(is_frozen: bool = False) -> Iterator[Tuple[str, int]]:
-    """The address of a host that is off: nothing comes back. Or of a frozen program: its kernel connects."""
+    """Yields an address that simulates a dead host (no reply) or a frozen process (TCP still connects)."""
     with contextlib.ExitStack() as stack:
         silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=9 if is_frozen else 0))
-        for _ in range(0 if is_frozen else 3):  # more than it queues
+        for _ in range(0 if is_frozen else 3):  # overflow the listen backlog
             one = stack.enter_context(socket.socket())
             one.setblocking(False)
             one.connect_ex(silent.getsockname())
@@ -1447,7 +1447,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 [mine] = [one for one in sessions if one.get("client", {}).get("name") == "mine"]
                 lock = client.acquire("a")
                 other.ask("kick", session=mine["session"], reason="test")
-                self.assertTrue(lock.lost.wait(PATIENCE))
+                self.assertTrue(lock.lost.wait(TIMEOUT))
                 self.assertTrue(is_free(client, "a"))
 
     def test_next_address_of_a_name_is_tried_when_the_first_does_not_answer(self) -> None:
@@ -1455,13 +1455,13 @@ class SeveralDaemonsTest(unittest.TestCase):
         kind = (socket.AF_INET, socket.SOCK_STREAM, 0, "")
         with hole() as silent:
             found = [(*kind, silent), (*kind, ("127.0.0.1", port))]
-            # Has the parameters of eventlet's.
+            # Uses the same parameters as eventlet's replacement.
             look_up = mock.Mock(side_effect=lambda host, port, family=0, socktype=0: found)
             with mock.patch("socket.getaddrinfo", look_up):
                 with distrilock.connect("distrilock://locks.example", connect_timeout=3) as client:
                     client.who("a")
 
-    def test_slow_look_up_goes_on_beside_the_next_and_a_late_connection_is_closed(self) -> None:
+    def test_slow_dns_lookup_continues_in_parallel_and_its_connection_is_closed(self) -> None:
         really = socket.getaddrinfo
         calls = itertools.count()
         is_next, is_over = threading.Event(), threading.Event()
@@ -1475,7 +1475,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             return really(*words, **options)
 
         with socket.create_server(("127.0.0.1", 0)) as late, mock.patch("socket.getaddrinfo", look_up):
-            late.settimeout(PATIENCE)
+            late.settimeout(TIMEOUT)
             second = f"distrilock://127.0.0.1:{late.getsockname()[1]}"
             try:
                 with distrilock.connect([SERVERS[0], second], connect_timeout=3) as client:
@@ -1483,10 +1483,10 @@ class SeveralDaemonsTest(unittest.TestCase):
             finally:
                 is_over.set()
             with late.accept()[0] as connection:
-                connection.settimeout(PATIENCE)
+                connection.settimeout(TIMEOUT)
                 self.assertEqual(connection.recv(1), b"")
 
-    def test_session_goes_on_at_another_daemon_of_a_cluster(self) -> None:
+    def test_session_resumes_on_another_cluster_daemon(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         # The hello is request 1, the acquire request 2.
         held = {"lock": 2, "mode": "EX", "token": 1}
@@ -1497,7 +1497,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 lock.check()
             self.assertEqual([two.heard.get() for _ in range(4)], ["hello", "who", "release", "bye"])
 
-    def test_session_of_a_cluster_that_seems_to_have_nothing_is_resumed_and_emptied(self) -> None:
+    def test_idle_cluster_session_is_resumed_and_cleaned_up(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         with FakeServer(hello) as one, FakeServer({**hello, "waiting": [2]}) as two:
             one.before["acquire"] = lambda: "TIMEOUT"
@@ -1505,7 +1505,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=1)
                 one.hang_up()
                 try:
-                    self.assertEqual([two.heard.get(timeout=PATIENCE) for _ in range(2)], ["hello", "cancel"])
+                    self.assertEqual([two.heard.get(timeout=TIMEOUT) for _ in range(2)], ["hello", "cancel"])
                 finally:
                     client.who("a")  # The second server waits for a connection.
 
@@ -1516,18 +1516,18 @@ class SeveralDaemonsTest(unittest.TestCase):
                 self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.05)
             self.assertEqual([server.heard.get() for _ in range(3)], ["hello", "acquire", "bye"])
 
-    def test_loss_says_that_the_server_that_is_left_refuses_the_access_key(self) -> None:
+    def test_loss_reports_the_access_key_rejection(self) -> None:
         with FakeServer({"grace": 1_500, "secret": "x"}) as one, FakeServer({}) as two:
             two.before["hello"] = lambda: "UNAUTHENTICATED"
             with distrilock.connect([one.url, two.url]) as client:
                 lock = client.acquire("a")
                 one.hang_up()
-                while lock.held:  # This thread finds out by its clock.
+                while lock.held:  # This thread detects the expiry itself.
                     time.sleep(0)
                 with self.assertRaisesRegex(distrilock.LockLost, f"{two.url}: Cannot do that: test"):
                     lock.check()
 
-    def test_lock_that_ended_by_time_while_it_was_released_is_no_loss_but_a_broken_one_is(self) -> None:
+    def test_break_during_release_is_a_loss_but_expiry_is_not(self) -> None:
         for loss in ({"reason": "expired"}, {"reason": "broken", "why": "test"}, {"reason": "kicked"}):
             hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
             with FakeServer(hello) as one, FakeServer({**hello, "lost": [{"lock": 2, **loss}]}) as two:
@@ -1545,7 +1545,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             one.before["release"] = hang_up
             self.assertFalse(client.acquire("a").release())
 
-    def test_session_goes_on_at_its_daemon_though_another_one_has_not_heard_of_it_yet(self) -> None:
+    def test_session_resumes_at_home_although_another_daemon_does_not_know_it(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         with FakeServer(hello) as one, FakeServer(hello) as two, contextlib.ExitStack() as later:
 
@@ -1566,7 +1566,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 client.acquire("a")
         self.assertEqual(resumed, [{"session": "s", "secret": "x"}])
 
-    def test_daemon_whose_answer_to_a_resume_was_lost_is_asked_once_more(self) -> None:
+    def test_daemon_with_a_lost_resume_response_is_retried(self) -> None:
         hello = {"grace": 60_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 7}]}
         with FakeServer(hello) as one, FakeServer(resumed) as two, contextlib.ExitStack() as later:
@@ -1577,7 +1577,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 one.thread.join()
                 home, _ = (later.enter_context(FakeServer(resumed, int(old.url.split(":")[2]))) for old in (one, two))
                 home.before["hello"] = lambda: "SESSION_GONE"
-                home.refusal = "Cannot resume the session: this daemon does not know it"
+                home.error_fields = {"sessionUnknown": True}
                 two.connection.shutdown(socket.SHUT_RDWR)
 
             two.before["hello"] = restart_both
@@ -1587,21 +1587,21 @@ class SeveralDaemonsTest(unittest.TestCase):
                 client.who("a")
                 lock.check()
 
-    def test_client_that_stood_still_within_its_grace_keeps_its_connection(self) -> None:
+    def test_stall_within_the_grace_period_keeps_the_connection(self) -> None:
         really = distrilock._now
         with FakeServer({"grace": 90_000, "secret": "x"}) as server, distrilock.connect(server.url) as client:
             client.acquire("a")
             with mock.patch("distrilock._now", lambda: really() + 40):
-                self.assertEqual([server.heard.get(timeout=PATIENCE) for _ in range(3)], ["hello", "acquire", "ping"])
+                self.assertEqual([server.heard.get(timeout=TIMEOUT) for _ in range(3)], ["hello", "acquire", "ping"])
 
-    def test_conversion_that_was_granted_before_a_stall_tells_of_the_loss(self) -> None:
+    def test_conversion_granted_before_a_stall_reports_the_loss(self) -> None:
         really, asleep = distrilock._now, [0.0]
         with FakeServer({}) as server, mock.patch("distrilock._now", lambda: really() + asleep[0]):
             server.before["convert"] = lambda: asleep.__setitem__(0, 61.0)
             with distrilock.connect(server.url) as client:
                 self.assertRaises(distrilock.LockLost, client.acquire("a", mode="PR", ttl=60).convert, "EX")
 
-    def test_lock_is_converted_again_when_the_cluster_has_not_heard_of_it(self) -> None:
+    def test_conversion_missing_from_the_store_is_repeated(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         held = {"lock": 2, "mode": "EX", "token": 1}
         with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
@@ -1622,24 +1622,24 @@ class SeveralDaemonsTest(unittest.TestCase):
                 client.acquire("a")
             self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "cancel", "acquire"])
 
-    def test_next_server_is_tried_first_when_one_stands_still(self) -> None:
+    def test_next_server_is_tried_first_after_a_server_stalls(self) -> None:
         with FakeServer({"heartbeatMs": 500}) as one, FakeServer({}) as two:
-            # The copy of its port keeps the first one silent, not refusing: it would be waited for 500 s.
+            # The duplicated listener makes the first server hang instead of refusing, which would take 500 s.
             both = [one.url, two.url]
             with one.listener.dup(), distrilock.connect(both, connect_timeout=1_000) as client:
                 lock = client.acquire("a")
                 one.is_silent = True
-                self.assertTrue(lock.lost.wait(PATIENCE))
+                self.assertTrue(lock.lost.wait(TIMEOUT))
                 client.who("a")
             self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "who", "bye"])
 
-    def test_session_goes_on_at_another_daemon_of_the_directory(self) -> None:
+    def test_session_resumes_on_another_directory_daemon(self) -> None:
         with distrilock.connect([SERVERS[4], SERVERS[0]], grace=30) as client, client.lock("a") as lock:
             command("kill 4")
             self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
             lock.check()
 
-    def test_session_goes_on_in_a_cluster_that_takes_longer_for_that_than_the_first_attempt_waits(self) -> None:
+    def test_session_resumes_in_a_slow_cluster(self) -> None:
         hello = {"guarantee": "quorum", "grace": 12_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
         with FakeServer(hello) as one, FakeServer(resumed) as two, FakeServer(resumed) as three:
@@ -1651,17 +1651,17 @@ class SeveralDaemonsTest(unittest.TestCase):
                     client.who("a")
                     lock.check()
 
-    def test_session_goes_on_in_a_cluster_without_trying_its_silent_daemon_first(self) -> None:
+    def test_cluster_resume_tries_the_unresponsive_daemon_last(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
         with FakeServer({**hello, "heartbeatMs": 1_000}) as one, one.listener.dup() as door, FakeServer(resumed) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a"):
                 one.is_silent = True
-                self.assertEqual(two.heard.get(timeout=PATIENCE), "hello")
+                self.assertEqual(two.heard.get(timeout=TIMEOUT), "hello")
                 door.setblocking(False)
                 self.assertRaises(BlockingIOError, door.accept)
 
-    def test_only_daemon_is_asked_while_it_drains(self) -> None:
+    def test_single_draining_daemon_still_serves_requests(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url, connect_timeout=1) as client, client.lock("a"):
             server.connection.sendall(b'{"push":"draining","closesIn":30000}\n')
             # The first answer comes after the push.
@@ -1676,7 +1676,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                     self.assertEqual(other.who("b")["heldCount"], 1)
                     lock.check()
 
-    def test_killed_daemon_loses_the_lock_and_what_waits_goes_to_the_next_one(self) -> None:
+    def test_killed_daemon_loses_locks_and_waiters_fail_over(self) -> None:
         with distrilock.connect(SERVERS[1]) as other, distrilock.connect(reversed(SERVERS[1:4])) as client:
             lock = client.acquire("b")
             holder = other.acquire("b")
@@ -1690,7 +1690,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             thread.start()
             until_waiting(client, "b")
             command("kill 2")
-            self.assertTrue(lock.lost.wait(PATIENCE))
+            self.assertTrue(lock.lost.wait(TIMEOUT))
             until_waiting(other, "b")
             self.assertEqual(tokens, [])
             holder.release()

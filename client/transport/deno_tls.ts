@@ -1,18 +1,18 @@
 /**
- * The client's side of TLS on Deno, with the runtime's own TLS in place of `node:tls`. That of Deno 2.9.6
- * accepts a forged certificate: see `docs/internals/design/0029-tls-on-deno.md`.
+ * TLS client for Deno, built on its native TLS API because `node:tls` in Deno 2.9.6 accepts forged
+ * certificates. See `docs/internals/design/0029-tls-on-deno.md`.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
 import { Duplex } from "node:stream";
 
-/** The read buffer, in bytes: a TLS record has 16 KiB at most. */
+/** Read buffer size, equal to the maximum size of a TLS record. */
 const BUFFER_BYTES = 16_384;
 
-/** A TLS connection of Deno as a stream of Node's API. Emits `connect` when the server is verified. */
+/** Adapts a Deno TLS connection to a Node stream. Emits `connect` once the server is verified. */
 export class DenoTlsStream extends Duplex {
-  /** As in `node:net`; `node:http2` reads it. */
+  /** Mirrors `net.Socket.connecting`, which `node:http2` reads. */
   connecting = true;
   readonly #abort = new AbortController();
   readonly #buffer = Buffer.alloc(BUFFER_BYTES);
@@ -35,7 +35,7 @@ export class DenoTlsStream extends Duplex {
     return connection;
   }
 
-  /** As in `node:net`, once it is connected. */
+  /** Like `net.Socket.ref`, but has no effect before the connection is open. */
   ref(): void {
     this.#connection?.ref();
   }
@@ -59,7 +59,7 @@ export class DenoTlsStream extends Duplex {
   }
 
   override _final(done: (error?: Error) => void): void {
-    // The handshake may never end.
+    // Do not wait for the handshake, which may hang.
     if (this.connecting) done();
     else this.#secured.then((connection) => connection.closeWrite()).then(() => done(), done);
   }

@@ -1,6 +1,5 @@
 /**
- * Replaces `sockets.ts` in bundles for browsers, which have no TCP. The field `browser` of the npm package
- * says so.
+ * Browser stub for `sockets.ts`, selected by the `browser` field of the npm package.
  *
  * @module
  */
@@ -8,7 +7,8 @@ import type { OpenTransport } from "./transport.ts";
 
 /** Returns a function that always rejects. */
 export function socketOpener({ protocol, host }: URL): OpenTransport {
-  const message = `Cannot open ${protocol}//${host}: a browser has no TCP, use ws:// or wss://`;
-  // The error is made here: a bundler would put code shared with other files into a third one.
+  const message =
+    `Browsers cannot open TCP connections to ${protocol}//${host}. Use a ws:// or wss:// address.`;
+  // Importing `unsupported` would make bundlers emit an extra shared chunk.
   return () => Promise.reject(Object.assign(new Error(message), { code: "UNSUPPORTED" }));
 }

@@ -1,6 +1,6 @@
 /**
- * TCP and TLS: one message per line (`docs/internals/protocol.md` [P-1]). It needs Node's API, and is loaded only
- * when a `distrilock://` or `distrilocks://` address is used, so never in browsers.
+ * TCP and TLS transport, with one message per line (`docs/internals/protocol.md` [P-1]). It depends on Node
+ * APIs, so it is imported lazily for `distrilock://` and `distrilocks://` addresses.
  *
  * @module
  */
@@ -12,32 +12,29 @@ import { LineFrames } from "../protocol/frames.ts";
 import { DenoTlsStream } from "./deno_tls.ts";
 import { type OpenTransport, type Transport, type TransportEvents, unsupported } from "./transport.ts";
 
-/** Time limit for the server to close its side after the client closed its own, in milliseconds. */
+/** How long to wait for the server to close its side before destroying the socket. */
 const CLOSE_MS_MAX = 1_000;
-/** After this silence the kernel checks that the server is still there, in milliseconds. */
+/** Idle time before the kernel starts sending TCP keepalive probes. */
 const KEEP_ALIVE_MS = 15_000;
-/**
- * Longest line of a server, in bytes: a list of a thousand names may be long, an endless line is an error.
- */
+/** Maximum response size. Large enough for a list of 1,000 names, while still bounding memory use. */
 const ANSWER_BYTES_MAX = 64 * 2 ** 20;
 
 const SOCKET_OPTIONS = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS } as const;
 
 export interface SocketOptions {
   /**
-   * Certificates (PEM) of the authorities to trust over TLS. Default: those that the runtime trusts. Deno
-   * trusts both.
+   * CA certificates in PEM format. They replace the runtime's trust store, except on Deno, which trusts both.
    */
   readonly ca?: string | undefined;
-  /** True: an open socket does not keep the process alive. */
+  /** If true, an open socket does not keep the process alive. */
   readonly unref?: boolean | undefined;
   /** Aborts the attempt. */
   readonly signal: AbortSignal;
 }
 
 /**
- * Returns the function that opens a channel to a `distrilock://` or `distrilocks://` address. A certificate
- * that does not fit the host is always an error; there is no option to ignore it.
+ * Returns a transport opener for a `distrilock://` or `distrilocks://` address. Certificate verification
+ * cannot be disabled.
  */
 export function socketOpener(
   { protocol, hostname, port }: URL,
@@ -47,9 +44,10 @@ export function socketOpener(
   const address = { host, port: Number(port), ...SOCKET_OPTIONS };
   const held = (socket: Socket) => unref ? socket.unref() : socket;
   if (protocol === "distrilock:") return (events) => open(held(connect(address)), "connect", events, signal);
-  // Deno takes no bytes and no byte order mark, as Node does. Node takes an empty text for "all public ones".
+  // Unlike Node, Deno accepts neither a Buffer nor a byte order mark. Also reject an empty string, which Node
+  // treats as "trust all public CAs".
   const ca = given === undefined ? undefined : new TextDecoder().decode(Buffer.from(given));
-  if (ca?.includes("-----BEGIN ") === false) throw unsupported("ca (--ca-file) has no certificate in PEM");
+  if (ca?.includes("-----BEGIN ") === false) throw unsupported("ca (--ca-file) contains no PEM certificate");
   if ("Deno" in globalThis) {
     const secure = async (signal: AbortSignal) => {
       const tcp = await Deno.connect({ hostname: host, port: address.port, signal });
@@ -61,19 +59,19 @@ export function socketOpener(
     };
     return (events) => open(new DenoTlsStream(secure), "connect", events, signal);
   }
-  // `process` is not imported: that would make the standard streams of Node non-blocking.
+  // Use the global, because importing `node:process` makes Node's standard streams non-blocking.
   if (isIP(host) !== 0 && /^1\.[0-3]\./.test(globalThis.process?.versions?.bun ?? "")) {
-    throw unsupported("Bun before 1.4 may take any host's certificate for an IP address; want a host name");
+    throw unsupported("Bun before 1.4 may accept any host's certificate for an IP address; use a host name");
   }
-  // An IP address is no server name (RFC 6066 section 3): the certificate is checked against the address
-  // itself.
+  // SNI does not allow IP addresses (RFC 6066 section 3). The certificate is still checked against the
+  // address.
   const name = isIP(host) === 0 ? { servername: host } : {};
   // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED=0 would switch the check off.
   const how = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
   return (events) => open(held(connectTls(how)), "secureConnect", events, signal);
 }
 
-/** Opens a channel on a socket that is connecting; see {@link OpenTransport}. */
+/** Waits for a socket to connect and wraps it in a transport. See {@link OpenTransport}. */
 function open(
   socket: Duplex,
   ready: "connect" | "secureConnect",
@@ -89,8 +87,11 @@ function open(
     const onAbort = () => fail(signal.reason);
     const onError = (error: Error) => fail(isPassing(error) ? error : unsupported(judgement(error), error));
     socket.once("error", onError);
-    // Has no effect when the channel is open, or has failed.
-    socket.once("close", () => fail(new Error("the socket was closed before it was open")));
+    // A no-op once the promise has settled.
+    socket.once(
+      "the socket closed while connecting",
+      () => fail(new Error("the socket was closed before it was open")),
+    );
     socket.once(ready, () => {
       signal.removeEventListener("abort", onAbort);
       socket.off("error", onError);
@@ -101,29 +102,26 @@ function open(
   });
 }
 
-/**
- * Whether an error is temporary, as those of the network are. False for errors of the TLS check, and of this
- * program's permissions.
- */
+/** Whether an error is a transient network failure, as opposed to a TLS or runtime permission error. */
 function isPassing({ code, name, message }: Error & { readonly code?: string }): boolean {
-  // Deno has no codes for a name that is not found, and for an end in the handshake.
+  // Deno sets no error code for DNS failures or for EOF during the handshake.
   if (/^(UnexpectedEof|Connection\w+|TimedOut)$/.test(name) || /^failed to lookup/.test(message)) return true;
   return code !== undefined && /^E(?:AI_)?[A-Z0-9]+$/.test(code);
 }
 
-/** Formats an error of the TLS check or of this program's permissions, with advice. */
+/** Returns the message of a permanent connection error, with a hint for common TLS mistakes. */
 function judgement({ code = "", message }: Error & { readonly code?: string }): string {
-  // Node and Bun have codes; Deno has the names of rustls in its messages.
+  // Node and Bun set error codes, whereas Deno only includes the rustls error name in the message.
   const words = `${code} ${message}`;
   if (/VERIFY|ISSUER|SELF_SIGNED|UnknownIssuer|BadSignature/.test(words)) {
-    return `${message}; want the certificate of its authority (--ca-file, ca)`;
+    return `${message}; provide the CA certificate (--ca-file, ca)`;
   }
   if (/CaUsedAsEndEntity|UnsupportedCertVersion/.test(words)) {
-    return `${message}; want a certificate with subjectAltName and basicConstraints=CA:FALSE`;
+    return `${message}; the server needs a certificate with subjectAltName and basicConstraints=CA:FALSE`;
   }
   // The errors for a server that does not speak TLS.
   const isPlain = /ALERT_PROTOCOL_VERSION|WRONG_VERSION_NUMBER|ProtocolVersion|corrupt message/.test(words);
-  return isPlain ? "it speaks no TLS, or another version; without TLS want distrilock://" : message;
+  return isPlain ? "TLS is disabled or incompatible on the server; use distrilock:// for plain TCP" : message;
 }
 
 class TcpTransport implements Transport {
@@ -139,8 +137,8 @@ class TcpTransport implements Transport {
       if (this.#frames.fault !== undefined) socket.destroy(new Error(this.#frames.fault.message));
     });
     socket.on("error", (error) => cause = error);
-    // An end of the server's side ends the session [P-13]; Node then ends ours, since half-open was not asked
-    // for.
+    // A half-close by the server ends the session [P-13]. `allowHalfOpen` is off, so Node closes our side
+    // too.
     socket.on("close", () => {
       clearTimeout(this.#closing);
       events.onClose(cause);

@@ -4,7 +4,7 @@
  * @module
  */
 
-/** Listens to a transport. Neither method may throw. */
+/** Transport callbacks. They must not throw. */
 export interface TransportEvents {
   /** Handles one frame, without a line end. */
   onMessage(text: string): void;
@@ -14,20 +14,15 @@ export interface TransportEvents {
 
 /** An open channel to a server. */
 export interface Transport {
-  /** Sends one frame, without a line end. Never waits and never throws; does nothing after the end. */
+  /** Sends a frame, given without a line terminator. Never blocks or throws, and is a no-op once closed. */
   send(text: string): void;
-  /**
-   * Closes the channel after sending what is queued. `onClose` follows soon, even if the peer is silent.
-   * Idempotent.
-   */
+  /** Flushes queued frames and closes. `onClose` follows even if the peer is unresponsive. Idempotent. */
   close(): void;
-  /** Renews leases while the program is busy; absent without `liveness: "process"`. */
+  /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer?: Renewer;
 }
 
-/**
- * The lease to renew: that of a lock, by its id, of the session, or of the server's guarantee for its locks.
- */
+/** A lock id, the session lease, or the validity lease. See `session.ts`. */
 export type LeaseId = number | "session" | "validity";
 
 /** Renews leases over one connection, in another thread. */
@@ -37,24 +32,24 @@ export interface Renewer {
    * transport.
    */
   keep(lease: LeaseId, lifeMs: number): void;
-  /** Renews the lock of an acquire from its grant on. Only needed for one that is not sent from here. */
+  /** Registers an acquire sent on an earlier connection, so that renewal starts as soon as it is granted. */
   expect(frame: string): void;
   /** Stops renewing a lease. */
   drop(lease: LeaseId): void;
   /**
-   * Returns when the last successful renewal was sent, by the client's clock or earlier; -Infinity when there
-   * was none. For a renewal that gave less than the whole duration, the time is earlier by the difference.
+   * Returns a lower bound, on the client's clock, for when the last successful renewal was sent, or -Infinity
+   * if there was none. A renewal for less than the full duration is backdated by the shortfall.
    */
   confirmedMs(lease: LeaseId): number;
 }
 
 /**
- * Opens a channel. A failure before it is open rejects the promise; later ones are reported by `onClose`. An
- * abort of the signal that the maker of this function was given rejects the promise with the signal's reason.
+ * Opens a transport. Rejects if connecting fails, or if the signal given to `Dial` aborts. Later failures are
+ * reported through `onClose`.
  */
 export type OpenTransport = (events: TransportEvents) => Promise<Transport>;
 
-/** Makes the error for an address that can never be opened from here. */
+/** Creates a permanent connection error, with the code `UNSUPPORTED`. */
 export function unsupported(message: string, cause?: unknown): Error {
   return Object.assign(new Error(message, { cause }), { code: "UNSUPPORTED" });
 }

@@ -21,13 +21,10 @@ export interface WebSocketLike {
   addEventListener(type: "open" | "close" | "error", listener: (event: object) => void): void;
 }
 
-/** A WebSocket class, such as the global `WebSocket`, or that of the package `ws`. */
+/** A WebSocket constructor, such as the global `WebSocket` or the class from the `ws` package. */
 export type WebSocketMaker = new (url: string) => WebSocketLike;
 
-/**
- * Returns the function that opens a WebSocket to an address, by default with the runtime's class. The signal
- * aborts the attempt.
- */
+/** Returns a transport opener for a WebSocket URL. `signal` aborts the connection attempt. */
 export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSocketMaker): OpenTransport {
   return (events) =>
     new Promise((resolve, reject) => {
@@ -41,10 +38,10 @@ export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSo
         reject(error);
       };
       const onAbort = () => fail(signal.reason);
-      // This listener is never removed: closing a socket that is still connecting is reported as an error,
-      // which some implementations throw when there is no listener.
+      // Never remove this listener. Closing a socket during its handshake emits an error, which some
+      // implementations throw if it is unhandled.
       socket.addEventListener("error", (event) => fail(errorOf(event)));
-      socket.addEventListener("close", () => fail(new Error("the WebSocket was closed before it was open")));
+      socket.addEventListener("close", () => fail(new Error("the WebSocket closed while connecting")));
       socket.addEventListener("open", () => {
         if (isSettled) return;
         isSettled = true;
@@ -58,8 +55,8 @@ export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSo
 
 function globalMaker(url: URL): WebSocketMaker {
   if (typeof WebSocket !== "undefined") return WebSocket;
-  const hint = "use distrilock://, Node 22, or the option webSocket";
-  throw unsupported(`Cannot open ${url}: this runtime has no WebSocket, ${hint}`);
+  const hint = "Use a distrilock:// address, Node 22 or later, or the webSocket option.";
+  throw unsupported(`Cannot open ${url}: this runtime has no WebSocket. ${hint}`);
 }
 
 class WebSocketTransport implements Transport {
@@ -75,7 +72,7 @@ class WebSocketTransport implements Transport {
     socket.addEventListener("message", ({ data }) => {
       if (this.#ended) return;
       if (typeof data === "string") return events.onMessage(data);
-      this.#cause = new Error("Cannot read a frame: it is binary");
+      this.#cause = new Error("the server sent an unexpected binary frame");
       this.close();
     });
     socket.addEventListener("error", (event) => this.#cause ??= errorOf(event));
@@ -89,7 +86,7 @@ class WebSocketTransport implements Transport {
   close(): void {
     if (this.#closing !== undefined || this.#ended) return;
     this.#socket.close();
-    // A WebSocket cannot be cut off: if the peer is silent, the runtime may keep it open.
+    // A WebSocket cannot be force-closed, and may stay open indefinitely if the peer is unresponsive.
     this.#closing = setTimeout(() => this.#end(), CLOSE_MS_MAX);
   }
 
@@ -101,18 +98,21 @@ class WebSocketTransport implements Transport {
   }
 }
 
-/** Makes an error from an error event; in browsers the event has no details, also of a refusal. */
+/**
+ * Converts an error event to an Error with a hint. Browsers provide no details, even for a rejected
+ * handshake.
+ */
 function errorOf(event: { readonly message?: unknown }): Error {
   const { message } = event;
   if (typeof message !== "string" || message === "") {
-    return new Error("the WebSocket failed (--allow-origin? the port for HTTP? its certificate?)");
+    return new Error("the WebSocket failed; check the server's --allow-origin, HTTP port and certificate");
   }
-  // Deno tries again with HTTP/2 when it does not trust a certificate, and tells only how that failed.
+  // After rejecting a certificate, Deno retries with HTTP/2 and reports only the second failure.
   if (message.includes("NoApplicationProtocol")) {
-    return new Error(`${message}; is its certificate trusted (DENO_CERT)?`);
+    return new Error(`${message}; check that the server's certificate is trusted (DENO_CERT)`);
   }
-  // No runtime passes on the text of a refusal, which names the right port.
-  const hint = "is that its port for HTTP, and does it want ws:// or wss://?";
+  // The server's error response names the correct port, but no runtime exposes the response body.
+  const hint = "check that this is the server's HTTP port, and check the scheme (ws or wss)";
   return new Error(
     /\b(400|101)\b|h2 alpn|protocol.?version/i.test(message) ? `${message}; ${hint}` : message,
   );

@@ -1,6 +1,6 @@
 /**
- * The program of the renewal worker for Node, Deno and Bun. A bundle looks for it by this name among its own
- * files, where `worker.js` may be a program of the user.
+ * Entry point of the renewal worker for Node, Deno and Bun. The file name is distinctive because bundles load
+ * it by name, and `worker.js` could collide with an application file.
  *
  * @module
  */

@@ -1,5 +1,5 @@
 /**
- * The messages between a client and its renewal worker, which holds its connections.
+ * Messages between the main thread and the renewal worker, which owns the connections.
  *
  * @module
  */
@@ -13,13 +13,13 @@ export type Order =
   | { readonly do: "open"; readonly id: ConnectionId; readonly url: string; readonly ca: string | undefined }
   /** Abort the opening, or close the connection after sending what is queued. */
   | { readonly do: "close"; readonly id: ConnectionId }
-  /** `nowMs` is the client's clock. */
+  /** Send a frame. `nowMs` is the main thread's current time. */
   | { readonly do: "send"; readonly id: ConnectionId; readonly frame: string; readonly nowMs: number }
   /** An acquire was sent over an earlier connection, and may be granted over this one. */
   | { readonly do: "expect"; readonly id: ConnectionId; readonly frame: string }
   /**
-   * Renew a lease every quarter of its duration. `nowMs` is the client's clock; `slot` is the place for
-   * confirmations in the shared memory.
+   * Renew a lease every quarter of its duration. `nowMs` is the main thread's current time, and `slot` is the
+   * shared-memory index for confirmations.
    */
   | {
     readonly do: "keep";
@@ -30,8 +30,8 @@ export type Order =
     readonly slot: number | undefined;
   }
   | { readonly do: "drop"; readonly id: ConnectionId; readonly lease: LeaseId }
-  /** The client has handled a message that told of a loss. */
-  | { readonly do: "heard"; readonly id: ConnectionId }
+  /** The main thread has processed a `lost` push. */
+  | { readonly do: "ackLoss"; readonly id: ConnectionId }
   /** Write confirmations into this memory. */
   | { readonly do: "share"; readonly memory: SharedArrayBuffer };
 
@@ -42,14 +42,14 @@ export type Report =
   | { readonly is: "message"; readonly id: ConnectionId; readonly frame: string; readonly isLoss: boolean }
   | { readonly is: "closed"; readonly id: ConnectionId; readonly error: PlainError | undefined }
   /**
-   * A renewal succeeded that was sent at that time, by the client's clock. Only where memory cannot be
-   * shared.
+   * A renewal sent at `sentMs` (main thread's clock) succeeded. Used when the lease has no shared-memory
+   * slot.
    */
   | { readonly is: "confirmed"; readonly id: ConnectionId; readonly lease: LeaseId; readonly sentMs: number }
-  /** Nothing more will be written into that slot. */
+  /** The worker has stopped writing to the slot, so it can be reused. */
   | { readonly is: "dropped"; readonly slot: number };
 
-/** An error in the form in which it is sent between threads. */
+/** An error serialized for `postMessage`. */
 export interface PlainError {
   readonly message: string;
   readonly code: string | undefined;

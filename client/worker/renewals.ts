@@ -1,6 +1,6 @@
 /**
- * The renewal worker: opens connections for a client in another thread, forwards frames in both directions,
- * and renews leases, so that a busy client does not lose its locks.
+ * The renewal worker. It owns the client's connections, relays frames in both directions, and renews leases,
+ * so that locks survive a blocked main thread.
  *
  * @module
  */
@@ -11,11 +11,14 @@ import type { AnswerByOperation, PingAnswer } from "../protocol/messages.ts";
 import type { LeaseId, Transport } from "../transport/transport.ts";
 import type { ConnectionId, Order, PlainError, Port, Report } from "./messages.ts";
 
-/** What the worker needs from its thread. */
+/** Runtime-specific dependencies of the worker. */
 export interface WorkerOptions {
   readonly port: Port<Order, Report>;
   readonly dialWith: (options: DialOptions) => Dial;
-  /** Must not count sleep: it could find one that the client's clock does not, and lengthen leases. */
+  /**
+   * Must not count suspended time. If only the worker detected a suspend, its timestamps would overstate
+   * leases.
+   */
   readonly clock: Clock;
 }
 
@@ -27,12 +30,12 @@ interface Held {
   transport: Transport | undefined;
 }
 
-/** Executes the client's orders until its thread ends. */
+/** Executes commands from the main thread. */
 export class RenewalWorker {
   readonly #options: WorkerOptions;
   readonly #connections = new Map<ConnectionId, Held>();
   #memory: BigInt64Array | undefined;
-  /** The client's clock minus ours, or less. */
+  /** A lower bound on the main thread's clock minus the worker's clock. */
   #offsetMs = -Infinity;
 
   constructor(options: WorkerOptions) {
@@ -41,7 +44,7 @@ export class RenewalWorker {
   }
 
   #take(order: Order): void {
-    // The order took time to arrive, so this offset may be too small, never too large.
+    // Message latency can only make the measured offset too small, so keep the maximum.
     if ("nowMs" in order) this.#offsetMs = Math.max(this.#offsetMs, order.nowMs - this.#options.clock.now());
     switch (order.do) {
       case "share":
@@ -68,7 +71,7 @@ export class RenewalWorker {
       case "drop":
         this.#drop(order.id, order.lease);
         break;
-      case "heard": {
+      case "ackLoss": {
         const held = this.#connections.get(order.id);
         if (held) held.renewals.unheardLosses--;
         break;
@@ -81,7 +84,7 @@ export class RenewalWorker {
     const held: Held = {
       abort: new AbortController(),
       renewals: new Renewals({
-        // The client's time, with the offset of that moment: a later one may have a sleep in it.
+        // Convert to main-thread time immediately, because a later offset may include a suspend.
         clock: { now: () => clock.now() + this.#offsetMs, after: (ms, run) => clock.after(ms, run) },
         send: (frame) => held.transport?.send(frame),
         confirm: (lease, sentMs) => this.#confirm(id, lease, sentMs),
@@ -110,14 +113,14 @@ export class RenewalWorker {
 
   #close(id: ConnectionId): void {
     const held = this.#connections.get(id);
-    held?.abort.abort(new Error("Cannot connect: it was ended"));
+    held?.abort.abort(new Error("The connection attempt was aborted."));
     held?.renewals.end();
     held?.transport?.close();
   }
 
   #ended(id: ConnectionId, held: Held, cause: Error | undefined): void {
     held.renewals.end();
-    // Sent first, so that the client stops reading a slot before it is used again.
+    // Report the close first, so that the main thread stops reading the slots before they are reused.
     this.#options.port.post({ is: "closed", id, error: cause && plain(cause) });
     for (const lease of [...held.slots.keys()]) this.#drop(id, lease);
     this.#connections.delete(id);
@@ -155,12 +158,9 @@ function plain(error: unknown): PlainError {
   return { message: String(message ?? error), code: typeof code === "string" ? code : undefined };
 }
 
-/**
- * Ids of the worker's requests begin here, far above those of its client, which rise separately ([P-25] of
- * `docs/internals/protocol.md`).
- */
+/** The worker's request ids start here, so that they never collide with the main thread's ids ([P-25]). */
 const FIRST_ID = 2 ** 52;
-/** A server that vouches for less is asked as often as one that vouches for this, in milliseconds. */
+/** Lower bound on `validFor` when scheduling pings, which limits the ping rate as validity runs out. */
 const VALID_MS_MIN = 400;
 
 export interface RenewalsOptions {
@@ -173,21 +173,21 @@ export interface RenewalsOptions {
 interface Renewal {
   readonly lifeMs: number;
   stop: () => void;
-  /** Whether a renewal of a lock is unanswered, and whether the next one waits for that. */
-  state: "answered" | "asked" | "overdue";
+  /** For a lock: `pending` while a renewal is in flight, and `overdue` if the next is already due. */
+  state: "idle" | "pending" | "overdue";
 }
 
-/** Renews leases over one connection, with requests between those of the client. */
+/** Renews leases on one connection by interleaving its own requests with the main thread's. */
 export class Renewals {
   /**
-   * The number of `lost` pushes that the client has not handled yet. Until it has, answers to pings are not
-   * confirmed: they vouch only for locks whose loss was not told ([P-18] of `docs/internals/protocol.md`).
+   * Number of `lost` pushes that the main thread has not processed. Pings must not extend leases while this
+   * is nonzero, because they do not cover locks that the server has already reported as lost ([P-18]).
    */
   unheardLosses = 0;
   readonly #options: RenewalsOptions;
   readonly #renewals = new Map<LeaseId, Renewal>();
   readonly #sent = new Map<number, { readonly lease: LeaseId; readonly sentMs: number }>();
-  /** The `ttl` of each acquire without an answer, by its id. */
+  /** TTLs of pending acquires, by request id. */
   readonly #ttls = new Map<number, number>();
   #lastId = FIRST_ID;
 
@@ -196,8 +196,8 @@ export class Renewals {
   }
 
   /**
-   * Reads a request of the client: a lock is renewed from its grant on, which a busy client reads late. The
-   * client then calls {@link keep} or {@link drop}.
+   * Inspects an outgoing request, so that renewal can start at the grant even if the main thread is blocked.
+   * The main thread later calls {@link keep} or {@link drop}.
    */
   expect(frame: string): void {
     const { id, op, ttl } = JSON.parse(frame);
@@ -207,12 +207,12 @@ export class Renewals {
   /** Renews a lease whenever a quarter of its duration has passed. */
   keep(lease: LeaseId, lifeMs: number): void {
     this.drop(lease);
-    const renewal: Renewal = { lifeMs, stop: () => {}, state: "answered" };
+    const renewal: Renewal = { lifeMs, stop: () => {}, state: "idle" };
     this.#renewals.set(lease, renewal);
     this.#arm(lease, renewal);
   }
 
-  /** Stops renewing a lease; an answer that is still to come is ignored. */
+  /** Stops renewing a lease and ignores any response still in flight. */
   drop(lease: LeaseId): void {
     this.#renewals.get(lease)?.stop();
     this.#renewals.delete(lease);
@@ -226,13 +226,13 @@ export class Renewals {
     this.#sent.clear();
   }
 
-  /** Handles a frame of the server if it is for the worker; returns false when it is for the client. */
+  /** Processes a server frame. Returns true if it was consumed, or false if it must go to the main thread. */
   take(frame: string): boolean {
     const message = decodeServerMessage(frame);
     // The client handles invalid messages.
     if (message === undefined || message === "ignored") return false;
     if ("push" in message) {
-      // The client knows by its own clock when the time of a lock is over.
+      // The main thread detects expiry on its own clock, so only other losses count.
       if (message.push === "lost" && !["expired", "max-hold"].includes(message.reason)) this.unheardLosses++;
       if (message.push !== "ping") return false;
       this.#ask({ id: ++this.#lastId, op: "ping" });
@@ -251,12 +251,12 @@ export class Renewals {
     if (renewal === undefined) return true;
     const { lease, sentMs } = sent!;
     const isOverdue = renewal.state === "overdue";
-    renewal.state = "answered";
+    renewal.state = "idle";
     if (isOverdue) this.#renew(lease, renewal);
     if (!message.ok) return true;
     if (typeof lease !== "number" && this.unheardLosses > 0) return true;
     const { validFor = 0, expiresIn = Infinity } = message as PingAnswer & AnswerByOperation["renew"];
-    // What gives less than a whole lease counts as an earlier renewal.
+    // Backdate a renewal that grants less than the full duration.
     const leftMs = lease === "validity" ? validFor : Math.min(expiresIn, renewal.lifeMs);
     this.#options.confirm(lease, sentMs + leftMs - renewal.lifeMs);
     if (lease === "validity" && validFor > 0) this.#arm(lease, renewal, Math.max(validFor, VALID_MS_MIN));
@@ -266,8 +266,8 @@ export class Renewals {
   #arm(lease: LeaseId, renewal: Renewal, leftMs = renewal.lifeMs): void {
     renewal.stop();
     renewal.stop = this.#options.clock.after(leftMs / 4, () => {
-      // More renewals of a lock would make a slow store slower.
-      if (renewal.state === "asked") renewal.state = "overdue";
+      // Allow one renewal in flight per lock, to avoid adding load to a slow store.
+      if (renewal.state === "pending") renewal.state = "overdue";
       else this.#renew(lease, renewal);
     });
   }
@@ -277,7 +277,7 @@ export class Renewals {
     const id = ++this.#lastId;
     this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });
     if (typeof lease !== "number") return this.#ask({ id, op: "ping" });
-    renewal.state = "asked";
+    renewal.state = "pending";
     this.#ask({ id, op: "renew", lock: lease });
   }
 

@@ -1,5 +1,5 @@
 /**
- * Starts the renewal worker, and implements the client's side of its connections.
+ * Starts the renewal worker and provides main-thread proxies for the connections that it owns.
  *
  * @module
  */
@@ -10,11 +10,11 @@ import type { ConnectionId, Order, PlainError, Port, Report } from "./messages.t
 import { startThread } from "./thread.ts";
 
 export interface WorkerStart {
-  /** The file of its program. Default: that of the library. */
+  /** Location of the worker script. Defaults to the bundled script. */
   readonly worker: string | URL | undefined;
   /** See `DialOptions`. */
   readonly ca: Certificates | undefined;
-  /** Makes the error for connections whose worker has ended. */
+  /** Creates the error that connections report if the worker exits. */
   readonly failure: (cause: Error) => Error;
 }
 
@@ -32,11 +32,11 @@ export function startWorker(
 }
 
 /**
- * Number of leases that are confirmed through shared memory. Further ones are confirmed by messages, which a
- * busy client reads late.
+ * Number of shared-memory slots for renewal timestamps. Additional leases fall back to messages, which a
+ * blocked main thread cannot read.
  */
 const SLOTS = 4_096;
-/** The value of a slot before any confirmation: a time long ago, in microseconds. */
+/** Sentinel for a slot with no renewal yet. Slots hold timestamps in microseconds. */
 const NEVER = -(2n ** 62n);
 
 /** Opens connections through a renewal worker. */
@@ -72,7 +72,7 @@ export class WorkerConnections {
         const ca = presentText(this.#ca);
         const id = ++this.#lastId;
         const onAbort = () => {
-          // Closes at once, without waiting for the worker: it may be the worker that does not respond.
+          // Do not wait for the worker to confirm, since the worker itself may be unresponsive.
           transport.close();
           this.#transports.delete(id);
           reject(signal.reason);
@@ -88,24 +88,22 @@ export class WorkerConnections {
       });
   }
 
-  /** Ends all connections: the worker has ended. */
+  /** Fails all connections after the worker has exited. */
   fail(error: Error): void {
     this.#failure ??= error;
     for (const transport of this.#transports.values()) transport.fail(this.#failure);
     this.#transports.clear();
   }
 
-  /** Called by transports alone. */
   post(order: Order): void {
     this.#port.post(order);
   }
 
-  /** Called by transports alone. */
   send(id: ConnectionId, frame: string): void {
     this.post({ do: "send", id, frame, nowMs: this.#clock.now() });
   }
 
-  /** Called by transports alone: starts the renewal of a lease. Returns the slot for its confirmations. */
+  /** Starts renewing a lease. Returns its shared-memory slot, or undefined if none is available. */
   keep(id: ConnectionId, lease: LeaseId, lifeMs: number): number | undefined {
     const slot = this.#freeSlots.pop();
     if (slot !== undefined) Atomics.store(this.#memory!, slot, NEVER);
@@ -113,14 +111,14 @@ export class WorkerConnections {
     return slot;
   }
 
-  /** Called by transports alone: returns the time in a slot, in milliseconds. */
+  /** Returns the renewal timestamp in a slot, in milliseconds. */
   read(slot: number): number {
     const micros = Atomics.load(this.#memory!, slot);
     return micros === NEVER ? -Infinity : Number(micros) / 1_000;
   }
 
   #take(report: Report): void {
-    // A slot is used again only when no confirmation of its last lease can arrive any more.
+    // Reuse a slot only after the worker confirms that it has stopped writing to it.
     if (report.is === "dropped") return void this.#freeSlots.push(report.slot);
     const transport = this.#transports.get(report.id);
     if (report.is === "failed" || report.is === "closed") this.#transports.delete(report.id);
@@ -194,8 +192,8 @@ class WorkerTransport implements Transport, Renewer {
       case "failed":
         return this.#onSettled(errorOf(report.error));
       case "message":
-        // Before the listeners of the lock are called, which may keep this thread busy.
-        if (report.isLoss) this.#connections.post({ do: "heard", id: this.#id });
+        // Acknowledge first, because the lock's listeners may block this thread.
+        if (report.isLoss) this.#connections.post({ do: "ackLoss", id: this.#id });
         return this.#events.onMessage(report.frame);
       case "closed":
         this.#events.onClose(report.error && errorOf(report.error));

@@ -1,6 +1,6 @@
 /**
- * Starts the thread of the renewal worker in Node, Deno and Bun. Bundles for browsers use `browser/thread.ts`
- * instead: the field `browser` of the npm package says so.
+ * Starts the renewal worker in Node, Deno and Bun. The `browser` field of the npm package replaces this
+ * module with `browser/thread.ts`.
  *
  * @module
  */
@@ -9,10 +9,10 @@ import { Worker } from "node:worker_threads";
 import type { Report, Thread } from "./messages.ts";
 
 /**
- * Starts the thread. Its program is beside this file, or at `program`.
+ * Starts the worker from `script`, or from the bundled script by default. Load errors are reported through
+ * `onFailure`.
  *
- * @throws {TypeError} for a program that is neither a URL nor a path. `fail` reports one that cannot be
- * loaded.
+ * @throws {TypeError} if `script` is neither a URL nor a path.
  */
 export function startThread(program: string | URL | undefined): Thread {
   const worker = program === undefined ? startOwn() : new Worker(placeOf(program));
@@ -21,12 +21,12 @@ export function startThread(program: string | URL | undefined): Thread {
     listen: (onMessage: (report: Report) => void) => void worker.on("message", onMessage),
     fail(onError) {
       worker.on("error", (error) => {
-        // Each runtime has its own words for that.
+        // Each runtime words the "module not found" error differently.
         const isMissing = program === undefined && /find module|module ?not ?found/i.test(String(error));
         onError(isMissing ? notFound(error) : error);
       });
-      // Some ends cause no error event. Without this the client would wait for ever.
-      worker.on("exit", (code) => onError(new Error(`the worker ended with code ${code}`)));
+      // A worker can exit without an error event, which would leave the client waiting forever.
+      worker.on("exit", (code) => onError(new Error(`the worker exited with code ${code}`)));
     },
     end: () => void worker.terminate(),
   };
@@ -34,24 +34,25 @@ export function startThread(program: string | URL | undefined): Thread {
 
 function startOwn(): Worker {
   try {
-    // A worker inherits this flag, which is for the text of a program only. It may not be given all others.
+    // Workers inherit `--input-type`, which is invalid for a script file. Drop all flags in that case,
+    // because some of the others cannot be passed to a worker explicitly.
     const execArgv = process.execArgv?.some((flag) => flag.startsWith("--input-type")) ? [] : undefined;
-    // Bundlers recognise this expression, and include the program.
+    // Bundlers recognise this exact pattern and include the worker script.
     return new Worker(new URL("./distrilock_worker.ts", import.meta.url), { execArgv });
   } catch (cause) {
-    // Node's own words name the permission that is missing.
+    // Node's error already names the missing permission.
     if (Object(cause).code === "ERR_ACCESS_DENIED") throw cause;
-    // A bundle that is not a module does not know its own address.
+    // `import.meta.url` is unavailable in a bundle that is not an ES module.
     throw notFound(cause);
   }
 }
 
 function notFound(cause: unknown): TypeError {
-  const message = "Cannot find the program of the worker: say in the option worker where it is";
+  const message = "Worker script not found. Set the worker option to its path or URL.";
   return new TypeError(message, { cause });
 }
 
-/** Node takes strings as paths, also those that begin with `file:`. */
+/** Converts a `file:` string to a URL, because Node treats every string as a path. */
 function placeOf(program: string | URL): string | URL {
   return String(program).startsWith("file:") ? new URL(program) : program;
 }

@@ -1,6 +1,6 @@
 # Three daemons on three etcd members, with Prometheus and Grafana: docker compose -f deploy/compose/cluster.yml up --build
-# One of the three etcd members may die, and any daemon: clients are given all three addresses. For trying it out on one host, where it survives
-# processes but not the host; a real cluster has a member and a daemon on each of three hosts.
+# Give clients all three addresses. The cluster tolerates the loss of one etcd member and of any daemon.
+# This single-host setup is for evaluation. In production, run a member and a daemon on each of three hosts.
 name: distrilock-cluster
 
 x-etcd: &etcd

@@ -1,4 +1,4 @@
-# As deploy/prometheus/prometheus.yml, for the daemons of cluster.yml.
+# Prometheus configuration for the daemons in cluster.yml.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

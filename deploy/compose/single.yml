@@ -1,8 +1,8 @@
 # One daemon with its directory in a volume: docker compose -f deploy/compose/single.yml up --build
-# Inside it listens on all addresses, which --insecure allows; outside only this host reaches it. Use access keys and TLS before you publish it further:
-# put the files where user 13123 can read them, mount them (volumes: ["./secrets:/run/secrets:ro"]), and instead of --insecure say
+# The ports are published on localhost only. Before exposing them, enable access keys and TLS: make the files
+# readable by user 13123, mount them (volumes: ["./secrets:/run/secrets:ro"]), and replace --insecure with
 #   "--access-keys", "/run/secrets/access-keys", "--tls-cert", "/run/secrets/cert.pem", "--tls-key", "/run/secrets/key.pem"
-# and environment: { HEALTH_URL: "https://127.0.0.1:13124/livez" }
+# Also set environment: { HEALTH_URL: "https://127.0.0.1:13124/livez" }
 name: distrilock
 
 services:

@@ -1,8 +1,8 @@
-# One daemon for the programs of a cluster, with its lock files on a volume. Three, of which one may die: three.yaml.
-# It needs the Secret "distrilock" with access keys and a certificate: docs/setups.md#kubernetes has the commands.
-# Change "image" to the name under which your registry has what deploy/docker/Dockerfile builds.
-# For more than 2,048 connections see docs/operations.md#memory. The volume may stay small: a lock file has 4 KB.
-# Leave "replicas" at 1, and keep the StatefulSet: a Deployment may start the next pod before the last one has ended.
+# A single server with its lock files on a persistent volume. For high availability, use three.yaml.
+# Requires the Secret "distrilock" with access keys and a certificate: see docs/deployment/kubernetes.md.
+# Build deploy/docker/Dockerfile, push the image to your registry, and set "image" below.
+# Raise the memory limit for more than 2,048 connections. The volume can be small: a lock file takes 4 KB.
+# Keep "replicas" at 1, and keep the StatefulSet: a Deployment can start a pod before the old one has exited.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,7 +41,7 @@ spec:
           image: distrilock:0.1.0
           args:
             - serve
-            # Within the volume, whose own directory others may enter.
+            # Use a subdirectory, because the volume's root may be accessible to other users.
             - --directory=/locks/locks
             - --address=0.0.0.0:13123
             - --http-address=0.0.0.0:13124
@@ -61,7 +61,7 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: 13124, scheme: HTTPS }
             periodSeconds: 5
-          # No limit of CPU: a daemon that is held up answers renewals late.
+          # No CPU limit: throttling would delay lock renewals.
           resources:
             requests: { cpu: 100m, memory: 256Mi }
             limits: { memory: 2Gi }
@@ -75,7 +75,7 @@ spec:
             - { name: tmp, mountPath: /tmp }
       volumes:
         - name: secrets
-          # 0440, as YAML of all versions reads it.
+          # 0440 in decimal, because YAML versions disagree on octal syntax.
           secret: { secretName: distrilock, defaultMode: 288 }
         - name: tmp
           emptyDir: {}

@@ -1,8 +1,8 @@
-# Three daemons for the programs of a cluster, which keep the locks together: any one of them, or its node, may die.
-# Each runs a member of an etcd cluster beside it (docs/etcd.md), with its data on a volume.
-# It needs the Secret "distrilock" with access keys and certificates: docs/setups.md#kubernetes has the commands.
-# Change "image" to the name under which your registry has what deploy/docker/Dockerfile builds.
-# Leave "replicas" at 3. With fewer than three nodes a pod waits; for a trial take podAntiAffinity out.
+# High availability: three servers that tolerate the loss of any one pod or node.
+# Each pod runs an etcd member with its data on a persistent volume (docs/deployment/high-availability.md).
+# Requires the Secret "distrilock" with access keys and certificates: see docs/deployment/kubernetes.md.
+# Build deploy/docker/Dockerfile, push the image to your registry, and set "image" below.
+# Keep "replicas" at 3. To evaluate on fewer than three nodes, remove podAntiAffinity.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +15,7 @@ spec:
     - { name: locks, port: 13123 }
     - { name: http, port: 13124 }
 ---
-# Gives each pod a name, under which the members find each other before they are ready.
+# Headless service: gives each pod a DNS name, so etcd members can find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,9 +41,9 @@ metadata:
 spec:
   serviceName: distrilock-members
   replicas: 3
-  # Members found their cluster together.
+  # All members must be running to bootstrap the cluster.
   podManagementPolicy: Parallel
-  # In an upgrade the next pod waits until the member of the last one has caught up.
+  # During a rolling upgrade, give each etcd member time to catch up before the next pod restarts.
   minReadySeconds: 10
   selector:
     matchLabels: { app.kubernetes.io/name: distrilock }
@@ -51,7 +51,7 @@ spec:
     metadata:
       labels: { app.kubernetes.io/name: distrilock }
     spec:
-      # Longer than --drain-timeout (30 s) and the end of the member (5 s).
+      # Must exceed --drain-timeout (30 s) plus the time to stop etcd (5 s).
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       securityContext:
@@ -78,7 +78,7 @@ spec:
             - --etcd-ca=/run/secrets/distrilock/ca.pem
             - --etcd-cert=/run/secrets/distrilock/cert.pem
             - --etcd-key=/run/secrets/distrilock/key.pem
-            # Founds the cluster when no pod has data. Take it out where the volumes of all could be missing at once.
+            # Creates a new cluster if no pod has data. Remove this if all volumes could be missing at once.
             - --bootstrap
             - --address=0.0.0.0:13123
             - --http-address=0.0.0.0:13124
@@ -103,7 +103,7 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: 13124, scheme: HTTPS }
             periodSeconds: 5
-          # No limit of CPU: a daemon that is held up answers renewals late.
+          # No CPU limit: throttling would delay lock renewals.
           resources:
             requests: { cpu: 200m, memory: 512Mi }
             limits: { memory: 2Gi }
@@ -117,7 +117,7 @@ spec:
             - { name: tmp, mountPath: /tmp }
       volumes:
         - name: secrets
-          # 0440, as YAML of all versions reads it.
+          # 0440 in decimal, because YAML versions disagree on octal syntax.
           secret: { secretName: distrilock, defaultMode: 288 }
         - name: tmp
           emptyDir: {}

@@ -1,4 +1,4 @@
-# Scrapes daemons and evaluates the alert rules beside it. Give your own targets.
+# Scrapes distrilock and evaluates alerts.yml. Replace the targets with your servers.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -9,10 +9,10 @@ rule_files:
 scrape_configs:
   - job_name: distrilock
     metrics_path: /metrics
-    # Where the daemon has TLS:
+    # With TLS:
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/distrilock-ca.pem }
-    # Where the daemon has a file of access keys, one whose key may read some name (docs/reference/metrics.md):
+    # With --access-keys, use a key with read permission on at least one name (docs/reference/metrics.md):
     # authorization: { credentials_file: /etc/prometheus/distrilock.access-key }
     static_configs:
       - targets: ["127.0.0.1:13124"]

@@ -1,6 +1,6 @@
--- Fencing tokens in PostgreSQL: run this once. `SELECT raise_fence(lock_name, token)` is then the first statement of every transaction that writes what
--- the lock guards. It refuses a token lower than the greatest that it has seen, and it makes writers under the same lock name wait for
--- each other until they commit: so of two, the one that comes second sees the token of the first.
+-- Fencing tokens in PostgreSQL. Run this file once, then start every transaction that writes protected data
+-- with `SELECT raise_fence(lock_name, token)`. The function rejects a token lower than the highest seen. It
+-- also serializes writers per lock name until commit, so each writer sees the previous writer's token.
 
 CREATE TABLE IF NOT EXISTS fence (
   name  text   PRIMARY KEY,
@@ -10,11 +10,11 @@ CREATE TABLE IF NOT EXISTS fence (
 CREATE OR REPLACE FUNCTION raise_fence(lock_name text, new_token bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-  -- One statement looks and raises, and locks the row, also when it refuses.
+  -- Check and update atomically. The row is locked even if the token is rejected.
   INSERT INTO fence AS f (name, token) VALUES (lock_name, new_token)
   ON CONFLICT (name) DO UPDATE SET token = excluded.token WHERE f.token <= excluded.token;
   IF NOT FOUND THEN
-    RAISE EXCEPTION 'cannot write % with token %: a later holder was here already', lock_name, new_token
+    RAISE EXCEPTION 'cannot write % with stale token %: a newer lock holder has already written', lock_name, new_token
       USING ERRCODE = 'LK412';
   END IF;
 END

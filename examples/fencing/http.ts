@@ -1,42 +1,36 @@
 /**
- * Fencing tokens over HTTP: a wrapper for servers of web-standard requests (`Deno.serve`, `Bun.serve`,
- * `app.fetch` of Hono, `@hono/node-server` on Node). Whoever writes says `Fencing-Token: 1805234567`.
+ * Fencing middleware for Fetch API servers (`Deno.serve`, `Bun.serve`, Hono, `@hono/node-server`). Writers
+ * send a header such as `Fencing-Token: 1805234567`.
  *
- * A look at the token before the handler is not enough: a handler that was let in with an old token may still
- * be at work when the next holder comes. So handlers of one lock name run one after the other. That holds for
- * one server process; where several serve the same data, the check belongs into what they share, such as the
- * database of `postgres.ts`.
+ * Checking the token is not enough, because an old holder's request may still be running when the next
+ * holder's arrives. Requests are therefore serialized per lock name. This only works within one process. If
+ * several servers share the data, check the token in the shared database, as in `postgres.ts`.
  *
  * @module
  */
 import { StaleTokenError } from "./stale_token_error.ts";
 
-/** The header of requests that write. */
+/** The request header that carries the token. */
 export const FENCING_TOKEN_HEADER = "fencing-token";
 
-/**
- * Most requests of one lock name that are at work or wait for those before them; more are answered by 503.
- */
+/** Maximum running and queued requests per lock name. Further requests get a 503. */
 export const REQUESTS_PER_NAME_MAX = 100;
 
-/** A server of web-standard requests. */
+/** A Fetch API request handler. */
 export type Handler = (request: Request) => Response | Promise<Response>;
 
-/** What guards what. */
+/** Options for {@link fenced}. */
 export interface FencedOptions {
-  /** The lock name that guards what the request writes, or undefined for a request that needs no lock. */
+  /** Returns the name of the lock that the request requires, or undefined if it needs none. */
   readonly nameOf: (request: Request) => string | undefined;
-  /**
-   * Remembers a token for good, or throws a {@link StaleTokenError}: the `raise` of a `SqliteFence`, for
-   * instance.
-   */
+  /** Durably records a token or throws {@link StaleTokenError}. See `SqliteFence.raise`. */
   readonly raise: (name: string, token: number) => void | Promise<void>;
 }
 
 /**
- * The handler, behind a check. Requests without a token are answered by 428 (RFC 6585), with one that is no
- * number by 400, with one that is too old by 412. A handler that never ends keeps all later ones of its name
- * back: give it a time limit.
+ * Wraps a handler with a token check. Responds with 428 (RFC 6585) if the token is missing, 400 if it is
+ * malformed, and 412 if it is stale. Give the handler a timeout: if it hangs, it blocks all later requests
+ * for that lock name.
  */
 export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Handler {
   const lines = new Map<string, { last: Promise<unknown>; length: number }>();
@@ -44,10 +38,10 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
     const name = nameOf(request);
     if (name === undefined) return handler(request);
     const header = request.headers.get(FENCING_TOKEN_HEADER);
-    if (header === null) return problem(428, "BAD_REQUEST", `A write under ${name} needs a Fencing-Token`);
+    if (header === null) return problem(428, "BAD_REQUEST", `"${name}" requires a Fencing-Token header.`);
     const token = Number(header);
     if (!/^\d{1,16}$/.test(header) || !Number.isSafeInteger(token)) {
-      return problem(400, "BAD_REQUEST", `Fencing-Token is ${header}, not a number from 0 to 2^53 - 1`);
+      return problem(400, "BAD_REQUEST", `Fencing-Token must be an integer from 0 to 2^53 - 1: "${header}".`);
     }
     const turn = async () => {
       try {
@@ -60,10 +54,10 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
     };
     const line = lines.get(name) ?? { last: Promise.resolve(), length: 0 };
     if (line.length === REQUESTS_PER_NAME_MAX) {
-      return problem(503, "LIMIT", `${REQUESTS_PER_NAME_MAX} writes under ${name} are at work or wait`);
+      return problem(503, "LIMIT", `"${name}" has ${REQUESTS_PER_NAME_MAX} pending writes. Retry later.`);
     }
     const response = line.last.then(turn);
-    // How it ends is told to its caller; the next one only waits for it.
+    // Errors reach the caller through `response`. The next request only waits for completion.
     line.last = response.catch(() => {}).then(() => {
       if (--line.length === 0) lines.delete(name);
     });
@@ -73,7 +67,7 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
   };
 }
 
-/** An answer as RFC 9457 has it, with the code that the lock service would give. */
+/** Builds an RFC 9457 problem response with a distrilock error code. */
 function problem(status: number, code: string, title: string): Response {
   const headers = { "content-type": "application/problem+json" };
   return new Response(JSON.stringify({ status, code, title }), { status, headers });

@@ -1,8 +1,7 @@
 /**
- * Fencing tokens in an object store that knows conditional writes: S3 (`If-Match`, `If-None-Match`), and with
- * other header names Google Cloud Storage (generations) and Azure Blob Storage (`If-Match`). The token is a
- * piece of metadata of the object. Between the look at it and the write the object may change, so the write
- * has the condition that it did not.
+ * Fencing tokens in an object store with conditional writes: S3, or, with different headers, Google Cloud
+ * Storage (generations) and Azure Blob Storage. The token is stored as object metadata. The object can change
+ * between the token check and the write, so the write is conditional on its ETag.
  *
  * Source: Amazon S3 User Guide, "How to prevent object overwrites with conditional writes" (412 when the
  * condition is not met, 409 when another write was under way).
@@ -11,27 +10,23 @@
  */
 import { StaleTokenError } from "./stale_token_error.ts";
 
-/** The metadata header of S3. */
+/** The S3 metadata header that stores the token. */
 export const TOKEN_HEADER = "x-amz-meta-fencing-token";
 
 const ATTEMPTS_MAX = 20;
 
-/** What to write, and how to get there. */
+/** Options for {@link fencedPut}. */
 export interface FencedPutOptions {
   readonly body: string;
   readonly token: number;
-  /**
-   * Signs and sends requests: `fetch` of the npm package `aws4fetch`, for instance. The runtime's unless
-   * given.
-   */
+  /** Signs and sends requests, for example with `aws4fetch`. Defaults to the global `fetch`. */
   readonly fetch?: (request: Request) => Promise<Response>;
 }
 
 /**
  * Writes an object.
  *
- * @throws {StaleTokenError} when a later holder has written it; it is as it was.
- * @throws {Error} for any other answer of the store.
+ * @throws {StaleTokenError} if the object has a higher token. Other failures throw a plain Error.
  */
 export async function fencedPut(
   url: string | URL,
@@ -48,12 +43,12 @@ export async function fencedPut(
     const written = await fetch(new Request(url, { method: "PUT", body, headers }));
     await written.body?.cancel();
     if (written.ok) return;
-    // Somebody wrote in between: with which token is what the next look tells.
+    // 412 and 409 indicate a concurrent write. Retry, checking the token again.
     if (written.status !== 412 && written.status !== 409) throw unexpected(url, written);
   }
-  throw new Error(`Cannot write ${url}: others wrote in between, ${ATTEMPTS_MAX} times`);
+  throw new Error(`Cannot write ${url}: gave up after ${ATTEMPTS_MAX} conflicts with concurrent writers.`);
 }
 
 function unexpected(url: string | URL, { status }: Response): Error {
-  return new Error(`Cannot write ${url}: the store answered ${status}`);
+  return new Error(`Cannot write ${url}: the store returned HTTP ${status}.`);
 }

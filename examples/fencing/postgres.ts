@@ -1,31 +1,27 @@
 /**
- * Fencing tokens in PostgreSQL, with the npm package `postgres`; any other client does as well, the work is
- * in the SQL. Two ways:
+ * Fencing tokens in PostgreSQL. Uses the npm package `postgres`, but the SQL works with any client.
  *
- * - {@link fencedTransaction}: any number of statements, guarded by a table of tokens by lock name
- *   (`fence.sql`).
- * - {@link fencedUpsert}: one row, which has its token in a column of its own. Nothing to install but the
- *   column.
+ * {@link fencedTransaction} protects any number of statements, using the token table from `fence.sql`. {@link
+ * fencedUpsert} protects a single row and only needs a token column.
  *
  * @module
  */
 import type { Sql, TransactionSql } from "postgres";
 import { StaleTokenError } from "./stale_token_error.ts";
 
-/** The SQLSTATE of `raise_fence`. */
+/** The SQLSTATE that `raise_fence` raises for a stale token. */
 const STALE = "LK412";
 
-/** What of a lock matters here: hand over the lock itself. */
+/** The lock fields needed for fencing. You can pass a `Lock` directly. */
 export interface Fenced {
   readonly name: string;
   readonly token: number;
 }
 
 /**
- * Runs `body` in a transaction, if no later holder of the lock has been here. Statements of later holders
- * wait until it has ended.
+ * Checks the token and runs `body` in one transaction. Newer holders block until the transaction finishes.
  *
- * @throws {StaleTokenError} when one has; nothing was changed.
+ * @throws {StaleTokenError} if a higher token has been recorded. Nothing is written.
  */
 export async function fencedTransaction<T>(
   sql: Sql,
@@ -48,7 +44,7 @@ export async function fencedTransaction<T>(
  * Writes one row of
  * `CREATE TABLE setting (name text PRIMARY KEY, value text NOT NULL, token bigint NOT NULL)`.
  *
- * @throws {StaleTokenError} when the row has a greater token; it is as it was.
+ * @throws {StaleTokenError} if the row has a higher token. Nothing is written.
  */
 export async function fencedUpsert(sql: Sql, { name, token }: Fenced, value: string): Promise<void> {
   const { count } = await sql`

@@ -1,15 +1,14 @@
 /**
- * Fencing tokens in Redis or Valkey: a script looks at the token and writes, and nothing else runs meanwhile.
- * Value and token are fields of one hash, so that they are written, copied, expired and evicted together, and
- * live in one slot of a cluster.
+ * Fencing tokens in Redis or Valkey. A Lua script checks the token and writes atomically. The value and token
+ * share one hash, so they are replicated, expired and evicted together, and map to one cluster slot.
  *
  * @module
  */
 import { StaleTokenError } from "./stale_token_error.ts";
 
 /**
- * KEYS[1] is the hash; ARGV are the token and the value. 1 when it was written, 0 when the hash has a greater
- * token. Tokens are exact as Lua's numbers.
+ * KEYS[1] is the hash; ARGV holds the token and value. Returns 1 if written, or 0 if the token is stale. Lua
+ * numbers represent tokens exactly.
  */
 export const FENCED_SET = `
   local seen = tonumber(redis.call("HGET", KEYS[1], "token") or "0")
@@ -18,7 +17,7 @@ export const FENCED_SET = `
   return 1
 `;
 
-/** What is needed of a client; that of the npm package `redis` has it. */
+/** The required subset of a Redis client. Compatible with the npm package `redis`. */
 export interface ScriptRunner {
   eval(
     script: string,
@@ -27,9 +26,9 @@ export interface ScriptRunner {
 }
 
 /**
- * Writes the value of a hash.
+ * Sets the hash's `value` field.
  *
- * @throws {StaleTokenError} when a later holder has written it; it is as it was.
+ * @throws {StaleTokenError} if the hash has a higher token. Nothing is written.
  */
 export async function fencedSet(
   redis: ScriptRunner,

@@ -1,6 +1,5 @@
 /**
- * Fencing tokens in SQLite, with the `node:sqlite` of Node and Deno. Any number of processes may have the
- * file open.
+ * Fencing tokens in SQLite, using `node:sqlite` on Node or Deno. Safe across multiple processes.
  *
  * @module
  */
@@ -10,11 +9,11 @@ import { StaleTokenError } from "./stale_token_error.ts";
 const TABLE =
   "CREATE TABLE IF NOT EXISTS fence (name TEXT PRIMARY KEY, token INTEGER NOT NULL) WITHOUT ROWID";
 
-/** One statement looks and raises. */
+/** Checks and updates the token atomically. */
 const RAISE = `INSERT INTO fence (name, token) VALUES (?, ?)
   ON CONFLICT (name) DO UPDATE SET token = excluded.token WHERE token <= excluded.token`;
 
-/** The greatest token that was seen of each lock name, in a table beside the data. */
+/** Tracks the highest token per lock name, in the same database as the protected data. */
 export class SqliteFence {
   readonly #database: DatabaseSync;
 
@@ -24,9 +23,9 @@ export class SqliteFence {
   }
 
   /**
-   * Remembers the token.
+   * Records the token.
    *
-   * @throws {StaleTokenError} when a later holder has been here.
+   * @throws {StaleTokenError} if a higher token has been recorded.
    */
   raise(name: string, token: number): void {
     const { changes } = this.#database.prepare(RAISE).run(name, token);
@@ -34,13 +33,13 @@ export class SqliteFence {
   }
 
   /**
-   * Runs `body` in a transaction, if no later holder has been here. It must not return a promise: the
-   * transaction is over when it returns.
+   * Checks the token and runs `body` in one transaction. `body` must be synchronous, because the transaction
+   * commits when it returns.
    *
-   * @throws {StaleTokenError} when one has; nothing was changed.
+   * @throws {StaleTokenError} if a higher token has been recorded. Nothing is written.
    */
   transaction<T>(lock: { readonly name: string; readonly token: number }, body: () => T): T {
-    // IMMEDIATE waits for other writers here, as long as busy_timeout says, and keeps them out until the end.
+    // IMMEDIATE takes the write lock now, waiting up to busy_timeout, and holds it until commit.
     this.#database.exec("BEGIN IMMEDIATE");
     try {
       this.raise(lock.name, lock.token);

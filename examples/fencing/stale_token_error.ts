@@ -1,17 +1,16 @@
 /**
- * What every resource of these examples says to a writer that comes too late.
+ * The error shared by the fencing examples.
  *
  * @module
  */
 
-/**
- * A write came with a token that is older than one that was seen before. Do not try again: somebody else has
- * the lock.
- */
+/** A write carried a token lower than one already seen. Do not retry: the lock has been lost. */
 export class StaleTokenError extends Error {
   override readonly name = "StaleTokenError";
 
   constructor(name: string, token: number, cause?: unknown) {
-    super(`Cannot write ${name} with token ${token}: a later holder was here already`, { cause });
+    super(`Cannot write ${name} with stale token ${token}: a newer lock holder has already written.`, {
+      cause,
+    });
   }
 }

@@ -1,6 +1,6 @@
 /**
- * A program that takes a lock and keeps it, for stories in which it is stopped or killed:
- * `holder.ts URL NAME [TTL]`. Prints the token, and a line when the lock is lost.
+ * Holds a lock so that a scenario can pause or kill the holder: `holder.ts URL NAME [TTL]`. Prints the token,
+ * and another line if the lock is lost.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { connect } from "../../mod.ts";
 const [url, name, ttl] = Deno.args;
 const client = await connect(url!, { name: "holder", pid: Deno.pid });
 const lock = await client.acquire(name!, {
-  reason: "a story",
+  reason: "failure scenario",
   ...(ttl === undefined ? {} : { ttl: Number(ttl) }),
 });
 console.log(lock.token);

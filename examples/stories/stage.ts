@@ -1,6 +1,5 @@
 /**
- * Where stories are played: a directory of its own, daemons and clients that can be killed, all gone at the
- * end.
+ * The environment for a scenario: a temporary directory, daemons and clients, all cleaned up on disposal.
  *
  * @module
  */
@@ -10,37 +9,37 @@ import { type Client, connect, type ConnectOptions } from "../../mod.ts";
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const HOLDER = fileURLToPath(new URL("./holder.ts", import.meta.url));
 
-/** A process of a story. */
+/** A child process. */
 export interface Actor {
   readonly pid: number;
   readonly ended: Promise<Deno.CommandStatus>;
-  /** The next line that it prints. */
+  /** Reads the next line of output. */
   nextLine(): Promise<string>;
   kill(signal: Deno.Signal): void;
 }
 
-/** A daemon of a story. */
+/** A daemon process. */
 export interface DaemonActor extends Actor {
   readonly url: string;
 }
 
-/** The place of one story. */
+/** Owns the resources of one scenario. */
 export class Stage implements AsyncDisposable {
   readonly directory = Deno.makeTempDirSync({ prefix: "distrilock-story-" });
   readonly #gone = new AsyncDisposableStack();
   readonly #start = performance.now();
 
-  /** Prints a line of the story, with the time since its beginning. */
+  /** Prints a message with the elapsed time. */
   tell(text: string): void {
     console.log(`  ${Math.round(performance.now() - this.#start).toString().padStart(6)} ms  ${text}`);
   }
 
-  /** Fails the story unless the condition holds. */
+  /** Fails the scenario if the condition is false. */
   expect(condition: boolean, what: string): void {
     if (!condition) throw new Error(`expected that ${what}`);
   }
 
-  /** Starts a daemon on the directory of the story. */
+  /** Starts a daemon on the scenario's directory. */
   async daemon(...flags: string[]): Promise<DaemonActor> {
     const actor = this.#spawn([
       MAIN,
@@ -63,10 +62,7 @@ export class Stage implements AsyncDisposable {
     return this.#gone.use(await connect(daemon.url, options));
   }
 
-  /**
-   * Starts a process that takes a lock and keeps it; its first line is the token, and what happens to the
-   * lock follows.
-   */
+  /** Starts a process that acquires and holds a lock. The process prints a line if it loses the lock. */
   async holder(
     daemon: DaemonActor,
     name: string,
@@ -96,7 +92,7 @@ export class Stage implements AsyncDisposable {
       try {
         child.kill(signal);
       } catch (error) {
-        // It has ended before.
+        // The process has already exited.
         if (!(error instanceof TypeError)) throw error;
       }
     };

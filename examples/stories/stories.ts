@@ -1,5 +1,5 @@
 /**
- * The stories of `docs/internals/guarantees.md`.
+ * The failure scenarios from `docs/internals/guarantees.md`.
  *
  * @module
  */
@@ -8,16 +8,14 @@ import { StaleTokenError } from "../fencing/stale_token_error.ts";
 import { GuardedNumber } from "../guarded_resource.ts";
 import type { Stage } from "./stage.ts";
 
-/** One story. */
 export interface Story {
   readonly title: string;
   play(stage: Stage): Promise<void>;
 }
 
-/** All of them. */
 export const STORIES: readonly Story[] = [
   {
-    title: "A client dies while it holds a lock: the next one has it at once, also at another daemon",
+    title: "A holder crashes: the next waiter gets the lock immediately, even on another daemon",
     async play(stage) {
       const [here, there] = [await stage.daemon(), await stage.daemon()];
       const { actor, token } = await stage.holder(here, "invoice/42");
@@ -26,11 +24,11 @@ export const STORIES: readonly Story[] = [
       actor.kill("SIGKILL");
       const lock = await next;
       stage.tell(`granted at the other daemon with token ${lock.token}`);
-      stage.expect(lock.token > token, "the token grew");
+      stage.expect(lock.token > token, "the token increased");
     },
   },
   {
-    title: "A daemon is killed with SIGKILL: its holders know, its locks are free",
+    title: "A daemon is killed with SIGKILL: its holders are notified and its locks are released",
     async play(stage) {
       const [here, there] = [await stage.daemon(), await stage.daemon()];
       const held = await (await stage.client(here, { name: "holder" })).acquire("invoice/42");
@@ -42,13 +40,12 @@ export const STORIES: readonly Story[] = [
       stage.tell(
         `granted at the other daemon with token ${lock.token}; the old holder's signal is aborted: ${held.signal.aborted}`,
       );
-      stage.expect(held.signal.reason instanceof LockLostError, "the old holder was told");
-      stage.expect(lock.token > held.token, "the token grew");
+      stage.expect(held.signal.reason instanceof LockLostError, "the old holder was notified");
+      stage.expect(lock.token > held.token, "the token increased");
     },
   },
   {
-    title:
-      "A client is paused beyond the life of its lock: it loses it, is told when it wakes, and its token is refused",
+    title: "A holder is paused past its TTL: it loses the lock, is notified, and its token is rejected",
     async play(stage) {
       const daemon = await stage.daemon();
       const resource = new GuardedNumber();
@@ -58,9 +55,9 @@ export const STORIES: readonly Story[] = [
       stage.tell(`the holder wrote with token ${token}, and is paused now`);
       const lock = await (await stage.client(daemon, { name: "next" })).acquire("invoice/42");
       resource.write(2, lock.token);
-      stage.tell(`its lock expired; the next one wrote with token ${lock.token}`);
+      stage.tell(`the lock expired; the next holder wrote with token ${lock.token}`);
       actor.kill("SIGCONT");
-      stage.tell(`the old holder wakes and hears: ${await actor.nextLine()}`);
+      stage.tell(`the old holder resumes and reports: ${await actor.nextLine()}`);
       let refused = false;
       try {
         resource.write(3, token);
@@ -73,7 +70,7 @@ export const STORIES: readonly Story[] = [
     },
   },
   {
-    title: "A daemon leaves service: waiters go elsewhere, holders finish",
+    title: "A daemon drains: waiters move to another daemon while holders finish",
     async play(stage) {
       const [here, there] = [await stage.daemon(), await stage.daemon()];
       const holder = await stage.client(here, { name: "holder" });
@@ -86,17 +83,17 @@ export const STORIES: readonly Story[] = [
       const refusal = await waiting;
       stage.expect(
         refusal instanceof LockError && refusal.code === "DRAINING",
-        "the waiter was told DRAINING",
+        "the waiter received DRAINING",
       );
-      stage.tell(`the waiter was told ${(refusal as LockError).code}; the holder still holds: ${lock.held}`);
+      stage.tell(`the waiter received ${(refusal as LockError).code}; the lock is still held: ${lock.held}`);
       const elsewhere = (await stage.client(there, { name: "waiter" })).acquire("invoice/42");
       await lock.release();
-      stage.tell(`released; the waiter has it at the other daemon with token ${(await elsewhere).token}`);
-      stage.expect((await here.ended).code === 0, "the daemon ended with 0");
+      stage.tell(`released; the other daemon granted the lock with token ${(await elsewhere).token}`);
+      stage.expect((await here.ended).code === 0, "the daemon exited with status 0");
     },
   },
   {
-    title: "Somebody deletes the lock file of a held lock: the holder is told",
+    title: "The file of a held lock is deleted: the holder is notified",
     async play(stage) {
       const daemon = await stage.daemon();
       const lock = await (await stage.client(daemon, { name: "holder" })).acquire("nightly");
@@ -107,7 +104,7 @@ export const STORIES: readonly Story[] = [
     },
   },
   {
-    title: "An administrator breaks a lock: by token, so a late break hits nobody",
+    title: "An administrator breaks a lock by token: repeating the break does not affect the next holder",
     async play(stage) {
       const daemon = await stage.daemon();
       const [holder, admin] = [
@@ -118,7 +115,7 @@ export const STORIES: readonly Story[] = [
       await admin.break("invoice/42", { token: lock.token, reason: "the host is gone" });
       const next = await admin.acquire("invoice/42");
       stage.tell(
-        `broken; next token ${next.token}; the holder was told: ${(lock.signal.reason as Error).message}`,
+        `broken; next token ${next.token}; the holder received: ${(lock.signal.reason as Error).message}`,
       );
       const late: unknown = await admin.break("invoice/42", { token: lock.token, reason: "again" }).catch((
         error: unknown,
@@ -128,7 +125,7 @@ export const STORIES: readonly Story[] = [
     },
   },
   {
-    title: "Two owners lock a and b in opposite order: exactly one is refused, and told the circle",
+    title: "Two owners lock a and b in opposite order: exactly one gets a deadlock error with the cycle",
     async play(stage) {
       const client = await stage.client(await stage.daemon(), { name: "both" });
       const [one, two] = [client.owner("one"), client.owner("two")];
@@ -139,7 +136,7 @@ export const STORIES: readonly Story[] = [
       stage.expect(refusal instanceof LockError && refusal.code === "DEADLOCK", "the second one was refused");
       stage.tell(`two: ${(refusal as LockError).message}`);
       await second.release();
-      stage.tell(`two gives b back; one has it with token ${(await waits).token}`);
+      stage.tell(`owner two releases b; owner one acquires it with token ${(await waits).token}`);
     },
   },
 ];

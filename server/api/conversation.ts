@@ -1,6 +1,5 @@
 /**
- * The interface between transports and dialects: a transport moves text frames, and a dialect interprets
- * them.
+ * The interface between transports, which carry text frames, and protocol handlers, which interpret them.
  *
  * @module
  */
@@ -9,17 +8,16 @@ import type { ClientProfile } from "../../client/protocol/messages.ts";
 import type { Access } from "../session/access.ts";
 import type { Happening } from "../store/store.ts";
 
-/** Why a connection is closed: the status codes of RFC 6455 section 7.4.1. TCP cannot transmit them. */
+/** WebSocket close codes (RFC 6455 section 7.4.1). TCP connections ignore them. */
 export const CLOSE = {
-  /** The conversation is complete. */
   normal: 1000,
-  /** The daemon leaves service. */
+  /** The daemon is shutting down. */
   goingAway: 1001,
-  /** The peer violates the protocol, or uses another one. */
+  /** The peer violated the protocol or speaks a different one. */
   protocol: 1002,
-  /** Unsupported kind of data: binary frames. */
+  /** The peer sent an unexpected binary frame. */
   unsupportedData: 1003,
-  /** A limit without its own status. */
+  /** A limit or policy violation that has no more specific code. */
   policy: 1008,
   /** A frame is too long. */
   tooBig: 1009,
@@ -27,11 +25,10 @@ export const CLOSE = {
 
 export type CloseCode = typeof CLOSE[keyof typeof CLOSE];
 
-/** The connection of a conversation. */
+/** A connection as its protocol handler sees it. */
 export interface Wire {
-  /** The transport of the frames. */
   readonly transport: "tcp" | "websocket" | "in-process";
-  /** The address of the peer, for people. */
+  /** The peer's address. */
   readonly peer: string;
   /** The approximate size of the buffered output, excluding a write in progress. */
   readonly unsentBytes: number;
@@ -41,79 +38,66 @@ export interface Wire {
   send(frame: string): void;
   /** Runs work in a later batch, never within this call. Resolves when the work is done. */
   defer(work: () => void): Promise<void>;
-  /** Sends what is queued, then closes. `ended` is called in any case. */
+  /** Flushes buffered output and closes the connection. The handler's `onClose` is always called. */
   close(code: CloseCode): void;
   /**
-   * Does the same with a last frame, which is delayed; frames of the peer are ignored meanwhile. So each
-   * guess of an access key takes time.
+   * Sends a final frame after a delay and then closes, ignoring input meanwhile. The delay slows down
+   * attempts to guess access keys.
    */
   closeLater(frame: string, code: CloseCode): void;
 }
 
-/**
- * Returns the profile of the peer, for others who wait for its locks ([P-14] of `docs/internals/protocol.md`). The host
- * is its address, unless it names another one.
- */
+/** Returns the client profile that other clients see [P-14]. The host defaults to the peer's address. */
 export function profileAt({ transport, peer }: Wire, client?: ClientProfile): ClientProfile | undefined {
   return transport === "in-process" ? client : { host: peer, ...client };
 }
 
-/** One side of a connection: interprets the frames of the peer, and handles the end of the connection. */
+/** The server side of one protocol on one connection. */
 export interface Conversation {
-  /** Whether the peer has introduced itself. */
+  /** Whether the peer has completed the protocol's handshake. */
   readonly introduced: boolean;
-  /** What to wait for before more frames of the peer are handled; absent: nothing. */
+  /** Backpressure: while set, the transport waits for this promise before delivering more frames. */
   readonly backlog?: Promise<void> | undefined;
   /** Called when the connection was accepted, before any frame. */
   begin?(): void;
-  /** Handles a frame of the peer. */
+  /** Handles an incoming frame. */
   receive(frame: string): void;
-  /**
-   * How long an introduced peer may be silent after the last frame that was sent to it, in ms; absent:
-   * without limit.
-   */
+  /** The idle timeout after the handshake, measured from the last frame sent to the peer. Default: none. */
   readonly silenceMsMax?: number;
-  /** After this many ms of silence an introduced peer is asked for a sign of life; absent or 0: never. */
+  /** How long the peer may be silent after the handshake before it is pinged. 0 or absent disables pings. */
   readonly heartbeatMs?: number;
-  /** The same for a peer that has to hear from this server more often; never above `heartbeatMs`. */
+  /** A shorter ping interval for peers that need more frequent contact. At most `heartbeatMs`. */
   readonly askMs?: number;
-  /** Asks the peer for a sign of life: any frame is one. */
+  /** Sends a ping. Any incoming frame counts as the reply. */
   ping?(): void;
-  /**
-   * Ends a connection that cannot continue, for example after invalid bytes: the peer is told, and the
-   * connection closed.
-   */
+  /** Reports a fatal error, such as malformed input, to the peer and closes the connection. */
   fail(fault: Fault, close: CloseCode): void;
-  /** Called when the peer has not introduced itself for `afterMs`, or was silent for too long. */
+  /** Called when the handshake, heartbeat or idle timeout expires. */
   timeOut(afterMs: number): void;
   /**
-   * Called when the peer has sent its last frame, and may still read. Returns what to wait for before
-   * {@link ended}, so that its requests are answered; absent: nothing.
+   * Called when the peer half-closes the connection. The transport awaits the returned promise before calling
+   * {@link ended}, so that pending requests still get their responses.
    */
   lastAnswers?(): Promise<void> | undefined;
-  /** Called exactly once, when the connection has ended: nothing can be sent any more. */
+  /** Called exactly once, after the connection has closed. */
   ended(): void;
 }
 
-/** Starts a conversation on a new connection. */
+/** Creates the protocol handler for a new connection. */
 export type Converse = (wire: Wire) => Conversation;
 
 export interface Dialects {
-  /** JSON of the native protocol. */
   readonly native: Converse;
   readonly text: Converse;
-  /**
-   * JSON of the original distrilock, also translated from its gob. The peer may have been authenticated
-   * before.
-   */
+  /** The original distrilock protocol. `access` is set if the WebSocket upgrade authenticated the peer. */
   readonly legacy: (wire: Wire, access?: Access) => Conversation;
 }
 
 const texts = new WeakMap<Happening, string>();
 
 /**
- * Returns an event as text for native watches and event streams: a JSON object with `event`, `name`, `party`
- * and perhaps `reason`. It is made once for all watches.
+ * Serializes a lock event as JSON for native watches and event streams. The result is cached, so each event
+ * is serialized once however many watchers receive it.
  */
 export function happeningText(happening: Happening): string {
   let text = texts.get(happening);

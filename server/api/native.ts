@@ -1,21 +1,20 @@
 /**
- * The native dialect: the requests and answers of `docs/internals/protocol.md`, one JSON object per frame.
+ * The native protocol (`docs/internals/protocol.md`), with one JSON object per frame.
  *
  * ```text
- *   NEW ──hello──▶ OPEN ──▶ OVER      [ended, hangUp, bye]; from NEW too
+ *   NEW ──hello──▶ OPEN ──▶ OVER      [onClose, hangUp, bye]; from NEW too
  *    └──▶ RESUMING ──▲ └──▶ NEW        [resume]
  * ```
  *
- * - NEW: no session; anything but a hello is refused.
- * - RESUMING: the store is asked for its session, which other daemons may have; further frames wait in
- *   the transport.
- * - OPEN: requests go to the session, and its effects are sent as answers and pushes.
- * - OVER: no session. Its session may live on, see `server/session/sessions.ts`.
+ * - NEW: no session yet. Only `hello` is accepted.
+ * - RESUMING: the store is looking up the session, which another daemon may own. Reading is paused.
+ * - OPEN: requests go to the session, and its effects are sent as responses and pushes.
+ * - OVER: the connection is done. The session may outlive it, see `server/session/sessions.ts`.
  *
  * @module
  */
 import { decodeRequest, encodeMessage } from "../../client/protocol/codec.ts";
-import { type ErrorCode, type Fault, SESSION_UNKNOWN } from "../../client/protocol/codes.ts";
+import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import type {
   Checked,
   CheckedRequest,
@@ -47,7 +46,7 @@ export interface NativeOptions {
   readonly administration: Administration;
   readonly server: HelloAnswer["server"];
   readonly limits: HelloAnswer["limits"];
-  /** After this many ms of silence each side asks the other for a sign of life; 0 = never. */
+  /** Each side pings the other after this much silence. 0 disables heartbeats. */
   readonly heartbeatMs: number;
 }
 
@@ -57,7 +56,7 @@ export class NativeConversation implements Conversation, SessionListener {
   readonly #options: NativeOptions;
   readonly #wire: Wire;
   #session: Session | undefined;
-  /** Resolves when RESUMING is over; undefined in other states. */
+  /** Set in the RESUMING state, and resolved on leaving it. */
   #resuming: PromiseWithResolvers<void> | undefined;
   #isOver = false;
   #byeAnswered: Promise<void> | undefined;
@@ -77,7 +76,7 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   receive(frame: string): void {
-    // Without a working store the server must not guarantee the locks, not even in the answer to a ping.
+    // Any response, even to a ping, tells the client that its locks are valid. Check the store first.
     this.#session?.check();
     if (this.#isOver) return;
     const request = decodeRequest(frame);
@@ -85,7 +84,7 @@ export class NativeConversation implements Conversation, SessionListener {
     else if (request.op === "hello") this.#hello(request);
     else if (this.#session) this.#carryOut(this.#session, request);
     else {
-      const message = `Cannot ${request.op}: the first request of a connection is hello`;
+      const message = `Cannot ${request.op}: the first request on a connection must be hello.`;
       this.#refuse(request.id, "BAD_REQUEST", message);
     }
   }
@@ -100,8 +99,9 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   timeOut(afterMs: number): void {
-    const fault = this.#session ? `no word for ${afterMs} ms` : `no hello within ${afterMs} ms`;
-    this.fail({ code: "TIMEOUT", message: `Cannot keep the connection: ${fault}` }, CLOSE.policy);
+    const expected = this.#session ? "heartbeat" : "hello";
+    const message = `Connection timed out: no ${expected} within ${afterMs} ms.`;
+    this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
   }
 
   lastAnswers(): Promise<void> | undefined {
@@ -137,12 +137,12 @@ export class NativeConversation implements Conversation, SessionListener {
 
   #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
-      const message = `Cannot speak version ${version}: this server speaks ${PROTOCOL_VERSION}`;
+      const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
       this.#refuse(id, "UNSUPPORTED", message);
       return this.#wire.close(CLOSE.protocol);
     }
     if (this.#session) {
-      return this.#refuse(id, "BAD_REQUEST", "Cannot open a session: the connection has one");
+      return this.#refuse(id, "BAD_REQUEST", "This connection already has a session.");
     }
     const { sessions } = this.#options;
     const access = sessions.gate.identify(accessKey, this.#wire.peer);
@@ -154,7 +154,7 @@ export class NativeConversation implements Conversation, SessionListener {
     const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
-      // The client may try again without a grace; but a draining daemon accepts no session at all.
+      // Stay connected so that the client can retry without a grace period, unless the daemon is draining.
       return refusal.code === "DRAINING" ? this.#wire.close(CLOSE.goingAway) : undefined;
     }
     const { transport } = this.#wire;
@@ -164,7 +164,7 @@ export class NativeConversation implements Conversation, SessionListener {
     if (session) this.#welcome(id, session, { secret: session.secret?.tell() });
   }
 
-  /** Counts the connection; or refuses its hello, closes it, and returns false. */
+  /** Applies the connection limits. If one is exceeded, rejects the hello, closes, and returns false. */
   #admit(id: number, { account }: Access, isResume = false): boolean {
     const excess = this.#wire.admit(account, isResume);
     if (!excess) return true;
@@ -185,12 +185,12 @@ export class NativeConversation implements Conversation, SessionListener {
     });
   }
 
-  /** Resumes a session that is here, or takes it over from another daemon. */
+  /** Resumes a local session, or adopts the session from another daemon. */
   #goOn(id: number, resume: Resume, options: ResumeOptions): void {
     const { sessions } = this.#options;
     if (!this.#admit(id, options.access, sessions.resumable(resume, options) !== undefined)) return;
     const session = sessions.resume(this, resume, options);
-    if (session && "code" in session) return this.#refuse(id, session.code, session.message);
+    if (session && "code" in session) return this.#sendResumeFault(id, session);
     if (session) return this.#resumed(id, this.#session = session);
     const isWanted = () => !this.#isOver;
     this.#resuming = Promise.withResolvers();
@@ -200,9 +200,9 @@ export class NativeConversation implements Conversation, SessionListener {
       { ...options, listener: this, isWanted },
       (found) => {
         this.#endResuming();
-        if (found && "code" in found) this.#refuse(id, found.code, found.message);
+        if (found && "code" in found) this.#sendResumeFault(id, found);
         else if (!found) this.#refuseResume(id);
-        // The connection has ended meanwhile: the session continues as if that had happened after the resume.
+        // The connection closed during the lookup. Treat that as a disconnect right after the resume.
         else if (this.#isOver) found.leave(this);
         else this.#resumed(id, this.#session = found);
       },
@@ -213,16 +213,20 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   /**
-   * Refuses a resume, with the same words for an unknown session, a wrong secret and another subject, so that
-   * guessing reveals nothing.
+   * Rejects a resume. An unknown session, a wrong secret and a wrong subject all get the same error, so that
+   * an attacker cannot probe for sessions.
    */
   #refuseResume(id: number): void {
     if (!this.#options.sessions.isLeaving) {
-      const message = `${SESSION_UNKNOWN} (is it over, still at another daemon, or in another store?)`;
-      return this.#refuse(id, "SESSION_GONE", message);
+      const message = "Session not found. It has ended, or belongs to another server or store.";
+      return this.#send({ id, ok: false, error: { code: "SESSION_GONE", message, sessionUnknown: true } });
     }
-    this.#refuse(id, "DRAINING", "Cannot resume the session: the daemon leaves service");
+    this.#refuse(id, "DRAINING", "The server is shutting down. Retry, or use another server.");
     this.#wire.close(CLOSE.goingAway);
+  }
+
+  #sendResumeFault(id: number, { code, message, lastResumeId }: Fault): void {
+    this.#send({ id, ok: false, error: { code, message, lastResumeId } });
   }
 
   #resumed(id: number, session: Session): void {
@@ -241,7 +245,8 @@ export class NativeConversation implements Conversation, SessionListener {
   ): void {
     const { sessions, server, limits, heartbeatMs } = this.#options;
     const { graceMs, validForMs } = session;
-    // A client pings at every third of them, unless its timers are late, as in the hidden tab of a browser.
+    // Clients ping every third of the grace period or lease validity, but their timers can be throttled, as
+    // in a background browser tab. Ping from this side at the halfway point as a fallback.
     this.askMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
     this.#send({
       id,
@@ -260,10 +265,7 @@ export class NativeConversation implements Conversation, SessionListener {
     });
   }
 
-  /**
-   * Carries out requests about the connection, the sessions and the daemon here; all others go to the
-   * session.
-   */
+  /** Handles connection-level and administrative requests, and forwards the rest to the session. */
   #carryOut(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
     const { id } = request;
     switch (request.op) {
@@ -276,7 +278,7 @@ export class NativeConversation implements Conversation, SessionListener {
           this.#isOver = true;
           const { listener } = session;
           this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
-          // It may have been resumed while its end waited.
+          // Another connection may have resumed the session while the bye was deferred.
           if (listener !== this) listener?.hangUp("the session was ended by a bye on another connection");
         };
         return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
@@ -308,7 +310,7 @@ export class NativeConversation implements Conversation, SessionListener {
           return this.#refuse(
             id,
             "SESSION_GONE",
-            `Cannot kick ${request.session}: there is no such session at this daemon`,
+            `Session "${request.session}" was not found on this server.`,
           );
         }
         if (kicked !== this.#session) {
@@ -316,7 +318,7 @@ export class NativeConversation implements Conversation, SessionListener {
           asker?.owe(id);
           return void this.#answerEnd(id, administrator.kick(request), () => asker?.owed.delete(id));
         }
-        // Its connection ends with it.
+        // The client is kicking its own session, which closes this connection. Respond first.
         this.#send({ id, ok: true });
         return void administrator.kick(request);
       }
@@ -327,13 +329,13 @@ export class NativeConversation implements Conversation, SessionListener {
     }
   }
 
-  /** The time for clients, in milliseconds since 1970. */
+  /** The current Unix time in milliseconds, as reported to clients. */
   get #wallMs(): number {
     const { clock } = this.#options.sessions;
     return Math.round(epochMsOf(clock) + clock.now());
   }
 
-  /** Answers when a session has ended in the store, or why it has not, and then calls `done`. */
+  /** Responds once the store has closed the session, or has failed to, and then calls `done`. */
   #answerEnd(id: number, ended: ReturnType<Session["end"]>, done = () => {}): Promise<void> | undefined {
     const answer = (fault: Fault | undefined) => {
       if (fault) this.#refuse(id, fault.code, fault.message);

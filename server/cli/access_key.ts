@@ -1,6 +1,6 @@
 /**
- * `distrilock access-key`: makes an access key, or the line for an existing one in a file of access keys. It
- * needs no daemon.
+ * `distrilock access-key`: generates and hashes access keys, and validates an access keys file. Works
+ * offline.
  *
  * @module
  */
@@ -16,45 +16,47 @@ import {
   parseAccessKeys,
 } from "../session/access_keys.ts";
 
-/** Runs `access-key` with these words after it. */
+/** Runs the `new`, `hash` or `check` subcommand. */
 export async function accessKey([verb = "", ...words]: readonly string[]): Promise<void> {
   if (verb === "check") return void await printData(checkAccessKeys(words[0]));
   const accessKey = verb === "new" ? newAccessKey() : readFileSync(0, "utf8").trim();
   const line = accessKeyLine(accessKey, words);
   if (verb === "new") {
-    // In a file the key must stand alone, as --access-key-file requires.
-    const note = Deno.stderr.isTerminal() ? "This access key is shown once, and kept nowhere.\n" : "";
+    // Omit the note when stderr is redirected: --access-key-file expects a file with only the key.
+    const note = Deno.stderr.isTerminal()
+      ? "Save this access key now. It is not stored and cannot be shown again.\n"
+      : "";
     Deno.stderr.writeSync(new TextEncoder().encode(`${accessKey}\n${note}`));
   }
   await printData(line);
 }
 
 /**
- * Returns the line for an access key: its subject, its digest and its rules.
+ * Formats an entry for the access keys file: subject, key digest and permission rules.
  *
- * @throws {UsageError} for an access key that is too weak, or a line that a daemon would refuse.
+ * @throws {UsageError} if the key is too weak or the entry is invalid.
  */
 export function accessKeyLine(accessKey: string, [subject = "", ...rules]: readonly string[]): string {
   const fault = accessKeyFault(accessKey);
-  if (fault !== undefined) throw new UsageError(`Cannot use the access key: ${fault}`);
+  if (fault !== undefined) throw new UsageError(`Invalid access key: ${fault}.`);
   const digest = Buffer.from(accessKeyDigest(accessKey)).toString("hex");
   const line = [subject, `sha256:${digest}`, ...rules].join(" ");
   try {
     parseAccessKeys(line);
   } catch (error) {
     if (!(error instanceof AccessKeysFileError)) throw error;
-    throw new UsageError(`Cannot make ${error.message}`, { cause: error });
+    throw new UsageError(`Invalid access key entry: ${error.message}`, { cause: error });
   }
   return `${line}\n`;
 }
 
 /**
- * Lists the entries of a file of access keys.
+ * Validates an access keys file and returns a summary of its entries.
  *
- * @throws {UsageError} for a file that a daemon would refuse.
+ * @throws {UsageError} if the file is unreadable or invalid.
  */
 export function checkAccessKeys(path: string | undefined): string {
-  if (path === undefined) throw new UsageError("Cannot check: want the file of access keys");
+  if (path === undefined) throw new UsageError("Missing argument: the access keys file to check.");
   try {
     return parseAccessKeys(readFileSync(path, "utf8")).map(({ subject, digest, expiresWallMs }) => {
       const proof = digest ? "access key" : "anonymous";
@@ -64,7 +66,7 @@ export function checkAccessKeys(path: string | undefined): string {
     }).join("");
   } catch (error) {
     if (!(error instanceof Error)) throw error;
-    throw new UsageError(`Cannot use the file of access keys ${JSON.stringify(path)}: ${error.message}`, {
+    throw new UsageError(`Cannot load the access keys file ${JSON.stringify(path)}: ${error.message}`, {
       cause: error,
     });
   }

@@ -1,6 +1,6 @@
 /**
- * `distrilock doctor`: examines the directory or the cluster of a daemon. It takes the options of `serve`, so
- * that it examines what the daemon would use.
+ * `distrilock doctor`: checks a lock directory or an etcd cluster. Accepts the options of `serve`, so that it
+ * checks the same store that the daemon would use.
  *
  * @module
  */
@@ -41,7 +41,7 @@ export async function runDoctor(
 }
 
 async function examineEtcd(config: Config): Promise<readonly Finding[]> {
-  // Only now: to load gRPC takes longer than to examine a directory.
+  // Import lazily, because loading gRPC takes longer than a whole directory check.
   const { openCluster } = await import("../store/etcd/open_store.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
@@ -51,7 +51,7 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   }
 }
 
-/** Examines a directory. A missing one is created for the examination, as the daemon would create it. */
+/** Checks a lock directory, creating it temporarily if it does not exist. */
 function examine({ directory, limits, libc: path }: Config): readonly Finding[] {
   using libc = Libc.open(path ?? undefined);
   const rival = (path: string) => startRival(path, libc.path);
@@ -60,7 +60,7 @@ function examine({ directory, limits, libc: path }: Config): readonly Finding[] 
     const wallMs = SYSTEM_CLOCK.wallMs();
     const findings = examineDirectory({ calls: libc, directory, limits, wallMs, rival });
     if (worstOf(findings) !== "fail") findings.push(...examineLedger(libc, directory, wallMs));
-    const text = `${directory} is missing: the daemon will make it`;
+    const text = `${directory} does not exist yet; the server will create it`;
     return made.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {
     for (const path of made) Deno.removeSync(path);
@@ -68,8 +68,8 @@ function examine({ directory, limits, libc: path }: Config): readonly Finding[] 
 }
 
 /**
- * Creates a directory with its missing parents, and returns them, the innermost first. None when it exists,
- * or cannot be created: the examination reports which.
+ * Like `mkdir -p`, but returns the created directories, innermost first. Returns an empty list if the
+ * directory already exists or cannot be created, which the subsequent checks report.
  */
 function makeDirectories(path: string, parents?: readonly string[]): readonly string[] {
   try {
@@ -85,8 +85,8 @@ function makeDirectories(path: string, parents?: readonly string[]): readonly st
 }
 
 /**
- * Starts a second process that tries to lock a file that this one has locked, and returns its result.
- * Requests no permission; if one is missing, the result says so.
+ * Tests mutual exclusion by having a second process try to lock a file that this process holds. A missing
+ * `--allow-run` permission is reported in the result instead of prompting.
  */
 function startRival(path: string, libcPath: string): RivalAnswer {
   if (Deno.permissions.querySync({ name: "run" }).state !== "granted") {
@@ -110,7 +110,7 @@ function startRival(path: string, libcPath: string): RivalAnswer {
   }
 }
 
-/** Tries to lock a whole file: the work of that second process. */
+/** Entry point of the second process in the mutual exclusion test: tries to lock the whole file. */
 export function playRival([path = "", libcPath]: readonly string[]): RivalAnswer {
   using calls = Libc.open(libcPath);
   const fd = calls.open(path, "existing");

@@ -1,6 +1,6 @@
 /**
- * `distrilock guard`: tells whether the agent or person that asks may write to a path. For hooks, which run
- * it before every edit.
+ * `distrilock guard`: checks whether someone else has claimed a path. Meant for pre-edit and pre-commit
+ * hooks.
  *
  * @module
  */
@@ -22,7 +22,7 @@ import {
   repositoriesOf,
 } from "./repository.ts";
 
-/** The exit code that hooks of agents take for a refusal. */
+/** The exit code with which a hook blocks a coding agent's tool call. */
 const REFUSED = 2;
 
 export async function guard(words: Words): Promise<number> {
@@ -37,9 +37,10 @@ export async function guard(words: Words): Promise<number> {
       const repositories = repositoriesOf(words, path);
       const [nearest] = repositories;
       if (nearest === undefined) {
-        // An agent may also write to its own notes elsewhere: nobody can claim those here.
+        // Allow agents to write outside repositories (to their notes, for example), where nothing can be
+        // claimed.
         if (isHook) continue;
-        throw new UsageError(`Cannot look for claims on ${path}: it is in no repository`);
+        throw new UsageError(`Cannot check claims on "${path}": the path is not in a repository.`);
       }
       let isYours = false;
       let refusal: string | undefined;
@@ -57,7 +58,7 @@ export async function guard(words: Words): Promise<number> {
       const what = describeLock(nearest, lockOfPath(nearest, path));
       if (refusal !== undefined) {
         code = REFUSED;
-        tell(`do not write to ${what}: ${refusal}`);
+        tell(`Do not write to ${what}: ${refusal}.`);
       } else if (!isHook) await printData(`${what} is ${isYours ? "yours" : "free"}\n`);
     }
     return code;
@@ -66,12 +67,12 @@ export async function guard(words: Words): Promise<number> {
   }
 }
 
-/** Returns what a tool may take a path for: some remove `link/..` before the kernel sees it. */
+/** Returns both interpretations of a path: the kernel resolves `symlink/..`, but some tools collapse it. */
 function readingsOf(path: string): string[] {
   return [absolutePath(Deno.cwd(), path), resolve(path)];
 }
 
-/** Tells who else holds a lock, if anybody does, and whether the one that asks has claimed it. */
+/** Describes a conflicting holder, if any. Without one, `isYours` means the caller has a write claim. */
 function readClaim(
   client: Client,
   { report, holders, isUnknown }: Holders,
@@ -86,8 +87,8 @@ function readClaim(
 }
 
 /**
- * Returns the paths that an agent is about to write to, by what its hook gets: JSON with the input of the
- * tool. None when the tool writes to no file. The input of `apply_patch`, the tool of Codex, is a patch.
+ * Extracts the paths that a tool call will write from a hook's JSON input. Returns an empty list for tools
+ * that write no file. For Codex's `apply_patch`, the paths come from the patch headers.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
@@ -106,12 +107,12 @@ export function readHookPaths(text: string): string[] {
   const paths = tool === "apply_patch"
     ? [...String(input?.command).matchAll(PATCHED)].map(([, path]) => path)
     : [input?.file_path ?? input?.notebook_path ?? input?.path];
-  // No file has NUL in its name. The hook may run in another directory than the agent.
+  // Paths containing NUL cannot exist. Resolve against the agent's `cwd`, which may differ from the hook's.
   return paths.filter((path) => typeof path === "string").filter((path) => !path.includes("\0"))
     .map((path) => typeof cwd === "string" && !path.startsWith("/") ? `${cwd}/${path}` : path);
 }
 
-/** The lines of a patch that name its files. */
+/** Matches the file headers of an `apply_patch` patch. */
 const PATCHED = /^\*\*\* (?:(?:Add|Update|Delete) File|Move to): (.+?)\s*$/gm;
 
 function parseHook(
@@ -121,7 +122,7 @@ function parseHook(
     return JSON.parse(text) ?? {};
   } catch (cause) {
     throw new UsageError(
-      `Cannot read standard input: it is not the JSON of a hook, ${(cause as Error).message}`,
+      `Invalid hook JSON on standard input: ${(cause as Error).message}.`,
     );
   }
 }

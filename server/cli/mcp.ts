@@ -1,6 +1,6 @@
 /**
- * `distrilock mcp`: a lock server for coding agents, over the Model Context Protocol on standard input and
- * output. Its tools are calls of the client, in words that a model uses rightly at first sight.
+ * `distrilock mcp`: a Model Context Protocol server on stdio that lets coding agents claim files. Each tool
+ * wraps client calls and responds in plain text that tells the model what to do next.
  *
  * Source: https://modelcontextprotocol.io/specification
  *
@@ -45,51 +45,53 @@ Before you change files, claim them; when you are done, release them. \
 Claim the smallest set that your task needs, all at once. \
 Do not write to what you could not claim: work on something else, or wait for it.`;
 
-/** How often a wait reports that it goes on, in milliseconds: clients give up silent calls after a minute. */
+/** Interval between progress notifications. MCP clients time out calls that are silent for a minute. */
 const PROGRESS_MS = 10_000;
-/** How long a call tries to reach a daemon, in milliseconds. */
+/** Connect timeout for a tool call. */
 const CONNECT_MS = 10_000;
-/** How long claims outlive a lost connection, in milliseconds: the daemon may be restarted meanwhile. */
+/** How long claims survive a disconnect. Long enough for a daemon restart. */
 const GRACE_MS = 30_000;
 const WAIT_SECONDS_MAX = 3_600;
-/** Most lines of `claims`, and most for one name: a model reads them, and others can add to them. */
+/** Output limits of the `claims` tool, so that other clients cannot flood the model's context. */
 const LINES_MAX = 100;
 const LINES_PER_NAME_MAX = 8;
 
-/** What `claim` takes. */
+/** Input schema of the `claim` tool. */
 const CLAIM = {
   paths: z.array(z.string().min(1)).optional().describe(
-    "Files or directories, relative to the top of the repository, or absolute. They need not exist yet. " +
-      "No patterns. For more than 10 files claim their directory",
+    "Files or directories, absolute or relative to the repository root. They do not have to exist yet. " +
+      "Globs are not supported. For more than 10 files, claim their directory.",
   ),
   names: z.array(z.string().min(1)).optional().describe(
-    "Things that are no files, by a name that others would choose too: ticket/42, port/3000, release",
+    "Resources other than files. Use names that other agents would also choose: ticket/42, port/3000, release.",
   ),
-  reason: z.string().min(1).describe("What you are doing, in a few words, for those who have to wait"),
+  reason: z.string().min(1).describe(
+    "A short description of your task, shown to anyone waiting for the claim.",
+  ),
   access: z.enum(["write", "read"]).optional().describe(
-    "write (default): nobody else can claim it. read: others can claim it for read, but not for write",
+    "write (default) is exclusive. read allows other read claims but blocks write claims.",
   ),
   wait_seconds: z.number().min(0).max(WAIT_SECONDS_MAX).optional().describe(
-    "How long to wait when something is taken, first come, first served. Default 0: answer at once. " +
-      "Some clients give up a call after 60",
+    "How long to wait in the queue if something is already claimed. The default, 0, returns immediately. " +
+      "Some MCP clients time out after 60 seconds.",
   ),
 };
 
-/** What `release` takes. */
+/** Input schema of the `release` tool. */
 const RELEASE = {
   claim: z.number().int().optional().describe(
-    "The number of one claim. Without it, paths and names: all of yours, also those of agents that work for you",
+    "The claim number to release. Omit claim, paths and names to release all your claims, including those of your subagents.",
   ),
   paths: z.array(z.string().min(1)).optional().describe(
-    "Releases the claims of these files or directories. A claim is released as a whole",
+    "Release the claims that include these files or directories. Each claim is released in full.",
   ),
-  names: z.array(z.string().min(1)).optional().describe("Releases the claims of these names"),
+  names: z.array(z.string().min(1)).optional().describe("Release the claims that include these names."),
 };
 
-/** What a tool hears of its call. */
+/** The request context that the SDK passes to a tool handler. */
 type Extra = RequestHandlerExtra<ServerRequest, ServerNotification>;
 
-/** Runs `mcp` until its standard input ends, or a signal comes. */
+/** Runs the MCP server until stdin closes or a termination signal arrives. */
 export async function serveAgent(words: Words): Promise<void> {
   const repository = findRepository(words);
   const server = new McpServer(
@@ -99,21 +101,21 @@ export async function serveAgent(words: Words): Promise<void> {
   const ending = new AbortController();
   const options = { grace: GRACE_MS, connectTimeoutMs: CONNECT_MS, signal: ending.signal };
   const open = () => {
-    // Known when the agent has introduced itself, which it has done before it calls a tool.
+    // The client name is set during MCP initialization, which precedes any tool call.
     const agent = server.server.getClientVersion()?.name ?? "agent";
     return openClaims(words, repository, { ...options, name: asLine(agent.slice(0, 64)) });
   };
   const claims = new Claims(repository, open, (news) => {
-    // Clients that show no messages hear it with the next answer.
+    // Not all MCP clients show log messages, so the next tool response repeats the notice.
     server.sendLoggingMessage({ level: "notice", data: news }).catch(() => {});
   });
   addTools(server, claims);
   const ended = new Promise((end) => {
     process.stdin.once("end", end);
     process.stdin.once("close", end);
-    // The agent has ended before it read an answer.
+    // Writes fail if the agent exits before reading a response.
     process.stdout.on("error", end);
-    // Without a farewell a daemon would keep the claims for their grace.
+    // Close the session cleanly, or the daemon would keep the claims for the grace period.
     for (const signal of ["SIGTERM", "SIGINT", "SIGHUP"]) process.once(signal, end);
   });
   await server.connect(new StdioServerTransport());
@@ -128,23 +130,23 @@ function addTools(server: McpServer, claims: Claims): void {
       (text) => [text, false] as const,
       ({ message }: Error) => [message, true] as const,
     );
-    // The answer to a cancelled call is not sent.
+    // The response to a cancelled call is discarded, so keep pending notices for the next call.
     const text = signal.aborted ? said : claims.withNews(said);
     return { content: [{ type: "text" as const, text }], isError };
   };
   server.registerTool("claim", {
     title: "Claim files before changing them",
     description:
-      "Reserves files, directories or names for you, all of them or none, until you release them or your session ends. " +
+      "Atomically reserves files, directories or named resources until you release them or your session ends. " +
       "Call it before you edit, create, move or delete files. A claimed directory includes everything below it. " +
-      "If something is taken, nothing is claimed, and the answer says who has it, since when and why.",
+      "On a conflict, nothing is claimed and the response shows who holds the claim, for how long, and why.",
     inputSchema: z.strictObject(CLAIM),
   }, async (input: z.infer<z.ZodObject<typeof CLAIM>>, extra: Extra) => {
     const { paths = [], names = [], reason, access = "write", wait_seconds = 0 } = input;
     const { signal, sendNotification, _meta: { progressToken } = {} } = extra;
     const report = (progress: number) => {
       if (progressToken === undefined) return;
-      const params = { progressToken, progress, message: "waiting for the others" };
+      const params = { progressToken, progress, message: "Waiting for conflicting claims to be released" };
       sendNotification({ method: "notifications/progress", params }).catch(() => {});
     };
     let waitedMs = 0;
@@ -161,15 +163,15 @@ function addTools(server: McpServer, claims: Claims): void {
     "release",
     {
       title: "Release claims",
-      description: "Gives claims back as soon as you are done with their files, so that others can go on.",
+      description:
+        "Releases claims. Call it as soon as you finish with the files, so that others can continue.",
       inputSchema: z.strictObject(RELEASE),
     },
     (input: z.infer<z.ZodObject<typeof RELEASE>>, extra: Extra) => answer(claims.release(input), extra),
   );
   server.registerTool("claims", {
-    title: "See who works on what",
-    description:
-      "Lists what is claimed in this repository now: by whom, since when and why; and who waits for it.",
+    title: "List current claims",
+    description: "Lists the current claims in this repository with their holders, ages, reasons and waiters.",
     annotations: { readOnlyHint: true },
   }, (extra: Extra) => answer(claims.list(), extra));
 }
@@ -183,18 +185,18 @@ interface Wish {
   readonly signal: AbortSignal;
 }
 
-/** The claims of one agent. Every method answers with a text for it. */
+/** Tracks one agent's claims and produces the text of the tool responses. */
 class Claims {
   readonly #repository: Repository;
   readonly #open: () => Promise<Client>;
   readonly #tell: (news: string) => void;
   readonly #owner = agentOwner();
   readonly #held = new Map<number, Lock>();
-  /** The absolute paths as they were claimed. One that has become a link now stands for another lock. */
+  /** The paths as originally claimed. A path that has since become a symlink maps to a different lock. */
   readonly #paths = new WeakMap<Lock, readonly string[]>();
-  /** The last thing that happened to each claim since the last answer. */
+  /** The latest undelivered notice for each claim. */
   readonly #news = new Map<number, string>();
-  /** Numbers the claims: the ids of locks begin anew in each session. */
+  /** The last claim number. Lock ids are unsuitable because they restart in every session. */
   #count = 0;
   #client: Promise<Client> | undefined;
 
@@ -206,36 +208,36 @@ class Claims {
 
   async claim(wish: Wish): Promise<string> {
     const { paths, names, reason, mode, waitMs, signal } = wish;
-    if (paths.length + names.length === 0) return "Nothing was claimed: say which paths or names";
+    if (paths.length + names.length === 0) return "Nothing was claimed: specify paths or names.";
     if (paths.some((path) => path.includes("*"))) {
       return "Nothing was claimed: patterns are not expanded. Claim the files, or their directory.";
     }
     try {
       const locks = this.#locksOf(wish);
       if (namesOfPaths(locks).length > NAMES_PER_REQUEST_MAX) {
-        return "Nothing was claimed: these are too many paths, or too deep ones. Claim a directory above them.";
+        return "Nothing was claimed: too many paths, or paths nested too deeply. Claim a parent directory instead.";
       }
       const client = await this.#connected();
       const known = [...this.#held].find(([, held]) =>
         held.held && (held.mode === "EX" || mode === "PR") &&
         locks.every((lock) => held.names.some((name) => isAtOrAbove(name, lock)))
       );
-      if (known) return `You have it already, by claim ${known[0]}`;
+      if (known) return `Already covered by your claim ${known[0]}.`;
       const id = ++this.#count;
       const lock = await client.acquire(locks, {
         mode,
         tree: true,
         reason: asLine(reason),
-        // So that it never waits for itself, and `guard` knows whose the claim is.
+        // One owner per agent keeps the agent from waiting for itself and lets `guard` recognize its claims.
         owner: this.#owner,
         wait: waitMs,
         signal,
         onYield: (held, by) => {
-          // A daemon of the same directory does not say who it is.
+          // Waiters in other processes that share the directory are anonymous.
           const waiter = by.session === "unknown" ? "somebody" : who(by);
           const what = this.#describe(held.names);
-          const news = `${waiter} waits for ${what}${why(by)}: release it as soon as you can`;
-          // Once between two answers: others can wait as often as they like.
+          const news = `${waiter} is waiting for ${what}${why(by)}. Release it as soon as you can.`;
+          // Notify at most once between tool responses, so that repeated waiters cannot flood the agent.
           if (!this.#news.has(id)) this.#tell(news);
           this.#news.set(id, news);
         },
@@ -244,7 +246,7 @@ class Claims {
       this.#paths.set(lock, paths.map((path) => absolutePath(this.#repository.root, path)));
       lock.signal.addEventListener("abort", () => {
         if (!this.#held.delete(id)) return;
-        const news = `You lost claim ${id}, ${this.#describe(lock.names)}: do not write there any more`;
+        const news = `You lost claim ${id} on ${this.#describe(lock.names)}. Stop writing there.`;
         this.#tell(news);
         this.#news.set(id, news);
       });
@@ -267,7 +269,7 @@ class Claims {
   }
 
   async release({ claim: id, paths, names }: z.infer<z.ZodObject<typeof RELEASE>>): Promise<string> {
-    // An empty list says nothing beside a number; by itself it must not stand for all claims.
+    // Ignore an empty list next to a claim number. On its own, an empty list selects nothing, not everything.
     const isListed = id === undefined ? paths ?? names : paths?.length || names?.length;
     const listed = this.#claimsOf({ paths: paths ?? [], names: names ?? [] });
     const chosen = [...this.#held].filter(([held, lock]) =>
@@ -275,7 +277,7 @@ class Claims {
     );
     if (chosen.length === 0) {
       const which = id === undefined ? isListed ? "claim" : "claims" : `claim ${id}`;
-      return `You have no ${which}${isListed ? " of these paths or names" : ""}`;
+      return `You have no ${which}${isListed ? " on these paths or names" : ""}`;
     }
     const released = (await Promise.all(chosen.map(([held, lock]) => this.#release(held, lock)))).flat();
     return released.length > 0
@@ -294,15 +296,15 @@ class Claims {
     ];
   }
 
-  /** Resolves to the names that were released. A failure is news, which outlasts a cancelled call. */
+  /** Resolves to the released names. Failures are queued as notices so that they survive a cancelled call. */
   async #release(id: number, lock: Lock): Promise<readonly string[]> {
     try {
       await lock.release();
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
-      const news = `Claim ${id}, ${this.#describe(lock.names)}, may still keep others out: ` +
-        `do not write there, and release it again. ${error.message}`;
-      // A loss is news already.
+      const news = `Claim ${id} on ${this.#describe(lock.names)} may still be blocking others. ` +
+        `Do not write there, and retry the release. ${error.message}`;
+      // A lost claim already has its own notice.
       if (this.#held.has(id)) this.#news.set(id, news);
       return [];
     }
@@ -327,15 +329,15 @@ class Claims {
     return lines.length === 0 ? "Nothing is claimed" : lines.join("\n");
   }
 
-  /** Gives everything back. */
+  /** Releases all claims by closing the session. */
   async close(): Promise<void> {
     this.#held.clear();
-    // One that has not connected has no claims.
+    // If the connection failed, there is nothing to release.
     const client = await this.#client?.catch(() => undefined);
     await client?.close();
   }
 
-  /** The client; a new one when the last has ended. */
+  /** Returns the client, opening a new one on first use or after the previous one closed. */
   async #connected(): Promise<Client> {
     const client = this.#client ??= this.#open().then((client) => {
       client.closed.then(() => this.#client = undefined);
@@ -349,7 +351,7 @@ class Claims {
     }
   }
 
-  /** The names of the repository that somebody holds or waits for; of a server, enough to fill an answer. */
+  /** Returns the repository's active locks. Stops paging through the server's list at the output limit. */
   async #states(client: Client): Promise<NameState[]> {
     const repository = this.#repository;
     const prefix = lockOfPath(repository, repository.root);
@@ -370,7 +372,7 @@ class Claims {
     if (!["BUSY", "TIMEOUT", "DEADLOCK"].includes(code)) return `Nothing was claimed. ${message}`;
     const client = await this.#connected();
     if (blockedBy.length === 0 || blockedBy.some(({ daemon }) => daemon !== undefined)) {
-      // Of the holders in other processes a refusal knows few, or none yet.
+      // The error lists few or none of the holders in other processes, so look them up.
       const found = await Promise.all(
         this.#locksOf(wish).map((lock) => holdersAround(client, this.#repository, lock)),
       );
@@ -385,13 +387,13 @@ class Claims {
       return `${what}${this.#whose(party, client)}, ${since(party, client)}${why(party)}`;
     });
     const advice = blockedBy.some((party) => this.#isMine(party, client))
-      ? "You have a part of it already: release that, and claim all at once."
+      ? "You already hold part of this. Release that claim, then claim everything in one call."
       : code === "DEADLOCK"
-      ? "They wait for what you have, or you wait for it already. Release what you have, and claim all at once."
+      ? "Waiting would deadlock: the holder is waiting for you, or you are already waiting for this. Release your claims, then claim everything in one call."
       : wish.waitMs === 0
-      ? "Work on something else meanwhile, or claim it with wait_seconds."
+      ? "Work on something else, or retry with wait_seconds."
       : "It is still taken. Work on something else, and try again later.";
-    const taken = holders.join("\n") || "another program has it, or waits for it";
+    const taken = holders.join("\n") || "Another program holds it or is waiting for it.";
     return `Nothing was claimed: it is taken.\n${taken}\n${advice}`;
   }
 
@@ -401,17 +403,17 @@ class Claims {
 
   #whose(party: Party, client: Client): string {
     if (this.#isMine(party, client)) return "you";
-    return isThisProcess(party) ? "a lost claim of yours, which ends soon" : who(party);
+    return isThisProcess(party) ? "a claim that you lost, which expires soon" : who(party);
   }
 
-  /** After a drain a claim may live on in an earlier session. */
+  /** Also matches by token, because after a drain a claim can still belong to the previous session. */
   #isMine(party: Party, { session }: Client): boolean {
     const isSame = ({ id, tokens }: Lock) =>
       id === party.request && [...tokens.values()].includes(party.token ?? 0);
     return party.session === session || (isThisProcess(party) && this.#held.values().some(isSame));
   }
 
-  /** An answer, after what happened to claims since the last one. */
+  /** Prepends the pending notices to a tool response and clears them. */
   withNews(text: string): string {
     const lines = [...this.#news.values(), text];
     this.#news.clear();
@@ -419,7 +421,7 @@ class Claims {
   }
 }
 
-/** Returns the beginning of a text as one line that the protocol accepts. */
+/** Sanitizes and truncates a string to a single line that the protocol accepts. */
 function asLine(text: string): string {
   const line = text.toWellFormed().replace(/[\p{Cc}\p{Bidi_Control} ]+/gu, " ");
   return line.slice(0, new TextEncoder().encodeInto(line, new Uint8Array(TEXT_BYTES_MAX)).read);

@@ -1,11 +1,11 @@
 /**
- * Claims on the files of a repository: which lock stands for which path, where the locks are, and who asks.
- * `mcp.ts` makes claims, `guard.ts` checks them.
+ * Maps repository paths to lock names, locates the lock directory and identifies the calling agent. Shared by
+ * `mcp.ts`, which creates claims, and `guard.ts`, which checks them.
  *
- * The locks are in the repository's own `.git/distrilock`, which all its working trees share and git does not
- * track. That of `src/db` is the path lock `repository/src/db`, that of the ticket 42 is `repository:42`: the
- * repository may be mounted under other names elsewhere. On a server, which several repositories may use,
- * they begin with its name: `shop/src/db`.
+ * By default, locks live in `.git/distrilock`, which is untracked and shared by all worktrees. The path
+ * `src/db` maps to the path lock `repository/src/db`, and the resource name `42` to `repository:42`. The
+ * prefix is constant because a repository may be mounted under different names. A server may be shared by
+ * several repositories, so there the prefix is the repository's name: `shop/src/db`.
  *
  * @module
  */
@@ -24,42 +24,42 @@ import { isBelow, isRelated } from "../lock/paths.ts";
 import { HASHED_NAME, lockNameOf as lockOfFile, PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { parseHolderNote } from "../store/directory/notes.ts";
 
-/** Options of the commands that work with claims. */
+/** Options shared by `mcp` and `guard`. */
 export const REPOSITORY_OPTIONS: readonly OptionSpec[] = [
   {
     name: "directory",
     value: "PATH",
     isPath: true,
-    help: "where the locks are without a daemon (.git/distrilock)",
+    help: "Lock directory to use without a server (default .git/distrilock)",
   },
   {
     name: "repository",
     value: "NAME",
-    help: "begins the names of its locks (repository; with --server or --directory the name of its folder)",
+    help:
+      `Prefix for lock names (default "repository", or the repository's directory name with --server or --directory)`,
   },
 ];
 
-/** A repository, as far as claims need it. */
 export interface Repository {
-  /** The top of the working tree, an absolute path without links. */
+  /** The worktree root, as an absolute path with symlinks resolved. */
   readonly root: string;
-  /** Begins the names of its locks. */
+  /** The prefix of the repository's lock names. */
   readonly name: string;
-  /** Where its locks are when there is no server. */
+  /** The lock directory, used when there is no server. */
   readonly directory: string;
 }
 
-/** Finds the repository of the working directory. Outside of one, the directory itself stands for it. */
+/** Finds the repository containing the working directory, or falls back to the directory itself. */
 export function findRepository(words: Words): Repository {
   const here = Deno.realPathSync(".");
   return repositoryAt(words, rootsAbove(here)[0] ?? here);
 }
 
-/** Finds the repositories that a path is in, the nearest first: it may have been claimed in any of them. */
+/** Finds all repositories containing a path, innermost first. Any of them may have a claim on the path. */
 export function repositoriesOf(words: Words, path: string): Repository[] {
   const here = findRepository(words);
   const absolute = absolutePath(Deno.cwd(), path);
-  // A link that leads out of its repository stands for itself there.
+  // Also search from the parent: a symlink that points outside its repository is claimed by its own path.
   const roots = new Set([absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each))));
   if (targetIn(here, absolute)) roots.add(here.root);
   return [...roots].map((root) => {
@@ -68,7 +68,7 @@ export function repositoriesOf(words: Words, path: string): Repository[] {
   });
 }
 
-/** Returns the nearest working tree of a repository that has a path: it may be beside this one, or in it. */
+/** Returns the repository's innermost worktree containing `path`, which may be a sibling or nested one. */
 export function treeOf(repository: Repository, path: string): Repository {
   const absolute = absolutePath(repository.root, path);
   const trees = [absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each)));
@@ -80,35 +80,35 @@ function isTreeOf({ root }: Repository, tree: string): boolean {
   return isThere(join(root, ".git")) && gitOf(tree) === gitOf(root);
 }
 
-/** Returns the directories at and above a path that are working trees, the nearest first. */
+/** Returns the worktree roots among `path` and its ancestors, innermost first. */
 function rootsAbove(path: string): string[] {
   const above = path === dirname(path) ? [] : rootsAbove(dirname(path));
   return isThere(join(path, ".git")) ? [path, ...above] : above;
 }
 
-/** `isSubmodule`: `--repository` names the repository around it. */
+/** Describes the repository at `root`. Submodules ignore `--repository`, which names the superproject. */
 function repositoryAt(words: Words, root: string, { isSubmodule = false } = {}): Repository {
   const isRepository = isThere(join(root, ".git"));
   const git = isRepository ? sharedGitDirectory(root) : join(root, ".git");
   const isShared = words.text("server") !== undefined || words.text("directory") !== undefined;
-  // Of `shop/.git`, `shop/.bare` and `shop.git` all working trees are those of `shop`.
+  // The git directories `shop/.git`, `shop/.bare` and `shop.git` all yield the name `shop`.
   const own = basename(git).startsWith(".") ? basename(dirname(git)) : basename(git, ".git");
   const given = isSubmodule ? undefined : words.text("repository");
   const name = given ?? (isShared ? own || "root" : "repository");
   return {
     root,
     name,
-    // Not before it is used: an agent may run `git init` meanwhile.
+    // Resolve lazily, because the agent may run `git init` before its first claim.
     get directory() {
       return resolve(words.text("directory") ?? directoryOf(git));
     },
   };
 }
 
-/** The folder of claims where there is no repository yet. */
+/** The lock directory of a project that is not a git repository yet. */
 const BESIDE_GIT = ".distrilock";
 
-/** Returns where the locks of a git directory are. Those that were there before it stay where they are. */
+/** Returns the lock directory for a git directory. A `.distrilock` that predates `git init` stays in use. */
 function directoryOf(git: string): string {
   const [inside, beside] = [join(git, "distrilock"), join(dirname(git), BESIDE_GIT)];
   const isOlder = basename(git) === ".git" && !isThere(inside) && existsSync(join(beside, PRIVATE_DIRECTORY));
@@ -141,16 +141,15 @@ function isMissing(error: unknown): boolean {
 }
 
 /**
- * Returns the lock of a path, which is relative to `from` unless it is absolute.
- *
- * That of a path that is too long for a lock is the lock of the directory above it.
+ * Returns the lock name for a path, resolved against `from`. If the name would be too long, uses the nearest
+ * ancestor directory that fits.
  *
  * @throws {UsageError} for a path outside the repository.
  */
 export function lockOfPath(repository: Repository, path: string, from: string = Deno.cwd()): string {
   const { root, name } = repository;
   const target = targetIn(repository, absolutePath(from, path));
-  if (target === undefined) throw new UsageError(`Cannot use ${path}: it is outside of ${root}`);
+  if (target === undefined) throw new UsageError(`Path "${path}" is outside the repository ${root}.`);
   for (let inside = relative(root, target) || "."; inside !== "."; inside = dirname(inside)) {
     const lock = lockNameOf(`${name}/${inside}`);
     if (lock.length <= LOCK_NAME_BYTES_MAX) return lock;
@@ -158,23 +157,29 @@ export function lockOfPath(repository: Repository, path: string, from: string = 
   return lockNameOf(name);
 }
 
-/** Returns what an absolute path stands for in the working tree. A link to the outside stands for itself. */
+/**
+ * Resolves symlinks in an absolute path. A symlink that points outside the worktree resolves to itself.
+ * Returns undefined for any other path outside the worktree.
+ */
 function targetIn({ root }: Repository, path: string): string | undefined {
   const itself = join(withoutLinks(dirname(path)), basename(path));
   return [withoutLinks(path), itself].find((target) => `${target}/`.startsWith(`${root}/`));
 }
 
-/** Most links that are followed in one path, as in path_resolution(7). */
+/** The kernel's limit on symlinks followed per path. See path_resolution(7). */
 const LINKS_MAX = 40;
 
-/** Makes a path absolute as the kernel does: `..` after a link leads above its target. Its end stays. */
+/**
+ * Makes a path absolute, resolving `symlink/..` to the parent of the link's target as the kernel does.
+ * Symlinks after the last `..` are left unresolved.
+ */
 export function absolutePath(from: string, path: string): string {
   const parts = (isAbsolute(path) ? path : `${from}/${path}`).split("/");
   const ups = parts.lastIndexOf("..") + 1;
   return resolve(ups > 0 ? withoutLinks(parts.splice(0, ups).join("/")) : "/", `./${parts.join("/")}`);
 }
 
-/** Resolves the links in a path whose end may not exist yet: a write through a link creates its target. */
+/** Like realpath(3), but allows missing targets, since writing through a dangling symlink creates one. */
 function withoutLinks(path: string): string {
   const parts = path.split("/").reverse();
   let real = isAbsolute(path) ? "/" : Deno.cwd();
@@ -191,7 +196,7 @@ function withoutLinks(path: string): string {
   return real;
 }
 
-/** Returns where a link leads; undefined for anything else. */
+/** Returns a symlink's target, or undefined if `path` is not a symlink. */
 function targetOf(path: string): string | undefined {
   try {
     return Deno.lstatSync(path).isSymlink ? Deno.readLinkSync(path) : undefined;
@@ -199,7 +204,7 @@ function targetOf(path: string): string | undefined {
     if (isMissing(error)) return undefined;
     if (!(error instanceof Deno.errors.InvalidData)) throw error;
   }
-  // Its target is not UTF-8, so only the kernel can follow it.
+  // The target is not valid UTF-8, so let the system resolve the link.
   try {
     return Deno.realPathSync(path);
   } catch (error) {
@@ -208,15 +213,15 @@ function targetOf(path: string): string | undefined {
   }
 }
 
-/** Returns the lock of something that is no file: a ticket, a port, a build output. */
+/** Returns the lock name for a resource other than a file, such as a ticket or a port. */
 export function lockOfName({ name }: Repository, what: string): string {
   return lockNameOf(`${name}:${what}`);
 }
 
-/** Lists the locks that may be held without a server, where no daemon knows them all: those with a file. */
+/** Lists the locks that have a lock file. Without a server, this is the only way to find all claims. */
 export async function locksWithFiles({ directory }: Repository): Promise<string[]> {
   const files = await Array.fromAsync(Deno.readDir(directory)).catch((error) => {
-    // That of another user comes this far only with a server, which then knows them all.
+    // An unreadable directory is only possible here with --server, in which case the server lists the claims.
     if (isMissing(error) || error instanceof Deno.errors.PermissionDenied) return [];
     throw error;
   });
@@ -226,7 +231,7 @@ export async function locksWithFiles({ directory }: Repository): Promise<string[
   return locks.filter((lock) => lock !== undefined).filter((lock) => !isBelow(lock));
 }
 
-/** Returns the path lock in the holder note of a file. If it was just granted, that takes a moment. */
+/** Reads the locked path from a lock file's holder note, polling briefly if the note is not written yet. */
 async function lockInFile(file: string): Promise<string | undefined> {
   for (let restMs = UNKNOWN_MS;; restMs -= LOOK_MS) {
     try {
@@ -241,7 +246,7 @@ async function lockInFile(file: string): Promise<string | undefined> {
   }
 }
 
-/** Returns the path or name that a lock stands for, for people: without line breaks and the like. */
+/** Converts a lock name back to a path or resource name for display, replacing control characters. */
 export function describeLock({ name }: Repository, lock: string): string {
   const text = (textOf(lock) ?? lock).replace(/\p{C}/gu, "\u{fffd}");
   if (text === name) return "the whole repository";
@@ -249,20 +254,22 @@ export function describeLock({ name }: Repository, lock: string): string {
 }
 
 /**
- * Connects to the server of the options, or opens the directory of the repository.
+ * Connects to `--server`, or else opens the repository's lock directory in embedded mode.
  *
- * @throws {UsageError} when the directory cannot be used, such as one of another user.
+ * @throws {UsageError} if the directory is unusable, for example because another user owns it.
  */
 export async function openClaims(
   words: Words,
   { directory }: Repository,
   options: ClientOptions & { readonly name: string },
 ): Promise<Client> {
-  // All agents have to look at one place, so the environment does not count: `distrilock lock` sets it.
+  // Ignore DISTRILOCK_SERVER: all agents must use the same store, and `distrilock lock` sets the variable for
+  // its children.
   if (words.text("server") !== undefined) return await connectTo(readServers(words), options);
   try {
     if (words.text("directory") === undefined && basename(directory) === BESIDE_GIT && !isThere(directory)) {
-      // After `git init`, `git stash -u` and `git clean` would remove the files of claims.
+      // The .gitignore keeps `git stash -u` and `git clean` from deleting lock files after a later `git
+      // init`.
       Deno.mkdirSync(directory, { recursive: true, mode: 0o700 });
       Deno.writeTextFileSync(join(directory, ".gitignore"), "*\n");
     }
@@ -272,7 +279,7 @@ export async function openClaims(
   }
 }
 
-/** How long a new lock may take until other processes see whose it is, in milliseconds. */
+/** How long after a grant the holder note may take to become visible to other processes. */
 const UNKNOWN_MS = 400;
 const LOOK_MS = 50;
 
@@ -280,11 +287,11 @@ const LOOK_MS = 50;
 export interface Holders {
   readonly report: NameReport;
   readonly holders: readonly Party[];
-  /** Whether another program holds it that does not say who it is. */
+  /** Whether an unidentified process holds the lock. */
   readonly isUnknown: boolean;
 }
 
-/** Finds out who has a lock. If it was just granted elsewhere, that takes a moment. */
+/** Returns a lock's holders, polling briefly if another process has not written its holder note yet. */
 export async function holdersOf(client: Client, lock: string): Promise<Holders> {
   for (let restMs = UNKNOWN_MS;; restMs -= LOOK_MS) {
     const report = await client.who(lock);
@@ -297,10 +304,10 @@ export async function holdersOf(client: Client, lock: string): Promise<Holders> 
 }
 
 /**
- * Does the same, and adds the holders of the paths above the lock and below it.
+ * Like {@link holdersOf}, but includes the holders of ancestor and descendant paths.
  *
- * Of those in other processes `who` tells one for each directory, which may have left or hide another one. So
- * each of these paths is asked for by its own name.
+ * For other processes, `who` reports only one holder per directory, which may be stale or hide others. Each
+ * related path is therefore queried separately.
  */
 export async function holdersAround(client: Client, repository: Repository, lock: string): Promise<Holders> {
   const own = await holdersOf(client, lock);
@@ -313,12 +320,12 @@ export async function holdersAround(client: Client, repository: Repository, lock
   return { ...own, holders: [...own.holders, ...here, ...elsewhere] };
 }
 
-/** Programs that only start others. */
+/** Shells, package runners and init processes, which are skipped when looking for the agent. */
 const LAUNCHER = /^(?:sh|bash|dash|zsh|env|npm .*|npx.*|systemd|init|tini|dumb-init|docker-init|catatonit)$/;
 
 /**
- * Returns the owner of claims: the agent, which is the process that has started this one, past shells and the
- * like. A label would not do, since a long holder note leaves labels out.
+ * Returns the lock owner id of the agent, which is the nearest ancestor process that is not a launcher. The
+ * id is stored as the owner because labels are dropped from oversized holder notes.
  */
 export function agentOwner(): string {
   const above = ancestors();
@@ -326,29 +333,29 @@ export function agentOwner(): string {
   return agent ? idOf(agent) : `agent ${Deno.ppid}`;
 }
 
-/** Whether a process runs the script that stands for Deno where npm has run no install scripts. */
+/** Whether a process is the Node wrapper that launches Deno when npm's install scripts were skipped. */
 function startsDeno({ pid }: ProcessRow): boolean {
   try {
     const [program = "", script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
     return basename(program) === "node" && /\/deno$|\bdeno\/bin\.cjs$/.test(script);
   } catch {
-    // It has ended, or is hidden from this user.
+    // The process has exited or is hidden from this user.
     return false;
   }
 }
 
-/** Whether a claim was made for an agent that this process works for. */
+/** Whether a claim belongs to an agent that is an ancestor of this process. */
 export function isOwn({ client, owner }: Party): boolean {
   if (client?.host !== undefined && client.host !== hostname()) return false;
   return ancestors().some((process) => owner === idOf(process));
 }
 
-/** Containers on one host have processes of the same number, but not of the same time. */
+/** Includes the start time because pids are not unique across containers on one host. */
 function idOf({ pid, startedAt }: ProcessRow): string {
   return `agent ${pid}.${startedAt}`;
 }
 
-/** Lists the processes above this one, the nearest first. */
+/** Lists this process's ancestors, starting with its parent. */
 function ancestors(): readonly ProcessRow[] {
   const found = [];
   for (let row = readProcess("self"); row && row.parent > 0;) {

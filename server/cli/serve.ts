@@ -1,5 +1,5 @@
 /**
- * Runs the daemon as a program: `distrilock serve`, and `distrilock doctor`, which starts in the same way.
+ * Entry points of `distrilock serve` and `distrilock doctor`: logging, signals, systemd and startup errors.
  *
  * Exit codes (sysexits.h): 0 after a regular stop, 64 for an invalid flag, 69 when the daemon cannot start,
  * 70 after an internal error.
@@ -31,8 +31,8 @@ import { LedgerError } from "../store/directory/ledger.ts";
 const EXIT_BROKEN = 70;
 
 /**
- * Signals within this many milliseconds count as one. A wrapper such as `deno task` or timeout(1) passes on a
- * signal that its whole process group has got.
+ * Signals within this window count as one. Wrappers such as `deno task` and timeout(1) forward signals that
+ * the daemon has already received through its process group.
  */
 export const SAME_SIGNAL_MS = 500;
 
@@ -46,8 +46,7 @@ export async function serve(
   config: Config = readConfig(argv, readEnvironment, Deno.readTextFileSync),
 ): Promise<number> {
   const tracing = await loadTracing(config.metricClasses ?? []);
-  // Listens before the daemon reports that it is ready: a script that waits for that may send a signal at
-  // once.
+  // Install handlers before reporting readiness, because a script may send a signal immediately afterwards.
   const signals = listenToSignals();
   return await orTell(async () => {
     const libc = Libc.open(config.libc ?? undefined);
@@ -63,14 +62,15 @@ export async function serve(
     const warning = runtimeFault();
     if (warning) log.warn("daemon.old_runtime", { warning });
     if (argv.some((word) => /^--api-key(=|$)/.test(word))) {
-      const warning = "every user of this host can read --api-key: want DISTRILOCK_API_KEY or --config";
+      const warning =
+        "Other users on this host can see --api-key in the process list. Use DISTRILOCK_API_KEY or --config.";
       log.warn("api_key.exposed", { warning });
     }
     const member = await startMember(config, { libc, log, onBroken });
     const audit = openAudit(config, { log, write, libc });
     const daemon = await Daemon.start(config, {
       createApp: tracing ? tracedApp(tracing) : createApp,
-      // Only with a cluster: to load gRPC would slow every start down.
+      // Import lazily, so that loading gRPC does not slow down startup with the directory store.
       ...(config.etcd && { openEtcdStore: (await import("../store/etcd/open_store.ts")).openEtcdStore }),
       log,
       audit,
@@ -94,7 +94,7 @@ export async function serve(
       stoppingMs = now;
       void daemon.drain();
     };
-    // An administrator can drain the daemon as well.
+    // Resolves after a signal or an administrator's drain request.
     await daemon.stopped;
     await member?.stop();
     audit.record("daemon.stop", { pid: Deno.pid });
@@ -117,7 +117,7 @@ export async function doctor(argv: readonly string[]): Promise<number> {
   });
 }
 
-/** Reports why the daemon cannot start. */
+/** Runs `start`, and turns a startup error into a message and exit code 69. */
 async function orTell(start: () => Promise<number>): Promise<number> {
   try {
     return await start();
@@ -149,18 +149,15 @@ function isStartError(error: unknown): error is Error {
   return kinds.some((kind) => error instanceof kind) || isOfSystem(error);
 }
 
-/**
- * Reads a variable; returns undefined without permission (no `--allow-env`): then only flags and the file
- * count.
- */
+/** Reads an environment variable, treating it as unset if `--allow-env` does not cover it. */
 function readEnvironment(variable: string): string | undefined {
   const { state } = Deno.permissions.querySync({ name: "env", variable });
   return state === "granted" ? Deno.env.get(variable) : undefined;
 }
 
 /**
- * The handlers of signals. Signals arrive between turns of the event loop, so a handler that is set in the
- * turn in which the daemon has started misses none.
+ * Replaceable signal handlers. Signals are delivered between event loop iterations, so none is missed as long
+ * as the handlers are replaced in the same iteration in which startup completes.
  */
 interface Signals {
   stop: (signal: Deno.Signal) => void;
@@ -168,21 +165,21 @@ interface Signals {
 }
 
 function listenToSignals(): Signals {
-  // Without a daemon there is nothing to wait for.
+  // Until the daemon has started there is nothing to drain, so exit immediately.
   const signals: Signals = { stop: () => Deno.exit(EXIT_CODES.ok), reload() {} };
   for (const signal of ["SIGTERM", "SIGINT"] as const) {
     Deno.addSignalListener(signal, () => signals.stop(signal));
   }
-  // At a terminal it means that the terminal was closed. That is checked now, while it is there.
+  // On a terminal, SIGHUP means hangup instead of reload. Check now, because the check fails after a hangup.
   const isAtTerminal = Deno.stderr.isTerminal();
   Deno.addSignalListener("SIGHUP", () => isAtTerminal ? signals.stop("SIGHUP") : signals.reload());
   return signals;
 }
 
 /**
- * Tells systemd that the daemon is ready, and then twice per watchdog interval that the event loop runs, also
- * during a drain. Returns a function that sends further messages. They go through the C library: that starts
- * no program, and needs no permission except to read the two variables.
+ * Sends READY=1 to systemd, then WATCHDOG=1 twice per watchdog interval, including during a drain. Returns a
+ * function for further notifications. Sending through libc needs no subprocess, and no extra permission
+ * beyond reading two environment variables.
  *
  * Sources: sd_notify(3), sd_watchdog_enabled(3).
  */
@@ -199,12 +196,12 @@ function systemdNotifier(calls: Pick<Libc, "sendDatagram">, log: Log): (message:
   return notify;
 }
 
-/** Whether a person reads the log at a terminal; programs get JSON. */
+/** Whether to log human-readable text instead of JSON. */
 function isForPeople({ logLevel }: Config): boolean {
   return Deno.stderr.isTerminal() && logLevel !== "debug";
 }
 
-/** Makes the log for a terminal: addresses, what a drain waits for, and problems. */
+/** Creates a human-readable log that shows only the listen addresses, drain status, warnings and errors. */
 function terminalLog(config: Config, writeLine: (line: string) => void): Log {
   const write = (text: string) => text && writeLine(`${text}\n`);
   return {
@@ -219,17 +216,17 @@ function newsText(event: string, fields: LogFields, { tlsCert }: Config): string
   if (event === "daemon.draining" && fields.locks) {
     const patience = durationText(Number(fields.drainTimeoutMs));
     const locks = fields.locks === 1 ? "1 lock is" : `${fields.locks} locks are`;
-    return `Waiting until ${locks} released, for ${patience} at most. Press Ctrl-C again to stop now.`;
+    return `Waiting up to ${patience} until ${locks} released. Press Ctrl-C again to stop now.`;
   }
   if (event !== "daemon.ready") return "";
   const { tcp, http, directory, etcd } = fields;
   const secure = tlsCert === null ? "" : "s";
   const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;
   return [
-    `Serving the locks ${directory === undefined ? `of the cluster ${etcd}` : `in ${directory}`} at ${at}`,
-    // A listener on all addresses has none that a browser could open.
+    `Serving locks from ${directory === undefined ? `etcd (${etcd})` : directory} at ${at}`,
+    // Browsers cannot open a wildcard address, so show localhost.
     ...(http
-      ? [`Web page: http${secure}://${String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost")}/`]
+      ? [`Web UI: http${secure}://${String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost")}/`]
       : []),
     "Press Ctrl-C to stop.",
   ].join("\n");
@@ -245,7 +242,7 @@ function troubleText(event: string, { check, text, advice, ...fields }: LogField
   return [event, ...words].join(" ");
 }
 
-/** Makes an HTTP application whose requests continue the traces that they name. */
+/** Wraps the HTTP application so that each request continues the trace in its headers. */
 function tracedApp(tracing: Tracing): NonNullable<DaemonOptions["createApp"]> {
   return (parts) => {
     const app = createApp(parts);
@@ -253,7 +250,7 @@ function tracedApp(tracing: Tracing): NonNullable<DaemonOptions["createApp"]> {
   };
 }
 
-/** Opens the audit log; if it is part of the log, it is written at every log level. */
+/** Opens the audit log. Without `--audit-log`, records go to the main log regardless of `--log-level`. */
 function openAudit(
   config: Config,
   { log, write, libc }: Pick<LogOptions, "write"> & { readonly log: Log; readonly libc: Libc },
@@ -266,10 +263,7 @@ function openAudit(
   return new AuditFile({ path: config.auditLog, output, log, clock });
 }
 
-/**
- * Starts the configured member of etcd; resolves to undefined when there is none. What it has open is closed
- * by the end of this process.
- */
+/** Starts the managed etcd member, if configured. Its files and connections stay open until process exit. */
 async function startMember(
   config: Config,
   { libc, log, onBroken }: Pick<DaemonOptions, "log" | "onBroken"> & { readonly libc: Libc },

@@ -1,7 +1,6 @@
 /**
- * Reads the configuration of the daemon from flags, the environment and a JSON file, and checks it as a
- * whole. A flag precedes the environment, that precedes the file, and that the default. The options are in
- * `options.ts`. Pure except for two callbacks.
+ * Reads and validates the daemon's configuration. Flags override environment variables, which override the
+ * JSON file, which overrides the defaults in `options.ts`. All I/O goes through injected callbacks.
  *
  * @module
  */
@@ -35,7 +34,7 @@ type Value<O> = O extends { readonly form: Form<infer T> }
   ? T | (O extends { readonly initial: string } ? never : null)
   : never;
 
-/** The complete and checked configuration. An option without a value is null. */
+/** The validated configuration. Unset options without a default are null. */
 export type Config =
   & { readonly [K in keyof typeof OPTIONS]: Value<(typeof OPTIONS)[K]> }
   & {
@@ -48,8 +47,8 @@ export type Config =
 export type ReadVariable = (name: string) => string | undefined;
 
 /**
- * Reads the configuration of `distrilock serve`. `argv` are the words after the subcommand, `env` looks up an
- * environment variable (an empty one counts as absent), `readText` reads the file of `--config`.
+ * Reads the configuration of `distrilock serve`. `argv` holds the arguments after the subcommand, `env` looks
+ * up environment variables (empty means unset), and `readText` reads the `--config` file.
  *
  * ```ts
  * import { deepEqual, equal } from "node:assert/strict";
@@ -59,7 +58,7 @@ export type ReadVariable = (name: string) => string | undefined;
  * equal(config.limits.drainTimeoutMs, 5_000);
  * ```
  *
- * @throws {UsageError} for an invalid value; the message names the option, the value and the wanted form.
+ * @throws {UsageError} for an invalid value, naming the option, the value and the expected format.
  */
 export function readConfig(
   argv: readonly string[],
@@ -69,7 +68,7 @@ export function readConfig(
   return configOf(new Words(argv, { name: "serve", operands: "", options: configOptions() }), env, readText);
 }
 
-/** Does the same with parsed words. */
+/** Like {@link readConfig}, but takes parsed arguments. */
 export function configOf(words: Words, env: ReadVariable, readText: (path: string) => string): Config {
   const variable = (key: string) => `DISTRILOCK_${flagOf(key).slice(2).replaceAll("-", "_").toUpperCase()}`;
   const path = words.text("config") ?? (env(variable("config")) || undefined);
@@ -92,7 +91,7 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
       Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])) as Limits,
     ),
     fitsConnectionsToMemory: given("connectionsMax") === undefined,
-    // Sound, because the entries come from the tables from which the type is derived.
+    // The cast is safe because `Config` is derived from the same option tables.
   } as unknown as Config;
   checkPairs(config);
   checkStore(config);
@@ -103,7 +102,7 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
   return { ...config, etcd: [cluster.self, ...otherHosts(cluster)].map((host) => clientUrl(cluster, host)) };
 }
 
-/** The values of one option, with their source for an error message. */
+/** An option's unparsed values, and where they came from for use in error messages. */
 interface Given {
   readonly source: string;
   readonly texts: readonly string[];
@@ -118,28 +117,28 @@ function valueOf({ form, initial }: Option<unknown>, given: Given | undefined): 
 }
 
 function unusable(source: string, value: unknown, { wanted }: Form<unknown>): UsageError {
-  return new UsageError(`Cannot use ${source} ${JSON.stringify(value)}: want ${wanted}`);
+  return new UsageError(`Invalid value ${JSON.stringify(value)} for ${source}: expected ${wanted}.`);
 }
 
 function readFile(path: string, readText: (path: string) => string): ReadonlyMap<string, Given> {
-  const where = `the file ${JSON.stringify(path)} of --config`;
+  const where = `config file ${JSON.stringify(path)}`;
   let parsed: unknown;
   try {
     parsed = JSON.parse(readText(path));
   } catch (cause) {
-    throw new UsageError(`Cannot read ${where}: ${cause instanceof Error ? cause.message : cause}`, {
+    throw new UsageError(`Cannot read ${where}: ${cause instanceof Error ? cause.message : cause}.`, {
       cause,
     });
   }
   if (typeof parsed !== "object" || parsed === null || Array.isArray(parsed)) {
-    throw new UsageError(`Cannot use ${where}: want one JSON object`);
+    throw new UsageError(`Invalid ${where}: expected a JSON object.`);
   }
   const table = new Map<string, Option<unknown>>(Object.entries({ ...OPTIONS, ...LIMIT_OPTIONS }));
   return new Map(
     Object.entries(parsed).map(([key, value]) => {
       const source = `${JSON.stringify(key)} in ${where}`;
       const form = table.get(key)?.form;
-      if (form === undefined) throw new UsageError(`Cannot use ${source}: no such key`);
+      if (form === undefined) throw new UsageError(`Unknown key ${source}.`);
       const { json = "string", isList } = form;
       const isArray = isList && Array.isArray(value) && value.every((item) => typeof item === "string");
       const isTime = json === "time" && ["string", "number"].includes(typeof value);
@@ -156,7 +155,9 @@ function checkPairs(config: Config): void {
   for (const pair of PAIRS) {
     const given = pair.filter((key) => config[key] !== null);
     if (given.length !== 1) continue;
-    throw new UsageError(`Cannot use ${flagOf(given[0]!)} alone: want ${pair.map(flagOf).join(" and ")}`);
+    throw new UsageError(
+      `Option ${flagOf(given[0]!)} requires ${flagOf(pair.find((key) => config[key] === null)!)}.`,
+    );
   }
 }
 
@@ -165,14 +166,16 @@ function checkStore(config: Config): void {
   const { etcd, etcdManaged: hosts } = config;
   const stray = (...keys: (keyof typeof OPTIONS)[]) =>
     keys.find((key) => JSON.stringify(config[key]) !== JSON.stringify(valueOf(OPTIONS[key], undefined)));
-  if (etcd && hosts) throw new UsageError("Cannot use --etcd and --etcd-managed: want one of both");
+  if (etcd && hosts) throw new UsageError("Cannot combine --etcd with --etcd-managed.");
   const ofMember = hosts ? undefined : stray("etcdSelf", "etcdData", "bootstrap");
-  if (ofMember) throw new UsageError(`Cannot use ${flagOf(ofMember)} without --etcd-managed`);
+  if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
   const ofCluster = etcd || hosts ? undefined : stray("etcdCert", "etcdUser");
-  if (ofCluster) throw new UsageError(`Cannot use ${flagOf(ofCluster)} without --etcd`);
+  if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
   const ofDirectory = etcd || hosts ? stray("directory", "keepFiles", "sole", "force") : undefined;
   if (ofDirectory) {
-    throw new UsageError(`Cannot use ${flagOf(ofDirectory)} with --etcd: it is for a directory`);
+    throw new UsageError(
+      `Cannot use ${flagOf(ofDirectory)} with --etcd: it applies only to the directory store.`,
+    );
   }
   if (hosts) checkMember(config, hosts.map(hostName));
 }
@@ -182,42 +185,42 @@ function checkMember(config: Config, names: readonly string[]): void {
   const self = etcdSelf ?? config.etcdManaged?.[0];
   if (!self || (!etcdSelf && names.length > 1)) {
     throw new UsageError(
-      `Cannot use --etcd-managed without --etcd-self: want which of ${names} this host is`,
+      `Option --etcd-managed requires --etcd-self to identify this host among ${names}.`,
     );
   }
   if (!names.includes(hostName(self))) {
-    throw new UsageError(`Cannot use --etcd-self ${JSON.stringify(hostName(self))}: want one of ${names}`);
+    throw new UsageError(`Invalid --etcd-self ${JSON.stringify(hostName(self))}: expected one of ${names}.`);
   }
   if ((etcdCa === null) !== (etcdCert === null)) {
     throw new UsageError(
-      "Cannot use --etcd-ca or --etcd-cert alone: members want --etcd-ca, --etcd-cert and --etcd-key",
+      "TLS for managed etcd requires all of --etcd-ca, --etcd-cert and --etcd-key.",
     );
   }
   if (etcdCert === null && !insecure && !isLoopback(self)) {
     throw new UsageError(
-      `Cannot run a member of etcd on ${JSON.stringify(self.host)}: anybody who reaches it could lock; ` +
-        "want --etcd-ca, --etcd-cert and --etcd-key, or --insecure",
+      `Refusing to expose etcd on ${JSON.stringify(self.host)} without authentication. ` +
+        "Pass --etcd-ca, --etcd-cert and --etcd-key, or --insecure.",
     );
   }
 }
 
-/** Checks that the daemon is not open to strangers, unless that is configured explicitly. */
+/** Validates the listen addresses. Non-loopback addresses require authentication or `--insecure`. */
 function checkListening({ address, httpAddress, insecure, accessKeys }: Config): void {
   if (address === null && httpAddress === null) {
-    throw new UsageError("Cannot listen: --address and --http-address are both off, want at least one");
+    throw new UsageError("Both --address and --http-address are off. Enable at least one.");
   }
   for (const [flag, listen] of [["--address", address], ["--http-address", httpAddress]] as const) {
     if (listen === null || insecure || accessKeys !== null || isLoopback(listen)) continue;
     throw new UsageError(
-      `Cannot listen on ${flag} ${JSON.stringify(listen.host)}: anybody who reaches it could lock; want ` +
-        "--access-keys, a loopback address (127.0.0.1, [::1], localhost) or --insecure",
+      `Refusing to listen on ${flag} ${JSON.stringify(listen.host)} without authentication. Use ` +
+        "--access-keys, a loopback address (127.0.0.1, [::1], localhost) or --insecure.",
     );
   }
   if (
     address && address.port !== 0 && address.host === httpAddress?.host && address.port === httpAddress.port
   ) {
     throw new UsageError(
-      `Cannot listen on --http-address: want another port than --address, which is ${address.port}`,
+      `Both --address and --http-address use port ${address.port}. Choose different ports.`,
     );
   }
 }
@@ -231,7 +234,7 @@ function checkRelations(limits: Limits): void {
   }
 }
 
-/** Returns warnings about a valid configuration, one sentence each. */
+/** Returns security warnings for a valid configuration. */
 export function listeningWarnings(config: Config): string[] {
   const { address, httpAddress, accessKeys, tlsCert } = config;
   const isReachable = [address, httpAddress].some((listen) => listen !== null && !isLoopback(listen));
@@ -239,18 +242,20 @@ export function listeningWarnings(config: Config): string[] {
   const isMemberOpen = cluster && !cluster.tls && !isLoopback(cluster.self);
   return [
     ...(isReachable && accessKeys === null
-      ? ["anybody who reaches it can lock: there is no --access-keys"]
+      ? ["Authentication is disabled: anyone who can reach the server can acquire locks. Set --access-keys."]
       : []),
     ...(isReachable && accessKeys !== null && tlsCert === null
-      ? ["access keys and locks can be read on the network: there is no --tls-cert"]
+      ? ["Traffic, including access keys, is not encrypted. Set --tls-cert and --tls-key."]
       : []),
     ...(isMemberOpen
-      ? ["anybody who reaches the member of etcd can lock, whatever the access keys: there is no --etcd-cert"]
+      ? [
+        "Anyone who can reach etcd can modify locks without an access key. Set --etcd-ca, --etcd-cert and --etcd-key.",
+      ]
       : []),
   ];
 }
 
-/** Returns the cluster whose member the daemon runs; undefined: it runs none. */
+/** Returns the managed etcd cluster's settings, or undefined without `--etcd-managed`. */
 export function managedCluster(config: Config): ManagedCluster | undefined {
   const { etcdManaged: hosts, etcdSelf, etcdData, bootstrap } = config;
   const { etcdCa: ca, etcdCert: cert, etcdKey: key } = config;

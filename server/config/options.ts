@@ -1,7 +1,7 @@
 /**
- * The options of the daemon, one row each: the form of the value, the default, the help. The key of a row is
- * that of the JSON file (`httpAddress`). The flag (`--http-address`), the environment variable
- * (`DISTRILOCK_HTTP_ADDRESS`), the type of the configuration, help and completion are derived from it.
+ * The table of daemon options, with each option's value format, default and help text. Keys match the JSON
+ * config file (`httpAddress`). The flag (`--http-address`), the environment variable
+ * (`DISTRILOCK_HTTP_ADDRESS`), the `Config` type, help and shell completion are all derived from the table.
  *
  * @module
  */
@@ -14,21 +14,21 @@ import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
 import { NAME_CLASSES_MAX, type NameClassRule, parseNameClasses } from "../observe/name_classes.ts";
 
 export interface Form<T> {
-  /** The placeholder for the value in the help text; empty for a switch. */
+  /** The value's placeholder in help output. Empty for a boolean flag. */
   readonly placeholder: string;
-  /** A description of valid values, as the end of "want …". */
+  /** Describes valid values. Follows "expected" in error messages. */
   readonly wanted: string;
-  /** The type in a JSON file; a time may be a string or a number. Default: a string. */
+  /** The type in the config file, if not a string. "time" accepts a string or a number. */
   readonly json?: "number" | "boolean" | "time";
-  /** True for a list with commas: its flag may be given several times, and a JSON file may have an array. */
+  /** A comma-separated list, which can also be written as repeated flags or as a JSON array. */
   readonly isList?: true;
-  /** Parses the value; returns undefined for an invalid text. */
+  /** Returns undefined if the value is invalid. */
   parse(text: string): T | undefined;
 }
 
 export interface Option<T> {
   readonly form: Form<T>;
-  /** The default, in the form of a flag. */
+  /** The default, as it would be written on the command line. */
   readonly initial?: string;
   readonly help: string;
 }
@@ -59,7 +59,7 @@ const SWITCH: Form<boolean> = {
   parse: (text) => text === "true" ? true : text === "false" ? false : undefined,
 };
 
-/** A short text for people, as defined by [P-14]. */
+/** A short human-readable string [P-14]. */
 const TEXT: Form<string> = {
   placeholder: "TEXT",
   wanted: `1 to ${TEXT_BYTES_MAX} bytes without control characters`,
@@ -77,19 +77,20 @@ const LEVEL: Form<LogLevel> = {
 
 const NAME_CLASSES: Form<readonly NameClassRule[]> = {
   placeholder: "PREFIX=CLASS,…",
-  wanted: `PREFIX=CLASS,… with no prefix twice and at most ${NAME_CLASSES_MAX} classes, of a-z, 0-9, - and _`,
+  wanted:
+    `PREFIX=CLASS,… with unique prefixes and at most ${NAME_CLASSES_MAX} classes, named with a-z, 0-9, - and _`,
   isList: true,
   parse: parseNameClasses,
 };
 
-/** Origins as browsers write them; `null` is that of pages without one. */
+/** Values of the `Origin` header. Browsers send `null` for pages with an opaque origin. */
 const ORIGINS: Form<readonly string[]> = {
   placeholder: "ORIGIN",
-  wanted: "origins like https://app.example or http://localhost:8080, with commas between them",
+  wanted: "comma-separated origins such as https://app.example or http://localhost:8080",
   isList: true,
   parse(text) {
     const origins = text === "" ? [] : text.split(",").map((origin) => origin.trim());
-    // Patterns like https://*.example are refused: they would match nothing.
+    // Reject wildcards such as https://*.example: origins are compared literally, so they would never match.
     const isOrigin = (origin: string) =>
       origin === "null" || (/^https?:\/\/[^*]+$/.test(origin) && isUrlOf(origin));
     return origins.every(isOrigin) ? origins : undefined;
@@ -98,7 +99,7 @@ const ORIGINS: Form<readonly string[]> = {
 
 const URLS: Form<readonly string[]> = {
   placeholder: "URL,…",
-  wanted: "http://HOST:PORT or https://HOST:PORT, several separated by commas and all alike",
+  wanted: "comma-separated URLs, either all http://HOST:PORT or all https://HOST:PORT",
   isList: true,
   parse(text) {
     const urls = text.split(",").map((url) => url.trim().replace(/\/$/, ""));
@@ -116,7 +117,7 @@ const MEMBER_HOST: Form<ListenAddress> = {
 
 const MEMBER_HOSTS: Form<readonly ListenAddress[]> = {
   placeholder: "HOST,…",
-  wanted: "HOST or HOST:PORT, several separated by commas and none twice",
+  wanted: "a comma-separated list of distinct HOST or HOST:PORT entries",
   isList: true,
   parse(text) {
     const hosts = text.split(",").flatMap((host) => parseMemberHost(host.trim()) ?? []);
@@ -127,74 +128,79 @@ const MEMBER_HOSTS: Form<readonly ListenAddress[]> = {
 
 const PREFIX: Form<string> = {
   placeholder: "TEXT",
-  wanted: "1 to 100 of A–Z a–z 0–9 . _ - /, with / at the end",
+  wanted: "1 to 100 characters from A–Z a–z 0–9 . _ - /, ending with a slash",
   parse: (text) => /^[A-Za-z0-9._/-]{0,99}\/$/.test(text) ? text : undefined,
 };
 
-/** All options except the limits. Comments add what the help text of a row does not say. */
+/** All options except the limits. */
 export const OPTIONS = {
-  /** Null: TCP is off. */
-  address: { form: ADDRESS, initial: "127.0.0.1:13123", help: "where to listen for TCP; off = nowhere" },
-  /** For HTTP and WebSocket; null: both are off. */
-  httpAddress: { form: ADDRESS, initial: "127.0.0.1:13124", help: "where to listen for HTTP; off = nowhere" },
-  serverName: { form: TEXT, help: "name that the server tells clients (default: the host name)" },
+  /** Null if TCP is disabled. */
+  address: { form: ADDRESS, initial: "127.0.0.1:13123", help: 'TCP listen address, or "off"' },
+  /** Null if HTTP and WebSocket are disabled. */
+  httpAddress: {
+    form: ADDRESS,
+    initial: "127.0.0.1:13124",
+    help: 'Listen address for HTTP, WebSocket and the web UI, or "off"',
+  },
+  serverName: { form: TEXT, help: "Server name reported to clients (default: the host name)" },
   apiKey: {
     form: TEXT,
     help:
-      "what DoubleDutch clients have to show as auth (default: nothing); do not give it on the command line: other users can read that",
+      'DoubleDutch endpoints only: the required "auth" parameter. Does not protect any other API; use --access-keys for authentication. Set DISTRILOCK_API_KEY instead to keep the key out of the process list',
   },
-  logLevel: { form: LEVEL, initial: "info", help: `least level to log: ${LOG_LEVELS.join(", ")}` },
-  auditLog: { form: PATH, help: "file of the audit stream; - = standard output (default: the log)" },
-  metricClasses: { form: NAME_CLASSES, help: "classes of lock names, for metrics" },
-  libc: { form: PATH, help: "the C library (default: looked for)" },
-  accessKeys: { form: PATH, help: "file of access keys: who may do what (default: everybody everything)" },
-  tlsCert: { form: PATH, help: "PEM file of the certificates for TLS on both ports" },
-  tlsKey: { form: PATH, help: "PEM file of their key" },
-  /** Besides the origins of the daemon itself. */
-  allowOrigin: { form: ORIGINS, initial: "", help: "origins whose web pages may ask; may be repeated" },
-  insecure: { form: SWITCH, initial: "false", help: "listen beyond loopback without authentication" },
+  logLevel: { form: LEVEL, initial: "info", help: `Minimum log level: ${LOG_LEVELS.join(", ")}` },
+  auditLog: { form: PATH, help: 'Audit log file, or "-" for standard output (default: the main log)' },
+  metricClasses: { form: NAME_CLASSES, help: "Label lock metrics with a class based on the name prefix" },
+  libc: { form: PATH, help: "Path to the C library (default: auto-detected)" },
+  accessKeys: {
+    form: PATH,
+    help: "Authenticate clients with this file of access keys and permissions (default: no authentication)",
+  },
+  tlsCert: { form: PATH, help: "Certificate chain (PEM); enables TLS on both ports" },
+  tlsKey: { form: PATH, help: "Private key (PEM) for --tls-cert" },
+  /** The daemon's own origins are always allowed. */
+  allowOrigin: { form: ORIGINS, initial: "", help: "Allow browser requests from this origin; repeatable" },
+  insecure: { form: SWITCH, initial: "false", help: "Allow non-loopback addresses without authentication" },
   /** Absolute, or relative to the working directory. */
-  directory: { form: PATH, initial: "./locks", help: "directory of the lock files, made if missing" },
-  keepFiles: { form: SWITCH, initial: "false", help: "never remove unused lock files" },
+  directory: { form: PATH, initial: "./locks", help: "Directory for lock files, created if missing" },
+  keepFiles: { form: SWITCH, initial: "false", help: "Never delete unused lock files" },
   sole: {
     form: SWITCH,
     initial: "false",
-    help: "use the directory alone: faster, but does not exclude other programs",
+    help:
+      "Run as the directory's only server; faster, but locks do not exclude other programs that use the lock files",
   },
-  force: { form: SWITCH, initial: "false", help: "serve a directory that distrilock doctor finds unfit" },
-  /** The daemon's own member comes first if it runs one; null: the directory store is used. */
-  etcd: { form: URLS, help: "members of an etcd cluster, which then has the locks" },
+  force: { form: SWITCH, initial: "false", help: 'Start even if the directory fails "distrilock doctor"' },
+  /** Null with the directory store. With managed etcd, the daemon's own member comes first. */
+  etcd: { form: URLS, help: "Store locks in the etcd cluster at these endpoints" },
   etcdManaged: {
     form: MEMBER_HOSTS,
-    help: "hosts of an etcd cluster whose members the daemons run, one each",
+    help: "Form an etcd cluster from these hosts, with each server running one member",
   },
-  /** Null: the only one. */
-  etcdSelf: { form: MEMBER_HOST, help: "which of these hosts this one is" },
-  etcdData: {
-    form: PATH,
-    help: "directory of the member that this daemon runs, made if missing (default: ./etcd)",
-  },
-  bootstrap: { form: SWITCH, initial: "false", help: "found that cluster, when none of its hosts has data" },
-  etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "what all keys in etcd begin with" },
-  etcdCa: { form: PATH, help: "PEM file of the authorities to trust for etcd, beside public ones" },
-  etcdCert: { form: PATH, help: "PEM file of the certificate to show to etcd" },
-  etcdKey: { form: PATH, help: "PEM file of its key" },
-  etcdUser: { form: TEXT, help: "user of etcd" },
-  etcdPasswordFile: { form: PATH, help: "file with the password of that user" },
+  /** May be omitted for a single-host cluster. */
+  etcdSelf: { form: MEMBER_HOST, help: "This host's entry in --etcd-managed" },
+  etcdData: { form: PATH, help: "Data directory for managed etcd, created if missing (default ./etcd)" },
+  bootstrap: { form: SWITCH, initial: "false", help: "Create the managed cluster if no host has data yet" },
+  etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "Prefix for all etcd keys" },
+  etcdCa: { form: PATH, help: "CA certificates (PEM) to trust for etcd, in addition to public CAs" },
+  etcdCert: { form: PATH, help: "Certificate (PEM) for authenticating to etcd" },
+  etcdKey: { form: PATH, help: "Private key (PEM) for --etcd-cert" },
+  etcdUser: { form: TEXT, help: "User name for authenticating to etcd" },
+  etcdPasswordFile: { form: PATH, help: "File containing the password for --etcd-user" },
 } as const satisfies Record<string, Option<unknown>>;
 
-/** The option that names the JSON file; the file itself cannot have it. */
+/** `--config` is kept out of {@link OPTIONS} because it cannot be set in the config file. */
 const CONFIG: Option<string> = {
   form: PATH,
-  help: "JSON file with these options, in camelCase",
+  help: "Read options from a JSON file with camelCase keys",
 };
 
-/** The key of the option for each limit: a time is written with its unit, so its key has none. */
+/** Maps each limit to its option key. Durations drop "Ms" because their values carry a unit. */
 export const LIMIT_KEYS = Object.fromEntries(
   LIMIT_NAMES.map((limit) => [limit, limit.replace(/Ms(?=(Max)?$)/, "")]),
 ) as Readonly<Record<ConfigurableLimit, string>>;
 
-/** The options of all limits, by their keys. */
+/** The options for configurable limits, by option key. */
 export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fromEntries(
   LIMIT_NAMES.map((limit) => {
     const [initial, least, most, help] = LIMIT_RULES[limit];
@@ -205,20 +211,52 @@ export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fr
   }),
 );
 
-/** Returns the options for the command line, with their defaults in their help texts. */
+/** The sections of `serve --help`, in order. Options not listed here appear only in `--help-all`. */
+const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "config")[]>> = {
+  "Common options": ["directory", "address", "httpAddress", "config", "logLevel"],
+  "Security": ["accessKeys", "tlsCert", "tlsKey", "allowOrigin", "auditLog", "insecure"],
+  "High availability (etcd)": [
+    "etcd",
+    "etcdManaged",
+    "etcdSelf",
+    "etcdData",
+    "bootstrap",
+    "etcdPrefix",
+    "etcdCa",
+    "etcdCert",
+    "etcdKey",
+    "etcdUser",
+    "etcdPasswordFile",
+  ],
+  "DoubleDutch compatibility": ["apiKey"],
+};
+
+/** Returns the daemon's command-line options, grouped and ordered for help output. */
 export function configOptions(): readonly OptionSpec[] {
-  return Object.entries({ ...OPTIONS, ...LIMIT_OPTIONS, config: CONFIG }).map(([key, option]) => {
-    const { form, initial, help }: Option<unknown> = option;
-    const isSwitch = form.json === "boolean";
-    return {
-      name: flagOf(key).slice(2),
-      ...(!isSwitch && { value: form.placeholder }),
-      ...(form === PATH && { isPath: true }),
-      help: help + (!initial || isSwitch ? "" : ` (default ${initial})`),
-      // Of several values the last one counts, so that a script can append to a command line.
-      repeats: true,
-    };
-  });
+  const options = { ...OPTIONS, ...LIMIT_OPTIONS, config: CONFIG };
+  const listed = new Set<string>(Object.values(HELP_GROUPS).flat());
+  return [
+    ...Object.entries(HELP_GROUPS).flatMap(([group, keys]) =>
+      keys.map((key) => ({ ...optionSpec(key, options[key]), group }))
+    ),
+    ...Object.entries(options).filter(([key]) => !listed.has(key)).map(([key, option]): OptionSpec => ({
+      ...optionSpec(key, option),
+      group: key in LIMIT_OPTIONS ? "Limits and timeouts" : "Advanced",
+      isAdvanced: true,
+    })),
+  ];
+}
+
+function optionSpec(key: string, { form, initial, help }: Option<unknown>): OptionSpec {
+  const isSwitch = form.json === "boolean";
+  return {
+    name: flagOf(key).slice(2),
+    ...(!isSwitch && { value: form.placeholder }),
+    ...(form === PATH && { isPath: true }),
+    help: help + (!initial || isSwitch ? "" : ` (default ${initial})`),
+    // The last value wins (lists accumulate), so a script can override a flag by appending it.
+    repeats: true,
+  };
 }
 
 /** Returns the flag of an option: `--http-address` for `httpAddress`. */
@@ -226,7 +264,7 @@ export function flagOf(key: string): string {
   return `--${key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
 }
 
-/** Whether only programs of this machine can reach the address. */
+/** Whether the address is reachable only from this host. */
 export function isLoopback({ host }: ListenAddress): boolean {
   return host === "localhost" || host === "::1" || (isIPv4(host) && host.startsWith("127."));
 }
@@ -243,7 +281,7 @@ function count(least: number, most: number): Form<number> {
 function duration(leastMs: number, mostMs: number): Form<number> {
   return {
     placeholder: "TIME",
-    wanted: `a time like 30, 500ms, 30s, 5m or 2h, from ${leastMs}ms to ${mostMs}ms`,
+    wanted: `a duration such as 30, 500ms, 30s, 5m or 2h, from ${leastMs}ms to ${mostMs}ms`,
     json: "time",
     parse: (text) => within(parseDuration(text, mostMs), leastMs, mostMs),
   };
@@ -253,7 +291,7 @@ function within(value: number | undefined, least: number, most: number): number 
   return value !== undefined && value >= least && value <= most ? value : undefined;
 }
 
-/** Whether a text is a URL of a scheme, a host and a port only, in its normal form. */
+/** Whether `text` is a normalized origin: only a scheme, a host and an optional port. */
 function isUrlOf(text: string): boolean {
   return URL.canParse(text) && new URL(text).origin === text;
 }
@@ -270,7 +308,7 @@ function parseAddress(text: string): ListenAddress | undefined {
   return isHost ? { host: plain, port } : undefined;
 }
 
-/** etcd's own port for clients. The other members use the one above. */
+/** etcd's default client port. Peer traffic uses the client port plus one. */
 const MEMBER_PORT = 2379;
 
 function parseMemberHost(text: string): ListenAddress | undefined {

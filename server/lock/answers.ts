@@ -1,7 +1,7 @@
 /**
- * Turns the decisions of a store into values: effects for the sessions concerned, events for watches,
- * refusals with their limits, names with their holders and waiters, and explanations of who waits for whom.
- * Both stores use it, so their answers are the same.
+ * Builds what a store reports: effects for sessions, lock events for watches, limit errors, the holders and
+ * waiters of a name, and explanations of who waits for whom. Both stores use this module, so clients get the
+ * same responses from either.
  *
  * @module
  */
@@ -54,20 +54,20 @@ import {
 } from "./request.ts";
 import { blockersAt, blockersOf, type Cycle, type CycleStep, SEARCHED_MAX, waitsOf } from "./wait_graph.ts";
 
-const NOT_IN_TIME = "it was not granted in time";
+const NOT_IN_TIME = "the wait timed out";
 
 /** Emits the effects and events for the locks and waits of one store. */
 export class Answers {
   readonly #emit: EffectSink;
   readonly #epochMs: () => number;
-  /** Called with each event of a name; absent without a watch, since describing costs time. */
+  /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onHappening: ((happening: Happening) => void) | undefined = undefined;
 
   readonly #world: Pick<Claims, "available" | "outsideHolder">;
 
   /**
-   * `epochMs` returns the wall clock at monotonic zero, in milliseconds since 1970; `world` knows the holders
-   * at other daemons.
+   * `epochMs` returns the Unix time in milliseconds at monotonic zero. `claims` reports holders at other
+   * daemons.
    */
   constructor(
     emit: EffectSink,
@@ -78,7 +78,7 @@ export class Answers {
     this.#world = world;
   }
 
-  /** Emits the grant of a request; `anew` is false for a retry of an acquire that was granted before. */
+  /** Emits a grant. `isNew` is false when the client has retried an acquire that was already granted. */
   granted(request: LockRequest, anew: boolean): void {
     const { session, id, place, places, wanted } = request;
     const expires = wallTime(request.endsMs, this.#epochMs());
@@ -92,16 +92,14 @@ export class Answers {
     if (anew) this.happened("granted", request);
   }
 
-  /** Emits the refusal of a request or of a command. */
   refused(session: SessionId, request: number, { code, message }: Fault): void {
     this.#emit({ type: "refused", session, request, code, message });
   }
 
   /**
-   * Refuses a request that is blocked by others, in this table or outside of it, or whose claim does not
-   * answer.
+   * Refuses a request that is blocked by local or external holders, or whose claim is still pending.
    *
-   * @param mayBeFree Whether all that blocked it may be gone, as after a time in which it had no daemon.
+   * @param mayBeFree Whether every blocker may be gone by now, for example after a failover.
    */
   blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT", { mayBeFree = false } = {}): void {
     const blockedBy: Party[] = [];
@@ -115,7 +113,7 @@ export class Answers {
     }
     const session = requestOf(waiter).session.id;
     if (!isHeld && !this.#world.available) {
-      const message = `${whatCannot(waiter)}: the store does not answer`;
+      const message = `${whatCannot(waiter)}: the store is not responding. Retry later.`;
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
     }
     if (!isHeld) {
@@ -124,7 +122,7 @@ export class Answers {
       for (const { resource: { name }, mode } of placesOf(waiter)) {
         const holder = this.#world.outsideHolder(name);
         if (!holder) continue;
-        // Its mode is that of its path. Above it, it has an intention, like the path locks beside it.
+        // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
         const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
         if (!compatible(held, mode)) conflicting.push(holder);
         else if (!isBelow(name)) sharing.push(holder);
@@ -134,23 +132,24 @@ export class Answers {
     }
     let fault = describeBlockers(blockedBy, session);
     if (blockedBy.length === 0) {
-      if (waiter.state === "admitting") fault = "the store has not decided yet";
+      if (waiter.state === "admitting") fault = "the store has not responded yet";
       else if (mayBeFree) fault = NOT_IN_TIME;
     }
     this.#notGranted(waiter, { code, fault, blockedBy });
   }
 
-  /** Refuses a request at its deadline. A try has one only while the store decides: its name may be free. */
+  /**
+   * Refuses a request at its deadline. A try-lock (`waitMs` 0) only times out when the store is slow, so the
+   * name may well be free and the error is STORE_UNAVAILABLE.
+   */
   timeIsOver(waiter: Waiter, waitMs: number): void {
     if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
-    const why = this.#world.available
-      ? "has not decided in time; it is slow, or many requests came first"
-      : "does not answer";
-    const message = `${whatCannot(waiter)}: the store ${why}`;
+    const why = this.#world.available ? "is slow or overloaded" : "is not responding";
+    const message = `${whatCannot(waiter)}: the store ${why}. Retry later.`;
     this.refused(requestOf(waiter).session.id, waiter.id, { code: "STORE_UNAVAILABLE", message });
   }
 
-  /** Refuses a wait whose time ran out while it had no daemon. Who was in its way then is not known. */
+  /** Refuses a wait that expired while no daemon served its session. Its blockers are no longer known. */
   overdue(request: LockRequest): void {
     this.#notGranted(request, { code: "TIMEOUT", fault: NOT_IN_TIME, blockedBy: [] });
   }
@@ -161,38 +160,37 @@ export class Answers {
   ): void {
     const session = requestOf(waiter).session.id;
     const names = placesOf(waiter).map(({ resource }) => resource.name);
-    const message = `${whatCannot(waiter)}: ${fault}`;
+    const message = `${whatCannot(waiter)}: ${fault}.`;
     const blockedAt = [...new Set(names.map(withoutSlot))];
     this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });
   }
 
-  /** Refuses a request that would cause a deadlock, or for which nobody can tell in time. */
+  /** Refuses a request that would deadlock, or for which deadlock detection hit its step limit. */
   deadlocked(waiter: Waiter, steps: Cycle): void {
     const refused = { type: "refused", session: requestOf(waiter).session.id, request: waiter.id } as const;
     const subject = whatCannot(waiter);
     if (steps === "too long") {
       const message =
-        `${subject}: too many locks and waits are before it to rule out a deadlock in ${SEARCHED_MAX} steps`;
+        `${subject}: deadlock detection exceeded ${SEARCHED_MAX} steps. Retry when there is less contention.`;
       return this.#emit({ ...refused, code: "LIMIT", message });
     }
     const cycle = describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs());
-    const message = `${subject}: it would wait for itself, in a circle of ${steps.length}`;
+    const message =
+      `${subject}: deadlock detected (cycle of length ${steps.length}). Release your locks and retry.`;
     this.#emit({ ...refused, code: "DEADLOCK", message, cycle });
   }
 
-  /** Answers the convert with the id `request`: the lock has its new mode. */
+  /** Emits the success response to a convert request. */
   converted(request: number, { request: { session, id }, mode, token, value }: Place): void {
     this.#emit({ type: "converted", session: session.id, request, lock: id, mode, token, value });
   }
 
-  /** Tells a holder that `waiter` waits for its lock. */
+  /** Sends `holder` a yield notice on behalf of `waiter`. */
   yieldTo(holder: Place, waiter: Place): void {
     this.#yield(holder, partyOf(waiter, this.#epochMs()));
   }
 
-  /**
-   * Tells a holder that a request at another daemon waits for its lock; that daemon does not say whose it is.
-   */
+  /** Sends `holder` a yield notice for a waiter at another daemon, whose identity is unknown. */
   yieldToOutside(holder: Place, mode: Mode, now: number): void {
     const client = { name: "a client of another daemon" };
     const since = Math.round(this.#epochMs() + now);
@@ -204,9 +202,7 @@ export class Answers {
     this.#emit({ type: "yield", session: session.id, lock: id, name, by });
   }
 
-  /**
-   * Tells the holder that its lock ended before it was released. `place` is the name at which that happened.
-   */
+  /** Notifies the holder that its lock was lost. `entry` identifies the name that caused the loss. */
   lost(place: Place, reason: LossReason, why?: string): void {
     const { request } = place;
     const { session, id, wanted } = request;
@@ -217,16 +213,16 @@ export class Answers {
     this.happened(reason === "broken" ? "broken" : "lost", request, why ?? reason);
   }
 
-  /** Reports to watches the end of a wait, if the request was waiting. */
+  /** Publishes a `gave-up` event, provided that watches have seen the request waiting. */
   gaveUp(request: LockRequest, reason?: string): void {
     if (request.hasWaited) this.happened("gave-up", request, reason);
   }
 
-  /** Reports an event to watches. */
+  /** Publishes a lock event for each name of the request. */
   happened(what: Happening["what"], request: LockRequest, reason?: string): void {
     if (!this.onHappening) return;
     const { places, hasWaited, state, wanted: { names, mode, slots } } = request;
-    // A wait for any of several names ends also at those that were not chosen.
+    // An any-of request also stops waiting for the names that were not chosen.
     const endsWait = hasWaited && (what === "granted" || (what === "gave-up" && state !== "held"));
     for (const name of endsWait && slots === undefined && places.length < names.length ? names : []) {
       if (places.some(({ resource }) => resource.name === name)) continue;
@@ -236,7 +232,7 @@ export class Answers {
     let last: string | undefined;
     for (const place of places) {
       const name = withoutSlot(place.resource.name);
-      // A request for slots has several places of one name.
+      // A semaphore request has an entry per slot, but gets only one event.
       if (isBelow(name) || name === last) continue;
       last = name;
       const happening = { what, name, party: partyOf(place, this.#epochMs()) };
@@ -253,13 +249,13 @@ function fencedPlace({ resource: { name }, token, value, request: { wanted } }: 
 function whatCannot(waiter: Waiter): string {
   if (!(waiter instanceof Conversion)) return `Cannot lock ${describeWish(waiter)}`;
   const { place: { resource, mode: from }, mode } = waiter;
-  return `Cannot convert ${resource.name} from ${from} to ${mode}`;
+  return `Cannot convert "${resource.name}" from ${from} to ${mode}`;
 }
 
-/** What is told of a {@link Place}. */
+/** The fields of a {@link Place} that {@link partyOf} reports. */
 type ToldPlace = Pick<Place, "mode" | "token"> & { readonly resource: Pick<Resource, "name"> };
 
-/** What is told of its {@link LockRequest}. */
+/** The fields of a {@link LockRequest} that {@link partyOf} reports. */
 interface ToldRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
   readonly session: { readonly id: string } & Partial<Pick<SessionLocks, "client" | "daemon">>;
   readonly wanted: Omit<Acquire, "session" | "request">;
@@ -268,15 +264,13 @@ interface ToldRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
   readonly isKept?: boolean;
 }
 
-/**
- * Describes one lock or waiter. `epochMs` is the wall clock at monotonic zero, in milliseconds since 1970.
- */
+/** Describes a holder or waiter. `epochMs` is the Unix time in milliseconds at monotonic zero. */
 export function partyOf(place: ToldPlace & { readonly request: ToldRequest }, epochMs: number): Party {
   const { request, resource } = place;
   const { session, id, wanted: { reason, labels, take }, conversion, isKept } = request;
   const owner = isKept ? undefined : request.wanted.owner;
   const path = pathAt(request.wanted, resource.name);
-  // At the directories above its path a lock has other modes and tokens.
+  // For a path lock, report the mode and token of the path itself, not those of an ancestor.
   const { mode, token } = path === undefined
     ? place
     : request.places.find((other) => other.resource.name === path) ?? place;
@@ -302,7 +296,7 @@ export function partyOf(place: ToldPlace & { readonly request: ToldRequest }, ep
   };
 }
 
-/** Returns the terms of a lock besides its mode; `sinceWallMs` is when it was granted. */
+/** Returns a lock's minimum hold and period as clients see them. `sinceWallMs` is the time of the grant. */
 export function termsOf(
   { atLeastMs, everyMs, askedWallMs }: Pick<Acquire, "atLeastMs" | "everyMs" | "askedWallMs">,
   sinceWallMs: number,
@@ -313,7 +307,7 @@ export function termsOf(
   };
 }
 
-/** Makes the answer to a renew of a lock that now ends at `endsMs`, monotonic like `now`. */
+/** Builds the response to a renewal. `endsMs`, the new expiry time, and `now` are both monotonic. */
 export function renewed(
   { session, request, lock }: LockCommand,
   { endsMs, ttlMs }: Pick<LockRequest, "endsMs" | "ttlMs">,
@@ -321,37 +315,37 @@ export function renewed(
 ): Renewed {
   const expires = wallTime(endsMs, epochMs);
   const answer = { type: "renewed", session, request, lock, ...ttlMs < Infinity && { ttlMs } } as const;
-  // Rounded down, so that a holder never assumes more time than it has. But a whole ttl stays whole, whatever
-  // the sum has lost in floating point: less says that `maxHold` is near [P-43].
+  // Round down, so that the holder never overestimates its time. The epsilon keeps floating-point error from
+  // shortening a full TTL, which the client would take to mean that `maxHold` is near [P-43].
   const expiresInMs = Math.max(0, Math.floor(endsMs - now + 0.001));
   return expires === undefined ? answer : { ...answer, expires, expiresInMs };
 }
 
-/** Converts a monotonic time to milliseconds since 1970; undefined for Infinity. */
+/** Converts a monotonic time to Unix milliseconds. Returns undefined for Infinity. */
 export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
 const RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
 
-/** Reads the record of work that is due once per period ([P-102]); undefined for any other value. */
+/** Parses the completion record of a periodic job [P-102]. Returns undefined for any other value. */
 export function doneOf(value: ValueBlock | undefined): Done | undefined {
   const [, dueTime, time = "", by = ""] = RECORD.exec(value?.text ?? "") ?? [];
   const [at, due] = [Date.parse(time), Date.parse(dueTime ?? time)];
-  // A holder can set any value, and people are shown `by`.
+  // Any holder can write this value, and `by` is displayed to users, so validate it.
   if (!(at >= 0 && due >= 0) || textFault(by, Infinity)) return undefined;
   return { at, by, ...(dueTime === undefined ? {} : { due }) };
 }
 
-/** What is known of the names of a store. */
+/** A store's resources, by name. */
 type Resources = ReadonlyMap<string, Resource>;
 
-/** Describes a name with its first `most` holders and its first `most` waiters. */
+/** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
 export function nameState(all: Resources, name: string, most: number, epochMs: number): NameState {
   return stateOf(resourcesOf(all, name), name, most, epochMs);
 }
 
-/** Does the same with the resources of that name. */
+/** Like {@link nameState}, for a caller that has already looked up the name's resources. */
 export function stateOf(
   resources: readonly Resource[],
   name: string,
@@ -360,7 +354,7 @@ export function stateOf(
 ): NameState {
   const [held, waiting]: [Party[], Party[]] = [[], []];
   let heldCount = 0;
-  // Who waits for a slot waits for each.
+  // A semaphore waiter is queued on every slot, so count only one queue.
   let waitingCount = resources[0]?.waiting ?? 0;
   for (const resource of resources) {
     const unanswered = resource.unanswered();
@@ -377,13 +371,13 @@ export function stateOf(
 }
 
 /**
- * Returns the first `most` holders. One with the greatest token outside NL is never left out: callers tell
- * from the holders whether the name is free, and who has it.
+ * Returns up to `limit` holders. The result always includes a non-NL holder with the highest token, if any,
+ * because callers use the list to determine whether the name is free and who holds it.
  */
 function shownHolders(found: readonly Resource[], most: number): Place[] {
   const shown = heldPlaces(found).take(most).toArray();
   let newest: Place | undefined;
-  // No generator: a name may have 100,000 holders.
+  // Plain loops, because a generator is too slow for a name with 100,000 holders.
   for (const { held } of found) {
     for (const place of held) {
       if (place.token > (newest?.token ?? 0) && place.mode !== "NL" && isHolder(place)) newest = place;
@@ -392,15 +386,15 @@ function shownHolders(found: readonly Resource[], most: number): Place[] {
   return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
 }
 
-/** The places of unanswered requests for a name: with slots, one of each that waits. */
+/** Yields the pending entries of a name. A waiter that is queued on every slot appears only once. */
 function* undecided([first, ...others]: readonly Resource[]): Generator<Place> {
   if (first) yield* first.undecided();
   for (const other of others) yield* other.unanswered().filter(({ orphan }) => !orphan);
 }
 
 /**
- * Lists who holds a path above a name, or below it: each once, those in NL last, at most `most`. `epochMs` is
- * the wall clock at monotonic zero, in milliseconds since 1970.
+ * Lists up to `limit` distinct path locks on the ancestors and descendants of a name, with NL holders last.
+ * `epochMs` is the Unix time in milliseconds at monotonic zero.
  */
 export function pathHolders(
   resources: ReadonlyMap<string, Resource>,
@@ -422,12 +416,12 @@ export function pathHolders(
   return parties();
 }
 
-/** Leaves out what is there already: a lock of several names may be met at each of them. */
+/** Removes duplicates, which arise when a multi-name lock is found through more than one of its names. */
 export function distinct(parties: readonly Party[]): Party[] {
   return [...new Map(parties.map((party) => [`${party.session} ${party.request}`, party])).values()];
 }
 
-/** Describes a cycle of waits: each party with the name that it waits for. */
+/** Describes each waiter in a deadlock cycle, together with the name it is waiting for. */
 export function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
   return cycle.map(({ waiter, blocker }) => {
     const name = withoutSlot(blocker.resource.name);
@@ -439,10 +433,7 @@ export function describeCycle(cycle: readonly CycleStep[], epochMs: number): Cyc
   });
 }
 
-/**
- * Describes the parties that block a session, as the second half of a sentence: another process if none is
- * here.
- */
+/** Summarizes a request's blockers for an error message. An empty list implies an external process. */
 export function describeBlockers(blockedBy: readonly Party[], session: string): string {
   const first = blockedBy[0];
   if (!first) return "held by another process";
@@ -452,40 +443,40 @@ export function describeBlockers(blockedBy: readonly Party[], session: string): 
   const why = first.reason === undefined ? "" : ` (${first.reason})`;
   const isHeld = (party: Party) => party.token !== undefined;
   const alike = blockedBy.filter((party) => isHeld(party) === isHeld(first)).length;
-  // The list may be cut, and the last of its counts with it.
+  // The list may be truncated, in which case the last count is only a lower bound.
   const last = blockedBy.length < BLOCKED_BY_MAX ? "" : "at least ";
   const others = alike > 1 ? ` and ${alike < blockedBy.length ? "" : last}${alike - 1} more` : "";
-  const waiting = alike < blockedBy.length ? `, and ${last}${blockedBy.length - alike} wait for it` : "";
-  const what = isHeld(first) ? "held" : "waited for";
+  const waiting = alike < blockedBy.length ? `, with ${last}${blockedBy.length - alike} waiting` : "";
+  const what = isHeld(first) ? "held" : "requested earlier";
   const where = first.path === undefined ? "" : `${first.path} is `;
   return `${where}${what} in ${first.mode} by ${who}${why}${others}${waiting}`;
 }
 
-/** Describes a request for a sentence: `a in EX`, `a, b and 3 more in EX`, or `2 of 5 slots of a`. */
+/** Formats a request for a message: `"a", "b" and 3 more in EX mode`, or `2 of 5 slots of "a"`. */
 export function describeWish(
   { wanted: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "wanted">,
 ): string {
-  if (slots !== undefined) return `${take} of ${slots} slots of ${names[0]}`;
-  const shown = names.slice(0, 2).join(", ");
-  return `${shown}${names.length > 2 ? ` and ${names.length - 2} more` : ""} in ${mode}`;
+  if (slots !== undefined) return `${take} of ${slots} slots of "${names[0]}"`;
+  const shown = names.slice(0, 2).join('", "');
+  return `"${shown}"${names.length > 2 ? ` and ${names.length - 2} more` : ""} in ${mode} mode`;
 }
 
-/** The limits of a store for its sessions. */
+/** The limits that a store enforces. */
 export interface LockTableLimits {
-  /** Number of locks and waits of one session together. */
+  /** Held and awaited names per session, combined. */
   readonly locksPerSessionMax: number;
   readonly waitersPerSessionMax: number;
-  /** Waiters of one name. */
+  /** Waiters per name. */
   readonly queueLengthMax: number;
-  /** Number of names that are held or waited for, of all sessions; absent if names need no files. */
+  /** Distinct names in use across all sessions. Absent if the store needs no file per name. */
   readonly lockFilesMax?: number;
-  /** Number of names of all locks and waits, of all sessions. */
+  /** Held and awaited names across all sessions, counted once per request. */
   readonly locksMax?: number;
 }
 
 /**
- * Returns a refusal if the session may not have one more request. `used`: the names of all sessions;
- * `reserved`: how many of these each account has left at earlier daemons.
+ * Checks a new request against the account's quota and the session's limit. `used` counts the names of all
+ * sessions. `reserved` is the part of each account's count that belongs to sessions from before a restart.
  */
 export function refuseLock(
   session: { readonly names: number; readonly account: string },
@@ -497,27 +488,27 @@ export function refuseLock(
   const refusal = used.refusal(session.account, wanted.names.length);
   if (refusal) {
     const left = reserved?.get(session.account);
-    const hint = left ? `; ${left} are kept for its sessions from before a restart` : "";
-    return { code: "LIMIT", message: `Cannot lock ${wanted.names[0]}: of locks and waits ${refusal}${hint}` };
+    const hint = left ? ` Sessions from before a restart still account for ${left}.` : "";
+    const message = `Cannot lock "${wanted.names[0]}": too many locks and waits; ${refusal}.${hint}`;
+    return { code: "LIMIT", message };
   }
   if (session.names + wanted.names.length <= locksPerSessionMax) return undefined;
-  const fault = `its session has locked or waits for ${session.names} names and slots`;
-  const limit =
-    `of ${locksPerSessionMax}, which is locksPerSessionMax, and wants ${wanted.names.length} more`;
-  return { code: "LIMIT", message: `Cannot lock ${wanted.names[0]}: ${fault} ${limit}` };
+  const message = `Cannot lock "${wanted.names[0]}": the session would exceed --locks-per-session-max ` +
+    `(${session.names} of ${locksPerSessionMax} names and slots in use, ${wanted.names.length} requested).`;
+  return { code: "LIMIT", message };
 }
 
-/** Returns a refusal if a request that cannot be granted now may not wait either. */
+/** Checks a request that is about to be queued against the session's limit and the queue limits. */
 export function refuseWait(
   { session, places }: LockRequest,
   limits: LockTableLimits,
 ): Fault | undefined {
-  const subject = `Cannot wait for ${places[0]?.resource.name}`;
+  const subject = `Cannot wait for "${places[0]?.resource.name}"`;
   return refuseWaits(session, { subject, limits, names: places.length }) ??
     refuseQueues(places.map(({ resource }) => resource), session.account, limits);
 }
 
-/** Returns a refusal if one of the queues is full, or an account has its share of it. */
+/** Returns an error if any of the queues is full, or if the account has reached its quota there. */
 export function refuseQueues(
   resources: readonly Resource[],
   account: string,
@@ -526,15 +517,14 @@ export function refuseQueues(
   for (const { name, waiting, queue } of resources) {
     const [own, free] = [queue?.sizeOf(account) ?? 0, queueLengthMax - waiting];
     if (free > 0 && isWithinShare(own, free)) continue;
-    const fault = free > 0
-      ? `${account} has ${own} of ${queueLengthMax}, which is its share of queueLengthMax`
-      : `${waiting} requests do, which is queueLengthMax`;
-    return { code: "QUEUE_FULL", message: `Cannot wait for ${name}: ${fault}` };
+    const fault = free > 0 ? `${account} has reached its quota` : "the queue is full";
+    const usage = `${free > 0 ? own : waiting} of ${queueLengthMax}, limit: --queue-length-max`;
+    return { code: "QUEUE_FULL", message: `Cannot wait for "${name}": ${fault} (${usage}). Retry later.` };
   }
   return undefined;
 }
 
-/** Returns a refusal if the session may not wait for this many further names. */
+/** Returns an error if waiting for `names` more names would exceed the session's limit. */
 export function refuseWaits(
   { waiting }: Pick<SessionLocks, "waiting">,
   { subject, limits: { waitersPerSessionMax }, names = 1 }: {
@@ -544,33 +534,34 @@ export function refuseWaits(
   },
 ): Fault | undefined {
   if (waiting + names <= waitersPerSessionMax) return undefined;
-  const fault = `the session has ${waiting} waits of ${waitersPerSessionMax}, which is waitersPerSessionMax`;
-  return { code: "LIMIT", message: `${subject}: ${fault}, and wants ${names} more` };
+  const message = `${subject}: the session would exceed --waiters-per-session-max ` +
+    `(${waiting} of ${waitersPerSessionMax} in use, ${names} requested).`;
+  return { code: "LIMIT", message };
 }
 
 /**
- * Checks an acquire whose id is in use, or not above all earlier ones of its session: it may be the retry of
- * a `living` one. `converts`: the id is in use for a conversion.
+ * Checks an acquire whose id is in use, or is not the session's highest so far. That is only valid as a retry
+ * of the `existing` request. `isConversionId` is true if a conversion has the id.
  */
 export function refuseRepeat(
   wanted: Acquire,
   living: Pick<LockRequest, "wanted"> | undefined,
   { converts }: { readonly converts: boolean },
 ): Fault | undefined {
-  const subject = `Cannot lock ${wanted.names[0]} as request ${wanted.request}`;
+  const subject = `Cannot lock "${wanted.names[0]}" with request id ${wanted.request}`;
   if (!living && converts) {
-    return { code: "BAD_REQUEST", message: `${subject}: that id is in use for a conversion` };
+    return { code: "BAD_REQUEST", message: `${subject}: the id is in use for a conversion.` };
   }
   if (!living) {
-    const fault = "that request has ended, or its id is below one that was used before";
-    return { code: "NOT_HELD", message: `${subject}: ${fault}` };
+    const fault = "the request has already finished, or the id is out of order";
+    return { code: "NOT_HELD", message: `${subject}: ${fault}. Use a higher id.` };
   }
   const { names, mode } = living.wanted;
   if (mode === wanted.mode && [...names].sort().join() === [...wanted.names].sort().join()) return undefined;
-  return { code: "BAD_REQUEST", message: `${subject}: that id is in use for ${describeWish(living)}` };
+  return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeWish(living)}.` };
 }
 
-/** Returns a refusal if a held lock may not be converted. `isUsed`: the session has used the id before. */
+/** Returns an error if the lock cannot be converted. `isUsed` is true if the request id is already taken. */
 export function refuseConversion(
   held: Several & { readonly conversion: { readonly mode: Mode } | undefined },
   { request, mode }: Convert,
@@ -578,67 +569,67 @@ export function refuseConversion(
 ): Fault | undefined {
   const subject = `Cannot convert ${nameOf(held)} to ${mode}`;
   if (!held.conversion && isUsed) {
-    return { code: "BAD_REQUEST", message: `${subject} as request ${request}: that id is in use` };
+    return { code: "BAD_REQUEST", message: `${subject}: request id ${request} is already in use.` };
   }
   if (held.places.length > 1 || held.wanted.slots !== undefined) {
-    return { code: "BAD_REQUEST", message: `${subject}: ${whatHasSeveral(held)}` };
+    return { code: "BAD_REQUEST", message: `${subject}: not supported for ${whatHasSeveral(held)}.` };
   }
   if (!held.conversion) return undefined;
-  return { code: "BAD_REQUEST", message: `${subject}: it is being converted to ${held.conversion.mode}` };
+  return { code: "BAD_REQUEST", message: `${subject}: a conversion to ${held.conversion.mode} is pending.` };
 }
 
-/** Returns a refusal if the holder of a lock in `mode` may not set a value. */
+/** Returns an error unless a lock held in `mode` is allowed to set a value. */
 export function refuseValue(held: Several, mode: Mode): Fault | undefined {
   const subject = `Cannot set the value of ${nameOf(held)}`;
   if (held.places.length > 1 || held.wanted.slots !== undefined) {
-    return { code: "BAD_REQUEST", message: `${subject}: ${whatHasSeveral(held)}` };
+    return { code: "BAD_REQUEST", message: `${subject}: not supported for ${whatHasSeveral(held)}.` };
   }
   if (mode === "PW" || mode === "EX") return undefined;
-  return { code: "BAD_REQUEST", message: `${subject}: it is held in ${mode}, and only PW and EX may` };
+  return { code: "BAD_REQUEST", message: `${subject}: requires PW or EX mode, but it is held in ${mode}.` };
 }
 
-/** A lock that may have several names. */
+/** The fields that distinguish plain, multi-name, path and semaphore locks. */
 interface Several {
   readonly places: { readonly length: number };
   readonly wanted: Pick<Acquire, "names" | "paths" | "slots">;
 }
 
-/** Names a lock for a sentence, as it was asked for. */
+/** Formats a lock's name for a message, as the client requested it. */
 function nameOf({ wanted: { names, paths = names, slots } }: Several): string {
-  return paths.length > 1 && slots === undefined ? `the lock for ${paths[0]} and others` : paths[0]!;
+  return paths.length > 1 && slots === undefined ? `the lock on "${paths[0]}" and others` : `"${paths[0]}"`;
 }
 
-/** Why a lock of several names, or of a slot, cannot do what others can, as the second half of a sentence. */
+/** Names the kind of a lock that supports neither conversions nor values. */
 function whatHasSeveral({ places, wanted: { paths, slots } }: Several): string {
-  if (slots !== undefined) return "it is a slot";
-  return paths ? "it is a path lock" : `it is a lock of ${places.length} names`;
+  if (slots !== undefined) return "a semaphore";
+  return paths ? "a path lock" : `a lock on ${places.length} names`;
 }
 
-/**
- * Whether a holder is to be told that `waiter` waits for a name in `mode`: it wants to be, and blocks it.
- */
+/** Whether `holder` has opted in to yield notices and blocks `waiter`, which requests `mode`. */
 function isToYield(holder: Place, waiter: Place | undefined, mode: Mode): boolean {
   const { state, wanted } = holder.request;
   if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
   if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
-  // Locks of the same path meet at what is below it, and at the path, unless their modes are CR and PW.
+  // Two locks on the same path conflict on both the path and its subtree, so skip the subtree to avoid a
+  // duplicate notice. CR and PW are the exception: they conflict only on the subtree.
   const { name } = holder.resource;
   if (!isBelow(name) || !waiter) return true;
   const other = waiter.request.wanted;
   return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
 }
 
-/** Returns the holders that get a `yield` for a new wait in `mode`. `waiter` is absent for another daemon. */
+/** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
 export function holdersToYield({ yielding, heldModes }: Resource, mode: Mode, waiter?: Place): Place[] {
   if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
   return [...yielding].filter((holder) => isToYield(holder, waiter, mode));
 }
 
-/** Yields the locks whose holders are to be told that somebody waits, each with its first waiter. */
+/** Yields each lock that is due a yield notice, together with its first waiter. */
 export function* locksToYield(
   locks: Iterable<LockRequest> = [],
 ): Generator<readonly [holder: Place, waiter: Place]> {
-  // A search may pass thousands of waiters, so equal locks share one. It may find their own conversion.
+  // A search may scan thousands of waiters, so equivalent locks share the result. Two waiters are cached
+  // because the first may be the holder's own conversion.
   const firstTwo = new Map<string, Place[]>();
   for (const { wanted, places, state } of locks) {
     if (!wanted.yieldNotice || state !== "held") continue;
@@ -654,7 +645,7 @@ export function* locksToYield(
   }
 }
 
-/** Yields the places that wait for the mode of a held one: first those of conversions, also its own. */
+/** Yields the waiters that conflict with `holder`, starting with conversions (including its own). */
 function* waitersFor(holder: Place): Generator<Place> {
   const { conversions, convertingModes, queue } = holder.resource;
   const conflicting = CONFLICTS[holder.mode];
@@ -666,20 +657,20 @@ function* waitersFor(holder: Place): Generator<Place> {
   }
 }
 
-/** The data for an explanation. */
+/** The input of {@link explain}. */
 export interface ExplanationOptions {
   readonly resources: ReadonlyMap<string, Resource>;
-  /** Milliseconds since 1970 at monotonic zero. */
+  /** Unix time in milliseconds at monotonic zero. */
   readonly epochMs: number;
-  /** Largest number of names in it. */
+  /** Maximum number of names in the result. */
   readonly namesMax: number;
   /** The mode in which other processes hold a name, and the holder, if known. */
   readonly outside: (name: string) => { readonly mode: Mode | null; readonly holder: Party | undefined };
 }
 
 /**
- * Explains why a request waits: the name with its holders and waiters, then the names that its holders wait
- * for, and so on, nearest first.
+ * Explains why requests for a name are waiting. Lists the name's holders and waiters, then the names that
+ * those holders are waiting for, and so on, breadth first.
  */
 export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
   const { resources, epochMs, namesMax, outside } = options;
@@ -688,7 +679,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   const explained: ExplainedName[] = [];
   let parties = 0;
   const followed = new Set<SessionLocks | string>();
-  // The loop includes names that are added during it.
+  // Set iteration also visits the names that the loop adds.
   for (const each of names) {
     const found = resourcesOf(resources, each);
     const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
@@ -725,12 +716,12 @@ function explainHolders(
   };
 }
 
-/** Whether nobody blocks a waiter at this name: then it waits for another one of its names. */
+/** Whether the waiter has no blocker on this name, and so must be waiting for another of its names. */
 function isFreeHere(waiter: Place): boolean {
   return blockersAt(waiter).next().done === true;
 }
 
-/** The places that `nameState` counts. */
+/** Yields the entries that `nameState` counts as holders. */
 function* heldPlaces(found: readonly Resource[]): Generator<Place> {
   for (const { held } of found) {
     for (const place of held) if (isHolder(place)) yield place;
@@ -757,9 +748,10 @@ function refs(places: Iterable<Place>): PartyRef[] {
 }
 
 /**
- * Returns the other names that the holders of a name wait for: by the same owner, or, since most programs
- * name none, by the same session without one. Also those of waiters that nobody blocks at this one.
- * `followed` has the owners and sessions whose waits are known already: each may have thousands.
+ * Yields the names to explain next: those that the holders are waiting for, and those of waiters that are
+ * only blocked elsewhere. A holder's waits are the waits of its owner or, since most programs set no owner,
+ * the ownerless waits of its session. `visited` avoids rescanning an owner or session, which may have
+ * thousands of waits.
  */
 function* namesBehind(
   found: readonly Resource[],

@@ -1,9 +1,8 @@
 /**
- * The interface between the lock table and the world outside this daemon. A *claim* on a name is this
- * daemon's lock against all other processes; it is as strong as the union of what local sessions hold. The
- * table decides between sessions, and does no input or output. An implementation keeps the claims: kernel
- * locks on a local directory, the same on NFS through a worker, or only a counter when one daemon has the
- * directory to itself.
+ * The interface between the lock table and other processes. A *claim* is this daemon's hold on a name against
+ * other daemons, in the union of the modes that its sessions hold. The table arbitrates between local
+ * sessions and does no I/O. A claim is implemented as a kernel lock (taken through a worker on NFS), or as
+ * just a token counter when the daemon has the directory to itself.
  *
  * @module
  */
@@ -13,78 +12,79 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { SetValue } from "./commands.ts";
 import type { Conversion, Place } from "./request.ts";
 
-/** A request to admit: one name in one mode. A later answer refers to this same object. */
+/** One name in one mode, up for admission. An asynchronous result refers to this same object. */
 export type Candidate = Place | Conversion;
 
 /**
- * Answer to {@link Claims.admit}: the fencing token of the grant; `"outside"` when another process holds the
- * name; `"later"` when `LockTable.admitted` will be called with the answer; or a refusal.
+ * The result of {@link Claims.admit}: a fencing token on success, `"outside"` if another process holds the
+ * name, `"later"` if the result will be passed to `LockTable.admitted`, or an error.
  */
 export type Admission = number | "outside" | "later" | Fault;
 
-/** Keeps the claims of this daemon. */
+/** Manages this daemon's claims. */
 export interface Claims {
   /**
-   * Admits `candidate` if the claim on its name can be at least as strong as `union` (of all modes that would
-   * then be held). Unless the answer is a token or `"later"`, the claim is unchanged. The implementation
-   * ensures that a grant stands for as long as a client of a session with a grace may rely on it.
+   * Admits `candidate` if the claim on its name can be raised to `union`, the union of all modes that would
+   * then be held. The claim is unchanged unless the result is a token or `"later"`. If the session has a
+   * grace period, the implementation must protect the grant for as long as the client may rely on it.
    */
   admit(candidate: Candidate, union: Mode, now: number): Admission;
 
   /**
-   * Continues the lock of a daemon that has ended: `place` has its mode and token, `run` is the number in the
-   * grace marks of that daemon. Returns false when it is not held any more. Absent where locks end with their
-   * daemon.
+   * Takes over a lock from a daemon that has exited. `entry` carries the mode and token, and `run` identifies
+   * that daemon in its grace marks. Returns false if the lock is no longer held. Absent if locks do not
+   * survive their daemon.
    */
   reclaim?(place: Place, run: number, union: Mode, now: number): boolean | Fault;
 
   /**
-   * Ensures that the lock stands for its present grace, which a renewal may have prolonged. Absent where each
-   * lock has the longest grace from the start.
+   * Protects the lock for its current grace period, which a renewal may have extended. Absent if every lock
+   * is protected for the maximum grace period from the start.
    */
   prolong?(place: Place): Fault | undefined;
 
   /**
-   * Weakens the claim on a name to exactly `union`; NL means none. Cannot fail. `isOneOfMany`: thousands of
-   * names are released at once, so an unused claim may be given up a little later.
+   * Downgrades the claim on a name to exactly `union`, where NL releases it. Never fails. `isBulk` means that
+   * many names are being released at once, so releasing an unused claim may be deferred briefly.
    */
   settle(name: string, union: Mode, now: number, isOneOfMany?: boolean): void;
 
-  /** Returns the value block that the last grant of {@link admit} found on the name. */
+  /** Returns the value block read by the last successful {@link admit} of the name. */
   value(name: string): ValueBlock | undefined;
 
   /**
-   * Stores a value on a name that is held in PW or EX. After `"later"` the implementation answers the command
-   * itself.
+   * Stores a value on a name held in PW or EX. An implementation that returns `"later"` is responsible for
+   * responding to the command.
    */
   setValue(command: SetValue, name: string): Fault | "later" | undefined;
 
-  /** Closes the value of a name: its holder released the lock, or died. Called before the claim shrinks. */
+  /** Finalizes a name's value after its writer released the lock or died. Precedes the claim's downgrade. */
   closeValue(name: string, how: "released" | "died"): void;
 
-  /** Returns a holder of the name at another daemon, if that has announced it; for people. */
+  /** Returns a holder at another daemon, if that daemon has published one. For diagnostics only. */
   outsideHolder(name: string): Party | undefined;
 
   /**
-   * False while the server behind the claims does not answer: a request that hangs is then not refused as
-   * blocked by others.
+   * False while the file server is not responding. A stalled request then fails with STORE_UNAVAILABLE
+   * instead of being reported as blocked.
    */
   readonly available: boolean;
 
   /**
-   * Whether others are known to block `candidate` until the next retry. Waiters are then not admitted: where
-   * claims answer later, two waiters with compatible modes would otherwise ask in turn without end. A request
-   * for several names then asks for none of them. The names that it got would have to be released, and their
-   * waiters would ask for them at once, again and again.
+   * Whether another process is known to block `candidate` until the next retry. The table then skips
+   * admission, which prevents two livelocks with asynchronous claims:
+   *
+   * - Two waiters with compatible modes would take turns requesting the claim forever.
+   * - A multi-name request would claim its other names and roll them back, waking their waiters each time.
    */
   keptOut(candidate: Candidate): boolean;
 
   /**
-   * Registers that a request waits for a name that other processes hold: call `LockTable.retry` when trying
-   * again makes sense.
+   * Registers a wait for a name held by another process. The implementation calls `LockTable.retry` when the
+   * name may have become available.
    */
   awaitOutside(name: string, mode: Mode, now: number): void;
 }
 
-/** How long a request with `wait: 0` may wait for a claim that answers later, in milliseconds. */
+/** How long a try-lock (`wait: 0`) waits for an asynchronous claim. */
 export const TRY_ADMISSION_MS = 1_000;

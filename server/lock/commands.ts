@@ -1,6 +1,6 @@
 /**
- * The commands of sessions to a store, and its effects, as values. The session layer passes each effect to
- * the connection of its session, which translates it into its dialect.
+ * The commands that sessions send to a store, and the effects that the store emits. The session layer routes
+ * each effect to the session's connection, whose protocol handler encodes it.
  *
  * @module
  */
@@ -19,19 +19,19 @@ import type {
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 
-/** The terms of a new session. */
+/** The parameters of a new session. */
 export interface SessionTerms {
-  /** How long the session outlives its connection, in milliseconds; 0 = not at all. */
+  /** How long the session survives a disconnect. With 0, it ends with its connection. */
   readonly graceMs: number;
-  /** SHA-256 of the secret for resuming it, in hexadecimal digits; absent without a grace. */
+  /** Hex-encoded SHA-256 of the resume secret. Absent if there is no grace period. */
   readonly digest?: string | undefined;
-  /** The owner of the session: only the same subject may resume it. */
+  /** The authenticated subject. No other subject may resume the session. */
   readonly subject?: string | undefined;
-  /** The account that its use of shared resources counts for. */
+  /** The account whose quotas the session uses. */
   readonly account?: string | undefined;
   /**
-   * Whether its client counts the time to live of each lock itself, as over HTTP: after the death of the
-   * daemon a lock is then kept until that is over, at most for the grace.
+   * Whether the client tracks each lock's TTL itself, as HTTP clients do. If the daemon dies, such a lock is
+   * protected for its TTL or the grace period, whichever is shorter.
    */
   readonly countsTtl?: boolean | undefined;
 }
@@ -39,51 +39,51 @@ export interface SessionTerms {
 /** Requests a lock. */
 export interface Acquire {
   readonly session: SessionId;
-  /** Rises with every acquire of the session; an equal one is a retry. */
+  /** Increases with every acquire in the session. A repeated id marks a retry. */
   readonly request: number;
-  /** One name, or several that are granted all or none; none twice. */
+  /** One or more distinct names, granted atomically. */
   readonly names: readonly string[];
   readonly mode: Mode;
-  /** Of a path lock: the paths that it covers, for which it takes the names (`paths.ts`). */
+  /** For a path lock, the requested paths. `names` is derived from them (see `paths.ts`). */
   readonly paths?: readonly string[] | undefined;
-  /** How many of the names are enough, whichever are free first; absent: all. */
+  /** For an any-of request, how many of the names to take, whichever are free first. Defaults to all. */
   readonly take?: number | undefined;
-  /** How many slots the first name has, of which `names` are all (`slots.ts`). */
+  /** For a semaphore, the number of slots. `names` then lists every slot (see `slots.ts`). */
   readonly slots?: number | undefined;
   /** 0 = try once; Infinity = wait without limit. */
   readonly waitMs: number;
-  /** The flow of control that requests the lock, for deadlock detection. */
+  /** Identifies the requesting thread or task, for deadlock detection. */
   readonly owner?: string | undefined;
   readonly reason?: string | undefined;
   readonly labels?: Readonly<Record<string, string>> | undefined;
-  /** The lock ends this long after its grant or last renewal. Absent: never by itself. */
+  /** If set, the lock expires this long after its grant or last renewal. */
   readonly ttlMs?: number | undefined;
-  /** The lock ends this long after its grant, renewed or not. Absent: never. */
+  /** If set, the lock expires this long after its grant, regardless of renewals. */
   readonly maxHoldMs?: number | undefined;
-  /** The holder is told when another request waits for the lock. */
+  /** Whether to notify the holder when another request waits for the lock. */
   readonly yieldNotice?: boolean | undefined;
   /**
-   * The names stay taken for this long after the grant, even if the holder releases the lock or ends. The
-   * sessions ensure that, and the store when the daemon dies.
+   * The minimum hold: the names stay locked this long after the grant, even if the holder releases the lock
+   * or dies. Enforced by the session layer, and by the store if the daemon dies.
    */
   readonly atLeastMs?: number | undefined;
-  /** The lock is for work that is due once in this time. The sessions check whether it is. */
+  /** For a periodic job, the period. The session layer checks whether the job is due. */
   readonly everyMs?: number | undefined;
-  /** With {@link everyMs}: when the lock was first asked for, in milliseconds since 1970. */
+  /** With {@link everyMs}, when the lock was first requested, in Unix milliseconds. */
   readonly askedWallMs?: number | undefined;
 }
 
-/** A command of a session. Its answer has the same fields. */
+/** The fields that identify a command and its response. */
 export interface Command {
   readonly session: SessionId;
-  /** The id of the command. */
+  /** The request id. */
   readonly request: number;
 }
 
-/** The id of the daemon's own commands to the store, whose answers go to no client. Clients begin at 1. */
+/** The request id of the daemon's internal commands, whose responses are dropped. Client ids start at 1. */
 export const OWN_REQUEST = 0;
 
-/** A command about a lock of a session. */
+/** A command that operates on a held lock. */
 export interface LockCommand extends Command {
   /** The id of the acquire that was granted. */
   readonly lock: number;
@@ -91,22 +91,22 @@ export interface LockCommand extends Command {
 
 /** Releases a lock. */
 export interface Release extends LockCommand {
-  /** Its holder ended without a release: a value that it was still writing is marked as invalid. */
+  /** The holder died without releasing, so any value that it has set is marked invalid. */
   readonly hasDied?: boolean;
   /**
-   * Its names stay taken until another release. The store notes that the session has the lock no more, for
-   * the daemon that continues it.
+   * Keeps the names locked for the minimum hold, until a second release. The store records that the client no
+   * longer holds the lock, in case another daemon resumes the session.
    */
   readonly isKept?: boolean;
 }
 
-/** What a release of all locks leaves. */
+/** Options for releasing all locks of a session. */
 export interface Spared {
-  /** Whether a lock stays: its session has it no more, but its minimum hold is not over. */
+  /** Selects the locks to leave in place, such as those still within their minimum hold. */
   readonly stays?: (lock: number) => boolean;
-  /** How many of them count as released by the command. */
+  /** How many of the retained locks to report as released. */
   readonly released?: number;
-  /** The session has ended: all its other locks are lost, whatever their ids, and their values invalid. */
+  /** The session has ended: all other locks are lost regardless of id, and their values are invalidated. */
   readonly hasDied?: boolean;
 }
 
@@ -119,7 +119,7 @@ export interface Convert extends LockCommand {
 
 /** Renews a lock. */
 export interface Renew extends LockCommand {
-  /** The new time to live, for this renewal and later ones; absent: the previous one. */
+  /** The TTL for this and later renewals. Defaults to the current TTL. */
   readonly ttlMs?: number | undefined;
 }
 
@@ -128,12 +128,12 @@ export interface SetValue extends LockCommand {
   readonly value: string;
 }
 
-/** Breaks the locks of others, if they have the given token. */
+/** Forcibly releases the locks that have the given token, whoever holds them. */
 export interface Break extends Command {
   readonly name: string;
   /** The fencing token of the lock to break, so that a later one is not hit by mistake. */
   readonly token: number;
-  /** The slot whose token it is; absent: any. */
+  /** Restricts the break to one semaphore slot. */
   readonly slot?: number | undefined;
   /** The reason, for the holder and the audit log. */
   readonly reason: string;
@@ -141,16 +141,16 @@ export interface Break extends Command {
 
 export type { Fenced } from "../../client/protocol/messages.ts";
 
-/** Identifies a session at all daemons; public, grants no access. */
+/** Identifies a session across all daemons. Not a secret: knowing the id grants no access. */
 export type SessionId = string & { readonly brand: "SessionId" };
 
-/** An acquire was granted, now or before its retry. */
+/** An acquire was granted. Emitted again if the acquire is retried. */
 export interface Granted extends Command {
   readonly type: "granted";
   readonly mode: Mode;
-  /** All its names, sorted; of one that takes any of several, those that it has. */
+  /** The granted names, sorted. For an any-of request, only the chosen names. */
   readonly fenced: readonly [Fenced, ...Fenced[]];
-  /** When the lock ends by itself, in milliseconds since 1970; absent: never. */
+  /** Expiry time in Unix milliseconds. Absent if the lock does not expire. */
   readonly expires?: number;
   /** See `HeldLock`. */
   readonly keptUntil?: number;
@@ -164,38 +164,35 @@ export interface Refused extends Command {
   readonly code: ErrorCode;
   readonly message: string;
   readonly blockedBy?: readonly Party[];
-  /**
-   * The names at which those parties hold or wait: a client that may not read all of them must not see the
-   * parties.
-   */
+  /** The contended names. `blockedBy` must be hidden from a client that may not read all of them. */
   readonly blockedAt?: readonly string[];
-  /** With DEADLOCK: the cycle of waiting parties, beginning with the refused one; at most 100. */
+  /** For DEADLOCK, up to 100 waiters of the cycle, starting with the refused request. */
   readonly cycle?: readonly CycleParty[];
-  /** With DONE: when the work was done, and by whom. */
+  /** For DONE, when and by whom the periodic job was completed. */
   readonly done?: Done;
 }
 
-/** A lock has its new mode, now or before the retry. */
+/** A conversion succeeded. Emitted again if the request is retried. */
 export interface Converted extends LockCommand {
   readonly type: "converted";
   readonly mode: Mode;
   readonly token: number;
-  /** What was on the name at its last conversion upward, or else at its grant. */
+  /** The value as of the last upward conversion, or of the grant if there was none. */
   readonly value?: ValueBlock | undefined;
 }
 
 /** A lock was renewed. */
 export interface Renewed extends LockCommand {
   readonly type: "renewed";
-  /** When it ends now, in milliseconds since 1970; absent: never by itself. */
+  /** The new expiry time in Unix milliseconds. Absent if the lock does not expire. */
   readonly expires?: number;
-  /** The same as a duration, in milliseconds. */
+  /** The time remaining until `expires`. */
   readonly expiresInMs?: number;
-  /** How long it lives after each renewal, in milliseconds; absent: it needs none. */
+  /** The lock's TTL. Absent if the lock needs no renewal. */
   readonly ttlMs?: number;
 }
 
-/** A lock is held, as the kernel or the server has confirmed. */
+/** The kernel, file server or etcd has confirmed that the lock is still held. */
 export interface Verified extends LockCommand {
   readonly type: "verified";
   readonly token: number;
@@ -206,16 +203,15 @@ export interface ValueSet extends LockCommand {
   readonly type: "value-set";
 }
 
-/** A lock will end soon unless it is renewed, if that is possible. */
+/** Warns that a lock is about to reach its TTL or maximum hold. */
 export interface Expiring {
   readonly type: "expiring";
   readonly session: SessionId;
   readonly lock: number;
-  /** In milliseconds. */
   readonly expiresInMs: number;
 }
 
-/** Another request waits for a lock whose holder asked to be told. */
+/** Notifies a holder that has opted in that another request is waiting for its lock. */
 export interface YieldWish {
   readonly type: "yield";
   readonly session: SessionId;
@@ -227,7 +223,7 @@ export interface YieldWish {
 /** A break succeeded. */
 export interface Broken extends Command {
   readonly type: "broken";
-  /** The parties whose locks were broken. */
+  /** The holders whose locks were broken. */
   readonly parties: readonly Party[];
 }
 
@@ -241,7 +237,7 @@ export interface ReleasedAll extends Command {
   readonly type: "released-all";
   /** The number of released locks. */
   readonly locks: number;
-  /** The ids of the locks that this command has ended. The session may hold others. */
+  /** The ids of the locks that this command removed. The session may still hold others. */
   readonly ended: readonly number[];
 }
 
@@ -261,29 +257,29 @@ export interface Lost {
   readonly name: string;
   readonly token: number;
   readonly reason: LossReason;
-  /** The reason of a break. */
+  /** For a broken lock, the reason that the caller of `break` gave. */
   readonly why?: string;
 }
 
-/** Answer to a who. */
+/** The response to `who`. */
 export interface Described extends Command {
   readonly type: "described";
   readonly state: NameState;
   readonly outside: Mode | null;
-  /** A holder at another daemon, if that has announced it. */
+  /** A holder at another daemon, if that daemon has published one. */
   readonly outsideHolder?: Party;
   /** See `NameReport`. */
   readonly paths?: readonly Party[];
   readonly done?: Done;
 }
 
-/** Answer to an explain. */
+/** The response to `explain`. */
 export interface Explained extends Command {
   readonly type: "explained";
   readonly names: readonly ExplainedName[];
 }
 
-/** Answer to a list. */
+/** The response to `list`. */
 export interface Listed extends Command {
   readonly type: "listed";
   readonly names: readonly NameState[];
@@ -309,14 +305,14 @@ export type Effect =
   | Explained
   | Listed;
 
-/** Takes effects in the order in which they happen. It must not call back into the caller. */
+/** Receives effects in order. Must not re-enter the store that emits them. */
 export type EffectSink = (effect: Effect) => void;
 
-/** An event of a name, for watches. */
+/** A change to the holders or waiters of a name, delivered to watches. */
 export interface Happening {
   readonly what: EventName;
   readonly name: string;
   readonly party: Party;
-  /** The reason of a loss or of a break. */
+  /** Why the lock was lost or broken. */
   readonly reason?: string;
 }

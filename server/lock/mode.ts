@@ -1,7 +1,8 @@
 /**
  * The compatibility matrix of the six lock modes, as bit masks.
  *
- * Source: HP OpenVMS Programming Concepts Manual, "Compatibility of Lock Modes"; `docs/internals/protocol.md` [P-22].
+ * Source: HP OpenVMS Programming Concepts Manual, "Compatibility of Lock Modes";
+ * `docs/internals/protocol.md` [P-22].
  *
  * @module
  */
@@ -28,9 +29,9 @@ export function compatible(one: Mode, other: Mode): boolean {
 }
 
 /**
- * Returns the weakest mode that excludes all that any mode of the set excludes. That is the strongest of
- * them, except for CW and PR, of which neither covers the other: they occur together only during a conversion
- * between them. For the empty set it is NL.
+ * Returns the weakest mode that covers every mode in the set, or NL for the empty set. This is the strongest
+ * member, except that CW and PR, neither of which covers the other, give PW. Those two only occur together
+ * during a conversion between them.
  */
 export function union(set: number): Mode {
   if ((set & (CW | PR | PW | EX)) === (CW | PR)) return "PW";
@@ -41,7 +42,7 @@ export function union(set: number): Mode {
   return "NL";
 }
 
-/** Whether `held` excludes at least all that `wanted` excludes. */
+/** Whether `held` is at least as strong as `requested`: it excludes every mode that `requested` excludes. */
 export function covers(held: Mode, wanted: Mode): boolean {
   return (CONFLICTS[wanted] & ~CONFLICTS[held]) === 0;
 }
@@ -51,12 +52,12 @@ export function coversAny(mode: Mode, set: number): boolean {
   return MODES.some((other) => (set & MODE_BIT[other]) !== 0 && covers(mode, other));
 }
 
-/** Whether each mode of a set conflicts with a mode of another set. */
+/** Whether every mode in `modes` conflicts with at least one mode in `others`. */
 export function allConflict(modes: number, others: number): boolean {
   return MODES.every((mode) => (modes & MODE_BIT[mode]) === 0 || (CONFLICTS[mode] & others) !== 0);
 }
 
-/** Whether a mode of a set conflicts with a mode of another set. */
+/** Whether any mode in `modes` conflicts with any mode in `others`. */
 export function anyConflict(modes: number, others: number): boolean {
   return MODES.some((mode) => (modes & MODE_BIT[mode]) !== 0 && (CONFLICTS[mode] & others) !== 0);
 }

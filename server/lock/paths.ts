@@ -1,16 +1,16 @@
 /**
- * Path locks: a lock on `repo/src` covers everything below it. It takes several names at once, each in a mode
- * of its own:
+ * Path locks: a lock on `repo/src` covers its whole subtree. It is implemented as a multi-name lock with a
+ * separate mode for each name:
  *
  * | name | mode |
  * |---|---|
- * | `repo/src` | the mode that was asked for |
- * | `repo/src/*`: everything below it | the mode that covers it, {@link BELOW} |
- * | `repo/*`: the same of each directory above it | an intention, {@link ABOVE} |
+ * | `repo/src` | the requested mode |
+ * | `repo/src/*`, its subtree | see {@link BELOW} |
+ * | `repo/*`, the subtree of each ancestor | an intention mode, see {@link ABOVE} |
  *
- * Two path locks of which one is above the other meet at the `*` of the upper one. Two that are beside each
- * other meet only where both have intentions, which are compatible. No lock name has a `*`, so a path lock
- * and an ordinary lock meet only at the very same name.
+ * Locks on an ancestor and a descendant contend for the ancestor's subtree name. Siblings only share names in
+ * intention modes, which are compatible. Clients cannot put `*` in a name, so a path lock conflicts with an
+ * ordinary lock only on the exact same name.
  *
  * Source: J. Gray, R. Lorie, G. Putzolu, I. Traiger, *Granularity of Locks and Degrees of Consistency in a
  * Shared Data Base*, 1976. CR and CW are its intention locks IS and IX; PR is S; EX is X.
@@ -21,29 +21,29 @@ import { NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Acquire } from "./commands.ts";
 
-/** How a path lock covers what is below it. The protected modes cover it; CR and CW stay intentions. */
+/** The mode that a path lock takes on its own subtree. CR and CW remain intention modes. */
 const BELOW: Readonly<Record<Mode, Mode>> = { NL: "NL", CR: "CR", CW: "CW", PR: "PR", PW: "EX", EX: "EX" };
-/** What a path lock takes on the directories above it. */
+/** The intention mode that a path lock takes on the subtree of each ancestor. */
 const ABOVE: Readonly<Record<Mode, Mode>> = { NL: "NL", CR: "CR", CW: "CW", PR: "CR", PW: "CW", EX: "CW" };
 
 const EVERYTHING = "/*";
 
-/** Names everything below a path. */
+/** Returns the internal name that represents a path's subtree. */
 export function below(path: string): string {
   return path + EVERYTHING;
 }
 
-/** Whether a name stands for everything below a path: it is no lock name of its own. */
+/** Whether `name` is an internal subtree name rather than a client's lock name. */
 export function isBelow(name: string): boolean {
   return name.endsWith(EVERYTHING);
 }
 
-/** Returns the path of a name that stands for everything below it; any other name as it is. */
+/** Returns the path of a subtree name. Other names are returned unchanged. */
 export function withoutBelow(name: string): string {
   return isBelow(name) ? name.slice(0, -EVERYTHING.length) : name;
 }
 
-/** Lists the directories above a path, the nearest first. */
+/** Lists a path's ancestors, nearest first. */
 export function ancestors(path: string): string[] {
   const found: string[] = [];
   for (let end = path.lastIndexOf("/"); end > 0; end = path.lastIndexOf("/", end - 1)) {
@@ -52,45 +52,45 @@ export function ancestors(path: string): string[] {
   return found;
 }
 
-/** Whether a path is `other`, or above it. */
+/** Whether `path` equals `other` or is one of its ancestors. */
 export function isAtOrAbove(path: string, other: string): boolean {
   return path === other || other.startsWith(`${path}/`);
 }
 
-/** Lists the names that locks on these paths take. */
+/** Expands paths into all the names that a path lock must acquire. */
 export function namesOfPaths(paths: readonly string[]): string[] {
   const names = new Set(paths);
   for (const path of paths) for (const each of [path, ...ancestors(path)]) names.add(below(each));
   return [...names];
 }
 
-/** What is wrong with the paths of a lock, as the second half of a sentence; undefined when they are good. */
+/** Validates the paths of a lock. Returns a clause for an error message, or undefined if they are valid. */
 export function faultOfPaths(paths: readonly string[]): string | undefined {
   const path = paths.find((path) => path.endsWith("/") || path.includes("//"));
-  if (path !== undefined) return `${path} is no path, it has an empty segment`;
+  if (path !== undefined) return `path "${path}" has an empty segment`;
   const count = namesOfPaths(paths).length;
   if (count <= NAMES_PER_REQUEST_MAX) return undefined;
-  return `with the directories above them the paths are ${count} names, and ${NAMES_PER_REQUEST_MAX} are the most`;
+  return `the paths and their ancestors expand to ${count} names, but the limit is ${NAMES_PER_REQUEST_MAX}`;
 }
 
-/** What an acquire says of modes. */
+/** The fields of an acquire that determine its mode on each name. */
 type Wanted = Pick<Acquire, "mode" | "paths">;
 
-/** The mode that a request takes a name in. */
+/** Returns the mode in which a request acquires `name`. */
 export function modeAt({ mode, paths }: Wanted, name: string): Mode {
   if (paths === undefined || !isBelow(name)) return mode;
   return paths.includes(name.slice(0, -EVERYTHING.length)) ? BELOW[mode] : ABOVE[mode];
 }
 
-/** The path for which a request takes a name; undefined for an ordinary lock. */
+/** Returns the requested path that `name` was derived from, or undefined for an ordinary lock. */
 export function pathAt({ paths }: Pick<Acquire, "paths">, name: string): string | undefined {
   const directory = withoutBelow(name);
   return paths?.find((path) => path === directory) ?? paths?.find((path) => isAtOrAbove(directory, path));
 }
 
 /**
- * Sorts the names of a request, lock names first: the first one names the lock. One that takes any of several
- * names prefers them in their order.
+ * Sorts a request's names, with subtree names last because the first name identifies the lock. An any-of
+ * request keeps its order, which is the client's order of preference.
  */
 export function sortNames({ names, take }: Pick<Acquire, "names" | "take">): readonly string[] {
   if (names.length < 2 || take !== undefined) return names;
@@ -98,12 +98,12 @@ export function sortNames({ names, take }: Pick<Acquire, "names" | "take">): rea
   return [...sorted.filter((name) => !isBelow(name)), ...sorted.filter(isBelow)];
 }
 
-/** The names at which a lock on a path meets path locks above it and below it. */
+/** Returns the subtree names that a lock on `path` shares with locks on its ancestors and descendants. */
 export function meetingPoints(path: string): string[] {
   return [path, ...ancestors(path)].map(below);
 }
 
-/** Whether a path is above another one, or below it. */
+/** Whether `path` is a proper ancestor or descendant of `other`. */
 export function isRelated(path: string, other: string): boolean {
   return path !== other && !isBelow(path) && (isAtOrAbove(path, other) || isAtOrAbove(other, path));
 }

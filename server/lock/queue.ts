@@ -1,15 +1,15 @@
 /**
- * The waiters of one name, first in first out. A waiter may pass only those that do not conflict with it. So
- * among the requests for this name alone, the next one to grant is always the first of its mode. With one
- * list for each mode, finding it takes a check of six heads, however many wait. Requests for several names
- * have lists of their own: another name may block the first of them, but not one behind it.
+ * The FIFO wait queue of one name. A waiter may only overtake waiters that it does not conflict with, so the
+ * next single-name request to be granted is always the oldest of its mode. With one list per mode, finding it
+ * means checking six list heads, regardless of queue length. Multi-name requests have separate lists, because
+ * the oldest may be blocked on another name while a later one can be granted.
  *
  * @module
  */
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
 
-/** What a queue needs to know about a place (see `Place` in `request.ts`). */
+/** The fields that the queue needs from a `QueueEntry` (see `request.ts`). */
 export interface Queueable<P> {
   previous: P | undefined;
   next: P | undefined;
@@ -21,25 +21,22 @@ export interface Queueable<P> {
   };
 }
 
-/**
- * A doubly linked list through the places themselves, in the order of arrival: adding and removing allocate
- * no memory.
- */
+/** An intrusive doubly linked list in arrival order. Adding and removing entries does not allocate. */
 export class PlaceList<P extends Queueable<P>> implements Iterable<P> {
   first: P | undefined = undefined;
   last: P | undefined = undefined;
   size = 0;
-  /** The last place that was inserted: the next one is mostly of the same client, and belongs near it. */
+  /** Where the next search starts. Consecutive inserts usually come from one client and belong together. */
   #inserted: P | undefined;
 
-  /** Adds a place that is in no list at the end. */
+  /** Appends an entry, which must not be in any list. */
   push(place: P): void {
     this.#link(place, this.last, undefined);
   }
 
   /**
-   * Adds a place in the order of arrival. New requests go to the end at once. It takes a search for one that
-   * returns because its claim was refused late, or that waited at a daemon that has ended.
+   * Inserts an entry in arrival order. New requests are appended in O(1). A search is only needed for a
+   * request that is requeued after its claim failed, or restored after a restart.
    */
   insert(place: P): void {
     const { arrival } = place.request;
@@ -52,7 +49,7 @@ export class PlaceList<P extends Queueable<P>> implements Iterable<P> {
     this.#inserted = place;
   }
 
-  /** Removes a place that is in this list. */
+  /** Removes an entry, which must be in this list. */
   remove(place: P): void {
     if (place === this.#inserted) this.#inserted = place.previous;
     if (place.previous) place.previous.next = place.next;
@@ -88,9 +85,9 @@ export class WaitQueue<P extends Queueable<P>> {
   modes = 0;
   /** The number of waiters. */
   size = 0;
-  /** The number of those that wait for several names. */
+  /** The number of multi-name waiters. */
   severalSize = 0;
-  /** Whether it was searched for waiters to grant since anything has {@link ended} that blocked one here. */
+  /** False if a blocker has left since the last search for grantable waiters. See {@link ended}. */
   isSearched = true;
 
   /** Adds a waiter in the order of its arrival. */
@@ -113,7 +110,7 @@ export class WaitQueue<P extends Queueable<P>> {
     this.ended(place.mode);
   }
 
-  /** Notes that a lock, a conversion or a wait in `mode` has ended at this name. */
+  /** Records that a lock, conversion or wait in `mode` has left this name, which may unblock waiters. */
   ended(mode: Mode): void {
     if (CONFLICTS[mode] & this.modes) this.isSearched = false;
   }
@@ -137,10 +134,10 @@ export class WaitQueue<P extends Queueable<P>> {
   }
 
   /**
-   * Yields the waiters that conflict neither with the modes in `held` nor with an earlier waiter, and for
-   * which `ready` is true, in the order of arrival. Modes in `passed` are skipped (but still block others).
-   * The caller removes each of them, and may add it again. Then earlier waiters may have become free: search
-   * again until none is found.
+   * Yields the grantable waiters in arrival order: those that are `ready` and conflict with neither the
+   * `held` modes nor an earlier waiter. Waiters in `skipped` modes are not yielded, but still block others.
+   * The caller removes each waiter and may requeue it. That can unblock earlier waiters, so the caller must
+   * repeat the search until it finds nothing.
    */
   *free(held: () => number, passed: () => number, ready: (place: P) => boolean): Generator<P> {
     if (this.severalSize > 0) return yield* this.#freeInOrder(held, passed, ready);

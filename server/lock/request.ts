@@ -1,8 +1,8 @@
 /**
- * The records of the lock table, which all refer to each other: requests, conversions, sessions and
- * resources (lock names).
+ * The lock table's data structures: requests, conversions, sessions and resources (lock names). They share a
+ * file because they all refer to each other.
  *
- * A request is one acquire, from its arrival to its end, for one name or for several at once:
+ * A request represents one acquire, of one or more names, for its whole lifetime:
  *
  * ```text
  *               acquire
@@ -15,13 +15,11 @@
  *    ENDED <-------+-----------+
  * ```
  *
- * - WAITING [LockTable.#wait]: its places are in the queues of their resources; it reserves nothing; its
- *   session lists it.
- * - ADMITTING [#awaitClaims]: every place reserves its mode; at least one claim has not answered; its session
- *   lists it.
- * - HELD [#grant]: the lock is held, and every place has a token; its session lists it.
- * - ENDED [#end]: in no list, except places whose claim has not answered. Those are *orphans*, and keep their
- *   reservation until it does.
+ * - WAITING [LockTable.#wait]: its entries are queued on their resources and reserve nothing.
+ * - ADMITTING [#awaitClaims]: every entry reserves its mode, and at least one claim is pending.
+ * - HELD [#grant]: the lock is held, and every entry has a token.
+ * - ENDED [#end]: removed from its session and its resources. Entries with a pending claim become *orphans*,
+ *   which keep their reservation until the claim completes.
  *
  * @module
  */
@@ -34,23 +32,23 @@ import type { Acquire, SessionId } from "./commands.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { PlaceList, WaitQueue } from "./queue.ts";
 
-/** A holder is warned when this share of the lock's time is left. */
+/** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
 export const WARNING_SHARE = 1 / 3;
 
 /** See the diagram above. */
 export type RequestState = "waiting" | "admitting" | "held" | "ended";
 
-/** One name of a request. It is in one list of its resource: the held ones, or the queue. */
+/** A request's entry for one name. It is in either the holder list or the wait queue of its resource. */
 export class Place {
   /** Fencing token; 0 until the claim is granted. */
   token = 0;
-  /** The value block at its grant, or at its last conversion upward. */
+  /** The value block as of the grant or the last upward conversion. */
   value: ValueBlock | undefined = undefined;
-  /** Whether its holder has set the value, and may set another one. */
+  /** Whether the holder has set a value that is not final yet. */
   valueOpen = false;
-  /** The claim was requested, and has not answered. */
+  /** Whether an asynchronous claim is in flight for this entry. */
   asked = false;
-  /** The claim was requested, but the request has ended meanwhile. */
+  /** Whether the request ended or was rolled back while the claim was in flight. */
   orphan = false;
   /** Neighbours in the list. */
   previous: Place | undefined = undefined;
@@ -59,7 +57,7 @@ export class Place {
   constructor(
     readonly request: LockRequest,
     readonly resource: Resource,
-    /** The mode in which it is held, or for which it waits. */
+    /** The held or requested mode. */
     public mode: Mode,
   ) {}
 
@@ -68,41 +66,38 @@ export class Place {
     return this.request.graceMs;
   }
 
-  /** Whether it does not wait. */
+  /** Whether the request fails immediately instead of waiting. */
   get isTry(): boolean {
     return this.request.wanted.waitMs === 0;
   }
 
-  /** Whether its claim was granted or requested: then it is in the list of holders. */
+  /** Whether the claim is granted or pending, which puts the entry in the holder list. */
   get reserved(): boolean {
     return this.asked || this.token > 0;
   }
 }
 
-/** One acquire. Only this folder changes its fields. */
+/** One acquire. Only code in `server/lock` may modify its fields. */
 export class LockRequest implements Timed {
   state: RequestState = "waiting";
-  /** Whether the journal of the daemon has it. */
+  /** Whether the request has been written to the journal. */
   isSaved = false;
-  /** Whether its session has released it, though its names stay taken. */
+  /** Whether the client has released the lock, which is now only kept for its minimum hold. */
   isKept = false;
-  /** The index of a place that blocked it when it was looked at last: a hint. */
+  /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
-  /** Its names, sorted. */
+  /** One entry per name, sorted. */
   places: readonly Place[] = [];
   /** When the wait began or, once held, when the lock was granted: monotonic milliseconds. */
   sinceMs: number;
-  /**
-   * When the wait ends; once held, when the holder is to be warned, or the lock ends. Monotonic milliseconds,
-   * or Infinity.
-   */
+  /** The next monotonic deadline, or Infinity: the wait timeout or, once held, the warning or the expiry. */
   dueMs: number;
   heapIndex = -1;
-  /** Whether it has been WAITING: then watches were told of it. */
+  /** Whether the request was ever WAITING, in which case watches have seen a `waiting` event. */
   hasWaited = false;
-  /** The present conversion of a held lock. */
+  /** The pending conversion, if any. */
   conversion: Conversion | undefined = undefined;
-  /** When the lock ends by itself: monotonic milliseconds, or Infinity. */
+  /** The monotonic expiry time, or Infinity. */
   endsMs = Infinity;
   /** Time to live from grant or renewal, in milliseconds. */
   ttlMs: number;
@@ -112,7 +107,7 @@ export class LockRequest implements Timed {
   constructor(
     readonly session: SessionLocks,
     readonly wanted: Acquire,
-    /** Orders the requests and conversions of a table. */
+    /** A sequence number that orders all requests and conversions in the table. */
     readonly arrival: number,
     now: number,
   ) {
@@ -122,10 +117,7 @@ export class LockRequest implements Timed {
     this.id = wanted.request;
   }
 
-  /**
-   * Sets when a held lock ends, and when its holder is warned, for a grant or renewal now. It must be in no
-   * heap.
-   */
+  /** Computes the expiry and warning times after a grant or renewal. The request must not be in a heap. */
   startLife(now: number): void {
     const { ttlMs, sinceMs, wanted: { maxHoldMs = Infinity } } = this;
     this.endsMs = Math.min(now + ttlMs, sinceMs + maxHoldMs);
@@ -139,17 +131,17 @@ export class LockRequest implements Timed {
     return Math.max(countsTtl ? Math.min(graceMs, this.ttlMs) : graceMs, this.wanted.atLeastMs ?? 0);
   }
 
-  /** Its owner, until its release: what is kept then ends by time, whatever that owner waits for. */
+  /** The owner for deadlock detection. A kept lock has none: it expires whatever its owner is waiting for. */
   get owner(): string | undefined {
     return this.isKept ? undefined : this.wanted.owner;
   }
 
-  /** How many of its places are enough. */
+  /** How many of the entries must be granted. */
   get enough(): number {
     return this.wanted.take ?? this.places.length;
   }
 
-  /** Its first place, the only one of most requests. */
+  /** The first entry. Most requests have no other. */
   get place(): Place {
     return this.places[0] as Place;
   }
@@ -164,18 +156,18 @@ export class LockRequest implements Timed {
  * ```
  *
  * - WAITING: other locks or conversions conflict with the new mode.
- * - ADMITTING: no session here conflicts, and the new mode is reserved; the claim has not answered.
+ * - ADMITTING: no local session conflicts and the new mode is reserved, but the claim is pending.
  */
 export class Conversion implements Timed {
   state: "waiting" | "admitting" | "ended" = "waiting";
-  /** Whether watches were told that it waits. */
+  /** Whether watches have seen a `waiting` event for this conversion. */
   hasWaited = false;
   heapIndex = -1;
   readonly request: LockRequest;
   dueMs: number;
 
   constructor(
-    /** The place to convert. */
+    /** The held entry to convert. */
     readonly place: Place,
     /** The id of the convert, unique within its session. */
     readonly id: number,
@@ -189,22 +181,21 @@ export class Conversion implements Timed {
     this.dueMs = sinceMs + waitMs;
   }
 
-  /** The name of the lock. */
   get resource(): Resource {
     return this.place.resource;
   }
 
-  /** The mode that is held until the new one is. */
+  /** The old mode, which stays held until the conversion succeeds. */
   get from(): Mode {
     return this.place.mode;
   }
 
-  /** How long its session outlives its connection, in milliseconds. */
+  /** See {@link LockRequest.graceMs}. */
   get graceMs(): number {
     return this.place.graceMs;
   }
 
-  /** Whether it does not wait. */
+  /** Whether the conversion fails immediately instead of waiting. */
   get isTry(): boolean {
     return this.waitMs === 0;
   }
@@ -213,17 +204,17 @@ export class Conversion implements Timed {
 /** A request or a conversion: both can wait. */
 export type Waiter = LockRequest | Conversion;
 
-/** Returns the acquire of a waiter. */
+/** Returns the request itself or, for a conversion, the lock being converted. */
 export function requestOf(waiter: Waiter): LockRequest {
   return waiter instanceof Conversion ? waiter.request : waiter;
 }
 
-/** Returns the places for which a waiter waits. */
+/** Returns the entries that a waiter is waiting on. */
 export function placesOf(waiter: Waiter): readonly Place[] {
   return waiter instanceof Conversion ? [waiter.place] : waiter.places;
 }
 
-/** A lock or wait that a session brought along, for observers. */
+/** A lock or wait restored from another daemon, as reported to observers. */
 export interface ContinuedRequest {
   /** The id of its acquire or convert. */
   readonly request: number;
@@ -239,33 +230,31 @@ export interface ContinuedRequest {
 export class SessionLocks {
   /** WAITING, ADMITTING and HELD requests by their ids. */
   readonly requests = new Map<number, LockRequest>();
-  /** Conversions that have not ended, by their ids. */
+  /** Pending conversions, by id. */
   readonly conversions = new Map<number, Conversion>();
-  /** The waits of each owner that has any. */
+  /** Waiting requests and conversions, by owner. Empty sets are removed. */
   readonly waitsOfOwner = new Map<string, Set<Waiter>>();
-  /** The requests of each owner that has any. */
+  /** Requests, by owner. Empty sets are removed. */
   readonly requestsOfOwner = new Map<string, Set<LockRequest>>();
-  /** The daemon of the session, if it is another one of a cluster. */
+  /** The name of the daemon that serves the session, if that is another member of the cluster. */
   daemon: string | undefined = undefined;
-  /** The number of names for which its WAITING requests and conversions wait. */
+  /** The total number of names in WAITING requests and conversions. */
   waiting = 0;
   /** The number of its waiting requests and conversions. */
   waiterCount = 0;
-  /** The number of names of all its requests. */
+  /** The total number of names in all requests. */
   names = 0;
-  /**
-   * The greatest id of all acquires of this session: an id up to here that is not in `requests` has ended.
-   */
+  /** The highest acquire id so far. Any id up to this one that is not in `requests` counts as finished. */
   highestId = 0;
 
   constructor(
     readonly id: SessionId,
     readonly client: ClientProfile | undefined,
-    /** How long it outlives its connection, in milliseconds. */
+    /** How long the session survives a disconnect. */
     readonly graceMs = 0,
-    /** The account that its names count for. */
+    /** The account whose quotas the session uses. */
     readonly account = "",
-    /** Whether its client counts the time to live of each lock itself. */
+    /** Whether the client tracks each lock's TTL itself. */
     readonly countsTtl = false,
     /** Counts {@link names} for all sessions. */
     readonly used?: Shares,
@@ -285,12 +274,12 @@ export class SessionLocks {
     }));
   }
 
-  /** Adds a request; does nothing when it is there already. */
+  /** Adds a request. Idempotent. */
   add(request: LockRequest): void {
     if (this.requests.has(request.id)) return;
     this.requests.set(request.id, request);
     this.names += request.wanted.names.length;
-    // Only those that go on after a restart are above the share.
+    // New requests were already checked, so only requests restored after a restart can exceed the quota.
     this.used?.addPromised(this.account, request.wanted.names.length);
     addTo(this.requestsOfOwner, request.wanted.owner, request);
   }
@@ -318,12 +307,12 @@ export class SessionLocks {
   }
 }
 
-/** Adds to the set of a key, if there is a key. */
+/** Adds a value to a multimap. Does nothing if the key is undefined. */
 export function addTo<K, T>(sets: Map<K, Set<T>>, key: K | undefined, added: T): void {
   if (key !== undefined) sets.getOrInsertComputed(key, () => new Set()).add(added);
 }
 
-/** Removes from the set of a key, and that set when it is empty. */
+/** Removes a value from a multimap, and deletes the key once its set is empty. */
 export function removeFrom<K, T>(sets: Map<K, Set<T>>, key: K | undefined, removed: T): void {
   if (key === undefined) return;
   const set = sets.get(key);
@@ -336,10 +325,10 @@ function namesOf(waiter: Waiter): number {
 }
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
-/** So many holders are searched one by one; more of them by their modes. */
+/** Up to this many holders are scanned linearly. Larger lists are indexed by mode. */
 const FEW = 64;
 
-/** Holders or conversions by their modes, each in the order in which they got it. */
+/** Holders or conversions grouped by mode, in insertion order. */
 type ByMode<T> = Record<Mode, Set<T>>;
 
 /**
@@ -349,33 +338,30 @@ type ByMode<T> = Record<Mode, Set<T>>;
  * is the set of the new modes of all conversions.
  */
 export class Resource {
-  /**
-   * Places that reserve their mode, in the order of their grants: those of HELD and ADMITTING requests, and
-   * orphans.
-   */
+  /** The entries that reserve their mode, in grant order: HELD and ADMITTING requests, and orphans. */
   readonly held: PlaceList<Place> = new PlaceList();
-  /** The set of their modes. */
+  /** A bit mask of the modes in `held`. */
   heldModes = 0;
-  /** Conversions that could not succeed at once, in the order of their arrival. They precede the queue. */
+  /** Pending conversions in arrival order. They take priority over the queue. */
   conversions = NO_CONVERSIONS;
-  /** The set of their new modes. */
+  /** A bit mask of the target modes in `conversions`. */
   convertingModes = 0;
-  /** The held places whose holders want to be told of waiters; created for the first one. */
+  /** The holders that have opted in to yield notices. Created lazily. */
   yielding: Set<Place> | undefined = undefined;
-  /** The waiters; created for the first one, since most names never have any. */
+  /** Created lazily, because most names are never contended. */
   queue: WaitQueue<Place> | undefined = undefined;
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
-  /** Created when many holders are searched for the first time. */
+  /** Built on the first search of a long holder list. */
   #heldByMode: ByMode<Place> | undefined;
-  /** The conversions, also by their new modes; created for the first one, like the queue. */
+  /** The pending conversions, with an index by target mode. Created lazily. */
   #converting: { readonly all: Set<Conversion>; readonly byMode: ByMode<Conversion> } | undefined;
-  /** Those of them that are ADMITTING; created for the first one. */
+  /** The ADMITTING conversions. Created lazily. */
   #admitting: ByMode<Conversion> | undefined;
   #newestToken = 0;
 
   constructor(
     readonly name: string,
-    /** The account that it counts for: that of its first user. */
+    /** The account charged for this name, which is the first account to use it. */
     readonly account = "",
   ) {}
 
@@ -384,20 +370,17 @@ export class Resource {
     return this.held.size === 0 && this.waiting === 0;
   }
 
-  /** The number of waiting places, without conversions. */
+  /** The queue length, excluding conversions. */
   get waiting(): number {
     return this.queue?.size ?? 0;
   }
 
-  /** The set of modes that block the queue: held ones, and the new ones of conversions. */
+  /** The modes that block the queue: held modes and the target modes of conversions. */
   get modesAhead(): number {
     return this.heldModes | this.convertingModes;
   }
 
-  /**
-   * The modes that the claim on the name must cover: all held ones, and those of conversions that are being
-   * admitted.
-   */
+  /** The modes that the claim must cover: held modes and the target modes of ADMITTING conversions. */
   get claimedModes(): number {
     let modes = this.heldModes;
     if (!this.#admitting) return modes;
@@ -405,32 +388,29 @@ export class Resource {
     return modes;
   }
 
-  /**
-   * Whether a new request in that mode would have to wait here: for a lock, a conversion, or an earlier
-   * waiter.
-   */
+  /** Whether a new request in `mode` would conflict with a holder, a conversion or a waiter. */
   blocks(mode: Mode): boolean {
     return (CONFLICTS[mode] & (this.modesAhead | (this.queue?.modes ?? 0))) !== 0;
   }
 
-  /** Whether nothing here blocks a waiter any more. */
+  /** Whether the entry conflicts with no holder, conversion or earlier waiter on this name. */
   lets({ mode, request: { arrival } }: Place): boolean {
     return (CONFLICTS[mode] & this.modesAhead) === 0 && !this.queue?.conflictsBefore(mode, arrival);
   }
 
-  /** Whether nothing blocks a new conversion: no other holder, and no earlier conversion. */
+  /** Whether a new conversion conflicts with no other holder and no earlier conversion. */
   letsConvert({ place, mode }: Conversion): boolean {
     return (CONFLICTS[mode] & (this.heldModesWithout(place) | this.convertingModes)) === 0;
   }
 
   /**
-   * Returns the first conversion that neither another holder nor an earlier conversion blocks. Modes in
-   * `passed` are skipped.
+   * Returns the oldest conversion that is not blocked by another holder or an earlier conversion, ignoring
+   * conversions to the `skipped` modes.
    */
   nextConversion(passed: number): Conversion | undefined {
     if (!this.#converting) return undefined;
-    // Thousands may wait. What blocks the first one of a mode also blocks the later ones, except that
-    // the only holder of a mode does not block itself.
+    // There may be thousands, so check only the oldest of each mode: whatever blocks it also blocks the rest.
+    // The exception is the sole holder of a mode, which does not block its own conversion.
     const found = setsIn(this.#converting.byMode, this.convertingModes)
       .map((sameMode) => sameMode.values().find(({ state }) => state === "waiting"));
     for (const mode of MODES) {
@@ -445,24 +425,24 @@ export class Resource {
     return found.filter((one) => one !== undefined).sort((a, b) => a.arrival - b.arrival).find(isFree);
   }
 
-  /** Returns the set of modes of all other held places. */
+  /** Returns the modes of all holders other than the given entry. */
   heldModesWithout({ mode }: Place): number {
     return this.#counts[mode] > 1 ? this.heldModes : this.heldModes & ~MODE_BIT[mode];
   }
 
-  /** The number of held places in a mode. */
+  /** The number of holders in `mode`. */
   countOf(mode: Mode): number {
     return this.#counts[mode];
   }
 
-  /** The number of held places whose modes are in a set. */
+  /** The number of holders in any of `modes`. */
   countIn(modes: number): number {
     return MODES.reduce((sum, mode) => MODE_BIT[mode] & modes ? sum + this.#counts[mode] : sum, 0);
   }
 
   /**
-   * Yields the held places whose modes are in a set. Those in other modes cost no time: the waits that one
-   * client lets end at once would otherwise delay all later deadlines.
+   * Yields the holders in any of `modes`. Long lists use an index, because a full scan for each of many
+   * simultaneous timeouts would delay all later deadlines.
    */
   *holdersIn(modes: number): Generator<Place> {
     if (this.held.size <= FEW || (this.heldModes & ~modes) === 0) {
@@ -491,21 +471,21 @@ export class Resource {
     }
   }
 
-  /** Reserves the mode of a place. */
+  /** Adds an entry to the holder list, reserving its mode. */
   hold(place: Place): void {
     this.held.push(place);
     if (place.request.wanted.yieldNotice) (this.yielding ??= new Set()).add(place);
     this.#count(place);
   }
 
-  /** Removes the reservation of a place. */
+  /** Removes an entry from the holder list. */
   drop(place: Place): void {
     this.held.remove(place);
     this.yielding?.delete(place);
     this.#discount(place);
   }
 
-  /** Changes the mode of a held place. */
+  /** Changes the mode of a held entry. */
   change(place: Place, mode: Mode): void {
     this.#discount(place);
     place.mode = mode;
@@ -513,16 +493,16 @@ export class Resource {
   }
 
   /**
-   * Returns the token for a grant whose claim got `token`. If other names of the request delayed the grant,
-   * that is the newest token granted since. Its holder has a compatible mode, and compatible locks may share
-   * a token.
+   * Returns the token to grant for a claim that produced `token`, ensuring that tokens never decrease. A
+   * multi-name request that was delayed on its other names may have been overtaken here, and then gets the
+   * newer token. This is safe because only compatible locks can overtake, and those may share a token.
    */
   newestToken(token: number): number {
     assert(Number.isSafeInteger(token) && token > 0, "a fencing token is a positive integer");
     return this.#newestToken = Math.max(this.#newestToken, token);
   }
 
-  /** Adds a place to the queue in the order of arrival. */
+  /** Queues an entry in arrival order. */
   enqueue(place: Place): void {
     (this.queue ??= new WaitQueue<Place>()).add(place);
   }
@@ -535,7 +515,7 @@ export class Resource {
     this.convertingModes |= MODE_BIT[conversion.mode];
   }
 
-  /** Changes the state of a conversion. */
+  /** Sets a conversion's state and updates the index of ADMITTING conversions. */
   setState(conversion: Conversion, state: Conversion["state"]): void {
     conversion.state = state;
     if (state === "admitting") (this.#admitting ??= noSets())[conversion.mode].add(conversion);
@@ -552,17 +532,17 @@ export class Resource {
     if (sameMode.size === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
   }
 
-  /** Returns the places that reserve their mode without a grant: those of ADMITTING requests, and orphans. */
+  /** Returns the entries that reserve their mode but are not granted: ADMITTING requests and orphans. */
   unanswered(): Place[] {
     const found = [];
-    // An iterator takes ten times as long, and there may be 100,000s of holders.
+    // The iterator is ten times slower, and there may be hundreds of thousands of holders.
     for (let place = this.held.first; place; place = place.next) {
       if (place.orphan || place.request.state === "admitting") found.push(place);
     }
     return found;
   }
 
-  /** Returns the places of unanswered requests, ADMITTING and WAITING, in the order of arrival. */
+  /** Yields the entries of ADMITTING and WAITING requests in arrival order. */
   *undecided(): Generator<Place> {
     const waiting = this.queue?.inOrder() ?? [];
     const admitting = this.unanswered().filter(({ orphan }) => !orphan);

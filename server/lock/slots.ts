@@ -1,7 +1,7 @@
 /**
- * Slots: a name that several may hold, each in a slot of its own. Slot 0 of `api` is the name itself, the
- * others are `api*1`, `api*2` and so on, which no request can name. So a slot is an ordinary lock with its
- * own fencing token, and a request for slots takes any of several names.
+ * Semaphores. Each slot is an ordinary lock with its own fencing token, and acquiring a semaphore is an
+ * any-of request for its slots. Slot 0 of `api` is the name itself. The others have the internal names
+ * `api*1`, `api*2` and so on, which clients cannot request directly.
  *
  * @module
  */
@@ -12,25 +12,25 @@ import type { LockRequest, Place, Resource } from "./request.ts";
 
 const SLOT = /\*(\d+)$/;
 
-/** After a name it stands for all its slots but the first, in a question to the store: `api*+`. */
+/** In a store query, a suffix that matches every slot except slot 0, as in `api*+`. */
 export const OTHER_SLOTS = "*+";
 
-/** Lists the names of the slots of a name. */
+/** Lists the internal names of a semaphore's slots. */
 export function slotNames(name: string, slots: number): string[] {
   return Array.from({ length: slots }, (_, slot) => slot === 0 ? name : `${name}*${slot}`);
 }
 
-/** Returns the number of the slot that a name stands for. */
+/** Returns the slot number in an internal name, or 0 if it has no suffix. */
 export function slotOf(name: string): number {
   return Number(SLOT.exec(name)?.[1] ?? 0);
 }
 
-/** Returns the name whose slot a name stands for: mostly itself. */
+/** Strips the slot suffix, if any. */
 export function withoutSlot(name: string): string {
   return name.includes("*") ? name.replace(SLOT, "") : name;
 }
 
-/** A name of a lock as its clients see it: of a slot, the name and the number of the slot. */
+/** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
 export function named(
   name: string,
   { slots }: Pick<Acquire, "slots">,
@@ -39,38 +39,41 @@ export function named(
 }
 
 /**
- * Returns what is held or waited for of a name: with slots, that is up to one resource for each. After a
- * restart a slot can go on beside a lock without slots.
+ * Returns the resources in use for a name, up to one per slot. All slots are checked because, after a
+ * restart, a restored slot can coexist with an ordinary lock on the same name.
  */
 export function resourcesOf(resources: ReadonlyMap<string, Resource>, name: string): Resource[] {
   return slotNames(name, SLOTS_MAX).flatMap((each) => resources.get(each) ?? []);
 }
 
-/** Returns the number of slots with which a name is in use; undefined without slots. */
+/** Returns the semaphore size that the resource's users requested, or undefined for an ordinary lock. */
 export function slotsOf({ held, queue }: Resource): number | undefined {
   return (held.first ?? queue?.inOrder().next().value)?.request.wanted.slots;
 }
 
-/** Lists the slots after the first that other daemons may hold. Only users of a name know their number. */
+/**
+ * Lists the slots other than slot 0 that other daemons may hold. The semaphore's size is only known if the
+ * name is in use locally.
+ */
 export function slotsElsewhere(resources: ReadonlyMap<string, Resource>, name: string): string[] {
   const count = resourcesOf(resources, name).map(slotsOf).find((count) => count !== undefined);
   if (count !== undefined) {
     return slotNames(name, count).slice(1).filter((slot) => !resources.get(slot)?.held.first);
   }
-  // The search takes long, and a name that is held here is not free in any case.
+  // The wildcard search is slow, and unnecessary if a local holder already shows that the name is taken.
   return resources.get(name)?.blocks("EX") ? [] : [name + OTHER_SLOTS];
 }
 
 /**
- * Returns a refusal if others use one of the names with another number of slots. `isSlotted` says whether any
- * slot of a name but the first may be in use.
+ * Returns an error if one of the names is in use with a different number of slots. `isSlotted` reports
+ * whether any slot other than slot 0 may be in use.
  */
 export function refuseSlots(
   resources: ReadonlyMap<string, Resource>,
   { names, slots }: Pick<Acquire, "names" | "slots">,
   isSlotted: (name: string) => boolean,
 ): Fault | undefined {
-  // With slots all names are of one.
+  // All slots belong to the same semaphore, so checking the first is enough.
   for (const name of slots === undefined ? names : names.slice(0, 1)) {
     const own = resources.get(name);
     const used = isSlotted(name) ? resourcesOf(resources, name) : own ? [own] : [];
@@ -78,31 +81,32 @@ export function refuseSlots(
     if (other === undefined) continue;
     const theirs = slotsOf(other);
     const [ours, others] = [slots, theirs].map((count) => count === undefined ? "without" : `with ${count}`);
-    const message = `Cannot lock ${withoutSlot(name)} ${ours} slots: others use it ${others}`;
+    const message = `Cannot lock "${withoutSlot(name)}" ${ours} slots: the name is in use ${others} slots. ` +
+      "All clients must use the same number of slots.";
     return { code: "BAD_REQUEST", message };
   }
   return undefined;
 }
 
-/** Whether a name stands for that slot. Without a number every one does. */
+/** Whether an internal name belongs to `slot`. An undefined slot matches every name. */
 export function isInSlot(name: string, slot: number | undefined): boolean {
   return slot === undefined || slot === slotOf(name);
 }
 
-/** Describes what a break is to end, for a sentence: `a with token 7`, or `slot 1 of a with token 7`. */
+/** Formats the target of a break for a message: `"a" with token 7`, or `slot 1 of "a" with token 7`. */
 export function breakText({ name, token, slot }: Break): string {
-  return `${slot === undefined ? "" : `slot ${slot} of `}${name} with token ${token}`;
+  return `${slot === undefined ? "" : `slot ${slot} of `}"${name}" with token ${token}`;
 }
 
 /**
- * Returns the locks that a break ends, one place of each, and a holder with another token. Locks in NL are
- * skipped: they exclude no other lock, and only share the token of those beside them.
+ * Returns one entry for each lock that a break targets, and a holder with a different token, if any. NL locks
+ * are skipped, because they block nobody and merely share the token of other holders.
  */
 export function toBreak(
   resources: ReadonlyMap<string, Resource>,
   { name, token, slot }: Break,
 ): { readonly meant: readonly Place[]; readonly other: Place | undefined } {
-  // A lock of several slots may have the same token in each.
+  // Keyed by request, because a lock on several slots may have the same token in each.
   const meant = new Map<LockRequest, Place>();
   let other: Place | undefined;
   for (const resource of resourcesOf(resources, name)) {
@@ -117,10 +121,10 @@ export function toBreak(
   return { meant: [...meant.values()], other };
 }
 
-/** Returns a refusal if a break would end locks in several slots: only one of them can be meant. */
+/** Returns an error if the break is ambiguous because its token matches locks in several slots. */
 export function refuseBreak(command: Break, meant: readonly Place[]): Fault | undefined {
   const slots = new Set(meant.map(({ resource }) => slotOf(resource.name)));
   if (slots.size < 2) return undefined;
-  const why = `slots ${[...slots].join(", ")} have it, want the slot too`;
+  const why = `the token matches slots ${[...slots].join(", ")}. Specify the slot.`;
   return { code: "BAD_REQUEST", message: `Cannot break ${breakText(command)}: ${why}` };
 }

@@ -1,11 +1,11 @@
 /**
- * The lock table of one daemon: its holders, its waiters, and who is next. Pure and synchronous: it takes
- * commands with the time, and emits effects. {@link Claims} decides whether other processes allow a grant.
+ * A daemon's lock table, which tracks holders and waiters and decides who is granted next. It is synchronous
+ * and does no I/O: it takes commands and the current time, and emits effects. {@link Claims} decides whether
+ * other processes allow a grant.
  *
- * A request is decided when it arrives [#decide]. When a lock or a wait ends, the names concerned are
- * processed again [#resettle]: conversions first, then the queue in its order. `request.ts` has the states of
- * requests and conversions, which change here alone. `table_check.ts` has the invariants that hold between
- * two commands.
+ * A request is granted, queued or refused on arrival [#decide]. When a lock or wait ends, its names are
+ * re-evaluated [#reevaluate], conversions first and then the queue in order. All state transitions happen in
+ * this file. See `request.ts` for the states, and `table_check.ts` for the invariants.
  *
  * @module
  */
@@ -67,45 +67,43 @@ export interface LockTableOptions {
   readonly effects: EffectSink;
   readonly timers: Timers;
   readonly limits: LockTableLimits;
-  /**
-   * Returns the current wall clock at monotonic zero, in milliseconds since 1970, to show times to people.
-   */
+  /** Returns the Unix time in milliseconds at monotonic zero, for reporting wall-clock times. */
   readonly epochMs: () => number;
 }
 
-/** Modes that other processes have just refused, and that are not to be requested again now. */
+/** The modes and the request that another process has just blocked, and that must not be retried yet. */
 interface Refused {
   readonly modes: number;
   readonly request?: LockRequest | undefined;
 }
 
-/** What a lock or a wait was at a daemon that has ended. Times are monotonic milliseconds, or Infinity. */
+/** The saved state of a lock or wait from a previous daemon. Times are monotonic, or Infinity. */
 export interface Continued {
-  /** Its names in their order; a token of 0: it waited. */
+  /** One element per name, in order. A token of 0 means that the request was still waiting. */
   readonly places: readonly {
     readonly name: string;
     readonly mode: Mode;
     readonly token: number;
     readonly valueOpen: boolean;
   }[];
-  /** See {@link LockRequest.arrival}, by the count of that daemon. */
+  /** The {@link LockRequest.arrival} assigned by the previous daemon. */
   readonly arrival: number;
   readonly sinceMs: number;
-  /** When the wait is over, or the lock ends. */
+  /** When the wait times out or the lock expires. */
   readonly endsMs: number;
   readonly ttlMs: number;
-  /** The number in the grace marks of that daemon. */
+  /** Identifies the previous daemon in its grace marks. */
   readonly run: number;
-  /** How many daemons ago that was, one after the other: who waited at an earlier one comes first. */
+  /** How many restarts ago the state was saved. Waiters from older generations are served first. */
   readonly generations: number;
 }
 
-/** What the waits of one daemon are ahead of those that began at the next one. */
+/** Subtracted from a restored arrival number once per generation, so that older waits sort first. */
 const ARRIVALS_MAX = 2 ** 36;
-/** How many waits may have the same arrival, since they began at different daemons. */
+/** The number of fractional tie-breakers for waits that different daemons gave the same arrival number. */
 const EQUALS_MAX = 2 ** 10;
 const NOTHING: Refused = { modes: 0 };
-/** When more names than this are released at once, their claims go in steps: the disk may be slow. */
+/** If more names than this are released at once, claims are released in batches in case the disk is slow. */
 const MANY_NAMES = 256;
 /** A queue with this many multi-name waiters is searched only after one of their blockers has gone. */
 const LONG_QUEUE = 64;
@@ -115,26 +113,25 @@ export class LockTable {
   readonly sessions = new Map<SessionId, SessionLocks>();
   /** The names that are held or waited for. */
   readonly resources = new Map<string, Resource>();
-  /** The number of locks; one of several names counts once. */
+  /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
   readonly #claims: Claims;
   readonly #emit: EffectSink;
-  /** Makes the effects that need more than the command. */
   readonly #answers: Answers;
   readonly #limits: LockTableLimits;
   readonly #epochMs: () => number;
   readonly #deadlines: Deadlines<Waiter>;
   readonly #timers: Timers;
-  /** Waits of continued sessions that may close a circle. */
+  /** Restored waits that have not been checked for deadlocks yet. */
   readonly #unchecked = new Set<LockRequest>();
   readonly #nextCheck: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#checkMore(now) };
-  /** The number of names that each account uses. */
+  /** Distinct names in use, per account. */
   readonly #shares: Shares;
-  /** The same, counted for each lock and wait. */
+  /** Names in use per account, counted once for each lock or wait. */
   readonly #used: Shares;
-  /** How many of those are for sessions that an earlier daemon had; see {@link reserve}. */
+  /** The part of each account's lock count that is set aside for resumable sessions. See {@link reserve}. */
   protected readonly reserved: Map<string, number> = new Map();
-  /** How many slots are in use of each name that has any but the first. */
+  /** For each semaphore, the number of slots in use other than slot 0. */
   readonly #slotted = new Map<string, number>();
   #arrivals = 0;
 
@@ -155,7 +152,7 @@ export class LockTable {
     return this.#deadlines.size;
   }
 
-  /** Sets the watcher, which is called with each event of a name; undefined removes it. */
+  /** Sets the callback for lock events. Pass undefined to remove it. */
   watch(watcher: ((happening: Happening) => void) | undefined): void {
     this.#answers.onHappening = watcher;
   }
@@ -170,8 +167,8 @@ export class LockTable {
   }
 
   /**
-   * Ends a session with all its locks and waits. Emits no effect for the session itself. `mayResume`: its
-   * locks can still go on from a journal, so watchers are told of no loss.
+   * Removes a session with all its locks and waits, without emitting effects for that session. With
+   * `mayResume`, the locks can still be restored from the journal, so watches get no `lost` events.
    */
   endSession(id: SessionId, now: number, { mayResume = false } = {}): void {
     const session = this.sessions.get(id);
@@ -189,25 +186,25 @@ export class LockTable {
     for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
   }
 
-  /** Sets how much of an account's share of `locksMax` is kept for sessions that it may resume. */
+  /** Sets aside `count` units of an account's `locksMax` quota for sessions that it may still resume. */
   protected reserve(account: string, count: number): void {
     const change = count - (this.reserved.get(account) ?? 0);
     if (change < 0) this.#used.add(account, change);
-    // One by one: only what is above the share leaves the room to others.
+    // Add units one at a time, so that only those beyond the quota count as overage.
     for (let added = 0; added < change; added++) this.#used.addPromised(account);
     if (count > 0) this.reserved.set(account, count);
     else this.reserved.delete(account);
   }
 
-  /** Called when a request has begun to wait, was granted, has changed or has ended. */
+  /** A hook for persistence, called whenever a request is queued, granted, modified or removed. */
   protected changed(_request: LockRequest): void {}
 
-  /** Writes down those changes. */
+  /** A hook that persists the changes reported to {@link changed}. */
   commit(): void {}
 
   /**
-   * Continues a lock or a wait of a daemon that has ended. Returns false when the lock is not held any more,
-   * or why that cannot be done now.
+   * Restores a lock or wait from a previous daemon. Returns false if the lock is no longer held, or an error
+   * if it cannot be restored right now.
    */
   protected continue(
     session: SessionLocks,
@@ -226,7 +223,8 @@ export class LockTable {
     });
     session.highestId = Math.max(session.highestId, request.id);
     const isWait = places[0]?.token === 0;
-    // The wall clock may have been set back meanwhile. And its last renewal may be younger than this turn.
+    // Cap the deadline in case the wall clock was stepped back. Use the running clock, because the last
+    // renewal may have happened after this batch started.
     const latestMs = Math.max(now, this.#timers.runningMs());
     const endsMs = Math.min(before.endsMs, latestMs + (isWait ? wanted.waitMs : ttlMs));
     if (isWait) {
@@ -241,7 +239,7 @@ export class LockTable {
       const modes = union(resource.claimedModes | MODE_BIT[mode]);
       const isHeld = this.#claims.reclaim?.(place, run, modes, now) ?? false;
       if (isHeld === true) {
-        // What the holder has set itself it did not find at its grant.
+        // An open value was written by this holder, so it is not the value that was read at the grant.
         place.value = place.valueOpen ? undefined : this.#claims.value(resource.name);
         resource.newestToken(place.token);
         resource.hold(place);
@@ -253,7 +251,7 @@ export class LockTable {
       return isHeld;
     }
     request.state = "held";
-    // The restart has rounded both times.
+    // Both times were rounded when saved, so treat an expiry within 1 ms of the maximum hold as equal to it.
     const { maxHoldMs = Infinity } = wanted;
     const lastMs = sinceMs + maxHoldMs;
     request.endsMs = endsMs > lastMs - 1 ? lastMs : endsMs;
@@ -267,8 +265,9 @@ export class LockTable {
   }
 
   /**
-   * Refuses the waits of a continued session whose time is over. Then those that close a circle, some of them
-   * in each turn: others have begun to wait before it was there. The caller has to {@link retry} their names.
+   * Refuses a restored session's expired waits, then checks the others for deadlocks, in batches. Cycles are
+   * possible because other requests were queued while this session was absent. The caller must {@link retry}
+   * the affected names.
    */
   protected checkWaits({ requests }: SessionLocks, now: number): void {
     for (const request of requests.values()) {
@@ -298,7 +297,7 @@ export class LockTable {
     if (this.#unchecked.size > 0) this.#timers.set(this.#nextCheck, now);
   }
 
-  /** Emits a `yield` for each lock of a session whose holder is to be told that others wait for it. */
+  /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
   tellOfWaiters(id: SessionId): void {
     this.#tellOf(this.sessions.get(id)?.requests.values());
   }
@@ -309,12 +308,12 @@ export class LockTable {
 
   // Commands
 
-  /** Grants, queues or refuses a lock; the effect says which, at once or later. */
+  /** Grants, queues or refuses a request. The outcome is emitted as an effect, possibly later. */
   acquire(wanted: Acquire, now: number): void {
     const { session: sessionId, request: id, names } = wanted;
     const session = this.sessions.get(sessionId);
     if (!session) {
-      const message = "Cannot lock: the session has ended";
+      const message = "Cannot lock: the session has ended. Open a new session.";
       return this.#answers.refused(sessionId, id, { code: "SESSION_GONE", message });
     }
     if (id <= session.highestId || session.conversions.has(id)) return this.#repeat(session, wanted);
@@ -347,8 +346,8 @@ export class LockTable {
   }
 
   /**
-   * Releases the locks that a session requested before this command, and emits their number. So a retry of
-   * the command releases no later locks. Waiting requests keep waiting.
+   * Releases the session's locks and emits their count. Only locks requested before this command are
+   * affected, so a retry cannot release newer locks. Waiting requests stay queued.
    */
   releaseAll(
     id: SessionId,
@@ -374,7 +373,7 @@ export class LockTable {
     for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
   }
 
-  /** Converts a lock in place: it is held in the old mode until it is held in the new one. */
+  /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
   convert(command: Convert, now: number): void {
     const { session, request: id, mode, waitMs } = command;
     const held = this.#held(command, "convert");
@@ -388,9 +387,10 @@ export class LockTable {
     if (!covers(place.mode, mode)) {
       return this.#convertUp(new Conversion(place, id, mode, waitMs, ++this.#arrivals, now), now);
     }
-    // Downward, or to the same mode: nothing can block that, and the token stays valid.
+    // Converting downward or to the same mode never blocks, and keeps the token.
     if (place.valueOpen && !covers(mode, "PW")) this.#closeValue(place, "released");
-    // After a restart only its own value is known, and this may repeat a conversion upward.
+    // This may be the retry of an upward conversion, whose response needs a value. After a restart, only the
+    // value that the holder wrote is available.
     if (place.valueOpen) place.value ??= this.#claims.value(place.resource.name);
     const changes = place.mode !== mode;
     if (changes) place.resource.change(place, mode);
@@ -398,7 +398,8 @@ export class LockTable {
     this.#answers.converted(id, place);
     if (!changes) return;
     this.#answers.happened("converted", held);
-    // The claims take this for a release. A lock that is saved in its old mode could not go on without them.
+    // Converting to NL releases the claim. Commit first, because a lock still journaled in its old mode could
+    // not be restored without that claim.
     if (mode === "NL") this.commit();
     this.#resettle(place.resource, now);
   }
@@ -422,7 +423,7 @@ export class LockTable {
 
   /** Stores a value for later holders. */
   setValue(command: SetValue): void {
-    const held = this.#held(command, "set a value with");
+    const held = this.#held(command, "set the value of");
     if (!held) return;
     const refusal = refuseValue(held, held.place.mode) ??
       this.#claims.setValue(command, held.place.resource.name);
@@ -434,7 +435,7 @@ export class LockTable {
     if (refusal !== "later") this.valueSet(command, undefined);
   }
 
-  /** Answers the command for a value, at once or when the claims have answered `"later"`. */
+  /** Responds to a `set` command. Also called when an asynchronous write completes. */
   valueSet({ session, request, lock }: SetValue, refusal: Fault | undefined): void {
     if (refusal) this.#answers.refused(session, request, refusal);
     else this.#emit({ type: "value-set", session, request, lock });
@@ -446,9 +447,7 @@ export class LockTable {
     return held?.state === "held" ? held : undefined;
   }
 
-  /**
-   * Cancels the acquire or convert `target`, so that it neither is nor becomes a grant, and emits its state.
-   */
+  /** Cancels the acquire or convert `target` and emits its previous state. A granted acquire is released. */
   cancel(session: SessionId, request: number, target: number, now: number): void {
     const was = this.#cancel(session, target, now);
     this.#emit({ type: "cancelled", session, request, target, was });
@@ -458,7 +457,7 @@ export class LockTable {
     const session = this.sessions.get(id);
     const conversion = session?.conversions.get(target);
     if (conversion) {
-      const message = `Stopped converting ${conversion.resource.name}: cancelled`;
+      const message = `The conversion of "${conversion.resource.name}" was cancelled.`;
       this.#answers.refused(id, target, { code: "CANCELLED", message });
       this.#giveUpConversion(conversion);
       this.#resettle(conversion.resource, now);
@@ -475,15 +474,15 @@ export class LockTable {
     if (was === "held") {
       this.#end(request, "released");
       this.#answers.happened("released", request);
-    } else this.#giveUp(request, { code: "CANCELLED", message: "Stopped waiting: cancelled" });
+    } else this.#giveUp(request, { code: "CANCELLED", message: "The request was cancelled." });
     for (const { resource } of request.places) this.#resettle(resource, now);
     return was;
   }
 
   /**
-   * Breaks the locks of a name that have this token, of any session; refuses when there is none.
+   * Breaks the locks on a name that have the given token, in any session. Fails if there are none.
    *
-   * @param left Who had the locks of dead daemons that were broken too, or why nothing is broken.
+   * @param abandoned The holders at dead daemons whose locks the caller has broken, or the error it hit.
    */
   break(command: Break, now: number, left: readonly Party[] | Fault = []): void {
     const { session, request, name, slot = 0, reason } = command;
@@ -493,7 +492,7 @@ export class LockTable {
       const [code, state] = !other
         ? ["NOT_HELD", outsideText(slot > 0 ? undefined : this.#claims.outsideHolder(name))] as const
         : ["STALE_TOKEN", `it is held with token ${other.token}`] as const;
-      const message = `Cannot break ${breakText(command)}: ${state}`;
+      const message = `Cannot break ${breakText(command)}: ${state}.`;
       return this.#answers.refused(session, request, { code, message });
     }
     const parties = meant.map((place) => partyOf(place, this.#epochMs()));
@@ -504,22 +503,22 @@ export class LockTable {
     if (left.length > 0) this.retry(name, now);
   }
 
-  // Calls from the claims
+  // Callbacks from the Claims implementation
 
-  /** Grants what can be granted, since the locks of other processes on a name may have changed. */
+  /** Re-evaluates a name's waiters, because another process may have released it. */
   retry(name: string, now: number): void {
     const queue = this.resources.get(name)?.queue;
     if (queue) queue.isSearched = false;
     this.#resettle({ name }, now);
   }
 
-  /** Ends the locks of a name whose claim was lost, and tells their holders. Waiters keep their places. */
+  /** Revokes the locks on a name whose claim was lost, and notifies the holders. Waiters stay queued. */
   lose(name: string, reason: LossReason, now: number): void {
     const resource = this.resources.get(name);
     if (!resource) return;
     const held = [...resource.held];
     this.#lose(held, now, reason);
-    // In the order of arrival, as the queue would have them, and not in that of their admission.
+    // Requeue in arrival order rather than admission order, to preserve FIFO.
     for (const place of held.sort((a, b) => a.request.arrival - b.request.arrival)) {
       const isGiven = place.request.state === "admitting" && !place.asked;
       if (isGiven) this.#setBack(place, "outside", now);
@@ -527,13 +526,13 @@ export class LockTable {
     this.retry(name, now);
   }
 
-  /** Handles the answer to an admission that came `"later"`. */
+  /** Handles the result of an admission that returned `"later"`. */
   admitted(what: Place | Conversion, answer: Exclude<Admission, "later">, now: number): void {
     if (what instanceof Place) this.#placeAdmitted(what, answer, now);
     else this.#conversionAdmitted(what, answer, now);
   }
 
-  /** Refuses every waiting request, since the daemon leaves service. Locks stay. */
+  /** Refuses all waiters for a drain, except those of exempt sessions. Held locks are not affected. */
   refuseWaiters(refusal: Fault, now: number, stays: (session: SessionId) => boolean = () => false): void {
     for (const { id, requests, conversions } of this.sessions.values()) {
       if (stays(id)) continue;
@@ -553,14 +552,12 @@ export class LockTable {
   #held({ session, request, lock }: LockCommand, verb: string): LockRequest | undefined {
     const held = this.lockOf({ session, lock });
     if (held) return held;
-    const message = `Cannot ${verb} ${lock}: the session holds no such lock`;
+    const message = `Cannot ${verb} lock ${lock}: this session does not hold it.`;
     this.#answers.refused(session, request, { code: "NOT_HELD", message });
     return undefined;
   }
 
-  /**
-   * Handles an acquire whose id was used before: a retry gets the answer of the first one, or waits with it.
-   */
+  /** Handles a reused acquire id. A retry gets the original grant again, or shares the original's wait. */
   #repeat(session: SessionLocks, wanted: Acquire): void {
     const living = session.requests.get(wanted.request);
     const refusal = refuseRepeat(wanted, living, { converts: session.conversions.has(wanted.request) });
@@ -568,17 +565,17 @@ export class LockTable {
     if (refusal) return this.#answers.refused(session.id, wanted.request, refusal);
     if (living?.state !== "held") return;
     this.#answers.granted(living, false);
-    // Its client could do nothing with what it was told before it knew of the lock.
+    // Resend yield notices, which the client could not act on before it knew about the grant.
     this.#tellOf([living]);
   }
 
-  /** Returns a refusal if a session may not use those of the names that are not in use yet. */
+  /** Returns an error if the names that are not yet in use would exceed the account's lock file quota. */
   #refuseNames({ account }: SessionLocks, names: readonly string[]): Fault | undefined {
     let wanted = 0;
     for (const name of names) if (!this.resources.has(name)) wanted++;
     const refusal = wanted > 0 ? this.#shares.refusal(account, wanted) : undefined;
     if (refusal === undefined) return undefined;
-    return { code: "LIMIT", message: `Cannot lock ${names[0]}: of lock files ${refusal}` };
+    return { code: "LIMIT", message: `Cannot lock "${names[0]}": too many open lock files; ${refusal}.` };
   }
 
   #resource(name: string, account: string): Resource {
@@ -586,7 +583,7 @@ export class LockTable {
     if (!resource) {
       this.resources.set(name, resource = new Resource(name, account));
       this.#countSlot(name, 1);
-      // Only those that go on after a restart are above the share.
+      // New requests were already checked, so only requests restored after a restart can exceed the quota.
       this.#shares.addPromised(account);
     }
     return resource;
@@ -624,7 +621,7 @@ export class LockTable {
     const outcome = isBlocked ? undefined : this.#reserve(request, now);
     if (outcome === "granted") {
       this.#grant(request, now);
-      // Others may wait for the same outside holder, which has just ended.
+      // The grant may mean that an external holder has just left, which could unblock other waiters too.
       for (const { resource } of places) if (resource.waiting > 0) this.#resettle(resource, now);
     } else if (outcome === "later") this.#awaitClaims(request, now);
     else if (outcome !== undefined && !(outcome instanceof Place)) {
@@ -641,8 +638,8 @@ export class LockTable {
   }
 
   /**
-   * Requests the claims of all names of a request, and reserves all or none. Returns the place that another
-   * process blocks, if there is one.
+   * Claims every name of a request, reserving all or none. If another process blocks a name, returns the
+   * entry for that name.
    */
   #reserve(request: LockRequest, now: number): "granted" | "later" | Fault | Place {
     const { places, hasWaited, enough } = request;
@@ -665,8 +662,9 @@ export class LockTable {
   }
 
   /**
-   * Does the same for as many names as are enough: then the request has only their places left. Returns a
-   * place that another process blocks, if too few are free. `chosen`: its first places, if it has these.
+   * The any-of variant of `#reserve`. Claims the required number of names and drops the other entries from
+   * the request, or returns a blocked entry if too few are free. `chosen` lists the leading entries that are
+   * already reserved.
    */
   #reserveSome(request: LockRequest, now: number, chosen: Place[] = []): "granted" | "later" | Fault | Place {
     const { enough, wanted: { waitMs } } = request;
@@ -698,8 +696,8 @@ export class LockTable {
   }
 
   /**
-   * Releases the reservations of a request. Places whose claim has not answered stay as orphans, and new ones
-   * replace them.
+   * Rolls back a request's reservations and gives it fresh entries. Entries with a pending claim stay behind
+   * as orphans.
    */
   #giveBack(request: LockRequest, now: number): void {
     request.places = request.places.map((place) => {
@@ -719,8 +717,8 @@ export class LockTable {
     request.sinceMs = now;
     for (const place of request.places) {
       const passed = place.mode === "NL" && place.resource.holdersIn(MODE_BIT.EX).next().value;
-      // This NL passes an EX that has its token, but waits for other names. A newer token here would raise
-      // that of the EX to one that the next CR shares. So NL takes the token of the EX.
+      // This NL lock is overtaking an EX request that has its token but is still claiming other names. A
+      // newer token would raise the EX token to one that the next CR lock also gets, so reuse the EX token.
       if (passed && passed.request.state === "admitting" && !passed.asked) place.token = passed.token;
       place.token = place.resource.newestToken(place.token);
       place.value = this.#claims.value(place.resource.name);
@@ -733,7 +731,7 @@ export class LockTable {
     if (request.wanted.yieldNotice) this.#tellOf([request]);
   }
 
-  /** → ADMITTING: keeps the places of a request whose claims have not answered. */
+  /** → ADMITTING: the request keeps its reservations while its claims are pending. */
   #awaitClaims(request: LockRequest, now: number): void {
     request.state = "admitting";
     request.session.add(request);
@@ -742,7 +740,7 @@ export class LockTable {
     if (request.dueMs !== Infinity) this.#deadlines.add(request);
   }
 
-  /** → WAITING: queues a request; `outside` is the place that another process blocks, if there is one. */
+  /** → WAITING: queues a request. `outside` is the entry blocked by another process, if any. */
   #wait(request: LockRequest, outside: Place | undefined, now: number): void {
     request.state = "waiting";
     request.session.add(request);
@@ -757,12 +755,12 @@ export class LockTable {
     for (const place of request.places) this.#askToYield(place, place.mode);
   }
 
-  /** Tells the holders that asked for it that `waiter` waits for their locks, in `mode`. */
+  /** Sends yield notices to the holders that block `waiter` from getting `mode`. */
   #askToYield(waiter: Place, mode: Mode): void {
     for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#answers.yieldTo(holder, waiter);
   }
 
-  /** Tells the holders that want to know it that another daemon waits for a name in `mode`; NL: none does. */
+  /** Sends yield notices because another daemon is waiting for `name` in `mode`. NL means no waiter. */
   awaited(name: string, mode: Mode, now: number): void {
     const resource = this.resources.get(name);
     if (!resource) return;
@@ -770,14 +768,14 @@ export class LockTable {
   }
 
   /**
-   * → ENDED: removes a request from all lists, except for places whose claim has not answered. `how` says
-   * whether its holder released it.
+   * → ENDED: unlinks a request, leaving entries with a pending claim as orphans. `how` determines whether a
+   * value that the holder has set stays valid.
    */
   #end(request: LockRequest, how: "released" | "died"): void {
     const { session, places, state, conversion } = request;
-    assert(state !== "ended", "only what lives can end");
+    assert(state !== "ended", "a request ends only once");
     if (conversion) {
-      const message = `Cannot convert ${conversion.resource.name}: lock ${request.id} has ended`;
+      const message = `Cannot convert "${conversion.resource.name}": lock ${request.id} is no longer held.`;
       this.#answers.refused(session.id, conversion.id, { code: "NOT_HELD", message });
       this.#endConversion(conversion);
     }
@@ -808,13 +806,13 @@ export class LockTable {
     this.#end(request, "died");
   }
 
-  /** Closes the value of a place whose holder has set one. */
+  /** Finalizes the value that the entry's holder has set. */
   #closeValue(place: Place, how: "released" | "died"): void {
     place.valueOpen = false;
     this.#claims.closeValue(place.resource.name, how);
   }
 
-  /** Sets when a held lock ends by itself, counted from now. */
+  /** Restarts a held lock's expiry timer from `now`. */
   protected startLife(request: LockRequest, now: number): void {
     this.#deadlines.remove(request);
     request.startLife(now);
@@ -839,7 +837,8 @@ export class LockTable {
   #expireLock(request: LockRequest, now: number): void {
     const { endsMs, sinceMs, session, id, wanted: { maxHoldMs = Infinity } } = request;
     if (request.dueMs < endsMs) {
-      // Even if the end is due as well: earlier deadlines of others are handled first.
+      // This was the warning deadline. Reschedule even if the lock is already overdue, so that deadlines are
+      // handled in order.
       request.dueMs = endsMs;
       this.#deadlines.add(request);
       if (now >= endsMs) return;
@@ -850,7 +849,7 @@ export class LockTable {
     this.#lose([request.place], now, endsMs === sinceMs + maxHoldMs ? "max-hold" : "expired");
   }
 
-  /** Ends the locks of these places, each with all its names. */
+  /** Revokes the locks that own these entries, including their other names. */
   #lose(places: readonly Place[], now: number, reason: LossReason, why?: string): void {
     const lost = places.filter(({ request, orphan }) => request.state === "held" && !orphan);
     for (const place of lost) {
@@ -863,16 +862,16 @@ export class LockTable {
   // Promotion of waiters
 
   /**
-   * After an end, does the conversions and grants the waiters that it blocked, and then shrinks the claim to
-   * what is held. Also handles the names of all locks and waits that end meanwhile. `refused` modes are
-   * skipped until the claims call {@link retry}.
+   * Grants the conversions and waiters of a name that are no longer blocked, then downgrades the claim to the
+   * modes still held. Cascades to any other names that this affects. The `blocked` modes are skipped until
+   * the next {@link retry}.
    */
   #resettle({ name }: Pick<Resource, "name">, now: number, refused = NOTHING, isOneOfMany = false): void {
     const resource = this.resources.get(name);
-    // A late answer may be about a name that is no longer in use.
+    // An asynchronous claim may complete after the name has gone out of use.
     if (!resource) return this.#claims.settle(name, "NL", now);
     const touched = new Set([resource]);
-    // The loop includes names that are added during it.
+    // Set iteration also visits the resources that the loop adds.
     for (const each of touched) {
       touched.delete(each);
       const passed = each === resource ? refused : NOTHING;
@@ -895,11 +894,11 @@ export class LockTable {
     const isKeptOut = (place: Place) => place.request.places.length > 1 && this.#claims.keptOut(place);
     const isFree = (place: Place) =>
       (place.resource === resource || place.resource.lets(place)) && !isKeptOut(place);
-    // One that is kept out here, but has enough other names, is found by the search of those.
+    // An any-of request that is externally blocked here is still found through its other names' queues.
     const ready = (place: Place) =>
       !tried.has(place.request) && isFree(place) && hasEnough(place.request, isFree);
     const touchOthers = (places: readonly Place[]) => {
-      // A name that was processed already is added again at the end.
+      // Deleting and re-adding moves each resource to the end of the work list.
       for (const { resource: other } of places) {
         touched.delete(other);
         if (other !== resource) touched.add(other);
@@ -927,7 +926,7 @@ export class LockTable {
         this.#answers.gaveUp(request);
         this.#forget(request);
       }
-      // At names that it does not take, waiters behind it have one less before them.
+      // Leaving the queues of names that it did not take may have unblocked the waiters behind this request.
       if (request.state === "ended" || request.places.length < places.length) touchOthers(places);
     };
     resource.queue!.isSearched = false;
@@ -942,9 +941,9 @@ export class LockTable {
     resource.queue!.isSearched = true;
   }
 
-  /** Handles the `"later"` answer for a place. */
+  /** Handles the result of an entry's asynchronous claim. */
   #placeAdmitted(place: Place, answer: Exclude<Admission, "later">, now: number): void {
-    assert(place.asked, "only what was asked for is admitted");
+    assert(place.asked, "an admitted entry has a pending claim");
     const { request, resource } = place;
     place.asked = false;
     if (place.orphan) resource.drop(place);
@@ -960,8 +959,8 @@ export class LockTable {
   }
 
   /**
-   * Lets an ADMITTING request that takes some of several names go on with the next ones, in place of one that
-   * another process blocks. If it began with the first again, it might never come to the last.
+   * Replaces an externally blocked name of an ADMITTING any-of request with the next candidate. The search
+   * continues where it stopped, because restarting from the first name might never reach the last.
    */
   #chooseAnother(blocked: Place, now: number): void {
     const { request, resource, mode } = blocked;
@@ -981,20 +980,17 @@ export class LockTable {
     for (const place of all) this.#dropIfEmpty(place.resource);
   }
 
-  /**
-   * Handles an ADMITTING request that does not get one of its claims: all are released, and it waits again,
-   * or ends.
-   */
+  /** Rolls back an ADMITTING request after one of its claims failed, then requeues or refuses it. */
   #setBack(place: Place, answer: "outside" | Fault, now: number): void {
     const { request } = place;
     const waits = answer === "outside" && request.wanted.waitMs > 0;
     this.#giveBack(request, now);
-    // One that takes any of several names tries the others at once.
+    // An any-of request is not marked as tried, so that it can try its other names immediately.
     const tried = request.enough === request.places.length ? request : undefined;
     request.state = "waiting";
     if (waits) {
       this.#wait(request, place, now);
-      // Conversions that waited for it precede it from now on, which may close a cycle.
+      // Conversions that were waiting for this request are now ahead of it, which may create a cycle.
       for (const { resource, mode } of request.places) {
         for (const conversion of [...resource.conversionsIn(CONFLICTS[mode])]) this.#closesCircle(conversion);
       }
@@ -1018,15 +1014,15 @@ export class LockTable {
     const { resource, request: { session }, id, waitMs } = conversion;
     const isFree = resource.letsConvert(conversion);
     if (!isFree && waitMs === 0) return this.#answers.blocked(conversion, "BUSY");
-    const subject = `Cannot convert ${resource.name}`;
+    const subject = `Cannot convert "${resource.name}"`;
     const refusal = refuseWaits(session, { subject, limits: this.#limits });
     if (!isFree && refusal) return this.#answers.refused(session.id, id, refusal);
     conversion.request.conversion = conversion;
     session.conversions.set(id, conversion);
     session.waits(conversion);
     resource.addConversion(conversion);
-    // Even a conversion that need not wait precedes the waiters, and may thereby close a cycle with another
-    // request of its owner.
+    // Even an unblocked conversion jumps ahead of the queue, which can create a cycle through another request
+    // of the same owner.
     if (this.#closesCircle(conversion)) return;
     if (!isFree) {
       if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
@@ -1040,7 +1036,7 @@ export class LockTable {
   }
 
   #admit(conversion: Conversion, now: number): Admission {
-    // Includes the old mode, which is held until the new one is.
+    // The claim must still cover the old mode, which stays held until the conversion succeeds.
     const modes = conversion.resource.claimedModes | MODE_BIT[conversion.mode];
     return this.#claims.admit(conversion, union(modes), now);
   }
@@ -1073,7 +1069,7 @@ export class LockTable {
     if (request.wanted.yieldNotice) this.#tellOf([request]);
   }
 
-  /** Does the conversions that nothing blocks any more; modes in `refused` are skipped. */
+  /** Grants the conversions that are no longer blocked, skipping those to the `blocked` modes. */
   #promoteConversions(resource: Resource, now: number, refused: number): void {
     let passed = refused;
     for (;;) {
@@ -1085,7 +1081,7 @@ export class LockTable {
     }
   }
 
-  /** Handles the `"later"` answer for a conversion. */
+  /** Handles the result of a conversion's asynchronous claim. */
   #conversionAdmitted(conversion: Conversion, answer: Exclude<Admission, "later">, now: number): void {
     const { state, mode, resource, request: { session } } = conversion;
     if (state === "admitting") {
@@ -1093,13 +1089,13 @@ export class LockTable {
       session.waits(conversion);
       this.#decideConversion(conversion, answer, now);
     }
-    // A conversion with `wait: 0` was refused: the ones behind it are tried now, since no other event would
-    // do that.
+    // Skip the mode only if the conversion is still waiting. If it was refused (`wait: 0`), no retry is
+    // scheduled, so the conversions behind it must be tried now.
     const modes = conversion.state === "waiting" ? MODE_BIT[mode] : 0;
     this.#resettle(resource, now, { modes });
   }
 
-  /** Refuses a conversion that would cause a deadlock. */
+  /** Refuses the conversion and returns true if it would deadlock. */
   #closesCircle(conversion: Conversion): boolean {
     const cycle = findCycle(conversion);
     if (!cycle) return false;
@@ -1108,19 +1104,19 @@ export class LockTable {
     return true;
   }
 
-  /** Tells watches, once, that a conversion has to wait. */
+  /** Publishes the conversion's `waiting` event, at most once. */
   #conversionWaits(conversion: Conversion): void {
     if (!conversion.hasWaited) this.#answers.happened("waiting", conversion.request);
     conversion.hasWaited = true;
   }
 
-  /** Cancels a conversion whose lock goes on, and tells watches. */
+  /** Removes an unsuccessful conversion and notifies watches. The lock stays held. */
   #giveUpConversion(conversion: Conversion): void {
     this.#endConversion(conversion);
     if (conversion.hasWaited) this.#answers.happened("gave-up", conversion.request);
   }
 
-  /** Cancels a conversion. The lock stays as it is. */
+  /** Unlinks a conversion without changing the lock's mode. */
   #endConversion(conversion: Conversion): void {
     const { request, resource } = conversion;
     if (conversion.state === "waiting") request.session.waitedEnough(conversion);
@@ -1132,13 +1128,13 @@ export class LockTable {
   }
 }
 
-/** Tells why a lock that this daemon does not have cannot be broken here. */
+/** Explains why a break failed for a name that has no local holder. */
 function outsideText(holder: Party | undefined): string {
-  if (!holder) return "nobody here holds it";
-  const { client, session, daemon = "another daemon", keptUntil } = holder;
+  if (!holder) return "it is not held on this server";
+  const { client, session, daemon = "another server", keptUntil } = holder;
   const who = clientText(client, `session ${session}`);
-  const until = keptUntil === undefined ? "" : `, and it is kept until ${new Date(keptUntil).toISOString()}`;
-  return `${who} has it from ${daemon}${until}`;
+  const until = keptUntil === undefined ? "" : ` (minimum hold until ${new Date(keptUntil).toISOString()})`;
+  return `it is held by ${who} through ${daemon}${until}`;
 }
 
 function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
@@ -1146,18 +1142,18 @@ function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
 }
 
 /**
- * Whether a queue is long, and nothing has ended since its last search that was in the way of its waiters. At
- * a directory, every path lock below it would else pay for all waits below it.
+ * Whether a long queue can be skipped because no blocker has left since the last search. Without this check,
+ * every path lock would scan all the waiters under each of its ancestors.
  */
 function isSearchedInVain({ queue, conversions }: Resource): boolean {
   return !!queue?.isSearched && queue.severalSize >= LONG_QUEUE && conversions.size === 0;
 }
 
-/** Whether enough places of a request are free. */
+/** Whether enough of a request's entries are free to grant it. */
 function hasEnough(request: LockRequest, isFree: (place: Place) => boolean): boolean {
   const { places, enough } = request;
   if (enough < places.length) return places.filter(isFree).length >= enough;
-  // What blocked it last mostly still does.
+  // Fast path: the entry that was blocked last time usually still is.
   const last = places[request.blockedAt];
   if (last && !isFree(last)) return false;
   return (request.blockedAt = places.findIndex((place) => !isFree(place))) < 0;

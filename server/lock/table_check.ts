@@ -1,7 +1,6 @@
 /**
- * The invariants of a lock table between two commands, as a check. Tests and the simulation call it after
- * every command. It takes time in proportion to the number of requests, so production calls it only on
- * demand.
+ * Checks the invariants that a lock table maintains between commands. Tests and the simulator run the check
+ * after every command. It visits every request, so production only runs it on demand.
  *
  * @module
  */
@@ -12,8 +11,8 @@ import { compatible, MODE_BIT } from "./mode.ts";
 import type { LockTable } from "./table.ts";
 
 /**
- * Throws an AssertionError when an invariant is broken. `waitsOutside` returns whether a waiter of a name may
- * be blocked by no session here, because another process holds the name.
+ * Throws an AssertionError if an invariant is violated. `isHeldExternally` reports whether another process
+ * holds a name, in which case its waiters need no local blocker.
  */
 export function checkInvariants(
   table: LockTable,
@@ -32,30 +31,30 @@ export function checkInvariants(
     dated += waiters.filter(({ heapIndex }) => heapIndex !== -1).length;
   }
   for (const [name, resource] of table.resources) {
-    assert(resource.name === name, "a resource is filed under its name");
-    assert(!resource.empty, `nobody holds or waits for ${name}, so the table has forgotten it`);
+    assert(resource.name === name, "resources are keyed by name");
+    assert(!resource.empty, `resource ${name} has a holder or waiter`);
     places -= checkHeld(resource) + checkQueue(resource);
   }
   assert(
     places === 0,
-    "what stands in a resource belongs to a request of a session, and the other way round",
+    "resources and sessions have the same number of entries",
   );
-  assert(table.deadlineCount === dated, "every deadline belongs to something that lives");
-  assert(table.lockCount === locks, "the locks in force are counted");
+  assert(table.deadlineCount === dated, "every deadline belongs to an active request or conversion");
+  assert(table.lockCount === locks, "lockCount equals the number of held locks");
 }
 
 function checkSession(session: SessionLocks, waitsOutside: (name: string) => boolean): void {
   let [waiting, names] = [0, 0];
   for (const [id, request] of session.requests) {
-    assert(request.id === id && request.session === session, "a session knows its requests by their ids");
+    assert(request.id === id && request.session === session, "requests are keyed by session and id");
     assert(id <= session.highestId, "no request has an id above the highest one");
-    assert(request.state !== "ended", "what has ended is forgotten");
+    assert(request.state !== "ended", "ended requests are removed from their session");
     names += request.wanted.names.length;
     if (request.state === "held") {
-      assert(request.places.every(({ token }) => token > 0), "what is in force has its tokens");
+      assert(request.places.every(({ token }) => token > 0), "every entry of a held lock has a token");
       assert(
         (request.endsMs === Infinity) === (request.heapIndex === -1),
-        "a lock with an end has a deadline",
+        "a lock is in the deadline heap if and only if it expires",
       );
     } else checkDeadline(request);
     if (request.state !== "waiting") continue;
@@ -66,18 +65,18 @@ function checkSession(session: SessionLocks, waitsOutside: (name: string) => boo
     const { request, place, state } = conversion;
     assert(
       conversion.id === id && request.conversion === conversion,
-      "a lock knows the conversion that it is in",
+      "a conversion is keyed by id and linked from its lock",
     );
-    assert(request.state === "held" && state !== "ended", "what is held can be converted");
-    assert(place.resource.conversions.has(conversion), "a resource knows its conversions");
+    assert(request.state === "held" && state !== "ended", "a listed conversion is pending on a held lock");
+    assert(place.resource.conversions.has(conversion), "a conversion is listed on its resource");
     checkDeadline(conversion);
     if (state !== "waiting") continue;
     waiting++;
     checkBlocked(conversion, [place], waitsOutside);
   }
-  assert(names === session.names, "a session counts its names");
+  assert(names === session.names, "the session's name count matches its requests");
   checkOwners(session);
-  assert(waiting === session.waiting, "a session counts its waits");
+  assert(waiting === session.waiting, "the session's wait count matches its waiters");
 }
 
 function checkOwners({ requests, requestsOfOwner, waitsOfOwner }: SessionLocks): void {
@@ -86,18 +85,18 @@ function checkOwners({ requests, requestsOfOwner, waitsOfOwner }: SessionLocks):
     const { wanted: { owner } } = request;
     if (owner === undefined) continue;
     owned++;
-    assert(requestsOfOwner.get(owner)?.has(request), "a session knows the requests of its owners");
+    assert(requestsOfOwner.get(owner)?.has(request), "a request with an owner is in requestsOfOwner");
   }
   for (const ofOwner of requestsOfOwner.values()) owned -= ofOwner.size;
-  assert(owned === 0, "what has ended is no owner's any more");
+  assert(owned === 0, "requestsOfOwner contains no ended requests");
   for (const [owner, waits] of waitsOfOwner) {
     const known = [...waits].every((waiter) => waiter.state === "waiting");
-    assert(known && waits.size > 0 && requestsOfOwner.has(owner), "a session knows what its owners wait for");
+    assert(known && waits.size > 0 && requestsOfOwner.has(owner), "waitsOfOwner contains only active waits");
   }
 }
 
 function checkDeadline({ dueMs, heapIndex }: Waiter): void {
-  assert((dueMs === Infinity) === (heapIndex === -1), "a wait with an end has a deadline");
+  assert((dueMs === Infinity) === (heapIndex === -1), "exactly the waits with a timeout are in the heap");
 }
 
 /** Checks that no wake-up was lost: every waiter is blocked by others. */
@@ -114,22 +113,22 @@ function checkBlocked(
     (enough === places.length
       ? !blockersOf(waiter).next().done
       : places.filter((place) => blockersAt(place).next().done).length < enough);
-  assert(blocked, `request ${waiter.id} waits for ${resources[0]?.name} although nothing is in its way`);
+  assert(blocked, `request ${waiter.id}, which waits for ${resources[0]?.name}, has a blocker`);
 }
 
-/** Checks the held places, and returns how many belong to living requests. */
+/** Checks the holder list and returns the number of entries that are not orphans. */
 function checkHeld(resource: Resource): number {
   const held = [...resource.held];
-  assert(held.length === resource.held.size, "a list counts its places");
+  assert(held.length === resource.held.size, "the holder list's size matches its entries");
   let modes = 0;
   held.forEach((one, index) => {
     modes |= MODE_BIT[one.mode];
-    assert(one.resource === resource, "a place stands in its own resource");
+    assert(one.resource === resource, "an entry is listed on its own resource");
     assert(
       one.orphan || ["held", "admitting"].includes(one.request.state),
-      "what is in `held` reserves its mode",
+      "the holder list contains only held, admitting and orphaned entries",
     );
-    assert(!one.orphan || one.asked, "an orphan waits for the answer of its claim");
+    assert(!one.orphan || one.asked, "an orphan has a pending claim");
     for (const other of held.slice(index + 1)) {
       assert(
         compatible(one.mode, other.mode),
@@ -141,19 +140,22 @@ function checkHeld(resource: Resource): number {
   const converting = [...resource.conversions].reduce((set, { mode }) => set | MODE_BIT[mode], 0);
   assert(
     converting === resource.convertingModes,
-    "convertingModes is the set of modes that conversions are to have",
+    "convertingModes is the set of the conversions' target modes",
   );
   for (const { state, mode } of resource.conversions) if (state === "admitting") modes |= MODE_BIT[mode];
   assert(modes === resource.claimedModes, "claimedModes has the modes that are held or being admitted");
   return held.filter(({ orphan }) => !orphan).length;
 }
 
-/** Checks the queue, and returns the number of its places. */
+/** Checks the queue and returns its length. */
 function checkQueue(resource: Resource): number {
   const waiters = [...(resource.queue?.inOrder() ?? [])];
-  assert(waiters.length === resource.waiting, "a queue counts its waiters");
+  assert(waiters.length === resource.waiting, "the queue's size matches its entries");
   waiters.forEach((waiter, index) => {
-    assert(waiter.request.state === "waiting" && waiter.resource === resource, "what is queued waits here");
+    assert(
+      waiter.request.state === "waiting" && waiter.resource === resource,
+      "a queued entry is waiting for this resource",
+    );
     const before = waiters[index - 1]?.request.arrival ?? -Infinity;
     assert(before < waiter.request.arrival, "a queue is in order of arrival");
   });

@@ -1,13 +1,13 @@
 /**
- * Finds out who blocks whom, and detects deadlocks.
+ * The wait-for graph: finds a request's blockers and detects deadlocks.
  *
- * Deadlocks are searched among *actors*: an owner (all requests of a session with its name), or a single
- * request without an owner. An actor waits for another one if any of its waits is blocked by a lock or an
- * earlier wait of the other. A wait that closes a cycle would never end, so it is refused before it begins.
- * Only a new wait can close a cycle, so checking then is enough.
+ * The nodes are *actors*. An actor is either all requests of a session that share an owner, or a single
+ * request without an owner. Actor A waits for actor B if one of A's waits is blocked by a lock or an earlier
+ * wait of B. Only a new wait can create a cycle, so each wait is checked before it is queued, and refused if
+ * it would deadlock.
  *
- * This covers the sessions of one table: one daemon of a directory. A cycle through two daemons is not found,
- * nor one through a request that takes any of several names.
+ * Detection is limited to one lock table. It misses cycles that span two daemons on a shared directory, and
+ * cycles through an any-of request.
  *
  * Source: R. C. Holt, "Some Deadlock Properties of Computer Systems", ACM Computing Surveys 4 (3), 1972.
  *
@@ -31,28 +31,28 @@ export interface CycleStep {
   readonly blocker: Place;
 }
 
-/** A cycle; "too long": the search for one was given up after {@link SEARCHED_MAX} steps. */
+/** A cycle, or "too long" if the search was abandoned after {@link SEARCHED_MAX} steps. */
 export type Cycle = readonly CycleStep[] | "too long";
 
-/** The most steps of a search, so that none stops the daemon for long. A lock takes one, a wait three. */
+/** Bounds a search so that it cannot stall the daemon. A lock costs one step, and a wait costs three. */
 export const SEARCHED_MAX = 20_000;
-/** The same for each wait of a queue that goes on after a restart, where only its place can close a cycle. */
+/** The lower limit for a restored wait that can only be in a cycle because of its queue position. */
 const SEARCHED_AGAIN_MAX = 1_000;
 
 type Actor = LockRequest | string;
 
 interface Search {
-  /** How many steps it may take. */
+  /** The step limit. */
   readonly most?: number;
-  /** Whether a wait is about to end: it is left out. */
+  /** Selects waits to ignore because they are about to end. */
   readonly isOver?: ((waiter: Waiter) => boolean) | undefined;
 }
 
 /**
- * Returns the cycle that would exist if `newcomer` waited, beginning with a wait of its actor; undefined when
- * there is none. A conversion must be in the list of its resource already, since others wait for it there. A
- * request without an owner holds nothing for which others could wait, so it is never refused. A conversion
- * has its lock, so it may be, with or without an owner.
+ * Returns the cycle that queuing `newcomer` would create, starting at one of its actor's waits, or undefined.
+ * A conversion must already be listed on its resource, because other waiters queue behind it. An ownerless
+ * acquire holds nothing, so it never deadlocks. A conversion holds its lock, so it can deadlock even without
+ * an owner.
  */
 export function findCycle(newcomer: Waiter, { most = SEARCHED_MAX, isOver }: Search = {}): Cycle | undefined {
   const { session, wanted: { owner = "" } } = requestOf(newcomer);
@@ -66,12 +66,12 @@ export function findCycle(newcomer: Waiter, { most = SEARCHED_MAX, isOver }: Sea
 }
 
 /**
- * Returns a cycle that begins with a wait that has got its place back after a restart. Unlike a newcomer, it
- * may have others behind it.
+ * Returns a cycle that starts at a wait restored after a restart. Unlike a new request, a restored wait
+ * regains its queue position and may have waiters behind it.
  */
 export function findCycleThrough(request: LockRequest): Cycle | undefined {
   const { places, wanted: { owner } } = request;
-  // Those behind a wait for one name, in its mode, are blocked by all that blocks it in any case.
+  // A single-name wait adds no dependency for later waiters in the same mode, who share all its blockers.
   const isInTheWay = (place: Place) =>
     isWanted(place) && (places.length > 1 || place.resource.queue?.modes !== MODE_BIT[place.mode]);
   if (owner === undefined || hasChoice(request)) return undefined;
@@ -81,7 +81,7 @@ export function findCycleThrough(request: LockRequest): Cycle | undefined {
   return cycle === "too long" ? undefined : cycle;
 }
 
-/** Searches for a way from some waits of the actor `goal` back to it, breadth first. */
+/** Searches breadth first for a path from `frontier`, a list of waits of `goal`, back to `goal`. */
 function searchFrom(
   frontier: Waiter[],
   goal: Actor,
@@ -108,14 +108,15 @@ function searchFrom(
   return undefined;
 }
 
-/** Whether a waiter takes any of several names: a cycle through one of them need not be a deadlock. */
+/** Whether this is an any-of request, for which a cycle through one name need not be a deadlock. */
 function hasChoice(waiter: Waiter): boolean {
   return !(waiter instanceof Conversion) && waiter.enough < waiter.places.length;
 }
 
 /**
- * Whether others may wait for the actor: for one of its locks or waits where the newcomer is to wait, or
- * where others wait for conflicting modes. That is rare, so most waits need no search.
+ * Whether anyone could be waiting for the newcomer's actor. That requires the actor to have a lock or wait
+ * either on a name that the newcomer requests, or on a name with conflicting waiters. Both are rare, so most
+ * waits skip the search.
  */
 function canBeWaitedFor(newcomer: Waiter): boolean {
   const { session, wanted: { owner } } = requestOf(newcomer);
@@ -132,7 +133,7 @@ function canBeWaitedFor(newcomer: Waiter): boolean {
   return false;
 }
 
-/** Whether others wait for the lock to be converted, or behind its conversion, which is the last one. */
+/** Whether any waiter is blocked by the old or new mode of this conversion, the newest on its resource. */
 function isConversionWanted({ resource, place, mode }: Conversion): boolean {
   const waiting = resource.queue?.modes ?? 0;
   if (anyConflict(MODE_BIT[place.mode] | MODE_BIT[mode], waiting)) return true;
@@ -140,13 +141,13 @@ function isConversionWanted({ resource, place, mode }: Conversion): boolean {
 }
 
 function isWanted({ resource, mode, request: { conversion, state } }: Place): boolean {
-  // The only waiter of a name: its mode is that of the queue, but nobody is behind it.
+  // A sole waiter blocks nobody, although its own mode appears in the queue's modes.
   if (state === "waiting" && resource.queue?.size === 1) return false;
   const modes = MODE_BIT[mode] | (conversion ? MODE_BIT[conversion.mode] : 0);
   return anyConflict(modes, resource.convertingModes | (resource.queue?.modes ?? 0));
 }
 
-/** Ids of sessions contain no space. */
+/** The key is unambiguous because session ids contain no spaces. */
 function actorOf(request: LockRequest): Actor {
   const { owner } = request;
   return owner === undefined ? request : `${request.session.id} ${owner}`;
@@ -172,8 +173,8 @@ function trace(
 }
 
 /**
- * Yields the places that block a waiter, or a new request that is about to wait: the holders that are in
- * its way at any of its names, then the earlier waiters.
+ * Yields the entries that block a queued or new request: first the conflicting holders of all its names, then
+ * the earlier waiters.
  */
 export function* blockersOf(waiter: Waiter): Generator<Place> {
   if (waiter instanceof Conversion) return yield* blockersOfConversion(waiter);
@@ -192,7 +193,7 @@ export function* blockersOf(waiter: Waiter): Generator<Place> {
   for (const blockers of others) yield* blockers;
 }
 
-/** Yields the places that block one name of a request. */
+/** Yields the entries that block a request on one name. */
 export function* blockersAt({ resource, mode, request }: Place): Generator<Place> {
   yield* conflictingHolders(resource, mode, request);
   for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
@@ -208,10 +209,7 @@ function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<
   for (const earlier of place.resource.conversionsIn(CONFLICTS[mode], arrival)) yield earlier.place;
 }
 
-/**
- * Yields the holders whose modes conflict with `mode`: first held places, then those whose claim has not
- * answered. Orphans are left out.
- */
+/** Yields the holders that conflict with `mode`, granted entries before ADMITTING ones. Skips orphans. */
 function* conflictingHolders(
   resource: Resource,
   mode: Mode,
@@ -232,25 +230,22 @@ interface Walk {
   /** The conflicting conversions or waiters that were not visited yet. */
   readonly rest: Iterator<Conversion | Place>;
   next: Conversion | Place | undefined;
-  /** The skipped lock: that of the first conversion. */
+  /** The first visited conversion's own lock, which was skipped then but may block later conversions. */
   own: Place | undefined;
 }
 
 /**
- * Visits the places that block many waiters, one waiter after the other, in linear instead of quadratic time.
- * Of two waiters for one name in one mode, the later one is blocked by all that blocks the earlier one, so
- * each place is visited once. Nothing may change meanwhile.
+ * Enumerates the blockers of many waiters in linear rather than quadratic time. For a given name and mode, a
+ * later waiter has all the blockers of an earlier waiter, so each entry needs only one visit. The table must
+ * not change during the walk.
  */
 class BlockerWalk {
   readonly #requests = new Map<Resource, Map<Mode, Walk>>();
   readonly #conversions = new Map<Resource, Map<Mode, Walk>>();
-  /** How many places were looked at. Locks and waits in compatible modes cost no time, and do not count. */
+  /** The number of entries visited. Entries in compatible modes are skipped for free and not counted. */
   count = 0;
 
-  /**
-   * Yields the places that block a waiter, except those that blocked an earlier one on the same name in the
-   * same mode.
-   */
+  /** Yields a waiter's blockers, except those already yielded for the same name and mode. */
   *of(waiter: Waiter): Generator<Place> {
     if (waiter instanceof Conversion) yield* this.#ofConversion(waiter);
     else for (const place of waiter.places) yield* this.#ofPlace(place);
@@ -284,7 +279,7 @@ class BlockerWalk {
     yield* this.#before(walk, arrival);
   }
 
-  /** Yields the remaining places that arrived before `arrival`. */
+  /** Yields the unvisited entries that arrived before `arrival`. */
   *#before(walk: Walk, arrival: number): Generator<Place> {
     for (;;) {
       const { next } = walk;

@@ -36,7 +36,7 @@ export class Admission {
   constructor(limits: ConnectionLimits, log: Log) {
     this.#limits = limits;
     this.#log = log;
-    this.#activeBySubject = new Shares("connectionsMax", limits.connectionsMax);
+    this.#activeBySubject = new Shares("--connections-max", limits.connectionsMax);
   }
 
   /** The number of idle and active connections. */
@@ -59,11 +59,11 @@ export class Admission {
   refusal(peer = "", account = peer): Fault<"LIMIT"> | undefined {
     const { connectionsMax, connectionsPerAddressMax: perAddress } = this.#limits;
     let reason: string | undefined;
-    if (this.#active.size >= connectionsMax) reason = `${connectionsMax} are open, which is connectionsMax`;
+    if (this.#active.size >= connectionsMax) reason = `the limit is ${connectionsMax} (--connections-max)`;
     else if ((this.#activeByAddress.get(peer) ?? 0) >= perAddress) {
-      reason = `${perAddress} from its address are open, which is connectionsPerAddressMax`;
+      reason = `the limit is ${perAddress} per address (--connections-per-address-max)`;
     } else if (account !== peer) reason = this.#activeBySubject.refusal(account);
-    return reason ? { code: "LIMIT", message: `Cannot take the connection: ${reason}` } : undefined;
+    return reason ? { code: "LIMIT", message: `Too many connections: ${reason}.` } : undefined;
   }
 
   /**

@@ -41,7 +41,7 @@ export interface ConnectionsOptions {
 
 const DRAINING = {
   code: "DRAINING",
-  message: "Cannot take the connection: the daemon leaves service",
+  message: "The server is shutting down. Retry, or use another server.",
 } as const;
 
 export class Connections {

@@ -1,17 +1,16 @@
 /**
- * A connection between a client and a daemon in the same process: frames are passed on directly.
+ * An in-memory connection between a client and a daemon in the same process.
  *
  * ```text
- *   OPEN ──▶ CLOSING ──▶ GONE
+ *   OPEN ──▶ CLOSING ──▶ CLOSED
  * ```
  *
- * - OPEN: frames go in both directions.
- * - CLOSING [close, cut]: one side has closed it; earlier frames of the daemon are still delivered, except
- *   after a cut.
- * - GONE [#end]: the connection was removed, and the client was told.
+ * - OPEN: frames flow in both directions.
+ * - CLOSING: `close` still delivers the daemon's buffered frames, and `destroy` drops them.
+ * - CLOSED: the connection is unregistered and the client has been notified.
  *
- * Each frame is delivered in a microtask or later, so that neither side runs within a turn of the other.
- * Frames have no length limit: the client could use the memory of this process anyway.
+ * Delivery is asynchronous, so neither side is ever called from inside the other. Frames have no size limit,
+ * because the client shares this process's memory anyway.
  *
  * @module
  */
@@ -22,7 +21,7 @@ import type { CloseCode, Conversation, Converse, Wire } from "../api/conversatio
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
 
-/** How long a client is served without a turn of the event loop, in milliseconds. */
+/** How long to serve the client before yielding to the event loop. */
 const BUSY_MS_MAX = 25;
 
 /** Connects a client in this process; `events` receives the daemon's frames. */
@@ -55,12 +54,12 @@ class InProcessConnection implements Connection, Wire {
     connections.batch(() => connections.add(this));
   }
 
-  /** Frames are delivered when the turn ends, so none waits for the client. */
+  /** Always 0, because output is delivered at the end of each batch. */
   get unsentBytes(): number {
     return 0;
   }
 
-  /** Handles a frame of the client. */
+  /** Queues a frame from the client. */
   ask(frame: string): void {
     if (this.#isClosing) return;
     if (this.#asked.length === 0) {
@@ -69,7 +68,7 @@ class InProcessConnection implements Connection, Wire {
     this.#asked.push(frame);
   }
 
-  /** Closes the connection for the client. */
+  /** Closes the connection from the client's side. */
   leave(): void {
     queueMicrotask(() => this.#connections.batch(() => this.destroy()));
   }
@@ -120,11 +119,14 @@ class InProcessConnection implements Connection, Wire {
     this.#end();
   }
 
-  /** A loop that awaits only microtasks would keep out all timers, also those that renew its locks. */
+  /**
+   * Yields to the event loop periodically. Otherwise a client in a tight loop would run on microtasks alone
+   * and starve all timers, including those that renew its locks.
+   */
   #pause(): Promise<void> {
     if (SYSTEM_CLOCK.now() - this.#pausedAtMs <= BUSY_MS_MAX) return Promise.resolve();
     return new Promise((resolve) => {
-      // No timer: the tests of a program may fake those.
+      // Avoid setTimeout, because the host program's tests may use fake timers.
       const { port1, port2 } = new MessageChannel();
       port1.onmessage = () => {
         port1.close();

@@ -80,7 +80,7 @@ export class Listener {
 function listenError(error: unknown, address: string): unknown {
   if (!(error instanceof Error) || error instanceof Deno.errors.NotCapable) return error;
   const isInUse = error instanceof Deno.errors.AddrInUse;
-  const reason = isInUse ? "another program listens there, a daemon perhaps" : error.message;
-  const message = `Cannot listen on ${address}: ${reason}; choose with --address and --http-address`;
+  const reason = isInUse ? "the address is already in use, possibly by another daemon" : error.message;
+  const message = `Cannot listen on ${address}: ${reason}. Choose another with --address or --http-address.`;
   return new Deno.errors[isInUse ? "AddrInUse" : "AddrNotAvailable"](message, { cause: error });
 }

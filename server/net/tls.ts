@@ -34,9 +34,9 @@ export function loadCertificate(
     // Parse the whole chain, because the runtime would send a corrupt intermediate certificate unchecked.
     const [leaf] = [...cert.matchAll(/-----BEGIN CERTIFICATE-----/g)]
       .map(({ index }) => new X509Certificate(cert.slice(index)));
-    if (!leaf) throw new Error("the first has no certificate in PEM");
+    if (!leaf) throw new Error("the certificate file contains no PEM certificate");
     const keys = key.match(/-----BEGIN [A-Z ]*PRIVATE KEY-----/g)?.length ?? 0;
-    if (keys > 1) throw new Error(`want one key, got ${keys}`);
+    if (keys > 1) throw new Error(`expected one private key, found ${keys}`);
     // Only the runtime's own listener checks that the key matches the certificate.
     Deno.listenTls({ hostname: "127.0.0.1", port: 0, cert, key }).close();
     const { subject, validFrom, validTo } = leaf;

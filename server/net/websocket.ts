@@ -120,9 +120,7 @@ class WebSocketConnection extends FramedConnection {
       : (this.#usesGob ? readGobRequest(new Uint8Array(data)) : undefined);
     if (frame !== undefined) this.#inbox.push(frame);
     else {
-      const message = `Cannot read the frame: it is ${
-        this.#usesGob ? "no gob" : "binary, and frames are text"
-      }`;
+      const message = `Invalid binary frame: expected ${this.#usesGob ? "a gob request" : "a text frame"}.`;
       this.#fault = { code: "BAD_REQUEST", message, close: CLOSE.unsupportedData };
     }
     this.#wakeReader?.();
@@ -157,7 +155,7 @@ class WebSocketConnection extends FramedConnection {
 
   #rejectOversized(): void {
     const { frameBytesMax } = this.connections.limits;
-    const message = `Cannot read the frame: it is longer than frameBytesMax, ${frameBytesMax} bytes`;
+    const message = `Frame too large: the limit is ${frameBytesMax} bytes (frameBytesMax).`;
     this.#fault ??= { code: "LIMIT", message, close: CLOSE.tooBig };
     this.#wakeReader?.();
   }

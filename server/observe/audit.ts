@@ -1,10 +1,9 @@
 /**
- * The audit log: who did what to others, one record per line, separate from the log and its level.
+ * The audit log: one line per administrative action, independent of the main log and its level.
  *
- * When the call returns, the kernel has the record (one write(2) with O_APPEND), so it survives any end of
- * the process. Right after, it is synced to disk (fdatasync(2)) in the background, together with later
- * records; {@link AuditFile.close} waits for the last sync. A record that cannot be written is logged, and
- * the daemon continues: a full disk must not end any lock.
+ * Records are written synchronously with O_APPEND, so they survive a process crash. They are then synced to
+ * disk in the background, in batches, and {@link AuditFile.close} waits for the last sync. A record that
+ * cannot be written goes to the main log instead: a full disk must not cost clients their locks.
  *
  * Sources: open(2), write(2), fdatasync(2).
  *
@@ -16,9 +15,8 @@ import type { Clock } from "../runtime/clock.ts";
 import { createLog, type LineWriter, type Log, type LogFields } from "../runtime/log.ts";
 import { orSay } from "../runtime/system_error.ts";
 
-/** Takes the records to write. */
+/** A destination for audit records. */
 export interface Audit {
-  /** Number of records that were written, and of failed ones. */
   readonly counts: { readonly written: number; readonly failed: number };
   record(event: string, fields: LogFields): void;
 }
@@ -38,7 +36,7 @@ export function auditInLog(log: Log): Audit {
 export interface AuditFileOptions {
   /** Path of the file, created if missing. */
   readonly path: string;
-  /** Takes the records in place of the file: standard output. */
+  /** If set, records go to this writer (standard output) instead of the file. */
   readonly output?: LineWriter | undefined;
   /** Logs records that could not be written. */
   readonly log: Log;
@@ -47,10 +45,10 @@ export interface AuditFileOptions {
   readonly open?: (path: string) => AuditSink;
 }
 
-/** The part of a file that is needed. */
+/** The file operations that the audit log uses. */
 export type AuditSink = Pick<Deno.FsFile, "writeSync" | "syncData" | "close">;
 
-/** The file after {@link AuditFile.close}. */
+/** Discards writes after {@link AuditFile.close}. */
 const NOWHERE: AuditSink = {
   writeSync: (bytes) => bytes.length,
   syncData: () => Promise.resolve(),
@@ -66,13 +64,13 @@ export class AuditFile implements Audit, AsyncDisposable {
   readonly #lines: Log;
   readonly #open: (path: string) => AuditSink;
   #sink: AuditSink;
-  /** Whether the last line was written only in part: the next one must begin a new line. */
+  /** Whether the last write was partial, in which case the next record needs a leading newline. */
   #isTorn = false;
-  /** The files with records that are not on disk yet, and whether some came after the start of a sync. */
+  /** Files with unsynced records. The value is true if a record arrived after the current sync started. */
   readonly #unsynced = new Map<AuditSink, boolean>();
   #syncing: Promise<void> | undefined;
 
-  /** Opens the file. Throws an error of the operating system. */
+  /** Opens the file, or throws a system error. */
   constructor(options: AuditFileOptions) {
     this.#options = options;
     const { output } = options;
@@ -93,12 +91,12 @@ export class AuditFile implements Audit, AsyncDisposable {
   }
 
   /**
-   * Opens the path again, after the file was moved away (logrotate(8)). Throws an error of the operating
-   * system, and then keeps the old file. The old file is closed when it has been synced.
+   * Reopens the path after log rotation. The old file is closed once it is synced. On failure, throws a
+   * system error and keeps using the old file.
    */
   reopen(): void {
     const before = this.#sink;
-    // It may be the same file, so a torn line is still ended: a new file then begins with an empty one.
+    // Keep #isTorn, because this may be the same file. At worst a new file starts with an empty line.
     this.#sink = this.#open(this.#options.path);
     if (!this.#unsynced.has(before)) before.close();
   }
@@ -142,7 +140,7 @@ export class AuditFile implements Audit, AsyncDisposable {
 
   #syncFailed(error: unknown): void {
     if (!isSystemError(error)) throw error;
-    // A pipe or a terminal has no disk.
+    // EINVAL is expected for pipes and terminals, which cannot be synced.
     if ((error as { code?: unknown }).code !== "EINVAL") {
       this.#options.log.error("audit.sync_failed", { error });
     }
@@ -150,8 +148,8 @@ export class AuditFile implements Audit, AsyncDisposable {
 }
 
 /**
- * Opens a file, a pipe or a terminal. With `O_NONBLOCK`, a write fails when the reader of a pipe stands
- * still: the daemon must not stand still with it.
+ * Opens a file, pipe or terminal. `O_NONBLOCK` makes writes to a stalled pipe fail instead of blocking the
+ * daemon.
  */
 function openSink(path: string): AuditSink {
   const { O_APPEND, O_CREAT, O_NOCTTY, O_NONBLOCK, O_RDWR, O_WRONLY } = constants;
@@ -162,7 +160,7 @@ function openSink(path: string): AuditSink {
       return open(O_WRONLY);
     } catch (error) {
       if ((error as { code?: unknown }).code !== "ENXIO") throw error;
-      // A pipe that has no reader yet opens only for both (fifo(7)).
+      // A FIFO without a reader can only be opened read-write (fifo(7)).
       return open(O_RDWR);
     }
   });
@@ -177,15 +175,12 @@ function outputSink(output: LineWriter): AuditSink {
   const writeSync = (bytes: Uint8Array) => {
     if (output.write(new TextDecoder().decode(bytes))) return bytes.length;
     throw output.failure ??
-      Object.assign(new Error("the reader of standard output stands still"), { code: "EAGAIN" });
+      Object.assign(new Error("The reader of standard output has stalled."), { code: "EAGAIN" });
   };
   return { ...NOWHERE, writeSync };
 }
 
-/**
- * Whether an error comes from the system: a full disk, a closed pipe, no file server. The runtime has classes
- * for some, and codes for the others.
- */
+/** Whether an error comes from the operating system. Deno uses classes for some and `code` for the rest. */
 function isSystemError(error: unknown): error is Error {
   return error instanceof Error &&
     (typeof (error as { code?: unknown }).code === "string" ||

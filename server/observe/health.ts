@@ -1,17 +1,16 @@
 /**
- * Health checks: whether the daemon lives, and whether it should get new work, for `/livez` and `/readyz` as
- * in Kubernetes. Pure.
+ * Kubernetes-style liveness and readiness checks for `/livez` and `/readyz`. Pure.
  *
  * Source: https://kubernetes.io/docs/reference/using-api/health-checks/
  *
  * @module
  */
-/** One condition of health. */
+/** The result of one health check. */
 export interface Check {
   readonly name: string;
-  /** Why it is not met, for people; undefined when it is. */
+  /** Why the check failed, or undefined if it passed. */
   readonly fault: string | undefined;
-  /** A problem although it is met, or more about the fault. */
+  /** A problem that does not fail the check, or more detail about the failure. */
   readonly warning?: string | undefined;
 }
 
@@ -19,30 +18,29 @@ export interface Check {
 export interface HealthSources {
   readonly store: { readonly available: boolean; readonly trouble?: string | undefined };
   readonly sessions: { readonly draining: boolean };
-  /** Returns why no more connections are accepted; undefined when they are. */
+  /** Returns the error that a new connection would get, if any. */
   readonly refusal: () => { readonly message: string } | undefined;
 }
 
-/** Returns the readiness checks, in the order of the report. */
+/** Runs the readiness checks. */
 export function readinessChecks({ store, sessions, refusal }: HealthSources): readonly Check[] {
   return [
-    { name: "draining", fault: sessions.draining ? "the daemon leaves service" : undefined },
+    { name: "draining", fault: sessions.draining ? "the server is shutting down" : undefined },
     { name: "accepting", fault: refusal()?.message },
     {
       name: "store",
-      fault: store.available ? undefined : "the store cannot arbitrate now",
+      fault: store.available ? undefined : "the store is unavailable",
       warning: store.trouble,
     },
   ];
 }
 
-/** Whether all conditions are met. */
 export function isHealthy(checks: readonly Check[]): boolean {
   return checks.every(({ fault }) => fault === undefined);
 }
 
 /**
- * Formats the checks, one per line, and the verdict.
+ * Formats one line per check, followed by the overall result.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

@@ -1,13 +1,12 @@
 /**
- * Measurements by timers: the last ten minutes of a daemon, for people, and the lag of its event loop. They
- * delay no lock.
+ * Periodic sampling, off the request path: recent lock statistics for the web UI, and event loop lag.
  *
  * @module
  */
 import type { Clock } from "../runtime/clock.ts";
 import { Distribution } from "./tallies.ts";
 
-/** Duration of one sample, in milliseconds, and number of samples: ten minutes. */
+/** 120 samples at 5-second intervals cover ten minutes. */
 export const HISTORY_STEP_MS = 5_000;
 export const HISTORY_SAMPLES_MAX = 120;
 
@@ -20,7 +19,7 @@ export interface HistoryCounts {
   readonly grants: number;
 }
 
-/** The last ten minutes. */
+/** A sliding window of lock statistics. */
 export class History implements Disposable {
   readonly #read: () => HistoryCounts;
   readonly #samples: HistoryCounts[] = [];
@@ -33,7 +32,7 @@ export class History implements Disposable {
     this.#timer = setInterval(() => this.sample(), HISTORY_STEP_MS);
   }
 
-  /** The samples, the oldest first; `grants` are those within one sample. */
+  /** Oldest first. Here `grants` is the count per interval, not the running total. */
   get samples(): readonly HistoryCounts[] {
     return this.#samples;
   }
@@ -50,15 +49,14 @@ export class History implements Disposable {
   }
 }
 
-/** Interval in which the event loop is checked, in milliseconds. */
 export const LAG_INTERVAL_MS = 500;
 
-/** Bounds of the histogram, in seconds. */
+/** Histogram bucket bounds, in seconds. */
 const LAG_BOUNDS = [0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10];
 
 /**
- * Measures how late a timer fires. A daemon with a high lag answers late, and handles heartbeats late. (The
- * histogram of `node:perf_hooks` does not measure on this runtime.)
+ * Measures event loop lag as the delay of a periodic timer. High lag delays responses and heartbeats. The
+ * `node:perf_hooks` histogram records nothing on Deno.
  */
 export class EventLoopLag implements Disposable {
   /** The measured lags, in a single cell. */
@@ -73,7 +71,6 @@ export class EventLoopLag implements Disposable {
     this.#timer = setInterval(() => this.beat(), LAG_INTERVAL_MS);
   }
 
-  /** Handles the timer. */
   beat(): void {
     const now = this.#clock.now();
     this.lags.note(0, Math.max(0, now - this.#expectedMs) / 1_000);

@@ -1,6 +1,6 @@
 /**
- * The metrics of a daemon in one table, and their text format for Prometheus, version 0.0.4. Samples are read
- * at each scrape, so they cost nothing when locks are granted. Pure.
+ * Defines all metrics and renders them in the Prometheus text format 0.0.4. Values are read at scrape time,
+ * so this module adds no cost to lock operations. Pure.
  *
  * Sources: https://prometheus.io/docs/instrumenting/exposition_formats/ and, for names and units,
  * https://prometheus.io/docs/practices/naming/
@@ -12,7 +12,7 @@ import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { type Distribution, type LockTally, RESULTS, type StoreTally } from "./tallies.ts";
 
-/** The `content-type` of the answer. */
+/** The content type of a `/metrics` response. */
 export const EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8";
 
 /** The sources of the metrics, read at the time of a scrape. */
@@ -20,7 +20,7 @@ export interface MetricSources {
   readonly build: { readonly version: string; readonly store: string; readonly guarantee: Guarantee };
   readonly locks: LockTally;
   readonly operations: StoreTally;
-  /** The lags of the event loop. */
+  /** Event loop lag. */
   readonly lags: Distribution;
   readonly sessions: Sessions;
   readonly connections: {
@@ -41,13 +41,13 @@ export interface MetricSources {
 export interface ProcessFigures {
   readonly cpuSeconds: number;
   readonly residentBytes: number;
-  /** Seconds since 1970. */
+  /** Unix time. */
   readonly startSeconds: number;
 }
 
 type Labels = Readonly<Record<string, string>>;
 
-/** One value, or the values of one histogram, with the labels that distinguish it within its metric. */
+/** One labeled series of a metric: a value or a histogram. */
 export type Sample =
   | { readonly labels?: Labels; readonly value: number }
   | { readonly labels?: Labels; readonly distribution: Distribution; readonly cell: number };
@@ -61,7 +61,7 @@ export interface Metric {
   readonly read: (from: MetricSources) => readonly Sample[];
 }
 
-/** Returns the full name of a metric. Those of the process have the standard names. */
+/** Adds the `distrilock_` prefix, except to the standard `process_` metrics. */
 export function metricName({ name }: Pick<Metric, "name">): string {
   return name.startsWith("process_") ? name : `distrilock_${name}`;
 }
@@ -76,10 +76,7 @@ function counter(name: string, help: string, read: (from: MetricSources) => numb
   return { ...gauge(name, help, read), type: "counter" };
 }
 
-/**
- * Makes a counter with a sample for each key, also for those that are 0, so that they have a rate from the
- * first event on.
- */
+/** Defines a counter with one series per key. Zeros are included so that `rate()` sees the first event. */
 function counters(
   name: string,
   label: string,
@@ -108,29 +105,29 @@ function durations(name: string, help: string, read: (locks: LockTally) => Distr
 }
 
 /**
- * All metrics, in the order of the output. `docs/reference/metrics.md` prints this table, and a test compares the two.
- * A lock name is never a label, and no label has a value from a client.
+ * All metrics, in output order. A test compares this table with `docs/reference/metrics.md`. Label values
+ * must never contain lock names or other client input.
  */
 export const METRICS: readonly Metric[] = [
   {
     name: "build_info",
     type: "gauge",
     labels: ["version", "store", "guarantee"],
-    help: "1; the labels tell what runs",
+    help: "Always 1. The labels identify the version and store.",
     read: ({ build }) => [{ labels: { ...build }, value: 1 }],
   },
-  gauge("ready", "1 while /readyz says yes", ({ ready }) => Number(ready())),
-  gauge("draining", "1 while the daemon leaves service", ({ sessions }) => Number(sessions.draining)),
+  gauge("ready", "1 if /readyz passes.", ({ ready }) => Number(ready())),
+  gauge("draining", "1 if the daemon is shutting down.", ({ sessions }) => Number(sessions.draining)),
   gauge(
     "store_available",
-    "1 while the store can arbitrate",
+    "1 if the store is available.",
     ({ sessions: { store } }) => Number(store.available),
   ),
-  gauge("connections", "open connections, those that are ending too", ({ connections }) => connections.size),
+  gauge("connections", "Open connections, including closing ones.", ({ connections }) => connections.size),
   counters(
     "connections_total",
     "result",
-    "connections that came: taken, refused (at a limit, after being taken; or the daemon stops), failed (say, no descriptor left)",
+    "Incoming connections: taken (accepted), refused (during shutdown, or at a limit after being accepted) or failed (accept error).",
     ({ connections: { counts: { taken, refused, failedAccepts } } }) => ({
       taken,
       refused,
@@ -139,55 +136,55 @@ export const METRICS: readonly Metric[] = [
   ),
   counter(
     "slow_readers_cut_total",
-    "connections that were cut since too much waited to be read: outputBytesMax",
+    "Connections closed because their unread output exceeded outputBytesMax.",
     ({ connections }) => connections.counts.slowReaders,
   ),
   {
     name: "sessions",
     type: "gauge",
     labels: ["transport", "state"],
-    help: "sessions by what their connection is or was, connected or detached (within their grace)",
+    help: "Sessions by transport and state: connected, or detached (in their grace period).",
     read: ({ sessions }) => countSessions(sessions),
   },
-  counter("sessions_opened_total", "sessions that were opened", ({ sessions }) => sessions.counts.opened),
+  counter("sessions_opened_total", "Sessions opened.", ({ sessions }) => sessions.counts.opened),
   counter(
     "sessions_resumed_total",
-    "how often sessions were resumed",
+    "Successful session resumes.",
     ({ sessions }) => sessions.counts.resumed,
   ),
   {
     name: "locks_held",
     type: "gauge",
     labels: ["mode", "class"],
-    help: "locks in force; one of several names counts once, in the class of the first",
+    help: "Locks currently held. A lock on several names counts once, in the class of its first name.",
     read: ({ locks }) => byCell(locks, (cell) => locks.heldIn(cell)),
   },
   {
     name: "waiters",
     type: "gauge",
     labels: ["mode", "class"],
-    help: "requests that wait, conversions too",
+    help: "Waiting requests, including conversions.",
     read: ({ locks }) => byCell(locks, (cell) => locks.waitingIn(cell)),
   },
   {
     name: "oldest_wait_seconds",
     type: "gauge",
     labels: ["class"],
-    help: "how long the request has waited that waits longest; 0 when none does",
+    help: "Age of the oldest waiting request, or 0 if there is none.",
     read: (sources) => oldest(sources, "waiting"),
   },
   {
     name: "oldest_hold_seconds",
     type: "gauge",
     labels: ["class"],
-    help: "how long the lock has been held that is held longest; 0 when none is",
+    help: "Age of the oldest held lock, or 0 if there is none.",
     read: (sources) => oldest(sources, "held"),
   },
   {
     name: "acquires_total",
     type: "counter",
     labels: ["mode", "class", "result"],
-    help: `requests for locks by what came of them: ${RESULTS.join(", ")}`,
+    help: `Acquire requests by result: ${RESULTS.join(", ")}.`,
     read: ({ locks }) =>
       RESULTS.flatMap((result) =>
         byCell(locks, (cell) => locks.resultsIn(cell, result))
@@ -195,40 +192,39 @@ export const METRICS: readonly Metric[] = [
           .map(({ labels, value }) => ({ labels: { ...labels, result }, value }))
       ),
   },
-  durations("acquire_wait_seconds", "time from a request to its grant", ({ waits }) => waits),
-  durations("hold_seconds", "time from a grant to the end of the lock", ({ holds }) => holds),
+  durations("acquire_wait_seconds", "Time from request to grant.", ({ waits }) => waits),
+  durations("hold_seconds", "Time from grant to release or loss.", ({ holds }) => holds),
   counters(
     "conversions_total",
     "result",
-    "requests for another mode of a lock by what came of them, as above",
+    "Mode conversions, with the same results as acquire requests.",
     ({ locks }) => locks.conversions,
   ),
   counters(
     "losses_total",
     "cause",
-    "locks of its sessions that ended although their holders did not release them: by the store, broken, expired, max-hold, or with their session",
+    "Locks lost without a release, by cause: store, broken, expired, max-hold or session.",
     ({ locks }) => locks.losses,
   ),
-  counter("breaks_total", "breaks that were carried out", ({ locks }) => locks.breaks),
+  counter("breaks_total", "Successful break requests.", ({ locks }) => locks.breaks),
   counters(
     "limit_refusals_total",
     "limit",
-    "how often a limit was reached: connections, sessions, locks (of a session, or lock files), queue, watches, http (locks and streams of HTTP clients), frame, output",
+    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, http (HTTP locks and event streams), frame or output.",
     countLimitRefusals,
   ),
   {
     name: "limit",
     type: "gauge",
     labels: ["limit"],
-    help: "the limits in force, in the unit of their names",
+    help: "Effective limits. The name of each limit gives its unit.",
     read: ({ limits }) => LIMIT_NAMES.map((limit) => ({ labels: { limit }, value: limits[limit] })),
   },
   {
     name: "store_operations_total",
     type: "counter",
     labels: ["operation", "result"],
-    help:
-      "what the store asked of the files (or servers) behind it: ok, refused (another daemon or program is in the way), failed",
+    help: "Store operations by result: ok, refused (contention with another process) or failed.",
     read: ({ operations }) =>
       [...operations.all].flatMap(([operation, { ok, refused, failed }]) =>
         byLabel("result", { ok, refused, failed }, { operation })
@@ -238,7 +234,7 @@ export const METRICS: readonly Metric[] = [
     name: "store_operation_seconds",
     type: "histogram",
     labels: ["operation"],
-    help: "how long operations took that can wait for a disk or a server",
+    help: "Duration of store operations that can block on a disk or server.",
     read: ({ operations }) =>
       [...operations.all].filter(([, { durations }]) => durations.of(0)).map((
         [operation, { durations }],
@@ -248,30 +244,30 @@ export const METRICS: readonly Metric[] = [
     name: "event_loop_lag_seconds",
     type: "histogram",
     labels: [],
-    help: "how late the event loop came, looked at twice a second",
+    help: "Event loop lag, sampled twice per second.",
     read: ({ lags }) => [{ distribution: lags, cell: 0 }],
   },
   counters(
     "audit_records_total",
     "result",
-    "records of the audit stream: written, or failed (and then in the log)",
+    "Audit records by result: written, or failed (sent to the main log instead).",
     ({ audit: { written, failed } }) => ({ written, failed }),
   ),
   counters(
     "reloads_total",
     "result",
-    "what was read or opened anew on SIGHUP: done, or failed (and then the old stays)",
+    "Components reloaded on SIGHUP, by result: done, or failed (previous state kept).",
     ({ reloads: { done, failed } }) => ({ done, failed }),
   ),
-  counter("process_cpu_seconds_total", "CPU time of the process", ({ process }) => process().cpuSeconds),
+  counter("process_cpu_seconds_total", "User and system CPU time.", ({ process }) => process().cpuSeconds),
   gauge(
     "process_resident_memory_bytes",
-    "resident memory of the process",
+    "Resident memory size.",
     ({ process }) => process().residentBytes,
   ),
   gauge(
     "process_start_time_seconds",
-    "start of the process since 1970",
+    "Process start time since the Unix epoch.",
     ({ process }) => process().startSeconds,
   ),
 ];
@@ -325,7 +321,7 @@ function cellLabels({ cells }: LockTally, cell: number): Labels {
   return { mode, class: className };
 }
 
-/** Formats the present values of all metrics. */
+/** Renders the current values of all metrics. */
 export function renderMetrics(sources: MetricSources, metrics: readonly Metric[] = METRICS): string {
   const lines = metrics.flatMap((metric) => {
     const name = metricName(metric);

@@ -1,10 +1,10 @@
 /**
- * Assigns lock names to a few classes, since a name must never be a label of a metric: there are many names,
- * and they may contain secrets. Pure.
+ * Groups lock names into a few classes for use as metric labels. The names themselves have unbounded
+ * cardinality and may contain secrets. Pure.
  *
  * @module
  */
-/** Maximum of configured classes: each adds dozens of series to every metric that has it as a label. */
+/** Limited because each class adds dozens of series to every metric with a `class` label. */
 export const NAME_CLASSES_MAX = 50;
 
 /** The class of all names that match no rule. */
@@ -17,7 +17,7 @@ export interface NameClassRule {
 }
 
 /**
- * The classes of names, by their prefixes; the longest matching prefix counts.
+ * Classifies lock names by longest matching prefix.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -50,8 +50,8 @@ export class NameClasses {
 }
 
 /**
- * Parses rules in the form `PREFIX=CLASS,…`. A lock name may contain a `=`, so the last one counts. Returns
- * undefined for another form, for a repeated prefix, and for more than {@link NAME_CLASSES_MAX} classes.
+ * Parses `PREFIX=CLASS,…`, splitting each rule at its last `=` because lock names may contain one. Returns
+ * undefined for invalid syntax, a duplicate prefix, or more than {@link NAME_CLASSES_MAX} classes.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";

@@ -1,6 +1,5 @@
 /**
- * The counts behind the metrics: events of locks, the operations of a store on its files or servers, and
- * their durations. Pure.
+ * The counters and histograms behind the lock and store metrics. Pure.
  *
  * @module
  */
@@ -54,50 +53,49 @@ const RESULT_OF: Readonly<Partial<Record<ErrorCode, Result>>> = {
   STORE_UNAVAILABLE: "unavailable",
 };
 
-/** Returns the result for an error code: `error` is for mistakes of a request, or of the server. */
+/** Maps an error code to a result label. `error` covers invalid requests and internal errors. */
 export function resultOf(code: ErrorCode): Result {
   return RESULT_OF[code] ?? "error";
 }
 
-/** Bounds of waits and of holds, in seconds: from "at once" to half an hour, and from a moment to a day. */
+/** Histogram bucket bounds for wait and hold times, in seconds. */
 const WAIT_BOUNDS = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1_800];
 const HOLD_BOUNDS = [0.001, 0.01, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1_800, 3_600, 86_400];
 
 const MODE_INDEX = Object.fromEntries(MODES.map((mode, index) => [mode, index])) as Record<Mode, number>;
 const MODE_COUNT = MODES.length;
 
-/** A request of a session. */
+/** A waiting request or a held lock. */
 interface Ask {
   readonly isConvert: boolean;
   isHeld: boolean;
-  /** Index of mode and class: those of the held lock, or of the request. */
+  /** The index of the {@link Cell} that currently counts this request. */
   cell: number;
   /** When the wait, or the hold, began. */
   sinceMs: number;
 }
 
-/** A mode and a class of names. */
+/** One combination of the `mode` and `class` labels. */
 export interface Cell {
   readonly mode: Mode;
   readonly className: string;
 }
 
 /**
- * Counts the events of all locks of one daemon since its start. It observes the requests of sessions and
- * their effects, so it is the same for every store and every interface. A lock of several names counts as
- * one, in the class of its first name. A request is in one of these states:
+ * Counts lock activity by observing session requests and their effects, which works the same for every store
+ * and protocol. A lock on several names counts once, in the class of its first name.
  *
  * ```text
- *   – ──▶ WAITING ──▶ HELD ──▶ –      [asked; told granted; told released, lost, cancelled; ended]
- *            └──────────────▶ –        [told refused, converted; ended]
+ *   request ──▶ WAITING ──▶ HELD ──▶ removed      [granted; then released, lost, cancelled or session closed]
+ *                  └───────────────▶ removed      [refused, converted or session closed]
  * ```
  *
- * One that began at another daemon enters its state here with its session [continued].
+ * The requests of a session adopted from another daemon start in the state they had there.
  */
 export class LockTally implements Observer {
-  /** Times from the request to the grant, by cell. */
+  /** Time from request to grant, per cell. */
   readonly waits = new Distribution(WAIT_BOUNDS);
-  /** Times from the grant to the end of the lock, by cell of its last mode. */
+  /** Time from grant to release or loss, in the cell of the lock's final mode. */
   readonly holds = new Distribution(HOLD_BOUNDS);
   /** Locks that ended without a release, by reason. */
   readonly losses: Record<LossReason, number> = {
@@ -143,7 +141,7 @@ export class LockTally implements Observer {
     return this.#waiting[cell] ?? 0;
   }
 
-  /** Returns the number of acquires of a cell with that result. */
+  /** Returns how many acquires in a cell had the given result. */
   resultsIn(cell: number, result: Result): number {
     return this.#results[result][cell] ?? 0;
   }
@@ -152,10 +150,7 @@ export class LockTally implements Observer {
     return this.#results.granted.reduce((sum, count) => sum + count, 0);
   }
 
-  /**
-   * Returns for each class how long the oldest request has waited, or the oldest lock has been held, in
-   * milliseconds, by the index of the class; 0 without one.
-   */
+  /** Returns the age of the oldest waiter or held lock for each class index, or 0 if there is none. */
   oldestMs(what: "waiting" | "held", now: number): number[] {
     const oldest = this.classNames.map(() => 0);
     if (!this.#countsOf(what === "held").some((count) => count > 0)) return oldest;
@@ -191,7 +186,7 @@ export class LockTally implements Observer {
     switch (effect.type) {
       case "granted": {
         const ask = this.#asks.get(session)?.get(effect.request);
-        // The answer to a retry was counted before.
+        // A grant repeated for a retry has already been counted.
         if (!ask || ask.isHeld) return;
         this.#decided(ask, "granted");
         this.waits.note(ask.cell, (now - ask.sinceMs) / 1_000);
@@ -239,7 +234,7 @@ export class LockTally implements Observer {
     this.#asks.delete(session);
   }
 
-  /** Throws when sums differ from those of their parts. */
+  /** Asserts that the gauges match the tracked requests. */
   checkInvariants(): void {
     const asks = [...this.#asks.values()].flatMap((ofSession) => [...ofSession.values()]);
     this.cells.forEach((_, cell) => {
@@ -249,7 +244,7 @@ export class LockTally implements Observer {
     });
     assert(
       !asks.some(({ isConvert, isHeld }) => isConvert && isHeld),
-      "a convert that is decided is forgotten",
+      "completed conversions are not tracked",
     );
   }
 
@@ -276,7 +271,7 @@ export class LockTally implements Observer {
     else (this.#results[result][cell] as number)++;
   }
 
-  /** Removes a decided request that holds no lock. */
+  /** Records the result of a waiting request that does not become a held lock, and stops tracking it. */
   #forget(session: SessionId, request: number, result: Result): void {
     const asks = this.#asks.get(session);
     const ask = asks?.get(request);
@@ -285,7 +280,7 @@ export class LockTally implements Observer {
     this.#decided(ask, result);
   }
 
-  /** Records the end of a lock; does nothing for other requests. */
+  /** Records a lock's hold time and stops tracking it. Ignores requests that hold no lock. */
   #over(session: SessionId, lock: number, now: number): void {
     const asks = this.#asks.get(session);
     const ask = asks?.get(lock);
@@ -302,15 +297,15 @@ function byResult<T>(make: () => T): Record<Result, T> {
 
 /** The histogram of one cell. */
 export interface Spread {
-  /** Number of values up to each bound, including those up to lower bounds; the last one has no bound. */
+  /** Cumulative bucket counts. The last bucket is +Inf. */
   readonly cumulated: readonly number[];
   readonly sum: number;
   readonly count: number;
 }
 
 /**
- * Counts durations in a histogram for every cell of a small table, such as each mode and class. Adding one is
- * an addition in an array, cheap enough for every lock.
+ * A set of duration histograms, indexed by cell (label combination). Recording a value only updates an array,
+ * which is cheap enough to do for every lock.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
@@ -322,9 +317,9 @@ export interface Spread {
  * ```
  */
 export class Distribution {
-  /** Upper bounds in seconds, rising. */
+  /** Upper bucket bounds in seconds, ascending. */
   readonly bounds: readonly number[];
-  /** For each cell with values: the counts between the bounds, then the sum. */
+  /** Per cell, allocated on first use: the non-cumulative bucket counts, followed by the sum. */
   readonly #cells: (Float64Array | undefined)[] = [];
 
   constructor(bounds: readonly number[]) {
@@ -357,16 +352,16 @@ export class Distribution {
   }
 }
 
-/** Bounds of operations, in seconds: from the page cache to a disk or a server that is almost given up. */
+/** Bucket bounds for store operations, in seconds: from a page cache hit to a near timeout. */
 const OPERATION_BOUNDS = [0.000_1, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5];
 
-/** The results of operations of one kind. */
+/** Counters for one kind of store operation. */
 export class Operation {
   ok = 0;
-  /** Number of operations that found a lock of another daemon or program: contention, not an error. */
+  /** Operations that hit another process's lock. This is contention, not an error. */
   refused = 0;
   failed = 0;
-  /** Their durations; empty for operations that are cheaper than reading a clock. */
+  /** Empty for operations that are too cheap to be worth timing. */
   readonly durations = new Distribution(OPERATION_BOUNDS);
 }
 
@@ -377,13 +372,13 @@ export interface NotedOperation {
 }
 
 /**
- * The operations of one store, by kind: short words like `fsync`, a small fixed set. A store gets the counts
- * of each kind once, and then only adds to numbers.
+ * Counters for a small, fixed set of store operations such as `sync`. A store looks up each operation's
+ * counters once and increments them directly.
  */
 export class StoreTally {
   readonly #operations = new Map<string, Operation>();
 
-  /** Returns the counts of a kind, and creates them if needed. */
+  /** Returns the counters for an operation, creating them on first use. */
   operation(kind: string): Operation {
     let operation = this.#operations.get(kind);
     if (!operation) this.#operations.set(kind, operation = new Operation());
@@ -397,18 +392,17 @@ export class StoreTally {
     operation.durations.note(0, seconds);
   }
 
-  /** The counts of all kinds. */
   get all(): ReadonlyMap<string, Operation> {
     return this.#operations;
   }
 }
 
-/** The kinds of calls, as named in metrics. */
+/** The values of the `operation` label. */
 const CALLS = ["open", "close", "lock", "query", "read", "write", "sync", "status", "unlink"] as const;
 
 /**
- * Counts the file calls of a directory store. Those that may wait for a disk are also timed; for the others,
- * reading the clock twice would cost as much as the call.
+ * Wraps a directory store's system calls to count them. Only calls that may block on the disk are timed. For
+ * the rest, reading the clock twice would cost as much as the call.
  */
 export class CountedCalls implements FileCalls {
   readonly #calls: FileCalls;
@@ -425,7 +419,7 @@ export class CountedCalls implements FileCalls {
   open(path: string, mode: OpenMode): number {
     const startMs = this.#clock.now();
     const answer = this.#calls.open(path, mode);
-    // A missing or existing file is an answer, not a failure.
+    // ENOENT and EEXIST are expected results, not failures.
     const isTold = answer === -ERRNO.ENOENT || answer === -ERRNO.EEXIST;
     return this.#timed(this.#counts.open, startMs, isTold ? 0 : answer, answer);
   }

@@ -1,13 +1,13 @@
 /**
- * OpenTelemetry spans of waits and holds, exported by the runtime's own support (`OTEL_DENO=true`). An HTTP
- * request names the parent in its `traceparent`. Without tracing, none of this is loaded.
+ * OpenTelemetry spans for lock waits and holds, exported by Deno (`OTEL_DENO=true`). For HTTP requests, the
+ * `traceparent` header sets the parent span. The OpenTelemetry API is loaded only if tracing is enabled.
  *
  * ```text
- *   asked ──lock.wait──▶ granted ──lock.hold──▶ released, lost, …
+ *   requested ──lock.wait──▶ granted ──lock.hold──▶ released, lost, …
  * ```
  *
- * A wait is linked to the hold that blocked it when it began, and a hold to its own wait. Lock names are not
- * in spans, as in metrics.
+ * A wait span links to the hold that initially blocked it, and a hold span links to its own wait. Like
+ * metrics, spans never contain lock names.
  *
  * Sources: https://docs.deno.com/runtime/fundamentals/open_telemetry/, https://www.w3.org/TR/trace-context/
  *
@@ -20,11 +20,11 @@ import type { Acquire, Effect, SessionId } from "../store/store.ts";
 import { NameClasses, type NameClassRule } from "./name_classes.ts";
 import { resultOf } from "./tallies.ts";
 
-/** The part of the API that is needed. */
+/** The subset of the OpenTelemetry API that this module uses. */
 export interface TracingApi {
   readonly tracer: Pick<Tracer, "startSpan">;
   readonly context: Pick<ContextAPI, "active">;
-  /** Runs `work` as a part of that span. */
+  /** Runs `work` with `parent` as the active span. */
   readonly within: <T>(parent: SpanContext, work: () => T) => T;
 }
 
@@ -36,7 +36,7 @@ const API_SYMBOL = Symbol.for("opentelemetry.js.api.1");
 /** `SpanStatusCode.ERROR`. */
 const ERROR = { code: 2 } as const;
 
-/** Loads the API, and returns a tracer, if tracing is on in the runtime. */
+/** Loads the OpenTelemetry API, or returns undefined if tracing is disabled. */
 export async function loadTracing(rules: readonly NameClassRule[]): Promise<Tracing | undefined> {
   if (!(API_SYMBOL in globalThis)) return undefined;
   const { trace, context } = await import("@opentelemetry/api");
@@ -63,7 +63,7 @@ export class Tracing implements Observer {
   readonly #api: TracingApi;
   readonly #classes: NameClasses;
   readonly #traced = new Map<SessionId, Map<number, Traced>>();
-  /** The span of the last holder of each held name. */
+  /** The hold span of each name's most recent holder. */
   readonly #holds = new Map<string, SpanContext>();
 
   constructor(api: TracingApi, classes: NameClasses) {
@@ -76,7 +76,7 @@ export class Tracing implements Observer {
     return [...this.#traced.values()].reduce((sum, { size }) => sum + size, 0);
   }
 
-  /** Runs the work of an HTTP request as a part of the trace that it names, if there is one. */
+  /** Runs `work` within the trace named by the request's `traceparent` header, if any. */
   continue<T>(headers: Headers, work: () => T): T {
     const [, traceId, spanId, flags = ""] = TRACE_PARENT.exec(headers.get("traceparent") ?? "") ?? [];
     if (traceId === undefined || spanId === undefined) return work();
@@ -103,7 +103,7 @@ export class Tracing implements Observer {
 
   converts(): void {}
 
-  /** Their spans ended with the daemon that began them. */
+  /** Adopted requests are not traced: their spans belonged to the previous daemon. */
   continued(): void {}
 
   told(effect: Effect): void {
@@ -155,7 +155,7 @@ export class Tracing implements Observer {
     traced.wait.setAttribute("lock.result", result).setStatus(ERROR).end();
   }
 
-  /** Ends the span of a hold; does nothing when there is none. */
+  /** Ends the request's hold span, if it has one. */
   #over(session: SessionId, request: number, end: string): void {
     const traced = this.#traced.get(session)?.get(request);
     if (!traced?.hold) return;

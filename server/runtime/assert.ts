@@ -1,12 +1,11 @@
 /**
- * Assertions stay on in production: a lock manager that continues in a wrong state is worse than one that
- * stops. They are for mistakes of this program only. Wrong input and failures outside are typed errors or
- * refusals.
+ * Assertions stay enabled in production, because a lock manager with corrupt state is worse than one that
+ * crashes. Use them only for bugs. Invalid input and environmental failures are typed errors.
  *
  * @module
  */
 
-/** A mistake of this program, never of its input. */
+/** Indicates a bug in distrilock, never invalid input. */
 export class AssertionError extends Error {
   override readonly name = "AssertionError";
 }
@@ -16,9 +15,7 @@ export function assert(condition: unknown, message: string): asserts condition {
   if (!condition) throw new AssertionError(message);
 }
 
-/**
- * Ends an exhaustive switch: compiles only when every case is handled, and throws if the types were wrong.
- */
+/** For the default case of an exhaustive switch. Fails to compile if a case is missing. */
 export function assertNever(value: never, what: string): never {
   throw new AssertionError(`unexpected ${what}: ${JSON.stringify(value)}`);
 }

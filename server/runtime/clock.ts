@@ -1,27 +1,27 @@
 /**
- * The only file that reads clocks. Everything else takes the time as an argument, so that it can be
- * simulated.
+ * Access to the system clocks. Other modules take a clock or a time as an argument, so that tests can
+ * simulate time.
  *
  * @module
  */
 
 /** A source of time. */
 export interface Clock {
-  /** Returns monotonic milliseconds, with fractions: for durations and deadlines. Its zero is arbitrary. */
+  /** Returns fractional monotonic milliseconds from an arbitrary origin, for durations and deadlines. */
   now(): number;
-  /** Returns milliseconds since 1970-01-01 UTC: for people and for other processes. This clock may jump. */
+  /** Returns Unix milliseconds, for display and for other processes. This clock can jump. */
   wallMs(): number;
 }
 
-/** Difference of the wall clock, in milliseconds, from which on it counts as set. */
+/** The smallest change in the wall clock's offset that counts as a clock step. */
 const CLOCK_SET_MS = 1_000;
 
 const epochs = new WeakMap<Clock, number>();
 
 /**
- * Returns the wall clock at monotonic zero, in milliseconds since 1970: add it to a monotonic time to show
- * that to people. Call it again for each use, since the wall clock may be set. Between two settings the value
- * stays the same, and so does a time that is shown twice.
+ * Returns the Unix time in milliseconds at monotonic zero. Add it to a monotonic time to get a wall-clock
+ * time. Do not cache the result, because the wall clock can be stepped. Between steps the result is constant,
+ * so reported timestamps do not jitter.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -36,31 +36,31 @@ const epochs = new WeakMap<Clock, number>();
 export function epochMsOf(clock: Clock): number {
   const known = epochs.get(clock) ?? Infinity;
   if (Math.abs(clock.wallMs() - clock.now() - known) < CLOCK_SET_MS) return known;
-  // A stall of the process, in a turn or between the two readings, looks like a setting too.
+  // A stall during a batch, or between the two readings, also looks like a step, so measure again.
   const epochMs = zeroMsOf(clock, () => clock.wallMs());
   if (Math.abs(epochMs - known) < CLOCK_SET_MS) return known;
   epochs.set(clock, epochMs);
   return epochMs;
 }
 
-/** Returns what another clock showed at monotonic zero, in milliseconds. */
+/** Returns another clock's reading at monotonic zero, in milliseconds. */
 export function zeroMsOf(clock: Clock, otherMs: () => number): number {
   const running = runningOf(clock);
-  // A stall can only make one of these smaller.
+  // A stall between two readings can only lower the difference, so take the larger of two samples.
   return Math.max(otherMs() - running.now(), otherMs() - running.now());
 }
 
-/** Returns a clock as it goes on during a turn. */
+/** Returns the underlying clock, which keeps advancing during a batch. */
 export function runningOf(clock: Clock): Clock {
   return clock instanceof TurnClock ? clock.running : clock;
 }
 
 /**
- * A clock that can stand still for a while: all that happens within a turn happens at the same time. Reading
- * the time is a call of the runtime, and costs as much as finding a lock.
+ * A clock that can be frozen, so that a whole batch shares one timestamp. Reading the real clock is a call
+ * into the runtime, which costs as much as looking up a lock.
  */
 export class TurnClock implements Clock {
-  /** Never stands still. */
+  /** The underlying clock, which is never frozen. */
   readonly running: Clock;
   #turnMs: number | undefined;
 
@@ -76,13 +76,13 @@ export class TurnClock implements Clock {
     return this.running.wallMs();
   }
 
-  /** Stands still at `nowMs`; undefined: runs again. */
+  /** Freezes the clock at `nowMs`. Pass undefined to unfreeze it. */
   stand(nowMs: number | undefined): void {
     this.#turnMs = nowMs;
   }
 }
 
-/** The clocks of this machine. */
+/** The real monotonic and wall clocks. */
 export const SYSTEM_CLOCK: Clock = {
   now: () => performance.now(),
   wallMs: () => Date.now(),

@@ -1,7 +1,7 @@
 /**
  * Deadlines in binary heaps. Each entry stores its index, so it can be removed in O(log n). Locks, sessions
- * and connections each have a heap. All heaps are entries in that of their daemon, {@link Timers}, which has
- * a single timer.
+ * and connections have separate heaps. Each of those is itself an entry in the daemon's {@link Timers} heap,
+ * so the daemon needs only one runtime timer.
  *
  * @module
  */
@@ -9,17 +9,17 @@ import { assert } from "./assert.ts";
 
 /** How long interruptible work may run before it yields to the event loop, in milliseconds. */
 export const WORK_BUDGET_MS = 3;
-/** How long the work on one queue of files may take, in milliseconds: a turn may have several. */
+/** The time budget for one queue of file operations. A batch may process several queues. */
 const QUEUE_MS = 15;
 
-/** An entry with a deadline. It stores its own index in the heap (-1 = in none). */
+/** An entry with a deadline. `heapIndex` is -1 while the entry is not in a heap. */
 export interface Timed {
   /** When it is due, in monotonic milliseconds. Do not change this while the entry is in a heap. */
   dueMs: number;
   heapIndex: number;
 }
 
-/** Work that is due at some time. */
+/** Scheduled work. */
 export interface Task extends Timed {
   /** Does all work that is due. */
   run(now: number): void;
@@ -45,7 +45,7 @@ export class Heap<T extends Timed> {
     return this.#heap[0]?.dueMs ?? Infinity;
   }
 
-  /** Adds an entry that is in no heap. */
+  /** Adds an entry, which must not already be in a heap. */
   add(entry: T): void {
     assert(entry.heapIndex === -1, "a deadline is in one heap at most");
     assert(Number.isFinite(entry.dueMs), "a deadline is finite");
@@ -54,11 +54,11 @@ export class Heap<T extends Timed> {
     if (this.#heap[0] === entry) this.#onSooner?.();
   }
 
-  /** Removes an entry; does nothing when it is in no heap. */
+  /** Removes an entry. Does nothing if the entry is not in any heap. */
   remove(entry: T): void {
     const index = entry.heapIndex;
     if (index === -1) return;
-    assert(this.#heap[index] === entry, "a deadline is where it says it is");
+    assert(this.#heap[index] === entry, "heapIndex matches the entry's position");
     entry.heapIndex = -1;
     const last = this.#heap.pop() as T;
     if (last === entry) return;
@@ -108,7 +108,7 @@ export class Heap<T extends Timed> {
 }
 
 /**
- * The tasks of one daemon that are due at some time.
+ * A daemon's scheduled tasks.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -123,18 +123,18 @@ export class Heap<T extends Timed> {
  * ```
  */
 export class Timers extends Heap<Task> {
-  /** Returns the monotonic time, which goes on during a turn. */
+  /** Reads the real monotonic time, which keeps advancing during a batch. */
   readonly runningMs: () => number;
-  /** When the present task should leave the rest of its work to a later turn. */
+  /** When the running task's work budget is spent. */
   #taskEndsMs = 0;
 
-  /** By default work takes no time. */
+  /** The default clock never advances, so work is never interrupted. */
   constructor(runningMs: () => number = () => 0) {
     super();
     this.runningMs = runningMs;
   }
 
-  /** Sets the only time at which a task runs; Infinity: never. */
+  /** Schedules or reschedules a task. Infinity cancels it. */
   set(task: Task, dueMs: number): void {
     if (task.dueMs === dueMs && (task.heapIndex === -1) === (dueMs === Infinity)) return;
     this.remove(task);
@@ -152,14 +152,14 @@ export class Timers extends Heap<Task> {
     }
   }
 
-  /** Whether a turn that began at `now`, or its present task, should leave the rest to a later turn. */
+  /** Whether both the batch that started at `now` and the running task have spent their work budget. */
   isLate(now: number): boolean {
     return this.runningMs() >= Math.max(now + WORK_BUDGET_MS, this.#taskEndsMs);
   }
 
   /**
-   * Yields the first entries of a queue, and then removes them: `most` at most, and fewer if the work on them
-   * takes long, as on a slow disk. Entries that are added meanwhile stay.
+   * Yields up to `limit` entries from the front of a queue, then removes them. Stops early if the time budget
+   * runs out, for example on a slow disk. Entries added during iteration stay queued.
    */
   *takeSome<T>(queue: T[], most = Infinity): Iterable<T> {
     const end = Math.min(most, queue.length);
@@ -170,9 +170,7 @@ export class Timers extends Heap<Task> {
   }
 }
 
-/**
- * The deadlines of all entries of one kind. It is itself a task of the daemon, due with the first of them.
- */
+/** A heap of deadlines that schedules itself in {@link Timers} for its earliest entry. */
 export class Deadlines<T extends Timed> extends Heap<T> implements Task {
   dueMs = Infinity;
   heapIndex = -1;

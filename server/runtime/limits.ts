@@ -1,53 +1,54 @@
 /**
- * The limits on everything that clients can grow. Limits that client and server must agree on are in
+ * Limits on the resources that clients can consume. Protocol limits shared with clients are in
  * `client/protocol/limits.ts`.
  *
  * @module
  */
 import { FRAME_BYTES_MAX_DEFAULT, LIFE_MS_MAX, WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 
-/** The default of one limit, its smallest and greatest value, and what it limits, for `--help`. */
-type LimitRule = readonly [initial: number, least: number, most: number, help: string];
+/** A configurable limit's default, range and `--help` text. */
+type LimitRule = readonly [initial: number, min: number, max: number, help: string];
 
-/** Greatest count: no limit needs more, and 32-bit integers stay small in memory and in system calls. */
+/** Upper bound for counts, so that they fit the 32-bit integers used by V8 and system calls. */
 const COUNT_MAX = 2 ** 31 - 1;
 
-/** Longest `heartbeatMs`: with more, a client would notice a dead server only after days. */
+/** Caps `heartbeatMs` so that detecting a dead server cannot take days. */
 const HEARTBEAT_MS_MAX = 3_600_000;
 
-/** The limits that have a flag; {@link checkLimits} adds the relations between them. */
+/** The limits that have a flag. {@link checkLimits} enforces the constraints between them. */
 export const LIMIT_RULES = {
-  /** Open connections of all kinds; a further one is answered by `LIMIT` [P-61]. */
-  connectionsMax: [10_000, 1, COUNT_MAX, "open connections; by default at most one for each MB of memory"],
-  /** Open connections from one address; a further one is answered by `LIMIT` [P-61]. */
-  connectionsPerAddressMax: [5_000, 1, COUNT_MAX, "open connections from one address"],
-  /** Locks that one session holds at a time; a further acquire is answered by `LIMIT` [P-29]. */
-  locksPerSessionMax: [10_000, 1, COUNT_MAX, "locks that one session holds"],
-  /** Acquires of one session that wait at a time; a further one is answered by `LIMIT` [P-29]. */
-  waitersPerSessionMax: [10_000, 1, COUNT_MAX, "waiting acquires of one session"],
-  /** Acquires that wait for one name, of all sessions; a further one is answered by `QUEUE_FULL` [P-29]. */
-  queueLengthMax: [20_000, 1, COUNT_MAX, "waiting acquires of one name"],
+  /** Covers all transports. Excess connections are rejected with `LIMIT` [P-61]. */
+  connectionsMax: [
+    10_000,
+    1,
+    COUNT_MAX,
+    "Maximum open connections; if unset, capped at one per MB of memory",
+  ],
+  /** Excess connections are rejected with `LIMIT` [P-61]. */
+  connectionsPerAddressMax: [5_000, 1, COUNT_MAX, "Maximum open connections per client address"],
+  /** Excess acquires fail with `LIMIT` [P-29]. */
+  locksPerSessionMax: [10_000, 1, COUNT_MAX, "Maximum locks held per session"],
+  /** Excess acquires fail with `LIMIT` [P-29]. */
+  waitersPerSessionMax: [10_000, 1, COUNT_MAX, "Maximum waiting requests per session"],
+  /** Counted across all sessions. Excess acquires fail with `QUEUE_FULL` [P-29]. */
+  queueLengthMax: [20_000, 1, COUNT_MAX, "Maximum waiting requests per lock"],
+  /** A peer is considered dead after three intervals of silence [P-17]. */
+  heartbeatMs: [15_000, 0, HEARTBEAT_MS_MAX, "Idle time before a heartbeat is sent; 0 disables heartbeats"],
   /**
-   * Silence after which a peer is asked for a sign of life, in milliseconds; 0 = never. After three times
-   * that it counts as dead [P-17].
+   * Longer grace periods are clamped to this value, and 0 disables them [P-15]. A longer minimum hold fails
+   * with `LIMIT` [P-100].
    */
-  heartbeatMs: [15_000, 0, HEARTBEAT_MS_MAX, "silence after which a peer is asked for a sign of life"],
-  /**
-   * Longest time that a session outlives its connection, in milliseconds; a longer requested grace is
-   * shortened to it. 0 = no session does [P-15]. A longer minimum hold is answered by `LIMIT` [P-100].
-   */
-  graceMsMax: [3_600_000, 0, LIFE_MS_MAX, "time that a session can outlive its connection"],
-  /** Locks and waits of HTTP clients, of all sessions; a further acquire is answered by `LIMIT` [H-20]. */
-  httpLocksMax: [10_000, 0, COUNT_MAX, "locks and waits of HTTP clients"],
-  /**
-   * How long holders may keep their locks after a drain has begun, in milliseconds; 0 = not at all [P-51].
-   */
-  drainTimeoutMs: [30_000, 0, WAIT_MS_MAX, "time that holders have when the daemon leaves"],
-  /**
-   * How long a daemon without a connection to its etcd cluster may rely on the locks of a session, in
-   * milliseconds.
-   */
-  etcdLeaseMs: [10_000, 2_000, HEARTBEAT_MS_MAX, "time that locks outlive the last word of etcd"],
+  graceMsMax: [3_600_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
+  /** Counted across all HTTP sessions. Excess acquires fail with `LIMIT` [H-20]. */
+  httpLocksMax: [10_000, 0, COUNT_MAX, "Maximum locks and waiting requests across all HTTP clients"],
+  /** With 0, a drain does not wait for holders [P-51]. */
+  drainTimeoutMs: [30_000, 0, WAIT_MS_MAX, "How long shutdown waits for locks to be released"],
+  etcdLeaseMs: [
+    10_000,
+    2_000,
+    HEARTBEAT_MS_MAX,
+    "How long locks stay valid after the server loses contact with etcd",
+  ],
 } satisfies Record<string, LimitRule>;
 
 /** The limits without a flag. */
@@ -56,7 +57,7 @@ const FIXED_LIMITS = {
   watchesPerSessionMax: 100,
   /** Size of a frame, including its line terminator, and of an HTTP body [P-3]. */
   frameBytesMax: FRAME_BYTES_MAX_DEFAULT,
-  /** The scale of the thresholds for a connection's unsent output [P-60]. */
+  /** Base size from which a connection's output buffer thresholds are derived [P-60]. */
   outputBytesMax: 1_048_576,
   /** Lock files kept open after their last release, to speed up the next acquire. */
   idleFilesMax: 1_024,
@@ -102,22 +103,21 @@ export function completeLimits(configured: Pick<Limits, ConfigurableLimit>): Lim
   };
 }
 
-/** The names of the limits that have a flag, in the order of their documentation. */
+/** The configurable limits, in documentation order. */
 export const LIMIT_NAMES = Object.keys(LIMIT_RULES) as readonly ConfigurableLimit[];
 
-/** The defaults. */
 export const DEFAULT_LIMITS: Limits = Object.freeze(
   completeLimits(Object.fromEntries(LIMIT_NAMES.map((name) => [name, LIMIT_RULES[name][0]])) as Limits),
 );
 
-/** Limits that contradict each other, or that this machine cannot provide. Its message says which. */
+/** The limits are out of range, inconsistent, or more than the host can provide. */
 export class LimitsError extends Error {
   override readonly name = "LimitsError";
 }
 
 /**
- * Throws a {@link LimitsError} when a limit is not an integer in its range, or when two limits contradict
- * each other. `nameOf` returns the name of a limit for the message, where people know it by another one.
+ * Throws a {@link LimitsError} if a limit is out of range or conflicts with another. `nameOf` supplies the
+ * user-facing name of a limit, such as its flag.
  *
  * ```ts
  * import { throws } from "node:assert/strict";
@@ -135,53 +135,53 @@ export function checkLimits(
     const [, least, most] = LIMIT_RULES[limit];
     if (Number.isSafeInteger(value) && value >= least && value <= most) continue;
     throw new LimitsError(
-      `Cannot set ${nameOf(limit)} to ${value}: want an integer from ${least} to ${most}`,
+      `Cannot set ${nameOf(limit)} to ${value}: expected an integer from ${least} to ${most}.`,
     );
   }
-  // The hello response promises a session this many waits, and they may all be for one name.
+  // The hello response advertises `waitersPerSessionMax`, and all those requests may queue for one lock.
   const { queueLengthMax, waitersPerSessionMax } = limits;
   if (queueLengthMax >= waitersPerSessionMax) return;
-  const state = `want at least ${nameOf("waitersPerSessionMax")}, which is ${waitersPerSessionMax}`;
+  const state = `it must be at least ${nameOf("waitersPerSessionMax")} (${waitersPerSessionMax}).`;
   throw new LimitsError(`Cannot set ${nameOf("queueLengthMax")} to ${queueLengthMax}: ${state}`);
 }
 
-/** The numbers of file descriptors for connections and for lock files. */
+/** How the file descriptor budget is split between connections and lock files. */
 export interface DescriptorPlan {
   /** Connections to accept: at most the configured limit. */
   readonly connectionsMax: number;
-  /** Lock files to have open at a time, including idle ones, which are closed first. */
+  /** Maximum open lock files, including idle ones, which are evicted first. */
   readonly lockFilesMax: number;
 }
 
-/** Descriptors for the rest: standard streams, listeners, libc, the runtime, access keys, one `accept`. */
+/** Reserved for standard streams, listeners, libc, the runtime, the access keys file and one `accept`. */
 export const RESERVED_DESCRIPTORS = 48;
 
 /**
- * Returns how many connections are accepted above a limit of connections. So health checks work, locks can be
- * renewed and released, and others are told why they are refused, when the daemon or an address is full.
+ * Returns the headroom allowed above a connection limit. At the limit, these extra connections serve health
+ * checks, renewals and releases, and give other clients a proper error.
  */
 export function spareConnections(limit: number): number {
   return 16 + Math.floor(limit / 20);
 }
 
 /**
- * Heap for each name of a lock or wait, in bytes: 6,000 with all texts that a request may have, on etcd
- * 9,000, and room for the rest of the daemon.
+ * Heap budget per name held or waited for. A request with maximum-size metadata takes 6,000 bytes (9,000 on
+ * etcd). The remainder is headroom for the rest of the daemon.
  */
 export const LOCK_BYTES = { directory: 8_192, etcd: 16_384 };
-/** The part of V8's limit that only young objects can have, in bytes. */
+/** The part of V8's heap limit that is reserved for the young generation. */
 const YOUNG_BYTES = 96 * 2 ** 20;
-/** The greatest part of the memory that a heap may fill: connections need the rest. */
+/** The largest fraction of memory that the heap may use. Connection buffers need the rest. */
 const HEAP_PART_MAX = 2 / 3;
 /**
- * The part of the memory that locks may have if the heap can outgrow that. V8 then lets the heap grow to four
- * times its live objects.
+ * The fraction of memory available to locks when V8's heap limit exceeds {@link HEAP_PART_MAX}. It is small
+ * because V8 then lets the heap grow to four times the size of its live objects.
  */
 const LIVE_PART = 1 / 8;
 
 /**
- * Returns for how many names of locks and waits there is memory, with these limits of the heap and of the
- * process. Deno fits the first to the second only with `DENO_USE_CGROUPS=1`.
+ * Returns how many held or awaited names fit within the heap limit and the process's memory limit. Both
+ * matter because Deno sizes the heap to the memory limit only with `DENO_USE_CGROUPS=1`.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -202,9 +202,9 @@ export function planLocks(
 }
 
 /**
- * Returns how many bytes of memory this process may have: those of the host, or the lowest limit of its
- * control group and those above it; Infinity: unknown. `read` returns the text of a file. Asking the runtime
- * would take one more permission.
+ * Returns the process's memory limit in bytes: the smallest of the host's RAM and the limits of its cgroup
+ * and ancestor cgroups, or Infinity if unknown. Reads files through `read`, because the runtime's API would
+ * need another permission.
  *
  * Source: cgroups(7).
  *
@@ -237,19 +237,18 @@ export function defaultConnectionsMax(memoryBytes: number): number {
   return Math.min(DEFAULT_LIMITS.connectionsMax, Math.ceil(memoryBytes / DEFAULT_LIMITS.outputBytesMax));
 }
 
-/** An HTTP or WebSocket connection has the client's socket and both ends of the inner connection. */
+/** An HTTP or WebSocket connection uses the client socket and both ends of the internal relay. */
 export const DESCRIPTORS_PER_CONNECTION = 3;
 
-/** Fewest connections and fewest lock files with which a daemon is useful. */
+/** The daemon refuses to start with room for fewer connections or lock files than this. */
 export const DESCRIPTORS_LEAST = 16;
 
 /**
  * Divides the file descriptors of the process between connections and lock files.
  *
- * `softLimit` is RLIMIT_NOFILE's soft limit (`Infinity` if there is none). After the reserve, connections get
- * the configured number but at most one half, and lock files what the spare ones leave: a connection without
- * a lock is useless, while one connection may hold many locks. Throws a {@link LimitsError} when the rest is
- * too small for {@link DESCRIPTORS_LEAST} of each.
+ * `softLimit` is the soft RLIMIT_NOFILE, or `Infinity`. Connections get at most half of the unreserved
+ * descriptors, because one connection may hold many locks. Lock files get what remains after the spare
+ * connections. Throws a {@link LimitsError} if there is no room for {@link DESCRIPTORS_LEAST} of each.
  *
  * Source: getrlimit(2), RLIMIT_NOFILE.
  *
@@ -264,10 +263,10 @@ export const DESCRIPTORS_LEAST = 16;
 export function planDescriptors(softLimit: number, limits: Pick<Limits, "connectionsMax">): DescriptorPlan {
   const reserved = RESERVED_DESCRIPTORS + DESCRIPTORS_PER_CONNECTION * spareConnections(0);
   const needed = reserved + 2 * DESCRIPTORS_PER_CONNECTION * DESCRIPTORS_LEAST;
-  // This form refuses NaN as well.
+  // The negated comparison also rejects NaN.
   if (!(softLimit >= needed)) {
     throw new LimitsError(
-      `Cannot serve with ${softLimit} open files: want at least ${needed}; raise the soft limit (ulimit -n)`,
+      `The open file limit of ${softLimit} is too low. Raise it to at least ${needed} (ulimit -n).`,
     );
   }
   const all = Math.min(Math.floor(softLimit), COUNT_MAX);
@@ -280,14 +279,14 @@ export function planDescriptors(softLimit: number, limits: Pick<Limits, "connect
   return { connectionsMax, lockFilesMax };
 }
 
-/** Returns a limit for one address that leaves a quarter of `connectionsMax` to others, up to `most`. */
+/** Returns a per-address quota of three quarters of `connectionsMax`, capped at `max`. */
 export function addressShare(connectionsMax: number, most = DEFAULT_LIMITS.connectionsPerAddressMax): number {
   return Math.min(most, Math.ceil(connectionsMax * 3 / 4));
 }
 
 /**
- * Returns how many connections one address may have. Where `connectionsMax` was lowered, a limit
- * that kept one address from taking all still does.
+ * Returns the effective per-address connection limit. If the total had to be lowered, lowers the per-address
+ * limit too, so that one address still cannot use every connection.
  */
 export function planAddress(
   { connectionsMax }: DescriptorPlan,

@@ -1,6 +1,6 @@
 /**
- * The log: one JSON object per line. A line begins with `ts` (ISO 8601), `level` and `event` (a dotted name
- * that never changes, for programs); the other fields are details. No field can break a line.
+ * Structured logging, with one JSON object per line. Each line starts with `ts` (ISO 8601), `level` and
+ * `event`, a stable dotted name for tools to match. Values are escaped, so they cannot inject line breaks.
  *
  * @module
  */
@@ -17,7 +17,7 @@ export type LogLevel = typeof LOG_LEVELS[number];
 /** The fields of an event. Errors are allowed as values. */
 export type LogFields = Readonly<Record<string, unknown>>;
 
-/** Writes events of the program. */
+/** A structured logger. */
 export interface Log {
   debug(event: string, fields?: LogFields): void;
   info(event: string, fields?: LogFields): void;
@@ -27,15 +27,15 @@ export interface Log {
 
 /** Options of {@link createLog}. */
 export interface LogOptions {
-  /** Events below it are dropped; at `debug` errors are logged with their stack. */
+  /** The minimum level to write. At `debug`, errors include their stack trace. */
   readonly level: LogLevel;
-  /** Writes one line, with its line end, in a single call. */
+  /** Writes one line, including its terminator, in a single call. */
   readonly write: (line: string) => void;
   readonly clock: Pick<Clock, "wallMs">;
 }
 
 /**
- * Makes a log.
+ * Creates a logger.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -52,7 +52,7 @@ export function createLog(options: LogOptions): Log {
   const at = (level: LogLevel) => (event: string, fields: LogFields = {}): void => {
     if (LOG_LEVELS.indexOf(level) < least) return;
     const head = { ts: new Date(options.clock.wallMs()).toISOString(), level, event };
-    // The head comes first, and is repeated last: so no field can replace it.
+    // The first spread fixes the key order. The last keeps `fields` from overriding the standard keys.
     const line = { ...head, ...fields, ...head };
     options.write(`${renderLine(line, head, options.level === "debug")}\n`);
   };
@@ -72,10 +72,7 @@ export const SILENT_LOG: Log = {
   error() {},
 };
 
-/**
- * JSON escapes the control characters below U+0020. These also end a line, control a terminal, or reorder the
- * text after them in some program.
- */
+/** Characters that JSON leaves unescaped, but that can break a line, control a terminal or reorder text. */
 const UNSAFE_CHARACTERS = /[\u007f-\u009f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/g;
 
 function renderLine(line: LogFields, head: LogFields, withStack: boolean): string {
@@ -93,7 +90,7 @@ function stringify(line: LogFields, head: LogFields, withStack: boolean): string
   try {
     return JSON.stringify(line, replace);
   } catch (cause) {
-    // A cycle, or a getter that throws: the event matters more than its fields.
+    // A circular reference or a throwing getter. Log the event without its fields rather than lose it.
     return JSON.stringify({ ...head, unloggable: cause instanceof Error ? cause.message : "fields" });
   }
 }
@@ -110,35 +107,32 @@ function renderError(error: Error, withStack: boolean): LogFields {
 }
 
 const ENCODER = new TextEncoder();
-/** A pipe that is writable takes that many bytes at once (`PIPE_BUF`, pipe(7)). */
+/** A writable pipe accepts this many bytes without blocking (`PIPE_BUF`, pipe(7)). */
 const PIPE_BYTES = 4_096;
-/** From that many bytes that wait for a reader on, further lines are dropped. */
+/** New lines are dropped once this many bytes are buffered. */
 const WAITING_BYTES_MAX = 2 ** 20;
-/** How often a write is tried again, in milliseconds. */
+/** The retry interval while the output is not writable. */
 const RETRY_MS = 100;
-/** How long a process that ends waits for the reader, in milliseconds. */
+/** How long an exiting process waits to flush buffered lines. */
 const LAST_LINES_MS = 1_000;
 
 /** The calls of the C library that a {@link LineWriter} needs. */
 export interface OutputCalls {
-  /**
-   * Returns whether a write to a descriptor would be done or fail at once; waits for that, `waitMs` at most.
-   */
+  /** Waits up to `waitMs` until a write to `fd` would not block, and returns whether that is the case. */
   isWritable(fd: number, waitMs: number): boolean;
-  /** Writes what a terminal takes at once. Returns how many bytes, or a negative error number. */
+  /** Writes to a terminal without blocking. Returns the number of bytes written, or a negative errno. */
   writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number;
 }
 
 /**
- * Writes lines to standard output or standard error, at once if possible, but never waits for the reader: a
- * daemon must not stand still when its log collector does. Lines that a full pipe does not take are written
- * later, at the latest when the process ends. If there are too many, the next ones are dropped, and the line
- * `log.dropped` has their number.
+ * Writes lines to stdout or stderr without blocking, so that a stalled log collector cannot stall the daemon.
+ * If the pipe is full, lines are buffered and retried, with a last attempt at exit. If the buffer fills up,
+ * new lines are dropped and a `log.dropped` event reports how many.
  *
- * Makes one system call per line, so that lines of several processes on one pipe do not mix (up to PIPE_BUF).
+ * Each line up to PIPE_BUF is one system call, so processes that share a pipe do not interleave their output.
  */
 export class LineWriter {
-  /** Why the last write has failed, if it has. */
+  /** The error from the last write, if it failed. */
   failure: Error | undefined;
   readonly #fd: number;
   readonly #isTerminal: boolean;
@@ -157,7 +151,7 @@ export class LineWriter {
     globalThis.addEventListener("unload", () => this.#flush(clock.now() + LAST_LINES_MS));
   }
 
-  /** Writes a line now or later. Returns false when it is dropped. */
+  /** Writes or buffers a line. Returns false if the line was dropped. */
   write(line: string): boolean {
     if (this.#dropped > 0 || this.#waitingBytes >= WAITING_BYTES_MAX) {
       this.#dropped++;
@@ -170,7 +164,7 @@ export class LineWriter {
     return this.#waiting.length > 0 || this.failure === undefined;
   }
 
-  /** Writes what the reader takes until `untilMs`; by default only what it takes at once. */
+  /** Writes buffered lines, blocking until `untilMs` at the latest. By default it does not block. */
   #flush(untilMs = 0): void {
     clearTimeout(this.#retry);
     for (let line = this.#waiting[0]; line; line = this.#waiting[0]) {
@@ -193,12 +187,13 @@ export class LineWriter {
   }
 
   /**
-   * Writes the start of a line, and returns how much. If it cannot be written (closed pipe, full disk), the
-   * error must not end a daemon that has locks. So the line is dropped on purpose.
+   * Writes as much of a line as fits, and returns the bytes consumed. On a write error (closed pipe, full
+   * disk) the line is deliberately dropped, because logging must not crash a daemon that holds locks.
    */
   #send(line: Uint8Array<ArrayBuffer>): number {
     this.failure = undefined;
-    // A terminal that is writable may have room for a single byte. That of another user cannot be opened.
+    // A writable terminal may have room for only one byte, so it needs a non-blocking write. That requires
+    // reopening the terminal, which fails if another user owns it. Then fall back to a plain write.
     const taken = this.#isTerminal ? this.#calls.writeToTerminal(this.#fd, line) : -1;
     if (taken >= 0) return taken;
     try {
@@ -212,15 +207,15 @@ export class LineWriter {
 }
 
 const INTERVAL_MS = 1_000;
-/** Number of kinds of lines that are counted separately; further ones are counted by their event alone. */
+/** The number of (event, client) pairs tracked separately. Further pairs are grouped by event. */
 const KEYS_MAX = 100;
 
-/** Writes a line. `count` is the number of lines that it stands for; absent for a single one. */
+/** Writes a line. `count` is set if the line summarizes that many suppressed lines. */
 type Write = (repeated: { readonly count?: number }) => void;
 
 /**
- * Throttles lines that clients can cause at will. Once a second, the first line is written at once, and the
- * others of that second as one line with their count.
+ * Rate-limits log lines that clients can trigger at will. The first occurrence is written immediately, and
+ * repeats are summarized once per second with a count.
  */
 export class Throttle implements Disposable {
   readonly #lines = new Map<string, { count: number; write: Write }>();
@@ -241,10 +236,7 @@ export class Throttle implements Disposable {
     write({});
   }
 
-  /**
-   * Writes the lines that were only counted. A client that caused none since the last flush may write at once
-   * again.
-   */
+  /** Writes the summaries. Keys with no repeats are forgotten, so their next line is written immediately. */
   flush(): void {
     clearTimeout(this.#timer);
     this.#timer = undefined;

@@ -1,13 +1,13 @@
 /**
- * Random texts that cannot be guessed and never repeat.
+ * Cryptographically random strings for ids and secrets.
  *
  * Source: RFC 4648 section 5 (base64url).
  *
  * @module
  */
 /**
- * Returns random bytes as text of `A–Z a–z 0–9 - _`. It does not begin with `-`: people give such texts to
- * commands, which would take them for options.
+ * Returns random bytes encoded as base64url. The result never starts with `-`, so that it is not mistaken for
+ * an option on a command line.
  *
  * ```ts
  * import { match } from "node:assert/strict";
@@ -20,7 +20,7 @@ export function randomText(bytes: number): string {
   return noOption(random.toBase64({ alphabet: "base64url", omitPadding: true }));
 }
 
-/** Replaces a `-` at the beginning of a text in base64url. */
+/** Replaces a leading `-` in a base64url string with `_`. */
 export function noOption(text: string): string {
   return text.replace(/^-/, "_");
 }

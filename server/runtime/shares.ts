@@ -1,17 +1,17 @@
 /**
- * Divides a limited resource fairly between clients: a client that has three times as many units as are free
- * gets no more. So one client alone can have three quarters, two can have three sevenths each, and there is
- * always room for another one. Pure.
+ * Dynamic per-account quotas on a limited resource. An account is refused once it has more than three times
+ * the units that are still free. One account can therefore use three quarters of the limit, and two can use
+ * three sevenths each, which leaves room for newcomers.
  *
  * Source: Choudhury and Hahne, Dynamic queue length thresholds for shared-memory packet switches (1998).
  *
  * @module
  */
 
-/** The largest ratio between the units of one client and the free units. */
+/** The maximum ratio of one account's units to the free units. */
 const SHARE = 3;
 
-/** Whether a client that has `own` units gets one more, of `free` ones. */
+/** Whether an account that has `own` units may take another when `free` units remain. */
 export function isWithinShare(own: number, free: number): boolean {
   return own <= SHARE * free;
 }
@@ -24,18 +24,18 @@ export function isWithinShare(own: number, free: number): boolean {
  *
  * const shares = new Shares("streamsMax", 8);
  * while (!shares.refusal("eve")) shares.add("eve", 1);
- * equal(shares.refusal("eve"), "eve has 7 of 8, which is its share of streamsMax");
+ * equal(shares.refusal("eve"), "eve has reached its quota (7 of 8, limit: streamsMax)");
  * equal(shares.refusal("ana"), undefined);
  * ```
  */
 export class Shares {
-  /** The name of the limit. */
+  /** The limit's name in error messages. Use its flag, if it has one. */
   readonly limit: string;
   readonly #most: number;
   readonly #counts = new Map<string, number>();
-  /** How many of these units take no room from others, see {@link addPromised}. */
+  /** Each account's units beyond its quota. See {@link addPromised}. */
   readonly #extras = new Map<string, number>();
-  /** The number of units, without the extra ones. */
+  /** The units in use, excluding overage. */
   #total = 0;
 
   constructor(limit: string, most: number) {
@@ -48,19 +48,16 @@ export class Shares {
     return this.#total >= this.#most;
   }
 
-  /**
-   * Returns why an account gets no more units, as the end of a sentence; undefined when it gets `wanted`
-   * more.
-   */
+  /** Returns a clause for an error message if the account may not take `requested` more units. */
   refusal(account: string, wanted = 1): string | undefined {
     const own = this.#counts.get(account) ?? 0;
     const free = this.#most - this.#total - wanted + 1;
-    if (free < 1) return `${this.#total} of ${this.#most} are taken, which is ${this.limit}`;
+    if (free < 1) return `the server is at capacity (${this.#total} of ${this.#most}, limit: ${this.limit})`;
     if (isWithinShare(own + wanted - 1, free)) return undefined;
-    return `${account} has ${own} of ${this.#most}, which is its share of ${this.limit}`;
+    return `${account} has reached its quota (${own} of ${this.#most}, limit: ${this.limit})`;
   }
 
-  /** Records that an account has that many units more, or less. */
+  /** Adjusts an account's usage. A negative change reduces its overage first. */
   add(account: string, change: number): void {
     const count = (this.#counts.get(account) ?? 0) + change;
     const extras = change < 0 ? Math.min(-change, this.#extras.get(account) ?? 0) : 0;
@@ -72,8 +69,8 @@ export class Shares {
   }
 
   /**
-   * Records more units that were promised when the account had fewer. Above its share, they count for the
-   * account alone: many promises at once must not use up what others need.
+   * Adds units that were promised earlier and can no longer be refused. If they exceed the quota, they are
+   * overage: they count against this account but not the total, so they cannot starve other accounts.
    */
   addPromised(account: string, count = 1): void {
     const areExtra = this.refusal(account, count) !== undefined;

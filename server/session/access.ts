@@ -1,44 +1,36 @@
 /**
- * Authentication and rights: the interface between sessions and access keys. Every interface calls the {@link
- * Gate} to authenticate a request. Its rights are checked in `session.ts` and `administration.ts`, the same
- * for all interfaces, and `redact` in `sessions.ts` hides what it may not read.
+ * Authentication and permissions. Every API authenticates requests through the {@link Gate}. Permissions are
+ * checked centrally in `session.ts` and `administration.ts`, and `redact` in `sessions.ts` removes what the
+ * client may not read from responses.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
 
-/** The rights: read who holds a name, lock it, break locks of others, administrate the daemon. */
+/** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
 export const RIGHTS = ["read", "acquire", "break", "admin"] as const;
 
 export type Right = typeof RIGHTS[number];
 
-/** Stands for the name where a right concerns the whole daemon, as `admin` always does. */
+/** The placeholder name for checking a daemon-wide permission such as `admin`. */
 export const WHOLE_DAEMON = "";
 
-/**
- * The rights of an authenticated client. Its answers may change while it lives: access keys are reloaded, and
- * expire.
- */
+/** A live view of a client's permissions. Results change when access keys are reloaded or expire. */
 export interface Access {
-  /** The owner of the access key, for logs and for people. Access keys with the same subject are equal. */
+  /** The identity behind the access key. Keys with the same subject count as the same user. */
   readonly subject: string;
-  /**
-   * Its use of shared resources counts for this account: its subject, or its address without an access key.
-   */
+  /** The account for quotas: the subject, or the address of an anonymous client. */
   readonly account: string;
-  /** Equal for all that have the same access key, and so the same rights. It does not reveal the key. */
+  /** Identifies the access key, and therefore the permissions, without revealing the key. */
   readonly keyId?: string;
-  /**
-   * Why the access is over, as the end of a sentence; undefined while it is valid. After its end it allows
-   * nothing.
-   */
+  /** Why access was revoked, as a clause for an error message. Once set, every permission check fails. */
   readonly ended: string | undefined;
-  /** Whether it is over, but its subject has another access key that is valid. */
+  /** Whether the key is no longer valid but its subject has another valid key, as after a key rotation. */
   readonly isReplaced?: boolean;
-  /** Whether it has a right for that name now. */
+  /** Whether the client currently has the permission for `name`. */
   allows(right: Right, name: string): boolean;
-  /** Whether it has a right now for some name that begins with `prefix`. */
+  /** Whether the client currently has the permission for at least one name that starts with `prefix`. */
   allowsBelow(right: Right, prefix: string): boolean;
 }
 
@@ -50,23 +42,17 @@ export type Denial = Fault<"DENIED">;
  */
 export type Unauthenticated = Fault<"UNAUTHENTICATED">;
 
-/** Authenticates clients by their access keys. */
+/** Authenticates clients by access key. */
 export interface Gate {
-  /** Whether clients without an access key have any rights. */
+  /** Whether clients without an access key have any permissions. */
   readonly admitsStrangers: boolean;
-  /** When the next access may end by itself, in milliseconds since 1970; Infinity if none ever does. */
+  /** When the next access key expires, in Unix milliseconds, or Infinity if none does. */
   readonly nextEndWallMs: number;
-  /**
-   * Returns the access for an access key; without one, that of anonymous clients. `peer` is the address of
-   * the client, for the log.
-   */
+  /** Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address. */
   identify(accessKey: string | undefined, peer?: string): Access | Unauthenticated;
 }
 
-/**
- * Allows everything to all clients: for a daemon without a file of access keys, and for a program with an
- * embedded lock table.
- */
+/** Grants every permission. Used in embedded mode and when no access keys file is configured. */
 export const OPEN_ACCESS: Access = Object.freeze({
   subject: "anybody",
   account: "anybody",
@@ -89,17 +75,17 @@ export function isAccess(who: Access | Unauthenticated): who is Access {
 }
 
 /**
- * Returns why `access` does not allow an operation on the name; undefined when it does. `cannot` begins the
- * message, as in `Cannot lock`; the name follows, if there is one.
+ * Returns a DENIED error unless `access` has the permission for `name`. The message starts with `cannot`,
+ * such as `Cannot lock`, followed by the name.
  */
 export function denial(
   access: Access,
   { right, name, cannot }: { readonly right: Right; readonly name: string; readonly cannot: string },
 ): Denial | undefined {
   if (access.allows(right, name)) return undefined;
-  const [what, whose] = name === WHOLE_DAEMON ? ["", ""] : [` ${name}`, ` for ${name}`];
-  const state = access.ended ?? `${access.subject} lacks the right ${right}${whose}`;
-  return { code: "DENIED", message: `${cannot}${what}: ${state}` };
+  const [what, whose] = name === WHOLE_DAEMON ? ["", ""] : [` "${name}"`, " for this name"];
+  const state = access.ended ?? `${access.subject} lacks the ${right} permission${whose}`;
+  return { code: "DENIED", message: `${cannot}${what}: ${state}.` };
 }
 
 const BEARER_SUBPROTOCOL = "bearer.";
@@ -107,10 +93,9 @@ const BEARER_SUBPROTOCOL = "bearer.";
 /**
  * Authenticates an HTTP request; `peer` is its address, for the log.
  *
- * The access key comes from the header `Authorization: Bearer …` (RFC 6750 section 2.1). It is never taken
- * from the URL, which ends up in logs, in histories and in `Referer` headers. A browser cannot set headers on
- * the request for a WebSocket, but it can name subprotocols (RFC 6455 section 1.9): besides a real one it may
- * name `bearer.` followed by the access key.
+ * The access key is read from `Authorization: Bearer …` (RFC 6750 section 2.1), never from the URL, which
+ * leaks into logs, browser history and `Referer` headers. Browsers cannot set headers on a WebSocket
+ * handshake, so they may instead offer an extra subprotocol, `bearer.ACCESS_KEY` (RFC 6455 section 1.9).
  */
 export function accessOf(
   request: { readonly headers: Headers },
@@ -122,7 +107,7 @@ export function accessOf(
   const [, accessKey = ""] = /^bearer +([^ ]+) *$/i.exec(header) ?? [];
   if (isAccessKeyText(accessKey)) return gate.identify(accessKey, peer);
   // Other schemes and invalid access keys must not count as anonymous.
-  const message = "Cannot tell who asks: want the header Authorization: Bearer ACCESS_KEY";
+  const message = "Authentication failed: expected the header Authorization: Bearer ACCESS_KEY.";
   return { code: "UNAUTHENTICATED", message };
 }
 

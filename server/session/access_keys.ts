@@ -1,6 +1,6 @@
 /**
- * The gate of a daemon with a file of access keys. The entries are replaced as a whole while sessions live.
- * An access always checks the current entries, so a right that was removed is gone at once.
+ * Authentication against an access keys file. A reload replaces all entries atomically. Every permission
+ * check uses the current entries, so a revocation applies to open sessions immediately.
  *
  * Source: the lookup by HMAC (RFC 2104) under a random key resists timing attacks.
  *
@@ -16,10 +16,10 @@ import type { Log } from "../runtime/log.ts";
 import { isBelow } from "../lock/paths.ts";
 import { type Access, type Gate, type Right, RIGHTS, type Unauthenticated } from "./access.ts";
 
-/** Stands for the digest of clients without an access key. */
+/** The map key of the entry for anonymous clients. */
 const STRANGER = "";
 const BLINDING_KEY_BYTES = 32;
-/** Interval in milliseconds in which at most one line of the log reports refused access keys. */
+/** Authentication failures are logged at most once per interval. */
 const COMPLAINT_INTERVAL_MS = 1_000;
 
 export interface AccessKeyGateOptions {
@@ -31,13 +31,10 @@ export interface AccessKeyGateOptions {
 export class AccessKeyGate implements Gate {
   readonly #clock: Clock;
   readonly #log: Log;
-  /**
-   * Entries are found by a hash under this random key, so the time of a search reveals nothing about the
-   * file.
-   */
+  /** Entries are indexed by an HMAC under this random key, so lookup timing reveals nothing about them. */
   readonly #blindingKey = randomBytes(BLINDING_KEY_BYTES);
   #entries: ReadonlyMap<string, AccessKeyEntry> = new Map();
-  /** By subject: when the last of its access keys expires. */
+  /** The latest expiry time among each subject's keys. */
   readonly #lastWallMs = new Map<string, number>();
   #refusedCount = 0;
   #complainedMs = -Infinity;
@@ -49,8 +46,8 @@ export class AccessKeyGate implements Gate {
   }
 
   /**
-   * Replaces all entries, and returns whether an access key that stays has other rules. The caller ends the
-   * sessions whose access is over.
+   * Replaces all entries, and returns whether the rules of any remaining key have changed. The caller must
+   * terminate the sessions of revoked keys.
    */
   load(entries: readonly AccessKeyEntry[]): boolean {
     const before = this.#entries;
@@ -72,13 +69,13 @@ export class AccessKeyGate implements Gate {
 
   get nextEndWallMs(): number {
     const now = this.#clock.wallMs();
-    // One that has expired does so again some day, if the clock is set back.
+    // An expired key becomes valid again if the clock is stepped back, so a finite value keeps checks going.
     const ends = this.#entries.values().map(({ expiresWallMs: end }) => end > now ? end : Number.MAX_VALUE);
     return Math.min(...ends);
   }
 
   identify(accessKey: string | undefined, peer?: string): Access | Unauthenticated {
-    // A short access key may have been chosen by a person: it is refused even if the file has its digest.
+    // A short key is probably a guessable password, so reject it even if its digest is in the file.
     const isPlausible = accessKey === undefined || accessKey.length >= ACCESS_KEY_BYTES_MIN;
     const key = accessKey === undefined ? STRANGER : this.#blind(accessKeyDigest(accessKey));
     const entry = this.#find(key);
@@ -87,18 +84,20 @@ export class AccessKeyGate implements Gate {
       return this.#accessOf(key, { subject, account: accessKey === undefined ? peer ?? subject : subject });
     }
     this.#complain(peer);
-    const fault = accessKey === undefined ? "want an access key" : "no such access key, or it has expired";
-    return { code: "UNAUTHENTICATED", message: `Cannot tell who asks: ${fault}` };
+    const message = accessKey === undefined
+      ? "Authentication required: provide an access key."
+      : "Authentication failed: the access key is unknown or has expired.";
+    return { code: "UNAUTHENTICATED", message };
   }
 
-  /** Returns the valid entry under that key. */
+  /** Returns the entry for a blinded digest, unless it has expired. */
   #find(key: string): AccessKeyEntry | undefined {
     const entry = this.#entries.get(key);
     return entry && entry.expiresWallMs > this.#clock.wallMs() ? entry : undefined;
   }
 
   #accessOf(key: string, owner: Pick<Access, "subject" | "account">): Access {
-    /** An access key that now has another subject does not count. */
+    /** A key that was reassigned to another subject counts as revoked. */
     const rules = () => {
       const entry = this.#find(key);
       return entry?.subject === owner.subject ? entry.rules : undefined;
@@ -108,7 +107,7 @@ export class AccessKeyGate implements Gate {
       ...owner,
       keyId: `${owner.subject} ${key}`,
       get ended() {
-        return rules() ? undefined : "its access key was withdrawn or has expired";
+        return rules() ? undefined : "the access key was revoked or has expired";
       },
       get isReplaced() {
         return !rules() && isValid(owner.subject);
@@ -122,7 +121,7 @@ export class AccessKeyGate implements Gate {
     return createHmac("sha256", this.#blindingKey).update(digest).digest("base64");
   }
 
-  /** Logs that a client was refused, with the number of refusals since the last line. */
+  /** Logs an authentication failure, rate-limited, with the number of failures since the last log line. */
   #complain(peer: string | undefined): void {
     this.#refusedCount++;
     const now = this.#clock.now();
@@ -140,16 +139,13 @@ const GROUP_WRITES = 0o020;
 export interface AccessKeysSource {
   readonly gate: AccessKeyGate;
   /**
-   * Reloads the file, see {@link AccessKeyGate.load}. Throws an {@link AccessKeysFileError}, and then keeps
-   * the old entries.
+   * Reloads the file (see {@link AccessKeyGate.load}). On failure, throws an {@link AccessKeysFileError} and
+   * keeps the old entries.
    */
   reload(): boolean;
 }
 
-/**
- * Opens the file of access keys of a daemon. It is reloaded on demand. Throws an {@link AccessKeysFileError}
- * that says what is wrong with it.
- */
+/** Loads an access keys file. Throws an {@link AccessKeysFileError} if it is unreadable or invalid. */
 export function openAccessKeyGate(path: string, options: AccessKeyGateOptions): AccessKeysSource {
   const gate = new AccessKeyGate(readAccessKeysFile(path, options.log), options);
   return { gate, reload: () => gate.load(readAccessKeysFile(path, options.log)) };
@@ -159,42 +155,46 @@ function readAccessKeysFile(path: string, log: Log): AccessKeyEntry[] {
   try {
     const { mode } = Deno.statSync(path);
     if (mode !== null && (mode & (OTHERS_READ_OR_WRITE | GROUP_WRITES)) !== 0) {
-      log.warn("access_keys.exposed", { path, mode: (mode & 0o777).toString(8), want: "0640 or less" });
+      log.warn("access_keys.exposed", {
+        path,
+        mode: (mode & 0o777).toString(8),
+        expected: "0640 or stricter",
+      });
     }
     const entries = parseAccessKeys(Deno.readTextFileSync(path));
-    const strangers = entries.some(({ digest }) => digest === null);
-    log.info("access_keys.loaded", { path, accessKeys: entries.length - Number(strangers), strangers });
+    const anonymous = entries.some(({ digest }) => digest === null);
+    log.info("access_keys.loaded", { path, accessKeys: entries.length - Number(anonymous), anonymous });
     return entries;
   } catch (error) {
     if (!(error instanceof Error)) throw error;
-    const message = `Cannot use the file of access keys ${JSON.stringify(path)}: ${error.message}`;
+    const message = `Cannot load the access keys file ${JSON.stringify(path)}: ${error.message}`;
     throw new AccessKeysFileError(message, { cause: error });
   }
 }
 
-/** One line of a file of access keys. */
+/** One line of an access keys file. */
 export interface AccessKeyEntry {
   readonly subject: string;
-  /** SHA-256 of the access key, or null: the entry for clients without an access key. */
+  /** The SHA-256 of the access key, or null in the entry for anonymous clients. */
   readonly digest: Buffer | null;
   readonly rules: readonly Rule[];
-  /** When the access key expires, in milliseconds since 1970; Infinity: never. */
+  /** The expiry time in Unix milliseconds, or Infinity. */
   readonly expiresWallMs: number;
 }
 
 /**
- * A file of access keys is invalid. The message names the line, never its content, which might be an access
- * key. The file has one access key per line, with its rights:
+ * The access keys file is invalid. The message gives the line number but does not quote the line, which might
+ * contain a key. The file lists one key per line, with its permissions:
  *
  * ```text
  * # subject   access key           rules and conditions
  * billing     sha256:5e88…         read,acquire:invoice/*  expires:2027-07-01
  * ops         sha256:9f86…         read,acquire,break,admin:*
- * strangers   anonymous            read:status/*
+ * public      anonymous            read:status/*
  * ```
  *
- * `distrilock access-key new` makes such a line, and `printf %s "$ACCESS_KEY" | sha256sum` its digest.
- * Several lines may have the same subject: so an access key can be replaced without an interruption.
+ * `distrilock access-key new` generates a line, and `printf %s "$ACCESS_KEY" | sha256sum` computes a digest.
+ * Several lines may share a subject, which allows key rotation without downtime.
  */
 export class AccessKeysFileError extends Error {
   override readonly name = "AccessKeysFileError";
@@ -207,7 +207,7 @@ const EXPIRES = "expires:";
 const DATE = /^\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d)?Z)?$/;
 
 /**
- * Parses a file of access keys.
+ * Parses an access keys file.
  *
  * ```ts
  * import { equal, throws } from "node:assert/strict";
@@ -229,7 +229,7 @@ export function parseAccessKeys(text: string): AccessKeyEntry[] {
     const entry = parseLine(words, index + 1);
     const key = entry.digest?.toString("hex") ?? ANONYMOUS;
     const before = seen.get(key);
-    if (before !== undefined) throw wrong(index + 1, `it has the access key of line ${before}`);
+    if (before !== undefined) throw wrong(index + 1, `duplicate of the access key on line ${before}`);
     seen.set(key, index + 1);
     entries.push(entry);
   }
@@ -238,25 +238,25 @@ export function parseAccessKeys(text: string): AccessKeyEntry[] {
 
 function parseLine([subject = "", proof = "", ...words]: readonly string[], number: number): AccessKeyEntry {
   if (!SUBJECT.test(subject)) {
-    throw wrong(number, "its first word, the subject, is not 1 to 64 letters, digits and . _ - @");
+    throw wrong(number, "field 1 (subject) must be 1 to 64 letters, digits or . _ - @ characters");
   }
   const digest = DIGEST.exec(proof)?.[1];
   if (digest === undefined && proof !== ANONYMOUS) {
-    throw wrong(number, `its second word is neither sha256: with 64 hexadecimal digits nor ${ANONYMOUS}`);
+    throw wrong(number, `field 2 must be "sha256:" followed by 64 hex digits, or "${ANONYMOUS}"`);
   }
   const rules: Rule[] = [];
   let expiresWallMs = Infinity;
   for (const [index, word] of words.entries()) {
     if (word.startsWith(EXPIRES)) {
-      if (expiresWallMs !== Infinity) throw wrong(number, `it has two words that begin with ${EXPIRES}`);
+      if (expiresWallMs !== Infinity) throw wrong(number, `"${EXPIRES}" may appear only once`);
       expiresWallMs = parseDate(word.slice(EXPIRES.length), number);
       continue;
     }
     const parsed = parseRule(word);
-    if ("fault" in parsed) throw wrong(number, `its word ${index + 3} is no rule, ${parsed.fault}`);
+    if ("fault" in parsed) throw wrong(number, `invalid rule in field ${index + 3}: ${parsed.fault}`);
     rules.push(...parsed);
   }
-  if (rules.length === 0) throw wrong(number, "it has no rule, so its access key could do nothing");
+  if (rules.length === 0) throw wrong(number, 'at least one rule is required, such as "read,acquire:*"');
   return {
     subject,
     digest: digest === undefined ? null : Buffer.from(digest, "hex"),
@@ -265,46 +265,42 @@ function parseLine([subject = "", proof = "", ...words]: readonly string[], numb
   };
 }
 
-/** A date without a time means its beginning, in UTC. */
+/** A date without a time means 00:00 UTC. */
 function parseDate(text: string, number: number): number {
   const wallMs = DATE.test(text) ? Date.parse(text) : NaN;
   if (!Number.isNaN(wallMs)) return wallMs;
-  throw wrong(number, `what follows ${EXPIRES} is not like 2027-07-01 or 2027-07-01T12:00Z`);
+  throw wrong(number, `"${EXPIRES}" requires a date such as 2027-07-01 or 2027-07-01T12:00Z`);
 }
 
 function wrong(line: number, fault: string): AccessKeysFileError {
-  return new AccessKeysFileError(`line ${line}: ${fault}`);
+  return new AccessKeysFileError(`line ${line}: ${fault}.`);
 }
 
-/** Access keys of this project begin with this prefix, by which tools find secrets in source code. */
+/** Lets secret scanners recognize generated keys. */
 const ACCESS_KEY_PREFIX = "dlk_";
 const ACCESS_KEY_RANDOM_BYTES = 32;
 
-/** Shortest accepted access key, in characters: 128 bits take 22 in base64url. */
+/** The minimum key length. 22 base64url characters hold 128 bits. */
 export const ACCESS_KEY_BYTES_MIN = 22;
 
 /**
- * Makes an access key with 256 random bits.
+ * Generates an access key with 256 random bits.
  *
- * Such a key cannot be guessed, however fast the hash is. So one round of SHA-256 without a salt is enough
- * for storage, and a hello costs a microsecond. A slow hash (scrypt, RFC 7914) would help only with words
- * that people choose, and would let every client spend the daemon's time. Access keys that people choose are
- * therefore refused by their length.
+ * Such a key cannot be brute-forced, so unsalted SHA-256 is enough for storage, and verification takes a
+ * microsecond. A slow hash (scrypt, RFC 7914) would only help with human-chosen passwords, and would let any
+ * peer consume the daemon's CPU. The minimum length rejects such passwords instead.
  */
 export function newAccessKey(): string {
   return ACCESS_KEY_PREFIX + randomBytes(ACCESS_KEY_RANDOM_BYTES).toString("base64url");
 }
 
-/**
- * Returns what is wrong with an access key that was made elsewhere, as the second half of a sentence;
- * undefined when it is valid.
- */
+/** Validates a user-supplied access key. Returns a clause for an error message, or undefined if valid. */
 export function accessKeyFault(accessKey: string): string | undefined {
   if (accessKey.length < ACCESS_KEY_BYTES_MIN) {
     return `it is shorter than ${ACCESS_KEY_BYTES_MIN} characters, so it could be guessed`;
   }
   if (isAccessKeyText(accessKey)) return undefined;
-  return `it is not at most ${ACCESS_KEY_BYTES_MAX} printable ASCII characters without a space`;
+  return `it must be at most ${ACCESS_KEY_BYTES_MAX} printable ASCII characters, without spaces`;
 }
 
 /** Returns the digest of an access key, the only part of it that is stored. */
@@ -315,54 +311,55 @@ export function accessKeyDigest(accessKey: string): Buffer {
 export interface Rule {
   readonly right: Right;
   readonly allows: boolean;
-  /** A lock name, or its beginning. */
+  /** A lock name or a prefix. */
   readonly pattern: string;
-  /** Whether the pattern is a whole name. */
+  /** Whether the pattern must match the whole name. */
   readonly whole: boolean;
 }
 
-/** Why a rule is invalid, as the second half of a sentence. */
+/** Why a rule is invalid, as a clause for an error message. */
 export interface RuleFault {
   readonly fault: string;
 }
 
 /**
- * Parses a rule of a file of access keys, and returns one for each right that it names.
+ * Parses a rule from an access keys file into one {@link Rule} per permission.
  *
  * | rule | meaning |
  * |---|---|
  * | `read,acquire:invoice/*` | may read and acquire all names that begin with `invoice/` |
  * | `acquire:deploy` | may acquire the name `deploy` and no other |
  * | `!acquire:invoice/closed/*` | may not acquire names that begin with `invoice/closed/` |
- * | `read,acquire,break,admin:*` | may do everything; `admin` goes with `*` alone |
+ * | `read,acquire,break,admin:*` | may do everything; `admin` requires the pattern `*` |
  *
- * Each right is checked separately: of the rules that name it and match the lock name, the one with the
- * longest pattern wins. With equal lengths a whole name precedes a prefix, and `!` precedes its opposite.
- * Without a matching rule the right is denied.
+ * Each permission is evaluated separately, and the longest matching pattern wins. On a tie, an exact name
+ * beats a prefix, and deny (`!`) beats allow. If no rule matches, the permission is denied.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
  *
- * deepEqual(parseRule("!break:invoice/*"), [{ right: "break", allows: false, pattern: "invoice/", whole:
- * false }]);
+ * const rule = { right: "break", allows: false, pattern: "invoice/", whole: false };
+ * deepEqual(parseRule("!break:invoice/*"), [rule]);
  * ```
  */
 export function parseRule(text: string): readonly Rule[] | RuleFault {
   const [, not = "", rights = "", shape = ""] = /^(!?)([^:]*):(.*)$/.exec(text) ?? [];
-  if (shape === "") return { fault: "it is not like read,acquire:invoice/*" };
+  if (shape === "") return { fault: 'expected PERMISSIONS:PATTERN, such as "read,acquire:invoice/*"' };
   const whole = !shape.endsWith("*");
   const pattern = whole ? shape : shape.slice(0, -1);
-  // A prefix that no name can have would make a rule without effect, such as a denial on which people rely.
+  // Reject patterns that can never match, or a mistyped deny rule would silently protect nothing.
   const fault = lockNameFault(whole ? pattern : `${pattern}x`);
   if (fault !== undefined) {
-    return { fault: `its pattern is no lock name, and no beginning of one with a *: ${fault}` };
+    return { fault: `the pattern must be a lock name, or a prefix followed by * (${fault})` };
   }
   const rules: Rule[] = [];
   for (const word of rights.split(",")) {
     const right = RIGHTS.find((known) => known === word);
-    if (!right) return { fault: `${JSON.stringify(word)} is none of the rights ${RIGHTS.join(", ")}` };
+    if (!right) {
+      return { fault: `unknown permission ${JSON.stringify(word)} (expected ${RIGHTS.join(", ")})` };
+    }
     if (right === "admin" && shape !== "*") {
-      return { fault: "admin is about the whole daemon, so its pattern is *" };
+      return { fault: 'admin applies to the whole server, so its pattern must be "*"' };
     }
     rules.push({ right, allows: not === "", pattern, whole });
   }
@@ -370,15 +367,17 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
 }
 
 /**
- * Whether the rules allow a right for a name. `NAME/*` is everything below `NAME`: one refusal
- * there refuses it.
+ * Whether the rules grant a permission for a name. A subtree name (`NAME/*`) is denied if anything inside the
+ * subtree is denied.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const rules = ["acquire:invoice/*", "!acquire:invoice/closed/*"].flatMap((text) => parseRule(text) as
- * Rule[]); equal(allows(rules, "acquire", "invoice/42"), true); equal(allows(rules, "acquire",
- * "invoice/closed/41"), false); equal(allows(rules, "read", "invoice/42"), false);
+ * const texts = ["acquire:invoice/*", "!acquire:invoice/closed/*"];
+ * const rules = texts.flatMap((text) => parseRule(text) as Rule[]);
+ * equal(allows(rules, "acquire", "invoice/42"), true);
+ * equal(allows(rules, "acquire", "invoice/closed/41"), false);
+ * equal(allows(rules, "read", "invoice/42"), false);
  * ```
  */
 export function allows(rules: readonly Rule[], right: Right, name: string): boolean {
@@ -389,7 +388,7 @@ export function allows(rules: readonly Rule[], right: Right, name: string): bool
   });
 }
 
-/** Whether the rules may allow a right for some name that begins with `prefix`. */
+/** Whether the rules could grant the permission for some name that starts with `prefix`. */
 export function allowsBelow(rules: readonly Rule[], right: Right, prefix: string): boolean {
   const below = rules.some((rule) => rule.right === right && rule.allows && rule.pattern.startsWith(prefix));
   return below || verdict(rules, right, ({ pattern, whole }) => !whole && prefix.startsWith(pattern));

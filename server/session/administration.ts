@@ -1,7 +1,7 @@
 /**
- * The operations of administrators: list the sessions, end one, return the status, drain the daemon. All of
- * them need the right `admin`, so {@link Administration.admit} is the only way to them. Changes and denials
- * are written to the audit log.
+ * Administrative operations: listing and kicking sessions, status, and drain. All require the `admin`
+ * permission, so they are only reachable through {@link Administration.admit}. Changes and denials are
+ * written to the audit log.
  *
  * @module
  */
@@ -19,10 +19,7 @@ export interface AdministrationOptions {
   /** The part of the status that never changes while the daemon runs. */
   readonly daemon: Pick<DaemonStatus, "version" | "server" | "store" | "directory" | "limits">;
   readonly connectionCount: () => number;
-  /**
-   * Starts a drain of the daemon, after the call; does nothing during one. Returns the longest time that
-   * holders have left, in ms.
-   */
+  /** Schedules a drain unless one is in progress. Returns the milliseconds left until the drain deadline. */
   readonly drain: () => number;
 }
 
@@ -32,18 +29,18 @@ export interface SessionPage {
   readonly next: string | null;
 }
 
-/** The caller: a session, or an interface without one. */
+/** The caller of an administrative operation. */
 export interface Asker {
   readonly access: Access;
-  /** Its session, if it has one. */
+  /** The caller's session id, if it has a session. */
   readonly id?: string;
   readonly client?: ClientProfile | undefined;
 }
 
-/** The name of an operation, for the message of a denial. */
+/** The operation's name, for error messages and the audit log. */
 export type AdministrationVerb = "sessions" | "kick" | "status" | "drain";
 
-/** Gives access to the administration of one daemon. */
+/** Guards a daemon's administrative operations. */
 export class Administration {
   readonly #options: AdministrationOptions;
   readonly #startMs: number;
@@ -53,17 +50,17 @@ export class Administration {
     this.#startMs = options.clock.now();
   }
 
-  /** Returns an {@link Administrator} if the caller has the right, else the denial. */
+  /** Returns an {@link Administrator} if the caller has the `admin` permission, or else a DENIED error. */
   admit(asker: Asker, verb: AdministrationVerb): Administrator | Denial {
     const { access, id, client } = asker;
-    const denied = denial(access, { right: "admin", name: WHOLE_DAEMON, cannot: `Cannot ask for ${verb}` });
+    const denied = denial(access, { right: "admin", name: WHOLE_DAEMON, cannot: `Cannot run "${verb}"` });
     if (!denied) return new Administrator(this.#options, this.#startMs, asker);
     this.#options.sessions.audit(`denied.${verb}`, { session: id, subject: access.subject, client });
     return denied;
   }
 }
 
-/** The operations for a caller with the right `admin`. */
+/** The operations available to an authorized caller. */
 export class Administrator {
   readonly #options: AdministrationOptions;
   readonly #startMs: number;
@@ -84,8 +81,8 @@ export class Administrator {
   }
 
   /**
-   * Ends the session with that id, and tells its client the reason, now or when it comes back; does nothing
-   * when there is none. A promise resolves when others can have its locks.
+   * Terminates a session, if it exists. The client receives the reason immediately, or when it tries to
+   * resume. If a promise is returned, it resolves once the locks are free.
    */
   kick(
     { session: id, reason }: { readonly session: string; readonly reason: string },
@@ -115,7 +112,7 @@ export class Administrator {
     };
   }
 
-  /** Drains the daemon. Returns the longest time that holders have left, in ms. */
+  /** Starts a drain. Returns the milliseconds left until the drain deadline. */
   drain(): number {
     const { sessions, drain } = this.#options;
     sessions.audit("daemon.drain", this.#who());

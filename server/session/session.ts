@@ -1,6 +1,6 @@
 /**
- * One session: carries out the commands of its client with the store, and keeps the state that they need.
- * `sessions.ts` has its states.
+ * A session validates its client's commands and executes them against the store. This file also implements
+ * minimum holds, periodic jobs and resume secrets. See `sessions.ts` for the session lifecycle.
  *
  * @module
  */
@@ -30,7 +30,7 @@ import type { Acquire, Convert, Effect, Refused, SessionId, Store } from "../sto
 import { type Access, type Denial, denial } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
-/** A command to a session: a checked request of the protocol, from any interface. */
+/** A validated protocol request that a session executes, from any API. */
 export type Command = Exclude<
   CheckedRequest,
   { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
@@ -56,71 +56,71 @@ export interface SessionHost {
   end(session: Session): Promise<Fault | undefined> | void;
 }
 
-/** Verbs for the message of a refusal, if the name of the operation is unsuitable. */
-const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "tell who has" };
+/** Verbs for error messages, where the operation's name does not read well after "Cannot". */
+const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "inspect" };
 
-/** The terms of a lock, besides its mode. */
+/** A lock's minimum hold and periodic job state. */
 export interface LockTerms {
-  /** Until when its name stays taken, even if its holder releases it or ends: monotonic milliseconds. */
+  /** The monotonic time at which the minimum hold ends. */
   readonly keptUntilMs: number;
-  /** For work that is due once per period: when the lock was asked for, in milliseconds since 1970. */
+  /** For a periodic job, when the lock was requested, in Unix milliseconds. */
   readonly asked: number | undefined;
-  /** Whether it was checked that the work was due. */
+  /** Whether the job has already been confirmed as due. */
   readonly isJudged: boolean;
 }
 
-/** See the table of `sessions.ts`. */
+/** See the state table in `sessions.ts`. */
 export type SessionStage = "open" | "detached" | "ended";
 
-/** The fields of a session that are known when it begins. */
+/** The fields that are set when a session is created. */
 type KnownOfSession = Pick<
   Session,
   "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
 >;
 
 /**
- * One session. Each {@link do} is answered by one effect, see `Store`, at once or later. Only `Sessions`
- * changes fields that are not readonly.
+ * A client's session. Each call to {@link do} produces one effect in response, possibly later (see `Store`).
+ * Only `Sessions` may modify the mutable fields.
  */
 export class Session implements Timed {
   readonly id: SessionId;
   readonly client: ClientProfile | undefined;
-  /** How long the session outlives its connection, in milliseconds; 0 = not at all. */
+  /** How long the session survives a disconnect. With 0, it ends with its connection. */
   readonly graceMs: number;
-  /** The secret for resuming it; undefined without a grace. */
+  /** The resume secret. Undefined if there is no grace period. */
   readonly secret: Secret | undefined;
-  /** When it was opened: monotonic milliseconds. */
+  /** The monotonic time at which the session was opened. */
   readonly sinceMs: number;
-  /** Whose shares it takes: as at its beginning, also when it is resumed from another address. */
+  /** The account for quotas. It does not change if the session is resumed from another address. */
   readonly account: string;
-  /** The terms of its locks, besides their modes. */
+  /** By lock id, for the locks that have a minimum hold or a period. */
   readonly terms = new Map<number, LockTerms>();
-  /** The last locks that it lost, for a client that may not have been told. Empty without a grace. */
+  /** Recent losses, replayed on resume in case the client missed them. Empty without a grace period. */
   readonly lost: LostLock[] = [];
-  /** The ids of its unanswered commands for which a drain waits. */
+  /** The ids of the requests whose responses a drain must wait for. */
   readonly owed = new Set<number>();
   /**
-   * Until when a drain waits for these, once it waits for nothing else; Infinity before. No more are added
-   * then: it would never end for a client that goes on asking.
+   * The deadline for those responses, set once they are all that the drain is waiting for. From then on new
+   * requests are not tracked, or a busy client could prolong the drain forever.
    */
   owedUntilMs = Infinity;
   stage: SessionStage = "open";
-  /** Why it was ended, if its client did not ask for that. */
+  /** The reason, if the daemon terminated the session. */
   endedWhy: string | undefined = undefined;
-  /** Set while it has unanswered releases of all locks. */
+  /** Set while a `releaseAll` is in progress. */
   releasing: Releasing | undefined;
-  /** The ids of unanswered converts that would wait, but are only tried because of a drain. */
+  /** The ids of pending conversions whose wait was reduced to 0 because of a drain. */
   triedConverts: Set<number> | undefined;
-  /** The rights of its client. */
+  /** The client's permissions. */
   access: Access;
-  /** The listener of its connection; undefined unless it is open. */
+  /** Receives the session's effects. Only set while the session is open. */
   listener: SessionListener | undefined;
-  /** The kind of its current or last connection, for people. */
+  /** The transport of the current or most recent connection. */
   transport: string;
-  /** When its grace ends: monotonic milliseconds; Infinity unless detached. */
+  /** The monotonic time at which the grace period expires. Infinity unless detached. */
   dueMs = Infinity;
   heapIndex = -1;
-  /** The id of the hello that last resumed it, 0 before the first. */
+  /** The request id of the last successful resume, or 0. */
   lastAttempt: number;
   #lastReleaseAll = 0;
   readonly #sessions: SessionHost;
@@ -139,17 +139,15 @@ export class Session implements Timed {
     this.#sessions = sessions;
   }
 
-  /**
-   * Carries out a command. One that {@link access} does not allow is refused with `DENIED` and changes
-   * nothing.
-   */
+  /** Executes a command. If {@link access} does not permit it, fails with DENIED and changes nothing. */
   do(command: Command): void {
     const sessions = this.#sessions;
     if (!UNOWED.has(command.op)) this.owe(command.id);
     const now = sessions.beginCommand();
     const wanted = command.op === "acquire" ? this.#wanted(command) : undefined;
     if (wanted) sessions.observer?.asked(wanted, now);
-    // A copy of a living acquire was accepted before: after a refusal its lock would be nobody's [P-25].
+    // A retry of an active acquire skips the checks. Refusing it would leave a lock that the client does not
+    // know it holds [P-25].
     const isCopy = wanted && sessions.store.repeats(this.id, command.id) &&
       !sessions.kept.has(this.id, command.id);
     const refusal = isCopy
@@ -161,19 +159,17 @@ export class Session implements Timed {
     sessions.endCommand();
   }
 
-  /** Returns the rights of an unanswered request: over HTTP each shows an access key. */
+  /** Returns the permissions of a pending request. Over HTTP, each request has its own access key. */
   accessOf(request: number): Access {
     return this.listener?.accessOf?.(request) ?? this.access;
   }
 
-  /** Lets a drain wait for the answer to a request. */
+  /** Makes a drain wait for the response to this request. */
   owe(request: number): void {
     if (this.owedUntilMs === Infinity) this.owed.add(request);
   }
 
-  /**
-   * Returns why its rights do not allow a command, or undefined: the row of the operation names the right.
-   */
+  /** Checks the permission that `OPERATIONS` requires for the command, and audits every break attempt. */
   #denial(command: Command): Denial | undefined {
     const access = this.accessOf(command.id);
     const { right }: Row = OPERATIONS[command.op];
@@ -181,8 +177,8 @@ export class Session implements Timed {
     const cannot = `Cannot ${VERBS[command.op] ?? command.op}`;
     if ("prefix" in command) {
       if (access.allowsBelow(right, command.prefix)) return undefined;
-      const why = access.ended ?? `${access.subject} lacks the right ${right} for all such names`;
-      return { code: "DENIED", message: `${cannot} ${command.prefix}*: ${why}` };
+      const why = access.ended ?? `${access.subject} lacks the ${right} permission for this prefix`;
+      return { code: "DENIED", message: `${cannot} "${command.prefix}*": ${why}.` };
     }
     let denied: Denial | undefined;
     if ("names" in command) {
@@ -199,38 +195,38 @@ export class Session implements Timed {
     return denied;
   }
 
-  /** Returns why a command is refused before it reaches the store, or undefined. */
+  /** Returns an error if the command must be refused before it reaches the store. */
   #refusal(command: Command): Fault | undefined {
     const { kept } = this.#sessions;
     const { id, op } = command;
     const lock = op === "acquire" ? id : "lock" in command ? command.lock : undefined;
     if (lock !== undefined && kept.has(this.id, lock)) {
-      return { code: "NOT_HELD", message: `Cannot go on with ${lock}: the session holds no such lock` };
+      return { code: "NOT_HELD", message: `Cannot use lock ${lock}: this session does not hold it.` };
     }
     if (op === "set" && command.value !== undefined && this.terms.get(command.lock)?.asked !== undefined) {
-      const message = "Cannot set the value of the lock: it is where its work is recorded";
+      const message = "Cannot set a value on a lock acquired with `every`: the value records the last run.";
       return { code: "BAD_REQUEST", message };
     }
     if (op === "convert" && command.mode === "NL") {
       const restMs = Math.ceil((this.terms.get(command.lock)?.keptUntilMs ?? 0) - this.#sessions.clock.now());
-      const message = `Cannot convert the lock to NL: its name stays taken for another ${restMs} ms`;
+      const message = `Cannot convert the lock to NL during its minimum hold. Retry in ${restMs} ms.`;
       return restMs > 0 ? { code: "BAD_REQUEST", message } : undefined;
     }
     if (op !== "acquire") return undefined;
     const fault = command.tree ? faultOfPaths(command.names) : undefined;
     if (fault !== undefined) {
-      return { code: "BAD_REQUEST", message: `Cannot lock ${command.names[0]}: ${fault}` };
+      return { code: "BAD_REQUEST", message: `Cannot lock "${command.names[0]}": ${fault}.` };
     }
     const refusal = command.atLeast === undefined
       ? undefined
       : this.#sessions.refusalToKeep(command.atLeast, this.access);
     if (refusal || this.#sessions.mayWait(this)) return refusal;
-    return { code: "DRAINING", message: "Cannot lock: the daemon leaves service" };
+    return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
   }
 
   /**
-   * Returns a refusal of a try if the store knows without a lock that the work is not due. A lock for that
-   * question would keep out others who try at the same time.
+   * Refuses a try-lock early if the store already knows that the periodic job is not due. Locking the name
+   * just to find out would make concurrent attempts fail with BUSY.
    */
   #notDue({ names: [name = ""], waitMs, everyMs, askedWallMs: asked = 0 }: Acquire) {
     const { store, clock } = this.#sessions;
@@ -307,7 +303,7 @@ export class Session implements Timed {
     };
   }
 
-  /** Releases a lock. Its name stays taken until the minimum hold is over. */
+  /** Releases a lock. The name stays locked until any minimum hold has elapsed. */
   #release(request: number, lock: number, now: number): void {
     const isKept = this.#keep(lock, now);
     this.#sessions.store.release({ session: this.id, request, lock, isKept }, now);
@@ -317,18 +313,20 @@ export class Session implements Timed {
   #releaseAll(request: number, now: number): void {
     const { store, kept } = this.#sessions;
     const releasing = this.releasing ??= new Releasing();
-    // A copy ends nothing more: its client may have had the answer, and have taken a grant since for its own.
+    // A retry releases nothing. The client may have received the first response, and may rely on locks that
+    // were granted since.
     if (request <= this.#lastReleaseAll) {
       releasing.add(request, { isCopy: true });
       return store.releaseAll(this.id, request, now, { stays: () => true });
     }
     this.#lastReleaseAll = request;
-    // The last conversion is cancelled first, so that none is granted.
+    // Cancel conversions newest first, so that cancelling one cannot grant another.
     const converts = (lock: number) => store.conversionsOf(this.id, lock)[0] ?? 0;
     const locks = [...this.terms.keys()].filter((lock) => lock < request).sort((a, b) =>
       converts(b) - converts(a)
     );
-    // The end of a kept lock's conversion may grant a wait: that stays, and is told after the answer.
+    // Cancelling a kept lock's conversion may grant one of the session's own waits. That new lock is not
+    // released, and its grant is delivered after the response.
     const waiting = new Set(locks.length > 0 ? store.holdingsOf(this.id).waiting : []);
     releasing.add(request);
     const keptNow = locks.filter((lock) => this.#keep(lock, now));
@@ -355,10 +353,7 @@ export class Session implements Timed {
     this.#sessions.store.renew({ session: this.id, request, lock, ttlMs }, now);
   }
 
-  /**
-   * Cancels the acquire or convert `target`, so that it neither is nor becomes a grant; or ends the watch
-   * `target`.
-   */
+  /** Cancels the acquire, convert or watch with the id `target`. A granted acquire is released. */
   #cancel(request: number, target: number, now: number): void {
     const { store, watches, kept } = this.#sessions;
     if (kept.has(this.id, target)) {
@@ -372,36 +367,36 @@ export class Session implements Timed {
     this.listener?.hear({ type: "cancelled", session: this.id, request, target, was: "watching" });
   }
 
-  /** Returns the record that the work of a lock is done now. */
+  /** Builds the record that marks the lock's periodic job as completed now. */
   #doneNow(lock: number): string {
     const by = clientText(this.client, `session ${this.id}`);
     const [at, asked] = [this.#sessions.clock.wallMs(), this.terms.get(lock)?.asked];
-    // The clock may have been set back since: a record from the future would not count.
+    // Clamp the due time in case the clock was stepped back, because a record from the future is ignored.
     return recordOf({ at, by, ...(asked === undefined ? {} : { due: Math.min(asked, at) }) });
   }
 
-  /** Checks whether the store still guarantees the session; if not, its listener is told, or disconnected. */
+  /** Checks that the store still guarantees the session, and notifies or disconnects the client if not. */
   check(): void {
     this.#sessions.store.checkSession?.(this.id, this.#sessions.clock.now());
   }
 
   /**
-   * Returns what to wait for before a session whose client sends no more is ended, see `Store.deferEnd`. One
-   * with a grace does not end then.
+   * After EOF, returns a promise to await before ending the session, if commands are pending (see
+   * `Store.deferEnd`). A session with a grace period does not end at EOF, so it never needs to wait.
    */
   lastAnswers(): Promise<void> | undefined {
     const { promise, resolve } = Promise.withResolvers<void>();
     return this.graceMs === 0 && this.#sessions.store.deferEnd?.(this.id, resolve) ? promise : undefined;
   }
 
-  /** What to wait for before more commands are read: see `Store.backlogOf`. */
+  /** Backpressure: a promise to await before reading more commands. See `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
     return this.#sessions.store.backlogOf?.(this.id) ?? this.releasing?.backlog;
   }
 
   /**
-   * For how many milliseconds the store guarantees all present and future locks of the session, unless it
-   * tells the client otherwise; undefined if it does as long as the session lives.
+   * How long the store guarantees the session's current and future locks, unless it reports a loss. Undefined
+   * if they are guaranteed for the session's lifetime.
    */
   get validForMs(): number | undefined {
     const validForMs = this.#sessions.store.validForMs(this.id, this.#sessions.clock.now());
@@ -409,28 +404,28 @@ export class Session implements Timed {
   }
 
   /**
-   * Handles the end of the connection of `listener`: the session ends, unless it has a grace or another
-   * connection by now.
+   * Handles a closed connection. The session is detached if it has a grace period, and ended otherwise. Does
+   * nothing if the session has already moved to another connection.
    */
   leave(listener: SessionListener): void {
     this.#sessions.leave(this, listener);
   }
 
   /**
-   * Ends the session with its locks and waits, without its grace; does nothing when it has ended. A promise
-   * resolves when others can have the locks.
+   * Ends the session with its locks and waits, skipping the grace period. Idempotent. If a promise is
+   * returned, it resolves once the locks are free.
    */
   end(): Promise<Fault | undefined> | void {
     return this.#sessions.end(this);
   }
 
-  /** Keeps a lock that its client has released, if its minimum hold is not over; returns whether it does. */
+  /** Keeps a released lock and returns true if its minimum hold has not elapsed. */
   #keep(lock: number, now: number): boolean {
     const { store, kept } = this.#sessions;
     const { keptUntilMs = now } = this.terms.get(lock) ?? {};
     this.terms.delete(lock);
     if (keptUntilMs <= now) return false;
-    // The store still holds the lock, and would carry out its conversions.
+    // The store still holds the lock, so it would otherwise grant the pending conversions.
     for (const conversion of store.conversionsOf(this.id, lock)) {
       store.cancel(this.id, OWN_REQUEST, conversion, now);
     }
@@ -443,20 +438,20 @@ export class Session implements Timed {
   }
 }
 
-/** Not in {@link Session.owed}: a drain refuses the first two, and a watch goes on for ever. */
+/** Not tracked in {@link Session.owed}: a drain refuses waits itself, and a watch never completes. */
 const UNOWED: ReadonlySet<Command["op"]> = new Set(["acquire", "convert", "watch"]);
 
-/** When this much is held back besides the grants themselves, no more commands of the session are read. */
+/** Reading from the client pauses once this many effects are buffered, not counting the grants. */
 export const HELD_BACK_MAX = 100;
 
 /**
- * The unanswered releases of all locks of a session, and the grants meanwhile. These are told after the
- * answers, for the client takes all that it has heard of before for released.
+ * Buffers the grants that occur while a `releaseAll` is pending, and delivers them after its response. On
+ * that response, the client treats every lock that it knows about as released.
  */
 export class Releasing {
-  /** The ids of the releases, each with the locks of {@link #heldBack} that it ends. */
+  /** For each pending `releaseAll`, the locks in {@link #heldBack} that it releases. */
   readonly #requests = new Map<number, readonly number[]>();
-  /** Each grant, with what has happened to its lock since. */
+  /** By lock id, the buffered grant and all later effects for that lock. */
   readonly #heldBack = new Map<number, Effect[]>();
   #count = 0;
   readonly #ended = Promise.withResolvers<void>();
@@ -465,7 +460,7 @@ export class Releasing {
     return this.#requests.size === 0;
   }
 
-  /** Set while too much is held back: a client could always have one more release under way. */
+  /** Backpressure. Without it, a client could grow the buffer forever by overlapping `releaseAll` calls. */
   get backlog(): Promise<void> | undefined {
     return this.#count >= HELD_BACK_MAX ? this.#ended.promise : undefined;
   }
@@ -477,13 +472,13 @@ export class Releasing {
     this.#count += locks.length;
   }
 
-  /** Takes the next effect for the session, and returns those to tell it now. */
+  /** Accepts the session's next effect and returns the effects that can be delivered now. */
   pass(effect: Effect): Effect[] {
     const heldBack = this.#heldBack;
     const lock = effect.type === "granted" ? effect.request : "lock" in effect ? effect.lock : undefined;
     const sinceGrant = lock === undefined ? undefined : heldBack.get(lock);
     if (sinceGrant || effect.type === "granted") {
-      // Only the newest wish of others counts.
+      // Keep only the latest yield notice.
       if (effect.type === "yield" && sinceGrant?.at(-1)?.type === "yield") sinceGrant.pop();
       else if (sinceGrant) this.#count += effect.type === "granted" ? effect.fenced.length : 1;
       if (sinceGrant) sinceGrant.push(effect);
@@ -491,7 +486,8 @@ export class Releasing {
       return [];
     }
     if (!("request" in effect)) return [effect];
-    // A grant that this ends is told before it: after it, the client would take the lock for held.
+    // If this response releases a buffered lock, deliver the grant first. In the opposite order, the client
+    // would believe that it holds the lock.
     const ended = effect.type === "cancelled" ? [effect.target] : this.#requests.get(effect.request) ?? [];
     const before = ended.flatMap((lock) => heldBack.get(lock) ?? []);
     for (const lock of ended) heldBack.delete(lock);
@@ -499,7 +495,7 @@ export class Releasing {
     return [...before, effect, ...this.isAnswered ? [...heldBack.values()].flat() : []];
   }
 
-  /** Lets the commands be read that wait for it. */
+  /** Lifts the backpressure. */
   end(): void {
     this.#ended.resolve();
   }
@@ -511,20 +507,20 @@ interface KeptLock extends Timed {
   readonly account: string;
 }
 
-/** A session whose locks are kept: see `Session`. */
+/** The session fields that {@link KeptLocks} needs. */
 type Owner = Pick<Session, "id" | "access" | "terms">;
 
 /**
- * Locks that stay taken after their holders released them or ended, since their minimum hold is not over. The
- * store still holds them for their sessions.
+ * Enforces minimum holds. If a lock is released or its session ends too early, the lock is *kept*: the store
+ * continues to hold it for the session until the minimum hold has elapsed.
  *
  * ```text
  *   HELD ──▶ KEPT ──▶ ENDED
- *   [keep, endSession]  [letGo, lost]
+ *   [keep, endSession]  [releaseDue, lost]
  * ```
  *
- * - KEPT: the store has the lock, but its client has not: commands about it are answered as for a lock that
- *   has ended. The store keeps an ended session as long as one of its locks is kept.
+ * To the client, a kept lock behaves as if it were released. An ended session stays in the store until its
+ * last kept lock is gone.
  */
 export class KeptLocks {
   readonly #store: Store;
@@ -549,7 +545,7 @@ export class KeptLocks {
     return this.#due.size;
   }
 
-  /** Returns why no more locks are kept for an account, as the end of a sentence, or undefined. */
+  /** Returns a clause for an error message if the account has reached its quota of kept locks. */
   refusal(account: string): string | undefined {
     return this.#shares.refusal(account);
   }
@@ -562,7 +558,7 @@ export class KeptLocks {
     return this.#bySession.get(session)?.size ?? 0;
   }
 
-  /** Keeps a lock in the store until a point in monotonic time. */
+  /** Keeps a lock in the store until the monotonic time `untilMs`. */
   keep({ id: session, access: { account } }: Owner, lock: number, untilMs: number): void {
     const locks = this.#bySession.get(session);
     if (locks?.has(lock)) return;
@@ -579,14 +575,12 @@ export class KeptLocks {
     if (!kept) return;
     this.#due.remove(kept);
     if (!this.#ended.has(session)) return this.#forget(kept);
-    // Its session may have to end, but the store must not be called back now.
+    // The session may now need removing, but an effect handler must not re-enter the store, so defer it.
     kept.dueMs = 0;
     this.#due.add(kept);
   }
 
-  /**
-   * Ends a session in the store with its waits and its locks, except those whose minimum hold is not over.
-   */
+  /** Removes a session's waits and locks from the store, except locks still within their minimum hold. */
   endSession(owner: Owner, now: number): Promise<Fault | undefined> | void {
     const { id: session, terms } = owner;
     for (const [lock, { keptUntilMs }] of terms) {
@@ -596,14 +590,14 @@ export class KeptLocks {
     this.#ended.add(session);
     const revoked = this.#store.revokeSecret?.(session);
     const { locks, waiting } = this.#store.holdingsOf(session);
-    // From the end of the queues, where conversions are first: no cancel may grant another of these waits.
+    // Cancel from the back of each queue, conversions last, so that no cancellation grants another wait.
     const conversions = new Set(locks.flatMap(({ lock }) => this.#store.conversionsOf(session, lock)));
     const place = (id: number) => conversions.has(id) ? 0 : 1;
     for (const target of waiting.toSorted((a, b) => place(b) - place(a) || b - a)) {
       this.#store.cancel(session, OWN_REQUEST, target, now);
     }
     const stays = (lock: number) => this.has(session, lock);
-    // Those without terms were released by their client.
+    // Kept locks that are missing from `terms` were already released by the client.
     for (const { lock } of locks.filter(({ lock }) => stays(lock) && terms.has(lock))) {
       this.#store.release({ session, request: OWN_REQUEST, lock, isKept: true, hasDied: true }, now);
     }
@@ -612,17 +606,17 @@ export class KeptLocks {
   }
 
   /**
-   * Forgets what was kept for a session that comes back from another daemon: it may have ended here, and have
-   * been resumed there before that was known.
+   * Discards stale kept locks when a session is adopted from another daemon. The session may have ended here
+   * just as it was being resumed there.
    */
   forgetSession(session: SessionId): void {
     this.#ended.delete(session);
     for (const lock of [...this.#bySession.get(session)?.keys() ?? []]) this.lost(session, lock);
   }
 
-  /** Releases the locks whose minimum hold is over. Timers do that as well. */
+  /** Releases the locks whose minimum hold has elapsed, without waiting for the timer. */
   letGo(now: number): void {
-    // Each command asks for this, and few leave anything to do.
+    // This runs after every command and rarely has any work, so check cheaply first.
     if (this.#due.nextMs() <= now) this.#due.run(now);
   }
 
@@ -641,28 +635,25 @@ export class KeptLocks {
   }
 }
 
-/** How far the clocks of daemons may differ, in milliseconds. */
+/** The tolerated clock skew between daemons. */
 const CLOCKS_DIFFER_MS_MAX = 600_000;
 
 /**
- * Formats the record of work that is due once per period, which is stored in the value block of the name.
- * People see it in this form, also with `distrilock value`.
+ * Formats the completion record of a periodic job, which is stored as the name's value. The format is
+ * human-readable because `distrilock value` prints it as is.
  */
 export function recordOf({ at, by, due }: Done): string {
   const when = due === undefined ? "" : `due ${new Date(due).toISOString()}, `;
   return `${when}done ${new Date(at).toISOString()} by ${by}`;
 }
 
-/**
- * Share of a period by which work may come early: cron is not exact, and a night in spring has 23 hours.
- */
+/** The fraction of its period by which a job may run early, allowing for cron jitter and 23-hour DST days. */
 const EARLY = 0.05;
 
 /**
- * Returns a refusal if work that is due once in `everyMs` is not due: it was due within that time, less
- * {@link EARLY}, or was done after this request for it came (`asked`). Else undefined. A record counts even
- * if its writer died after writing it: it is written only when the work is done. Times are milliseconds since
- * 1970.
+ * Returns a DONE error if a periodic job is not due. That is the case if its last run was due less than
+ * `everyMs` ago (minus {@link EARLY}), or completed after this request was made. The record is only written
+ * on completion, so it counts even if its writer died afterwards. Times are Unix milliseconds.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -680,25 +671,26 @@ export function refusalOfWork(
   if (value === undefined || value.text === "") return undefined;
   const done = doneOf(value);
   if (!done) {
-    const message = `Cannot tell when the work of ${name} was done: a program left another value on the name`;
+    const message = `Cannot check whether "${name}" is due: its value is not a record of the last run. ` +
+      "Clear the value, or use another name.";
     return { code: "BAD_REQUEST", message };
   }
   const { at, due, by } = done;
-  // The clocks of hosts may differ, so a record may be slightly in the future. One far in the future comes
-  // from a wrong clock, and must not keep the work from being done until then.
+  // Clock skew can put a record slightly in the future. A record far in the future comes from a faulty clock,
+  // and must not suppress the job until that time.
   const isRecent = (time: number) =>
     wallMs - time < (1 - EARLY) * everyMs && time - wallMs < CLOCKS_DIFFER_MS_MAX;
   if (!isRecent(due ?? at) && !(isRecent(at) && at >= asked)) return undefined;
   return {
     code: "DONE",
-    message: `Not due: ${name} was done at ${new Date(at).toISOString()} by ${by}`,
+    message: `Job "${name}" is not due: it was completed at ${new Date(at).toISOString()} by ${by}.`,
     done,
   };
 }
 
 /**
- * The secret for resuming a session. After {@link tell} only the digest is kept, in a private field, so no
- * log can show it.
+ * A session's resume secret. After {@link tell}, only the digest remains. Both are stored in private fields
+ * so that they cannot leak into logs.
  */
 export class Secret {
   readonly #digest: Buffer;
@@ -709,28 +701,25 @@ export class Secret {
     this.#text = text;
   }
 
-  /** The digest in hexadecimal digits: it is enough to check the secret, but does not reveal it. */
+  /** The hex-encoded digest, which can verify the secret but does not reveal it. */
   get digest(): string {
     return this.#digest.toString("hex");
   }
 
-  /** Returns the secret itself, for its owner: only the first call does, later ones return undefined. */
+  /** Returns the plaintext on the first call, and undefined afterwards. */
   tell(): string | undefined {
     const text = this.#text;
     this.#text = undefined;
     return text;
   }
 
-  /** Whether `text` is the secret. Takes the same time for every wrong text. */
+  /** Compares `text` with the secret in constant time. */
   is(text: string): boolean {
     return timingSafeEqual(this.#digest, digestOf(text));
   }
 }
 
-/**
- * Whether `digest`, in hexadecimal digits, is that of the secret `text`. Takes the same time for every wrong
- * text.
- */
+/** Checks in constant time whether `digest` is the hex-encoded SHA-256 of `text`. */
 export function isDigestOf(digest: string, text: string): boolean {
   const known = Buffer.alloc(32);
   known.write(digest, "hex");
@@ -741,30 +730,27 @@ function digestOf(text: string): Buffer {
   return createHash("sha256").update(text).digest();
 }
 
-/**
- * Sends the effects of a session to its client, in the words of its dialect. It must not call back into the
- * session.
- */
+/** Encodes a session's effects and sends them to the client. Must not re-enter the session. */
 export interface SessionListener {
-  /** The number of bytes that wait to be sent to the client; absent in a dialect without watches. */
+  /** The size of the output buffer. Absent in protocols without watches. */
   readonly unsentBytes?: number;
   /**
-   * Makes a long answer when the client has read enough, in its share of the time; absent in a dialect with
-   * short answers.
+   * Schedules `work`, which builds a large response, for when the output buffer has room and the scheduler
+   * has time. Absent in protocols that only have small responses.
    */
   answer?(work: () => void): Promise<void>;
-  /** Returns the rights of an unanswered request; absent where all have those of their session. */
+  /** Returns the permissions of a pending request. Absent if all requests use those of the session. */
   accessOf?(request: number): Access | undefined;
   /** Handles an effect for the session. */
   hear(effect: Effect | WatchEffect): void;
   /**
-   * Called when the daemon leaves service. The connection is closed when the last lock is released, at the
-   * latest after `closesInMs`. Absent in a dialect without pushes: its waits are refused.
+   * Announces a drain. The connection closes when its last lock is released, or after `closesInMs` at the
+   * latest. Absent in protocols without server push, whose clients only see their waits refused.
    */
   drain?(closesInMs: number): void;
   /**
-   * Called when the session has ended, or has another listener: sends what is left, and closes the
-   * connection. `reason` is for people; absent when the daemon leaves service.
+   * Flushes and closes the connection, because the session has ended or moved to another connection. `reason`
+   * is human-readable, and absent on shutdown.
    */
   hangUp(reason?: string): void;
 }

@@ -1,24 +1,24 @@
 /**
- * The sessions of one daemon: opens, resumes and ends them, and passes the effects of the store to them.
+ * A daemon's session registry. Opens, resumes and ends sessions, and routes the store's effects to them.
  *
- * | from | to | when |
+ * | from | to | trigger |
  * |---|---|---|
- * | – | OPEN | a client sent a hello [open] |
- * | OPEN | DETACHED | its connection ended, and it has a grace [leave] |
- * | DETACHED | OPEN | its client resumed it, within the grace [resume] |
- * | OPEN | OPEN | its client resumed it from another connection: the old one is told, and closed [resume] |
- * | OPEN, DETACHED | ENDED | its client sent a bye, it was kicked, or the daemon stops [end] |
- * | OPEN | ENDED | its connection ended, and it has no grace [leave] |
- * | DETACHED | ENDED | its grace is over [end] |
- * | – | OPEN | its client resumed it, and another daemon had it [admit] |
- * | OPEN, DETACHED | ENDED | another daemon has it, or the store cannot keep it here [deliver] |
- * | OPEN, DETACHED | ENDED | it is left for other daemons, since this one stops [drain, hangUp] |
+ * | – | OPEN | hello [open] |
+ * | OPEN | DETACHED | disconnect, with a grace period [detach] |
+ * | DETACHED | OPEN | resume within the grace period [resume] |
+ * | OPEN | OPEN | resume on a new connection; the old connection is notified and closed [resume] |
+ * | OPEN, DETACHED | ENDED | bye, kick or shutdown [end] |
+ * | OPEN | ENDED | disconnect, without a grace period [detach] |
+ * | DETACHED | ENDED | the grace period expires [end] |
+ * | – | OPEN | resume of another daemon's session [admit] |
+ * | OPEN, DETACHED | ENDED | another daemon adopts the session, or the store loses it [deliver] |
+ * | OPEN, DETACHED | ENDED | shutdown leaves the session for another daemon to adopt [drain, disconnect] |
  *
- * - OPEN: the store has it; its listener is told every effect; it has no deadline.
- * - DETACHED: the store has it, and its locks and waits go on. Effects have no listener: their results are in
- *   the store, and losses are remembered. Its deadline is the end of its grace.
- * - ENDED: the store has removed it, with its locks and waits; its listener is told nothing more; it cannot
- *   be resumed here.
+ * - OPEN: the listener receives every effect. There is no deadline.
+ * - DETACHED: locks and waits stay active until the grace period expires. Effects are dropped, because a
+ *   resume reads the current state from the store. Only losses are remembered.
+ * - ENDED: the session, its locks and its waits are gone from this daemon. The listener receives nothing
+ *   more, and the session cannot be resumed here.
  *
  * @module
  */
@@ -59,22 +59,22 @@ import { type Access, type Gate, OPEN_ACCESS } from "./access.ts";
 import { isDigestOf, KeptLocks, refusalOfWork, Secret, Session, type SessionListener } from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
-/** Longest interval between two checks for expired accesses, in milliseconds. */
+/** The maximum interval between checks for expired access keys. */
 const WITHDRAWAL_LOOK_MS = 60_000;
 
 /**
- * While this share of `outputBytesMax` is unsent, refusals do not say who is in the way: what others write
- * about themselves must not cut a client that does not read for a moment.
+ * Errors omit their blockers while more than this fraction of `outputBytesMax` is unsent. Otherwise other
+ * clients' large metadata could overflow the buffer of a client that pauses briefly.
  */
 const BRIEF_SHARE = 1 / 2;
-/** A connection is congested while more than this share of `outputBytesMax` is unsent. */
+/** A connection is congested while more than this fraction of `outputBytesMax` is unsent. */
 const CONGESTED_SHARE = 1 / 16;
 
-/** A drain looks at this many sessions per millisecond at most, on average. */
+/** Limits the average rate at which a drain scans sessions. */
 const LOOKED_AT_PER_MS = 100;
 /**
- * How long a drain waits for the answers of a session without locks, in milliseconds: longer than etcd may
- * take. Those for a client that does not read are never made.
+ * How long a drain waits for the pending responses of a session without locks. It is longer than etcd may
+ * take, but finite, because responses for a client that does not read are never built.
  */
 const OWED_MS = 7_000;
 
@@ -89,7 +89,7 @@ export class Sessions {
   /** Counts of events since the start. */
   readonly counts = { opened: 0, resumed: 0, refused: 0, watchesRefused: 0, httpRefused: 0 };
   readonly watches: Watches;
-  /** Locks that their holders have released, and that stay taken for a while. */
+  /** Released locks that are still within their minimum hold. */
   readonly kept: KeptLocks;
   readonly #options: SessionsOptions;
   readonly #sessions = new Map<SessionId, Session>();
@@ -98,26 +98,26 @@ export class Sessions {
   readonly #shares: Shares;
   /** The detached sessions, the oldest first. */
   readonly #left = new Set<Session>();
-  /** Sessions that were ended for a reason, the oldest first: their clients may not have been told. */
+  /** Terminated sessions, oldest first, retained so that a resuming client can learn the reason. */
   readonly #dismissed = new Map<SessionId, Session>();
   /**
    * Compared with a secret for an unknown session, so that the check takes the same time as for a known one.
    */
   readonly #decoy: Secret;
   #drainEndsMs: number | undefined;
-  /** Whether no other daemon will follow, as far as is known. */
+  /** Whether the drain is a final shutdown, with no restart expected. */
   #isFinal = false;
-  /** Sessions that came from another daemon during a drain: that one may be back, and continue them. */
+  /** Sessions adopted during a final drain. Their original daemon may restart and take them back. */
   readonly #guests = new WeakSet<Session>();
-  /** Sessions that were opened during a drain, to ask: it only waits for their answers. */
+  /** Sessions opened during a drain for queries or administration. The drain only awaits their responses. */
   readonly #visitors = new WeakSet<Session>();
-  /** Whether the daemon stops, and has left its sessions to the next one. */
+  /** Whether shutdown has disconnected the sessions and left them for the next daemon. */
   #hasHungUp = false;
-  /** The time of the current command: all its effects happen at that time. */
+  /** The start time of the current command, used as the timestamp of all its effects. */
   #commandMs: number | undefined;
-  /** Ends the sessions whose access has expired. */
+  /** Ends the sessions whose access key has expired. */
   readonly #withdrawal: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.endWithdrawn() };
-  /** When a drain looks for idle sessions again, and the task that causes a turn then. */
+  /** When the drain next scans for idle sessions. The no-op task wakes the daemon at that time. */
   #nextLookMs = -Infinity;
   readonly #nextLook: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
 
@@ -163,12 +163,12 @@ export class Sessions {
     return this.#detached.size;
   }
 
-  /** Whether the daemon leaves service. */
+  /** Whether a drain has started. */
   get draining(): boolean {
     return this.#drainEndsMs !== undefined;
   }
 
-  /** Whether the daemon leaves service, so that a session which is not here may go on at another one. */
+  /** Whether shutdown has reached the point where a session unknown here may be resumable elsewhere. */
   get isLeaving(): boolean {
     return this.#hasHungUp || (this.draining && this.store.isShared === true);
   }
@@ -178,7 +178,7 @@ export class Sessions {
     return this.#commandMs = this.clock.now();
   }
 
-  /** Ends a command, or a turn of timers: releases the locks for work that was not due. */
+  /** Finishes a command or a batch of timers by releasing the locks of periodic jobs that were not due. */
   endCommand(): void {
     this.kept.letGo(this.#commandMs ?? this.clock.now());
     this.#commandMs = undefined;
@@ -193,7 +193,7 @@ export class Sessions {
     return this.#sessions.get(id as SessionId);
   }
 
-  /** Returns the grace for a session that requests `wishedMs`. */
+  /** Caps a requested grace period at the configured maximum. */
   graceFor(wishedMs: number | undefined): number {
     return Math.min(wishedMs ?? 0, this.#options.limits.graceMsMax);
   }
@@ -203,30 +203,33 @@ export class Sessions {
   }
 
   /**
-   * Returns why an account cannot open a session with that grace now, or undefined. To make room for a grace
-   * it ends detached sessions without locks and waits.
+   * Returns an error if the account cannot open a session with this grace period now. May evict idle detached
+   * sessions to make room.
    */
   refusal(graceMs = 0, account = OPEN_ACCESS.account, isVisit = false): Fault | undefined {
     if (this.draining && !(isVisit && graceMs === 0 && !this.#hasHungUp)) {
-      return { code: "DRAINING", message: "Cannot open a session: the daemon leaves service" };
+      return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
     }
-    // Checked only here: a promised grace is kept, so there can be more detached sessions, up to the number
-    // of connections.
+    // The limit is only checked on open, because a granted grace period is always honored. Detached sessions
+    // can therefore exceed the limit by up to the number of connections.
     const refusal = graceMs > 0 ? this.#makeRoom(account) : undefined;
     if (!refusal) return undefined;
     this.counts.refused++;
-    return { code: "LIMIT", message: `Cannot open a session with a grace: of detached sessions ${refusal}` };
+    const message = `Cannot open a session with a grace period: too many detached sessions; ${refusal}.`;
+    return { code: "LIMIT", message };
   }
 
-  /** Returns why no lock with that minimum hold is granted now, or undefined. */
+  /** Returns an error if the minimum hold is too long, or the account has too many kept locks. */
   refusalToKeep(atLeastMs: number, { account }: Access): Fault<"LIMIT"> | undefined {
     if (atLeastMs > this.#keepMsMax) {
       const message =
-        `Cannot keep a name for ${atLeastMs} ms: ${this.#keepMsMax} are the most, which is graceMsMax`;
+        `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${this.#keepMsMax} ms).`;
       return { code: "LIMIT", message };
     }
     const refusal = this.kept.refusal(account);
-    return refusal ? { code: "LIMIT", message: `Cannot keep a name: of kept locks ${refusal}` } : undefined;
+    return refusal
+      ? { code: "LIMIT", message: `Too many locks in their minimum hold: ${refusal}.` }
+      : undefined;
   }
 
   /** Opens a session for a listener; returns undefined when there is a {@link refusal}. */
@@ -236,11 +239,12 @@ export class Sessions {
     { access, graceMs: wishedMs = 0, transport = "tcp", id: wishedId, isVisit, neverRenews }: OpenOptions,
   ): Session | undefined {
     const graceMs = neverRenews ? Math.min(wishedMs, this.#keepMsMax) : this.graceFor(wishedMs);
-    // One of HTTP is never detached: its grace is for a restart, and its locks have a share of their own.
+    // HTTP sessions are never detached. Their grace period only covers restarts, and their locks have a
+    // separate quota.
     if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isVisit)) return undefined;
     const { newId, newSecret } = this.#options;
     const id = wishedId as SessionId | undefined;
-    // A session that has ended may have locks that are kept.
+    // An ended session's id stays in use while the store keeps locks for a minimum hold.
     const isFree = id !== undefined && !this.#sessions.has(id) && this.store.locksOf(id) === 0;
     const session = new Session({
       id: isFree ? id : newId() as SessionId,
@@ -268,9 +272,9 @@ export class Sessions {
   }
 
   /**
-   * Makes `listener` the listener of a session, and disconnects the previous one. Returns undefined when
-   * there is no such session, the secret is wrong, or the subject is another one. Refuses a resume after a
-   * later one, and that of a session that was {@link dismiss}ed.
+   * Attaches `listener` to a session and disconnects the previous listener. Returns undefined if the session
+   * is unknown, or the secret or subject does not match. Returns an error for a stale attempt, or after
+   * {@link dismiss}.
    */
   resume(
     listener: SessionListener,
@@ -278,10 +282,10 @@ export class Sessions {
     { attempt, access, transport }: ResumeOptions,
   ): Session | undefined | Fault {
     const session = this.#proven(resume, access);
-    // It may be taken over from another daemon next, which no limit refuses.
+    // The caller may adopt the session from another daemon next. Adoption ignores limits, so make room now.
     if (!session) return void this.#makeRoom(access.account);
     const { endedWhy: why } = session;
-    if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}` };
+    if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}.` };
     const refusal = overtaken(attempt, session.lastAttempt);
     if (refusal) return refusal;
     session.lastAttempt = attempt;
@@ -299,8 +303,8 @@ export class Sessions {
   }
 
   /**
-   * Makes sure that a session is still here before it is {@link resume}d, since its client may have been at
-   * other daemons. Calls `done` once, with a reason when the store cannot tell.
+   * Before {@link resume}, confirms with the store that no other daemon has adopted the session. Calls `done`
+   * exactly once, with an error if the store is unavailable.
    */
   confirm(resume: Resume, options: ResumeOptions, done: (fault?: Fault) => void): void {
     const session = this.resumable(resume, options);
@@ -308,13 +312,13 @@ export class Sessions {
     this.store.resumed(session.id, options.attempt, done);
   }
 
-  /** Returns the session that {@link resume} would return now, and changes nothing. */
+  /** A dry run of {@link resume}. */
   resumable(resume: Resume, { attempt, access }: ResumeOptions): Session | undefined {
     const session = this.#proven(resume, access);
     return session && session.endedWhy === undefined && attempt > session.lastAttempt ? session : undefined;
   }
 
-  /** Returns the session if the caller has its secret and is its subject. */
+  /** Returns the session if both the secret and the subject match. */
   #proven({ session: id, secret }: Resume, access: Access): Session | undefined {
     const session = this.#sessions.get(id as SessionId) ?? this.#dismissed.get(id as SessionId);
     const isProven = (session?.secret ?? this.#decoy).is(secret);
@@ -322,7 +326,7 @@ export class Sessions {
     return isProven && session?.secret && session.access.subject === access.subject ? session : undefined;
   }
 
-  /** Adds a session that was taken over from another daemon, with the locks that it lost on the way. */
+  /** Registers a session adopted from another daemon, including its lost and kept locks. */
   admit(session: Session, { lost, kept }: Pick<Adopted, "lost" | "kept">): void {
     this.counts.resumed++;
     this.#sessions.set(session.id, session);
@@ -330,7 +334,8 @@ export class Sessions {
     this.#checkSoon(session.access);
     this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
-    // One that was granted while no daemon served the session is judged when its client hears of the grant.
+    // A periodic job's lock may have been granted while no daemon served the session, so the due check runs
+    // when the grant is delivered.
     for (const held of this.store.holdingsOf(session.id).locks) this.#agree(session, held.lock, held, false);
     for (const [lock, untilMs] of kept ?? []) {
       session.terms.delete(lock);
@@ -340,7 +345,7 @@ export class Sessions {
     this.watches.heardAgain(session.id, this.clock.now());
   }
 
-  /** The time that holders have left during a drain, in milliseconds; undefined in normal service. */
+  /** The time left until the drain deadline, or undefined if the daemon is not draining. */
   get drainsInMs(): number | undefined {
     if (this.#drainEndsMs === undefined) return undefined;
     return Math.max(0, Math.round(this.#drainEndsMs - this.clock.now()));
@@ -352,7 +357,7 @@ export class Sessions {
     const session = this.#sessions.get(effect.session);
     const wouldWait = "request" in effect && session?.triedConverts?.delete(effect.request);
     if (wouldWait && effect.type === "refused" && effect.code === "BUSY") {
-      const message = "Cannot wait for the conversion: the daemon leaves service";
+      const message = "Cannot wait for the conversion: the server is shutting down. Retry later.";
       effect = {
         type: "refused",
         session: effect.session,
@@ -363,7 +368,7 @@ export class Sessions {
     }
     this.observer?.told(effect, this.#commandMs ?? this.clock.now());
     if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
-    // A session that ended before a late effect needs no answer.
+    // An asynchronous effect may arrive after its session has ended.
     if (!session) return effect.type === "lost" ? this.kept.lost(effect.session, effect.lock) : undefined;
     if ("request" in effect) {
       if (effect.request === OWN_REQUEST) return;
@@ -371,7 +376,7 @@ export class Sessions {
       if (effect.type === "lost") this.kept.lost(session.id, effect.lock);
       return;
     }
-    // Also remembers what is told now: the connection may be dead without our knowledge.
+    // Remember the loss even if the client seems connected, because the connection may already be dead.
     if (effect.type === "lost") {
       session.terms.delete(effect.lock);
       if (session.graceMs > 0) this.#remember(session, effect);
@@ -414,7 +419,7 @@ export class Sessions {
     return this.kept.endSession(session, this.clock.now());
   }
 
-  /** Ends a session like {@link end}, and tells its client why: now, or when it comes back. */
+  /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
   dismiss(session: Session, why: string): Promise<Fault | undefined> | void {
     const { listener, graceMs, id } = session;
     const ended = session.end();
@@ -425,14 +430,14 @@ export class Sessions {
       this.#dismissed.delete(oldest);
     }
     listener?.hangUp(why);
-    // Its client went on at another daemon meanwhile, and may come back.
+    // SESSION_GONE means that the session moved to another daemon first, so it must stay resumable here.
     if (ended) void ended.then((fault) => fault?.code === "SESSION_GONE" && this.#dismissed.delete(id));
     return ended;
   }
 
   /**
-   * Ends the sessions whose access is over, with their locks, and tells their clients why. Those that can
-   * come back with another access key of their subject are only disconnected.
+   * Terminates the sessions whose access key was revoked or has expired. A session that can be resumed with
+   * another key of the same subject is only disconnected.
    */
   endWithdrawn(): void {
     const now = this.clock.now();
@@ -442,7 +447,7 @@ export class Sessions {
       const { subject, ended } = access;
       if (transport === "http" && (ended === undefined || access.isReplaced)) {
         const { locks, waiting } = this.store.holdingsOf(id);
-        // Each later request about an HTTP lock shows an access key; one that waits has shown its own.
+        // HTTP requests are authenticated individually, so cancel only the waits whose own key is invalid.
         const over = waiting.filter((request) => session.accessOf(request).ended !== undefined);
         if (ended === undefined || locks.length > 0 || over.length < waiting.length) {
           for (const target of over) this.store.cancel(id, OWN_REQUEST, target, now);
@@ -455,21 +460,22 @@ export class Sessions {
         listener.hangUp();
         continue;
       }
-      this.audit("session.withdrawn", { session: id, subject, client, reason: ended });
+      this.audit("session.revoked", { session: id, subject, client, reason: ended });
       void this.dismiss(session, ended);
     }
   }
 
   /**
-   * Stops accepting sessions, and ends every wait. Sessions keep their locks for at most `closesInMs`, or
-   * until the next daemon continues them; `isFinal`: none will follow. It may be called again to say so.
+   * Stops accepting sessions and refuses waits. Sessions keep their locks for up to `closesInMs`, or until
+   * the next daemon restores them. `isFinal` means that no restart is expected. A second call can turn a
+   * restart into a final shutdown.
    */
   drain(closesInMs: number, isFinal = true): void {
     const now = this.clock.now();
     const untold = [...this.all()].filter((session) => !this.draining || this.staysToTheEnd(session));
     this.#drainEndsMs = now + closesInMs;
     this.#isFinal = isFinal;
-    // Before the refusals: a client that knows of the drain repeats their requests at another daemon.
+    // Announce the drain before refusing waits, so that clients know to retry them at another daemon.
     for (const session of untold) {
       if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
     }
@@ -480,9 +486,9 @@ export class Sessions {
   }
 
   /**
-   * Whether a session continues at the next daemon, or at another one: so its client is not told of the end,
-   * and may lock and wait until then. If it were told, it would open a second session for new requests, and
-   * deadlocks between the two are not found.
+   * Whether the session will be resumed after the restart or at another daemon. Its client is not notified of
+   * the drain, and may keep locking and waiting. A notified client would open a second session for new
+   * requests, and deadlocks between the two sessions would go undetected.
    */
   staysToTheEnd(session: Session): boolean {
     const { isShared, savesSessions } = this.store;
@@ -490,14 +496,14 @@ export class Sessions {
     return session.graceMs > 0 && (isShared === true || (savesSessions === true && hasNext));
   }
 
-  /** Whether a session may lock and wait now. A wait over HTTP would end with its daemon, unlike a lock. */
+  /** Whether the session may lock and wait now. HTTP waits, unlike HTTP locks, cannot survive a shutdown. */
   mayWait(session: Session): boolean {
     return !this.draining || (this.staysToTheEnd(session) && session.transport !== "http");
   }
 
   /**
-   * Disconnects the sessions without locks, and returns whether the drain has none left to wait for. Call it
-   * after each turn: with thousands of sessions, most calls only set a timer.
+   * Disconnects idle sessions and returns whether the drain is complete. Call after every batch. Scans are
+   * rate-limited, so with thousands of sessions most calls only set a timer.
    */
   isDrained(): boolean {
     const now = this.clock.now();
@@ -510,13 +516,13 @@ export class Sessions {
   }
 
   /**
-   * Disconnects the sessions without locks, all with a connection, or all. Returns the number of remaining
-   * ones that cannot continue at another daemon. HTTP locks with a grace have no connection: requests about
-   * them are answered until the port is closed, but a wait ends with its request, so it ends here.
+   * Disconnects the selected sessions, and returns how many remain that cannot move to another daemon.
+   * "connected" spares HTTP sessions with a grace period, which are served until the port closes. Their waits
+   * are still refused, because a wait cannot outlive its HTTP request.
    */
   hangUp(whom: "idle" | "connected" | "all"): number {
     const isUnconnected = (session?: Session) => session?.transport === "http" && session.graceMs > 0;
-    // Before other sessions end: their locks would be granted to requests that are refused.
+    // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
     const stays = (id: SessionId) => !this.store.isShared && !isUnconnected(this.#sessions.get(id));
     if (whom !== "idle") this.store.drain(this.clock.now(), stays);
     this.#hasHungUp ||= whom !== "idle";
@@ -532,15 +538,15 @@ export class Sessions {
         ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !isToStay })
         : whom === "all" || !isUnconnected(session);
       if (isNext) this.#part(session);
-      // A guest's own daemon may not come back.
+      // Wait for an adopted session's locks too, because its original daemon may never restart.
       else if (!isToStay || (this.#guests.has(session) && this.usedBy(session) > 0)) remaining++;
     }
-    // The break or kick of a visitor may have ended the last lock.
+    // A query session's break or kick may have released the last lock, and still needs its response.
     const awaited = visitors.filter((visitor) => !this.#isDone(visitor, { isIdle: remaining === 0 }));
     return remaining || awaited.length;
   }
 
-  /** Whether a drain need not wait for a session any more. `isIdle`: it waits for answers at most. */
+  /** Whether the drain can stop waiting for a session. `isIdle` means that only responses may be pending. */
   #isDone(session: Session, { isIdle }: { readonly isIdle: boolean }): boolean {
     const now = this.clock.now();
     const untilMs = session.owedUntilMs = isIdle ? Math.min(session.owedUntilMs, now + OWED_MS) : Infinity;
@@ -551,28 +557,28 @@ export class Sessions {
     return false;
   }
 
-  /** Throws an AssertionError when an invariant of the header is broken. */
+  /** Throws an AssertionError if a session violates the state descriptions in the module header. */
   checkInvariants(): void {
     let detached = 0;
     for (const session of this.all()) {
       const { id, stage, listener, heapIndex, dueMs, graceMs, secret } = session;
-      assert(this.find(id) === session, "a session is filed under its id");
-      assert(stage !== "ended", "what has ended is forgotten");
-      assert((stage === "open") === (listener !== undefined), "somebody speaks for it while it is open");
-      assert((stage === "detached") === (heapIndex !== -1), "it has a deadline while it is detached");
-      assert(stage === "open" || (graceMs > 0 && Number.isFinite(dueMs)), "who is detached has a grace");
-      assert((graceMs > 0) === (secret !== undefined), "who has a grace has a secret");
+      assert(this.find(id) === session, "sessions are keyed by id");
+      assert(stage !== "ended", "ended sessions are removed");
+      assert((stage === "open") === (listener !== undefined), "exactly the open sessions have a listener");
+      assert((stage === "detached") === (heapIndex !== -1), "exactly the detached sessions have a deadline");
+      assert(stage === "open" || (graceMs > 0 && Number.isFinite(dueMs)), "detaching needs a grace period");
+      assert((graceMs > 0) === (secret !== undefined), "exactly the resumable sessions have a secret");
       if (stage === "detached") detached++;
     }
     assert(detached === this.detachedCount, "detached sessions are counted");
   }
 
-  /** Sends a client away whose access ended while the store was asked for its session. */
+  /** Schedules an immediate check if the access key became invalid while a resume waited for the store. */
   #checkSoon({ ended }: Access): void {
     if (ended !== undefined) this.#options.timers.set(this.#withdrawal, this.clock.now());
   }
 
-  /** An access expires by the wall clock, which may be set: so it is checked at least once a minute. */
+  /** Keys expire by the wall clock, which can be stepped, so the check runs at least once a minute. */
   #awaitWithdrawal(): void {
     const restMs = this.gate.nextEndWallMs - this.clock.wallMs();
     const dueMs = restMs === Infinity ? Infinity : this.clock.now() + Math.min(restMs, WITHDRAWAL_LOOK_MS);
@@ -584,24 +590,24 @@ export class Sessions {
   };
 
   /**
-   * Disconnects a session. Its client may resume it at another daemon, or rely on its locks for the grace; if
-   * neither is possible, the session ends.
+   * Disconnects a session at shutdown. The session stays in the store if the client can resume it elsewhere,
+   * or can rely on its locks for the grace period. Otherwise it ends.
    */
   #part(session: Session): void {
     const { listener, id, owed } = session;
-    // Its client still holds a kept lock whose release is not answered.
+    // While responses are pending, count kept locks too: the client may not have seen its release succeed.
     const used = owed.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
     if (used > 0 && this.store.leaveSession?.(id)) this.#forget(session, true);
     else session.end();
     listener?.hangUp();
   }
 
-  /** Returns the number of locks and waits that its client has. */
+  /** Counts the session's locks and waits, excluding locks that are only kept for a minimum hold. */
   usedBy({ id }: Session): number {
     return this.store.locksOf(id) - this.kept.countOf(id);
   }
 
-  /** Records the terms of a held lock. */
+  /** Records a held lock's minimum hold and periodic job state. */
   #agree(
     session: Session,
     lock: number,
@@ -613,7 +619,7 @@ export class Sessions {
     session.terms.set(lock, { keptUntilMs, asked, isJudged });
   }
 
-  /** Returns the grant, or a refusal if the lock is for work that is not due now: then it is released. */
+  /** Passes a grant through, unless its periodic job is not due. In that case, refuses and releases it. */
   #judge(session: Session, grant: Granted): Granted | Refused {
     const { request, every, asked = 0, fenced: [{ name, value }] } = grant;
     // A repeated grant was checked before.
@@ -625,27 +631,27 @@ export class Sessions {
       return grant;
     }
     session.terms.delete(request);
-    // Released at the end of the command, since the store must not be called back now.
+    // An effect handler must not re-enter the store, so defer the release to the end of the command.
     this.kept.keep(session, request, this.#commandMs ?? this.clock.now());
     return { type: "refused", session: session.id, request, ...refusal };
   }
 
-  /** Adds to a party until when its client can come back, if it is detached: the store does not know. */
+  /** Adds `detachedUntil` to a holder or waiter. The store does not know which sessions are detached. */
   readonly #withGrace = (party: Party): Party => {
     const { stage, dueMs = 0 } = this.#sessions.get(party.session as SessionId) ?? {};
     if (stage !== "detached") return party;
     return { ...party, detachedUntil: Math.round(epochMsOf(this.clock) + dueMs) };
   };
 
-  /** Remembers a loss for a client that may not have been told. */
+  /** Records a loss, to be replayed when the client resumes. */
   #remember({ lost }: Session, { lock, name, token, reason, why }: LostLock): void {
     lost.push({ lock, name, token, reason, why });
     if (lost.length > this.#options.limits.lossesPerSessionMax) lost.shift();
   }
 
-  /** Removes a session that has ended, or lives on elsewhere; returns false when it was gone before. */
+  /** Unregisters a session that has ended or moved. Returns false if it was already unregistered. */
   #forget(session: Session, livesOn = false): boolean {
-    // One that went to another daemon and came back has the same id.
+    // Compare objects, because a session that moved away and back is a new object with the same id.
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
@@ -658,14 +664,14 @@ export class Sessions {
     return true;
   }
 
-  /** Handles a session that the store can no longer keep here. */
+  /** Handles the store's `session-gone` effect. */
   #lose({ session: id, message, isResumable }: SessionGone): void {
     const session = this.#sessions.get(id);
     const listener = session?.listener;
     if (session && this.#forget(session, isResumable)) listener?.hangUp(isResumable ? undefined : message);
   }
 
-  /** Ends idle detached sessions until an account has room for another one. Returns why it has none. */
+  /** Evicts idle detached sessions until the account is within its quota. Returns the reason on failure. */
   #makeRoom(account: string): string | undefined {
     if (!this.#shares.refusal(account)) return undefined;
     for (const session of this.#left) {
@@ -705,8 +711,8 @@ export interface SessionsOptions {
     readonly lossesPerSessionMax: number;
   };
   /**
-   * `graceMsMax` as it was configured, before NFS lowered it for clients that give their locks up sooner. It
-   * limits least holds, and the grace of clients that never renew.
+   * The configured `graceMsMax`, before it is lowered for NFS, where clients give up their locks sooner.
+   * Limits minimum holds, and the grace period of clients that never renew.
    */
   readonly keepMsMax?: number;
   /** Writes the actions of administrators to the audit log. */
@@ -716,20 +722,17 @@ export interface SessionsOptions {
 }
 
 export interface OpenOptions {
-  /**
-   * The rights of its client, from the `gate` of the sessions. There is no default, so that no interface can
-   * forget the authentication.
-   */
+  /** The client's permissions. Deliberately required, so that no API can forget to authenticate. */
   readonly access: Access;
-  /** The requested grace, in milliseconds. */
+  /** The requested grace period. */
   readonly graceMs?: number | undefined;
-  /** Whether its client relies on its locks without ever asking, as Terraform: see `keepMsMax`. */
+  /** Whether the client relies on its locks without renewing them, as Terraform does. See `keepMsMax`. */
   readonly neverRenews?: boolean | undefined;
-  /** The kind of its connection, for people. */
+  /** The connection's transport. Defaults to "tcp". */
   readonly transport?: string;
-  /** Whether its client has come to ask, and is accepted during a drain. */
+  /** Whether the session is for queries or administration, and so is accepted during a drain. */
   readonly isVisit?: boolean | undefined;
-  /** Its id, if that is not in use; absent: a new one. */
+  /** The preferred session id. A new id is generated if this is absent or in use. */
   readonly id?: string | undefined;
 }
 
@@ -737,11 +740,11 @@ export interface ResumeOptions {
   /** The id of the hello. */
   readonly attempt: number;
   readonly access: Access;
-  /** The kind of the new connection, for people. */
+  /** The new connection's transport. */
   readonly transport: string;
 }
 
-/** Makes the audit record of a break: who broke it, and whose locks were broken. */
+/** Builds the audit record of a break: who requested it, and who held the locks. */
 function breakRecord(
   { session, request, parties }: Extract<Effect, { readonly type: "broken" }>,
 ): LogFields {
@@ -751,7 +754,7 @@ function breakRecord(
   return { session, request, holders };
 }
 
-/** Changes all holders and waiters in an answer about names; returns other effects as they are. */
+/** Maps the holders and waiters in a `who`, `explain` or `list` response. Other effects pass through. */
 function mapParties(effect: Effect, change: (party: Party) => Party): Effect {
   switch (effect.type) {
     case "described": {
@@ -772,8 +775,8 @@ function changed<S extends NameState>(state: S, change: (party: Party) => Party)
 }
 
 /**
- * Hides from an effect what `access` may not read: the parties that block it at names without the right
- * `read`. Returns the same object when nothing is hidden.
+ * Removes the holders and waiters of names for which `access` lacks the `read` permission. Does not modify
+ * `effect`.
  */
 export function redact(effect: Effect, access: Access): Effect {
   if (access.allows === OPEN_ACCESS.allows) return effect;
@@ -792,14 +795,14 @@ export function redact(effect: Effect, access: Access): Effect {
       const shown = paths?.filter(({ path = "" }) => mayRead(path)) ?? [];
       return shown.length === 0 ? described : { ...described, paths: shown };
     }
-    // All other effects concern the session's own locks, or one name that it was allowed to read. Lists have
-    // readable names only.
+    // Other effects concern the session's own locks, or a name whose permission was already checked. The
+    // store filters lists.
     default:
       return effect;
   }
 }
 
-/** Leaves out names and path locks that may not be read, and who holds or waits for them. */
+/** Removes unreadable names and path locks, and all references to their holders and waiters. */
 function redactExplained(
   explained: readonly ExplainedName[],
   mayRead: (name: string) => boolean,
@@ -811,7 +814,7 @@ function redactExplained(
     held: state.held.filter(isShown),
     waiting: state.waiting.filter(isShown),
   })).filter(({ name, held, waiting, outsideHolder }) => {
-    // The name for all below a path would tell the path.
+    // A subtree name would reveal its path.
     return held.length + waiting.length > 0 || outsideHolder || mayRead(withoutBelow(name));
   });
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
@@ -828,53 +831,48 @@ function redactExplained(
 function redactRefusal(refused: Refused, mayRead: (name: string) => boolean): Refused {
   const { blockedBy, blockedAt, cycle, ...rest } = refused;
   if (!blockedBy && !cycle) return refused;
-  // A party does not say at which of several names it holds or waits, unless it is a path lock.
+  // Only path locks say which name they block, so the client must be able to read every contended name.
   const seesBlockers = (blockedAt?.every((name) => isBelow(name) || mayRead(name)) ?? false) &&
     (blockedBy ?? []).every(({ path }) => path === undefined || mayRead(path));
   const steps = cycle?.filter(({ name, path = name }) => mayRead(name) && mayRead(path));
   if ((!blockedBy || seesBlockers) && steps?.length === cycle?.length) return refused;
-  const why = cycle
-    ? "it would wait for itself, in a circle through names that you may not read"
-    : "others hold or wait for it, and you may not read who";
+  const why = cycle ? "deadlock detected" : "it is held or requested by others";
   return {
     ...rest,
-    message: `Cannot grant the lock: ${why}`,
+    message: `Cannot grant the lock: ${why}. Details require the read permission.`,
     ...(blockedBy && seesBlockers ? { blockedBy } : {}),
     ...(steps ? { cycle: steps } : {}),
   };
 }
 
-/** Returns a refusal without the parties that block it. */
+/** Strips the blockers and the cycle from an error, to save space in the output buffer. */
 function brief(refused: Refused): Refused {
   const { blockedBy, cycle, blockedAt: _, ...rest } = refused;
   if (!blockedBy && !cycle) return refused;
-  const why = cycle ? "it would wait for itself" : "others hold or wait for it";
-  return { ...rest, message: `Cannot grant the lock: ${why}; many earlier answers were not read yet` };
+  const why = cycle ? "deadlock detected" : "it is held or requested by others";
+  const message = `Cannot grant the lock: ${why}. Details omitted: too many unread responses.`;
+  return { ...rest, message };
 }
 
-/** Returns a party that shows only that it exists, not who it is. */
+/** Strips the identity from a holder or waiter. */
 function nobody({ mode, since }: Party): Party {
   return { session: "hidden", request: 0, mode, since };
 }
 
 /**
- * Observes the requests of sessions and the effects that they are told, for metrics and traces. All
- * interfaces and both stores pass here, and so do refusals by the session itself. It decides nothing and must
- * not call back. Times are monotonic milliseconds.
+ * Observes requests and effects for metrics and tracing. It sees every API and both stores, as well as errors
+ * from the session layer. An observer must not re-enter the sessions. Times are monotonic milliseconds.
  */
 export interface Observer {
-  /**
-   * Called when a session requests a lock. The same id again, while it lives, is a retry. An effect has the
-   * result.
-   */
+  /** Called for each acquire, including retries, which repeat an active id. The result is an effect. */
   asked(wanted: Acquire, now: number): void;
-  /** Called when a session requests a conversion. An effect has the result. */
+  /** Called for each convert. The result is an effect. */
   converts(command: Convert, now: number): void;
-  /** Called when a session is told an effect, with or without a listener. */
+  /** Called for each effect, whether or not the session is connected. */
   told(effect: Effect, now: number): void;
-  /** Called when a session is continued here, with its locks and waits. */
+  /** Called when a session is adopted from another daemon, with its locks and waits. */
   continued(session: SessionId, requests: readonly ContinuedRequest[]): void;
-  /** Called when a session has ended, with all its locks and waits; or `livesOn` elsewhere, with them. */
+  /** Called when a session is removed. If `isResumable`, its locks and waits survive for another daemon. */
   ended(session: SessionId, now: number, livesOn: boolean): void;
 }
 
@@ -893,17 +891,17 @@ export function observers(first: Observer, ...others: readonly Observer[]): Obse
 
 export interface HandoverOptions extends ResumeOptions {
   readonly listener: SessionListener;
-  /** Returns false when the connection has ended meanwhile. */
+  /** Returns false once the connection has closed. */
   readonly isWanted: () => boolean;
-  /** Whether the client has proven in another way than by the secret that the session is its own. */
+  /** Skips the secret check, because the caller has verified ownership of the session in another way. */
   readonly isProven?: boolean;
 }
 
 /**
- * Takes a session that is unknown here over from another daemon. Calls `done` once, maybe later: with
- * undefined when there is no such session, the secret is wrong, or the subject is another one. Returns false
- * when the store's sessions do not outlive their daemons, or others can take it over since this one leaves
- * service; then `done` is not called.
+ * Takes over a session from another daemon. Calls `done` once, possibly later, with undefined if the session
+ * is unknown or the secret or subject does not match. Returns false without calling `done` if the store does
+ * not support adoption, the session is already here, or this daemon is shutting down and another can adopt
+ * it.
  */
 export function adoptSession(
   sessions: Sessions,
@@ -921,7 +919,7 @@ export function adoptSession(
     const { client, graceMs, sinceWallMs } = adopted;
     const sinceMs = sinceWallMs - epochMsOf(sessions.clock);
     const secret = new Secret(text);
-    // Its client has the secret already.
+    // The client already has the secret, so discard the plaintext.
     secret.tell();
     const moved = new Session(
       { id, client, access, listener, transport, graceMs, secret, sinceMs, lastAttempt: attempt },

@@ -1,5 +1,5 @@
 /**
- * The watches of all sessions, and the events that each was told. A watch is in one of these states:
+ * Delivers lock events to watches, and yield notices to holders. A watch is in one of these states:
  *
  * ```text
  *   begin ──▶ FOLLOWING ◀──▶ BEHIND      [#fallBehind: too many unsent bytes; #resync]
@@ -8,15 +8,15 @@
  *                    ENDED               [end, endSession]
  * ```
  *
- * - FOLLOWING: it is told every event of its names, in order.
- * - BEHIND: events are dropped, none is kept; when it follows again, a resync says so first.
+ * - FOLLOWING: the watch receives every matching event, in order.
+ * - BEHIND: events are dropped. Once the client catches up, a `resync` notifies it of the gap.
  *
- * So a slow client costs no memory, and is not disconnected because of events. Nor is a holder because many
- * wait for its locks: while it does not read, only the newest `yield` for each lock is kept.
+ * Events therefore never pile up for a slow client, or get it disconnected. Likewise, only the latest yield
+ * notice per lock is buffered for a holder that is not reading.
  *
  * Events are delivered synchronously, so they stay in order with the responses on the same connection.
  *
- * Pure: time is an argument.
+ * This module does no I/O, and takes the time as an argument.
  *
  * @module
  */
@@ -32,7 +32,7 @@ export interface WatchEvent {
   readonly session: SessionId;
   readonly watch: number;
   readonly seq: number;
-  /** The same object for all watches that are told. */
+  /** Shared by all watches that receive the event. */
   readonly happening: Happening;
 }
 
@@ -44,7 +44,7 @@ export interface WatchResync {
   readonly seq: number;
 }
 
-/** A watch has started, now or before its retry. */
+/** A watch has started. Emitted again if the request is retried. */
 export interface Watching {
   readonly type: "watching";
   readonly session: SessionId;
@@ -60,23 +60,23 @@ export interface WatchesOptions {
     readonly outputBytesMax: number;
   };
   readonly timers: Timers;
-  /** Takes the effects for sessions. It must not call back. */
+  /** Delivers an effect to its session. Must not re-enter {@link Watches}. */
   readonly tell: (effect: WatchEffect | Refused | YieldWish) => void;
-  /** Returns the number of bytes that wait to be sent to a session; Infinity while it has no listener. */
+  /** Returns the size of a session's output buffer, or Infinity while it is detached. */
   readonly unsentBytes: (session: SessionId) => number;
-  /** Returns the present rights of a session. */
+  /** Returns a session's current permissions. */
   readonly accessOf: (session: SessionId) => Pick<Access, "allows"> | undefined;
-  /** Emits a `yield` for each lock of a session for which others wait, if its holder wants to know that. */
+  /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
   readonly tellOfWaiters: (session: SessionId) => void;
-  /** Knows which locks a session has. */
+  /** Used to discard yield notices for locks that are no longer held. */
   readonly store: Pick<Store, "holdingOf" | "locksOf">;
-  /** Called when the first watch begins and when the last one ends: describing events costs time. */
+  /** Turns the store's events on for the first watch and off after the last, as building them is costly. */
   readonly listen: (isWanted: boolean) => void;
 }
 
-/** A watch falls behind when this share of `outputBytesMax` is unsent, so that other messages still fit. */
+/** A watch falls behind when this fraction of `outputBytesMax` is unsent, leaving room for responses. */
 const BEHIND_SHARE = 1 / 4;
-/** It has caught up when at most this share is unsent. */
+/** A watch has caught up when at most this fraction is unsent. */
 const CAUGHT_UP_SHARE = 1 / 16;
 /** Interval for checking watches that are behind, in milliseconds. */
 export const CATCH_UP_INTERVAL_MS = 50;
@@ -94,9 +94,9 @@ export class Watches {
   /** FOLLOWING watches, indexed by prefix length and then by prefix: an event costs one lookup per length. */
   readonly #following: (Map<string, Set<Watch>> | undefined)[] = [];
   readonly #behind = new Set<Watch>();
-  /** The newest `yield` for each lock of the holders that are behind. */
+  /** For each slow holder, the latest yield notice per lock. */
   readonly #yields = new Map<SessionId, Map<number, YieldWish>>();
-  /** Sessions that were away, and may not know who waits for their locks. */
+  /** Resumed sessions, which may have missed yield notices while disconnected. */
   readonly #unaware = new Set<SessionId>();
   readonly #catchUp: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#resync(now) };
 
@@ -109,19 +109,20 @@ export class Watches {
   }
 
   /**
-   * Starts a watch with the id of its request. The same id again is a retry. Emits `watching` or `refused`.
-   * `isLate`: if there is no such watch, it was lost with another daemon, and has missed events.
+   * Starts a watch and emits `watching` or `refused`. A repeated id is a retry. `isLate` marks a request from
+   * before the last resume: if the watch is unknown, it belonged to another daemon and needs a resync.
    */
   begin(session: SessionId, id: number, prefix: string, { isLate = false } = {}): void {
     const { tell, limits: { watchesPerSessionMax } } = this.#options;
     const watches = this.#bySession.get(session);
     const living = watches?.get(id);
     if (living && living.prefix !== prefix) {
-      const message = `Cannot watch ${prefix}*: the watch ${id} is of ${living.prefix}*`;
+      const message = `Cannot watch "${prefix}*": request id ${id} is already watching "${living.prefix}*".`;
       return tell({ type: "refused", session, request: id, code: "BAD_REQUEST", message });
     }
     if (!living && (watches?.size ?? 0) >= watchesPerSessionMax) {
-      const message = `Cannot watch: ${watchesPerSessionMax} watches are open, which is watchesPerSessionMax`;
+      const message =
+        `Cannot watch: the session is at its limit of ${watchesPerSessionMax} watches. Cancel one first.`;
       return tell({ type: "refused", session, request: id, code: "LIMIT", message });
     }
     const added = living ? undefined : this.#add(session, id, prefix);
@@ -141,12 +142,12 @@ export class Watches {
     return true;
   }
 
-  /** Tells a holder that somebody waits for its lock, now or when it has caught up. */
+  /** Sends a yield notice, or buffers it until the holder has caught up. */
   yieldTo(effect: YieldWish, now: number): void {
     const { session, lock } = effect;
     const yields = this.#yields.get(session);
     if (!yields && !this.#isSlow(session)) return this.#options.tell(effect);
-    // It is told anew when it is back.
+    // A detached session gets fresh notices when it resumes.
     if (this.#options.unsentBytes(session) === Infinity) return;
     this.#yields.set(session, (yields ?? new Map<number, YieldWish>()).set(lock, effect));
     this.#catchUpLater(session, now);
@@ -264,7 +265,7 @@ export class Watches {
     }
   }
 
-  /** Drops the yields of locks that have ended, once these are most: no limit counts them. */
+  /** Prunes notices for released locks once they are the majority, because no limit bounds their number. */
   #forgetEnded(session: SessionId, yields: Map<number, YieldWish>): void {
     const { store, unsentBytes } = this.#options;
     if (unsentBytes(session) === Infinity) return void this.#yields.delete(session);
@@ -272,7 +273,7 @@ export class Watches {
     for (const lock of yields.keys()) if (!store.holdingOf(session, lock)) yields.delete(lock);
   }
 
-  /** Whether a session has read enough; if not, it is checked again later. */
+  /** Whether the session's output buffer has drained enough. If not, schedules another check. */
   #hasCaughtUp(session: SessionId, now: number): boolean {
     const { unsentBytes, limits: { outputBytesMax } } = this.#options;
     if (unsentBytes(session) <= CAUGHT_UP_SHARE * outputBytesMax) return true;

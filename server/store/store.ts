@@ -1,12 +1,13 @@
 /**
- * The interface between sessions and the stores that enforce exclusion. Commands are calls; all results are
- * effects, at once or later. A local directory answers within the call, one on NFS when its worker has
- * answered, etcd when the cluster has. `docs/internals/design/0001-store-seam.md` follows one lock through all three.
+ * The interface between sessions and the stores that enforce mutual exclusion. Commands are method calls, and
+ * all results are emitted as effects. A local directory responds synchronously, while NFS and etcd respond
+ * asynchronously. `docs/internals/design/0001-store-seam.md` has the rationale.
  *
- * Rules: every command is answered by exactly one effect (two for a cancel that finds a waiter: `refused`
- * with CANCELLED for the acquire, then `cancelled`). Effects of one session come in the order in which they
- * happened. The sink never calls back into the store. A store answers within a wait's time plus one second,
- * even when its files or its cluster hang.
+ * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
+ *   for the acquire, then `cancelled`.
+ * - A session's effects are emitted in the order in which they happened.
+ * - The effect sink never re-enters the store.
+ * - A store responds within the wait timeout plus one second, even if its file system or cluster hangs.
  *
  * @module
  */
@@ -45,29 +46,27 @@ export type { Effect, EffectSink, Happening, Refused, SessionId, SessionTerms } 
 /** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
 export const CONGESTION_POLL_MS = 10;
 
-/** The parameters of a list. */
+/** The parameters of a `list` command. */
 export interface ListQuery {
   readonly prefix: string;
-  /** Only names after this one, or "" for all. */
+  /** The pagination cursor: only names that sort after it are listed. "" for the first page. */
   readonly after: string;
-  /** Only names for which this is true: to the caller the others do not exist. */
+  /** The permission filter. Rejected names are treated as if they did not exist. */
   readonly shows: (name: string) => boolean;
-  /** Most names in the answer. */
+  /** The maximum number of names per page. */
   readonly limit: number;
 }
 
 /**
- * The store can no longer keep a session for this daemon: its lease has expired, another daemon has taken it
- * over, or this one is cut off.
+ * This daemon can no longer serve a session, because the lease expired, another daemon adopted the session,
+ * or this daemon is partitioned from the store.
  */
 export interface SessionGone {
   readonly type: "session-gone";
   readonly session: SessionId;
-  /** For people. */
+  /** A human-readable reason. */
   readonly message: string;
-  /**
-   * Whether the session lives on: its client is disconnected, and may resume it here or at another daemon.
-   */
+  /** Whether the session still exists, so that the disconnected client can resume it here or elsewhere. */
   readonly isResumable: boolean;
 }
 
@@ -80,34 +79,34 @@ export interface Adopted {
   readonly graceMs: number;
   readonly sinceWallMs: number;
   readonly lost: readonly LostLock[];
-  /** Its locks that it has released, and until when their names stay taken: monotonic milliseconds. */
+  /** Released locks still within their minimum hold: lock id → monotonic time at which the hold ends. */
   readonly kept?: ReadonlyMap<number, number>;
 }
 
 /** The locks and waiting requests of a session. */
 export interface Holdings {
   readonly locks: readonly HeldLock[];
-  /** The ids of acquires and converts that are not decided. */
+  /** The ids of pending acquires and converts. */
   readonly waiting: readonly number[];
 }
 
 /** Stores locks and sessions. Times are monotonic milliseconds. */
 export interface Store {
-  /** What enforces the exclusion of this store's grants. */
+  /** The mechanism that enforces mutual exclusion. */
   readonly guarantee: Guarantee;
-  /** Whether it can decide requests now. */
+  /** Whether the store can currently process requests. */
   readonly available: boolean;
   /**
-   * A problem, even if it still decides, for people, without lock names; undefined when there is
-   * none. Not for the hot path.
+   * A human-readable description of a current problem, which may be set even while the store is available.
+   * Never contains lock names. Too slow for the hot path.
    */
   readonly trouble?: string | undefined;
   /** When {@link tick} has something to do, or Infinity. */
   readonly nextDueMs: number;
-  /** The number of locks of its sessions. */
+  /** The number of locks held by this daemon's sessions. */
   readonly lockCount: number;
 
-  /** The number of waiting requests of its sessions, conversions too. */
+  /** The number of waiting acquires and conversions of this daemon's sessions. */
   readonly waiterCount: number;
 
   /**
@@ -122,51 +121,50 @@ export interface Store {
   /** Whether the session has a lock or wait with that id, so that an acquire with it is a retry. */
   repeats(session: SessionId, request: number): boolean;
 
-  /** Returns the present locks and waiting requests of a session; no lock that is being released. */
+  /** Returns a session's locks and pending requests, excluding locks that are being released. */
   holdingsOf(session: SessionId): Holdings;
-  /** Returns one of these locks, without a look at the others. */
+  /** Looks up one lock of {@link holdingsOf} without building the whole list. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
-  /** Returns the same with their times, for metrics. */
+  /** Returns a session's locks and waits with their start times, for metrics. */
   continuedOf(session: SessionId): readonly ContinuedRequest[];
-  /** Returns the ids of the converts of a lock that are not decided. */
+  /** Returns the request ids of a lock's pending conversions. */
   conversionsOf(session: SessionId, lock: number): readonly number[];
   /**
-   * Returns the value block that a continued lock found at its grant, or that its holder has set since.
-   * Absent in a store without {@link savesSessions}.
+   * Returns the value block of a restored lock: the value read at its grant, or the value that its holder has
+   * set since. Only present with {@link savesSessions}.
    */
   blockOf?(session: SessionId, lock: number): ValueBlock | undefined;
   /**
-   * Returns what to wait for before more commands of a session are read, if too many are pending.
-   * Callers check this after every command. Absent in a store that
-   * answers nearly all commands within the call.
+   * Applies backpressure. If the session has too many pending commands, returns a promise to await before
+   * reading more. Callers check after every command. Absent in a mostly synchronous store.
    */
   backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
-   * Calls `end` when the earlier commands of a session are answered: a value or a release that was sent
-   * before a `bye`, or before the end of file, must not be dropped. Returns false when there are none.
+   * Calls `end` once the session's pending commands have completed, so that a `set` or `release` sent just
+   * before `bye` or EOF is not dropped. Returns false if no command is pending.
    */
   deferEnd?(session: SessionId, end: () => void): boolean;
-  /** Returns the name of the other daemon that has a session; absent where that cannot be known. */
+  /** Returns the name of the other daemon that serves a session. Absent if the store cannot know. */
   daemonOf?(session: SessionId): string | undefined;
-  /** Returns the value of a name, if it is known at once and without a lock. */
+  /** Returns a name's value if it can be read synchronously and without locking. */
   knownValue(name: string): ValueBlock | undefined;
-  /** Returns their numbers. */
+  /** Counts a session's locks and waits separately. */
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number };
 
   /**
-   * Registers a session. Answered by no effect: a store that needs time for it queues the session's commands
-   * meanwhile.
+   * Registers a session. Emits no effect. An asynchronous store queues the session's commands until the
+   * session is ready.
    */
   openSession(session: SessionId, client: ClientProfile | undefined, now: number, terms?: SessionTerms): void;
-  /** Whether other daemons can take over sessions with a grace while this one still runs. */
+  /** Whether other daemons can adopt sessions that have a grace period while this daemon is running. */
   readonly isShared?: boolean;
-  /** Whether the next daemon continues the sessions with a grace that are here when this one ends. */
+  /** Whether sessions that have a grace period survive a restart of this daemon. */
   readonly savesSessions?: boolean;
   /**
-   * Takes a session over from another daemon. The conditions: `isProven` accepts its digest and subject,
-   * `isWanted` says that the caller is still connected, and there was no later `attempt`. Absent in a store
-   * whose sessions end with their daemon. From then on the session counts for `account`. Calls `done` later:
-   * with undefined when there is no such session, or it is not proven.
+   * Takes over a session from another daemon and charges it to `account`. Requires that `isAuthentic` accepts
+   * the stored digest and subject, that the client `isConnected`, and that there has been no later `attempt`.
+   * Calls `done` asynchronously, with undefined if the session is unknown or authentication fails. Absent if
+   * sessions do not survive their daemon.
    */
   adoptSession?(
     session: SessionId,
@@ -179,109 +177,101 @@ export interface Store {
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void;
   /**
-   * Records that a session of this daemon is resumed here by that attempt, so that no other daemon carries
-   * out an earlier one. Calls `done` afterwards, with a reason when the store cannot answer. If another
-   * daemon has taken the session over, its `session-gone` comes before that. Absent where none could.
+   * Records the resume of a local session, so that other daemons reject earlier attempts. Then calls `done`,
+   * with an error if the store is unavailable. If another daemon has adopted the session, `session-gone` is
+   * emitted first. Absent if sessions cannot move between running daemons.
    */
   resumed?(session: SessionId, attempt: number, done: (fault: Fault | undefined) => void): void;
   /**
-   * Returns how long the present and future locks of a session are safe if the store's server is never heard
-   * from again, in milliseconds. Until then no other session gets one of them, unless this one is told of its
-   * loss. Infinity in a store whose locks end with this kernel.
+   * Returns the remaining lease validity: how long the session's current and future locks stay safe if the
+   * store's server never responds again. Until then, none is granted elsewhere unless this session is
+   * notified of the loss. Infinity if the local kernel enforces the locks.
    */
   validForMs(session: SessionId, now: number): number;
   /**
-   * Checks whether a session is still reliable, and emits `lost` or `session-gone` if not; absent in a store
-   * where it always is.
+   * Emits `lost` or `session-gone` if the session's locks are no longer guaranteed. Absent if they always
+   * are.
    */
   checkSession?(session: SessionId, now: number): void;
   /**
-   * Leaves a session in the store when the daemon ends: it can be resumed at another daemon, or at least its
-   * client may rely on its locks for its grace. Returns false when neither is possible; then end it. {@link
-   * close} follows, or, in a store that can {@link adoptSession}, no further call for the session.
+   * Leaves a session in the store at shutdown, so that its client can resume it elsewhere, or at least rely
+   * on its locks for the grace period. Returns false if neither is possible, in which case the caller must
+   * end the session. The caller then calls {@link close} or, if the store supports {@link adoptSession},
+   * makes no further calls for the session.
    */
   leaveSession?(session: SessionId): boolean;
   /**
-   * Makes sure that no daemon resumes a session that has ended, though some of its locks are kept. {@link
-   * endSession} follows. Absent in a store whose sessions end with their daemon.
+   * Prevents any daemon from resuming an ended session that only remains for its minimum holds. {@link
+   * endSession} is called later. Absent if sessions do not survive their daemon.
    */
   revokeSecret?(session: SessionId): ReturnType<Store["endSession"]>;
   /**
-   * Ends a session, its locks and its waits. Answered by no effect. A promise resolves when others can have
-   * the locks, or after some seconds to why they cannot yet.
+   * Removes a session with its locks and waits, and emits no response. An asynchronous store returns a
+   * promise that resolves once the locks are free, or to an error after a few seconds.
    */
   endSession(session: SessionId, now: number): Promise<Fault | undefined> | void;
   /** Effect: `granted` or `refused`. */
   acquire(wanted: Acquire, now: number): void;
   /** Effect: `released`, or `refused` with NOT_HELD. */
   release(command: Release, now: number): void;
-  /** Effect: `released-all`. Ends the locks whose acquires have lower ids. Waiting requests keep waiting. */
+  /** Effect: `released-all`. Releases the locks with ids below `request`. Waiting requests stay queued. */
   releaseAll(session: SessionId, request: number, now: number, spared?: Spared): void;
-  /** Effect: `converted` or `refused`; refused, the lock is held as before. */
+  /** Effect: `converted`, or `refused`, in which case the lock keeps its old mode. */
   convert(command: Convert, now: number): void;
   /** Effect: `renewed`, or `refused` with NOT_HELD. */
   renew(command: Renew, now: number): void;
-  /**
-   * Effect: `verified`, or `refused` with NOT_HELD. Asks the kernel or the server; never acquires a lock
-   * again.
-   */
+  /** Effect: `verified`, or `refused` with NOT_HELD. Queries the kernel or server, and never reacquires. */
   verify(command: LockCommand, now: number): void;
   /** Effect: `value-set` or `refused`. */
   setValue(command: SetValue, now: number): void;
   /** Effect: `broken`, or `refused` with NOT_HELD or STALE_TOKEN; and `lost` for the holders. */
   break(command: Break, now: number): void;
-  /** Effect: `cancelled`. Does not end a lock that is kept. */
+  /** Effect: `cancelled`. Does not release a lock that is kept for its minimum hold. */
   cancel(session: SessionId, request: number, target: number, now: number): void;
   /** Effect: `described`. */
   who(session: SessionId, request: number, name: string, now: number): void;
   /** Effect: `explained`. */
   explain(session: SessionId, request: number, name: string, now: number): void;
-  /** Effects: a `yield` for each lock of a session whose holder is to be told that others wait for it. */
+  /** Effects: a `yield` for each of the session's locks that has opted in and blocks a waiter. */
   tellOfWaiters(session: SessionId): void;
   /** Effect: `listed`. */
   list(session: SessionId, request: number, query: ListQuery, now: number): void;
   /**
-   * Sets the only watcher, which is called with each event of a name; undefined removes it. `missed` is
-   * called when the store does not know some events.
+   * Sets the single callback for lock events, or removes it if undefined. `missed` is called when there is a
+   * gap in the events.
    */
   watch(watcher: ((happening: Happening) => void) | undefined, missed?: () => void): void;
   /**
-   * Prepares for the end of the daemon: every wait is `refused` with DRAINING, except those of sessions that
-   * `stays` is true of. Locks stay.
+   * Prepares for shutdown by refusing every wait with DRAINING, except in sessions selected by `isExempt`.
+   * Held locks are not affected.
    */
   drain(now: number, stays?: (session: SessionId) => boolean): void;
   /** Does all work that is due. */
   tick(now: number): void;
-  /** Resolves when no command is in progress; absent in a store that answers within the call. */
+  /** Resolves when no command is in progress. Absent in a synchronous store. */
   settled?(): Promise<void>;
-  /**
-   * Writes down what has to outlive this daemon. To be called before answers are sent; absent in a store that
-   * is elsewhere.
-   */
+  /** Persists the state that must survive a restart. Call before sending responses. Absent for etcd. */
   commit?(): void;
-  /**
-   * Closes the store, with all its locks. No effects follow. Resolves when everything is closed, or cannot
-   * be.
-   */
+  /** Closes the store and its locks. No effects follow. Resolves once closing has completed or failed. */
   close(): Promise<void>;
 }
 
 /**
- * Refuses a resume that comes too late; returns undefined when it may go on. A hello can wait in the socket
- * of a suspended daemon while its client has resumed the session elsewhere: later it would take the session
- * away from there. So each resume of a session has a greater id (`attempt`) than those before (`last`).
+ * Rejects a stale resume. A hello can sit in the socket buffer of a suspended daemon while the client resumes
+ * elsewhere, and would steal the session back once processed. To prevent this, the id of each resume
+ * (`attempt`) must be greater than the previous id (`last`).
  */
 export function overtaken(attempt: number, last: number): Fault | undefined {
   if (attempt > last) return undefined;
   const message =
-    `Cannot resume the session: the id ${attempt} is not above ${last}, that of its last resume`;
-  return { code: "BAD_REQUEST", message };
+    `Cannot resume the session: request id ${attempt} must be greater than ${last}, the last resume id.`;
+  return { code: "BAD_REQUEST", message, lastResumeId: last };
 }
 
-/** The locks on a name whose daemons have ended, and whose clients may come back to them. */
+/** The locks on a name whose daemons have exited, but whose clients can still resume them. */
 export type LeftName = Pick<NameState, "held" | "heldCount"> & { readonly slots?: number | undefined };
 
-/** The same for all names. Among the keys may be names that it does not have any more; `get` is exact. */
+/** Abandoned locks by name. `keys` may include stale names, while `get` is exact. */
 export interface LeftNames {
   keys(): Iterable<string>;
   has(name: string): boolean;
@@ -289,8 +279,8 @@ export interface LeftNames {
 }
 
 /**
- * Returns one page of a list, for every store: the names that a query selects, sorted, and the last one when
- * more follow. `epochMs` is the wall clock at monotonic zero, in milliseconds since 1970.
+ * Implements `list` for every store. Returns one sorted page of names, and a cursor if more follow. `epochMs`
+ * is the Unix time in milliseconds at monotonic zero.
  */
 export function listNames(
   resources: ReadonlyMap<string, Resource>,
@@ -298,11 +288,11 @@ export function listNames(
   epochMs: number,
   left: LeftNames = new Map(),
 ): { readonly names: readonly NameState[]; readonly next: string | null } {
-  // Sorting hundreds of thousands of names takes a second: only those are kept that may be on the page.
+  // Sorting hundreds of thousands of names takes a second, so keep only the candidates for this page.
   const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
   let found: string[] = [];
   let last: string | undefined;
-  // To look for the slots of every name would take longer than all else.
+  // Remember which names are semaphores, because probing every name for slots would dominate the cost.
   const slotted = new Set<string>();
   for (const known of [resources, left]) {
     for (const key of known.keys()) {

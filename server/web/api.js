@@ -1,5 +1,5 @@
 /**
- * Sends requests to the daemon, through its public API (`docs/internals/http.md`) only.
+ * The web UI's HTTP client. It uses only the daemon's public API (`docs/internals/http.md`).
  *
  * @module
  */
@@ -9,15 +9,14 @@
 
 /** @typedef {{ readonly locks: number, readonly waiters: number, readonly grants: number }} HistorySample */
 /**
- * @typedef {object} DaemonHistory The last ten minutes, the oldest first.
+ * @typedef {object} DaemonHistory Statistics for the last ten minutes, oldest first.
  * @property {number} step Duration of one sample in milliseconds.
  * @property {readonly HistorySample[]} samples
  */
 
-/** After this silence a daemon counts as away, in milliseconds. */
 const ANSWER_MS_MAX = 10_000;
 
-/** A request failed. `status` 0: the daemon could not be reached. */
+/** A failed request. `status` is 0 if the daemon was unreachable. */
 export class ApiError extends Error {
   /**
    * @param {string} message
@@ -33,17 +32,17 @@ export class ApiError extends Error {
     this.code = code;
   }
 
-  /** Whether it concerns the access key: it is missing or wrong, or lacks the right. */
+  /** Whether the access key is missing, invalid or lacks the required permission. */
   get isRefusal() {
     return this.status === 401 || this.status === 403;
   }
 }
 
-/** The API of the daemon that the page came from. */
+/** A client for the daemon that served the web UI. */
 export class Api {
   /** The access key to send, if there is one. @type {string | undefined} */
   #accessKey;
-  /** Aborts requests with a previous access key: their answers must not be shown any more. */
+  /** Aborts in-flight requests when the access key changes, so that their responses are not displayed. */
   #others = new AbortController();
   clock = new ServerClock();
   #base;
@@ -54,7 +53,7 @@ export class Api {
   }
 
   /**
-   * Uses that access key from now on.
+   * Sets the access key for subsequent requests.
    *
    * @param {string | undefined} accessKey
    */
@@ -64,7 +63,7 @@ export class Api {
     this.#accessKey = accessKey;
   }
 
-  /** A command that takes a lock, for any shell that can reach the daemon. */
+  /** An example curl command that acquires a lock on this daemon. */
   get firstLockCommand() {
     const lock = JSON.stringify({ name: "my-first-lock", ttl: 60_000, reason: "trying it out" });
     const key = this.#accessKey === undefined ? "" : ` -H 'Authorization: Bearer …'`;
@@ -100,7 +99,7 @@ export class Api {
     return await this.#ask("v1/status");
   }
 
-  /** Asks whether the check `store` of `/readyz` fails; undefined without an answer. Needs no access key. */
+  /** Whether the `store` check of `/readyz` fails, or undefined if the request fails. Unauthenticated. */
   async isStoreAway() {
     try {
       const response = await fetch(this.#url("readyz", {}), { signal: AbortSignal.timeout(ANSWER_MS_MAX) });
@@ -136,7 +135,7 @@ export class Api {
       ...(lastId === undefined ? {} : { "last-event-id": lastId }),
     };
     const { response } = await this.#fetch(this.#url("v1/events", { prefix }), { headers, signal });
-    if (!response.body) throw new ApiError("Cannot read events: the answer is empty", { status: 0 });
+    if (!response.body) throw new ApiError("The event stream response has no body.", { status: 0 });
     return response.body.pipeThrough(new TextDecoderStream());
   }
 
@@ -158,7 +157,7 @@ export class Api {
     try {
       return await response.json();
     } catch (cause) {
-      throw new ApiError(`Cannot read the answer: ${messageOf(cause)}`, { status: 0, cause });
+      throw new ApiError(`Invalid server response: ${messageOf(cause)}`, { status: 0, cause });
     }
   }
 
@@ -195,7 +194,7 @@ export class Api {
         referrerPolicy: "no-referrer",
       });
     } catch (cause) {
-      throw new ApiError(`Cannot reach the daemon: ${messageOf(cause)}`, { status: 0, cause });
+      throw new ApiError(`Cannot reach the server: ${messageOf(cause)}`, { status: 0, cause });
     }
     const receivedMs = Date.now();
     if (!response.ok) throw await problemOf(response);
@@ -207,7 +206,7 @@ export class Api {
 async function problemOf(response) {
   const { status } = response;
   const { code, detail } = await response.json().catch(() => ({}));
-  return new ApiError(typeof detail === "string" ? detail : `The daemon answered ${status}`, {
+  return new ApiError(typeof detail === "string" ? detail : `The server returned HTTP ${status}.`, {
     status,
     code,
   });
@@ -221,27 +220,27 @@ function messageOf(error) {
 const DATE_STEP_MS = 1_000;
 
 /**
- * The daemon's clock as seen from the browser: the age of a lock is counted by the clock that recorded its
- * grant. Pure.
+ * Estimates the daemon's clock offset, so that lock ages are correct even if the browser's clock is not.
+ * Pure.
  *
- * A `Date` header has whole seconds, rounded down. So when it says D, the daemon's clock showed a time from D
- * up to D + 1 s at a moment between request and answer. Each answer therefore limits the difference of the
- * clocks, and after a few of them it is known to about ten milliseconds.
+ * The `Date` header is truncated to seconds: a value D means that the daemon's clock was between D and D + 1
+ * s at some point during the request. Each response narrows the bounds on the offset, and a few responses
+ * give about 10 ms of precision.
  */
 export class ServerClock {
   #leastMs = -Infinity;
   #mostMs = Infinity;
-  /** How often one of the clocks was set: the times that the daemon told before may be wrong since. */
+  /** The number of clock steps detected. A step invalidates timestamps received earlier. */
   steps = 0;
 
-  /** How much the daemon's clock is ahead of the browser's, in milliseconds; 0 before the first answer. */
+  /** How far the daemon's clock is ahead of the browser's. 0 before the first response. */
   get aheadMs() {
     return this.#mostMs === Infinity ? 0 : (this.#leastMs + this.#mostMs) / 2;
   }
 
   /**
-   * Adds an answer. All times are milliseconds since 1970; `dateMs` is the daemon's, the others are the
-   * browser's.
+   * Records a response's timing, in Unix milliseconds. `dateMs` is by the daemon's clock, and the other two
+   * are by the browser's.
    *
    * @param {{ readonly dateMs: number, readonly sentMs: number, readonly receivedMs: number }} answer
    */
@@ -250,7 +249,7 @@ export class ServerClock {
     const leastMs = dateMs - receivedMs;
     const mostMs = dateMs + DATE_STEP_MS - sentMs;
     const fits = leastMs <= this.#mostMs && mostMs >= this.#leastMs;
-    // One of the clocks was set: earlier limits are invalid.
+    // Contradictory bounds mean that a clock was stepped, so discard the earlier bounds.
     if (!fits) this.steps++;
     this.#leastMs = fits ? Math.max(this.#leastMs, leastMs) : leastMs;
     this.#mostMs = fits ? Math.min(this.#mostMs, mostMs) : mostMs;

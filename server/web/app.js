@@ -1,7 +1,6 @@
 /**
- * The main module of the page: connects its parts, and updates the data every two seconds while the page is
- * visible. The search and the open lock are in the fragment of the URL: so it can be shared, and no server
- * logs it.
+ * The web UI's entry point. Connects the components and polls the daemon while the tab is visible. The search
+ * text and the selected lock live in the URL fragment, so links can be shared and never reach server logs.
  *
  * @module
  */
@@ -17,24 +16,21 @@ import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
 import { Numbers } from "./numbers.js";
 import { Trouble } from "./trouble.js";
-import { clockTime, duration } from "./words.js";
+import { clockTime, duration, sentence } from "./words.js";
 
-/** Interval for requests to the daemon, in milliseconds. */
 const STEP_MS = 2_000;
-/** Shortest and longest interval between two updates of the page, in milliseconds. */
+/** The minimum and maximum interval between renders. */
 const DRAW_MS_LEAST = 200;
 const DRAW_MS_MOST = 1_000;
-/** Delay after a key press in the search before the daemon is asked, in milliseconds. */
+/** Debounce delay for server-side searches. */
 const TYPING_MS = 300;
-/**
- * A hidden page closes its connection after this time, in milliseconds: browsers allow six for one daemon.
- */
+/** A hidden tab disconnects after this time, because browsers allow only six connections per host. */
 const HIDDEN_MS_MAX = 10_000;
 const NOTICE_MS = 15_000;
-/** What is shown in place of "Live" while the daemon answers and its store does not. */
+/** The status shown instead of "Live" when the daemon is reachable but its store is not. */
 const STORELESS = /** @type {const} */ ({
   phase: "storeless",
-  why: "The store does not answer: locks may be refused, and those shown may have ended",
+  why: "The store is unavailable. Acquires may fail, and the locks shown may no longer be held.",
 });
 
 class Page {
@@ -54,7 +50,7 @@ class Page {
   #status;
   /** @type {DaemonHistory | undefined} */
   #history;
-  /** A daemon that refuses its status is not asked again: each refusal is a line in its audit log. */
+  /** Stops status polling after a denial, because each denial adds an audit record. */
   #isStatusRefused = false;
   #isStoreAway = false;
   #isLooking = false;
@@ -100,12 +96,12 @@ class Page {
     this.#search.addEventListener("input", () => this.#searched());
     addEventListener("hashchange", () => this.#arrived());
     document.addEventListener("visibilitychange", () => this.#seen(document.visibilityState === "visible"));
-    // A page that is left may be kept for the way back, with its connection, and without running timers.
+    // The back/forward cache can freeze the page with its connection open and its timers stopped.
     addEventListener("pagehide", () => this.#follower.stop());
   }
 
   /**
-   * Writes a search or a lock into the URL; an empty one is removed.
+   * Stores the search text or the selected lock in the URL fragment. Empty values are removed.
    *
    * @param {{ readonly find?: string, readonly lock?: string }} change
    */
@@ -117,12 +113,12 @@ class Page {
     }
     const hash = `#${String(place).replaceAll("%2F", "/").replaceAll("%3A", ":").replaceAll("%40", "@")}`;
     if (hash === (location.hash || "#")) return;
-    // An opened lock is an entry in the browser's history; a key press in the search is none.
+    // Opening a lock adds a history entry, but typing in the search box does not.
     if (change.lock) location.hash = hash;
     else history.replaceState(null, "", hash === "#" ? location.pathname + location.search : hash);
   }
 
-  /** Shows what the URL names. */
+  /** Applies the search text and the selected lock from the URL fragment. */
   #arrived() {
     const place = new URLSearchParams(location.hash.slice(1));
     const [find, lock] = [place.get("find") ?? "", place.get("lock") ?? ""];
@@ -138,7 +134,7 @@ class Page {
     const { phase, prefix, isTruncated } = this.#follower;
     if (phase === "live" && this.#phase !== "live") {
       this.#look();
-      // A search from before the lists were loaded could not know that they are truncated.
+      // The list turned out to be truncated, so an earlier search must be repeated on the server.
       if (isTruncated && this.#search.value !== prefix) this.#searched();
     }
     this.#phase = phase;
@@ -151,7 +147,7 @@ class Page {
 
   async #look() {
     const { phase } = this.#follower;
-    // The last update may still wait for an answer, and without access another request is useless.
+    // Skip if the previous poll is still running, or if the UI is not connected.
     if (this.#isLooking || phase === "paused" || phase === "refused" || phase === "connecting") return;
     this.#isLooking = true;
     this.#trouble.look();
@@ -199,7 +195,7 @@ class Page {
     this.#draw();
     clearTimeout(this.#typing);
     const { isTruncated, prefix } = this.#follower;
-    // The board does not have all names: the daemon is asked for those that begin with the search.
+    // The board is incomplete, so run a prefix search on the server.
     if (isTruncated || prefix !== "") {
       this.#typing = setTimeout(() => this.#follower.start(value), TYPING_MS);
     }
@@ -219,7 +215,7 @@ class Page {
     this.#status = undefined;
     this.#history = undefined;
     this.#refusedWhy = "";
-    // Data for the previous access key must not be shown any more.
+    // Discard data that was loaded with the previous access key.
     this.#sessions.forget();
     this.#feed.forget();
     this.#panel.forget();
@@ -227,7 +223,7 @@ class Page {
   }
 
   /**
-   * Tells what became of a break.
+   * Displays the result of breaking a lock.
    *
    * @param {string} words
    */
@@ -254,11 +250,11 @@ class Page {
   #draw() {
     this.#isDrawingSoon = false;
     this.#drawnMs = performance.now();
-    // First, so that a failure below cannot leave "Live" standing.
+    // Render the status first, so that an exception below cannot leave a stale "Live".
     this.#drawState();
     const { phase, prefix, isTruncated, heardMs } = this.#follower;
     const isOld = phase === "stale" || phase === "paused";
-    // While the data is old, ages are shown as of its time.
+    // Freeze ages at the last update while the data is stale.
     const now = isOld ? this.#api.clock.at(heardMs) : this.#now();
     const search = this.#search.value;
     const isLoaded = phase !== "connecting" && phase !== "refused";
@@ -268,6 +264,7 @@ class Page {
       isStoreAway: this.#isStoreAway,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
+    if (this.#follower.phase === "live") this.#feed.seed(this.#board);
     this.#feed.show({ search, nowMs: now });
     this.#sessions.show(now, isLoaded);
     const { heldCount: held, waitingCount: waiting } = this.#board;
@@ -287,7 +284,7 @@ class Page {
         connecting: "Connecting",
         live: "Live",
         stale: "Not live",
-        storeless: "No store",
+        storeless: "Store down",
         refused: "No access",
         paused: "Paused",
       }[phase],
@@ -295,11 +292,9 @@ class Page {
     const stale = part("stale", HTMLElement);
     stale.hidden = phase === "live" || (phase === "connecting" && why === "");
     const known = phase === "stale"
-      ? ` This is what was known at ${clockTime(this.#api.clock.at(heardMs))}, ${
-        duration(Date.now() - heardMs)
-      } ago.`
+      ? ` Last updated at ${clockTime(this.#api.clock.at(heardMs))}, ${duration(Date.now() - heardMs)} ago.`
       : "";
-    setText(stale, `${why === "" ? "Connecting to the daemon" : why}.${known}`);
+    setText(stale, sentence(why === "" ? "Connecting to the server" : why) + known);
     if (phase !== "refused" || this.#refusedWhy === why) return;
     this.#refusedWhy = why;
     this.#accessKeys.open(why);

@@ -1,6 +1,6 @@
 /**
- * The files of the web page. They are imported as text, so they are part of the program: the daemon needs no
- * permission to read them, and every bundler includes them. Browsers get them unchanged, without a build step
+ * The web UI's static files. Importing them as text embeds them in the binary, so the daemon needs no read
+ * permission for them. They are served unchanged, with no build step
  * (`docs/internals/design/0018-web-page.md`).
  *
  * @module
@@ -22,15 +22,14 @@ import icon from "./icon.svg" with { type: "text" };
 import pageStyle from "./page.css" with { type: "text" };
 import page from "./page.html" with { type: "text" };
 
-/** One file for browsers. */
 export interface Asset {
   readonly type: string;
   readonly text: string;
-  /** Identifies the version: it changes with the text. */
+  /** The ETag, a hash of the content. */
   readonly tag: string;
 }
 
-/** The content types of the files. */
+/** Content types by file extension. */
 const TYPES: Readonly<Record<string, string>> = {
   css: "text/css; charset=utf-8",
   html: "text/html; charset=utf-8",
@@ -38,7 +37,7 @@ const TYPES: Readonly<Record<string, string>> = {
   svg: "image/svg+xml; charset=utf-8",
 };
 
-/** The files by their paths on the HTTP port. */
+/** Assets by URL path. */
 export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/", page),
   asset("/web/icon.svg", icon),

@@ -1,10 +1,10 @@
 /**
- * The names that the page knows, with their holders and waiters: loaded from lists, and updated by events.
- * {@link findBlockers} finds out who blocks whom. Pure.
+ * The web UI's model of all locked names with their holders and waiters, loaded from list responses and
+ * updated by events. {@link findBlockers} works out who blocks whom. Pure.
  *
- * Lists have only four of each, with their total number. So an entry may be *short*: then some
- * events cannot be applied to it, and the name is added to those that must be requested again ({@link
- * Board.takeDoubtful}).
+ * A list response includes only four holders and four waiters per name, plus the totals. Events cannot be
+ * applied reliably to such a truncated entry, so it is marked stale and fetched again, see
+ * {@link Board.takeDoubtful}.
  *
  * @module
  */
@@ -18,8 +18,8 @@
  * @property {Party[]} waiting
  * @property {number} heldCount
  * @property {number} waitingCount
- * @property {number | undefined} [slots] How many may hold it at once, if it is used with slots.
- * @property {NameReport["outside"]} [outside] As in a {@link NameReport}; lists do not tell it.
+ * @property {number | undefined} [slots] The number of slots, if the name is a semaphore.
+ * @property {NameReport["outside"]} [outside] See {@link NameReport}. Not included in list responses.
  * @property {Party | undefined} [outsideHolder]
  * @property {NameReport["paths"]} [paths]
  */
@@ -33,11 +33,10 @@
 /** @typedef {{ readonly prefix: string, readonly after: string, readonly limit: number }} NameQuery */
 /** @typedef {{ readonly names: readonly NameState[], readonly next: string | null }} NamePage */
 
-/** The known names. */
 export class Board {
   /** @type {Map<string, Entry>} */
   #entries = new Map();
-  /** Names with waiters, or with holders that wait for another mode. @type {Set<string>} */
+  /** Names with waiters or pending conversions. @type {Set<string>} */
   #contended = new Set();
   /** When each waiting conversion was first seen. @type {Map<string, number>} */
   #conversions = new Map();
@@ -45,7 +44,7 @@ export class Board {
   #doubtful = new Set();
   /** @type {string[] | undefined} */
   #sorted;
-  /** Number of locks, and of waiting requests; several on one name count each. */
+  /** The total numbers of holders and waiters across all names. */
   heldCount = 0;
   waitingCount = 0;
   /** Changes with every update. */
@@ -62,8 +61,8 @@ export class Board {
   }
 
   /**
-   * Returns the names with waiters at `now`. A holder that waits for another mode is among the waiters, too.
-   * The daemon does not say since when, so its wait counts from the first call of this method.
+   * Returns the entries that have waiters, counting pending conversions as waiters. The daemon does not
+   * report when a conversion started, so its wait is measured from the first call that sees it.
    *
    * @param {number} now
    * @returns {readonly Readonly<Entry>[]}
@@ -105,14 +104,14 @@ export class Board {
   }
 
   /**
-   * Stores the state of a name from the daemon. One without holders and waiters is removed.
+   * Stores a name's state as reported by the daemon. A name with no holders or waiters is removed.
    *
    * @param {NameState & Partial<NameReport>} state
    */
   put({ name, held, waiting, heldCount, waitingCount, slots, outside, outsideHolder, paths }) {
     const entry = this.#entry(name);
     this.#count(entry, -1);
-    // Lists have a lock whose daemon has ended among the holders.
+    // Count a lock left by an exited daemon as a holder, for consistency with list responses.
     const left = outsideHolder?.keptUntil === undefined
       ? []
       : [{ ...outsideHolder, detachedUntil: outsideHolder.keptUntil }];
@@ -128,7 +127,7 @@ export class Board {
   }
 
   /**
-   * Stores a page of the list; names between its ends that are not in it are removed.
+   * Stores one page of a list response, and removes known names in that range that the page lacks.
    *
    * @param {NamePage} page
    * @param {NameQuery} query
@@ -140,7 +139,7 @@ export class Board {
     for (const name of this.names) if (isCovered(name) && !there.has(name)) this.drop(name);
     for (const state of names) {
       this.put(state);
-      // A conversion that waits, or a link of a chain, may be among those that are not listed.
+      // The omitted holders and waiters may include a pending conversion or part of a wait chain.
       if (isShort(state)) this.#doubtful.add(state.name);
     }
   }
@@ -155,13 +154,13 @@ export class Board {
   }
 
   /**
-   * Applies an event. Applying it twice has no further effect.
+   * Applies an event. Idempotent.
    *
    * @param {BoardEvent} event
    */
   apply({ event, name, party }) {
     const entry = this.#entry(name);
-    // An event does not tell how many slots it is about.
+    // Semaphores are refetched too, because events do not include the number of slots affected.
     if (isShort(entry) || entry.slots || party.slot !== undefined) this.#doubtful.add(name);
     this.#count(entry, -1);
     if (event === "waiting" && party.convertingTo === undefined) add(entry, "waiting", party);
@@ -178,8 +177,8 @@ export class Board {
   }
 
   /**
-   * Marks the names whose holder did not come back in time, as they must be requested again: no event tells
-   * the end of a lock whose daemon had ended. `now` is by the daemon's clock.
+   * Marks names as stale when a detached holder's grace period has expired. No event reports the expiry of a
+   * lock whose daemon has exited. `now` is by the daemon's clock.
    *
    * @param {number} now
    */
@@ -190,7 +189,7 @@ export class Board {
   }
 
   /**
-   * Returns the `after` of a list that begins at the next name beyond `after` with a detached holder, if any.
+   * Returns the list cursor just before the next name beyond `after` that has a detached holder, if any.
    *
    * @param {string} after
    */
@@ -205,7 +204,7 @@ export class Board {
   }
 
   /**
-   * Marks the names with a detached holder that have fewer holders in a page of the list.
+   * Marks names with a detached holder as stale if the page shows fewer holders than the board.
    *
    * @param {NamePage} page
    * @param {string} after
@@ -218,7 +217,7 @@ export class Board {
     }
   }
 
-  /** Removes and returns a name that must be requested again; undefined when there is none. */
+  /** Removes and returns one stale name to refetch, if any. */
   takeDoubtful() {
     const [name] = this.#doubtful;
     if (name !== undefined) this.#doubtful.delete(name);
@@ -226,7 +225,7 @@ export class Board {
   }
 
   /**
-   * Marks a name that must be requested again.
+   * Marks a name for refetching.
    *
    * @param {string} name
    */
@@ -315,7 +314,7 @@ function remove(entry, place, party) {
 }
 
 /**
- * Removes a wait that ended without a grant; after a failed conversion the lock stays as it was.
+ * Removes a wait that was not granted. A failed conversion leaves the lock held in its previous mode.
  *
  * @param {Entry} entry
  * @param {Party} party
@@ -326,14 +325,14 @@ function giveUp(entry, party) {
   remove(entry, "waiting", party);
 }
 
-/** Shorter waits than this, in milliseconds, are normal, and not shown as a problem. */
+/** Requests count as stuck after waiting this long. */
 export const STUCK_MS = 3_000;
-/** Number of waiters that are shown behind a blocker. Deeper links of a chain are only counted. */
+/** How many waiters are shown per blocker. The rest of a chain is only counted. */
 export const LINES_MAX = 8;
 
 /**
- * For each mode: those that it keeps out, strongest first ([P-22]), and what a path lock takes below and
- * above its path. The page cannot import the daemon's tables; a test compares the results.
+ * For each mode: the conflicting modes, strongest first [P-22], and the modes that a path lock implies for
+ * descendants and ancestors. The browser cannot import the daemon's tables, so a test checks this copy.
  *
  * @type {Readonly<Record<Mode, { conflicts: readonly Mode[], below: Mode, above: Mode }>>}
  */
@@ -345,47 +344,47 @@ const RULES = {
   PW: { conflicts: ["EX", "PW", "PR", "CW"], below: "EX", above: "CW" },
   EX: { conflicts: ["EX", "PW", "PR", "CW", "CR"], below: "EX", above: "CW" },
 };
-/** How many that wait themselves are followed at one name in one mode: all would cost quadratic time. */
+/** Limits the edges to other waiters per name and mode. Following them all would take quadratic time. */
 const FOLLOWED_MAX = 8;
 
 /**
- * @typedef {object} Queue Those that one party keeps from one name, in their order.
+ * @typedef {object} Queue The waiters that one client blocks on one name, in queue order.
  * @property {string} name
- * @property {readonly { party: Party, holds: readonly Queue[] }[]} waits Each with those behind it.
- * @property {number} unknown Number of further waiters.
- * @property {number | undefined} [slots] How many may hold it at once, if it is used with slots.
+ * @property {readonly { party: Party, holds: readonly Queue[] }[]} waits Each waiter and those it blocks.
+ * @property {number} unknown The number of waiters that the daemon did not list.
+ * @property {number | undefined} [slots] The number of slots, if the name is a semaphore.
  */
 /**
  * @typedef {object} Blocker
- * @property {Party | undefined} holder Undefined: another process, which has not said who it is.
- * @property {readonly string[]} names What it holds in the way of others.
- * @property {readonly Party[]} circle Parties that wait for each other in a cycle; else empty.
+ * @property {Party | undefined} holder Undefined for an unidentified external process.
+ * @property {readonly string[]} names The held names that block others.
+ * @property {readonly Party[]} cycle The members of the deadlock cycle, if there is one.
  * @property {readonly Queue[]} queues
- * @property {number} count Number of requests behind it.
- * @property {number} oldestMs When the oldest of them began to wait.
+ * @property {number} count The number of requests blocked directly or indirectly.
+ * @property {number} oldestMs When the oldest blocked request started waiting.
  */
 /**
- * @typedef {object} Wait A node of the wait-for graph: one request, however many names it wants.
+ * @typedef {object} Wait A node in the wait-for graph: one request, which may cover several names.
  * @property {Party} party
- * @property {Readonly<Entry>} entry The first of its names.
- * @property {number} choices Number of its names, or of the slots of its name.
+ * @property {Readonly<Entry>} entry The request's first name.
+ * @property {number} choices The number of requested names, or the size of the semaphore.
  * @property {Edge[]} edges
- * @property {number} unknown Number of waiters after it that are not listed.
+ * @property {number} unknown The number of unlisted waiters queued behind this request.
  */
 /**
- * @typedef {object} Edge A party that keeps the wait `from` from the name `wanted`.
+ * @typedef {object} Edge Records that `party` blocks the request `from` on the name `wanted`.
  * @property {Wait} from
  * @property {Readonly<Entry>} wanted
  * @property {Party | undefined} party
- * @property {string} name What that party holds or asked for earlier: for a path lock, maybe another name.
- * @property {Wait | undefined} [to] The wait that holds up that party.
- * @property {boolean} [isQueued] That party holds nothing here, but comes first.
+ * @property {string} name The name that `party` holds or requested. Path locks can block other names.
+ * @property {Wait | undefined} [to] The request that `party` is itself waiting on.
+ * @property {boolean} [isQueued] Whether `party` is only ahead in the queue, and not a holder.
  */
 
 /**
- * Finds the holders that others wait for and that do not wait themselves. A request that several keep out is
- * listed behind one of them. `now` is by the daemon's clock. Parties that wait for each other come first,
- * then the holder that blocks most.
+ * Finds the root blockers: holders that block others and are not waiting themselves. A request with several
+ * blockers is attributed to one of them. Deadlocks sort first, then holders by how many requests they block.
+ * `now` is by the daemon's clock.
  *
  * @param {Board} board
  * @param {number} now
@@ -412,19 +411,19 @@ export function findBlockers(board, now) {
       trail.push(edge);
     }
     if (!edge || !trail.includes(edge)) continue;
-    const circle = trail.slice(trail.indexOf(edge)).flatMap(({ party }) => party ?? []);
+    const cycle = trail.slice(trail.indexOf(edge)).flatMap(({ party }) => party ?? []);
     const first = behind.get(edge.to) ?? [];
     behind.delete(edge.to);
-    blockers.push(blockerOf(first, behind, circle));
+    blockers.push(blockerOf(first, behind, cycle));
   }
-  const isDeadlock = (/** @type {Blocker} */ { circle }) => Number(circle.length > 0);
+  const isDeadlock = (/** @type {Blocker} */ { cycle }) => Number(cycle.length > 0);
   return blockers.sort((a, b) =>
     isDeadlock(b) - isDeadlock(a) || b.count - a.count || a.oldestMs - b.oldestMs
   );
 }
 
 /**
- * Returns the waits at these names in the order in which they are served, with all that are in their way.
+ * Builds the wait-for graph for the stuck names, with nodes in the order in which they will be served.
  *
  * @param {Board} board
  * @param {readonly Readonly<Entry>[]} stuck
@@ -445,7 +444,7 @@ function waitGraph(board, stuck) {
       return { entry, party, wait };
     });
   const flows = Map.groupBy(waits.values(), ({ party }) => flowOf(party));
-  /** Who has or wants a name in a mode. @type {Map<string, Omit<Edge, "from" | "wanted">[]>} */
+  /** Holders and waiters by name and mode. @type {Map<string, Omit<Edge, "from" | "wanted">[]>} */
   const takers = new Map();
   /** @param {Omit<Edge, "from" | "wanted"> & { party: Party }} taker @param {Mode} mode */
   const take = (taker, mode) => {
@@ -483,7 +482,7 @@ function waitGraph(board, stuck) {
 }
 
 /**
- * Returns the names that a lock takes, each with its mode, as `server/lock/paths.ts` explains.
+ * Expands a lock into the names and modes that it occupies, see `server/lock/paths.ts`.
  *
  * @param {string} name
  * @param {Party} party
@@ -501,7 +500,7 @@ function namesTaken(name, { path }, mode) {
 }
 
 /**
- * Returns a holder at another daemon, or another program, that keeps a waiter from a name, if one is known.
+ * Returns the holder on another daemon or in another process that blocks a waiter, if known.
  *
  * @param {Readonly<Entry>} entry
  * @param {Party} waiter
@@ -514,9 +513,9 @@ function holdersOutside({ name, outside, outsideHolder, paths = [] }, { mode, co
 }
 
 /**
- * Returns the wait of its own that holds up a holder. A client may do several things at once: then one wait
- * does not block the others. That is assumed when it has several waits, waits for a name that it holds, or
- * was granted the lock after the wait had begun.
+ * Returns the request that a holder is itself blocked on. A client running concurrent tasks is not blocked by
+ * any single wait. Concurrency is assumed if the client has several waits, waits for a name that it holds, or
+ * got the lock after the wait began.
  *
  * @param {Party} holder
  * @param {readonly Wait[]} own
@@ -529,8 +528,8 @@ function waitOf(holder, own = []) {
 }
 
 /**
- * Chooses for each wait whom it is listed behind. Those that can end are taken off the graph, one after the
- * other: they are behind a holder that works, if there is one. The rest lead to cycles.
+ * Attributes each wait to one blocker by graph reduction. Waits that can eventually be granted are removed
+ * one at a time, and attributed to a running holder where possible. The remaining waits lead to cycles.
  *
  * @param {readonly Wait[]} waits
  */
@@ -559,7 +558,7 @@ function blame(waits) {
 }
 
 /**
- * Whether a wait for slots, or for any of several names, has enough without those that `edges` keep from it.
+ * Whether a semaphore or `any` request can be satisfied without the slots or names that `edges` block.
  *
  * @param {Wait} wait
  * @param {readonly Edge[]} edges
@@ -570,12 +569,12 @@ function canSpare({ entry, choices, party: { take = choices } }, edges) {
 }
 
 /**
- * @param {readonly Edge[]} first Those that it keeps out itself.
+ * @param {readonly Edge[]} first The edges of the directly blocked requests.
  * @param {ReadonlyMap<Wait | undefined, readonly Edge[]>} behind
- * @param {readonly Party[]} circle
+ * @param {readonly Party[]} cycle
  * @returns {Blocker}
  */
-function blockerOf(first, behind, circle) {
+function blockerOf(first, behind, cycle) {
   let [count, oldestMs] = [0, Infinity];
   const reached = [...first];
   for (const { from } of reached) {
@@ -595,7 +594,7 @@ function blockerOf(first, behind, circle) {
     });
   const queues = queuesOf(first);
   const names = [...new Set(first.map(({ name }) => name))];
-  return { holder: first[0]?.party, names, circle, queues, count, oldestMs };
+  return { holder: first[0]?.party, names, cycle, queues, count, oldestMs };
 }
 
 /** @param {Readonly<Entry>} entry */
@@ -604,7 +603,7 @@ function oldestOf({ waiting }) {
 }
 
 /**
- * Returns an id for one flow of control: the owner within a session, or the whole session without one.
+ * Identifies a thread of control: an owner within a session, or the whole session if there is no owner.
  *
  * @param {Party} party
  */

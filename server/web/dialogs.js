@@ -1,5 +1,5 @@
 /**
- * The dialogs for changes: the access key, and the break of a lock.
+ * The dialogs for entering an access key and for breaking a lock.
  *
  * @module
  */
@@ -8,15 +8,15 @@
 import { ApiError } from "./api.js";
 import { element, part, setText } from "./element.js";
 import { closable } from "./name_panel.js";
-import { nameAndHostOf, nameOf, placeOf, plural } from "./words.js";
+import { nameAndHostOf, nameOf, placeOf, plural, sentence } from "./words.js";
 
 const KEY = "distrilock access-key";
-/** The form of an access key: characters that a header can have. */
+/** An access key must be valid in an HTTP header. */
 const FORM = /^[\x21-\x7e]{1,512}$/;
 
 /**
- * Asks for an access key. It is kept in memory, or, on request, until the tab is closed; never longer, and
- * never in a URL.
+ * Prompts for an access key. The key is kept in memory, or in session storage if the user opts in. It is
+ * never stored permanently or put in a URL.
  */
 export class AccessKeyDialog {
   #onAccessKey;
@@ -36,17 +36,17 @@ export class AccessKeyDialog {
       event.preventDefault();
       const accessKey = this.#text.value.trim();
       if (FORM.test(accessKey)) return this.#take(accessKey);
-      setText(this.#error, "That is no access key: want 1 to 512 ASCII characters without a space");
+      setText(this.#error, "Invalid access key: expected 1 to 512 ASCII characters without spaces.");
       this.#text.focus();
     });
   }
 
-  /** The access key that the tab has stored, if there is one. */
+  /** The access key saved in session storage, if any. */
   get kept() {
     return storage()?.getItem(KEY) ?? undefined;
   }
 
-  /** @param {string} why the message of the daemon; empty without a refusal */
+  /** @param {string} why The daemon's error message, or "" if the user opened the dialog. */
   open(why) {
     if (why !== "") setText(this.#why, why);
     setText(this.#error, "");
@@ -66,7 +66,7 @@ export class AccessKeyDialog {
   }
 }
 
-/** Returns the storage of the tab; undefined if the browser has none for this page. */
+/** Returns session storage, or undefined if the browser blocks it. */
 function storage() {
   try {
     return globalThis.sessionStorage;
@@ -76,12 +76,12 @@ function storage() {
   }
 }
 
-/** Number of holders that are named. */
+/** How many holders the dialog lists. */
 const HOLDERS_MAX = 5;
 
 /**
- * Breaks a lock. The user has to type the name and a reason. The shown token is sent as well, so that a lock
- * with a new holder is not hit.
+ * Breaks a lock after the user confirms its name and gives a reason. The request includes the displayed
+ * token, so it fails if the lock has changed hands.
  */
 export class BreakDialog {
   #api;
@@ -143,14 +143,14 @@ export class BreakDialog {
     if (!breakable || this.#submit.disabled) return;
     const { name, token, holders: [first] } = breakable;
     const reason = this.#reason.value.trim();
-    if (this.#name.value !== name) return this.#fail("That is not the name of the lock", this.#name);
-    if (reason === "") return this.#fail("Say why, for whoever loses the lock", this.#reason);
+    if (this.#name.value !== name) return this.#fail("The name does not match.", this.#name);
+    if (reason === "") return this.#fail("Enter a reason. The holder will see it.", this.#reason);
     this.#submit.disabled = true;
     try {
       const { broken } = await this.#api.breakLock({ name, token, slot: first?.slot, reason });
       const holders = broken.map(nameAndHostOf).slice(0, HOLDERS_MAX).join(", ");
       this.#dialog.close();
-      this.#onDone(`Broke ${plural(broken.length, "lock")} of ${name}, held by ${holders}`);
+      this.#onDone(`Broke ${plural(broken.length, "lock")} on ${name}, held by ${holders}`);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       this.#fail(failureWords(error));
@@ -161,7 +161,7 @@ export class BreakDialog {
 
   /**
    * @param {string} words
-   * @param {HTMLInputElement} [field] the one that is wrong
+   * @param {HTMLInputElement} [field] The invalid field.
    */
   #fail(words, field) {
     setText(this.#error, words);
@@ -173,8 +173,8 @@ export class BreakDialog {
 /** @param {ApiError} error */
 function failureWords({ code, message }) {
   if (code === "STALE_TOKEN") {
-    return "Nothing was broken: the lock has another holder by now. Close this and look again.";
+    return "The lock was not broken: it has a new holder. Close this dialog and check again.";
   }
-  if (code === "NOT_HELD") return "Nothing was broken: nobody holds the lock any more.";
-  return `Nothing is known to be broken. ${message}.`;
+  if (code === "NOT_HELD") return "The lock was not broken: it is no longer held.";
+  return `Could not confirm the break. ${sentence(message)}`;
 }

@@ -1,26 +1,22 @@
 /**
- * Makes and changes elements of the page. Texts from clients (names, reasons, labels) become text nodes or
- * values of harmless attributes, never markup. No function here makes markup, and the page's policy
- * (`require-trusted-types-for`) forbids it.
+ * DOM helpers. To prevent XSS, client-supplied strings (names, reasons, labels) only ever become text nodes
+ * or inert attribute values. The content security policy (`require-trusted-types-for`) enforces this.
  *
  * @module
  */
 
 const SVG = "http://www.w3.org/2000/svg";
-/** How long a button shows that it has copied, in milliseconds. */
+/** How long a button shows "Copied". */
 const COPIED_MS = 2_000;
 
-/**
- * @typedef {Node | string | null | undefined} Child What may stand in an element; nothing stands for null and
- *   undefined.
- */
+/** @typedef {Node | string | null | undefined} Child Null and undefined are skipped. */
 /**
  * @typedef {Readonly<Record<string, string | number | boolean | undefined>>} Attributes False and undefined
  *   are left out, true is an empty value.
  */
 
 /**
- * Makes an element of HTML.
+ * Creates an HTML element.
  *
  * @template {keyof HTMLElementTagNameMap} T
  * @param {T} tag
@@ -33,7 +29,7 @@ export function element(tag, attributes = {}, ...children) {
 }
 
 /**
- * Makes an element of SVG.
+ * Creates an SVG element.
  *
  * @template {keyof SVGElementTagNameMap} T
  * @param {T} tag
@@ -46,7 +42,7 @@ export function drawing(tag, attributes = {}, ...children) {
 }
 
 /**
- * Returns the element of the page with that id, which must exist in `page.html`.
+ * Returns an element from `page.html` by id. Throws if it is missing or has the wrong type.
  *
  * @template {HTMLElement} T
  * @param {string} id
@@ -55,12 +51,12 @@ export function drawing(tag, attributes = {}, ...children) {
  */
 export function part(id, kind) {
   const found = document.getElementById(id);
-  if (!(found instanceof kind)) throw new Error(`Cannot find #${id}: the page has no such ${kind.name}`);
+  if (!(found instanceof kind)) throw new Error(`Element #${id} is missing or is not an ${kind.name}.`);
   return found;
 }
 
 /**
- * Sets the text of a node if it differs: so unchanged text is not read out again, and keeps its selection.
+ * Sets a node's text only if it changed, which preserves the selection and keeps screen readers quiet.
  *
  * @param {Node} node
  * @param {string} text
@@ -70,9 +66,8 @@ export function setText(node, text) {
 }
 
 /**
- * Makes these elements the children of a parent, in that order, and moves only those that have to be moved,
- * so that the focus stays. If the focused element is removed, the focus moves to the section of the page
- * around the parent, not to the beginning of the page.
+ * Reconciles a parent's children with the given list, moving only misplaced elements to preserve focus. If
+ * the focused element is removed, focuses the enclosing section.
  *
  * @param {Element} parent
  * @param {readonly Element[]} children
@@ -122,7 +117,7 @@ export function nameButton(name, onOpen) {
 }
 
 /**
- * Makes a button copy a text, also in browsers that give pages without TLS no clipboard.
+ * Makes a button copy text. Uses `execCommand`, because the Clipboard API requires a secure context.
  *
  * @param {HTMLElement} button
  * @param {() => string} read

@@ -1,30 +1,29 @@
 /**
- * The list of latest events, the newest first. It is not read out, since there may be thousands a second.
- * Losses of locks are announced, but rarely.
+ * The event feed, newest first. There can be thousands of events per second, so screen readers get only a
+ * rate-limited summary of lost and broken locks.
  *
  * @module
  */
-/** @import { BoardEvent } from "./board.js" */
+/** @import { Board, BoardEvent } from "./board.js" */
 import { element, nameButton, part, setText } from "./element.js";
 import { clockTime, isFound, nameOf } from "./words.js";
 
-/** Number of lines that are kept, and that one update adds at most: faster events are counted, not shown. */
+/** The maximum number of lines kept, and added per render. Excess events are only counted. */
 const LINES_MAX = 100;
 const BURST_MAX = 25;
 /** Shortest interval between announcements, in milliseconds. */
 const ANNOUNCE_INTERVAL_MS = 10_000;
 
 const VERBS = Object.freeze({
-  "waiting": "waits for",
-  "granted": "was granted",
+  "waiting": "is waiting for",
+  "granted": "acquired",
   "converted": "converted",
   "released": "released",
   "lost": "lost",
-  "broken": "was broken out of",
-  "gave-up": "gave up",
+  "broken": "was forced to release",
+  "gave-up": "stopped waiting for",
 });
 
-/** The list of events. */
 export class Feed {
   #onOpen;
   /** @type {{ readonly event: BoardEvent, readonly atMs: number }[]} */
@@ -33,6 +32,7 @@ export class Feed {
   #badNews = 0;
   #announcedMs = -Infinity;
   #isPaused = false;
+  #isSeeded = false;
   #rows = part("feed-rows", HTMLElement);
   #empty = part("feed-empty", HTMLElement);
   #pause = part("feed-pause", HTMLElement);
@@ -44,7 +44,7 @@ export class Feed {
     this.#pause.addEventListener("click", () => {
       this.#isPaused = !this.#isPaused;
       this.#pause.setAttribute("aria-pressed", String(this.#isPaused));
-      setText(this.#pause, this.#isPaused ? "Go on" : "Pause");
+      setText(this.#pause, this.#isPaused ? "Resume" : "Pause");
     });
   }
 
@@ -60,8 +60,29 @@ export class Feed {
     this.#skipped++;
   }
 
+  /**
+   * Fills an empty feed, once, with the grants and waits that led to the current state. The daemon keeps no
+   * event history, because building events would slow down every lock even when nobody is watching.
+   *
+   * @param {Board} board
+   */
+  seed(board) {
+    if (this.#isSeeded) return;
+    this.#isSeeded = true;
+    if (this.#fresh.length > 0 || this.#rows.childElementCount > 0) return;
+    /** @type {BoardEvent[]} */
+    const events = [];
+    for (const name of board.names) {
+      for (const party of board.get(name)?.held ?? []) events.push({ event: "granted", name, party });
+      for (const party of board.get(name)?.waiting ?? []) events.push({ event: "waiting", name, party });
+    }
+    events.sort((a, b) => a.party.since - b.party.since);
+    for (const event of events.slice(-BURST_MAX)) this.add(event, event.party.since);
+  }
+
   /** Removes all events. */
   forget() {
+    this.#isSeeded = false;
     this.#fresh = [];
     this.#skipped = 0;
     this.#badNews = 0;
@@ -70,7 +91,7 @@ export class Feed {
   }
 
   /**
-   * Shows the added events.
+   * Renders the events added since the last call.
    *
    * @param {{ readonly search: string, readonly nowMs: number }} state
    */
@@ -83,7 +104,7 @@ export class Feed {
     this.#fresh = [];
     this.#skipped = 0;
     const lines = shown.map(({ event, atMs }) => this.#line(event, atMs));
-    if (skipped > 0) lines.unshift(element("li", { class: "hint" }, `${skipped} more, too fast to show`));
+    if (skipped > 0) lines.unshift(element("li", { class: "hint" }, `${skipped} more not shown`));
     this.#rows.prepend(...lines.reverse());
     while (this.#rows.childElementCount > LINES_MAX) this.#rows.lastElementChild?.remove();
     this.#empty.hidden = this.#rows.childElementCount > 0;

@@ -1,16 +1,16 @@
 /**
- * Keeps the board up to date: opens the event stream and loads the lists, and repeats both whenever events
- * may be missing.
+ * Keeps the board in sync with the daemon. Opens the event stream, loads the name list, and repeats both
+ * whenever events may have been missed.
  *
  * ```text
- *   CONNECTING ──▶ LIVE ◀──▶ STALE        [#follow: stream and lists are loaded; the stream or an answer failed]
- *        └──────────┴──▶ REFUSED          [the daemon requires another access key; start() tries again]
- *                   └──▶ PAUSED           [stop: the page is hidden; start() continues]
+ *   CONNECTING ──▶ LIVE ◀──▶ STALE        [stream and list loaded; the stream or a request failed]
+ *        └──────────┴──▶ REFUSED          [a different access key is required; start() retries]
+ *                   └──▶ PAUSED           [stop(): the tab is hidden; start() resumes]
  * ```
  *
- * A list and the stream use two connections, so an event may overtake an older list. Events that arrive while
- * a list is being loaded are therefore applied to it again. Applying an event twice does no harm, and after
- * the last one the state of the name is correct.
+ * Lists and events arrive on different connections, so an event can overtake an older list response. Events
+ * received during a list request are therefore replayed on top of the response. This converges because
+ * applying an event is idempotent.
  *
  * @module
  */
@@ -19,19 +19,19 @@
 /** @import { Board, BoardEvent } from "./board.js" */
 import { ApiError } from "./api.js";
 
-/** Maximum of names that the page loads: a search shows the others. */
+/** The maximum number of names to load. The rest are reachable by prefix search. */
 export const NAMES_MAX = 20_000;
 const PAGE_SIZE = 1_000;
-/** Shortest interval between two loads of the lists, even if many events are lost, in milliseconds. */
+/** Rate limit for reloading the list when events keep being dropped. */
 const RELOAD_INTERVAL_MS = 3_000;
 const RETRY_MS_LEAST = 500;
 const RETRY_MS_MOST = 8_000;
-/** Maximum of names that one update requests individually. */
+/** The maximum number of stale names to refetch per poll. */
 const DOUBTFUL_MAX = 25;
-/** Maximum of names that one update lists to check detached holders. */
+/** The page size for checking detached holders, one page per poll. */
 const DETACHED_MAX = 100;
-const STREAM_ENDED = "The daemon ended the stream of events";
-const FAREWELLS = { draining: "The daemon leaves service", closing: "An administrator ended the stream" };
+const STREAM_ENDED = "The server closed the event stream";
+const FAREWELLS = { draining: "The server is shutting down", closing: "An administrator closed the stream" };
 
 /** @typedef {"connecting" | "live" | "stale" | "refused" | "paused"} Phase */
 /**
@@ -42,15 +42,14 @@ const FAREWELLS = { draining: "The daemon leaves service", closing: "An administ
  * @property {(event: BoardEvent) => void} onEvent
  */
 
-/** Follows one daemon. */
 export class Follower {
   /** @type {Phase} */
   phase = "connecting";
-  /** Why it is not live, for people. */
+  /** The message to display while the phase is not "live". */
   why = "";
-  /** The steps of the clocks at the last {@link look}. */
+  /** The number of clock steps seen by the last {@link look}. */
   #clockSteps = 0;
-  /** When the daemon last answered, in milliseconds since 1970 by the browser's clock. */
+  /** The time of the daemon's last response, in Unix milliseconds by the browser's clock. */
   heardMs = Date.now();
   /** Whether there are more names than the page loads. */
   isTruncated = false;
@@ -62,7 +61,7 @@ export class Follower {
   #lastId;
   #isStreaming = false;
   #isLoaded = false;
-  /** The events since each list in progress was requested. @type {Set<BoardEvent[]>} */
+  /** For each in-flight request, the events received since it was sent. @type {Set<BoardEvent[]>} */
   #records = new Set();
   /** @type {Promise<void> | undefined} */
   #loading;
@@ -77,7 +76,7 @@ export class Follower {
   }
 
   /**
-   * Starts, or continues; another prefix starts anew.
+   * Starts or resumes syncing. Changing the prefix discards the loaded data.
    *
    * @param {string} prefix
    */
@@ -90,23 +89,20 @@ export class Follower {
     this.#follow(this.#abort.signal);
   }
 
-  /** Starts anew, with another access key. */
+  /** Discards all data and starts again, after the access key has changed. */
   restart() {
     this.#forget();
     this.start();
   }
 
-  /** Closes the connection; the data stays. */
+  /** Disconnects but keeps the loaded data. */
   stop() {
     this.#abort.abort();
     this.#isStreaming = false;
     this.#become("paused");
   }
 
-  /**
-   * Requests the names that events have left in doubt, and at least one thing, since an answer shows that the
-   * daemon lives.
-   */
+  /** Refetches stale names. Always sends at least one request, as a liveness check. */
   async look() {
     if (!this.#isLoaded || this.phase === "refused" || this.phase === "paused") return;
     const { api, board } = this.#options;
@@ -129,7 +125,8 @@ export class Follower {
   }
 
   /**
-   * Checks one page of names: no event tells that the lock of an ended daemon was released at a third one.
+   * Checks one page of names for detached holders that are gone. No event is sent when an exited daemon's
+   * lock is resumed and released on a third daemon.
    *
    * @param {string} after
    */
@@ -146,7 +143,7 @@ export class Follower {
     try {
       await this.#snapshot(() => api.who(name), (state) => board.put(state));
     } catch (error) {
-      // The right to read that name was removed.
+      // Permission to read this name was revoked.
       if (error instanceof ApiError && error.status === 403) return board.drop(name);
       board.doubt(name);
       throw error;
@@ -178,7 +175,7 @@ export class Follower {
         this.#failed(error);
         if (this.phase === "refused") return;
       }
-      // Pages that lost the same daemon must not all reconnect at the same moment.
+      // Add jitter so that browsers do not all reconnect at once.
       await pause(retryMs * (0.75 + Math.random() / 2), signal);
     }
   }
@@ -213,7 +210,7 @@ export class Follower {
     onEvent(event);
   }
 
-  /** Loads the lists soon; a call during a load repeats it. */
+  /** Schedules a reload of the list. A call during a load causes one more load. */
   #reload() {
     this.#isLoadWanted = true;
     this.#loading ??= this.#loadWhileWanted().finally(() => this.#loading = undefined);
@@ -252,7 +249,7 @@ export class Follower {
   }
 
   /**
-   * Makes a request, stores its answer, and applies the events since the request again.
+   * Fetches and stores a snapshot, then replays the events that arrived during the request.
    *
    * @template T
    * @param {() => Promise<T>} ask
@@ -302,12 +299,11 @@ export class Follower {
   }
 }
 
-/** Silence after which the stream counts as dead, in milliseconds: three heartbeats by default. */
+/** The stream's idle timeout: three default heartbeat intervals. */
 const SILENCE_MS_MAX = 45_000;
 
 /**
- * Yields the events of a stream, with the id for resuming it. Throws when nothing arrived for too long, not
- * even a heartbeat.
+ * Yields batches of events with the id to resume from. Throws when the idle timeout expires.
  *
  * @param {ReadableStream<string>} stream
  * @returns {AsyncGenerator<{ readonly events: readonly StreamEvent[], readonly lastId: string | undefined }>}
@@ -328,7 +324,7 @@ async function* readEvents(stream) {
 }
 
 /**
- * Rejects when nothing arrives for too long.
+ * Applies the idle timeout to a read.
  *
  * @template T
  * @param {Promise<T>} reading
@@ -337,7 +333,7 @@ async function* readEvents(stream) {
 async function beforeSilence(reading) {
   const { promise, reject } = Promise.withResolvers();
   const timer = setTimeout(() => {
-    reject(new ApiError(`The daemon was silent for ${SILENCE_MS_MAX / 1_000} s`, { status: 0 }));
+    reject(new ApiError(`No heartbeat from the server for ${SILENCE_MS_MAX / 1_000} s`, { status: 0 }));
   }, SILENCE_MS_MAX);
   try {
     return await Promise.race([reading, promise]);
@@ -364,8 +360,8 @@ export async function pause(ms, signal) {
 /** @typedef {{ readonly type: string, readonly data: string }} StreamEvent */
 
 /**
- * Parses the text of an event stream, in pieces of any length. (`EventSource` cannot send an access key, so
- * the page parses the stream itself.) Pure.
+ * An incremental Server-Sent Events parser, needed because `EventSource` cannot send an Authorization header.
+ * Pure.
  *
  * Source: WHATWG HTML section 9.2.5 (Parsing an event stream) and 9.2.6 (Interpreting an event stream).
  */
@@ -378,7 +374,7 @@ export class EventText {
   #data = [];
 
   /**
-   * Takes the next piece, and returns the events that it completes.
+   * Adds a chunk of input and returns the events that are now complete.
    *
    * @param {string} piece
    * @returns {StreamEvent[]}

@@ -1,5 +1,5 @@
 /**
- * The panel of one name: its holders and waiters, and a button to break a lock.
+ * The detail panel for one name, with its holders, its waiters and buttons to break locks.
  *
  * @module
  */
@@ -20,12 +20,12 @@ import {
   plural,
 } from "./words.js";
 
-/** Number of holders, and of waiters, that are shown. */
+/** The maximum number of holders or waiters to list. */
 const PARTIES_MAX = 100;
 
 /**
  * @typedef {{ readonly name: string, readonly token: number, readonly holders: readonly Party[] }} Breakable
- *   Locks of a name that share a token, and their slot if it has slots.
+ *   The locks that one break would release: those with the same token and, for a semaphore, the same slot.
  */
 
 export class NamePanel {
@@ -52,7 +52,7 @@ export class NamePanel {
     this.#dialog.addEventListener("close", () => {
       this.#name = "";
       onClose();
-      // The row from which it was opened may be gone. Then the focus is nowhere, or still in a dialog.
+      // The browser cannot restore focus if the row that opened the panel is gone.
       if (document.activeElement?.matches("body, dialog, dialog *")) part("locks", HTMLElement).focus();
     });
   }
@@ -73,7 +73,7 @@ export class NamePanel {
     this.#dialog.close();
   }
 
-  /** Removes its data, and loads it again with another access key. */
+  /** Discards the data and reloads it, after the access key has changed. */
   forget() {
     this.#shown = "";
     this.#outcome.hidden = true;
@@ -82,7 +82,7 @@ export class NamePanel {
   }
 
   /**
-   * Shows the result of a break, if the panel is open: elements behind a dialog are not read out.
+   * Shows the result of a break inside the panel, because screen readers ignore content behind a modal.
    *
    * @param {string} words
    */
@@ -91,7 +91,7 @@ export class NamePanel {
     setText(this.#outcome, words);
   }
 
-  /** Loads the data again while the panel is open. */
+  /** Refreshes the panel if it is open. */
   async look() {
     const name = this.#name;
     if (!this.#dialog.open) return;
@@ -127,17 +127,17 @@ export class NamePanel {
       ? [nameOf(outsideHolder), placeOf(outsideHolder)].filter(Boolean).join(", ")
       : "another process";
     const holders = heldCount === 0 && outside === null
-      ? [element("p", { class: "empty" }, "Nobody holds it.")]
+      ? [element("p", { class: "empty" }, "No holders.")]
       : cards;
     if (outsideHolder?.keptUntil !== undefined && outsideHolder.token !== undefined) {
-      // Its daemon has ended, so that it can be broken here.
+      // The holder's daemon has exited, so this daemon can break the lock.
       holders.push(this.#heldCard({ name, token: outsideHolder.token, holders: [outsideHolder] }));
     } else if (outside !== null) {
       holders.push(
         element(
           "p",
           { class: "note" },
-          "Held outside this daemon in ",
+          "Held outside this server in ",
           element("b", {}, outside),
           " by ",
           element("bdi", {}, other),
@@ -149,16 +149,16 @@ export class NamePanel {
     return [
       element("h3", {}, slots === undefined ? whichHeld : `Held: ${heldCount} of ${slots} slots`),
       ...holders,
-      ...(paths.length === 0 ? [] : [element("h3", {}, "Path locks above and below")]),
+      ...(paths.length === 0 ? [] : [element("h3", {}, "Locks on parent and child paths")]),
       ...paths.map((party) =>
         element("article", { class: "lock" }, element("p", {}, party.path ?? name), ...facts(party))
       ),
       element(
         "h3",
         {},
-        waitingCount === 0 ? "Waiting" : `Waiting: ${plural(waitingCount, "request")}, in their order`,
+        waitingCount === 0 ? "Waiting" : `Waiting: ${plural(waitingCount, "request")}, in queue order`,
       ),
-      waiting.length === 0 ? element("p", { class: "empty" }, "Nobody waits.") : element(
+      waiting.length === 0 ? element("p", { class: "empty" }, "No waiters.") : element(
         "ol",
         { class: "queue" },
         ...waiting.slice(0, PARTIES_MAX).map((party) => element("li", {}, ...facts(party))),
@@ -184,7 +184,7 @@ export class NamePanel {
 }
 
 /**
- * Returns the data of a party as a list of terms; the callers fill the `time` elements.
+ * Renders a holder or waiter as a description list. The caller fills in the `time` elements.
  *
  * @param {Party} party
  */
@@ -205,10 +205,10 @@ export function facts(party) {
   ];
   if (slot !== undefined) terms.push(["Slot", `${slot}`]);
   if (ends) {
-    terms.push(["Ends in", element("span", {}, element("time", { "data-until": ends.at }), ends.why)]);
-  } else if (token !== undefined) terms.push(["Ends", "when its client goes"]);
+    terms.push(["Expires in", element("span", {}, element("time", { "data-until": ends.at }), ends.why)]);
+  } else if (token !== undefined) terms.push(["Expires", "when the session closes"]);
   if (keptUntil !== undefined) {
-    terms.push(["Kept until", `${clockTime(keptUntil)}, whatever its holder does`]);
+    terms.push(["Kept until", `${clockTime(keptUntil)}, even if released`]);
   }
   if (reason !== undefined) terms.push(["Reason", reason]);
   if (owner !== undefined) terms.push(["Owner", owner]);
@@ -232,7 +232,7 @@ export function facts(party) {
 }
 
 /**
- * Adds the close buttons to a dialog; the Escape key works by itself.
+ * Wires up a dialog's close buttons. The browser handles the Escape key.
  *
  * @param {HTMLDialogElement} dialog
  */

@@ -1,5 +1,5 @@
 /**
- * The counts of locks, with charts of the last ten minutes from the daemon.
+ * Lock statistics with sparklines for the last ten minutes.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { counted, roughly } from "./words.js";
 
 const WIDTH = 120;
 const HEIGHT = 28;
-/** Margin of the chart: the line is wider than its points. */
+/** Keeps the stroke from being clipped at the chart's edges. */
 const MARGIN = 2;
 const MINUTE_MS = 60_000;
 
@@ -26,7 +26,7 @@ export class Numbers {
 
   /**
    * @param {Counts | undefined} counts
-   * @param {DaemonHistory | undefined} history undefined without the right to read it
+   * @param {DaemonHistory | undefined} history Undefined without the admin permission.
    */
   show(counts, history) {
     const { samples = [], step = MINUTE_MS } = history ?? {};
@@ -81,7 +81,7 @@ class NumberRow {
 }
 
 /**
- * Returns the path of a line with the width of the chart; empty for fewer than two values.
+ * Returns the SVG path for a sparkline, or "" for fewer than two values.
  *
  * @param {readonly number[]} values
  */

@@ -1,6 +1,6 @@
 /**
- * The tables of locks and of sessions, in pages: a page is a plain table, which any screen reader supports,
- * and five thousand locks cost no more than twenty-five.
+ * The lock and session tables. Pagination keeps rendering cheap with thousands of locks, and plain tables
+ * work with every screen reader.
  *
  * @module
  */
@@ -9,9 +9,19 @@
 /** @import { Board, Entry } from "./board.js" */
 import { ApiError } from "./api.js";
 import { arrange, element, nameButton, part, setText } from "./element.js";
-import { counted, duration, isFound, MODE_MEANINGS, modeOf, nameOf, placeOf, roughly } from "./words.js";
+import {
+  counted,
+  duration,
+  isFound,
+  MODE_MEANINGS,
+  modeOf,
+  nameOf,
+  placeOf,
+  roughly,
+  sentence,
+} from "./words.js";
 
-/** The sort orders; equal rows are sorted by name. */
+/** Comparators by column. Ties stay in name order. */
 const ORDERS = Object.freeze({
   name: () => 0,
   holder: (/** @type {Entry} */ a, /** @type {Entry} */ b) => compare(holderOf(a), holderOf(b)),
@@ -20,10 +30,7 @@ const ORDERS = Object.freeze({
     b.waitingCount - a.waitingCount || sinceOf(a.waiting) - sinceOf(b.waiting),
 });
 
-/**
- * The table of locks, with one row for each name. Names with waiters come first, until the reader chooses
- * another order.
- */
+/** The lock table, with one row per name. By default, names with the most waiters come first. */
 export class LockTable {
   #board;
   #onOpen;
@@ -34,7 +41,7 @@ export class LockTable {
   #order = "waiting";
   #isReversed = false;
   #search = "";
-  /** The search result for one version of the board. @type {{ key: string, entries: readonly Entry[] }} */
+  /** The cached result of filtering and sorting. @type {{ key: string, entries: readonly Entry[] }} */
   #found = { key: "", entries: [] };
   #body = part("lock-rows", HTMLElement);
   #count = part("locks-count", HTMLElement);
@@ -84,8 +91,7 @@ export class LockTable {
    * @param {number} state.now
    * @param {boolean} state.isLoaded
    * @param {boolean} state.isTruncated
-   * @param {boolean} state.isPart Whether the daemon has searched, because there are too many names for the
-   * page.
+   * @param {boolean} state.isPart Whether the board holds the result of a server-side prefix search.
    */
   show({ search, now, isLoaded, isTruncated, isPart }) {
     if (search !== this.#search) this.#page = 0;
@@ -96,14 +102,16 @@ export class LockTable {
     const start = this.#page * ROWS_MAX;
     const shown = found.slice(start, start + ROWS_MAX);
     this.#showRows(shown, now);
+    const hasReasons = shown.some(({ held }) => held.some(({ reason }) => reason !== undefined));
+    part("lock-table", HTMLElement).classList.toggle("no-reasons", !hasReasons);
     const all = `${counted(this.#board.size)}${isTruncated ? "+" : ""}`;
     setText(this.#count, search === "" ? all : `${counted(found.length)} of ${all}`);
     part("lock-table", HTMLElement).hidden = found.length === 0;
     this.#empty.hidden = found.length > 0;
-    setText(this.#empty, isLoaded ? emptyWords(search, isPart) : "Not shown yet.");
+    setText(this.#empty, isLoaded ? emptyWords(search, isPart) : "Not loaded yet.");
     this.#pager.show({
       words: `${counted(start + 1)}–${counted(start + shown.length)} of ${counted(found.length)}${
-        isTruncated ? " or more; a search for the beginning of a name finds others" : ""
+        isTruncated ? " or more; search by name prefix to find the rest" : ""
       }`,
       hasBack: this.#page > 0,
       hasNext: this.#page < pages - 1,
@@ -174,12 +182,12 @@ class LockRow {
    */
   show({ held, waiting, heldCount, waitingCount, slots }, now) {
     const [holder] = held;
-    // Most locks are exclusive; other modes are shown.
+    // Most locks are exclusive, so only other modes get a badge.
     const mode = holder && (holder.mode !== "EX" || holder.convertingTo) ? modeOf(holder) : "";
     setText(this.#mode, mode === "PR" ? "shared" : mode);
     this.#mode.hidden = mode === "";
     this.#mode.title = holder ? MODE_MEANINGS[holder.mode] : "";
-    const who = holder ? nameOf(holder) : "nobody here";
+    const who = holder ? nameOf(holder) : "no local holder";
     const more = heldCount > 1 ? ` and ${counted(heldCount - 1)} more` : "";
     setText(this.#holder, slots === undefined ? who : `${heldCount} of ${slots} slots`);
     setText(this.#others, slots === undefined ? more : ` ${who}${more}`);
@@ -229,24 +237,23 @@ function compare(a, b) {
  * @param {boolean} isPart
  */
 function emptyWords(search, isPart) {
-  if (search === "") return "No lock is held.";
-  if (isPart) return `No name begins with “${search}”. There are too many names to search for anything else.`;
-  return `No lock, client, host or reason has “${search}” in it.`;
+  if (search === "") return "No locks are held.";
+  if (isPart) {
+    return `No name starts with “${search}”. With this many locks, only prefix search is available.`;
+  }
+  return `No lock, client, host or reason matches “${search}”.`;
 }
 
-/** The table of sessions, for users with the right to see it. */
+/** The session table, which requires the admin permission. */
 export class SessionTable {
   #api;
-  /** The ids before each page, up to the present one. */
+  /** The pagination cursors, from the first page to the current one. */
   #afters = [""];
   /** @type {readonly SessionState[]} */
   #sessions = [];
   /** @type {string | null} */
   #next = null;
-  /**
-   * Why there is no data; a daemon that refuses is not asked again, since each refusal is a line in its audit
-   * log.
-   */
+  /** The error message if access was denied. Polling then stops, because each denial adds an audit record. */
   #refusal = "";
   /** @type {Map<string, SessionRow>} */
   #rows = new Map();
@@ -268,7 +275,7 @@ export class SessionTable {
     });
   }
 
-  /** Removes the data, and loads it again with another access key. */
+  /** Discards the data, after the access key has changed. */
   forget() {
     this.#refusal = "";
     this.#afters = [""];
@@ -276,7 +283,7 @@ export class SessionTable {
     this.#next = null;
   }
 
-  /** Loads the present page. The follower reports all failures except refusals. */
+  /** Loads the current page. Only denials are handled here; the follower reports other failures. */
   async look() {
     if (this.#refusal !== "") return;
     try {
@@ -284,7 +291,7 @@ export class SessionTable {
         after: this.#afters.at(-1) ?? "",
         limit: ROWS_MAX,
       });
-      // HTTP sessions without locks, such as that of this page, are left out.
+      // Hide HTTP sessions without locks or waits, such as the web UI's own event stream.
       this.#sessions = sessions.filter(({ transport, locks, waits }) =>
         transport !== "http" || locks + waits > 0
       );
@@ -307,10 +314,10 @@ export class SessionTable {
     setText(
       this.#empty,
       this.#refusal !== ""
-        ? `Not shown. ${this.#refusal}.`
+        ? `Not shown. ${sentence(this.#refusal)}`
         : isLoaded
-        ? "No client is connected."
-        : "Not shown yet.",
+        ? "No clients are connected."
+        : "Not loaded yet.",
     );
     setText(this.#count, page === 1 && this.#next === null ? counted(this.#sessions.length) : "");
     /** @type {Map<string, SessionRow>} */
@@ -356,21 +363,21 @@ class SessionRow {
    * @param {SessionState} session
    * @param {number} now
    */
-  show({ state, transport, since, grace, expires, locks, waits }, now) {
+  show({ state, since, grace, expires, locks, waits }, now) {
     this.#state.dataset["state"] = state;
-    const ends = expires === undefined ? "" : `, ends in ${duration(expires - now)}`;
-    const outlives = grace === undefined || expires !== undefined ? "" : `, grace ${duration(grace)}`;
-    setText(this.#state, `${state === "connected" ? transport : state}${ends}${outlives}`);
+    const ends = expires === undefined ? "" : `, expires in ${duration(expires - now)}`;
+    const outlives = grace === undefined || expires !== undefined ? "" : `, grace period ${duration(grace)}`;
+    setText(this.#state, `${state}${ends}${outlives}`);
     setText(this.#age, roughly(now - since));
     setText(this.#locks, counted(locks));
     setText(this.#waits, counted(waits));
   }
 }
 
-/** Number of rows of a page. */
+/** Rows per page. */
 const ROWS_MAX = 25;
 
-/** The buttons below a list that change its page. */
+/** The Previous and Next buttons below a table. */
 class Pager {
   #nav;
   #words = element("span", { class: "hint" });
@@ -392,7 +399,7 @@ class Pager {
   show({ words, hasBack, hasNext }) {
     this.#nav.hidden = !hasBack && !hasNext;
     setText(this.#words, words);
-    // A focused button keeps the focus when it is disabled.
+    // Unlike `disabled`, `aria-disabled` lets a focused button keep the focus.
     this.#back.setAttribute("aria-disabled", String(!hasBack));
     this.#next.setAttribute("aria-disabled", String(!hasNext));
   }

@@ -1,6 +1,5 @@
 /**
- * The top of the page: shows whether requests are stuck, and if so, who blocks them, since when, why, and how
- * to reach them.
+ * The summary at the top of the web UI, which shows stuck requests and the holders that block them.
  *
  * @module
  */
@@ -22,12 +21,10 @@ import {
   roughly,
 } from "./words.js";
 
-/** Number of blockers that are shown, and of names for each. */
+/** How many blockers to show, and how many names for each. */
 const BLOCKERS_MAX = 3;
 const NAMES_MAX = 3;
-/**
- * Waits of this length, in milliseconds, are shown as urgent. Shorter ones may be a queue as it should be.
- */
+/** Waits this long are highlighted as urgent. Shorter waits may be normal queueing. */
 const URGENT_MS = 60_000;
 
 export class Trouble {
@@ -56,8 +53,8 @@ export class Trouble {
   }
 
   /**
-   * Has the shown names requested again: lists do not tell who holds them elsewhere, and neither a renewal
-   * nor a client that loses its connection causes an event.
+   * Marks the displayed names for refetching. List responses omit external holders, and renewals and
+   * disconnects produce no events.
    */
   look() {
     for (const { names, queues } of this.#blockers.slice(0, BLOCKERS_MAX)) {
@@ -83,8 +80,8 @@ export class Trouble {
     this.#list.hidden = this.#blockers.length === 0;
     this.#well.hidden = this.#blockers.length > 0;
     this.#first.hidden = size > 0;
-    setText(this.#title, size === 0 ? "Nothing is locked" : "All is well");
-    const waits = waitingCount === 0 ? "nobody waits" : `nobody has waited for ${duration(STUCK_MS)}`;
+    setText(this.#title, size === 0 ? "Nothing is locked" : "No stuck requests");
+    const waits = waitingCount === 0 ? "no waiters" : `no wait longer than ${duration(STUCK_MS)}`;
     setText(this.#words, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);
     return this.#blockers.reduce((sum, blocker) => sum + blocker.count, 0);
   }
@@ -95,7 +92,7 @@ export class Trouble {
    */
   #draw(blockers, now) {
     const shown = blockers.slice(0, BLOCKERS_MAX).map((blocker) => {
-      return { ...blocker, isUrgent: blocker.circle.length > 0 || blocker.oldestMs <= now - URGENT_MS };
+      return { ...blocker, isUrgent: blocker.cycle.length > 0 || blocker.oldestMs <= now - URGENT_MS };
     });
     const more = blockers.length - shown.length;
     const text = JSON.stringify([shown, more]);
@@ -105,26 +102,26 @@ export class Trouble {
       ...shown.map((blocker) => this.#blocker(blocker)),
       more === 0
         ? null
-        : element("li", { class: "hint" }, `${plural(more, "more holder")} in the way: see below.`),
+        : element("li", { class: "hint" }, `${plural(more, "more blocking holder")} in the table below.`),
     ]);
   }
 
   /** @param {Blocker & { readonly isUrgent: boolean }} blocker */
-  #blocker({ holder, names, circle, queues, count, isUrgent }) {
+  #blocker({ holder, names, cycle, queues, count, isUrgent }) {
     const lines = linesOf(queues);
     const shown = lines.slice(0, LINES_MAX);
     const who = holder ? nameAndHostOf(holder) : "Another process";
-    const isCircle = circle.length > 0;
+    const isCircle = cycle.length > 0;
     const [queue, ...others] = queues;
     const title = isCircle
-      ? element("bdi", {}, `${circle.map(nameAndHostOf).join(" and ")} wait for each other`)
+      ? element("bdi", {}, `${cycle.map(nameAndHostOf).join(" and ")} are deadlocked`)
       : queue?.slots !== undefined && others.length === 0
       ? element(
         "span",
         {},
         element("bdi", {}, queue.name),
-        ` has ${plural(queue.slots, "slot")}, and `,
-        `${plural(queue.waits.length + queue.unknown, "request")} too many`,
+        ` has ${plural(queue.slots, "slot")}, with `,
+        `${plural(queue.waits.length + queue.unknown, "request")} waiting`,
       )
       : element("span", {}, element("bdi", {}, who), ` blocks ${plural(count, "request")}`);
     return element(
@@ -135,12 +132,12 @@ export class Trouble {
         ? element(
           "p",
           { class: "culprit" },
-          "Each holds what the other wants. If none of them gives up, break one of these locks.",
+          "Each holds a lock that another is waiting for. If no request times out, break one of the locks.",
         )
         : this.#facts(holder, names),
       element(
         "ol",
-        { class: "line-up", "aria-label": "Who waits" },
+        { class: "line-up", "aria-label": "Waiting requests" },
         ...shown.map((line) => this.#line(line)),
         count > shown.length
           ? element("li", { class: "hint" }, `and ${counted(count - shown.length)} more`)
@@ -163,10 +160,10 @@ export class Trouble {
     if (holder) {
       const { since, keptUntil, reason, labels = {} } = holder;
       const ends = endOf(holder);
-      const until = keptUntil && `at least ${clockTime(keptUntil)}, also when its holder is done`;
-      const said = { until, why: reason, where: placeOf(holder) };
+      const until = keptUntil && `at least ${clockTime(keptUntil)}, even if released`;
+      const said = { until, reason, host: placeOf(holder) };
       facts.push(["since", [clockTime(since), ", ", element("time", { "data-since": since }), " ago"]]);
-      if (ends) facts.push(["ends", ["in ", element("time", { "data-until": ends.at }), ends.why]]);
+      if (ends) facts.push(["expires", ["in ", element("time", { "data-until": ends.at }), ends.why]]);
       for (const [term, text] of [...Object.entries(said), ...Object.entries(labels)]) {
         if (text) facts.push([term, [element("bdi", {}, text)]]);
       }
@@ -196,7 +193,7 @@ export class Trouble {
         nameButton(name, this.#onOpen),
       ),
     );
-    // Set as a property: the page's policy allows no style in an attribute.
+    // The content security policy forbids style attributes but allows the CSSOM.
     item.style.setProperty("--depth", String(depth));
     return item;
   }
@@ -205,13 +202,13 @@ export class Trouble {
 /**
  * @typedef {object} Line
  * @property {Party} party
- * @property {string} name the name that it waits for
+ * @property {string} name The requested name.
  * @property {number} depth
- * @property {string} [behind] the holder of that name, if it waits as well
+ * @property {string} [behind] The name's holder, if that holder is also waiting.
  */
 
 /**
- * Returns the waiters, each followed by those that wait for its locks.
+ * Flattens the wait tree depth first, so that each waiter is followed by the requests it blocks.
  *
  * @param {readonly Queue[]} queues
  * @param {number} [depth]

@@ -1,24 +1,33 @@
 /**
- * Formats values for people: durations, parties, modes. Pure.
+ * Formats durations, clients and modes for display. Pure.
  *
  * @module
  */
 /** @import { Party } from "../../client/protocol/messages.ts" */
 
-/** The space between a number and its unit: no line break there. */
+/** A non-breaking space, used between a number and its unit. */
 const GLUE = "\u00a0";
 /** @type {readonly (readonly [number, string])[]} */
 const UNITS = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1_000, "s"]];
 
-/** What each mode lets others do, for people who do not know the modes. */
+/** Tooltips for the lock modes. */
 export const MODE_MEANINGS = Object.freeze({
-  NL: "null: keeps nobody out",
-  CR: "concurrent read: keeps out EX",
-  CW: "concurrent write: keeps out PR, PW and EX",
-  PR: "protected read (shared): keeps out CW, PW and EX",
-  PW: "protected write (update): keeps out all but NL and CR",
-  EX: "exclusive: keeps out all but NL",
+  NL: "null: conflicts with no mode",
+  CR: "concurrent read: conflicts with EX",
+  CW: "concurrent write: conflicts with PR, PW and EX",
+  PR: "protected read (shared): conflicts with CW, PW and EX",
+  PW: "protected write (update): conflicts with all modes except NL and CR",
+  EX: "exclusive: conflicts with all modes except NL",
 });
+
+/**
+ * Adds a final period to a message that lacks one, as browser errors often do.
+ *
+ * @param {string} message
+ */
+export function sentence(message) {
+  return message.endsWith(".") ? message : `${message}.`;
+}
 
 /**
  * Formats a duration in one or two units: `12 s`, `3 min 20 s`, `2 d 4 h`.
@@ -42,13 +51,13 @@ export function duration(ms) {
  * @param {number} ms
  */
 export function roughly(ms) {
-  // One day is still shown in hours, and one hour in minutes.
+  // Switch to hours or days only from two upwards, because "1 h" would be too imprecise.
   const [unitMs, unit] = UNITS.find(([each, unit]) => ms >= (unit === "min" ? 1 : 2) * each) ?? [1_000, "s"];
   return `${Math.floor(Math.max(0, ms) / unitMs)}${GLUE}${unit}`;
 }
 
 /**
- * Formats a count with groups of three digits: `5,000`.
+ * Formats a count with thousands separators: `5,000`.
  *
  * @param {number} count
  */
@@ -67,7 +76,7 @@ export function plural(count, noun) {
 }
 
 /**
- * Returns the name of a client, or the id of its session if it has none.
+ * Returns a client's display name, falling back to its pid or session id.
  *
  * @param {Pick<Party, "session" | "client">} party
  */
@@ -76,7 +85,7 @@ export function nameOf({ session, client }) {
 }
 
 /**
- * Returns the name of a client with its host, since one user may be on many: `root at app3`.
+ * Returns a client's name and host, such as `root at app3`. The name alone is often ambiguous.
  *
  * @param {Pick<Party, "session" | "client">} party
  */
@@ -96,19 +105,19 @@ export function placeOf({ client, daemon }) {
 }
 
 /**
- * Returns when a lock or a wait ends by itself, and why, or unless what; undefined if it does not.
+ * Returns when a lock or wait expires, with an explanatory suffix, or undefined if it has no expiry.
  *
  * @param {Pick<Party, "expires" | "detachedUntil">} party
  */
 export function endOf({ expires = Infinity, detachedUntil }) {
   if (detachedUntil !== undefined) {
-    return { at: Math.min(expires, detachedUntil), why: ", as its client is not connected" };
+    return { at: Math.min(expires, detachedUntil), why: ", because the client is disconnected" };
   }
   return expires === Infinity ? undefined : { at: expires, why: ", unless renewed" };
 }
 
 /**
- * Formats the mode of a party, with the mode that it waits for.
+ * Formats a lock's mode, including the target of a pending conversion.
  *
  * @param {Pick<Party, "mode" | "convertingTo">} party
  */
@@ -126,7 +135,7 @@ export function labelsOf({ labels = {} }) {
 }
 
 /**
- * Whether each word of a search occurs in a name, or in the data of its holders and waiters.
+ * Whether every search term occurs in the name or in the details of its holders and waiters.
  *
  * @param {string} search
  * @param {string} name
@@ -147,9 +156,9 @@ export function isFound(search, name, parties) {
 }
 
 /**
- * Formats a time by the clock of the daemon, in the time zone of the reader.
+ * Formats a daemon timestamp in the browser's time zone.
  *
- * @param {number} ms milliseconds since 1970
+ * @param {number} ms Unix time in milliseconds.
  */
 export function clockTime(ms) {
   return new Date(ms).toLocaleTimeString("en-GB");

@@ -1,33 +1,33 @@
 /**
- * What is measured, as data: a new case is a row. The tables are those of `docs/benchmarks.md`.
+ * The benchmark cases, grouped into the tables of `docs/benchmarks.md`.
  *
  * @module
  */
 import type { Opened, Order, Result } from "./load.ts";
 import type { ServerName } from "./servers.ts";
 
-/** One load on each server of its table. */
+/** A workload, run against each server in its table. */
 export interface Case extends Partial<Omit<Order, "ports" | "pids">> {
   readonly title: string;
   readonly show: readonly FigureName[];
-  /** What is aimed at. */
+  /** The performance goal. */
   readonly target?: string;
-  /** A second load at the same time, which is not measured. */
+  /** Unmeasured background load. */
   readonly beside?: Partial<Order>;
 }
 
 /** Cases on the same servers. */
 export interface Table {
-  /** Names the table for `--only`, and its place on the page. */
+  /** Identifies the table for `--only` and in the document's markers. */
   readonly id: string;
   readonly title: string;
   readonly servers: readonly ServerName[];
-  /** Others are compared with this one. */
+  /** The baseline for ratios. */
   readonly reference?: ServerName;
   readonly cases: readonly Case[];
 }
 
-/** Figures, with their unit. */
+/** The reported measurements and their units. */
 export const FIGURES = {
   pairsPerSecond: { title: "1000 pairs/s", unit: 1_000 },
   cpuMs: { title: "CPU µs a pair", unit: 1 },
@@ -40,15 +40,14 @@ export const FIGURES = {
   Record<keyof (Result & Opened), { readonly title: string; readonly unit: number }>
 >;
 
-/** What a case can show. */
 export type FigureName = keyof typeof FIGURES;
 
 const SPEED = ["pairsPerSecond", "cpuMs"] as const;
 
-/** What a daemon takes with 20,000 open files: connections, and locks of one address. */
+/** The connections, and locks per client address, that fit a limit of 20,000 open files. */
 const [MANY, MANY_LOCKS] = [9_500, 7_000];
 
-/** All tables, in the order of the page. */
+/** All tables, in document order. */
 export const TABLES: readonly Table[] = [
   {
     id: "own-keys",

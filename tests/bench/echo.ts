@@ -1,5 +1,5 @@
 /**
- * The most that the daemon's runtime can do: a server that answers text lines, and locks nothing.
+ * A server that responds to lines without locking anything, as an upper bound on Deno's throughput.
  *
  * @module
  */
@@ -27,7 +27,7 @@ async function answer(socket: Deno.TcpConn): Promise<void> {
     }
     input.copyWithin(0, start, rest + count);
     rest += count - start;
-    // As the daemon does: all that arrived together is read before the first answer is written.
+    // Like the daemon, read the whole batch before writing any response.
     await undefined;
     for (let sent = 0; sent < length;) sent += await socket.write(output.subarray(sent, length));
   }

@@ -1,13 +1,12 @@
 /**
- * Drives a lock server with pairs of acquire and release over many connections. `main.ts` starts this program
- * for each server and load.
+ * The load generator: sends acquire/release pairs over many connections. `main.ts` starts one process per
+ * server and workload.
  *
- * One thread waits for all sockets with epoll(7) and calls the C library itself: that is quicker than the
- * runtime's own sockets, so that the server is measured and not this program. Requests are made before the
- * clock starts; answers are counted, and looked at only so far as to see that each is a yes.
+ * To keep the generator from being the bottleneck, it calls epoll(7) through FFI instead of using Deno's
+ * sockets, encodes requests in advance, and parses responses only enough to confirm success.
  *
- * The order comes as JSON in the first argument. When all connections are open, the program prints `Opened`.
- * Then each line on its standard input is a number of milliseconds to run, answered by a `Result`.
+ * The first argument is the workload as JSON. Once connected, the program prints `ConnectStats`. Each line on
+ * stdin then gives a run duration in milliseconds, and the program responds with a `Result`.
  *
  * @module
  */
@@ -16,64 +15,64 @@ import { Libc } from "../../ffi/libc.ts";
 import { put, remove } from "../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
 
-/** What a generator is told to do. */
+/** The generator's parameters. */
 export interface Order {
   readonly wire: WireName;
-  /** Connections go to these ports in turns. */
+  /** Connections are distributed round-robin over these ports. */
   readonly ports: readonly number[];
   /** The server's processes, whose CPU time and memory are read from /proc. */
   readonly pids: readonly number[];
   readonly connections: number;
-  /** Requests that a connection sends in one piece; the next piece follows the last answer. */
+  /** Pipeline depth. The next batch is sent after the last response to the previous batch. */
   readonly depth: number;
-  /** Names in all, shared out among the connections; 1: they compete for it. */
+  /** Total lock names, divided among the connections. With 1, all connections contend. */
   readonly names: number;
-  /** Pause of a connection between two pieces, in milliseconds. */
+  /** Delay between a connection's batches. */
   readonly pauseMs: number;
-  /** Locks that end with their connection, in each run; 0: runs are pairs. */
+  /** If nonzero, measures releasing this many locks on disconnect, instead of pairs. */
   readonly held: number;
 }
 
-/** What opening the connections took. */
+/** The cost of opening the connections. */
 export interface Opened {
-  /** Memory of the server for each connection, in KB. */
+  /** Server memory per connection. */
   readonly memoryKb: number;
 }
 
-/** What came out of one run. */
+/** The measurements from one run. */
 export interface Result {
   readonly pairsPerSecond: number;
-  /** CPU time of the server for 1,000 pairs, in milliseconds: the steadiest figure. */
+  /** Server CPU time per 1,000 pairs. This is the least noisy measurement. */
   readonly cpuMs: number;
   /** From sending an acquire to reading its grant, in milliseconds. */
   readonly p50Ms: number;
   readonly p99Ms: number;
   readonly longestMs: number;
-  /** Pairs of the connection that got the most, divided by those of the one that got the fewest. */
+  /** Fairness: the highest pair count of any connection divided by the lowest. */
   readonly mostToFewest: number;
-  /** Share of the time that the generator was busy; near 1 it is the generator that is measured. */
+  /** Generator utilization. Near 1, the generator is the bottleneck. */
   readonly busy: number;
 }
 
 interface Wire {
-  /** What a connection begins with, and what the answer to that ends with. */
+  /** The handshake request, and the terminator of its response. */
   readonly opening: readonly [request: string, end: string];
   readonly acquire: (name: string, slot: number) => string;
-  /** Absent: made from the answer to the acquire. */
+  /** If absent, the release is derived from the acquire response. */
   readonly release?: (name: string, slot: number) => string;
-  /** Whether requests have {@link NUMBER}s that rise from piece to piece. */
+  /** Whether requests contain a {@link NUMBER} that increases with each batch. */
   readonly isNumbered?: true;
-  /** Counts the whole answers in the bytes up to `end`, and returns where the rest begins. */
+  /** Counts complete responses up to `end`, and returns the offset of the remaining bytes. */
   readonly take: (connection: Connection, bytes: Uint8Array, end: number) => number;
 }
 
 const LEASE_MS = 30_000;
-/** The usual way to release a lock in Redis only if it is still one's own. */
+/** The standard Redis script that releases a lock only if the caller still owns it. */
 const COMPARE_AND_DELETE =
   "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 const SCRIPT_HASH = createHash("sha1").update(COMPARE_AND_DELETE).digest("hex");
 
-/** Where the number of an acquire belongs; all numbers have as many digits. */
+/** Placeholder for an acquire's request id. All ids have this many digits. */
 const NUMBER = 1_000_000_000;
 
 const NATIVE = {
@@ -98,7 +97,7 @@ const WIRES = {
     take: takeLines,
   },
   json: { ...NATIVE, opening: ['{"id":1,"op":"hello","version":1}\n', "\n"] },
-  /** Sessions that outlive their connection, as the command line has them. */
+  /** Sessions with a grace period, as the CLI uses. */
   grace: { ...NATIVE, opening: [`{"id":1,"op":"hello","version":1,"grace":${LEASE_MS}}\n`, "\n"] },
   rest: {
     opening: [http("GET", "/v1/status", ""), "}"],
@@ -119,15 +118,15 @@ const WIRES = {
   },
 } as const satisfies Readonly<Record<string, Wire>>;
 
-/** How a server is spoken to; `etcd`: bare puts and deletes, by the daemon's own client. */
+/** A server's protocol. `etcd` means plain puts and deletes through the daemon's etcd client. */
 export type WireName = keyof typeof WIRES | "etcd";
 
 const [READ_BYTES, EVENTS_MAX, STUCK_MS] = [1 << 18, 1_024, 60_000];
-/** Clients of Redis ask again after 1 to 5 ms. */
+/** Redis clients retry after 1 to 5 ms. */
 const [RETRY_LEAST_MS, RETRY_SPREAD_MS] = [1, 4];
 const [AF_INET, SOCK_STREAM, IPPROTO_TCP, TCP_NODELAY, MSG_DONTWAIT] = [2, 1, 6, 1, 0x40];
 const [EPOLL_CTL_ADD, EPOLLIN] = [1, 1];
-/** `struct epoll_event` is packed on x86-64 only: its size, and where the data is in it. */
+/** The size and data offset of `struct epoll_event`, which is packed only on x86-64. */
 const [EVENT_BYTES, EVENT_DATA] = Deno.build.arch === "x86_64" ? [12, 4] : [16, 8];
 /** Kernel clock ticks are 10 ms on every Linux that Deno runs on (proc_pid_stat(5)). */
 const TICK_MS = 10;
@@ -159,17 +158,17 @@ interface Piece {
   readonly release: Uint8Array<ArrayBuffer> | undefined;
 }
 
-/** One connection, and the piece of work that it is at: `depth` acquires, then their releases. */
+/** A connection and its current batch: `depth` acquires, then their releases. */
 class Connection {
   pairs = 0;
-  /** Answers that are still to come, and how many of the last were a no. */
+  /** Counts of outstanding responses and of rejections in the last batch. */
   owed = 0;
   refused = 0;
   state: "idle" | "acquiring" | "releasing" = "idle";
   /** When the acquires were sent, and when to send them (again). */
   sinceMs = 0;
   wakeMs = 0;
-  /** The next release, where the answer to the acquire decides it. */
+  /** The next release request, for protocols that derive it from the acquire response. */
   release: Uint8Array<ArrayBuffer> = new Uint8Array();
   readonly #socket: number;
   readonly #pieces: readonly Piece[];
@@ -199,7 +198,6 @@ class Connection {
     if (libc.send(this.#socket, bytes, bytes.length, 0) !== bytes.length) throw new Error("Cannot send");
   }
 
-  /** Sends the acquires of this piece. */
   acquire(): void {
     const { count, acquire } = this.#pieces[this.#piece]!;
     [this.state, this.owed, this.refused] = ["acquiring", count, 0];
@@ -207,7 +205,6 @@ class Connection {
     this.send(acquire);
   }
 
-  /** Sends the releases of this piece. */
   releaseAll(): void {
     const { count, release } = this.#pieces[this.#piece]!;
     [this.state, this.owed] = ["releasing", count];
@@ -215,7 +212,7 @@ class Connection {
     this.send(release ?? this.release);
   }
 
-  /** Turns to the next piece, and counts this one. */
+  /** Counts the finished batch and advances to the next. */
   next(): void {
     const { count } = this.#pieces[this.#piece]!;
     this.pairs += count;
@@ -223,7 +220,7 @@ class Connection {
     this.#piece = (this.#piece + 1) % this.#pieces.length;
   }
 
-  /** Reads what is there; `isWaiting`: or comes. */
+  /** Reads available data. Blocks if `isWaiting` is set. */
   read(isWaiting = false): void {
     const kept = this.#rest.length;
     input.set(this.#rest);
@@ -247,7 +244,7 @@ class Connection {
   }
 }
 
-/** Writes a rising number into each line: the only one in it with so many digits. */
+/** Overwrites the id placeholder in each line with increasing ids. */
 function writeNumbers(bytes: Uint8Array, first: number): void {
   const digits = String(NUMBER).length;
   for (let [at, number] = [0, first]; at < bytes.length; number++) {
@@ -274,7 +271,7 @@ function open(port: number, index: number): number {
   return socket;
 }
 
-/** Runs pairs on all connections for `ms`, then lets each end its last one. */
+/** Runs pairs on all connections for `ms`, then waits for those in flight. */
 function runPairs(connections: readonly Connection[], ms: number): Result {
   const events = new DataView(new ArrayBuffer(EVENTS_MAX * EVENT_BYTES));
   const eventBytes = new Uint8Array(events.buffer);
@@ -342,14 +339,14 @@ function sum(
     cpuMs: (after.serverMs - before.serverMs) / pairs * 1_000,
     p50Ms: at(0.5),
     p99Ms: at(0.99),
-    // Who still waits counts, too: starved connections have no latency.
+    // Include unfinished waits, because a starved connection has no latency sample.
     longestMs: [...open, latencies.at(-1) ?? NaN].reduce((a, b) => Math.max(a, b)),
     mostToFewest: counts.reduce((a, b) => Math.max(a, b)) / counts.reduce((a, b) => Math.min(a, b)),
     busy: (after.ownMs - before.ownMs) / (nowMs - startMs),
   };
 }
 
-/** Takes many locks on one connection, ends it, and measures until another one has the last of them. */
+/** Closes a connection that holds many locks, and measures how long a waiter takes to get the last one. */
 function runRelease(wire: Wire): Result {
   const names = Array.from({ length: order.held }, (_, index) => `held/${index}`);
   const holder = new Connection(0, wire, names);
@@ -360,7 +357,7 @@ function runRelease(wire: Wire): Result {
   }
   const heir = new Connection(1, wire, names.slice(-1));
   heir.acquire();
-  // It is in the queue then.
+  // Give the request time to be queued.
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
   const startMs = performance.now();
   holder.close();
@@ -370,7 +367,7 @@ function runRelease(wire: Wire): Result {
   return { longestMs } as Result;
 }
 
-/** Lines: of the daemon a text or an object, of Redis a reply. */
+/** Parses line-based responses from the daemon or Redis. */
 function takeLines(connection: Connection, bytes: Uint8Array, end: number): number {
   for (let start = 0;;) {
     const next = bytes.indexOf(0x0a, start) + 1;
@@ -387,7 +384,7 @@ function takeLines(connection: Connection, bytes: Uint8Array, end: number): numb
         connection.refused++;
         break;
       default: {
-        // {"id":2,"ok":true,…}, or {"push":…}, which nobody waits for
+        // Distinguish responses, {"id":2,"ok":true,…}, from {"push":…} messages, which are ignored.
         const isAnswer = bytes[start + 2] === 0x69;
         const isOk = bytes[bytes.indexOf(0x3a, start + 7) + 1] === 0x74;
         if (isAnswer && isOk) connection.owed--;
@@ -398,7 +395,7 @@ function takeLines(connection: Connection, bytes: Uint8Array, end: number): numb
   }
 }
 
-/** Messages of PostgreSQL: a type, a length, and so many bytes. `Z` ends an answer. */
+/** Parses PostgreSQL messages (type, length, payload). `Z` (ReadyForQuery) ends a response. */
 function takePostgres(connection: Connection, bytes: Uint8Array, end: number): number {
   const view = new DataView(bytes.buffer);
   let start = 0;
@@ -412,7 +409,7 @@ function takePostgres(connection: Connection, bytes: Uint8Array, end: number): n
   return start;
 }
 
-/** One HTTP answer. That to an acquire says how to release. */
+/** Parses an HTTP response, and builds the release request from an acquire response. */
 function takeHttp(connection: Connection, bytes: Uint8Array, end: number): number {
   const text = latin1(bytes, 0, end);
   const [head, body] = text.split("\r\n\r\n", 2);
@@ -449,7 +446,7 @@ function query(sql: string): string {
   return `Q\0\0\0${String.fromCharCode(sql.length + 5)}${sql}\0`;
 }
 
-/** The number of a name such as `bench/12`: advisory locks have no names. */
+/** Extracts 12 from `bench/12`, because advisory locks use numeric keys. */
 function numberOf(name: string): string {
   return name.slice(name.indexOf("/") + 1);
 }
@@ -478,7 +475,7 @@ function memoryKb(): number {
   }, 0);
 }
 
-/** Bare puts and deletes in etcd, as many at a time as there are connections. */
+/** Runs plain etcd puts and deletes, with a concurrency of `connections`. */
 async function runEtcd(ms: number): Promise<Result> {
   const calls = new GrpcCalls({ endpoints: [`http://127.0.0.1:${order.ports[0]}`], callMs: 5_000 });
   const [startMs, latencies] = [performance.now(), [] as number[]];

@@ -1,16 +1,15 @@
 /**
- * Measures the daemon beside the peers that are installed, and prints the tables of `docs/benchmarks.md`:
+ * Benchmarks the daemon against the installed alternatives, and prints the tables of `docs/benchmarks.md`:
  *
  * ```sh
  * deno task bench                             # all tables, some 10 minutes
  * deno task bench --only own-keys,rest        # some of them
- * deno task bench --against main~20           # beside another commit, in place of the peers
- * deno task bench --write                     # also keeps them: page, picture and history
+ * deno task bench --against main~20           # compare with another commit instead
+ * deno task bench --write                     # also update the document, chart and history
  * ```
  *
- * Servers of a table run at the same time and are loaded in turns, so that what else the machine does hits
- * all of them. Figures are medians of the rounds, after a warm-up. A cell has the figure, and in brackets the
- * ratio to Redis, or to the same server of the other commit.
+ * Rounds alternate between a table's servers, so background noise affects them equally. Each cell shows the
+ * median after warm-up and, in parentheses, the ratio to Redis or to the other commit.
  *
  * @module
  */
@@ -23,12 +22,12 @@ import { type Server, type ServerName, SERVERS } from "./servers.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url)).slice(0, -1);
 const ROUNDS = 5;
-/** The runtime compiles what is hot: a new server gets the first, a new load on it the second. */
+/** JIT warm-up times for a new server and for each new workload. */
 const [SERVER_WARM_UP_MS, LOAD_WARM_UP_MS] = [5_000, 500];
-/** A generator that is busier than this is what limits a figure. */
+/** Above this utilization, the generator limits the result. */
 const BUSY_MAX = 0.9;
 
-/** A server in a table: its column. */
+/** One server's column in a table. */
 interface Column {
   readonly title: string;
   /** The column that this one is compared with. */
@@ -52,7 +51,7 @@ class Generator implements AsyncDisposable {
     this.#output = this.#child.stdout.pipeThrough(new TextDecoderStream()).getReader();
   }
 
-  /** Returns what it says next, or undefined when it has failed and said why. */
+  /** Reads the next result. Undefined if the generator failed and printed an error. */
   async read(): Promise<Figures | undefined> {
     let text = "";
     while (!text.endsWith("\n")) {
@@ -83,7 +82,7 @@ function orderOf(wanted: Partial<Order>, { name, server }: Column): Order {
   return { wire, ports, pids: server.pids, connections, depth, names, pauseMs, held };
 }
 
-/** Loads each column in turns, and returns the median figures of each; undefined where it cannot be done. */
+/** Alternates load between the columns. Returns each column's medians, or undefined if it cannot run. */
 async function measure(
   test: Case,
   columns: readonly Column[],
@@ -110,7 +109,7 @@ async function measure(
 
 function medians(results: readonly Figures[]): Figures {
   const median = (name: keyof Figures) => {
-    // JSON has no infinity: a connection got nothing at all.
+    // JSON cannot encode Infinity, which results when a connection is starved.
     const values = results.filter((result) => name in result).map((result) => result[name] ?? Infinity);
     return values.sort((a, b) => a - b)[Math.floor(values.length / 2)];
   };
@@ -118,7 +117,7 @@ function medians(results: readonly Figures[]): Figures {
   return Object.fromEntries([...names].map((name) => [name, median(name)]));
 }
 
-/** Starts the servers of a table, and says aloud which are missing. */
+/** Starts a table's servers and reports those that are not installed. */
 async function startColumns(
   { servers, reference = "redis" }: Table,
   old: { readonly title: string; readonly root: string } | undefined,
@@ -173,21 +172,21 @@ function cell(
   value: number | undefined,
   { reference, isLimited }: { readonly reference: number | undefined; readonly isLimited: boolean },
 ): string {
-  // No number: it failed, or a connection got nothing at all.
+  // The run failed, or a connection was starved.
   if (typeof value !== "number" || !Number.isFinite(value)) return "–";
   const inUnit = (value / FIGURES[figure].unit).toLocaleString("en", { maximumSignificantDigits: 3 });
   const ratio = reference ? ` (${(value / reference).toFixed(2)})` : "";
   return `${isLimited ? "≥ " : ""}${inUnit}${ratio}`;
 }
 
-/** Runs git in the working copy, and returns what it says. */
+/** Runs git in the working copy and returns its output. */
 function git(...args: readonly string[]): string {
   const { success, stdout, stderr } = new Deno.Command("git", { args: [...args], cwd: ROOT }).outputSync();
   if (!success) throw new Error(new TextDecoder().decode(stderr));
   return new TextDecoder().decode(stdout).trim();
 }
 
-/** Puts another commit into a directory. */
+/** Extracts a commit into a temporary directory. */
 function checkOut(commit: string, stack: AsyncDisposableStack): { title: string; root: string } {
   const title = git("rev-parse", "--short", commit);
   const root = `${Deno.makeTempDirSync({ prefix: "distrilock-bench-" })}/${title}`;
@@ -199,7 +198,7 @@ function checkOut(commit: string, stack: AsyncDisposableStack): { title: string;
   return { title, root };
 }
 
-/** A property of that name is banned in tests. */
+/** The tidy checks ban a property named `only`. */
 const ONLY = "only";
 const { values: { against, seconds, write, [ONLY]: wanted } } = parseArgs({
   options: {

@@ -1,5 +1,5 @@
 /**
- * Keeps results: the tables of `docs/benchmarks.md`, the picture of the README, and a line in the history.
+ * Saves benchmark results to `docs/benchmarks.md`, the chart and the history file.
  *
  * @module
  */
@@ -28,7 +28,7 @@ const PAGE = new URL("../../docs/benchmarks.md", import.meta.url);
 const PICTURE = new URL("../../docs/pictures/speed.svg", import.meta.url);
 const HISTORY = new URL("history.jsonl", import.meta.url);
 
-/** Writes page, picture and history. Of tables that were not measured the page keeps the old ones. */
+/** Updates the document, chart and history. Tables that were not measured are left unchanged. */
 export async function keepResults(results: readonly MeasuredTable[], commit: string): Promise<void> {
   const [date, machine] = [new Date().toISOString().slice(0, 10), describeMachine()];
   let page = Deno.readTextFileSync(PAGE);
@@ -53,7 +53,7 @@ export async function keepResults(results: readonly MeasuredTable[], commit: str
   await new Deno.Command(Deno.execPath(), { args }).spawn().status;
 }
 
-/** Formats a table for terminals and pages. */
+/** Formats a Markdown table that is also readable in a terminal. */
 export function markdownTable(head: readonly string[], rows: readonly (readonly string[])[]): string {
   const widths = head.map((_, column) => Math.max(3, ...[head, ...rows].map((row) => row[column]!.length)));
   const line = (cells: readonly string[]) =>
@@ -78,12 +78,12 @@ function describeMachine(): string {
 
 const [WIDTH, HEIGHT, TOP, BOTTOM, LEFT, GAP] = [820, 300, 64, 40, 56, 64];
 const PANEL_WIDTH = (WIDTH - LEFT - 2 * GAP) / 2 + GAP / 2 - 16;
-/** Colours that differ for colour-blind people, too, and stand out on white and on black. */
+/** A colour-blind-safe palette for light and dark backgrounds. */
 const COLOURS = ["#2f81f7", "#d9730d", "#8a8f98"];
 const STYLE = "svg{background:#fff}text{font:12px system-ui,sans-serif;fill:#1f2328}.grid{stroke:#d1d9e0}" +
   "@media(prefers-color-scheme:dark){svg{background:#0d1117}text{fill:#e6edf3}.grid{stroke:#30363d}}";
 
-/** Draws pairs a second and the 99th percentile over the number of connections. */
+/** Plots pairs per second and p99 latency against connection count. */
 function draw(measured: readonly Measured[]): string {
   const servers = Object.keys(measured[0]?.values ?? {});
   const legend = servers.map((server, index) =>

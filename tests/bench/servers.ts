@@ -1,6 +1,6 @@
 /**
- * The servers that are measured: the daemon in its forms, of this working copy or of another commit, and the
- * peers that are installed. Each is a process on loopback.
+ * Starts the benchmarked servers on loopback: daemon configurations from this or another commit, and the
+ * installed alternatives.
  *
  * @module
  */
@@ -12,25 +12,23 @@ import { REDIS_SERVER, startRedis } from "../support/fencing/redis_server.ts";
 import type { Order, WireName } from "./load.ts";
 import { freePorts } from "../support/ports.ts";
 
-/** A server that runs. */
 export interface Server extends AsyncDisposable, Pick<Order, "pids" | "ports"> {
-  /** Where it speaks HTTP. */
   readonly httpPorts?: readonly number[];
 }
 
-/** A kind of server. */
+/** A server configuration. */
 interface Kind {
-  /** Head of its column. */
+  /** The column heading. */
   readonly title: string;
-  /** How it is spoken to; absent: as the case says. */
+  /** Overrides the case's protocol. */
   readonly wire?: WireName;
-  /** Why it cannot run here. */
+  /** The reason this server is unavailable, if any. */
   readonly missing?: string | undefined;
-  /** Starts it; a daemon from the sources in `root`. */
+  /** `root` is the source tree to run a daemon from. */
   readonly start: (root: string) => Promise<Server>;
 }
 
-/** Connections and locks as many as the largest case has. */
+/** Raises the limits to fit the largest case. */
 const DAEMON_FLAGS = ["--log-level", "info", "--locks-per-session-max", "100000"];
 const NO_REDIS = REDIS_SERVER ? undefined : "Redis is not installed (Debian: redis-server)";
 const NO_POSTGRES = POSTGRES ? undefined : "PostgreSQL is not installed (Debian: postgresql)";
@@ -47,13 +45,12 @@ const KINDS = {
   postgres: { title: "PostgreSQL", wire: "postgres", missing: NO_POSTGRES, start: startPostgresPeer },
 } as const satisfies Readonly<Record<string, Kind>>;
 
-/** The name of a kind of server. */
 export type ServerName = keyof typeof KINDS;
 
 /** All kinds of servers, by name. */
 export const SERVERS: Readonly<Record<ServerName, Kind>> = KINDS;
 
-/** Daemons of one directory. */
+/** Starts daemons that share one directory. */
 async function startDaemons(
   root: string,
   { count, flags = [] }: { readonly count: number; readonly flags?: readonly string[] },
@@ -86,7 +83,7 @@ async function startDaemons(
   return serve(stack, { pids: started.map(({ pid }) => pid), ports: ports("tcp"), httpPorts: ports("http") });
 }
 
-/** A member of etcd; with `root` a daemon on it, which is what is spoken to. */
+/** Starts an etcd member. With `root`, also starts a daemon on it and targets the daemon. */
 async function startOnEtcd(root?: string): Promise<Server> {
   await using stack = new AsyncDisposableStack();
   const { urls } = stack.use(await EtcdCluster.start({ members: 1 }));

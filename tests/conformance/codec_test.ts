@@ -1,5 +1,5 @@
 /**
- * The vectors of single frames: good requests, bad requests and server messages.
+ * Runs the single-frame vectors: valid requests, invalid requests and server messages.
  *
  * @module
  */
@@ -52,82 +52,85 @@ const BAD = readVectors<BadVector>("bad_requests.json");
 const MESSAGES = readVectors<MessageVector>("server_messages.json");
 
 const GOOD_TESTS = new Map([
-  ["P-5", "[P-5] decodeRequest reads a JSON object however it is written"],
-  ["P-8", "[P-8] decodeRequest reads ids up to 2^53 - 1"],
-  ["P-9", "[P-9] decodeRequest leaves the fields of another version's hello unjudged"],
-  ["P-14", "[P-14] decodeRequest reads what a client says of itself"],
-  ["P-15", "[P-15] decodeRequest reads a grace of 0 to 366 days, a resume, a bye"],
-  ["P-17", "[P-17] decodeRequest reads a ping"],
-  ["P-20", "[P-20] decodeRequest reads every name of the grammar"],
-  ["P-21", "[P-21] decodeRequest reads modes and aliases, EX when none is named"],
-  ["P-23", "[P-23] decodeRequest reads a wait of 0 to 2^31 - 1 ms, or none"],
-  ["P-28", "[P-28] decodeRequest reads a reason of up to 256 bytes"],
-  ["P-31", "[P-31] decodeRequest reads a cancel"],
-  ["P-32", "[P-32] decodeRequest reads 1 to 32 names, and one name as a list of one"],
-  ["P-33", "[P-33] decodeRequest reads an owner of 1 to 64 bytes"],
-  ["P-34", "[P-34] decodeRequest reads a ttl of 100 ms to 366 days"],
-  ["P-35", "[P-35] decodeRequest reads a maxHold of 100 ms to 366 days"],
-  ["P-36", "[P-36] decodeRequest reads up to 8 labels of up to 64 bytes"],
-  ["P-37", "[P-37] decodeRequest reads a wish for yield notices"],
-  ["P-38", "[P-38] decodeRequest reads a convert, its modes, aliases and waits"],
-  ["P-41", "[P-41] decodeRequest fills in the limit of a list"],
-  ["P-43", "[P-43] decodeRequest reads a renew with and without a ttl"],
-  ["P-44", "[P-44] decodeRequest reads a break with its token and reason"],
-  ["P-45", "[P-45] decodeRequest reads a releaseAll"],
-  ["P-46", "[P-46] decodeRequest fills in the limit of a sessions"],
-  ["P-47", "[P-47] decodeRequest reads a kick with its reason"],
-  ["P-48", "[P-48] decodeRequest reads a status"],
-  ["P-49", "[P-49] decodeRequest reads a drain"],
-  ["P-56", "[P-56] decodeRequest fills in the prefix of a watch"],
-  ["P-57", "[P-57] decodeRequest reads an explain"],
-  ["P-80", "[P-80] decodeRequest reads an access key of 1 to 512 characters"],
-  ["P-100", "[P-100] decodeRequest reads an atLeast that fits into ttl and maxHold"],
-  ["P-101", "[P-101] decodeRequest reads an every"],
-  ["P-102", "[P-102] decodeRequest reads that work is done"],
+  ["P-5", "[P-5] decodeRequest accepts a JSON object in any formatting"],
+  ["P-8", "[P-8] decodeRequest accepts ids up to 2^53 - 1"],
+  ["P-9", "[P-9] decodeRequest does not validate the fields of another version's hello"],
+  ["P-14", "[P-14] decodeRequest accepts client metadata"],
+  ["P-15", "[P-15] decodeRequest accepts a grace period of 0 to 366 days, a resume and a bye"],
+  ["P-17", "[P-17] decodeRequest accepts a ping"],
+  ["P-20", "[P-20] decodeRequest accepts every name of the grammar"],
+  ["P-21", "[P-21] decodeRequest accepts modes and aliases, defaulting to EX"],
+  ["P-23", "[P-23] decodeRequest accepts a wait of 0 to 2^31 - 1 ms, or none"],
+  ["P-28", "[P-28] decodeRequest accepts a reason of up to 256 bytes"],
+  ["P-31", "[P-31] decodeRequest accepts a cancel"],
+  ["P-32", "[P-32] decodeRequest accepts 1 to 32 names, and one name as a list of one"],
+  ["P-33", "[P-33] decodeRequest accepts an owner of 1 to 64 bytes"],
+  ["P-34", "[P-34] decodeRequest accepts a ttl of 100 ms to 366 days"],
+  ["P-35", "[P-35] decodeRequest accepts a maxHold of 100 ms to 366 days"],
+  ["P-36", "[P-36] decodeRequest accepts up to 8 labels of up to 64 bytes"],
+  ["P-37", "[P-37] decodeRequest accepts the yield option"],
+  ["P-38", "[P-38] decodeRequest accepts a convert, its modes, aliases and waits"],
+  ["P-41", "[P-41] decodeRequest defaults the limit of a list request"],
+  ["P-43", "[P-43] decodeRequest accepts a renew with and without a ttl"],
+  ["P-44", "[P-44] decodeRequest accepts a break with its token and reason"],
+  ["P-45", "[P-45] decodeRequest accepts a releaseAll"],
+  ["P-46", "[P-46] decodeRequest defaults the limit of a sessions request"],
+  ["P-47", "[P-47] decodeRequest accepts a kick with its reason"],
+  ["P-48", "[P-48] decodeRequest accepts a status"],
+  ["P-49", "[P-49] decodeRequest accepts a drain"],
+  ["P-56", "[P-56] decodeRequest defaults the prefix of a watch"],
+  ["P-57", "[P-57] decodeRequest accepts an explain"],
+  ["P-80", "[P-80] decodeRequest accepts an access key of 1 to 512 characters"],
+  ["P-100", "[P-100] decodeRequest accepts an atLeast that fits into ttl and maxHold"],
+  ["P-101", "[P-101] decodeRequest accepts the `every` option"],
+  ["P-102", "[P-102] decodeRequest accepts a set that marks a job done"],
 ]);
 
 const BAD_TESTS = new Map([
-  ["P-5", "[P-5] decodeRequest refuses what is not a JSON object with a null id"],
-  ["P-8", "[P-8] decodeRequest refuses an id that is not an integer from 1 to 2^53 - 1"],
+  ["P-5", "[P-5] decodeRequest rejects anything but a JSON object, responding with a null id"],
+  ["P-8", "[P-8] decodeRequest rejects an id that is not an integer from 1 to 2^53 - 1"],
   ["P-9", "[P-9] decodeRequest names unknown operations, missing, wrong and unknown fields"],
-  ["P-14", "[P-14] decodeRequest refuses long texts, control characters and pids below 1"],
+  ["P-14", "[P-14] decodeRequest rejects oversized strings, control characters and pids below 1"],
   [
     "P-15",
-    "[P-15] decodeRequest refuses a grace out of range, and a resume that is half or has more beside it",
+    "[P-15] decodeRequest rejects an out-of-range grace period, and a resume with missing or extra fields",
   ],
-  ["P-17", "[P-17] decodeRequest refuses a ping with a payload"],
-  ["P-20", "[P-20] decodeRequest refuses names outside the grammar"],
-  ["P-21", "[P-21] decodeRequest refuses other words than modes and aliases"],
-  ["P-23", "[P-23] decodeRequest refuses a wait that is not an integer from 0 to 2^31 - 1"],
-  ["P-28", "[P-28] decodeRequest refuses a reason that is no good text"],
-  ["P-31", "[P-31] decodeRequest refuses a cancel of no request"],
-  ["P-32", "[P-32] decodeRequest refuses no names, too many, one twice, a bad one, and a name beside them"],
-  ["P-33", "[P-33] decodeRequest refuses an owner that is empty, long or no good text"],
-  ["P-34", "[P-34] decodeRequest refuses a ttl that is not an integer from 100 ms to 366 days"],
-  ["P-35", "[P-35] decodeRequest refuses a maxHold that is not an integer from 100 ms to 366 days"],
-  ["P-36", "[P-36] decodeRequest refuses labels that are too many, too long or no texts"],
-  ["P-37", "[P-37] decodeRequest refuses a yield that is neither true nor false"],
-  ["P-38", "[P-38] decodeRequest refuses a convert without a lock or a mode, and waits out of range"],
-  ["P-41", "[P-41] decodeRequest refuses a list out of range"],
-  ["P-43", "[P-43] decodeRequest refuses a renew of no lock, and a ttl out of range"],
-  ["P-44", "[P-44] decodeRequest refuses a break without a name, a token or a reason"],
-  ["P-45", "[P-45] decodeRequest refuses a releaseAll of one lock"],
-  ["P-46", "[P-46] decodeRequest refuses a sessions out of range"],
-  ["P-47", "[P-47] decodeRequest refuses a kick without a session or a reason"],
-  ["P-48", "[P-48] decodeRequest refuses a status of anything"],
-  ["P-49", "[P-49] decodeRequest refuses a drain with a choice"],
-  ["P-56", "[P-56] decodeRequest refuses a watch of what begins no name"],
-  ["P-57", "[P-57] decodeRequest refuses an explain of no name"],
+  ["P-17", "[P-17] decodeRequest rejects a ping with a payload"],
+  ["P-20", "[P-20] decodeRequest rejects names outside the grammar"],
+  ["P-21", "[P-21] decodeRequest rejects unknown modes"],
+  ["P-23", "[P-23] decodeRequest rejects a wait that is not an integer from 0 to 2^31 - 1"],
+  ["P-28", "[P-28] decodeRequest rejects an invalid reason"],
+  ["P-31", "[P-31] decodeRequest rejects a cancel without a valid request id"],
+  [
+    "P-32",
+    "[P-32] decodeRequest rejects empty, oversized, duplicate or invalid names, or both name and names",
+  ],
+  ["P-33", "[P-33] decodeRequest rejects an empty, oversized or invalid owner"],
+  ["P-34", "[P-34] decodeRequest rejects a ttl that is not an integer from 100 ms to 366 days"],
+  ["P-35", "[P-35] decodeRequest rejects a maxHold that is not an integer from 100 ms to 366 days"],
+  ["P-36", "[P-36] decodeRequest rejects labels that are too many, too long or not strings"],
+  ["P-37", "[P-37] decodeRequest rejects a yield that is neither true nor false"],
+  ["P-38", "[P-38] decodeRequest rejects a convert without a lock or a mode, and waits out of range"],
+  ["P-41", "[P-41] decodeRequest rejects a list request with out-of-range fields"],
+  ["P-43", "[P-43] decodeRequest rejects a renew without a lock or with an out-of-range ttl"],
+  ["P-44", "[P-44] decodeRequest rejects a break without a name, a token or a reason"],
+  ["P-45", "[P-45] decodeRequest rejects a releaseAll that names a lock"],
+  ["P-46", "[P-46] decodeRequest rejects a sessions request with out-of-range fields"],
+  ["P-47", "[P-47] decodeRequest rejects a kick without a session or a reason"],
+  ["P-48", "[P-48] decodeRequest rejects a status request with extra fields"],
+  ["P-49", "[P-49] decodeRequest rejects a drain with extra fields"],
+  ["P-56", "[P-56] decodeRequest rejects a watch with an invalid prefix"],
+  ["P-57", "[P-57] decodeRequest rejects an explain without a valid name"],
   [
     "P-80",
-    "[P-80] decodeRequest refuses a token that is empty, long or no printable ASCII, and does not show it",
+    "[P-80] decodeRequest rejects an empty, oversized or non-printable access key without echoing it",
   ],
-  ["P-100", "[P-100] decodeRequest refuses an atLeast out of range, or beyond ttl or maxHold"],
+  ["P-100", "[P-100] decodeRequest rejects an atLeast out of range, or beyond ttl or maxHold"],
   [
     "P-101",
-    "[P-101] decodeRequest refuses an every out of range, for several names, or in another mode than EX",
+    "[P-101] decodeRequest rejects `every` when out of range, with several names, or in a mode other than EX",
   ],
-  ["P-102", "[P-102] decodeRequest refuses work that is not done, or has a value beside it"],
+  ["P-102", "[P-102] decodeRequest rejects `done` when it is not true or comes with a value"],
 ]);
 
 deepEqual(new Set(GOOD.flatMap(({ rules }) => rules)), new Set(GOOD_TESTS.keys()));
@@ -149,14 +152,14 @@ for (const [rule, name] of BAD_TESTS) {
       ok("fault" in result, told);
       deepEqual([result.id, result.code], [id, code], told);
       if (rule === "P-80") ok(!/tttt|two words|a\\nb/.test(result.message), told);
-      if (field !== undefined) ok(result.message.includes(`field ${field}:`), told);
-      // What the peer sent is shown in part only, or an answer could be as long as a frame.
+      if (field !== undefined) ok(result.message.includes(`field "${field}":`), told);
+      // Errors truncate the input that they quote, or a response could be as large as a frame.
       ok(result.message.length < 300, told);
     }
   });
 }
 
-Deno.test("[P-9] decodeServerMessage reads answers and pushes, and ignores unknown fields and pushes", () => {
+Deno.test("[P-9] decodeServerMessage decodes responses and pushes, and ignores unknown fields and pushes", () => {
   for (const { kind, frame, message } of MESSAGES) {
     const read = decodeServerMessage(frame);
     if (kind === "ignored") equal(read, "ignored", frame);
@@ -165,8 +168,8 @@ Deno.test("[P-9] decodeServerMessage reads answers and pushes, and ignores unkno
   }
 });
 
-Deno.test("isAnswerTo tells the answers of the operations apart", () => {
-  // Answers that name a lock and little else cannot be told from each other: the id of the request does that.
+Deno.test("responses to different operations are distinguished by their shape", () => {
+  // Responses with little more than a lock id look alike; only the request id distinguishes them.
   const alone: readonly Operation[] = ["hello", "acquire", "cancel", "break", "who", "list"];
   const answers = MESSAGES.filter(({ kind }) => !["ignored", "none", "push"].includes(kind));
   for (const { kind, message } of answers) {
@@ -178,7 +181,7 @@ Deno.test("isAnswerTo tells the answers of the operations apart", () => {
   }
 });
 
-Deno.test("encodeMessage writes what a client reads", () => {
+Deno.test("encodeMessage produces frames that a client can decode", () => {
   // A server writes no fields that this version does not know.
   const written = MESSAGES.filter(({ frame, message }) =>
     frame === JSON.stringify(message) && !frame.includes("colour")
@@ -248,7 +251,7 @@ const request: fc.Arbitrary<Request> = fc.oneof(
   }, { requiredKeys: ["id", "op"] }),
 );
 
-Deno.test("decodeRequest reads every good request, and what encodeRequest makes of it", () => {
+Deno.test("decodeRequest decodes every valid request and round-trips with encodeRequest", () => {
   fc.assert(fc.property(request, (written) => {
     const expected: Record<string, unknown> = { ...written };
     if (written.op === "acquire" || written.op === "convert") {
@@ -271,7 +274,7 @@ Deno.test("decodeRequest reads every good request, and what encodeRequest makes 
   }));
 });
 
-Deno.test("[P-8] decodeRequest echoes every id that it could read, whatever the rest is", () => {
+Deno.test("[P-8] decodeRequest echoes a readable id even if the rest of the request is invalid", () => {
   const words = fc.constantFrom("acquire", "convert", "renew", "break", "list", "cancel", "__proto__");
   const names = fc.constantFrom(
     "name",
@@ -295,7 +298,7 @@ Deno.test("[P-8] decodeRequest echoes every id that it could read, whatever the 
   }));
 });
 
-Deno.test("[P-5] decodeRequest refuses every text that JSON.parse refuses, and throws on none", () => {
+Deno.test("[P-5] decodeRequest rejects invalid JSON without throwing", () => {
   fc.assert(fc.property(fc.oneof(ANY_TEXT, fc.json()), (frame) => {
     const result = decodeRequest(frame);
     if ("fault" in result) equal(result.id, null);
@@ -303,7 +306,7 @@ Deno.test("[P-5] decodeRequest refuses every text that JSON.parse refuses, and t
   }));
 });
 
-/** The same without what is undefined: what travels. */
+/** Drops undefined fields, as serialization does. */
 function present(value: object): unknown {
   return JSON.parse(JSON.stringify(value));
 }

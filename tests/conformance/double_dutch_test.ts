@@ -25,7 +25,7 @@ function testDutch(
   });
 }
 
-testDutch("[D-1] keys are random, 32 characters long, and never come twice", async (peer) => {
+testDutch("[D-1] keys are random, unique and 32 characters long", async (peer) => {
   const keys = new Set<string>();
   for (let round = 0; round < 20; round++) {
     const { body: key, headers } = await peer.ask("GET /getLock/a");
@@ -39,7 +39,7 @@ testDutch("[D-1] keys are random, 32 characters long, and never come twice", asy
 });
 
 for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) {
-  testDutch(`[D-3] GET ${path} waits in line, and gets the lock when it is free`, async (peer, daemon) => {
+  testDutch(`[D-3] GET ${path} queues and acquires the lock once it is free`, async (peer, daemon) => {
     const { body: key } = await peer.ask("GET /getLock/a");
     const waiting = peer.ask(`GET ${path}`);
     await peer.untilWaiting("a", 1);
@@ -52,7 +52,7 @@ for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) 
     equal(body.lockacquired ?? true, true);
   });
 
-  testDutch(`[D-3] GET ${path} whose client goes away leaves no waiter behind`, async (peer) => {
+  testDutch(`[D-3] GET ${path} leaves no waiter after its client disconnects`, async (peer) => {
     await peer.ask("GET /getLock/a");
     const leaving = new AbortController();
     const wait = peer.ask(`GET ${path}`, { signal: leaving.signal }).catch(() => undefined);
@@ -63,7 +63,7 @@ for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) 
   });
 }
 
-testDutch("[D-3] a lock ends after its lifetime, and is in no list then", async (peer) => {
+testDutch("[D-3] a lock expires after its lifetime and is no longer listed", async (peer) => {
   const { body: key } = await peer.ask("GET /getLock/a/0.1");
   await eventually("it has ended", async () => (await peer.ask("GET /status")).body.locks.length === 0);
   equal((await peer.ask(`GET /releaseLock/a/${key}`)).body, "false");
@@ -71,7 +71,7 @@ testDutch("[D-3] a lock ends after its lifetime, and is in no list then", async 
 });
 
 testDutch(
-  "[D-2] the status tells the locks of DoubleDutch clients alone, without their keys",
+  "[D-2] /status lists only DoubleDutch locks, without their keys",
   async (peer) => {
     await peer.acquire({ name: "rest" });
     await peer.ask("GET /getlock?lockname=b");
@@ -80,20 +80,23 @@ testDutch(
   },
 );
 
-testDutch("[D-10] a native client meets a lockname of any text by its lock name", async (peer, daemon) => {
-  await peer.ask("GET /getLock/b%C3%BCro%203");
-  await using native = await connectRaw(daemon, "tcp");
-  equal((await native.ask({ id: 2, op: "acquire", name: "b~fcro~203", wait: 0 })).error.code, "BUSY");
-});
+testDutch(
+  "[D-10] an arbitrary lockname maps to a lock name that native clients can use",
+  async (peer, daemon) => {
+    await peer.ask("GET /getLock/b%C3%BCro%203");
+    await using native = await connectRaw(daemon, "tcp");
+    equal((await native.ask({ id: 2, op: "acquire", name: "b~fcro~203", wait: 0 })).error.code, "BUSY");
+  },
+);
 
-testDutch("[D-7] a key is for its own lock, in REST as well", async (peer) => {
+testDutch("[D-7] a key is valid only for its own lock, including over REST", async (peer) => {
   const { body: key } = await peer.ask("GET /getLock/a");
   const grant = await peer.acquire({ name: "b" });
   equal((await peer.ask(`DELETE /v1/locks/${grant.lock}`, { key })).status, 403);
   equal((await peer.ask(`GET /releaseLock/a/${grant.key}`)).body, "false");
 });
 
-testDutch("[D-8] a daemon that leaves gives no lock, and goes on releasing", async (peer, daemon) => {
+testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async (peer, daemon) => {
   const { body: key } = await peer.ask("GET /getLock/a/60");
   const waiting = peer.ask("GET /getlock?lockname=a&timeout=60");
   await peer.untilWaiting("a", 1);
@@ -107,7 +110,7 @@ testDutch("[D-8] a daemon that leaves gives no lock, and goes on releasing", asy
   await drained;
 });
 
-Deno.test("[D-8] daemons of one directory stand in for each other, also for one that was killed", async () => {
+Deno.test("[D-8] daemons sharing a directory can replace each other, even after a kill", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
   await using two = await startDaemon(directory.path);
@@ -122,7 +125,7 @@ Deno.test("[D-8] daemons of one directory stand in for each other, also for one 
   equal((await waiting).body.lockacquired, true);
 });
 
-testDutch("[D-9] what a page of another site makes a browser ask takes no lock", async (peer) => {
+testDutch("[D-9] a cross-site browser request acquires no lock", async (peer) => {
   const foreign: readonly Record<string, string>[] = [
     { origin: "https://evil.example" },
     { "sec-fetch-site": "cross-site", "sec-fetch-mode": "no-cors" },
@@ -144,7 +147,7 @@ testDutch("[D-9] what a page of another site makes a browser ask takes no lock",
   equal((await peer.ask("GET /getLock/b", { headers: script })).status, 200);
 });
 
-testDutch("[D-1] no error of the old form could be taken for a key", async (peer) => {
+testDutch("[D-1] no error in the old form can be mistaken for a key", async (peer) => {
   const asked = [
     ["GET /getLock", 404],
     ["GET //getLock/n/60", 404],
@@ -162,7 +165,7 @@ testDutch("[D-1] no error of the old form could be taken for a key", async (peer
 });
 
 testDutch(
-  "[D-1] [P-89] a request at the wrong port gets false",
+  "[D-1] [P-89] a request to the wrong port returns false",
   async (_, daemon) => {
     const asked = [
       [daemon.tcpPort, "a"],
@@ -175,35 +178,38 @@ testDutch(
   },
 );
 
-testDutch("[D-1] so does one with headers that no route takes", async (_, { httpPort }) => {
+testDutch("[D-1] a request with unacceptable headers returns false", async (_, { httpPort }) => {
   for (const headers of [["Host: a/b"], ["Host: localhost", ...UPGRADE]]) {
     const { text } = await rawHttp(httpPort, ["GET /getLock/a HTTP/1.1", ...headers]);
     match(text, /^HTTP\/1.1 40.*\r\ncontent-length: 5\r\n/is);
   }
 });
 
-testDutch("[D-1] [P-89] the same paths get false, whatever refuses them", async (_, daemon) => {
-  const old = ["/getLock", "/getLock?a", "//releaseLock/a/b", `/${"x".repeat(300)}/getLock/a`];
-  const others = ["/v1/names/getLock", "/terraform/getLock", "/getLock-x"];
-  const faults = [
-    [daemon.tcpPort, "Host: localhost"],
-    [daemon.httpPort, "Host: a#b"],
-  ] as const;
-  for (const [port, header] of faults) {
-    for (const path of [...old, ...others]) {
-      const { status, text } = await rawHttp(port, [`GET ${path} HTTP/1.1`, header]);
-      equal(status, 400);
-      match(
-        text,
-        old.includes(path) ? /\r\n\r\nfalse/ : /\r\n\r\n.*(port|Host) /,
-        `${path}, ${header}: ${text}`,
-      );
+testDutch(
+  "[D-1] [P-89] the same paths return false regardless of why they are refused",
+  async (_, daemon) => {
+    const old = ["/getLock", "/getLock?a", "//releaseLock/a/b", `/${"x".repeat(300)}/getLock/a`];
+    const others = ["/v1/names/getLock", "/terraform/getLock", "/getLock-x"];
+    const faults = [
+      [daemon.tcpPort, "Host: localhost"],
+      [daemon.httpPort, "Host: a#b"],
+    ] as const;
+    for (const [port, header] of faults) {
+      for (const path of [...old, ...others]) {
+        const { status, text } = await rawHttp(port, [`GET ${path} HTTP/1.1`, header]);
+        equal(status, 400);
+        match(
+          text,
+          old.includes(path) ? /\r\n\r\nfalse/ : /\r\n\r\n.*(port|Host) /,
+          `${path}, ${header}: ${text}`,
+        );
+      }
     }
-  }
-});
+  },
+);
 
 testDutch(
-  "[P-85] no part of a refused body is taken for a request, whatever it looks like",
+  "[P-85] a rejected body is never parsed as a request",
   async (peer, daemon) => {
     // Percent-encoding its first line before the parser would push the rest out of the body.
     const inner = "GET /getLock/smuggle HTTP/1.1\r\nHost: localhost\r\n\r\n".padEnd(52, "\r\n");
@@ -213,7 +219,7 @@ testDutch(
     const head = "POST /x HTTP/1.1\r\nHost: localhost\r\nOrigin: http://evil.example\r\n";
     await socket.write(bytes(`${head}Content-Length: ${bytes(body).length}\r\n\r\n`));
     await socket.read(new Uint8Array(1));
-    // The daemon is done with its refusal by then.
+    // After this round trip, the daemon has finished rejecting the request.
     await peer.ask("GET /livez");
     await socket.write(bytes(`${body}GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n`));
     await readToEnd(socket);
@@ -222,14 +228,14 @@ testDutch(
   [withLimit("helloTimeoutMs", 300)],
 );
 
-testDutch("[D-4] a name that others use with slots is not had, which is no error", async (peer) => {
+testDutch("[D-4] a name in use as a semaphore is reported as not acquired, not as an error", async (peer) => {
   await peer.acquire({ name: "a", slots: 2 });
   const [old, current] = [await peer.ask("GET /getLock/a"), await peer.ask("GET /getlock?lockname=a")];
   deepEqual([old.status, old.body], [200, "false"]);
   deepEqual([current.status, current.body.lockacquired, current.body.error], [200, false, undefined]);
 });
 
-testDutch("[D-10] a text is one lock in both forms, in UTF-8 and in Latin-1", async (peer) => {
+testDutch("[D-10] a lockname maps to the same lock in both forms, in UTF-8 and Latin-1", async (peer) => {
   const texts = [["büro", "b%FCro", "b%C3%BCro"], ["bäro", "b%E4ro"], [
     "a 1%",
     "a%201%",
@@ -246,7 +252,7 @@ testDutch("[D-10] a text is one lock in both forms, in UTF-8 and in Latin-1", as
   }
 });
 
-testDutch("[D-9] a browser that has the API key gets its lock, but not by a prefetch", async (peer) => {
+testDutch("[D-9] a browser with the API key can acquire a lock, except by prefetch", async (peer) => {
   const line = "GET /getLock/a?auth=a-long-enough-api-key";
   const headers = { "user-agent": "Mozilla/5.0 (X11; rv:140.0) Gecko/20100101 Firefox/140.0" };
   equal((await peer.ask(line, { headers: { ...headers, "sec-purpose": "prefetch" } })).status, 403);

@@ -23,10 +23,10 @@ interface Outcome {
 const VECTORS = readVectors<StreamVector>("streams.json");
 
 const TESTS = new Map([
-  ["P-1", "[P-1] LineFrames cuts at LF, drops one CR before it and skips empty lines"],
-  ["P-3", "[P-3] LineFrames fails with LIMIT as soon as frameBytesMax bytes came without an end"],
+  ["P-1", "[P-1] LineFrames splits at LF, drops one CR before it and skips empty lines"],
+  ["P-3", "[P-3] LineFrames fails with LIMIT as soon as frameBytesMax bytes arrive without a newline"],
   ["P-4", "[P-4] LineFrames fails with BAD_REQUEST on a line that is not UTF-8"],
-  ["P-6", "[P-6] LineFrames never gives a line that has no end"],
+  ["P-6", "[P-6] LineFrames never yields an unterminated line"],
 ]);
 
 deepEqual(new Set(VECTORS.flatMap(({ rules }) => rules)), new Set(TESTS.keys()));
@@ -43,7 +43,7 @@ for (const [rule, name] of TESTS) {
   });
 }
 
-Deno.test("[P-7] LineFrames gives the same however the stream is cut", () => {
+Deno.test("[P-7] LineFrames yields the same lines however the stream is split", () => {
   for (const vector of VECTORS) {
     const bytes = joinBytes(vector.stream);
     const expected = outcome(vector);
@@ -60,7 +60,7 @@ Deno.test("[P-7] LineFrames gives the same however the stream is cut", () => {
   }
 });
 
-Deno.test("[P-3] LineFrames counts the bytes of an unfinished line, not those of the lines before it", () => {
+Deno.test("[P-3] LineFrames counts only the incomplete line toward the size limit", () => {
   const frames = new LineFrames(8);
   const push = (text: string) => frames.push(new TextEncoder().encode(text));
   deepEqual(push("abcdef\nabcde"), ["abcdef"]);
@@ -71,7 +71,7 @@ Deno.test("[P-3] LineFrames counts the bytes of an unfinished line, not those of
   deepEqual(push("\nabc\n"), []);
 });
 
-Deno.test("[P-3] LineFrames accepts 65,536 bytes with the end by default", () => {
+Deno.test("[P-3] LineFrames accepts 65,536 bytes including the newline by default", () => {
   const line = new Uint8Array(65_536).fill(0x61);
   line[65_535] = 0x0a;
   const frames = new LineFrames();
@@ -82,7 +82,7 @@ Deno.test("[P-3] LineFrames accepts 65,536 bytes with the end by default", () =>
   equal(frames.fault?.code, "LIMIT");
 });
 
-/** What the packets give; all of them go through one buffer, as a reader would do it. */
+/** Decodes the packets, reusing one buffer as a socket reader would. */
 function feed(packets: readonly Uint8Array[], frameBytesMax: number): Outcome {
   const frames = new LineFrames(frameBytesMax);
   const lines: string[] = [];

@@ -1,12 +1,11 @@
 /**
- * Plays scenarios of requests over HTTP, step by step against a real daemon. The steps are the language of
- * the vectors:
+ * Runs HTTP scenarios step by step against a real daemon. The vectors use this step syntax:
  *
  * ```text
- * GET /getLock/a -> 200 {k}              the answer has this status and this body; {k} is remembered, or compared when it was before
- * GET /releaseLock/a/{k} -> 200 released what was remembered may stand in a request
- * GET /status -> 200 {"locks":[],…}      JSON is compared as values: all fields, in this order
- * GET /x -> 400 {"error":"LIMIT: *"}     * is any text
+ * GET /getLock/a -> 200 {k}              expected status and body; {k} is captured, then compared
+ * GET /releaseLock/a/{k} -> 200 released requests can use captured values
+ * GET /status -> 200 {"locks":[],…}      JSON is compared by value: all fields, in this order
+ * GET /x -> 400 {"error":"LIMIT: *"}     * matches any text
  * ```
  *
  * @module
@@ -17,18 +16,18 @@ import { withLimits } from "../support/limits.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { readVectors } from "./vectors.ts";
 
-/** One scenario. */
+/** An HTTP scenario from a vector file. */
 export interface HttpVector {
-  /** With the ids of the rules that it proves. */
+  /** Test title, including the ids of the rules that it covers. */
   readonly name: string;
-  /** Of the daemon. */
+  /** Daemon flags. */
   readonly flags?: readonly string[];
   /** Overrides for limits that have no flag. */
   readonly limits?: Readonly<Record<string, number>>;
   readonly steps: readonly string[];
 }
 
-/** Makes a test of every scenario of a file. */
+/** Registers a test for each scenario in a vector file. */
 export function testHttpScenarios(file: string): void {
   for (const vector of readVectors<HttpVector>(file)) Deno.test(vector.name, () => playScenario(vector));
 }
@@ -59,7 +58,7 @@ function compare(got: unknown, wanted: unknown, { known, shown }: Comparison): v
     const [, hole] = /^\{(\w+)\}$/.exec(wanted) ?? [];
     ok(typeof got === "string", shown);
     if (hole !== undefined) {
-      // A key, which is no answer that means something else.
+      // Check the key's format, so that a response such as `false` is not captured as a key.
       ok(/^[A-Za-z0-9_-]{32}$/.test(got), shown);
       equal(got, known.get(hole) ?? got, shown);
       known.set(hole, got);

@@ -27,7 +27,7 @@ async function ask(
   return { Result, Reason, IsLocked };
 }
 
-Deno.test("[L-1] a binary frame is closed with 1003 and no answer", async () => {
+Deno.test("[L-1] a binary frame closes the connection with 1003 and no response", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using peer = await connectTo(daemon);
@@ -35,7 +35,7 @@ Deno.test("[L-1] a binary frame is closed with 1003 and no answer", async () => 
   deepEqual(await peer.hearToEnd(), { messages: [], status: 1003 });
 });
 
-Deno.test("[L-1] the path is spoken to by WebSockets only", async () => {
+Deno.test("[L-1] /distrilock accepts only WebSockets", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/distrilock`);
@@ -43,7 +43,7 @@ Deno.test("[L-1] the path is spoken to by WebSockets only", async () => {
   await response.body?.cancel();
 });
 
-Deno.test("[L-1] a peer may be silent as long as it likes, and say nothing at first", async () => {
+Deno.test("[L-1] a peer may stay idle indefinitely, even before its first request", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
     withLimit("helloTimeoutMs", 50),
@@ -51,12 +51,12 @@ Deno.test("[L-1] a peer may be silent as long as it likes, and say nothing at fi
   ]);
   using peer = await connectTo(daemon);
   using stranger = await RawWebSocket.connect(daemon);
-  // A native peer that came later is given up first: then the time is over.
+  // Once a native peer that connected later is dropped, the timeout has passed for both.
   equal((await stranger.hearToEnd()).status, 1008);
   deepEqual(await ask(peer, COMMAND.acquire, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 
-Deno.test("[L-10] a peer that works for long, and answers no ping, has its lock afterwards", async () => {
+Deno.test("[L-10] a busy peer that ignores pings keeps its lock", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
     "--heartbeat",
@@ -67,13 +67,13 @@ Deno.test("[L-10] a peer that works for long, and answers no ping, has its lock 
   equal((await ask(peer, COMMAND.acquire, "a")).Result, RESULT.success);
   await using native = await connectRaw(daemon, "tcp");
   using http = await Deno.connect({ port: daemon.httpPort });
-  // Those that came later and are as silent are given up first: then every time of the daemon is over.
+  // Once idle peers that connected later are dropped, all daemon timeouts have passed.
   while (await native.hear() !== undefined);
   while (await http.read(new Uint8Array(1_024)) !== null);
   deepEqual(await ask(peer, COMMAND.verify, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 
-Deno.test("a native peer that is silent on a WebSocket has its lock for as long as --heartbeat allows", async () => {
+Deno.test("a silent native WebSocket peer keeps its lock as long as --heartbeat allows", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
     "--heartbeat",
@@ -92,7 +92,7 @@ Deno.test("a native peer that is silent on a WebSocket has its lock for as long 
   equal(await isDone({ id: 3, op: "verify", lock: 2 }), true);
 });
 
-Deno.test("[L-5] locks are in <name>.lck, and those of . and .. beside all others", async () => {
+Deno.test("[L-5] locks are stored in <name>.lck, including the names . and ..", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using peer = await connectTo(daemon);
@@ -106,7 +106,7 @@ Deno.test("[L-5] locks are in <name>.lck, and those of . and .. beside all other
   deepEqual(files.sort(), ["...lck", "..lck", "A-b_c.9.lck", "nightly.lck"]);
 });
 
-Deno.test("[L-6] a file that nobody has locked is no lock, whatever is in it", async () => {
+Deno.test("[L-6] a stale lock file is not a lock, whatever it contains", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using peer = await connectTo(daemon);
@@ -122,7 +122,7 @@ Deno.test("[L-6] a file that nobody has locked is no lock, whatever is in it", a
   }
 });
 
-Deno.test("[L-7] a lock that another daemon of the directory gave is held by a different process", async () => {
+Deno.test("[L-7] a lock granted by another daemon is reported as held by a different process", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemon(directory.path);
   await using two = await startDaemon(directory.path);
@@ -131,7 +131,7 @@ Deno.test("[L-7] a lock that another daemon of the directory gave is held by a d
   equal((await ask(holder, COMMAND.acquire, "a")).Result, RESULT.success);
   const refused = { Result: RESULT.failed, Reason: REASON.otherProcess, IsLocked: true };
   deepEqual(await ask(peer, COMMAND.acquire, "a"), refused);
-  // Some time later the holder has left a note, and is known by name: it still is of another process.
+  // The result stays the same once the holder note identifies the holder.
   await using watcher = await connectRaw(two, "tcp");
   await eventually("the holder is known", async () => {
     const answer = await watcher.ask({ id: 2, op: "who", name: "a" });
@@ -146,7 +146,7 @@ Deno.test("[L-7] a lock that another daemon of the directory gave is held by a d
   });
 });
 
-Deno.test("[L-9] verify of a lock whose file was taken away fails, and takes nothing again", async () => {
+Deno.test("[L-9] verify fails after the lock file is removed, and does not reacquire", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using peer = await connectTo(daemon);

@@ -1,11 +1,11 @@
-// What an administrator may ask, over both transports.
+// Administrative requests, over both transports.
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
 import { detached, graceful, resumed } from "../support/graceful.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 
-rule("[P-45] releaseAll gives back every lock and leaves waits alone", async ({ connect }) => {
+rule("[P-45] releaseAll releases every lock and leaves waits pending", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
   await holder.ask({ id: 2, op: "acquire", name: "theirs" });
   await peer.ask({ id: 2, op: "acquire", name: "a" });
@@ -20,7 +20,7 @@ rule("[P-45] releaseAll gives back every lock and leaves waits alone", async ({ 
 });
 
 rule(
-  "[I-5] [P-45] releaseAll sent once more frees no lock that was asked for after it",
+  "[I-5] [P-45] a retried releaseAll does not release locks requested later",
   async ({ connect }) => {
     const peer = await connect();
     await peer.ask({ id: 2, op: "acquire", name: "a" });
@@ -31,7 +31,7 @@ rule(
   },
 );
 
-rule("[P-45] releaseAll ends waiting conversions, and leaves values valid", async ({ connect }) => {
+rule("[P-45] releaseAll cancels pending conversions and keeps values valid", async ({ connect }) => {
   const [peer, other] = [await connect(), await connect()];
   await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
   await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
@@ -46,7 +46,7 @@ rule("[P-45] releaseAll ends waiting conversions, and leaves values valid", asyn
   deepEqual(value, { text: "left behind", valid: true });
 });
 
-rule("[P-46] sessions tells who is here, page by page", async ({ connect, transport }) => {
+rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, transport }) => {
   const peers = [await connect({ name: "a" }), await connect({ name: "b" }), await connect({ name: "c" })];
   const [peer] = peers as [RawPeer];
   await peer.ask({ id: 2, op: "acquire", name: "x" });
@@ -73,22 +73,25 @@ rule("[P-46] sessions tells who is here, page by page", async ({ connect, transp
   equal((await peer.ask({ id: 99, op: "sessions", limit: 0 })).error.code, "BAD_REQUEST");
 });
 
-rule("[P-47] [P-54] kick ends a session, tells its client why, and frees its locks", async ({ connect }) => {
-  const { peer, resume, hello } = await graceful(connect);
-  const admin = await connect();
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  const kick = { op: "kick", session: hello.session, reason: "it hangs" };
-  equal((await admin.ask({ id: 2, ...kick, reason: "" })).error.code, "BAD_REQUEST");
-  deepEqual(await admin.ask({ id: 3, ...kick }), { id: 3, ok: true });
-  deepEqual(await peer.hear(), { push: "closing", reason: "kicked: it hangs" });
-  equal(await peer.hear(), undefined);
-  equal((await admin.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).ok, true);
-  equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
-  equal((await admin.ask({ id: 5, ...kick })).error.code, "SESSION_GONE");
-});
+rule(
+  "[P-47] [P-54] kick terminates a session, sends the reason and releases its locks",
+  async ({ connect }) => {
+    const { peer, resume, hello } = await graceful(connect);
+    const admin = await connect();
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    const kick = { op: "kick", session: hello.session, reason: "it hangs" };
+    equal((await admin.ask({ id: 2, ...kick, reason: "" })).error.code, "BAD_REQUEST");
+    deepEqual(await admin.ask({ id: 3, ...kick }), { id: 3, ok: true });
+    deepEqual(await peer.hear(), { push: "closing", reason: "kicked: it hangs" });
+    equal(await peer.hear(), undefined);
+    equal((await admin.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).ok, true);
+    equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
+    equal((await admin.ask({ id: 5, ...kick })).error.code, "SESSION_GONE");
+  },
+);
 
 rule(
-  "[P-47] kick reaches detached sessions, whose clients are told why later, and one's own",
+  "[P-47] kick works on the caller's session, and on detached sessions, which get the reason later",
   async ({ connect }) => {
     const { peer, resume, hello } = await graceful(connect);
     const admin = await connect({ hello: false });
@@ -97,7 +100,7 @@ rule(
     await detached(admin, hello.session, 100);
     equal((await admin.ask({ id: 2, op: "kick", session: hello.session, reason: "gone" })).ok, true);
     const { error } = (await resumed(connect, resume)).hello;
-    deepEqual([error.code, error.message], ["SESSION_GONE", "Cannot resume the session: kicked: gone"]);
+    deepEqual([error.code, error.message], ["SESSION_GONE", "Cannot resume the session: kicked: gone."]);
     const guess = { ...resume, secret: "A".repeat(22) };
     doesNotMatch((await resumed(connect, guess)).hello.error.message, /kicked/);
     equal((await admin.ask({ id: 3, op: "sessions" })).sessions.length, 1);
@@ -107,7 +110,7 @@ rule(
   },
 );
 
-rule("[P-48] status tells how the daemon does", async ({ connect, directory }) => {
+rule("[P-48] status reports the daemon's state", async ({ connect, directory }) => {
   const [peer, other] = [await connect(), await connect()];
   await peer.ask({ id: 2, op: "acquire", name: "a" });
   await other.say({ id: 2, op: "acquire", name: "a" });
@@ -129,7 +132,7 @@ rule("[P-48] status tells how the daemon does", async ({ connect, directory }) =
 });
 
 rule(
-  "[P-49] [P-51] drain makes the daemon leave; a holder that lost its connection may still come back",
+  "[P-49] [P-51] drain shuts the daemon down but lets a disconnected holder resume",
   async ({ connect, place }) => {
     const { peer, resume } = await graceful(connect);
     const idle = await graceful(connect);
@@ -155,7 +158,7 @@ rule(
   },
 );
 
-rule("[P-51] a waiter is told that the daemon leaves before its request is refused", async ({ connect }) => {
+rule("[P-51] a waiter receives the drain notice before its request is refused", async ({ connect }) => {
   const [holder, waiter] = [await connect(), await connect()];
   await holder.ask({ id: 2, op: "acquire", name: "a" });
   await waiter.say({ id: 2, op: "acquire", name: "a" });
@@ -165,7 +168,7 @@ rule("[P-51] a waiter is told that the daemon leaves before its request is refus
   equal((await waiter.hear()).error.code, "DRAINING");
 });
 
-rule("[P-51] during a drain a convert is done if it need not wait, and else refused", async ({ connect }) => {
+rule("[P-51] during a drain, convert succeeds only if it need not wait", async ({ connect }) => {
   const [reader, writer] = [await connect(), await connect()];
   for (const peer of [reader, writer]) await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
   await reader.ask({ id: 3, op: "drain" });
@@ -184,7 +187,7 @@ async function isRefused(port: number): Promise<boolean> {
     return false;
   } catch (error) {
     if (error instanceof Deno.errors.ConnectionRefused) return true;
-    // The port was closed in that moment: the next try is refused.
+    // The port closed during this attempt; the next attempt will be refused.
     if (error instanceof Deno.errors.ConnectionReset) return false;
     throw error;
   }

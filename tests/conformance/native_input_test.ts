@@ -1,5 +1,4 @@
-// Whatever comes in: the daemon goes on, a lock that somebody else holds stays untouched, and no descriptor
-// is left behind.
+// Malformed input must not crash the daemon, affect another client's lock or leak a file descriptor.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -16,13 +15,13 @@ function answersOf(text: string): { id: number | null; error?: { code: string; m
   return text.split("\n").filter((line) => line !== "").map((line) => JSON.parse(line));
 }
 
-input("random bytes do no harm, on TCP, HTTP and WebSocket", async (daemon) => {
+input("random bytes are harmless on TCP, HTTP and WebSocket", async (daemon) => {
   const random = randomFrom(SEED);
   for (let round = 0; round < runsOf(60); round++) {
     const bytes = Uint8Array.from({ length: 1 + random(3_000) }, () => random(256));
     const opening = [new Uint8Array(0), ENCODER.encode("{"), ENCODER.encode(HELLO)][round % 3]!;
     const text = await overTcp(daemon, [opening, bytes]);
-    // Text lines answer noise once, gob in gob.
+    // Garbage gets one error line from the text protocol, or a gob response from the gob protocol.
     const answers = text.startsWith("{") ? answersOf(text) : [];
     ok(answers.every(({ id, error }) => id === 1 || error), "noise is never carried out");
     using socket = await RawWebSocket.connect(daemon);
@@ -35,9 +34,7 @@ input("random bytes do no harm, on TCP, HTTP and WebSocket", async (daemon) => {
   }
 });
 
-/**
- * Frames that would do something if they were carried out. None of them concerns the lock that must survive.
- */
+/** Frames with side effects. None of them refers to the lock that must survive. */
 const VALID = [
   '{"id":2,"op":"acquire","name":"other/lock-1","mode":"PR","wait":5,"reason":"of all sorts"}',
   '{"id":3,"op":"release","lock":2}',
@@ -46,7 +43,7 @@ const VALID = [
   '{"id":6,"op":"list","prefix":"other","limit":10}',
 ];
 
-input("mutations of valid frames are answered or refused, one by one", async (daemon) => {
+input("each mutation of a valid frame gets a response or an error", async (daemon) => {
   const random = randomFrom(SEED);
   const pieces = [
     "",
@@ -75,7 +72,7 @@ input("mutations of valid frames are answered or refused, one by one", async (da
       frame !== ""
     );
     const answers = answersOf(await overTcp(daemon, [ENCODER.encode(HELLO + frames.join("\n") + "\n")]));
-    // An acquire that waits at the end of the connection is the one kind of request without an answer.
+    // Only an acquire that is still waiting at disconnect gets no response.
     ok(answers.length <= frames.length + 1);
     ok(answers.every(({ error }) => error?.code !== "INTERNAL"));
     using socket = await RawWebSocket.connect(daemon);
@@ -83,10 +80,10 @@ input("mutations of valid frames are answered or refused, one by one", async (da
   }
 });
 
-input("[P-6] a frame that its connection cuts off is never carried out", async (daemon) => {
+input("[P-6] a frame truncated by a disconnect is never executed", async (daemon) => {
   const frame = '{"id":2,"op":"acquire","name":"half"}';
   for (let length = 1; length <= frame.length; length++) {
-    // The whole frame lacks only its line end.
+    // The longest prefix lacks only the newline.
     const [hello, ...more] = answersOf(
       await overTcp(daemon, [ENCODER.encode(HELLO + frame.slice(0, length))]),
     );
@@ -103,7 +100,7 @@ input("[P-6] a frame that its connection cuts off is never carried out", async (
   }
 });
 
-input("[P-7] the answers are the same however a stream is cut into packets", async (daemon) => {
+input("[P-7] responses do not depend on packet boundaries", async (daemon) => {
   const stream = ENCODER.encode(
     `${HELLO}\r\n{"id":2,"op":"acquire","name":"cut","reason":"ä€😀"}\n[]\n{"id":3,"op":"who","name":"cut"}\r\n`,
   );
@@ -126,7 +123,7 @@ input("[P-7] the answers are the same however a stream is cut into packets", asy
   }
 });
 
-input("[P-8] a hundred requests in one packet are answered once each, in their order", async (daemon) => {
+input("[P-8] 100 requests in one packet each get one response, in order", async (daemon) => {
   const requests = Array.from({ length: 100 }, (_, index) => {
     const id = index + 2;
     return index % 2 ? { id, op: "release", lock: id - 1 } : { id, op: "acquire", name: "same", wait: 0 };
@@ -138,7 +135,7 @@ input("[P-8] a hundred requests in one packet are answered once each, in their o
 });
 
 input(
-  "[P-15] what a WebSocket sends after its bye is read to its close frame: else the connection is reset",
+  "[P-15] a WebSocket is read from bye to its close frame, to avoid a connection reset",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
     await socket.say(HELLO);
@@ -150,7 +147,7 @@ input(
     const frames = requests.map((text) => ({ opcode: OPCODE.text, payload: ENCODER.encode(text) }));
     const ping = { opcode: OPCODE.ping, payload: new Uint8Array(125) };
     const close = { opcode: OPCODE.close, payload: new Uint8Array(0) };
-    // More than the daemon has read at once. Made before the bye, after which it waits for one second only.
+    // More than the daemon reads at once. Build it first, because the daemon waits only 1 s after bye.
     const rest = joined([...Array<WebSocketFrame>(2_000).fill(ping), close]);
     await socket.write(joined(frames));
     equal((await within("the end of the session", socket.hearToEnd())).status, 1000);
@@ -163,7 +160,7 @@ function joined(frames: readonly WebSocketFrame[]): Uint8Array {
   return Uint8Array.from(frames.flatMap((frame) => [...webSocketBytes(frame)]));
 }
 
-input("[P-13] a half-closed connection has ended, after the answers to what came before", async (daemon) => {
+input("[P-13] a half-closed connection is closed after its pending responses", async (daemon) => {
   const answers = answersOf(
     await overTcp(daemon, [ENCODER.encode(`${HELLO}{"id":2,"op":"acquire","name":"a"}\n`)]),
   );
@@ -172,7 +169,7 @@ input("[P-13] a half-closed connection has ended, after the answers to what came
   ok(await heir.tryAcquire("a"));
 });
 
-input("[P-1] a connection whose first byte is not { does not speak the native protocol", async (daemon) => {
+input("[P-1] a connection whose first byte is not { does not use the native protocol", async (daemon) => {
   const hello = HELLO.trimEnd();
   for (
     const opening of [
@@ -187,7 +184,7 @@ input("[P-1] a connection whose first byte is not { does not speak the native pr
   }
 });
 
-input("[P-4] what is not UTF-8 is told BAD_REQUEST and ends the connection", async (daemon) => {
+input("[P-4] invalid UTF-8 gets BAD_REQUEST and closes the connection", async (daemon) => {
   const bytes = Uint8Array.of(
     ...ENCODER.encode('{"id":2,"op":"who","name":"'),
     0xff,
@@ -200,7 +197,7 @@ input("[P-4] what is not UTF-8 is told BAD_REQUEST and ends the connection", asy
 });
 
 input(
-  "[P-4] a WebSocket message that is not UTF-8 closes the connection, and what follows is not carried out",
+  "[P-4] invalid UTF-8 closes a WebSocket, and later messages are not executed",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
     await socket.say(HELLO);
@@ -213,7 +210,7 @@ input(
   },
 );
 
-input("[P-2] a binary frame is told BAD_REQUEST and the WebSocket closed with 1003", async (daemon) => {
+input("[P-2] a binary frame gets BAD_REQUEST and closes the WebSocket with 1003", async (daemon) => {
   using socket = await RawWebSocket.connect(daemon);
   await socket.say(HELLO);
   await socket.write(
@@ -224,7 +221,7 @@ input("[P-2] a binary frame is told BAD_REQUEST and the WebSocket closed with 10
   deepEqual([answer?.id, answer?.error?.code, more, status], [null, "BAD_REQUEST", [], 1003]);
 });
 
-input("[P-2] a message may come in several WebSocket frames, with a ping between them", async (daemon) => {
+input("[P-2] a WebSocket message may be fragmented, with a ping between fragments", async (daemon) => {
   using socket = await RawWebSocket.connect(daemon);
   const hello = ENCODER.encode(HELLO);
   await socket.write(webSocketBytes({ opcode: OPCODE.text, payload: hello.slice(0, 9), last: false }));
@@ -234,7 +231,7 @@ input("[P-2] a message may come in several WebSocket frames, with a ping between
   deepEqual(heard.map((frame) => frame?.opcode).sort(), [OPCODE.text, OPCODE.pong]);
 });
 
-input("HTTP that asks for something else gets a problem document", async (daemon) => {
+input("an unsupported HTTP request gets a problem document", async (daemon) => {
   const origin = `http://127.0.0.1:${daemon.httpPort}`;
   for (
     const [path, status] of [["/web", 404], ["/v1/ws/", 404], ["/v1/ws", 426], ["/v1/lock/a", 404]] as const
@@ -249,7 +246,7 @@ input("HTTP that asks for something else gets a problem document", async (daemon
   }
 });
 
-input("[P-89] who came to the wrong port is told the right one, in words of its own", async (daemon) => {
+input("[P-89] a client on the wrong port is given the correct port in its own protocol", async (daemon) => {
   const say = async (port: number, text: string) => {
     using socket = await Deno.connect({ port });
     await socket.write(ENCODER.encode(text));
@@ -267,7 +264,7 @@ input("[P-89] who came to the wrong port is told the right one, in words of its 
     await say(daemon.tcpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
     new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.httpPort}\\.\n$`, "s"),
   );
-  // Terraform has methods of its own.
+  // Terraform uses custom HTTP methods.
   for (const method of ["GET", "LOCK"]) {
     const response = await fetch(`http://127.0.0.1:${daemon.tcpPort}/livez`, { method });
     equal(response.status, 400);

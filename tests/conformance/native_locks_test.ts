@@ -1,4 +1,4 @@
-// The rules of docs/internals/protocol.md about the life of a lock, over both transports, against a real daemon.
+// The lock lifecycle rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type ErrorCode, isErrorCode } from "../../client/protocol/codes.ts";
 import { MODES } from "../../client/protocol/modes.ts";
@@ -6,7 +6,7 @@ import { within } from "../support/eventually.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 
-/** What an answer says, in short. */
+/** Summarizes a response as its id and outcome. */
 function told({ id, ok, error }: RawMessage): readonly [number, true | ErrorCode] {
   return [id, ok ? true : error.code];
 }
@@ -18,7 +18,7 @@ async function heard(peer: RawPeer, count: number): Promise<RawMessage[]> {
 }
 
 rule(
-  "[P-21] a mode may be named by its alias, is EX when absent, and is answered by its name",
+  "[P-21] mode accepts aliases, defaults to EX and is returned in canonical form",
   async ({ connect }) => {
     const peer = await connect();
     const wishes = [...MODES.map((mode) => [mode, mode]), ["shared", "PR"], ["update", "PW"], [
@@ -33,7 +33,7 @@ rule(
   },
 );
 
-rule("[P-22] two sessions, or one, hold a name together only in compatible modes", async ({ connect }) => {
+rule("[P-22] a name is shared only in compatible modes, within or across sessions", async ({ connect }) => {
   const [first, second] = [await connect(), await connect()];
   const rows = ["YYYYYY", "YYYYY-", "YYY---", "YY-Y--", "YY----", "Y-----"];
   let id = 2;
@@ -52,14 +52,14 @@ rule("[P-22] two sessions, or one, hold a name together only in compatible modes
 });
 
 rule(
-  "[P-23] no request overtakes an earlier one that it conflicts with, and neighbours are granted together",
+  "[P-23] no request overtakes an earlier conflicting one, and adjacent compatible waiters are granted together",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
     for (const id of [2, 3]) await holder.ask({ id, op: "acquire", name: "a", mode: "PR" });
     for (const [index, mode] of ["EX", "PR", "CR", "EX"].entries()) {
       await peer.say({ id: index + 2, op: "acquire", name: "a", mode });
     }
-    // Readers would fit beside the holder, new ones and those that wait: but a writer came before them.
+    // New and queued readers are compatible with the holder, but a writer is ahead of them.
     equal((await peer.ask({ id: 6, op: "acquire", name: "a", mode: "PR", wait: 0 })).error.code, "BUSY");
     await holder.ask({ id: 4, op: "release", lock: 2 });
     equal((await holder.ask({ id: 5, op: "who", name: "a" })).waitingCount, 4);
@@ -74,7 +74,7 @@ rule(
 );
 
 rule(
-  "[P-24] a lock is named by its acquire, and tokens rise with conflicting grants",
+  "[P-24] a lock has the id of its acquire, and tokens increase with conflicting grants",
   async ({ connect }) => {
     const peer = await connect();
     let [token, lock] = [0, 0];
@@ -82,7 +82,7 @@ rule(
       const id = 10 * index + 2;
       const answer = await peer.ask({ id, op: "acquire", name: "a", mode });
       equal(answer.lock, id);
-      // Each of these modes conflicts with the next one, but for PW and CR.
+      // Each mode conflicts with the next, except for PW and CR.
       ok(mode === "CR" ? answer.token >= token : answer.token > token);
       [token, lock] = [answer.token, answer.lock];
       await peer.ask({ id: id + 1, op: "release", lock });
@@ -90,7 +90,7 @@ rule(
   },
 );
 
-rule("[I-4] [P-27] what was cancelled or timed out never becomes a grant", async ({ connect }) => {
+rule("[I-4] [P-27] a cancelled or timed-out request is never granted", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
   await holder.ask({ id: 2, op: "acquire", name: "a" });
   const timedOut = peer.ask({ id: 2, op: "acquire", name: "a", wait: 10 });
@@ -98,7 +98,7 @@ rule("[I-4] [P-27] what was cancelled or timed out never becomes a grant", async
   equal((await peer.ask({ id: 4, op: "cancel", request: 3 })).was, "waiting");
   equal((await timedOut).error.code, "TIMEOUT");
   await holder.ask({ id: 3, op: "release", lock: 2 });
-  // Both releases and retries of what has ended find nothing.
+  // Neither a release nor a retry finds the finished request.
   for (const [id, lock] of [[5, 2], [6, 3]] as const) {
     equal((await peer.ask({ id, op: "release", lock })).error.code, "NOT_HELD");
     equal(
@@ -110,12 +110,12 @@ rule("[I-4] [P-27] what was cancelled or timed out never becomes a grant", async
   deepEqual([heldCount, waitingCount], [0, 0]);
 });
 
-rule("[P-30] a release ends one lock, once, before anything later is looked at", async ({ connect }) => {
+rule("[P-30] release frees one lock, once, before later requests are processed", async ({ connect }) => {
   const [peer, waiter] = [await connect(), await connect()];
   await peer.ask({ id: 2, op: "acquire", name: "a" });
   await waiter.say({ id: 2, op: "acquire", name: "a" });
   equal((await waiter.ask({ id: 3, op: "who", name: "a" })).waitingCount, 1);
-  // Not its own lock, though the number is the same.
+  // The id matches, but the lock belongs to another session.
   equal((await waiter.ask({ id: 4, op: "release", lock: 2 })).error.code, "NOT_HELD");
   await peer.say({ id: 3, op: "release", lock: 2 });
   await peer.say({ id: 4, op: "acquire", name: "a", wait: 0 });
@@ -127,7 +127,7 @@ rule("[P-30] a release ends one lock, once, before anything later is looked at",
   equal((await peer.ask({ id: 7, op: "who", name: "a" })).heldCount, 1);
 });
 
-rule("[P-40] who tells holders and waiters in their order, and the numbers of all", async ({ connect }) => {
+rule("[P-40] who lists holders and waiters in order, with totals", async ({ connect }) => {
   const [first, second] = [await connect({ name: "one" }), await connect({ name: "two" })];
   const { token } = await first.ask({ id: 2, op: "acquire", name: "a", mode: "CR", reason: "look" });
   for (let id = 3; id < 603; id++) await first.say({ id, op: "acquire", name: "a", mode: "CR" });
@@ -153,7 +153,7 @@ rule("[P-40] who tells holders and waiters in their order, and the numbers of al
 });
 
 rule(
-  "[P-50] a holder is told when its lock is lost, and holds nothing then",
+  "[P-50] a holder is notified when its lock is lost, and no longer holds it",
   async ({ connect, directory }) => {
     const [holder, other] = [await connect(), await connect()];
     const { token } = await holder.ask({ id: 2, op: "acquire", name: "a" });
@@ -167,7 +167,7 @@ rule(
   },
 );
 
-rule("[P-70] each refusal has a code of the closed set and words for people", async ({ connect }) => {
+rule("[P-70] every error has a documented code and a readable message", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
   await holder.ask({ id: 2, op: "acquire", name: "a" });
   const refusals: readonly (readonly [object, ErrorCode])[] = [

@@ -1,23 +1,26 @@
-// Sessions that outlive their connections, and signs of life, over both transports.
+// Resumable sessions and heartbeats, over both transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
 import { detached, graceful, resumed } from "../support/graceful.ts";
 import { rule } from "../support/stage.ts";
 import { withLimit } from "../support/limits.ts";
 
-rule("[P-15] hello gives a grace and a secret, but no more grace than there is", async ({ connect }) => {
-  const { hello } = await graceful(connect, 60_000);
-  equal(hello.grace, 60_000);
-  match(hello.secret, /^[A-Za-z0-9_-]{22}$/);
-  equal(hello.resumed, undefined);
-  equal((await graceful(connect, 366 * 24 * 3_600_000)).hello.grace, 3_600_000);
-  const none = (await graceful(connect, 0)).hello;
-  deepEqual([none.grace, none.secret], [undefined, undefined]);
-  const peer = await connect({ hello: false });
-  equal((await peer.ask({ id: 1, op: "hello", version: 1, grace: -1 })).error.code, "BAD_REQUEST");
-});
+rule(
+  "[P-15] hello returns a secret and a grace period capped at the server's maximum",
+  async ({ connect }) => {
+    const { hello } = await graceful(connect, 60_000);
+    equal(hello.grace, 60_000);
+    match(hello.secret, /^[A-Za-z0-9_-]{22}$/);
+    equal(hello.resumed, undefined);
+    equal((await graceful(connect, 366 * 24 * 3_600_000)).hello.grace, 3_600_000);
+    const none = (await graceful(connect, 0)).hello;
+    deepEqual([none.grace, none.secret], [undefined, undefined]);
+    const peer = await connect({ hello: false });
+    equal((await peer.ask({ id: 1, op: "hello", version: 1, grace: -1 })).error.code, "BAD_REQUEST");
+  },
+);
 
-rule("[P-15] a resumed session has its locks, and goes on", async ({ connect }) => {
+rule("[P-15] a resumed session keeps its locks and accepts requests", async ({ connect }) => {
   const { peer, resume, hello } = await graceful(connect);
   const grant = await peer.ask({ id: 2, op: "acquire", name: "a" });
   const several = await peer.ask({ id: 3, op: "acquire", names: ["c", "b"], mode: "PR", ttl: 60_000 });
@@ -35,13 +38,13 @@ rule("[P-15] a resumed session has its locks, and goes on", async ({ connect }) 
     { lock: 3, name: "b", mode: "PR", token: several.token, expires: several.expires, all: several.all },
   ]);
   deepEqual([again.hello.waiting, again.hello.lost], [[], []]);
-  // Whatever the answer to the first one was, asking again is harmless.
+  // A retry is safe, whatever the outcome of the first attempt.
   equal((await again.peer.ask({ id: 2, op: "acquire", name: "a" })).token, grant.token);
   equal((await again.peer.ask({ id: 4, op: "release", lock: 2 })).ok, true);
   equal((await watcher.ask({ id: 99, op: "who", name: "a" })).heldCount, 0);
 });
 
-rule("[P-40] others see until when a client that is gone can come back", async ({ connect }) => {
+rule("[P-40] other clients see a detached session's resume deadline", async ({ connect }) => {
   const { peer, resume, hello } = await graceful(connect);
   await peer.ask({ id: 2, op: "acquire", name: "a" });
   const watcher = await connect();
@@ -60,7 +63,7 @@ rule("[P-40] others see until when a client that is gone can come back", async (
 });
 
 rule(
-  "[P-15] a wait goes on without its connection, and its answer comes on the next one",
+  "[P-15] a wait survives a disconnect, and its response arrives on the next connection",
   async ({ connect }) => {
     const holder = await connect();
     await holder.ask({ id: 2, op: "acquire", name: "a" });
@@ -77,7 +80,7 @@ rule(
   },
 );
 
-rule("[P-15] a wait is granted while nobody is there, and the lock is kept", async ({ connect }) => {
+rule("[P-15] a lock granted to a detached session is kept", async ({ connect }) => {
   const holder = await connect();
   await holder.ask({ id: 2, op: "acquire", name: "a" });
   const { peer, resume, hello } = await graceful(connect);
@@ -93,7 +96,7 @@ rule("[P-15] a wait is granted while nobody is there, and the lock is kept", asy
   equal((await again.peer.ask({ id: 2, op: "acquire", name: "a" })).token, token);
 });
 
-rule("[P-15] a lock that was lost while nobody was there is told of", async ({ connect }) => {
+rule("[P-15] a lock lost while detached is reported on resume", async ({ connect }) => {
   const { peer, resume, hello } = await graceful(connect);
   const grant = await peer.ask({ id: 2, op: "acquire", name: "a" });
   peer.end();
@@ -108,16 +111,19 @@ rule("[P-15] a lock that was lost while nobody was there is told of", async ({ c
   equal((await again.peer.ask({ id: 3, op: "release", lock: 2 })).error.code, "NOT_HELD");
 });
 
-rule("[P-15] when the grace is over the session ends, and its locks go to others", async ({ connect }) => {
-  const heir = await connect();
-  const { peer, resume } = await graceful(connect, 200);
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  peer.end();
-  equal((await heir.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
-  equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
-});
+rule(
+  "[P-15] a session expires after its grace period, and its locks pass to waiters",
+  async ({ connect }) => {
+    const heir = await connect();
+    const { peer, resume } = await graceful(connect, 200);
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    peer.end();
+    equal((await heir.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
+  },
+);
 
-rule("[P-15] a session that holds nothing ends with its grace as well", async ({ connect }) => {
+rule("[P-15] a session without locks also expires after its grace period", async ({ connect }) => {
   const watcher = await connect();
   (await graceful(connect, 200)).peer.end();
   let id = 2;
@@ -129,7 +135,7 @@ rule("[P-15] a session that holds nothing ends with its grace as well", async ({
 }, [withLimit("helloTimeoutMs", 3_600_000), "--heartbeat", "0ms"]);
 
 rule(
-  "[P-15] unknown sessions and wrong secrets are refused in the same words, and nothing changes",
+  "[P-15] an unknown session and a wrong secret get the same error and change nothing",
   async ({ connect }) => {
     const { peer, resume, hello } = await graceful(connect);
     await peer.ask({ id: 2, op: "acquire", name: "a" });
@@ -153,13 +159,13 @@ rule(
       (await stranger.ask({ id: id++, op: "hello", version: 1, resume, grace: 5 })).error.code,
       "BAD_REQUEST",
     );
-    // It may still begin anew, and the session was not touched.
+    // The peer can still open a new session, and the original session is unaffected.
     equal((await stranger.ask({ id, op: "hello", version: 1 })).ok, true);
     equal((await peer.ask({ id: 3, op: "release", lock: 2 })).ok, true);
   },
 );
 
-rule("[P-15] bye ends a session at once, whatever its grace", async ({ connect }) => {
+rule("[P-15] bye closes a session immediately, regardless of its grace period", async ({ connect }) => {
   const { peer, resume } = await graceful(connect);
   await peer.ask({ id: 2, op: "acquire", name: "a" });
   deepEqual(await peer.ask({ id: 3, op: "bye" }), { id: 3, ok: true });
@@ -170,11 +176,11 @@ rule("[P-15] bye ends a session at once, whatever its grace", async ({ connect }
 });
 
 rule(
-  "[P-15] while too many sessions are detached no more graces are given, and those given are kept",
+  "[P-15] at the detached session limit, new sessions get no grace period and existing ones keep theirs",
   async ({ connect }) => {
     const [one, two] = [await graceful(connect), await graceful(connect)];
     const watcher = await connect();
-    // One that holds nothing would make room.
+    // A detached session without locks would be evicted.
     await one.peer.ask({ id: 2, op: "acquire", name: "a" });
     one.peer.end();
     await detached(watcher, one.hello.session, 100);
@@ -188,7 +194,7 @@ rule(
   [withLimit("detachedSessionsMax", 1)],
 );
 
-rule("[P-16] [P-54] a resume takes over from a connection that seems to be open", async ({ connect }) => {
+rule("[P-16] [P-54] a resume takes over from a connection that still appears open", async ({ connect }) => {
   const { peer, resume } = await graceful(connect);
   await peer.ask({ id: 2, op: "acquire", name: "a" });
   const again = await resumed(connect, resume);
@@ -200,28 +206,34 @@ rule("[P-16] [P-54] a resume takes over from a connection that seems to be open"
   equal((await again.peer.ask({ id: 3, op: "release", lock: 2 })).ok, true);
 });
 
-rule("[P-16] a resume whose id is not above that of the last one does nothing", async ({ connect }) => {
-  const { peer, resume } = await graceful(connect);
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  const again = await resumed(connect, resume, 9);
-  equal(again.hello.locks.length, 1);
-  for (const id of [9, 1]) {
-    const { error } = (await resumed(connect, resume, id)).hello;
-    equal(error.code, "BAD_REQUEST");
-    match(
-      error.message,
-      new RegExp(`^Cannot resume the session: the id ${id} is not above 9, that of its last`),
-    );
-    // As ever: who does not know the secret learns nothing.
-    const stranger = await resumed(connect, { ...resume, secret: "guessed" }, id);
-    equal(stranger.hello.error.code, "SESSION_GONE");
-  }
-  equal((await again.peer.ask({ id: 10, op: "release", lock: 2 })).ok, true);
-  equal((await resumed(connect, resume, 10)).hello.resumed, true);
-});
+rule(
+  "[P-16] a resume has no effect unless its id exceeds that of the previous resume",
+  async ({ connect }) => {
+    const { peer, resume } = await graceful(connect);
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    const again = await resumed(connect, resume, 9);
+    equal(again.hello.locks.length, 1);
+    for (const id of [9, 1]) {
+      const { error } = (await resumed(connect, resume, id)).hello;
+      equal(error.code, "BAD_REQUEST");
+      equal(error.lastResumeId, 9);
+      match(
+        error.message,
+        new RegExp(`^Cannot resume the session: request id ${id} must be greater than 9, the last resume id`),
+      );
+      // A peer without the secret still learns nothing.
+      const stranger = await resumed(connect, { ...resume, secret: "guessed" }, id);
+      equal(stranger.hello.error.code, "SESSION_GONE");
+      equal(stranger.hello.error.sessionUnknown, true);
+      equal(stranger.hello.error.lastResumeId, undefined);
+    }
+    equal((await again.peer.ask({ id: 10, op: "release", lock: 2 })).ok, true);
+    equal((await resumed(connect, resume, 10)).hello.resumed, true);
+  },
+);
 
 rule(
-  "[P-17] a peer that says nothing is asked for a sign of life, then told TIMEOUT and closed",
+  "[P-17] a silent peer is pinged, then disconnected with TIMEOUT",
   async ({ connect }) => {
     const [silent, heir] = [await connect(), await connect({ hello: false })];
     equal((await heir.ask({ id: 1, op: "hello", version: 1 })).heartbeatMs, 100);
@@ -238,26 +250,30 @@ rule(
     const { id, error } = await silent.hear();
     deepEqual([id, error.code], [null, "TIMEOUT"]);
     equal(await silent.hear(), undefined);
-    // [P-13] follows: who gave signs of life while it waited has the lock.
+    // By [P-13], the lock passes to the waiter that kept sending heartbeats.
     equal((await alive)?.ok, true);
   },
   ["--heartbeat", "100ms"],
 );
 
-rule("[P-17] a silent peer is asked for a sign of life within half of its grace", async ({ connect }) => {
+rule("[P-17] a silent peer is pinged within half of its grace period", async ({ connect }) => {
   const { peer } = await graceful(connect, 200);
   deepEqual(await peer.hear(), { push: "ping" });
 }, ["--heartbeat", "1h"]);
 
-rule("[P-17] a silent peer with a grace loses its connection, not its session", async ({ connect }) => {
-  const { peer, resume } = await graceful(connect);
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  while (await peer.hear());
-  equal((await resumed(connect, resume)).hello.locks.length, 1);
-}, ["--heartbeat", "50ms"]);
+rule(
+  "[P-17] a silent peer with a grace period loses its connection but not its session",
+  async ({ connect }) => {
+    const { peer, resume } = await graceful(connect);
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    while (await peer.hear());
+    equal((await resumed(connect, resume)).hello.locks.length, 1);
+  },
+  ["--heartbeat", "50ms"],
+);
 
 rule(
-  "[I-19] [P-13] a client that is gone between a grant and its reading of it leaves nothing behind",
+  "[I-19] [P-13] a client that disconnects before reading its grant leaves no lock",
   async ({ connect }) => {
     const watcher = await connect();
     for (let round = 0; round < 20; round++) {
@@ -269,7 +285,7 @@ rule(
         "the wait",
         async () => (await watcher.ask({ id: 2, op: "who", name: "a" })).waitingCount,
       );
-      // The grant is on its way when its reader goes.
+      // The grant is in flight when its recipient disconnects.
       await peer.say({ id: 3, op: "release", lock: 2 });
       waiter.end();
       peer.end();

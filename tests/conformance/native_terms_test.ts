@@ -1,5 +1,5 @@
-// What may be agreed of a lock beside its mode: a least hold, and work that is due once per period. Over both
-// transports, or on both stores, against a real daemon.
+// Lock options other than the mode: minimum hold (`atLeast`), periodic jobs (`every`) and semaphores. Tests
+// run against real daemons, over both transports or on both stores.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
@@ -9,7 +9,7 @@ import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.t
 import { RestPeer } from "../support/rest_peer.ts";
 import { rule } from "../support/stage.ts";
 
-rule("[P-100] a name stays taken, and others see until when", async ({ connect }) => {
+rule("[P-100] a minimum hold keeps the name locked, and others see its deadline", async ({ connect }) => {
   const [holder, other] = [await connect(), await connect()];
   await holder.ask({ id: 2, op: "acquire", name: "a", atLeast: 600_000 });
   deepEqual(await holder.ask({ id: 3, op: "release", lock: 2 }), { id: 3, ok: true, lock: 2 });
@@ -21,7 +21,7 @@ rule("[P-100] a name stays taken, and others see until when", async ({ connect }
   ok((await other.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).ok);
 });
 
-/** Plays with two peers of a daemon on a directory, and with one at each of two daemons of a cluster. */
+/** Runs a test with two peers on one directory daemon, and with one peer on each of two etcd daemons. */
 function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Promise<void>): void {
   Deno.test(`${title} (a directory)`, async () => {
     using directory = temporaryDirectory();
@@ -40,7 +40,7 @@ function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Pro
   });
 }
 
-/** Resolves to the state of a name once it fits. */
+/** Polls `who` until the name's state satisfies the predicate. */
 async function whoOnce(peer: RawPeer, name: string, fits: (state: RawMessage) => unknown) {
   let state: RawMessage;
   await eventually(
@@ -53,12 +53,12 @@ let lastId = 100;
 
 for (const [kind, terms] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
   onBothStores(
-    `[P-100] [P-33] a ${kind} that stays taken after its release is in no circle of its owner`,
+    `[P-100] [P-33] a released ${kind} in its minimum hold is not part of its owner's deadlock cycles`,
     (one, other) => waitForKept(one, other, terms),
   );
 }
 
-/** Has its former owner wait for a lock that is kept, and then another owner for which that one waits. */
+/** Queues the former owner for a lock in its minimum hold, then a second owner that the first waits for. */
 async function waitForKept(one: RawPeer, other: RawPeer, terms: object): Promise<void> {
   const [a, b] = [{ op: "acquire", name: "a", ...terms }, { op: "acquire", name: "b" }];
   await one.ask({ id: 2, ...a, owner: "x", atLeast: 600_000 });
@@ -78,7 +78,7 @@ async function waitForKept(one: RawPeer, other: RawPeer, terms: object): Promise
 }
 
 onBothStores(
-  "[P-100] [P-45] a wait behind the conversion of a kept lock outlives the release of all",
+  "[P-100] [P-45] a wait behind the conversion of a lock with a minimum hold survives releaseAll",
   async (one, other) => {
     await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
     await one.ask({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
@@ -93,22 +93,25 @@ onBothStores(
   },
 );
 
-onBothStores("[P-100] no wait of a session is granted while it ends with a kept lock", async (one, other) => {
-  await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
-  await one.ask({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
-  await one.say({ id: 3, op: "convert", lock: 2, mode: "EX" });
-  await whoOnce(other, "a", ({ held }) => held[1]?.convertingTo);
-  for (const [index, mode] of ["PR", "EX", "PR"].entries()) {
-    await one.say({ id: 4 + index, op: "acquire", name: "a", mode });
-    await whoOnce(other, "a", ({ waitingCount }) => waitingCount === index + 1);
-  }
-  await other.ask({ id: 3, op: "watch", prefix: "a" });
-  one.end();
-  for (let count = 0; count < 4; count++) equal((await other.hear()).event, "gave-up");
-});
+onBothStores(
+  "[P-100] a session that closes during a minimum hold has none of its waits granted",
+  async (one, other) => {
+    await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    await one.ask({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+    await one.say({ id: 3, op: "convert", lock: 2, mode: "EX" });
+    await whoOnce(other, "a", ({ held }) => held[1]?.convertingTo);
+    for (const [index, mode] of ["PR", "EX", "PR"].entries()) {
+      await one.say({ id: 4 + index, op: "acquire", name: "a", mode });
+      await whoOnce(other, "a", ({ waitingCount }) => waitingCount === index + 1);
+    }
+    await other.ask({ id: 3, op: "watch", prefix: "a" });
+    one.end();
+    for (let count = 0; count < 4; count++) equal((await other.hear()).event, "gave-up");
+  },
+);
 
 onBothStores(
-  "[P-100] [P-59] the value of a writer that has died is not valid while its name stays taken",
+  "[P-100] [P-59] a dead writer's value is invalid during its minimum hold",
   async (one, other) => {
     await one.ask({ id: 2, op: "acquire", name: "a", mode: "PW", atLeast: 600_000, owner: "x" });
     await one.ask({ id: 3, op: "set", lock: 2, value: "half" });
@@ -120,7 +123,7 @@ onBothStores(
 );
 
 onBothStores(
-  "[P-100] [P-50] a released lock is not lost when its time or session ends with its least hold",
+  "[P-100] [P-50] a released lock is not reported lost when it or its session expires with the minimum hold",
   async (one, other) => {
     const atLeast = 2_000;
     await one.ask({ id: 2, op: "watch", prefix: "" });
@@ -137,7 +140,7 @@ onBothStores(
 );
 
 for (const op of ["bye", "releaseAll"]) {
-  onBothStores(`[P-100] ${op} grants no conversion of a lock that stays taken`, async (one, other) => {
+  onBothStores(`[P-100] ${op} grants no conversion of a lock in its minimum hold`, async (one, other) => {
     await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
     for (const id of [2, 3, 4]) await one.ask({ id, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
     for (const [id, lock, mode] of [[5, 3, "CW"], [6, 2, "PR"], [7, 4, "PR"]] as const) {
@@ -155,7 +158,7 @@ for (const op of ["bye", "releaseAll"]) {
 }
 
 onBothStores(
-  "[P-55] [P-100] the other locks of a session that ends with a kept lock are lost",
+  "[P-55] [P-100] a session that ends during a minimum hold loses its other locks",
   async (one, other) => {
     await one.ask({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
     await one.ask({ id: 3, op: "acquire", name: "a" });
@@ -169,7 +172,7 @@ onBothStores(
   },
 );
 
-Deno.test("[P-101] [P-45] a grant during a move that is refused as done counts for no release", async () => {
+Deno.test("[P-101] [P-45] a grant refused as already done during a session move is not counted as a release", async () => {
   const etcd = new FakeEtcd();
   await using second = await startOnEtcd({ etcd, run: "second" });
   await using worker = await connectRaw(second, "tcp");
@@ -194,7 +197,7 @@ Deno.test("[P-101] [P-45] a grant during a move that is refused as done counts f
   equal((await late.ask({ id: 3, op: "releaseAll" })).released, 0);
 });
 
-onBothStores("[P-40] no crowd in NL hides a holder", async (one, other) => {
+onBothStores("[P-40] many NL locks do not hide a holder", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX + 1 }, (_, index) => index + 2);
   await Promise.all(ids.map((id) => one.ask({ id, op: "acquire", name: "a", mode: "NL" })));
   const { token } = await other.ask({ id: 2, op: "acquire", name: "a" });
@@ -205,7 +208,7 @@ onBothStores("[P-40] no crowd in NL hides a holder", async (one, other) => {
   }
 });
 
-Deno.test("[P-100] a session that ends with a kept lock leaves only that in etcd, in few transactions", async () => {
+Deno.test("[P-100] a closed session leaves only its minimum hold in etcd, using few transactions", async () => {
   const etcd = new FakeEtcd();
   await using daemon = await startOnEtcd({ etcd });
   await using peer = await connectRaw(daemon, "tcp");
@@ -220,7 +223,7 @@ Deno.test("[P-100] a session that ends with a kept lock leaves only that in etcd
 });
 
 for (const fate of ["full", "fills"] as const) {
-  Deno.test(`[P-59] a value is refused for lack of room only if etcd has not stored it (${fate})`, async () => {
+  Deno.test(`[P-59] a value is refused for lack of space only if etcd did not store it (${fate})`, async () => {
     const etcd = new FakeEtcd();
     await using daemon = await startOnEtcd({ etcd });
     await using peer = await connectRaw(daemon, "tcp");
@@ -236,7 +239,7 @@ for (const fate of ["full", "fills"] as const) {
     deepEqual((await peer.ask({ id: 7, op: "acquire", name: "a" })).value, value);
   });
 
-  Deno.test(`[P-100] a session without a grace ends with a kept lock although etcd has no room (${fate})`, async () => {
+  Deno.test(`[P-100] a session without a grace period closes during a minimum hold even if etcd is full (${fate})`, async () => {
     const etcd = new FakeEtcd();
     await using daemon = await startOnEtcd({ etcd });
     await using peer = await connectRaw(daemon, "tcp");
@@ -249,7 +252,7 @@ for (const fate of ["full", "fills"] as const) {
   });
 }
 
-Deno.test("[P-55] [P-101] work over HTTP that is not due is no lost lock of a cluster", async () => {
+Deno.test("[P-55] [P-101] an HTTP job that is not due is not counted as a lost lock on etcd", async () => {
   await using daemon = await startOnEtcd({});
   await using peer = await connectRaw(daemon, "tcp");
   const job = { name: "a", every: 600_000 };
@@ -265,7 +268,7 @@ Deno.test("[P-55] [P-101] work over HTTP that is not due is no lost lock of a cl
   deepEqual([(await peer.hear()).event, (await peer.hear()).event], ["granted", "released"]);
 });
 
-onBothStores("[P-103] no crowd in NL hides the holder of a path", async (one, other) => {
+onBothStores("[P-103] many NL locks do not hide the holder of a path", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX }, (_, index) => index + 2);
   await Promise.all(ids.map((id) => one.ask({ id, op: "acquire", name: `a/${id}`, mode: "NL", tree: true })));
   await other.ask({ id: 2, op: "acquire", name: "a/z", tree: true });
@@ -274,7 +277,7 @@ onBothStores("[P-103] no crowd in NL hides the holder of a path", async (one, ot
   deepEqual([paths.length, paths[0].path], [WHO_PARTIES_MAX, "a/z"]);
 });
 
-rule("[P-104] a slot has its number and token, and others see who has which", async ({ connect }) => {
+rule("[P-104] each slot has a number and a token, and others see who holds it", async ({ connect }) => {
   const [one, other] = [await connect(), await connect()];
   const first = await one.ask({ id: 2, op: "acquire", name: "api", slots: 3 });
   deepEqual([first.name, first.slot, first.all], ["api", 0, undefined]);
@@ -295,13 +298,13 @@ rule("[P-104] a slot has its number and token, and others see who has which", as
   deepEqual((await one.ask({ id: 7, op: "who", name: "api" })).heldCount, 1, "it was one lock of two slots");
 });
 
-onBothStores("[P-44] [P-104] a break with a slot ends no holder of another", async (one) => {
+onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of other slots", async (one) => {
   const { token } = await one.ask({ id: 2, op: "acquire", name: "api", slots: 3 });
   const second = await one.ask({ id: 3, op: "acquire", name: "api", slots: 3 });
   const breakIn = (slot: number) => one.ask({ id: 4, op: "break", name: "api", token, slot, reason: "test" });
   const { code, message } = (await breakIn(1)).error;
   equal(code, "STALE_TOKEN");
-  equal(message, `Cannot break slot 1 of api with token ${token}: it is held with token ${second.token}`);
+  equal(message, `Cannot break slot 1 of "api" with token ${token}: it is held with token ${second.token}.`);
   equal((await breakIn(2)).error.code, "NOT_HELD");
   equal((await breakIn(64)).error.code, "BAD_REQUEST");
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
@@ -317,11 +320,14 @@ rule("[P-44] [P-104] a break without a slot is refused if two slots have its tok
     await peer.ask({ id: id++, op: "release", lock: first.lock });
   }
   const { error } = await peer.ask({ id: id++, op: "break", name: "api", token, reason: "test" });
-  equal(error?.message, `Cannot break api with token ${token}: slots 0, 1 have it, want the slot too`);
+  equal(
+    error?.message,
+    `Cannot break "api" with token ${token}: the token matches slots 0, 1. Specify the slot.`,
+  );
   equal((await peer.ask({ id: id++, op: "who", name: "api" })).heldCount, 2);
 });
 
-onBothStores("[P-104] status counts a wait for slots once, and a conversion too", async (one) => {
+onBothStores("[P-104] status counts a semaphore wait or a conversion once", async (one) => {
   await one.ask({ id: 2, op: "acquire", name: "api", slots: 3, take: 3 });
   for (const id of [3, 4]) await one.ask({ id, op: "acquire", name: "a", mode: "PR" });
   const waits = [
@@ -336,18 +342,18 @@ onBothStores("[P-104] status counts a wait for slots once, and a conversion too"
 });
 
 rule(
-  "[P-104] [P-105] wishes for slots and names that make no sense are refused by name",
+  "[P-104] [P-105] invalid combinations of slots and names are rejected, naming the field",
   async ({ connect }) => {
     const peer = await connect();
     const cases: [object, RegExp][] = [
-      [{ name: "a", slots: 65 }, /field slots: 65 is not/],
-      [{ name: "a", slots: 2, mode: "PR" }, /field slots: they are for a lock of one name in EX/],
-      [{ names: ["a", "b"], slots: 2 }, /field slots: they are/],
-      [{ name: "a", take: 1 }, /field take: it is for a lock with slots/],
-      [{ name: "a", slots: 2, take: 3 }, /field take: 3 are more than its 2 slots/],
-      [{ name: "a", slots: 40, take: 33 }, /field take: 33 are more than 32/],
-      [{ names: ["a", "b"], any: 3 }, /field any: 3 are more than its 2 names/],
-      [{ name: "a", slots: 2, any: 1 }, /field any: it is for a lock with names/],
+      [{ name: "a", slots: 65 }, /field "slots": 65 is not/],
+      [{ name: "a", slots: 2, mode: "PR" }, /field "slots": requires a single name in mode EX/],
+      [{ names: ["a", "b"], slots: 2 }, /field "slots": requires a single/],
+      [{ name: "a", take: 1 }, /field "take": requires a lock with slots/],
+      [{ name: "a", slots: 2, take: 3 }, /field "take": 3 exceeds the number of slots \(2\)/],
+      [{ name: "a", slots: 40, take: 33 }, /field "take": 33 exceeds the maximum of 32/],
+      [{ names: ["a", "b"], any: 3 }, /field "any": 3 exceeds the number of names \(2\)/],
+      [{ name: "a", slots: 2, any: 1 }, /field "any": requires a lock with names/],
     ];
     for (const [index, [wish, message]] of cases.entries()) {
       const { error } = await peer.ask({ id: index + 2, op: "acquire", ...wish });
@@ -359,7 +365,7 @@ rule(
   },
 );
 
-rule("[P-101] [P-102] work that is done is refused with when and by whom", async ({ connect }) => {
+rule("[P-101] [P-102] a completed job is refused with when and by whom it was done", async ({ connect }) => {
   const [worker, other] = [await connect({ name: "app1" }), await connect()];
   const every = 3_600_000;
   await worker.ask({ id: 2, op: "acquire", name: "a", every });
@@ -376,7 +382,7 @@ rule("[P-101] [P-102] work that is done is refused with when and by whom", async
 });
 
 rule(
-  "[P-101] work that is done keeps no name taken: all who try at once are told so",
+  "[P-101] a completed job does not hold its name, so all concurrent tries see it as done",
   async ({ connect }) => {
     const peers = [await connect(), await connect(), await connect()];
     const [worker] = peers;
@@ -392,13 +398,16 @@ rule(
   },
 );
 
-rule("[P-101] the value of a program is no record, and is not written over", async ({ connect }) => {
-  const peer = await connect();
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  await peer.ask({ id: 3, op: "set", lock: 2, value: "page 7" });
-  await peer.ask({ id: 4, op: "release", lock: 2 });
-  const { error } = await peer.ask({ id: 5, op: "acquire", name: "a", every: 1_000 });
-  deepEqual([error.code, error.done], ["BAD_REQUEST", undefined]);
-  match(error.message, /value/);
-  equal((await peer.ask({ id: 6, op: "acquire", name: "a" })).value.text, "page 7");
-});
+rule(
+  "[P-101] an application's value is neither read as a job record nor overwritten",
+  async ({ connect }) => {
+    const peer = await connect();
+    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.ask({ id: 3, op: "set", lock: 2, value: "page 7" });
+    await peer.ask({ id: 4, op: "release", lock: 2 });
+    const { error } = await peer.ask({ id: 5, op: "acquire", name: "a", every: 1_000 });
+    deepEqual([error.code, error.done], ["BAD_REQUEST", undefined]);
+    match(error.message, /value/);
+    equal((await peer.ask({ id: 6, op: "acquire", name: "a" })).value.text, "page 7");
+  },
+);

@@ -1,9 +1,9 @@
-// The rules of docs/internals/protocol.md that a server keeps, over both transports, against a real daemon.
+// The server rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { rule } from "../support/stage.ts";
 import { withLimit } from "../support/limits.ts";
 
-rule("[P-10] hello opens a session and tells version, guarantee and limits", async ({ connect }) => {
+rule("[P-10] hello opens a session and returns the version, guarantee and limits", async ({ connect }) => {
   const peer = await connect({ hello: false });
   const answer = await peer.ask({ id: 1, op: "hello", version: 1, client: { name: "a", host: "h", pid: 7 } });
   match(answer.session, /^[A-Za-z0-9_-]{16}$/);
@@ -20,7 +20,7 @@ rule("[P-10] hello opens a session and tells version, guarantee and limits", asy
   });
 });
 
-rule("[P-10] hello tells the time by the clock that times are told by", async ({ connect }) => {
+rule("[P-10] hello returns the time of the clock used for timestamps", async ({ connect }) => {
   const [before, after] = [await connect({ hello: false }), await connect({ hello: false })];
   const { now: beforeMs } = await before.ask({ id: 1, op: "hello", version: 1 });
   await before.ask({ id: 2, op: "acquire", name: "a" });
@@ -29,7 +29,7 @@ rule("[P-10] hello tells the time by the clock that times are told by", async ({
   ok(beforeMs <= since && since <= afterMs, `${beforeMs} ${since} ${afterMs}`);
 });
 
-rule("[P-10] a hello of another version is answered by UNSUPPORTED and a close", async ({ connect }) => {
+rule("[P-10] a hello with another version gets UNSUPPORTED and is disconnected", async ({ connect }) => {
   const peer = await connect({ hello: false });
   const { error } = await peer.ask({ id: 1, op: "hello", version: 2, token: "of a later protocol" });
   equal(error.code, "UNSUPPORTED");
@@ -38,7 +38,7 @@ rule("[P-10] a hello of another version is answered by UNSUPPORTED and a close",
 });
 
 rule(
-  "[P-11] a request before hello is refused and not carried out; a second hello changes nothing",
+  "[P-11] a request before hello is rejected, and a second hello has no effect",
   async ({ connect }) => {
     const peer = await connect({ hello: false });
     equal((await peer.ask({ id: 1, op: "acquire", name: "a" })).error.code, "BAD_REQUEST");
@@ -50,14 +50,14 @@ rule(
   },
 );
 
-rule("[P-12] a connection without hello is told TIMEOUT and closed", async ({ connect }) => {
+rule("[P-12] a connection without hello is closed with TIMEOUT", async ({ connect }) => {
   const peer = await connect({ hello: false });
   equal((await peer.hear()).error.code, "TIMEOUT");
   equal(await peer.hear(), undefined);
 }, [withLimit("helloTimeoutMs", 50)]);
 
 rule(
-  "[P-13] the end of a connection releases its locks and withdraws its waits at once",
+  "[P-13] a disconnect releases locks and cancels waits immediately",
   async ({ connect }) => {
     const [holder, waiter, heir] = [await connect(), await connect(), await connect()];
     await holder.ask({ id: 2, op: "acquire", name: "a" });
@@ -76,16 +76,19 @@ rule(
   },
 );
 
-rule("[P-5] a frame that is no JSON object is answered, and the connection goes on", async ({ connect }) => {
-  const peer = await connect();
-  await peer.say("[1]");
-  const { id, error } = await peer.hear();
-  deepEqual([id, error.code], [null, "BAD_REQUEST"]);
-  equal((await peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
-});
+rule(
+  "[P-5] a frame that is not a JSON object gets an error, and the connection stays open",
+  async ({ connect }) => {
+    const peer = await connect();
+    await peer.say("[1]");
+    const { id, error } = await peer.hear();
+    deepEqual([id, error.code], [null, "BAD_REQUEST"]);
+    equal((await peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  },
+);
 
 rule(
-  "[P-9] an unknown operation is UNSUPPORTED, an unknown field BAD_REQUEST, and nothing else changes",
+  "[P-9] an unknown operation gets UNSUPPORTED and an unknown field BAD_REQUEST, without side effects",
   async ({ connect }) => {
     const peer = await connect();
     equal((await peer.ask({ id: 2, op: "steal", name: "a" })).error.code, "UNSUPPORTED");
@@ -97,7 +100,7 @@ rule(
 );
 
 rule(
-  "[P-3] a frame over the limit is told LIMIT, the connection closed, and nobody else hurt",
+  "[P-3] an oversized frame closes its connection with LIMIT and affects no other client",
   async ({ connect, transport }) => {
     const [peer, other] = [await connect(), await connect()];
     await other.ask({ id: 2, op: "acquire", name: "mine" });
@@ -111,7 +114,7 @@ rule(
 );
 
 rule(
-  "[I-5] [P-25] a retried acquire is the same wait, then the same grant, then ended",
+  "[I-5] [P-25] a retried acquire finds the same wait, then the same grant, then an ended lock",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
     await holder.ask({ id: 2, op: "acquire", name: "a" });
@@ -128,7 +131,7 @@ rule(
   },
 );
 
-rule("[P-26] BUSY and TIMEOUT say who is in the way, in which mode and why", async ({ connect }) => {
+rule("[P-26] BUSY and TIMEOUT report the blocker, its mode and its reason", async ({ connect }) => {
   const [holder, peer] = [await connect({ name: "billing-1" }), await connect()];
   const grant = await holder.ask({ id: 2, op: "acquire", name: "a", mode: "PR", reason: "report" });
   for (const [id, wait, code] of [[2, 0, "BUSY"], [3, 20, "TIMEOUT"]] as const) {
@@ -147,7 +150,7 @@ rule("[P-26] BUSY and TIMEOUT say who is in the way, in which mode and why", asy
 });
 
 rule(
-  "[P-14] a client is seen at its address, unless it says where it runs",
+  "[P-14] a client's host defaults to its address",
   async ({ connect }) => {
     const seen = async (client: object) => {
       const peer = await connect({ hello: false });
@@ -164,7 +167,7 @@ rule(
 );
 
 rule(
-  "[P-31] cancel withdraws a wait, gives a lock back, and says when there was nothing to do",
+  "[P-31] cancel withdraws a wait, releases a lock, or reports that it found neither",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
     await holder.ask({ id: 2, op: "acquire", name: "a" });
@@ -179,7 +182,7 @@ rule(
   },
 );
 
-rule("[P-41] a page of a list ends at a thousand holders and waiters", async ({ connect }) => {
+rule("[P-41] a list page is limited to 1,000 holders and waiters", async ({ connect }) => {
   const names = Array.from({ length: 260 }, (_, index) => `n/${1_000 + index}`);
   const peers = [await connect(), await connect(), await connect(), await connect()] as const;
   for (const peer of peers) {
@@ -194,7 +197,7 @@ rule("[P-41] a page of a list ends at a thousand holders and waiters", async ({ 
   deepEqual([second.names.length, second.next], [10, null]);
 });
 
-rule("[P-41] list goes through the names in order, page by page", async ({ connect }) => {
+rule("[P-41] list paginates names in order", async ({ connect }) => {
   const peer = await connect();
   for (const [index, name] of ["b/2", "a", "b/10", "b/1", "c"].entries()) {
     await peer.ask({ id: 2 + index, op: "acquire", name });
@@ -206,7 +209,7 @@ rule("[P-41] list goes through the names in order, page by page", async ({ conne
   deepEqual([names(rest), rest.next], [["b/2"], null]);
 });
 
-rule("[P-61] a connection too many is told LIMIT and closed", async ({ connect }) => {
+rule("[P-61] a connection over the limit is closed with LIMIT", async ({ connect }) => {
   await connect();
   const peer = await connect({ hello: false });
   equal((await peer.ask({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
@@ -214,7 +217,7 @@ rule("[P-61] a connection too many is told LIMIT and closed", async ({ connect }
 }, ["--connections-max", "1"]);
 
 rule(
-  "[I-11] [P-29] locks and waits over the limits are refused, and those there are stay",
+  "[I-11] [P-29] locks and waits over the limits are refused without affecting existing ones",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
     await holder.ask({ id: 2, op: "acquire", name: "a" });
@@ -224,14 +227,14 @@ rule(
     await holder.ask({ id: 4, op: "acquire", name: "c" });
     const { error } = await holder.ask({ id: 5, op: "acquire", name: "d", slots: 2 });
     equal(error.code, "LIMIT");
-    match(error.message, /locked or waits for 3 names and slots of 3, which is locksPerSessionMax/);
+    match(error.message, /would exceed --locks-per-session-max \(3 of 3 names and slots in use/);
     const several = await peer.ask({ id: 4, op: "acquire", names: ["d", "e", "f", "g"] });
     match(
       several.error.message,
-      /for 1 names and slots of 3, which is locksPerSessionMax, and wants 4 more$/,
+      /--locks-per-session-max \(1 of 3 names and slots in use, 4 requested\)\.$/,
     );
     const waits = await peer.ask({ id: 5, op: "acquire", names: ["b", "c"] });
-    match(waits.error.message, /has 1 waits of 1, which is waitersPerSessionMax, and wants 2 more$/);
+    match(waits.error.message, /--waiters-per-session-max \(1 of 1 in use, 2 requested\)\.$/);
     await holder.ask({ id: 6, op: "release", lock: 2 });
     equal((await peer.hear()).lock, 2);
   },

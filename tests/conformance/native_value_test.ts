@@ -6,7 +6,7 @@ import { connectRaw } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 
 rule(
-  "[P-59] a value that its writer released is valid for every later grant, at other daemons too",
+  "[P-59] a released value is valid for later grants, including at other daemons",
   async (stage) => {
     const [writer, reader] = [await stage.connect(), await stage.connect()];
     equal((await writer.ask({ id: 2, op: "acquire", name: "a", mode: "PW" })).value, undefined);
@@ -22,7 +22,7 @@ rule(
   },
 );
 
-rule("[P-59] a value whose writer died is invalid until somebody sets it again", async ({ connect }) => {
+rule("[P-59] a dead writer's value is invalid until it is set again", async ({ connect }) => {
   const [writer, reader] = [await connect(), await connect()];
   await writer.ask({ id: 2, op: "acquire", name: "a" });
   await writer.ask({ id: 3, op: "set", lock: 2, value: "half" });
@@ -53,7 +53,7 @@ rule(
 );
 
 rule(
-  "[P-58] verify asks the kernel, and a lock whose file was replaced is lost, not taken again",
+  "[P-58] verify checks with the kernel, and a lock whose file was replaced is lost, not reacquired",
   async ({ connect, directory }) => {
     const peer = await connect();
     const { token } = await peer.ask({ id: 2, op: "acquire", name: "a" });
@@ -66,19 +66,22 @@ rule(
   },
 );
 
-rule("[P-58] verify holds in every mode, also beside others and after a conversion", async ({ connect }) => {
-  const peer = await connect();
-  for (const [index, mode] of ["NL", "CR", "CW", "PR", "PW", "EX"].entries()) {
-    const id = 10 * (index + 1);
-    await peer.ask({ id, op: "acquire", name: `m/${mode}`, mode });
-    await peer.ask({ id: id + 1, op: "acquire", name: `m/${mode}`, mode: mode === "EX" ? "NL" : "CR" });
-    equal((await peer.ask({ id: id + 2, op: "verify", lock: id })).ok, true, mode);
-  }
-  await peer.ask({ id: 100, op: "convert", lock: 60, mode: "PR" });
-  equal((await peer.ask({ id: 101, op: "verify", lock: 60 })).ok, true);
-});
+rule(
+  "[P-58] verify succeeds in every mode, with other holders and after a conversion",
+  async ({ connect }) => {
+    const peer = await connect();
+    for (const [index, mode] of ["NL", "CR", "CW", "PR", "PW", "EX"].entries()) {
+      const id = 10 * (index + 1);
+      await peer.ask({ id, op: "acquire", name: `m/${mode}`, mode });
+      await peer.ask({ id: id + 1, op: "acquire", name: `m/${mode}`, mode: mode === "EX" ? "NL" : "CR" });
+      equal((await peer.ask({ id: id + 2, op: "verify", lock: id })).ok, true, mode);
+    }
+    await peer.ask({ id: 100, op: "convert", lock: 60, mode: "PR" });
+    equal((await peer.ask({ id: 101, op: "verify", lock: 60 })).ok, true);
+  },
+);
 
-rule("[P-40] who and BUSY name the holder at another daemon, once that has said so", async (stage) => {
+rule("[P-40] who and BUSY name a holder at another daemon once its note is written", async (stage) => {
   const peer = await stage.connect();
   await using other = await startDaemon(stage.directory);
   await using holder = await connectRaw(other, stage.transport, { name: "elsewhere" });
@@ -104,7 +107,7 @@ rule("[P-40] who and BUSY name the holder at another daemon, once that has said 
 });
 
 rule(
-  "[P-40] nobody is blamed who let go: a daemon does not believe its own note, nor one that the kernel contradicts",
+  "[P-40] a former holder is not reported: a daemon ignores its own note and notes that the kernel contradicts",
   async (stage) => {
     const peer = await stage.connect();
     await using other = await startDaemon(stage.directory);
@@ -115,7 +118,7 @@ rule(
     });
     await peer.ask({ id: 3, op: "release", lock: 2 });
     await holder.ask({ id: 3, op: "acquire", name: "a", mode: "PR", reason: "here" });
-    // A file has one note, that of whoever wrote last.
+    // A lock file holds one note, and the last writer wins.
     await eventually("the note of the second lock", async () => {
       return (await peer.ask({ id: 4, op: "who", name: "a" })).outsideHolder;
     });
@@ -130,18 +133,18 @@ rule(
   },
 );
 
-/** What is said together with a bye, and what the next client then finds. */
+/** Requests pipelined with a bye, and the state that the next client should find. */
 const LAST_WORDS = {
-  "work that is done": [{ every: 3_600_000 }, [{ op: "set", lock: 2, done: true }, {
+  "a completed job": [{ every: 3_600_000 }, [{ op: "set", lock: 2, done: true }, {
     op: "release",
     lock: 2,
   }], "DONE"],
-  "a value that a conversion closes": [{}, [{ op: "set", lock: 2, value: "v" }, {
+  "a value committed by a conversion": [{}, [{ op: "set", lock: 2, value: "v" }, {
     op: "convert",
     lock: 2,
     mode: "PR",
   }], "valid"],
-  "a name that stays taken": [{ mode: "NL" }, [{ op: "acquire", name: "a", atLeast: 60_000 }], "BUSY"],
+  "a minimum hold": [{ mode: "NL" }, [{ op: "acquire", name: "a", atLeast: 60_000 }], "BUSY"],
 } as const;
 
 for (const store of ["a directory", "etcd"]) {

@@ -1,4 +1,4 @@
-// The rules of docs/internals/protocol.md about looking on, over both transports, against a real daemon.
+// The watch and explain rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { within } from "../support/eventually.ts";
 import { graceful, resumed } from "../support/graceful.ts";
@@ -6,7 +6,7 @@ import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 import { withLimit } from "../support/limits.ts";
 
-/** The next pushes of a watch, in short: what happened, to which name, to which request of whom. */
+/** Reads the next watch events and summarizes each by type, name, client and request. */
 async function events(peer: RawPeer, count: number): Promise<string[]> {
   const told: string[] = [];
   while (told.length < count) {
@@ -17,7 +17,7 @@ async function events(peer: RawPeer, count: number): Promise<string[]> {
   return told;
 }
 
-rule("[P-55] a watch is told what happens to its names, in order, and numbered", async ({ connect }) => {
+rule("[P-55] a watch receives numbered events for its names, in order", async ({ connect }) => {
   const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
   deepEqual(await watcher.ask({ id: 10, op: "watch", prefix: "in/" }), { id: 10, ok: true });
   const { token } = await a.ask({ id: 2, op: "acquire", name: "in/1", mode: "PR", reason: "read" });
@@ -59,7 +59,7 @@ rule("[P-55] a watch is told what happens to its names, in order, and numbered",
 });
 
 rule(
-  "[P-56] a watch begins with its answer and ends with a cancel, or with its session",
+  "[P-56] a watch starts with its response and lasts until it is cancelled or its session closes",
   async ({ connect }) => {
     const [watcher, peer] = [await connect(), await connect({ name: "p" })];
     equal((await watcher.ask({ id: 2, op: "watch", prefix: "/a" })).ok, true, "any end of a prefix will do");
@@ -68,7 +68,7 @@ rule(
     deepEqual(await watcher.ask({ id: 4, op: "watch" }), { id: 4, ok: true });
     deepEqual(await watcher.ask({ id: 4, op: "watch", prefix: "" }), { id: 4, ok: true }, "the same watch");
     equal((await watcher.ask({ id: 4, op: "watch", prefix: "b" })).error.code, "BAD_REQUEST");
-    // Its own requests are told of like those of others.
+    // The watcher's own requests also produce events.
     await watcher.ask({ id: 5, op: "acquire", name: "b" });
     equal((await within("the event", watcher.hear())).seq, 1);
     deepEqual(await watcher.ask({ id: 6, op: "cancel", request: 4 }), {
@@ -79,7 +79,7 @@ rule(
     });
     equal((await watcher.ask({ id: 7, op: "cancel", request: 4 })).was, "ended");
     await watcher.ask({ id: 8, op: "release", lock: 5 });
-    // Limit and count: the watch of id 2 is still there.
+    // The watch with id 2 still counts toward the limit.
     equal((await watcher.ask({ id: 9, op: "watch", prefix: "x" })).ok, true);
     equal((await watcher.ask({ id: 10, op: "watch", prefix: "y" })).error.code, "LIMIT");
     await watcher.ask({ id: 11, op: "cancel", request: 9 });
@@ -89,7 +89,7 @@ rule(
 );
 
 rule(
-  "[P-62] a watcher that does not keep up misses events, is told so, and is not cut",
+  "[P-62] a slow watcher misses events and gets a resync, but stays connected",
   async ({ connect }) => {
     const [watcher, peer] = [await connect(), await connect({ name: "p" })];
     const names = 400;
@@ -98,7 +98,7 @@ rule(
     }
     await peer.ask({ id: 9_000, op: "who", name: "n/2" });
     await watcher.ask({ id: 2, op: "watch" });
-    // One turn gives more events than a quarter of outputBytesMax, which is 64 KiB here.
+    // One batch produces events exceeding a quarter of outputBytesMax, which is 64 KiB here.
     peer.end();
     let [seq, losses] = [0, 0];
     for (let isOver = false; !isOver;) {
@@ -109,7 +109,7 @@ rule(
       isOver = push.push === "resync";
     }
     ok(losses > 0 && losses < names, `${losses} losses were told`);
-    // What comes after the resync is told, and a list gives the rest.
+    // Events after the resync are delivered, and `list` recovers the missed state.
     equal((await watcher.ask({ id: 3, op: "list" })).names.length, 0);
     await watcher.ask({ id: 4, op: "acquire", name: "after" });
     const after: RawMessage = await within("the event after", watcher.hear());
@@ -118,7 +118,7 @@ rule(
   [withLimit("outputBytesMax", 65_536)],
 );
 
-rule("[P-87] an answer comes after the events that led to it", async ({ connect }) => {
+rule("[P-87] a response follows the events that led to it", async ({ connect }) => {
   const [watcher, peer] = [await connect(), await connect()];
   await watcher.ask({ id: 2, op: "watch" });
   await peer.ask({ id: 2, op: "acquire", name: "x" });
@@ -127,7 +127,7 @@ rule("[P-87] an answer comes after the events that led to it", async ({ connect 
   deepEqual([heard[0]?.event, heard[1]?.id, heard[1]?.heldCount], ["granted", 3, 1]);
 });
 
-rule("[P-57] explain tells who waits for whom, name by name", async ({ connect }) => {
+rule("[P-57] explain reports who waits for whom at each name", async ({ connect }) => {
   const [a, b, c] = [
     await connect({ name: "a" }),
     await connect({ name: "b" }),
@@ -166,7 +166,7 @@ rule("[P-57] explain tells who waits for whom, name by name", async ({ connect }
 });
 
 rule(
-  "[P-56] [P-62] a watch sent again after a resume goes on, or begins anew with a resync",
+  "[P-56] [P-62] a watch resent after a resume continues, or restarts with a resync",
   async ({ connect }) => {
     const { peer, resume } = await graceful(connect);
     await peer.ask({ id: 2, op: "watch", prefix: "in/" });
@@ -174,13 +174,13 @@ rule(
     // The last events may not have arrived.
     deepEqual(await within("the resync", again.hear()), { push: "resync", watch: 2, seq: 1 });
     deepEqual(await again.ask({ id: 2, op: "watch", prefix: "in/" }), { id: 2, ok: true });
-    // As if another daemon had begun it.
+    // Simulate a watch that was started at another daemon.
     deepEqual(await again.ask({ id: 3, op: "watch", prefix: "in/" }), { id: 3, ok: true });
     deepEqual(await within("the resync", again.hear()), { push: "resync", watch: 3, seq: 1 });
   },
 );
 
-rule("[P-55] a watch is told when a conversion has to wait, and how that ends", async ({ connect }) => {
+rule("[P-55] a watch reports a queued conversion and its outcome", async ({ connect }) => {
   const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
   await watcher.ask({ id: 10, op: "watch" });
   const next = async () => {
@@ -204,7 +204,7 @@ rule("[P-55] a watch is told when a conversion has to wait, and how that ends", 
   }
 });
 
-rule("[P-55] a wait for any of several names ends at each of them", async ({ connect }) => {
+rule("[P-55] the end of a wait for any of several names is reported for each name", async ({ connect }) => {
   const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
   await watcher.ask({ id: 10, op: "watch" });
   await a.ask({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });

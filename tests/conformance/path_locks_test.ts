@@ -15,7 +15,7 @@ interface Wish {
   readonly tree: boolean;
 }
 
-/** What a path lock in each mode keeps out of everything below its path. */
+/** The modes that a path lock in each mode excludes on its descendants. */
 const KEEPS_OUT_BELOW: Readonly<Record<Mode, readonly Mode[]>> = {
   NL: [],
   CR: [],
@@ -25,7 +25,7 @@ const KEEPS_OUT_BELOW: Readonly<Record<Mode, readonly Mode[]>> = {
   EX: ["CR", "CW", "PR", "PW", "EX"],
 };
 
-/** The definition: whether two locks may be in force together. */
+/** Reference definition of whether two locks can be held at the same time. */
 function mayBeTogether(one: Wish, other: Wish): boolean {
   if (one.path === other.path && !COMPATIBLE_MODES[one.mode].includes(other.mode)) return false;
   if (!one.tree || !other.tree) return true;
@@ -61,7 +61,7 @@ for (const [title, open] of Object.entries(STAGES)) {
       await stage.settle();
       const lock = request;
       for (const [column, wanted] of WISHES.entries()) {
-        // Each pair once; which of both is held first alternates.
+        // Test each pair once, alternating which lock is acquired first.
         if ((row + column) % 2 === 0 ? row > column : row < column) continue;
         stage.effects = [];
         acquire(stage, "b", ++request, wanted, 0);
@@ -76,12 +76,12 @@ for (const [title, open] of Object.entries(STAGES)) {
     }
   });
 
-  Deno.test(`[P-103] [I-1] [I-15] random path locks keep each other out, and all are granted, on ${title}`, async () => {
+  Deno.test(`[P-103] [I-1] [I-15] random path locks are mutually exclusive and all eventually granted, on ${title}`, async () => {
     for (let seed = 1; seed <= runsOf(8); seed++) await playHistory(open, seed);
   });
 }
 
-/** Sessions lock, wait for and release paths at random; in the end each wait has become a lock. */
+/** Acquires and releases paths at random, and checks that every wait is eventually granted. */
 async function playHistory(open: () => StoreStage, seed: number): Promise<void> {
   await using stage = open();
   const random = randomFrom(seed);
@@ -135,7 +135,7 @@ for (const [kind, makeStage] of Object.entries(STAGES)) {
 }
 
 for (const [title, open] of Object.entries(STAGES)) {
-  Deno.test(`[P-53] [P-103] the holder of a path is told once of each who waits for that path, on ${title}`, async () => {
+  Deno.test(`[P-53] [P-103] a path's holder gets one yield notice per waiter, on ${title}`, async () => {
     await using stage = open();
     const [path, tree] = ["a/b", true];
     const pairs = MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const));

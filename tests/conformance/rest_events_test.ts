@@ -26,7 +26,7 @@ function testRest(
 /** For tests that send enough events to fill the kernel's socket buffers. */
 const slowRest: typeof testRest = (name, run, flags) => testRest(name, run, flags, slowTest);
 
-/** One block of a stream: its fields, or a comment. */
+/** One server-sent events block: fields or a comment. */
 interface Block {
   readonly id?: string;
   readonly event?: string;
@@ -44,7 +44,7 @@ const LABELS = Object.fromEntries(
 class EventReader implements AsyncDisposable {
   readonly #reader: ReadableStreamDefaultReader<string>;
   #unread = "";
-  /** The id of the last block that had one: what a browser would go on with. */
+  /** The last event id received, which a browser would resume from. */
   lastId = "";
 
   constructor(readonly response: Response) {
@@ -69,7 +69,7 @@ class EventReader implements AsyncDisposable {
     return block;
   }
 
-  /** What happens next, as `event name`. */
+  /** Returns the next lock event as `event name`. */
   async happening(): Promise<string> {
     const { event, data } = await this.next() ?? {};
     equal(data?.event, event);
@@ -81,7 +81,7 @@ class EventReader implements AsyncDisposable {
   }
 }
 
-/** Opens a stream, and reads its first words. */
+/** Opens an event stream and reads its preamble. */
 async function openEvents(peer: RestPeer, query = "", options: RestOptions = {}): Promise<EventReader> {
   const response = await peer.open(`GET /v1/events${query}`, options);
   equal(response.status, 200);
@@ -92,12 +92,12 @@ async function openEvents(peer: RestPeer, query = "", options: RestOptions = {})
   return events;
 }
 
-/** Goes on after an event. */
+/** Returns request options that resume a stream after event `id`. */
 function after(id: string): RestOptions {
   return { headers: { "last-event-id": id } };
 }
 
-testRest("[H-16] a stream tells what happens to the names of its prefix, each with an id", async (peer) => {
+testRest("[H-16] a stream delivers events for its prefix, each with an id", async (peer) => {
   await using events = await openEvents(peer, "?prefix=x/");
   equal(events.response.headers.get("content-type"), "text/event-stream");
   equal(events.response.headers.get("cache-control"), "no-store");
@@ -128,7 +128,7 @@ testRest("[H-16] a stream tells what happens to the names of its prefix, each wi
   deepEqual([await events.happening(), await events.happening()], ["granted x/3", "released x/3"]);
 });
 
-testRest("[H-16] a client that comes again goes on after its last event", async (peer) => {
+testRest("[H-16] a reconnecting client resumes after its last event", async (peer) => {
   const names: string[] = [];
   let last = "";
   {
@@ -148,7 +148,7 @@ testRest("[H-16] a client that comes again goes on after its last event", async 
 });
 
 testRest(
-  "[H-16] [H-17] a client that is cut before the first event is told it the next time",
+  "[H-16] [H-17] a client disconnected before the first event receives it on reconnect",
   async (peer) => {
     const cutAfter = async (id: string) => {
       await using events = await openEvents(peer, "?prefix=a", after(id));
@@ -162,7 +162,7 @@ testRest(
   },
 );
 
-testRest("[H-16] a stream has one reader: who goes on with it takes it over", async (peer) => {
+testRest("[H-16] resuming a stream takes it over from its previous reader", async (peer) => {
   await using events = await openEvents(peer);
   await using again = await openEvents(peer, "", after(events.lastId));
   equal(await events.next(), undefined);
@@ -172,7 +172,7 @@ testRest("[H-16] a stream has one reader: who goes on with it takes it over", as
 });
 
 testRest(
-  "[H-17] an id that is too old, not known, of another prefix or of no stream gets a resync",
+  "[H-17] an id that is expired, unknown, malformed or for another prefix gets a resync",
   async (peer) => {
     let own = "";
     {
@@ -197,7 +197,7 @@ testRest(
   [withLimit("eventReplayMax", 2)],
 );
 
-testRest("[H-16] nothing is remembered for longer than eventReplayMs", async (peer) => {
+testRest("[H-16] events are retained no longer than eventReplayMs", async (peer) => {
   let last = "";
   {
     await using events = await openEvents(peer);
@@ -212,7 +212,7 @@ testRest("[H-16] nothing is remembered for longer than eventReplayMs", async (pe
 }, [withLimit("eventReplayMs", 20)]);
 
 testRest(
-  "[H-7] [H-16] clients that leave right after their requests leave nothing behind",
+  "[H-7] [H-16] clients that disconnect right after their request leak nothing",
   async (peer, daemon) => {
     const requests = [
       "GET /v1/events HTTP/1.1\r\nhost: localhost\r\n\r\n",
@@ -233,12 +233,12 @@ testRest(
   [withLimit("eventReplayMs", 0)],
 );
 
-testRest("[H-17] a silent stream has a comment now and then", async (peer) => {
+testRest("[H-17] an idle stream sends periodic keepalive comments", async (peer) => {
   await using events = await openEvents(peer);
   for (let beat = 0; beat < 3; beat++) equal((await events.next())?.comment, "");
 }, ["--heartbeat", "20ms"]);
 
-slowRest("[H-17] a client that reads slowly is told of a gap, and costs no memory", async (peer, daemon) => {
+slowRest("[H-17] a slow reader is notified of a gap and uses bounded memory", async (peer, daemon) => {
   const slow = await openEvents(peer, "?prefix=a");
   await using native = await connectRaw(daemon, "tcp");
   const rounds = 6_000;
@@ -254,7 +254,7 @@ slowRest("[H-17] a client that reads slowly is told of a gap, and costs no memor
   }
   ok(told < 2 * rounds, `${told} events of ${2 * rounds}`);
   for (let id = 900_000, isOver = false; !isOver; id++) {
-    // Whether the watch follows again by now, or is behind and will be told so: something will come.
+    // This produces an event if the watch has caught up, or else a resync.
     await native.ask({ id, op: "acquire", name: `a-end/${id}` });
     isOver = (await slow.happening()).startsWith("granted a-end");
   }
@@ -262,7 +262,7 @@ slowRest("[H-17] a client that reads slowly is told of a gap, and costs no memor
 }, [withLimit("outputBytesMax", 65_536)]);
 
 slowRest(
-  "[H-17] [I-11] a resumed stream leaves nothing behind for a reader that is behind",
+  "[H-17] [I-11] resuming a stream leaks nothing for a lagging reader",
   async (peer, daemon) => {
     await using events = await openEvents(peer);
     using deaf = await Deno.connect({ port: daemon.httpPort });
@@ -270,7 +270,7 @@ slowRest(
     await deaf.write(new TextEncoder().encode(head));
     equal(await events.next(), undefined);
     await using native = await connectRaw(daemon, "tcp");
-    // More than the kernel keeps.
+    // Overflow the kernel's socket buffers.
     for (let id = 2; id < 12_000; id += 2) {
       await native.ask({ id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS });
       await native.ask({ id: id + 1, op: "release", lock: id });
@@ -281,7 +281,7 @@ slowRest(
   },
 );
 
-testRest("[H-17] a long past is not told again: a resync stands for the rest", async (peer) => {
+testRest("[H-17] a long replay is truncated with a resync", async (peer) => {
   await using events = await openEvents(peer);
   const { lastId } = events;
   for (let count = 0; count < 100; count++) {
@@ -293,7 +293,7 @@ testRest("[H-17] a long past is not told again: a resync stands for the rest", a
   while (await again.happening() !== "resync") ok(++told < 100);
 }, [withLimit("outputBytesMax", 65_536)]);
 
-testRest("[H-17] a client that does not read at all is cut", async (peer, daemon) => {
+testRest("[H-17] a client that never reads is disconnected", async (peer, daemon) => {
   using deaf = await Deno.connect({ port: daemon.httpPort });
   await deaf.write(new TextEncoder().encode("GET /v1/events HTTP/1.1\r\nhost: localhost\r\n\r\n"));
   const count = async () => (await peer.ask("GET /v1/sessions")).body.sessions.length;
@@ -311,7 +311,7 @@ testRest("[H-17] a client that does not read at all is cut", async (peer, daemon
 }, [withLimit("outputBytesMax", 65_536), "--heartbeat", "20ms", withLimit("eventReplayMs", 0)]);
 
 testRest(
-  "[H-18] a daemon that leaves says so and ends its streams, a kick says why",
+  "[H-18] a drain closes streams with a notice, and a kick with its reason",
   async (peer, daemon) => {
     await using kicked = await openEvents(peer);
     const { body: { sessions: [{ session }] } } = await peer.ask("GET /v1/sessions");
@@ -327,7 +327,7 @@ testRest(
 );
 
 testRest(
-  "[H-18] a stream ends with all its events, also when many come with its end",
+  "[H-18] a closing stream delivers all its events, even a final burst",
   async (peer, daemon) => {
     await using native = await connectRaw(daemon, "tcp");
     for (let id = 2; id <= 102; id++) await native.say({ id, op: "acquire", name: "a", labels: LABELS });
@@ -342,7 +342,7 @@ testRest(
   },
 );
 
-testRest("[H-20] of streams, those that nobody reads make room for one that is read", async (peer) => {
+testRest("[H-20] disconnected streams are evicted to make room for a new one", async (peer) => {
   let last = "";
   {
     await using left = await openEvents(peer);
@@ -359,7 +359,7 @@ testRest("[H-20] of streams, those that nobody reads make room for one that is r
 }, [withLimit("eventStreamsMax", 2)]);
 
 testRest(
-  "[H-20] of many streams that are asked for at once, each begins or is refused",
+  "[H-20] each of many concurrent stream requests starts or is refused",
   async (_peer, daemon) => {
     using stack = new DisposableStack();
     const sockets: Deno.TcpConn[] = [];

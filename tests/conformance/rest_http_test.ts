@@ -1,4 +1,4 @@
-// The rules of docs/internals/http.md section 1: what holds for every request, over real sockets.
+// The rules for every HTTP request (docs/internals/http.md section 1), over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERROR_CODES, type ErrorCode } from "../../client/protocol/codes.ts";
 import { problemAnswer, STATUS_OF } from "../../server/api/rest/problem.ts";
@@ -23,52 +23,52 @@ function testRest(
 
 const LOCKS = "POST /v1/locks";
 
-/** Requests that are none, with what the message names. */
+/** Invalid requests, each with the text that its error must mention. */
 const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
-  [LOCKS, { body: {} }, /field name/],
-  [LOCKS, {}, /field name/],
-  [LOCKS, { body: { name: "../a" } }, /field name/],
-  [LOCKS, { body: { name: "a", names: ["b"] } }, /field names/],
-  [LOCKS, { body: { names: ["a", "a"] } }, /field names/],
-  [LOCKS, { body: { name: "a", mode: "ex" } }, /field mode/],
-  [LOCKS, { body: { name: "a", wait: -1 } }, /field wait/],
-  [LOCKS, { body: { name: "a", wait: "1" } }, /field wait/],
-  [LOCKS, { body: { name: "a", ttl: 99 } }, /field ttl/],
-  [LOCKS, { body: { name: "a", ttl: null } }, /field ttl/],
-  [LOCKS, { body: { name: "a", maxHold: 1 } }, /field maxHold/],
-  [LOCKS, { body: { name: "a", yield: true } }, /field yield/],
-  [LOCKS, { body: { name: "a", id: 7 } }, /field id/],
-  [LOCKS, { body: { name: "a", op: "acquire" } }, /field op/],
-  [LOCKS, { body: { name: "a", tll: 100 } }, /field tll/],
-  [LOCKS, { body: '{"name":"a","__proto__":1}' }, /field __proto__/],
-  [LOCKS, { body: { name: "a", client: { nom: "x" } } }, /field client.nom/],
-  [LOCKS, { body: { name: "a", client: "x" } }, /field client/],
-  [LOCKS, { body: { name: "a", session: 7 } }, /field session/],
-  [LOCKS, { body: { name: "a", reason: "x\ny" } }, /field reason/],
+  [LOCKS, { body: {} }, /field "name"/],
+  [LOCKS, {}, /field "name"/],
+  [LOCKS, { body: { name: "../a" } }, /field "name"/],
+  [LOCKS, { body: { name: "a", names: ["b"] } }, /field "names"/],
+  [LOCKS, { body: { names: ["a", "a"] } }, /field "names"/],
+  [LOCKS, { body: { name: "a", mode: "ex" } }, /field "mode"/],
+  [LOCKS, { body: { name: "a", wait: -1 } }, /field "wait"/],
+  [LOCKS, { body: { name: "a", wait: "1" } }, /field "wait"/],
+  [LOCKS, { body: { name: "a", ttl: 99 } }, /field "ttl"/],
+  [LOCKS, { body: { name: "a", ttl: null } }, /field "ttl"/],
+  [LOCKS, { body: { name: "a", maxHold: 1 } }, /field "maxHold"/],
+  [LOCKS, { body: { name: "a", yield: true } }, /field "yield"/],
+  [LOCKS, { body: { name: "a", id: 7 } }, /field "id"/],
+  [LOCKS, { body: { name: "a", op: "acquire" } }, /field "op"/],
+  [LOCKS, { body: { name: "a", tll: 100 } }, /field "tll"/],
+  [LOCKS, { body: '{"name":"a","__proto__":1}' }, /field "__proto__"/],
+  [LOCKS, { body: { name: "a", client: { nom: "x" } } }, /field "client.nom"/],
+  [LOCKS, { body: { name: "a", client: "x" } }, /field "client"/],
+  [LOCKS, { body: { name: "a", session: 7 } }, /field "session"/],
+  [LOCKS, { body: { name: "a", reason: "x\ny" } }, /field "reason"/],
   [LOCKS, { body: "[]" }, /object/],
   [LOCKS, { body: "{" }, /JSON/],
   [LOCKS, { body: Uint8Array.of(0x22, 0xff, 0x22) }, /UTF-8/],
-  ["GET /v1/names?limit=0", {}, /field limit/],
-  ["GET /v1/names?limit=x", {}, /field limit/],
+  ["GET /v1/names?limit=0", {}, /field "limit"/],
+  ["GET /v1/names?limit=x", {}, /field "limit"/],
   ["GET /v1/names?limit=1&limit=2", {}, /"limit"/],
-  ["GET /v1/names?name=a", {}, /field name/],
-  ["GET /v1/names?prefix=%20", {}, /field prefix/],
-  ["GET /v1/names/a%20b", {}, /field name/],
-  ["GET /v1/names/%FF", {}, /field name: "ÿ"/],
-  ["GET /v1/names/a?x=1", {}, /field x/],
-  ["GET /v1/status?key=secret", {}, /field key/],
-  ["POST /v1/locks?key=secret", { body: { name: "a" } }, /field key/],
-  ["GET /v1/explain/a?op=who", {}, /field op/],
-  ["GET /v1/events?name=a", {}, /field name/],
-  ["GET /v1/sessions?prefix=a", {}, /field prefix/],
-  ["POST /v1/break", { body: { name: "a", token: 1 } }, /field reason/],
-  ["POST /v1/break", { body: { name: "a", token: 1, reason: "" } }, /field reason/],
-  ["POST /v1/kick", { body: { session: "s" } }, /field reason/],
-  ["POST /v1/drain", { body: { force: true } }, /field force/],
+  ["GET /v1/names?name=a", {}, /field "name"/],
+  ["GET /v1/names?prefix=%20", {}, /field "prefix"/],
+  ["GET /v1/names/a%20b", {}, /field "name"/],
+  ["GET /v1/names/%FF", {}, /field "name": "ÿ"/],
+  ["GET /v1/names/a?x=1", {}, /field "x"/],
+  ["GET /v1/status?key=secret", {}, /field "key"/],
+  ["POST /v1/locks?key=secret", { body: { name: "a" } }, /field "key"/],
+  ["GET /v1/explain/a?op=who", {}, /field "op"/],
+  ["GET /v1/events?name=a", {}, /field "name"/],
+  ["GET /v1/sessions?prefix=a", {}, /field "prefix"/],
+  ["POST /v1/break", { body: { name: "a", token: 1 } }, /field "reason"/],
+  ["POST /v1/break", { body: { name: "a", token: 1, reason: "" } }, /field "reason"/],
+  ["POST /v1/kick", { body: { session: "s" } }, /field "reason"/],
+  ["POST /v1/drain", { body: { force: true } }, /field "force"/],
 ];
 
 testRest(
-  "[H-1] a field that is missing, wrong or not known is refused by name, and nothing is done",
+  "[H-1] a missing, invalid or unknown field is rejected by name, without side effects",
   async (peer) => {
     for (const [line, options, names] of BAD) {
       const { status, body, headers } = await peer.ask(line, options);
@@ -82,7 +82,7 @@ testRest(
   },
 );
 
-testRest("[H-1] a body is JSON and says so, and is as long as a frame at most", async (peer) => {
+testRest("[H-1] a body must be JSON, declare its content type and fit the frame limit", async (peer) => {
   const cases: readonly [RestOptions, status: number][] = [
     [{ body: "name=a", headers: { "content-type": "application/x-www-form-urlencoded" } }, 415],
     [{ body: '{"name":"a"}', headers: { "content-type": "text/plain" } }, 415],
@@ -113,16 +113,16 @@ async function sayRaw({ httpPort }: Daemon, text: string): Promise<string> {
 
 const HEAD = "POST /v1/locks HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n";
 
-testRest("[H-1] a body that does not come is not waited for", async (_peer, daemon) => {
+testRest("[H-1] a body that never arrives times out", async (_peer, daemon) => {
   match(await sayRaw(daemon, `${HEAD}content-length: 12\r\n\r\n{"na`), /^HTTP\/1.1 408 /);
 }, [withLimit("helloTimeoutMs", 50)]);
 
-testRest("[H-1] a body that does not say how long it is ends where it is too long", async (_peer, daemon) => {
+testRest("[H-1] a body without Content-Length is rejected at the size limit", async (_peer, daemon) => {
   const chunks = `1000\r\n${" ".repeat(4_096)}\r\n`.repeat(2);
   match(await sayRaw(daemon, `${HEAD}transfer-encoding: chunked\r\n\r\n${chunks}`), /^HTTP\/1.1 413 /);
 }, [withLimit("frameBytesMax", 4_096)]);
 
-Deno.test("[H-2] every code has the status of the table, and a problem document", () => {
+Deno.test("[H-2] every error code has its documented status and a problem document", () => {
   const statuses: Record<ErrorCode, number> = {
     TIMEOUT: 408,
     BUSY: 423,
@@ -152,7 +152,7 @@ Deno.test("[H-2] every code has the status of the table, and a problem document"
   }
 });
 
-testRest("[H-2] a full queue is told with the time after which to come again", async (peer) => {
+testRest("[H-2] a full queue responds with Retry-After", async (peer) => {
   await peer.acquire({ name: "a" });
   const leaving = new AbortController();
   const wait = peer.ask(LOCKS, { body: { name: "a", wait: 60_000 }, signal: leaving.signal }).catch(() =>
@@ -167,7 +167,7 @@ testRest("[H-2] a full queue is told with the time after which to come again", a
   await peer.untilWaiting("a", 0);
 }, ["--waiters-per-session-max", "1", "--queue-length-max", "1"]);
 
-testRest("[H-3] what HTTP itself refuses has its own status", async (peer) => {
+testRest("[H-3] HTTP-level errors have their own statuses", async (peer) => {
   const cases: readonly [line: string, headers: Record<string, string>, status: number, allow?: string][] = [
     ["GET /web/", {}, 404],
     ["GET /v1", {}, 404],
@@ -192,7 +192,7 @@ testRest("[H-3] what HTTP itself refuses has its own status", async (peer) => {
   }
 });
 
-testRest("[H-3] HEAD tells what GET would without a body, and OPTIONS the methods", async (peer) => {
+testRest("[H-3] HEAD matches GET without the body, and OPTIONS lists the methods", async (peer) => {
   for (const path of ["/v1/status", "/v1/names/a", "/v1/events", "/v1/openapi.json"]) {
     const answer = await peer.ask(`HEAD ${path}`);
     deepEqual([answer.status, answer.body], [200, undefined], path);
@@ -206,7 +206,7 @@ testRest("[H-3] HEAD tells what GET would without a body, and OPTIONS the method
 });
 
 testRest(
-  "[H-4] a page of another origin is refused before anything is done, one of ours is not",
+  "[H-4] a foreign origin is rejected before any side effect, and our own is accepted",
   async (peer, daemon) => {
     const body = { name: "a" };
     const foreign: readonly Record<string, string>[] = [
@@ -232,7 +232,7 @@ testRest(
 );
 
 testRest(
-  "[H-24] a path whose fixed part is percent-encoded is none, so that no name begins elsewhere",
+  "[H-24] a percent-encoded route prefix does not match, so it cannot shift the lock name",
   async (peer) => {
     for (const path of ["/%76%31/names/secret/r1", "/v1/%6eames/secret/r1", "/v1/%65xplain/secret/r1"]) {
       const { status, body } = await peer.ask(`GET ${path}`);
@@ -242,7 +242,7 @@ testRest(
   },
 );
 
-testRest("[H-5] [P-14] a text that turns the order of what follows is refused", async (peer) => {
+testRest("[H-5] [P-14] strings with bidirectional control characters are rejected", async (peer) => {
   const { status, body } = await peer.ask("POST /v1/locks", {
     body: { name: "a", reason: "x\u202egnp.exe" },
   });

@@ -24,7 +24,7 @@ function codeOf({ status, body }: RestAnswer): [status: number, code: string] {
   return [status, body.code];
 }
 
-testRest("[H-5] an acquire tells all of its grant, and others see who holds it", async (peer) => {
+testRest("[H-5] acquire returns the full grant, and others see the holder", async (peer) => {
   const answer = await peer.ask("POST /v1/locks", {
     body: {
       name: "invoice/42",
@@ -66,7 +66,7 @@ testRest("[H-5] several names are granted all or none", async (peer) => {
   await peer.acquire({ names: ["a", "b", "c"] });
 });
 
-testRest("[H-5] tokens grow with the grants, and keep out whoever has an old one", async (peer) => {
+testRest("[H-5] tokens increase with each grant and fence out stale holders", async (peer) => {
   const tokens: number[] = [];
   for (let round = 0; round < 5; round++) {
     const grant = await peer.acquire({ name: "a" });
@@ -76,7 +76,7 @@ testRest("[H-5] tokens grow with the grants, and keep out whoever has an old one
   deepEqual(tokens, [...new Set(tokens)].sort((a, b) => a - b));
 });
 
-testRest("[H-5] HTTP clients and native ones keep each other out", async (peer, daemon) => {
+testRest("[H-5] HTTP and native clients exclude each other", async (peer, daemon) => {
   await using native = await connectRaw(daemon, "tcp", { name: "native" });
   equal((await native.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
   const refused = await peer.ask("POST /v1/locks", { body: { name: "a" } });
@@ -89,7 +89,7 @@ testRest("[H-5] HTTP clients and native ones keep each other out", async (peer, 
   equal((await native.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
 });
 
-testRest("[H-6] a lock ends after its time to live, and is not found then", async (peer) => {
+testRest("[H-6] a lock expires after its TTL and is then not found", async (peer) => {
   const grant = await peer.acquire({ name: "a", ttl: 1_000 });
   equal(grant.ttl, 1_000);
   await peer.acquire({ name: "a", wait: 5_000 });
@@ -99,7 +99,7 @@ testRest("[H-6] a lock ends after its time to live, and is not found then", asyn
   }
 });
 
-testRest("[H-6] renew lets it live longer, maxHold does not", async (peer) => {
+testRest("[H-6] renew extends a lock, but not beyond maxHold", async (peer) => {
   const { lock, key, expires } = await peer.acquire({ name: "a", ttl: 60_000, maxHold: 120_000 });
   const renewed = await peer.ask(`POST /v1/locks/${lock}/renew`, { key, body: { ttl: 90_000 } });
   equal(renewed.body.ttl, 90_000);
@@ -110,7 +110,7 @@ testRest("[H-6] renew lets it live longer, maxHold does not", async (peer) => {
   ok(most.body.expires <= expires + 60_000, "maxHold is the most");
 });
 
-testRest("[H-7] without wait it is tried once; with it, a time-out says who is in the way", async (peer) => {
+testRest("[H-7] acquire tries once without wait, and a timeout reports the blocker", async (peer) => {
   await peer.acquire({ name: "a", reason: "first" });
   deepEqual(codeOf(await peer.ask("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
   const late = await peer.ask("POST /v1/locks", { body: { name: "a", wait: 20 } });
@@ -118,13 +118,13 @@ testRest("[H-7] without wait it is tried once; with it, a time-out says who is i
   equal(late.body.blockedBy[0].reason, "first");
 });
 
-testRest("a conversion that cannot be is refused with the name of the lock", async (peer) => {
+testRest("a refused conversion names the lock", async (peer) => {
   const { lock, key } = await peer.acquire({ name: "pool", slots: 3, take: 2 });
   const { body } = await peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } });
-  equal(body.detail, "Cannot convert pool to PR: it is a slot");
+  equal(body.detail, 'Cannot convert "pool" to PR: not supported for a semaphore.');
 });
 
-testRest("[H-7] a wait is not longer than httpWaitMsMax", async (peer) => {
+testRest("[H-7] a wait is limited to httpWaitMsMax", async (peer) => {
   const grant = await peer.acquire({ name: "a", wait: 50 });
   for (
     const [line, key] of [["POST /v1/locks", undefined], [
@@ -139,7 +139,7 @@ testRest("[H-7] a wait is not longer than httpWaitMsMax", async (peer) => {
   }
 }, [withLimit("httpWaitMsMax", 50)]);
 
-testRest("[H-7] a client that goes away leaves no waiter behind", async (peer) => {
+testRest("[H-7] a client that disconnects leaves no waiter", async (peer) => {
   const grant = await peer.acquire({ name: "a" });
   const leaving = new AbortController();
   const wait = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000 }, signal: leaving.signal });
@@ -154,7 +154,7 @@ testRest("[H-7] a client that goes away leaves no waiter behind", async (peer) =
   deepEqual([body.counts.sessions, body.counts.locks, body.counts.waiters], [0, 0, 0]);
 });
 
-testRest("[H-7] a client that goes away while it converts keeps the old mode", async (peer) => {
+testRest("[H-7] a client that disconnects during a conversion keeps the old mode", async (peer) => {
   const [one, two] = [
     await peer.acquire({ name: "a", mode: "PR" }),
     await peer.acquire({ name: "a", mode: "PR" }),
@@ -177,7 +177,7 @@ testRest("[H-7] a client that goes away while it converts keeps the old mode", a
   equal((await peer.ask(`GET /v1/locks/${one.lock}`, { key: one.key })).body.mode, "PR");
 });
 
-testRest("[H-8] without the key, or with another one, nothing is done", async (peer) => {
+testRest("[H-8] a request with a missing or wrong key has no effect", async (peer) => {
   const [grant, other] = [await peer.acquire({ name: "a" }), await peer.acquire({ name: "b" })];
   notEqual(grant.key, other.key);
   const path = `/v1/locks/${grant.lock}`;
@@ -199,7 +199,7 @@ testRest("[H-8] without the key, or with another one, nothing is done", async (p
   deepEqual([body.mode, body.value, body.expires], ["EX", undefined, grant.expires]);
 });
 
-testRest("[H-11] a lock from look to release, by its key", async (peer) => {
+testRest("[H-11] a key authorizes every operation on its lock, from GET to release", async (peer) => {
   const grant = await peer.acquire({ name: "a", ttl: 60_000 });
   const { lock, key, session, token, expires } = grant;
   const path = `/v1/locks/${lock}`;
@@ -228,7 +228,7 @@ testRest("[H-11] a lock from look to release, by its key", async (peer) => {
 });
 
 testRest(
-  "[P-59] a convert upward reads the value again, and one downward keeps what was set",
+  "[P-59] an upgrade rereads the value, and a downgrade keeps the value that was set",
   async (peer) => {
     const writer = await peer.acquire({ name: "a", mode: "PW" });
     const reader = await peer.acquire({ name: "a", mode: "NL" });
@@ -244,14 +244,14 @@ testRest(
   },
 );
 
-testRest("[H-11] a name in place of the id of a lock is not said to have ended", async (peer) => {
+testRest("[H-11] a name passed as a lock id is not reported as an ended lock", async (peer) => {
   const { key } = await peer.acquire({ name: "deploy" });
   const answer = await peer.ask("DELETE /v1/locks/deploy", { key });
   deepEqual(codeOf(answer), [404, "NOT_HELD"]);
-  match(answer.body.detail, /: want its id, /);
+  match(answer.body.detail, /^Invalid lock id .*: use the "lock" field/);
 });
 
-testRest("[H-11] the look at a lock tells the slot that it has", async (peer) => {
+testRest("[H-11] GET on a lock returns its slot", async (peer) => {
   await peer.acquire({ name: "a", slots: 3 });
   const { lock, key, slot } = await peer.acquire({ name: "a", slots: 3 });
   equal(slot, 1);
@@ -267,7 +267,7 @@ testRest("[H-11] a repeated release never touches a later lock", async (peer) =>
 });
 
 testRest(
-  "[H-11] of two conversions that wait for each other one is refused with the circle",
+  "[H-11] one of two deadlocked conversions is refused with the cycle",
   async (peer) => {
     const [one, two] = [
       await peer.acquire({ name: "a", mode: "PR" }),
@@ -287,7 +287,7 @@ testRest(
   },
 );
 
-testRest("[H-40] atLeast keeps a name taken, and every has work done once", async (peer) => {
+testRest("[H-40] `atLeast` keeps a name locked, and `every` runs a job once per period", async (peer) => {
   const least = await peer.acquire({ name: "a", atLeast: 600_000 });
   ok(least.expiresIn > 30_000, "it lives as long at least");
   await peer.release(least);

@@ -1,5 +1,4 @@
-// The OpenAPI document against the real routes: nothing is in one that is not in the other, and what the
-// daemon answers has the shapes of the document.
+// Checks that the OpenAPI document and the daemon have the same routes, and that responses match the schemas.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { Validator } from "@seriousme/openapi-schema-validator";
 import { Ajv2020 } from "ajv/dist/2020.js";
@@ -19,16 +18,16 @@ import {
 } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
 
-// A copy that went through JSON, as programs get it.
+// Round-trip through JSON to see the document as clients do.
 const DOCUMENT: RestBody = JSON.parse(JSON.stringify(openApiDocument()));
 
-/** The document's word for a path of the application. */
+/** Converts a route path to OpenAPI path syntax. */
 function documented(path: string): string {
   return path.replace(/:(\w+)/g, "{$1}").replace(/\*$/, "{name}");
 }
 
-Deno.test("[H-19] every route is in the document, and every operation of the document has its route", () => {
-  // Only the routes are looked at, and making them asks nothing of the daemon.
+Deno.test("[H-19] routes and OpenAPI operations correspond one to one", () => {
+  // Stubs suffice, because registering routes does not call into the daemon.
   const parts = {
     limits: {},
     keySecret: new Uint8Array(32),
@@ -47,15 +46,15 @@ Deno.test("[H-19] every route is in the document, and every operation of the doc
   equal(new Set(ids).size, ids.length);
 });
 
-Deno.test("[H-19] the document is one of OpenAPI 3.1", async () => {
+Deno.test("[H-19] the document is valid OpenAPI 3.1", async () => {
   const validator = new Validator();
   const { valid, errors } = await validator.validate(structuredClone(DOCUMENT));
   ok(valid, JSON.stringify(errors));
   equal(validator.version, "3.1");
 });
 
-Deno.test("[H-19] generated clients may leave out what has a value unless given", () => {
-  // openapi-typescript and others make a field with a default one that has to be there.
+Deno.test("[H-19] generated clients can omit fields that have a default", () => {
+  // Generators such as openapi-typescript treat a field with `default` as required.
   const withDefault = Object.entries<RestBody>(DOCUMENT.components.schemas).flatMap((
     [name, { properties }],
   ) =>
@@ -70,7 +69,7 @@ const AJV = new Ajv2020({ strict: true, allErrors: true, allowUnionTypes: true, 
 AJV.addSchema({ $id: "distrilock", ...DOCUMENT }, "distrilock");
 AJV.addVocabulary(["openapi", "info", "servers", "security", "paths", "components"]);
 
-/** Judges a value by a schema of the document. */
+/** Validates a value against a schema in the document. */
 function check(pointer: string, value: unknown): string {
   const validate = AJV.getSchema(`distrilock#${pointer}`);
   ok(validate, pointer);
@@ -81,7 +80,7 @@ function escaped(text: string): string {
   return encodeURIComponent(text.replaceAll("~", "~0").replaceAll("/", "~1"));
 }
 
-/** What the document says of an operation. */
+/** An operation as the document describes it. */
 interface Operation {
   readonly pointer: string;
   readonly responses: Readonly<Record<string, { readonly content?: Readonly<Record<string, unknown>> }>>;
@@ -93,7 +92,7 @@ function operationOf(id: string): Operation {
   return { pointer: `/paths/${escaped(path)}/${method}`, responses };
 }
 
-/** The answers that an operation gave, by their statuses; each is judged when it comes. */
+/** Validates responses and records which statuses each operation returned. */
 class Answers {
   readonly seen = new Map<string, Set<number>>();
   readonly #peer: RestPeer;
@@ -102,7 +101,7 @@ class Answers {
     this.#peer = peer;
   }
 
-  /** Asks for something that is an operation of the document, and judges what comes. */
+  /** Calls a documented operation and validates the response. */
   async ask(id: string, line: string, options: RestOptions = {}): Promise<RestAnswer> {
     const answer = await this.#peer.ask(line, options);
     this.judge(id, answer);
@@ -124,7 +123,7 @@ class Answers {
   }
 }
 
-Deno.test("[H-19] what the daemon answers has the shapes and the statuses of the document", async () => {
+Deno.test("[H-19] responses match the documented schemas and statuses", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
     withLimit("httpWaitMsMax", 60_000),
@@ -149,36 +148,36 @@ async function askAboutLocks(answers: Answers): Promise<void> {
     labels: { l: "v" },
     client: { name: "c", host: "h" },
   };
-  const { body: several } = await answers.ask("acquire", "POST /v1/locks", { body });
-  await answers.ask("look", `GET /v1/locks/${several.lock}`, { key: several.key });
-  const refused = await answers.ask("acquire", "POST /v1/locks", { body: { name: "x" } });
+  const { body: several } = await answers.ask("acquireLock", "POST /v1/locks", { body });
+  await answers.ask("getLock", `GET /v1/locks/${several.lock}`, { key: several.key });
+  const refused = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x" } });
   equal(refused.status, 423);
-  await answers.ask("acquire", "POST /v1/locks", { body: { name: "x", wait: 10 } });
+  await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x", wait: 10 } });
   const own = { name: "x", owner: "o", session: several.session, wait: 1_000 };
-  equal((await answers.ask("acquire", "POST /v1/locks", { body: own, key: several.key })).status, 409);
-  await answers.ask("release", `DELETE /v1/locks/${several.lock}`, { key: several.key });
-  const { body: { lock, key } } = await answers.ask("acquire", "POST /v1/locks", { body: { name: "x" } });
+  equal((await answers.ask("acquireLock", "POST /v1/locks", { body: own, key: several.key })).status, 409);
+  await answers.ask("releaseLock", `DELETE /v1/locks/${several.lock}`, { key: several.key });
+  const { body: { lock, key } } = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x" } });
   const path = `/v1/locks/${lock}`;
-  await answers.ask("convert", `POST ${path}/convert`, { key, body: { mode: "PR", wait: 10 } });
-  const other = await answers.ask("acquire", "POST /v1/locks", { body: { name: "x", mode: "PR" } });
-  await answers.ask("convert", `POST ${path}/convert`, { key, body: { mode: "EX" } });
-  await answers.ask("convert", `POST ${path}/convert`, { key, body: { mode: "EX", wait: 10 } });
-  await answers.ask("release", `DELETE /v1/locks/${other.body.lock}`, { key: other.body.key });
-  await answers.ask("convert", `POST ${path}/convert`, { key, body: { mode: "EX" } });
-  await answers.ask("renew", `POST ${path}/renew`, { key });
-  await answers.ask("verify", `POST ${path}/verify`, { key });
-  await answers.ask("setValue", `PUT ${path}/value`, { key, body: { value: "v" } });
-  await answers.ask("look", `GET ${path}`, { key });
-  const { body: work } = await answers.ask("acquire", "POST /v1/locks", {
+  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "PR", wait: 10 } });
+  const other = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x", mode: "PR" } });
+  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
+  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX", wait: 10 } });
+  await answers.ask("releaseLock", `DELETE /v1/locks/${other.body.lock}`, { key: other.body.key });
+  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
+  await answers.ask("renewLock", `POST ${path}/renew`, { key });
+  await answers.ask("verifyLock", `POST ${path}/verify`, { key });
+  await answers.ask("setLockValue", `PUT ${path}/value`, { key, body: { value: "v" } });
+  await answers.ask("getLock", `GET ${path}`, { key });
+  const { body: work } = await answers.ask("acquireLock", "POST /v1/locks", {
     body: { name: "w", every: 1_000_000 },
   });
-  await answers.ask("done", `POST /v1/locks/${work.lock}/done`, { key: work.key });
+  await answers.ask("markDone", `POST /v1/locks/${work.lock}/done`, { key: work.key });
   equal(
-    (await answers.ask("acquire", "POST /v1/locks", { body: { name: "w", every: 1_000_000 } })).status,
+    (await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "w", every: 1_000_000 } })).status,
     409,
   );
   for (const [id, line] of aboutLock(lock)) {
-    const body = id === "convert" ? { mode: "PR" } : id === "setValue" ? { value: "v" } : undefined;
+    const body = id === "convertLock" ? { mode: "PR" } : id === "setLockValue" ? { value: "v" } : undefined;
     await answers.ask(id, line, { key: "x", body });
     await answers.ask(id, line.replace(lock, "gone.1"), { key: "x", body });
     await answers.ask(id, line, { body });
@@ -187,13 +186,13 @@ async function askAboutLocks(answers: Answers): Promise<void> {
 
 function aboutLock(lock: string): readonly [id: string, line: string][] {
   return [
-    ["look", `GET /v1/locks/${lock}`],
-    ["release", `DELETE /v1/locks/${lock}`],
-    ["renew", `POST /v1/locks/${lock}/renew`],
-    ["convert", `POST /v1/locks/${lock}/convert`],
-    ["verify", `POST /v1/locks/${lock}/verify`],
-    ["done", `POST /v1/locks/${lock}/done`],
-    ["setValue", `PUT /v1/locks/${lock}/value`],
+    ["getLock", `GET /v1/locks/${lock}`],
+    ["releaseLock", `DELETE /v1/locks/${lock}`],
+    ["renewLock", `POST /v1/locks/${lock}/renew`],
+    ["convertLock", `POST /v1/locks/${lock}/convert`],
+    ["verifyLock", `POST /v1/locks/${lock}/verify`],
+    ["markDone", `POST /v1/locks/${lock}/done`],
+    ["setLockValue", `PUT /v1/locks/${lock}/value`],
   ];
 }
 
@@ -202,29 +201,29 @@ async function askAboutNames(answers: Answers, peer: RestPeer): Promise<void> {
   const body = { name: "x", wait: 60_000, owner: "w" };
   const wait = peer.ask("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
   await peer.untilWaiting("x", 1);
-  await answers.ask("who", "GET /v1/names/x");
-  await answers.ask("explain", "GET /v1/explain/x");
-  await answers.ask("list", "GET /v1/names?prefix=x&limit=1");
-  const { body: { sessions } } = await answers.ask("sessions", "GET /v1/sessions?limit=10");
-  await answers.ask("status", "GET /v1/status");
-  await answers.ask("history", "GET /v1/history");
-  await answers.ask("openapi", "GET /v1/openapi.json");
+  await answers.ask("getName", "GET /v1/names/x");
+  await answers.ask("explainName", "GET /v1/explain/x");
+  await answers.ask("listNames", "GET /v1/names?prefix=x&limit=1");
+  const { body: { sessions } } = await answers.ask("listSessions", "GET /v1/sessions?limit=10");
+  await answers.ask("getStatus", "GET /v1/status");
+  await answers.ask("getHistory", "GET /v1/history");
+  await answers.ask("getOpenApiDocument", "GET /v1/openapi.json");
   leaving.abort();
   await wait;
   await peer.untilWaiting("x", 0);
   const reason = "stuck";
   const { token } = (await peer.ask("GET /v1/names/x")).body.held[0];
-  await answers.ask("break", "POST /v1/break", { body: { name: "x", token: token - 1, reason } });
-  await answers.ask("break", "POST /v1/break", { body: { name: "x", token, reason } });
-  await answers.ask("break", "POST /v1/break", { body: { name: "x", token, reason } });
-  const { body: { session } } = await answers.ask("acquire", "POST /v1/locks", { body: { name: "k" } });
+  await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token: token - 1, reason } });
+  await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
+  await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
+  const { body: { session } } = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "k" } });
   for (let twice = 0; twice < 2; twice++) {
-    await answers.ask("kick", "POST /v1/kick", { body: { session, reason } });
+    await answers.ask("kickSession", "POST /v1/kick", { body: { session, reason } });
   }
   ok(sessions.length > 0);
 }
 
-/** Every operation, asked in the ways that HTTP refuses. */
+/** Calls every operation in ways that cause HTTP-level errors. */
 async function askBadly(answers: Answers, { lock, key }: RestGrant): Promise<void> {
   for (const { id, method, path, body } of REST_OPERATIONS) {
     const line = `${method.toUpperCase()} ${path.replace("{lock}", lock).replace("{name}", "a")}`;
@@ -244,37 +243,43 @@ async function askBadly(answers: Answers, { lock, key }: RestGrant): Promise<voi
 
 async function askWhatIsNotThere(answers: Answers): Promise<void> {
   const idempotent = { headers: { "idempotency-key": "k" }, body: { name: "i" } };
-  const { body: { lock, key, session } } = await answers.ask("acquire", "POST /v1/locks", idempotent);
-  await answers.ask("release", `DELETE /v1/locks/${lock}`, { key });
-  equal((await answers.ask("acquire", "POST /v1/locks", idempotent)).status, 404);
-  equal((await answers.ask("acquire", "POST /v1/locks", { key, body: { name: "i", session } })).status, 410);
-  equal((await answers.ask("acquire", "POST /v1/locks", { body: { name: "i", wait: 60_001 } })).status, 400);
+  const { body: { lock, key, session } } = await answers.ask("acquireLock", "POST /v1/locks", idempotent);
+  await answers.ask("releaseLock", `DELETE /v1/locks/${lock}`, { key });
+  equal((await answers.ask("acquireLock", "POST /v1/locks", idempotent)).status, 404);
+  equal(
+    (await answers.ask("acquireLock", "POST /v1/locks", { key, body: { name: "i", session } })).status,
+    410,
+  );
+  equal(
+    (await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "i", wait: 60_001 } })).status,
+    400,
+  );
 }
 
 async function leave(answers: Answers, peer: RestPeer): Promise<void> {
-  // The daemon waits for all that is held: only the last lock is.
+  // A drain waits for all holders, so leave only the last lock held.
   for (const { session } of (await peer.ask("GET /v1/sessions?limit=1000")).body.sessions) {
     await peer.ask("POST /v1/kick", { body: { session, reason: "leaving" } });
   }
   const grant = await peer.acquire({ name: "last" });
-  await answers.ask("drain", "POST /v1/drain");
-  await answers.ask("acquire", "POST /v1/locks", { body: { name: "b" } });
+  await answers.ask("drainServer", "POST /v1/drain");
+  await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "b" } });
   for (
     const [id, line] of [
-      ["who", "GET /v1/names/a"],
-      ["explain", "GET /v1/explain/a"],
-      ["list", "GET /v1/names"],
-      ["events", "GET /v1/events"],
-      ["drain", "POST /v1/drain"],
+      ["getName", "GET /v1/names/a"],
+      ["explainName", "GET /v1/explain/a"],
+      ["listNames", "GET /v1/names"],
+      ["streamEvents", "GET /v1/events"],
+      ["drainServer", "POST /v1/drain"],
     ] as const
   ) {
     await answers.ask(id, line);
   }
-  await answers.ask("break", "POST /v1/break", { body: { name: "a", token: 1, reason: "r" } });
+  await answers.ask("breakLock", "POST /v1/break", { body: { name: "a", token: 1, reason: "r" } });
   await peer.release(grant);
 }
 
-/** Statuses that this test does not see, with where they come from. */
+/** Statuses that this test does not trigger, with their causes. */
 const ELSEWHERE: Readonly<Record<number, string>> = {
   401: "authentication, which no flag of this test turns on",
   499: "its client has gone: nobody sees it",
@@ -283,9 +288,9 @@ const ELSEWHERE: Readonly<Record<number, string>> = {
   429: "connectionsMax: [H-20] has a test of its own",
   408: "a body that does not come: [H-1] has a test of its own",
 };
-/** Refusals that need a race, or a conversion that is kicked, to be seen. */
+/** Errors that occur only in a race, or when a pending conversion is kicked. */
 const RARE: Readonly<Record<string, readonly number[]>> = {
-  convert: [409, 410],
+  convertLock: [409, 410],
 };
 
 function checkSeen({ seen }: Answers): void {
@@ -295,11 +300,11 @@ function checkSeen({ seen }: Answers): void {
     if (body !== undefined) { for (const one of [413, 415]) wanted.add(one); }
     const missing = [...wanted].filter((one) => !seen.get(id)?.has(one));
     const unexplained = missing.filter((one) => !Object.hasOwn(ELSEWHERE, one) && !RARE[id]?.includes(one));
-    deepEqual(unexplained, id === "events" ? [200] : [], id);
+    deepEqual(unexplained, id === "streamEvents" ? [200] : [], id);
   }
 }
 
-Deno.test("[H-19] the document allows a request that is a good one, and no other", () => {
+Deno.test("[H-19] the request schemas accept valid requests and reject invalid ones", () => {
   const schema = "/components/schemas/AcquireRequest";
   for (const good of [{ name: "a/b" }, { names: ["a", "b"], mode: "shared", wait: 0, ttl: 100 }]) {
     equal(check(schema, good), "", JSON.stringify(good));

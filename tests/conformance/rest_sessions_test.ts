@@ -1,4 +1,4 @@
-// The rules of docs/internals/http.md about repeated requests, shared sessions and the daemon, over real sockets.
+// The rules of docs/internals/http.md for retries, shared sessions and administration, over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
@@ -29,7 +29,7 @@ function codeOf({ status, body }: RestAnswer): [status: number, code: string] {
 
 const IDEMPOTENT = { headers: { "idempotency-key": "7f1c-1" } };
 
-testRest("[H-9] a repeated acquire finds the same grant", async (peer) => {
+testRest("[H-9] a retried acquire returns the same grant", async (peer) => {
   const { expiresIn: before, ...first } = await peer.acquire({ name: "a" }, IDEMPOTENT);
   const { expiresIn, ...again } = await peer.acquire({ name: "a" }, IDEMPOTENT);
   deepEqual(again, first);
@@ -38,7 +38,7 @@ testRest("[H-9] a repeated acquire finds the same grant", async (peer) => {
   equal((await peer.ask("GET /v1/sessions")).body.sessions.length, 1);
 });
 
-testRest("[H-9] a repeated acquire tells of the lock as it is now", async (peer) => {
+testRest("[H-9] a retried acquire returns the lock's current state", async (peer) => {
   const body = { name: "a", mode: "PR", ttl: 60_000 };
   const { lock, key, token } = await peer.acquire(body, IDEMPOTENT);
   const path = `/v1/locks/${lock}`;
@@ -52,7 +52,7 @@ testRest("[H-9] a repeated acquire tells of the lock as it is now", async (peer)
   ok(expiresIn > 60_000 && expiresIn <= ttl, `${expiresIn}`);
 });
 
-testRest("[H-9] an acquire that is repeated while it waits is the same wait", async (peer) => {
+testRest("[H-9] retrying a pending acquire joins the same wait", async (peer) => {
   const holder = await peer.acquire({ name: "a" });
   const body = { name: "a", wait: 60_000 };
   const impatient = new AbortController();
@@ -70,7 +70,7 @@ testRest("[H-9] an acquire that is repeated while it waits is the same wait", as
   deepEqual(grant, same);
 });
 
-testRest("[H-9] a request whose clients went away while it waited may be sent again", async (peer) => {
+testRest("[H-9] a wait can be retried after all its clients disconnect", async (peer) => {
   const holder = await peer.acquire({ name: "a" });
   const body = { name: "a", wait: 60_000 };
   const leaving = new AbortController();
@@ -88,7 +88,7 @@ testRest("[H-9] a request whose clients went away while it waited may be sent ag
 });
 
 testRest(
-  "[H-9] a request that was refused may be sent again, one whose lock has ended may not",
+  "[H-9] a refused request can be retried, but not one whose lock has ended",
   async (peer) => {
     const holder = await peer.acquire({ name: "a" });
     deepEqual(codeOf(await peer.ask("POST /v1/locks", { ...IDEMPOTENT, body: { name: "a" } })), [
@@ -106,7 +106,7 @@ testRest(
   },
 );
 
-testRest("[H-9] the same key with another request is refused", async (peer) => {
+testRest("[H-9] reusing an idempotency key for a different request is rejected", async (peer) => {
   await peer.acquire({ name: "a" }, IDEMPOTENT);
   for (const body of [{ name: "b" }, { name: "a", mode: "PR" }, { name: "a", ttl: 1_000 }]) {
     deepEqual(codeOf(await peer.ask("POST /v1/locks", { ...IDEMPOTENT, body })), [400, "BAD_REQUEST"]);
@@ -117,7 +117,7 @@ testRest("[H-9] the same key with another request is refused", async (peer) => {
   }
 });
 
-testRest("[H-9] the keys of locks that have ended are forgotten, the oldest first", async (peer) => {
+testRest("[H-9] idempotency keys of ended locks are evicted oldest first", async (peer) => {
   for (const name of ["a", "b", "c"]) {
     await peer.release(await peer.acquire({ name }, { headers: { "idempotency-key": name } }));
   }
@@ -129,7 +129,7 @@ testRest("[H-9] the keys of locks that have ended are forgotten, the oldest firs
 }, [withLimit("idempotencyKeysMax", 2)]);
 
 testRest(
-  "[H-10] locks of one session share their key and their owner, and circles are found",
+  "[H-10] locks in a session share a key and an owner, and deadlocks are detected",
   async (peer) => {
     const a = await peer.acquire({ name: "a", owner: "task", client: { name: "one" } });
     const { session, key } = a;
@@ -164,7 +164,7 @@ testRest(
   },
 );
 
-testRest("[H-10] a session is its owner's: it takes its key, and keeps its client", async (peer) => {
+testRest("[H-10] joining a session requires its key and keeps its client info", async (peer) => {
   const { session, key } = await peer.acquire({ name: "a" });
   equal((await peer.ask("POST /v1/locks", { body: { name: "b", session } })).status, 400);
   equal((await peer.ask("POST /v1/locks", { key: "x", body: { name: "b", session } })).status, 403);
@@ -172,7 +172,7 @@ testRest("[H-10] a session is its owner's: it takes its key, and keeps its clien
   equal((await peer.ask("POST /v1/locks", { key, body: own })).status, 400);
 });
 
-testRest("[H-12] a name is free until somebody holds it above NL", async (peer, daemon) => {
+testRest("[H-12] a name is free unless it is held in a mode above NL", async (peer, daemon) => {
   const free = async () => (await peer.ask("GET /v1/names/team/a%2Fb@c")).body.free;
   equal(await free(), true);
   await peer.acquire({ name: "team/a/b@c", mode: "NL" });
@@ -182,12 +182,12 @@ testRest("[H-12] a name is free until somebody holds it above NL", async (peer, 
   equal(await free(), false);
 });
 
-testRest("[H-12] a name of which a slot is held is not free", async (peer) => {
+testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
   await peer.acquire({ name: "a", slots: 2 });
   equal((await peer.ask("GET /v1/names/a")).body.free, false);
 });
 
-testRest("[H-12] what another daemon of the directory holds is not free", async (peer, daemon) => {
+testRest("[H-12] a name held at another daemon on the directory is not free", async (peer, daemon) => {
   await using other = await startDaemon((await peer.ask("GET /v1/status")).body.directory);
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.ask("GET /v1/names/a");
@@ -197,7 +197,7 @@ testRest("[H-12] what another daemon of the directory holds is not free", async 
   ok(daemon);
 });
 
-testRest("[H-12] a list goes page by page, and explain tells who waits for whom", async (peer) => {
+testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
   for (const name of ["x/1", "x/2", "x/3", "y"]) await peer.acquire({ name });
   const names = ({ body }: RestAnswer) => body.names.map(({ name }: { name: string }) => name);
   const first = await peer.ask("GET /v1/names?prefix=x/&limit=2");
@@ -215,7 +215,7 @@ testRest("[H-12] a list goes page by page, and explain tells who waits for whom"
   await peer.untilWaiting("y", 0);
 });
 
-testRest("[H-13] a break hits the lock of that token alone, which then is not found", async (peer) => {
+testRest("[H-13] break removes only the lock with the given token", async (peer) => {
   const { lock, key, token } = await peer.acquire({ name: "a" });
   const reason = "host is gone";
   const stale = await peer.ask("POST /v1/break", { body: { name: "a", token: token - 1, reason } });
@@ -229,7 +229,7 @@ testRest("[H-13] a break hits the lock of that token alone, which then is not fo
   ]);
 });
 
-testRest("[H-14] sessions are told, and one that is kicked ends with its lock or its wait", async (peer) => {
+testRest("[H-14] sessions are listed, and a kick ends the session's lock or wait", async (peer) => {
   const holder = await peer.acquire({ name: "a", client: { name: "one" } });
   const body = { name: "a", wait: 60_000, client: { name: "two" } };
   const waiting = peer.ask("POST /v1/locks", { ...IDEMPOTENT, body });
@@ -244,24 +244,24 @@ testRest("[H-14] sessions are told, and one that is kicked ends with its lock or
   equal((await peer.ask(`GET /v1/locks/${holder.lock}`, { key: holder.key })).status, 404);
   equal((await peer.ask("GET /v1/names/a")).body.free, true);
   deepEqual(codeOf(await kick(holder.session)), [410, "SESSION_GONE"]);
-  // The wait has left nothing, so its request may be sent again.
+  // The wait left no state, so the request can be retried.
   await peer.acquire(body, IDEMPOTENT);
 });
 
-testRest("[H-45] the last minutes are told, the oldest first", async (peer, { history }) => {
+testRest("[H-45] recent statistics are returned oldest first", async (peer, { history }) => {
   const { lock, key } = await peer.acquire({ name: "a" });
   history.sample();
   await peer.ask(`DELETE /v1/locks/${lock}`, { key });
   history.sample();
   const { body: { step, samples } } = await peer.ask("GET /v1/history");
   equal(step, 5_000);
-  // On a busy machine a step of the daemon's own may be among them.
+  // On a busy machine the daemon's timer may have added a sample.
   const told = samples.filter(({ locks, grants }: Record<string, number>) => locks! + grants! > 0);
   deepEqual(told[0], { locks: 1, waiters: 0, grants: 1 });
   deepEqual(samples.at(-1), { locks: 0, waiters: 0, grants: 0 });
 });
 
-testRest("[H-15] a daemon that leaves refuses waits, and waits for those who hold", async (peer, daemon) => {
+testRest("[H-15] a draining daemon refuses waits and waits for holders", async (peer, daemon) => {
   const holder = await peer.acquire({ name: "a", ttl: 60_000 });
   const waiting = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000 } });
   await peer.untilWaiting("a", 1);
@@ -279,7 +279,7 @@ testRest("[H-15] a daemon that leaves refuses waits, and waits for those who hol
   await daemon.daemon.stopped;
 });
 
-testRest("[H-15] an answer that is owed when the daemon stops is still sent", async (peer, daemon) => {
+testRest("[H-15] a pending response is still sent at shutdown", async (peer, daemon) => {
   await peer.acquire({ name: "a" });
   const waiting = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000 } });
   await peer.untilWaiting("a", 1);
@@ -288,13 +288,13 @@ testRest("[H-15] an answer that is owed when the daemon stops is still sent", as
 });
 
 testRest(
-  "[H-20] more locks and waits than httpLocksMax are refused, and what is there stays",
+  "[H-20] locks and waits over httpLocksMax are refused without affecting existing ones",
   async (peer) => {
     const one = await peer.acquire({ name: "a" });
     const two = await peer.acquire({ name: "b" });
     const refused = await peer.ask("POST /v1/locks", { body: { name: "c" } });
     deepEqual(codeOf(refused), [429, "LIMIT"]);
-    match(refused.body.detail, /httpLocksMax/);
+    match(refused.body.detail, /--http-locks-max/);
     await peer.release(one);
     await peer.acquire({ name: "c" });
     equal((await peer.ask(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
@@ -303,7 +303,7 @@ testRest(
 );
 
 testRest(
-  "[H-20] a lock that was released twice does not count, though its name is kept",
+  "[H-20] a lock released twice does not count toward the limit during its minimum hold",
   async (peer) => {
     const kept = await peer.acquire({ name: "a", atLeast: 60_000 });
     await peer.release(kept);
@@ -322,7 +322,7 @@ testRest("[H-20] a request is refused while connectionsMax connections are busy"
   equal((await first.ask({ id: 2, op: "ping" })).ok, true);
 }, ["--connections-max", "2"]);
 
-Deno.test("[H-30] one caller has its share of locks and streams over HTTP, and another one finds room", async () => {
+Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", async () => {
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
@@ -343,17 +343,17 @@ Deno.test("[H-30] one caller has its share of locks and streams over HTTP, and a
     streams.defer(() => response.body?.cancel());
     return "ok";
   };
-  for (const [ask, limit] of [[lock, "httpLocksMax"], [listen, "eventStreamsMax"]] as const) {
+  for (const [ask, limit] of [[lock, "--http-locks-max"], [listen, "eventStreamsMax"]] as const) {
     const answers = [];
     for (let count = 0; count < 8; count++) answers.push(await ask("eve"));
     deepEqual(answers.slice(0, 7), Array(7).fill("ok"));
-    match(answers[7], new RegExp(`eve has 7 of 8, which is its share of ${limit}`));
+    match(answers[7], new RegExp(`eve has reached its quota \\(7 of 8, limit: ${limit}`));
     equal(await ask("ana"), "ok");
   }
 });
 
 testRest(
-  "[H-30] without access keys each address has its share of locks over HTTP",
+  "[H-30] without access keys, the HTTP lock quota applies per address",
   async (_peer, daemon) => {
     const lock = async (localAddress: string) => {
       const headers = { "content-type": "application/json" };
@@ -368,13 +368,13 @@ testRest(
       return detail;
     };
     for (let count = 0; count < 7; count++) equal(await lock("127.0.0.2"), "ok");
-    match(await lock("127.0.0.2"), /127\.0\.0\.2 has 7 of 8, which is its share of httpLocksMax/);
+    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: --http-locks-max/);
     equal(await lock("127.0.0.3"), "ok");
   },
   ["--http-locks-max", "8"],
 );
 
-Deno.test("[H-30] locks that go on after a restart take no room from other callers", async () => {
+Deno.test("[H-30] locks recovered after a restart do not use other callers' quota", async () => {
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "acquire:*", ana: "acquire:*" });
@@ -394,7 +394,7 @@ Deno.test("[H-30] locks that go on after a restart take no room from other calle
   await peer.acquire({ name: "other" }, as("ana"));
 });
 
-Deno.test("[H-30] who is refused a stream ends none of another caller that is about to come back", async () => {
+Deno.test("[H-30] a refused stream request does not evict another caller's resumable stream", async () => {
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "read:*", ana: "read:*", bob: "acquire:*" });
@@ -414,7 +414,7 @@ Deno.test("[H-30] who is refused a stream ends none of another caller that is ab
   for (let count = 0; count < 6; count++) equal((await listen("eve")).status, 200);
   equal((await listen("ana")).status, 200);
   await reader.cancel();
-  // The daemon hears of the end somewhere between these.
+  // The daemon notices the disconnect during these requests.
   for (let count = 0; count < 20; count++) equal((await listen("eve")).status, 429);
   equal((await listen("bob")).status, 403);
   equal((await listen("ana", { "last-event-id": id })).id, id);

@@ -1,4 +1,4 @@
-// Who may do what over HTTP: REST, events and DoubleDutch against a daemon with a file of access keys.
+// Permissions over HTTP: REST, event streams and DoubleDutch against a daemon with an access key file.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
@@ -8,9 +8,9 @@ import { withLimit } from "../support/limits.ts";
 
 interface Guarded {
   readonly port: number;
-  /** Asks as a subject, or as a stranger. */
+  /** Sends requests as `subject`, or unauthenticated if it is omitted. */
   as(subject?: string): (line: string, options?: RestOptions) => Promise<RestAnswer>;
-  /** The same, of an answer that does not end. */
+  /** Opens a streaming response as `subject`. */
   open(subject: string, line: string, options: RestOptions): Promise<Response>;
   replace(rulesOf: Readonly<Record<string, string>>): Promise<void>;
 }
@@ -48,7 +48,7 @@ function guarded(name: string, play: (stage: Guarded) => Promise<void>, flags: r
   });
 }
 
-/** Reads an answer until it has that word or ends, then leaves it. */
+/** Reads a response until it contains `word` or ends, then cancels it. */
 async function textUntil(word: string, { body }: Response): Promise<string> {
   let text = "";
   for await (const part of body?.pipeThrough(new TextDecoderStream()) ?? []) {
@@ -81,7 +81,7 @@ function askAll(ask: ReturnType<Guarded["as"]>): Promise<RestAnswer[]> {
   }));
 }
 
-guarded("[H-21] [P-80] every route wants an access key, in the header and nowhere else", async ({ as }) => {
+guarded("[H-21] [P-80] every route requires an access key, accepted only in the header", async ({ as }) => {
   for (const subject of [undefined, "eve"]) {
     for (const { status, body, headers } of await askAll(as(subject))) {
       deepEqual([status, body.code], [401, "UNAUTHENTICATED"]);
@@ -95,7 +95,7 @@ guarded("[H-21] [P-80] every route wants an access key, in the header and nowher
   deepEqual((await as("ops")("GET /v1/names")).body.names, []);
 });
 
-guarded("[I-10] [P-81] every route wants its right, and changes nothing without it", async ({ as }) => {
+guarded("[I-10] [P-81] every route requires its permission and has no effect without it", async ({ as }) => {
   for (const [index, { status, body }] of (await askAll(as("alice"))).entries()) {
     deepEqual([status, body.code], [403, "DENIED"], REQUESTS[index]?.[0]);
   }
@@ -105,7 +105,7 @@ guarded("[I-10] [P-81] every route wants its right, and changes nothing without 
   equal((await as("ops")("GET /v1/status")).status, 200);
 });
 
-guarded("[I-10] [P-82] lists, names and refusals say nothing of what may not be read", async ({ as }) => {
+guarded("[I-10] [P-82] lists, lookups and errors reveal nothing about unreadable names", async ({ as }) => {
   const reason = "top-secret";
   for (const name of ["a/1", "b/1", "c/1"]) {
     equal(
@@ -124,7 +124,7 @@ guarded("[I-10] [P-82] lists, names and refusals say nothing of what may not be 
   match((await as("bob")("POST /v1/locks", { body: { name: "b/1", wait: 0 } })).body.detail, /top-secret/);
 });
 
-guarded("[I-10] [P-82] a stream of events tells of names that may be read", async ({ as, open }) => {
+guarded("[I-10] [P-82] an event stream includes only readable names", async ({ as, open }) => {
   const response = await open("bob", "GET /v1/events", {});
   equal(response.status, 200);
   for (const name of ["a/1", "c/1", "b/1"]) await as("ops")("POST /v1/locks", { body: { name } });
@@ -133,7 +133,7 @@ guarded("[I-10] [P-82] a stream of events tells of names that may be read", asyn
 });
 
 guarded(
-  "[P-83] a stream of events goes on with the rights of the access key that resumes it",
+  "[P-83] a resumed event stream has the permissions of the resuming access key",
   async ({ as, open, replace }) => {
     const keys = { "alice+2": "read:a/2*", "alice+3": "acquire:a/*", ops: RULES.ops };
     await replace({ ...keys, alice: RULES.alice });
@@ -152,7 +152,7 @@ guarded(
 );
 
 guarded(
-  "[P-83] a lock's key is of no use to another subject, nor its session, nor its Idempotency-Key",
+  "[P-83] another subject cannot use a lock's key, session or Idempotency-Key",
   async ({ as }) => {
     const headers = { "idempotency-key": "one-and-only" };
     const { body: { lock, key, session, token } } = await as("alice")("POST /v1/locks", {
@@ -183,21 +183,25 @@ guarded(
   },
 );
 
-guarded("[H-21] [P-83] DoubleDutch tells and takes keys of a subject's own locks alone", async ({ as }) => {
-  const key = (await as("alice")("GET /getLock/a%2F1/60?auth=k")).body;
-  match(key, /^[\w-]{32}$/);
-  equal((await as("bob")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "false");
-  deepEqual((await as("bob")("GET /status?auth=k")).body.locks, []);
-  const [seen] = (await as("ops")("GET /status?auth=k")).body.locks;
-  deepEqual([seen.lockname, seen.sessiontoken], ["a/1", ""]);
-  equal((await as("alice")("GET /status?auth=k")).body.locks[0].sessiontoken, key);
-  equal((await as()("GET /status?auth=k")).status, 401);
-  equal((await as("alice")("GET /status?auth=wrong")).status, 401);
-  equal((await as("alice")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "released");
-}, ["--api-key", "k"]);
+guarded(
+  "[H-21] [P-83] DoubleDutch shows and accepts keys only for the subject's own locks",
+  async ({ as }) => {
+    const key = (await as("alice")("GET /getLock/a%2F1/60?auth=k")).body;
+    match(key, /^[\w-]{32}$/);
+    equal((await as("bob")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "false");
+    deepEqual((await as("bob")("GET /status?auth=k")).body.locks, []);
+    const [seen] = (await as("ops")("GET /status?auth=k")).body.locks;
+    deepEqual([seen.lockname, seen.sessiontoken], ["a/1", ""]);
+    equal((await as("alice")("GET /status?auth=k")).body.locks[0].sessiontoken, key);
+    equal((await as()("GET /status?auth=k")).status, 401);
+    equal((await as("alice")("GET /status?auth=wrong")).status, 401);
+    equal((await as("alice")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "released");
+  },
+  ["--api-key", "k"],
+);
 
 guarded(
-  "[P-84] a lock over HTTP ends with its access key, and goes on with another of the same subject",
+  "[P-84] an HTTP lock ends when its access key is revoked, but can continue with another key of the subject",
   async ({ as, replace }) => {
     const { bob, ops } = RULES;
     const keys = { bob, ops, "alice+2": "acquire:a/*", "alice+3": "acquire:a/*" };
@@ -217,25 +221,28 @@ guarded(
   },
 );
 
-guarded("[P-84] a wait over HTTP ends with its access key, though its subject has another", async (stage) => {
-  const { as, replace } = stage;
-  const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
-  await replace({ ...keys, alice: "acquire:a/*" });
-  const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
-  const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
-  const body = { name: "a/1", wait: 60_000 };
-  const waits = [{ body }, { body: { ...body, session }, key }].map((how) =>
-    as("alice")("POST /v1/locks", how)
-  );
-  await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
-  await replace(keys);
-  await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
-  deepEqual((await Promise.all(waits)).map(({ body }) => body.code), ["SESSION_GONE", "CANCELLED"]);
-  equal((await as("alice+2")(`GET /v1/locks/${lock}`, { key })).status, 200);
-});
+guarded(
+  "[P-84] an HTTP wait ends when its access key is revoked, even if the subject has another",
+  async (stage) => {
+    const { as, replace } = stage;
+    const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
+    await replace({ ...keys, alice: "acquire:a/*" });
+    const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
+    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const body = { name: "a/1", wait: 60_000 };
+    const waits = [{ body }, { body: { ...body, session }, key }].map((how) =>
+      as("alice")("POST /v1/locks", how)
+    );
+    await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
+    await replace(keys);
+    await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
+    deepEqual((await Promise.all(waits)).map(({ body }) => body.code), ["SESSION_GONE", "CANCELLED"]);
+    equal((await as("alice+2")(`GET /v1/locks/${lock}`, { key })).status, 200);
+  },
+);
 
 for (const last of ["alice", "alice+2"]) {
-  guarded(`[P-84] each wait over HTTP goes with its own access key (renewed by ${last})`, async (stage) => {
+  guarded(`[P-84] each HTTP wait is tied to its own access key (renewed by ${last})`, async (stage) => {
     const { as, replace } = stage;
     const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
     await replace({ ...keys, alice: "acquire:a/*" });
@@ -252,7 +259,7 @@ for (const last of ["alice", "alice+2"]) {
 }
 
 guarded(
-  "[P-81] a request over HTTP has its own rights, not those of another in its session",
+  "[P-81] an HTTP request does not inherit permissions from others in its session",
   async (stage) => {
     const { as, replace } = stage;
     await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
@@ -272,7 +279,7 @@ guarded(
 );
 
 guarded(
-  "[P-84] a request is refused whose access key is taken out before its body has come",
+  "[P-84] a request is rejected if its access key is revoked before its body arrives",
   async (stage) => {
     const { as, replace, port } = stage;
     const { body: { lock, key } } = await as("alice")("POST /v1/locks", {
@@ -285,7 +292,7 @@ guarded(
         `Authorization: Bearer ${testAccessKey("alice")}\r\n` +
         "Content-Type: application/json\r\nContent-Length: 13\r\n\r\n{",
     );
-    // Meanwhile the head is read.
+    // Give the daemon time to read the headers.
     for (let time = 0; time < 3; time++) await as("ops")("GET /v1/status");
     await replace({ "alice+2": RULES.alice });
     await send('"mode":"EX"}');

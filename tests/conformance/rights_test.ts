@@ -1,4 +1,4 @@
-// Who may do what: docs/internals/protocol.md section 7 against a daemon with a file of access keys, over both
+// Permissions (docs/internals/protocol.md section 7) against a daemon with an access key file, over both
 // transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Place, startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -9,11 +9,9 @@ import { withLimit } from "../support/limits.ts";
 
 interface Guarded {
   readonly place: Place;
-  /** Replaces the file of access keys, and has the daemon read it. */
+  /** Replaces the access key file and reloads it. */
   replace(rulesOf: Readonly<Record<string, string>>): Promise<void>;
-  /**
-   * Connects, and says hello with the access key of a subject, if any; more fields of the hello can be given.
-   */
+  /** Connects and sends hello with the subject's access key, if any, and any extra fields. */
   greet(subject?: string, more?: object): Promise<{ readonly peer: RawPeer; readonly hello: RawMessage }>;
 }
 
@@ -57,7 +55,7 @@ function guarded(
 }
 
 guarded(
-  "[P-80] a hello without a good access key is refused, and the connection closed",
+  "[P-80] a hello without a valid access key is rejected and disconnected",
   async ({ greet }) => {
     const messages = new Set<string>();
     for (const subject of ["eve", "Alice"]) {
@@ -76,7 +74,7 @@ guarded(
   },
 );
 
-guarded("[P-80] what follows a refused hello is not carried out", async ({ greet, place }) => {
+guarded("[P-80] requests after a rejected hello are not executed", async ({ greet, place }) => {
   const { peer: alice } = await greet("alice");
   await using eve = await connectRaw(place, "tcp", { hello: false });
   for (const subject of ["eve", "alice"]) {
@@ -88,7 +86,7 @@ guarded("[P-80] what follows a refused hello is not carried out", async ({ greet
   equal((await alice.ask({ id: 2, op: "who", name: "a/1" })).heldCount, 0);
 });
 
-guarded("[P-80] strangers may what the file lets them", async ({ greet }) => {
+guarded("[P-80] unauthenticated peers get the anonymous permissions", async ({ greet }) => {
   const { peer, hello } = await greet();
   equal(hello.ok, true);
   equal((await peer.ask({ id: 2, op: "who", name: "x" })).ok, true);
@@ -96,68 +94,74 @@ guarded("[P-80] strangers may what the file lets them", async ({ greet }) => {
   equal((await greet("eve")).hello.error.code, "UNAUTHENTICATED");
 }, { anonymous: "read:*" });
 
-guarded("[P-46] sessions tells whose access key each was opened with", async ({ greet }) => {
+guarded("[P-46] sessions reports each session's subject", async ({ greet }) => {
   const { peer: ops } = await greet("ops");
   await greet("alice", { client: { name: "ops" } });
   const { sessions } = await ops.ask({ id: 2, op: "sessions" });
   deepEqual(sessions.map(({ subject }: { subject: string }) => subject).toSorted(), ["alice", "ops"]);
 });
 
-guarded("[I-10] [P-81] every request wants its right, and changes nothing without it", async ({ greet }) => {
-  const { peer: ops } = await greet("ops");
-  const { peer: alice } = await greet("alice");
-  const { peer: bob } = await greet("bob");
-  const token = (await ops.ask({ id: 2, op: "acquire", name: "b/1", mode: "PR" })).token;
-  const session = (await ops.ask({ id: 3, op: "sessions" })).sessions[0].session;
-  const requests = [
-    { op: "acquire", name: "b/1", mode: "PR" },
-    { op: "acquire", names: ["a/1", "b/2"] },
-    { op: "who", name: "b/1" },
-    { op: "explain", name: "b/1" },
-    { op: "list", prefix: "b/" },
-    { op: "watch", prefix: "b/" },
-    { op: "break", name: "b/1", token, reason: "mine" },
-    { op: "sessions" },
-    { op: "kick", session, reason: "mine" },
-    { op: "status" },
-    { op: "drain" },
-  ];
-  for (const [index, request] of requests.entries()) {
-    const answer = await alice.ask({ id: index + 2, ...request });
-    equal(answer.error?.code, "DENIED", JSON.stringify(request));
-  }
-  for (const [index, request] of requests.entries()) {
-    const mayBob = index < 7;
-    if (request.op === "break" || index === 1) continue;
-    const answer = await bob.ask({ id: index + 2, ...request });
-    equal(answer.error?.code, mayBob ? undefined : "DENIED", JSON.stringify(request));
-  }
-  const { names } = await ops.ask({ id: 4, op: "list" });
-  deepEqual(names.map((one: RawMessage) => [one.name, one.heldCount]), [["b/1", 2]]);
-  equal((await bob.ask({ id: 90, op: "break", name: "b/1", token, reason: "mine" })).ok, true);
-});
+guarded(
+  "[I-10] [P-81] every request requires its permission and has no effect without it",
+  async ({ greet }) => {
+    const { peer: ops } = await greet("ops");
+    const { peer: alice } = await greet("alice");
+    const { peer: bob } = await greet("bob");
+    const token = (await ops.ask({ id: 2, op: "acquire", name: "b/1", mode: "PR" })).token;
+    const session = (await ops.ask({ id: 3, op: "sessions" })).sessions[0].session;
+    const requests = [
+      { op: "acquire", name: "b/1", mode: "PR" },
+      { op: "acquire", names: ["a/1", "b/2"] },
+      { op: "who", name: "b/1" },
+      { op: "explain", name: "b/1" },
+      { op: "list", prefix: "b/" },
+      { op: "watch", prefix: "b/" },
+      { op: "break", name: "b/1", token, reason: "mine" },
+      { op: "sessions" },
+      { op: "kick", session, reason: "mine" },
+      { op: "status" },
+      { op: "drain" },
+    ];
+    for (const [index, request] of requests.entries()) {
+      const answer = await alice.ask({ id: index + 2, ...request });
+      equal(answer.error?.code, "DENIED", JSON.stringify(request));
+    }
+    for (const [index, request] of requests.entries()) {
+      const mayBob = index < 7;
+      if (request.op === "break" || index === 1) continue;
+      const answer = await bob.ask({ id: index + 2, ...request });
+      equal(answer.error?.code, mayBob ? undefined : "DENIED", JSON.stringify(request));
+    }
+    const { names } = await ops.ask({ id: 4, op: "list" });
+    deepEqual(names.map((one: RawMessage) => [one.name, one.heldCount]), [["b/1", 2]]);
+    equal((await bob.ask({ id: 90, op: "break", name: "b/1", token, reason: "mine" })).ok, true);
+  },
+);
 
-guarded("[P-81] what one has one may use, whatever one may begin", async ({ greet, replace }) => {
-  const { peer } = await greet("alice");
-  await peer.ask({ id: 2, op: "acquire", name: "a/1", mode: "PR", ttl: 60_000 });
-  await replace({ ...RULES, alice: "read:z" });
-  const requests = [
-    { op: "ping" },
-    { op: "renew", lock: 2 },
-    { op: "convert", lock: 2, mode: "EX" },
-    { op: "set", lock: 2, value: "v" },
-    { op: "verify", lock: 2 },
-    { op: "release", lock: 2 },
-    { op: "releaseAll" },
-    { op: "cancel", request: 99 },
-  ];
-  for (const [index, request] of requests.entries()) {
-    equal((await peer.ask({ id: index + 3, ...request })).ok, true, JSON.stringify(request));
-  }
-  equal((await peer.ask({ id: 200, op: "acquire", name: "a/1" })).error.code, "DENIED");
-});
+guarded(
+  "[P-81] a session can use what it already holds, regardless of its permissions",
+  async ({ greet, replace }) => {
+    const { peer } = await greet("alice");
+    await peer.ask({ id: 2, op: "acquire", name: "a/1", mode: "PR", ttl: 60_000 });
+    await replace({ ...RULES, alice: "read:z" });
+    const requests = [
+      { op: "ping" },
+      { op: "renew", lock: 2 },
+      { op: "convert", lock: 2, mode: "EX" },
+      { op: "set", lock: 2, value: "v" },
+      { op: "verify", lock: 2 },
+      { op: "release", lock: 2 },
+      { op: "releaseAll" },
+      { op: "cancel", request: 99 },
+    ];
+    for (const [index, request] of requests.entries()) {
+      equal((await peer.ask({ id: index + 3, ...request })).ok, true, JSON.stringify(request));
+    }
+    equal((await peer.ask({ id: 200, op: "acquire", name: "a/1" })).error.code, "DENIED");
+  },
+);
 
-guarded("[I-10] [P-82] nothing says what happens at names that may not be read", async ({ greet }) => {
+guarded("[I-10] [P-82] activity on unreadable names is never revealed", async ({ greet }) => {
   const { peer: ops } = await greet("ops", { client: { name: "top-secret" } });
   const { peer: bob } = await greet("bob");
   const heard: RawMessage[] = [];
@@ -178,7 +182,7 @@ guarded("[I-10] [P-82] nothing says what happens at names that may not be read",
 });
 
 guarded(
-  "[P-83] a secret is of no use to another subject, and of use with another access key of the same",
+  "[P-83] a session secret works with any access key of its subject, but not for another subject",
   async ({ greet, replace }) => {
     const { peer, hello } = await greet("alice", { grace: 60_000 });
     await peer.ask({ id: 2, op: "acquire", name: "a/1" });
@@ -193,8 +197,8 @@ guarded(
       const { hello: refused } = await greet(subject, { resume });
       deepEqual(refused.error, {
         code: "SESSION_GONE",
-        message:
-          "Cannot resume the session: this daemon does not know it (is it over, still at another daemon, or in another store?)",
+        message: "Session not found. It has ended, or belongs to another server or store.",
+        sessionUnknown: true,
       });
     }
     equal((await greet(undefined, { resume })).hello.error.code, "UNAUTHENTICATED");
@@ -205,7 +209,7 @@ guarded(
 );
 
 guarded(
-  "[P-84] an access key that is taken out ends its sessions, and their locks are free",
+  "[P-84] revoking an access key closes its sessions and releases their locks",
   async ({ greet, replace }) => {
     const { peer: alice } = await greet("alice");
     const { peer: ops } = await greet("ops");
@@ -215,7 +219,7 @@ guarded(
     await replace({ bob, ops: opsRules });
     const closing = await alice.hear();
     equal(closing.push, "closing");
-    match(closing.reason, /withdrawn/);
+    match(closing.reason, /revoked/);
     equal(await alice.hear(), undefined);
     const grant = await ops.hear();
     deepEqual([grant.id, grant.ok], [2, true]);
@@ -224,7 +228,7 @@ guarded(
 );
 
 guarded(
-  "[P-25] [P-84] an acquire that is sent again goes on without its right",
+  "[P-25] [P-84] a retried acquire continues after its permission is removed",
   async ({ greet, replace }) => {
     const { peer: alice } = await greet("alice");
     const { peer: ops } = await greet("ops");
@@ -243,7 +247,7 @@ guarded(
   },
 );
 
-guarded("[P-84] a file that cannot be used changes nothing", async ({ greet, replace }) => {
+guarded("[P-84] reloading an invalid access key file changes nothing", async ({ greet, replace }) => {
   const { peer } = await greet("alice");
   let refused: unknown;
   await replace({ alice: "write:a/*" }).catch((error) => refused = error);
@@ -252,7 +256,7 @@ guarded("[P-84] a file that cannot be used changes nothing", async ({ greet, rep
   equal((await greet("bob")).hello.ok, true);
 });
 
-guarded("[P-62] a watch is told to list again when rules have changed, not at each reload", async (stage) => {
+guarded("[P-62] a watch gets a resync when rules change, not on every reload", async (stage) => {
   await stage.replace({ alice: "read,acquire:*" });
   const { peer } = await stage.greet("alice");
   await peer.ask({ id: 2, op: "watch" });

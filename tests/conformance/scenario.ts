@@ -1,21 +1,21 @@
 /**
- * Plays scenarios: peers of all dialects and programs that know nothing of the daemon, step by step against a
- * real daemon, with everything said fed whole or byte by byte. The steps are the language of the vectors:
+ * Runs scenarios step by step against a real daemon, with peers of every protocol and external programs that
+ * lock files directly. Input is sent both whole and byte by byte. The vectors use this step syntax:
  *
  * ```text
- * T1 > TRY a 1000 n1          T1 says a line
- * T1 < GIVE n1 {f}            T1 hears exactly this; {f} is remembered, or compared when it was before
- * T2 < GIVE n2 {g>f}          and a number greater than {f}
- * T1 < ERR n3 LIMIT *         * is any text
- * T1 ends                     T1 hears the end of its connection; L1 ends 1003: with this status
- * T1 leaves                   T1 hangs up
- * F1 locks a                  a program locks the whole file a.lck; unlocks, dies
- * D drains                    the daemon leaves service
+ * T1 > TRY a 1000 n1          T1 sends a line
+ * T1 < GIVE n1 {f}            T1 receives exactly this; {f} is captured on first use, then compared
+ * T2 < GIVE n2 {g>f}          captures a number that must be greater than {f}
+ * T1 < ERR n3 LIMIT *         * matches any text
+ * T1 ends                     the daemon closes T1's connection; "L1 ends 1003" also checks the status
+ * T1 leaves                   T1 disconnects
+ * F1 locks a                  an external program locks all of a.lck; also "unlocks" and "dies"
+ * D drains                    the daemon starts draining
  * ```
  *
- * T peers speak text lines, N peers the native protocol (after a hello), L peers the original's JSON. JSON is
- * compared as values: of a native message the fields that are named, of the original's all. Instead of a line
- * a step can be `{"peer": "T1", "bytes": parts}`.
+ * T peers use the text protocol, N peers the native protocol (after a hello), and L peers the original
+ * distrilock's JSON. JSON is compared by value: only the listed fields for N peers, and all fields for L
+ * peers. To send raw bytes, write a step as `{"peer": "T1", "bytes": parts}`.
  *
  * @module
  */
@@ -29,26 +29,26 @@ import { joinBytes, type Part, readVectors } from "./vectors.ts";
 import { withLimit, withLimits } from "../support/limits.ts";
 import { sampleOf } from "../support/short_run.ts";
 
-/** One scenario. */
+/** A scenario from a vector file. */
 export interface ScenarioVector {
-  /** With the ids of the rules that it proves. */
+  /** Test title, including the ids of the rules that it covers. */
   readonly name: string;
-  /** Of the daemon. */
+  /** Daemon flags. */
   readonly flags?: readonly string[];
   /** Overrides for limits that have no flag. */
   readonly limits?: Readonly<Record<string, number>>;
   /**
-   * Of its file of access keys: rules by subject. A subject's access key is its name and as many x as make 32
-   * characters; anonymous needs none.
+   * Rules by subject for the daemon's access key file. A subject's access key is its name padded with `x` to
+   * 32 characters; `anonymous` needs no key.
    */
   readonly accessKeys?: Readonly<Record<string, string>>;
   readonly steps: readonly (string | { readonly peer: string; readonly bytes: readonly Part[] })[];
 }
 
-/** How what a peer says is cut into packets. */
+/** How a peer's output is split into packets. */
 export type Feed = "whole" | "byte by byte";
 
-/** Makes a test of every scenario of a file, for both feeds. */
+/** Registers a test for each scenario in a vector file and each feed. */
 export function testScenarios(file: string): void {
   const python = hasPython();
   if (!python) {
@@ -135,7 +135,7 @@ function check(name: string, heard: string | undefined, { rest, known, shown }: 
   checkValue(got, wanted, { rest, known, shown: `${shown}, heard ${heard}` });
 }
 
-/** Of objects the fields that are wanted. */
+/** Compares values, ignoring object fields that the expectation omits. */
 function checkValue(got: unknown, wanted: unknown, expected: Expected): void {
   if (typeof wanted === "string") return checkText(String(got), { ...expected, rest: wanted });
   if (typeof wanted !== "object" || wanted === null) return deepEqual(got, wanted, expected.shown);
@@ -184,7 +184,7 @@ async function connectPeer(
   return peer;
 }
 
-/** A peer that says and hears lines. */
+/** A peer that sends and receives lines. */
 export class LinePeer implements Peer {
   readonly status = undefined;
   readonly #socket: Deno.TcpConn;
@@ -245,7 +245,7 @@ class LegacyPeer implements Peer {
     return new TextEncoder().encode(text);
   }
 
-  /** One message; of several frames, when it comes byte by byte. */
+  /** Sends one message, fragmented into one frame per byte for the "byte by byte" feed. */
   async say(bytes: Uint8Array, feed: Feed): Promise<void> {
     const step = feed === "whole" ? Math.max(1, bytes.length) : 1;
     for (let sent = 0; sent < bytes.length; sent += step) {

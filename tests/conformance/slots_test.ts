@@ -1,4 +1,4 @@
-// Slots, and locks of any of several names, on every store: their rules, and random histories.
+// Semaphores and locks on any of several names, on every store: rules and randomized histories.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { slotNames } from "../../server/lock/slots.ts";
@@ -11,18 +11,18 @@ import { runsOf } from "../support/short_run.ts";
 interface Wish {
   readonly names: readonly string[];
   readonly mode: Mode;
-  /** How many slots the one name has. */
+  /** The semaphore's size. */
   readonly slots?: number;
   readonly take?: number;
 }
 
-/** Sessions that ask a stage for locks, by numbers that rise. */
+/** Sends acquire requests to a store fixture, with increasing request ids. */
 class Askers {
   #request = 0;
 
   constructor(readonly stage: StoreStage) {}
 
-  /** Asks, and returns the id of the lock, its answer if there is one, and all effects. */
+  /** Requests a lock and returns its id, the response if there is one, and all effects. */
   async ask(
     session: string,
     { names, slots, ...wish }: Wish,
@@ -67,7 +67,7 @@ for (const [title, open] of Object.entries(STAGES)) {
     });
   };
 
-  test("[P-104] as many hold a name as it has slots, each in one of its own", async (askers) => {
+  test("[P-104] a semaphore admits one holder per slot", async (askers) => {
     const wish = { names: ["api"], mode: "EX", slots: 3, take: 1 } as const;
     const [first, one] = await askers.ask("a", wish);
     const [, two] = await askers.ask("b", wish);
@@ -83,10 +83,10 @@ for (const [title, open] of Object.entries(STAGES)) {
     ok(next.fenced[0].token > one.fenced[0].token, "the token of a slot rises");
   });
 
-  // Each daemon of a directory has a queue of its own, and knows the requests of its own sessions.
+  // Daemons sharing a directory have separate queues, and each sees only its own sessions' requests.
   const oneQueue = title.startsWith("two daemons") ? () => {} : test;
   oneQueue(
-    "[P-104] a request for several slots gets all or none, and no later one passes it",
+    "[P-104] a request for several slots gets all or none, and is not overtaken",
     async (askers) => {
       const wish = { names: ["api"], mode: "EX", slots: 3 } as const;
       const [first] = await askers.ask("a", { ...wish, take: 1 });
@@ -101,17 +101,20 @@ for (const [title, open] of Object.entries(STAGES)) {
     },
   );
 
-  oneQueue("[P-104] another number of slots than that of the others is refused", async (askers) => {
+  oneQueue("[P-104] a request with a mismatched semaphore size is refused", async (askers) => {
     await askers.ask("a", { names: ["api"], mode: "EX", slots: 3, take: 1 });
     for (const other of [{ slots: 4, take: 1 }, {}]) {
       const [, refused] = await askers.ask("b", { names: ["api"], mode: "EX", ...other });
       ok(refused?.type === "refused");
       equal(refused.code, "BAD_REQUEST");
-      match(refused.message, /^Cannot lock api with(out| 4) slots: others use it with 3$/);
+      match(
+        refused.message,
+        /^Cannot lock "api" with(out| 4) slots: the name is in use with 3 slots\. All clients must use the same number of slots\.$/,
+      );
     }
   });
 
-  test("[P-104] a name whose first slot is free is nobody's with another number, or none", async (askers) => {
+  test("[P-104] a mismatched size or a plain lock is not granted even if the first slot is free", async (askers) => {
     const wish = { names: ["api"], mode: "EX", slots: 5 } as const;
     const [first] = await askers.ask("a", { ...wish, take: 1 });
     await askers.ask("a", { ...wish, take: 1 });
@@ -124,9 +127,9 @@ for (const [title, open] of Object.entries(STAGES)) {
     deepEqual(slotsIn(fits), [0]);
   });
 
-  test("[P-44] [P-104] a lock of several slots is broken once, also if their tokens are equal", async (askers) => {
+  test("[P-44] [P-104] a lock on several slots is broken once, even if their tokens are equal", async (askers) => {
     const wish = { names: ["api"], mode: "EX", slots: 2 } as const;
-    // Tokens of the slots begin some apart on a directory, and never meet on etcd.
+    // Slot tokens start slightly apart on a directory, and are never equal on etcd.
     for (let tries = 0; tries < 100; tries++) {
       const [both, granted] = await askers.ask("a", { ...wish, take: 2 });
       ok(granted?.type === "granted");
@@ -153,7 +156,7 @@ for (const [title, open] of Object.entries(STAGES)) {
     }
   });
 
-  test("[P-104] pages of a list have each name once and in order, also those with slots", async (askers) => {
+  test("[P-104] list pages contain each name once and in order, including semaphores", async (askers) => {
     const names = Array.from({ length: 30 }, (_, index) => `n${10 + index * 7 % 30}`);
     for (const [index, name] of names.entries()) {
       await askers.ask("a", { names: [name], mode: "EX", ...index % 2 ? { slots: 3, take: 3 } : {} });
@@ -171,7 +174,7 @@ for (const [title, open] of Object.entries(STAGES)) {
     deepEqual(listed, names.toSorted());
   });
 
-  test("[P-105] of several names the first free ones are taken", async (askers) => {
+  test("[P-105] a request for any of several names takes the first free ones", async (askers) => {
     const wish = { names: ["z", "a", "m"], mode: "EX", take: 1 } as const;
     const namesIn = (effect?: Effect) => effect?.type === "granted" && effect.fenced.map(({ name }) => name);
     const [first, one] = await askers.ask("a", wish);
@@ -183,7 +186,7 @@ for (const [title, open] of Object.entries(STAGES)) {
     deepEqual(namesIn(next), ["z"]);
   });
 
-  Deno.test(`[P-104] [P-105] [I-1] [I-15] random requests get what they want in the end, on ${title}`, async () => {
+  Deno.test(`[P-104] [P-105] [I-1] [I-15] random requests are all eventually granted, on ${title}`, async () => {
     for (let seed = 1; seed <= runsOf(12); seed++) await playHistory(open, seed);
   });
 }
@@ -198,7 +201,7 @@ const WISHES: readonly Wish[] = [
   { names: ["y", "z"], mode: "PR" },
 ];
 
-/** Sessions lock, wait for, cancel and release at random; in the end each wait has become a lock. */
+/** Acquires, cancels and releases at random, and checks that every remaining wait is eventually granted. */
 async function playHistory(open: () => StoreStage, seed: number): Promise<void> {
   await using stage = open();
   const random = randomFrom(seed);

@@ -1,6 +1,6 @@
 /**
- * What every store has to do: scenarios that are played on each of them. `tests/support/store_scenario.ts`
- * tells how to read them. On an etcd cluster the sessions of a scenario are at several daemons.
+ * Scenarios that every store must pass. See `tests/support/store_scenario.ts` for the syntax. On etcd, a
+ * scenario's sessions are spread over several daemons.
  *
  * @module
  */
@@ -10,7 +10,7 @@ import { steps } from "../support/stage_steps.ts";
 import { playOnStores } from "../support/store_scenario.ts";
 import type { StoreStage } from "../support/store_stage.ts";
 
-/** The scenarios by their names. */
+/** Scenarios by test title. */
 export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
   "[P-23] grants in the order of arrival": `
     a 1 EX     -> +a1
@@ -21,7 +21,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b off 1    -> =b1, +c1
     c off 1    -> =c1, +a2
     a off 2    -> =a2`,
-  "[P-23] lets no newcomer overtake an earlier waiter that conflicts with it": `
+  "[P-23] does not let a new request overtake a conflicting waiter": `
     a 1 PR     -> +a1
     b 1 EX     ->
     c 1 PR     ->            # compatible with the lock in force, but b was first
@@ -29,7 +29,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     e 1 NL     -> +e1        # conflicts with nobody, so overtakes nobody
     a off 1    -> =a1, +b1
     b off 1    -> =b1, +c1`,
-  "[P-23] lets a waiter pass those that it does not conflict with": `
+  "[P-23] lets a waiter overtake compatible waiters": `
     a 1 PW     -> +a1
     b 1 PR     ->
     c 1 CR     -> +c1        # compatible with PW and with the waiting PR
@@ -37,7 +37,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a off 1    -> =a1, +b1   # d conflicts with b
     e 1 CW     ->
     b off 1    -> =b1, +d1, +e1`,
-  "[P-23] grants compatible neighbours at the head together": `
+  "[P-23] grants compatible waiters at the head of the queue together": `
     a 1 EX     -> +a1
     b 1 PR     ->
     c 1 CR     ->
@@ -49,7 +49,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c off 1    -> =c1
     d off 1    -> =d1, +e1
     e off 1    -> =e1, +f1`,
-  "[P-23] [P-31] ends waits by their time and by their session's wish": `
+  "[P-23] [P-31] ends waits on timeout or cancellation": `
     a 1 EX     -> +a1
     b 1 EX wait 50 ->
     c 1 EX     ->
@@ -62,7 +62,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c 1 EX     -> -c1 NOT_HELD
     c cancel 7 -> was ended
     c 7 EX     -> -c7 NOT_HELD`,
-  "[P-25] an acquire sent again is the same lock or wait": `
+  "[P-25] treats a retried acquire as the same lock or wait": `
     a 1 EX     -> +a1
     a 1 EX     -> +a1
     a 1 PR     -> -a1 BAD_REQUEST
@@ -71,7 +71,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a off 1    -> =a1, +b1
     a off 1 as 8 -> -a8 NOT_HELD
     a 1 EX     -> -a1 NOT_HELD`,
-  "[P-13] [I-14] ends what a session holds and waits for with it": `
+  "[P-13] [I-14] removes a session's locks and waits when it closes": `
     a 1 EX x   -> +a1
     a 2 EX y   -> +a2
     b 1 EX x   ->
@@ -80,7 +80,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a end      -> +b1, +c1
     b end      ->
     c end      ->`,
-  "[P-38] converts down at once and grants those who waited": `
+  "[P-38] downgrades immediately and grants unblocked waiters": `
     a 1 EX     -> +a1
     b 1 PR     ->
     c 1 PR     ->
@@ -91,7 +91,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b off 1    -> =b1
     c off 1    -> =c1, +d1
     a off 1    -> =a1`,
-  "[P-38] lets a conversion wait for the other holders, and holds the old mode until then": `
+  "[P-38] keeps the old mode while a conversion waits for other holders": `
     a 1 PR     -> +a1
     b 1 PR     -> +b1
     c 1 CR     -> +c1
@@ -102,7 +102,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     d 2 CR wait 0 -> -d2 BUSY
     a conv 1 PR as 8 -> ~a8 PR
     d 3 PR     -> +d3`,
-  "[P-38] ends conversions by their time and by their session's wish; the old mode is held": `
+  "[P-38] keeps the old mode when a conversion times out or is cancelled": `
     a 1 PR     -> +a1
     b 1 PR     -> +b1
     a conv 1 EX as 7 wait 0 -> -a7 BUSY
@@ -112,13 +112,13 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a cancel 9 -> -a9 CANCELLED, was waiting
     c 1 PR     -> +c1
     a off 1    -> =a1`,
-  "[P-39] of two conversions that wait for each other one is refused": `
+  "[P-39] refuses one of two deadlocked conversions": `
     a 1 PR     -> +a1
     b 1 PR     -> +b1
     a conv 1 EX as 7 ->
     b conv 1 EX as 7 -> -b7 DEADLOCK
     b off 1    -> =b1, ~a7 EX`,
-  "[P-42] a lock of several names or one that is being converted is not converted": `
+  "[P-42] refuses to convert a multi-name lock or one with a pending conversion": `
     a 1 PR x,y -> +a1
     a conv 1 EX as 7 -> -a7 BAD_REQUEST
     b 1 PR x   -> +b1
@@ -127,7 +127,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b conv 1 PW as 8 -> -b8 BAD_REQUEST
     b conv 5 PW as 8 -> -b8 NOT_HELD
     a off 1    -> =a1, ~b7 EX`,
-  "[P-39] a lock that ends answers its conversion": `
+  "[P-39] responds to a pending conversion when its lock ends": `
     a 1 PR     -> +a1
     b 1 PR     -> +b1
     a conv 1 EX as 7 ->
@@ -141,7 +141,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     e 1 NL x   -> +e1
     a off 1    -> =a1, +b1
     b off 1    -> =b1, +c1`,
-  "[P-32] requests of several names never deadlock with one another": `
+  "[P-32] never deadlocks multi-name requests with each other": `
     a 1 EX x,y -> +a1
     b 1 EX y,z ->
     c 1 EX z,x ->
@@ -150,7 +150,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a off 1    -> =a1, +b1
     b off 1    -> =b1, +c1
     c off 1    -> =c1, +d1, +e1`,
-  "[P-33] [I-9] refuses the wait that closes a circle, and no other": `
+  "[P-33] [I-9] refuses only the wait that completes a deadlock cycle": `
     a 1 EX x owner o -> +a1
     b 1 EX y owner o -> +b1
     c 1 EX z owner o -> +c1
@@ -160,7 +160,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     d 1 EX x owner o ->              # is in no circle
     c off 1    -> =c1, +b2
     b off 1    -> =b1, +a2`,
-  "[P-33] [I-9] refuses a conversion that need not wait, but closes a circle": `
+  "[P-33] [I-9] refuses an immediate conversion that would complete a cycle": `
     a 1 NL x owner o -> +a1
     b 1 EX y owner o -> +b1
     c 1 PR x   -> +c1
@@ -169,21 +169,21 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a conv 1 PR as 7 -> -a7 DEADLOCK
     a cancel 2 -> -a2 CANCELLED, was waiting
     a conv 1 PR as 8 -> ~a8 PR`,
-  "[P-33] refuses a wait for the own owner": `
+  "[P-33] refuses a wait on a lock with the same owner": `
     a 1 EX owner o -> +a1
     a 2 EX owner o -> -a2 DEADLOCK
     a 3 EX owner o wait 50 -> -a3 DEADLOCK
     a 4 NL owner o -> +a4
     a 5 EX owner p ->
     a off 1    -> =a1, +a5`,
-  "[P-33] requests without an owner are never refused for a circle": `
+  "[P-33] skips deadlock detection for requests without an owner": `
     a 1 EX x   -> +a1
     b 1 EX y   -> +b1
     a 2 EX y   ->
     b 2 EX x   ->
     a off 1    -> =a1, +b2
     b off 1    -> =b1, +a2`,
-  "[P-34] [P-43] ends a lock whose time is over, unless it is renewed": `
+  "[P-34] [P-43] expires a lock after its TTL unless it is renewed": `
     a 1 EX ttl 300 -> +a1
     b 1 EX     ->
     at 200     -> ?a1 100
@@ -191,19 +191,19 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     at 400     -> ?a1 100
     at 500     -> !a1 expired, +b1
     a renew 1 ttl 300 as 9 -> -a9 NOT_HELD`,
-  "[P-35] ends a lock that was held for too long, renewed or not": `
+  "[P-35] expires a lock at its maximum hold, even if renewed": `
     a 1 EX ttl 300 hold 450 -> +a1
     at 200     -> ?a1 100
     a renew 1 ttl 300 as 8 -> ^a1
     at 450     -> !a1 max-hold
     b 1 EX wait 0 -> +b1`,
-  "[P-37] [P-53] tells a holder who wishes it that somebody waits": `
+  "[P-37] [P-53] sends a yield notice to a holder that opted in": `
     a 1 PR yield -> +a1
     b 1 PR     -> +b1
     c 1 EX     -> %a1 x c1
     b off 1    -> =b1
     a off 1    -> =a1, +c1`,
-  "[P-53] tells a new holder of who waits already": `
+  "[P-53] notifies a new holder of existing waiters": `
     a 1 EX       -> +a1
     b 1 EX yield ->
     c 1 EX yield ->
@@ -212,13 +212,13 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b 1 EX yield -> +b1, %b1 x c1
     b off 1      -> =b1, +c1, %c1 x d1
     c off 1      -> =c1, +d1`,
-  "[P-53] tells a holder of who waits already for its new mode": `
+  "[P-53] notifies a holder of existing waiters blocked by its new mode": `
     a 1 PR       -> +a1
     b 1 NL yield -> +b1
     c 1 EX       ->
     b conv 1 PR as 2 -> ~b2 PR, %b1 x c1
     b conv 1 CR as 3 -> ~b3 CR`,
-  "[P-44] breaks the lock that is meant, and no later one": `
+  "[P-44] breaks the specified lock and never a later one": `
     a 1 EX     -> +a1
     b 1 EX     ->
     c break x of a1 why -> broke a1, !a1 broken why, +b1
@@ -226,12 +226,12 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b off 1    -> =b1
     c break x of a1 why -> -c0 NOT_HELD
     a off 1    -> -a1 NOT_HELD`,
-  "[P-39] [P-44] a lock that is broken answers its conversion": `
+  "[P-39] [P-44] responds to a pending conversion when its lock is broken": `
     b 1 CR         -> +b1
     a 1 PW         -> +a1
     a conv 1 EX as 7 ->
     c break x of a1 why -> broke a1, !a1 broken why, -a7 NOT_HELD`,
-  "[P-44] breaks a lock of several names whole": `
+  "[P-44] breaks all names of a multi-name lock": `
     a 1 EX x,y -> +a1
     b 1 EX y   ->
     c break x of a1 why -> broke a1, !a1 broken why, +b1`,
@@ -243,7 +243,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a off-all as 9 -> =a9 all 2, +b1
     b off 1    -> =b1, +a3
     c off-all as 9 -> =c9 all 0`,
-  "[P-59] gives a value to later holders, and says when its writer died": `
+  "[P-59] passes a value to later holders and marks it invalid if its writer died": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set
     a off 1    -> =a1
@@ -255,7 +255,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c conv 1 CR as 7 -> ~c7 CR "two"?
     d 1 PR     -> +d1 "three"
     d set 1 no as 8 -> -d8 BAD_REQUEST`,
-  "[P-59] an empty value removes the one that was there": `
+  "[P-59] clears the value when an empty one is set": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set
     a off 1    -> =a1
@@ -265,7 +265,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a 2 EX     -> +a2
     a off 2    -> =a2
     c 1 PR     -> +c1`,
-  "[P-59] every mode finds the value of a dead writer invalid, and that of a living one valid": `
+  "[P-59] reports a dead writer's value as invalid and a live writer's as valid, in every mode": `
     a 1 PW     -> +a1
     a set 1 one -> =a1 set
     b 1 CR     -> +b1 "one"
@@ -275,20 +275,20 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b 2 CW wait 0 -> -b2 BUSY
     d off 1    -> =d1
     b 3 CW     -> +b3 "one"?`,
-  "[P-59] a value is done when its writer converts to a mode that cannot set it": `
+  "[P-59] commits a value when its writer converts to a non-writing mode": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set
     a conv 1 PR as 7 -> ~a7 PR
     a end      ->
     b 1 PR     -> +b1 "one"`,
-  "[P-59] knows that the writer of a value lives when it converts its lock down and up": `
+  "[P-59] keeps a value valid when its writer downgrades and upgrades": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set
     a conv 1 PR as 7 -> ~a7 PR
     a conv 1 EX as 8 -> ~a8 EX "one"
     a off 1    -> =a1
     b 1 EX     -> +b1 "one"`,
-  "[P-59] reads the value again at a conversion upward, whether it waits or not": `
+  "[P-59] rereads the value on an upgrade, whether or not it waits": `
     a 1 NL     -> +a1
     b 1 PW     -> +b1
     b set 1 one -> =b1 set
@@ -304,7 +304,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     c set 1    -> =c1 set
     c off 1    -> =c1
     a conv 1 PR as 11 -> ~a11 PR`,
-  "[P-31] [P-59] releases a lock that is cancelled: its writer has not died": `
+  "[P-31] [P-59] treats cancelling a held lock as a release, not as a dead writer": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set
     b 1 EX     ->
@@ -312,14 +312,14 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b set 1 two -> =b1 set
     c 1 EX     ->
     b off 1    -> =b1, +c1 "two"`,
-  "[P-58] asks the arbiter whether a lock is held": `
+  "[P-58] verifies a lock with the arbiter": `
     a 1 EX     -> +a1
     a verify 1 as 8 -> ok a1
     a off 1    -> =a1
     a verify 1 as 9 -> -a9 NOT_HELD`,
 };
 
-/** Plays all scenarios, each on a stage of its own. */
+/** Runs every scenario on a fresh fixture. */
 export function storeSuite(what: string, stage: () => StoreStage): void {
   for (const [name, scenario] of Object.entries(STORE_SCENARIOS)) {
     Deno.test(`${what}: ${name}`, async () => {
@@ -327,7 +327,7 @@ export function storeSuite(what: string, stage: () => StoreStage): void {
       await playOnStores(made, scenario);
     });
   }
-  Deno.test(`${what}: [P-43] a renewal gives a whole ttl from its answer on, while maxHold is far`, async () => {
+  Deno.test(`${what}: [P-43] a renewal grants a full TTL from its response, unless maxHold is near`, async () => {
     await using made = stage();
     await playOnStores(made, "a 1 EX x ttl 3000 hold 60000 -> +a1");
     for (let request = 2; request < 22; request++) {

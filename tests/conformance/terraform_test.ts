@@ -41,20 +41,23 @@ async function holderOf(peer: RestPeer, name = "terraform/prod") {
   return (await peer.ask(`GET /v1/names/${name}`)).body.held[0];
 }
 
-testTerraform("[H-50] LOCK takes the name of its path until UNLOCK, and who tells the rest", async (peer) => {
-  equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
-  const { client, reason, mode, since, expires, labels } = await holderOf(peer);
-  deepEqual([client, reason, mode], [{ name: "ana", host: "build-3" }, "OperationTypeApply", "EX"]);
-  deepEqual(labels, { Version: "1.11.4" });
-  const hours = (expires - since) / 3_600_000;
-  ok(Math.abs(hours - 24) < 0.01, `${hours} h`);
-  equal((await peer.ask("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
-  equal(await holderOf(peer), undefined);
-  const { status, headers } = await peer.ask("GET /terraform/prod");
-  deepEqual([status, headers.get("allow")], [405, "LOCK, UNLOCK, OPTIONS"]);
-});
+testTerraform(
+  "[H-50] LOCK holds the name in its path until UNLOCK, and who shows the lock info",
+  async (peer) => {
+    equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
+    const { client, reason, mode, since, expires, labels } = await holderOf(peer);
+    deepEqual([client, reason, mode], [{ name: "ana", host: "build-3" }, "OperationTypeApply", "EX"]);
+    deepEqual(labels, { Version: "1.11.4" });
+    const hours = (expires - since) / 3_600_000;
+    ok(Math.abs(hours - 24) < 0.01, `${hours} h`);
+    equal((await peer.ask("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
+    equal(await holderOf(peer), undefined);
+    const { status, headers } = await peer.ask("GET /terraform/prod");
+    deepEqual([status, headers.get("allow")], [405, "LOCK, UNLOCK, OPTIONS"]);
+  },
+);
 
-testTerraform("[H-50] ttl and wait of the query are those of an acquire", async (peer) => {
+testTerraform("[H-50] the ttl and wait query parameters work as for acquire", async (peer) => {
   equal((await peer.ask("LOCK /terraform/prod?ttl=60000", { body: APPLY })).status, 200);
   const { since, expires } = await holderOf(peer);
   ok(Math.abs(expires - since - 60_000) < 1_000);
@@ -67,7 +70,7 @@ testTerraform("[H-50] ttl and wait of the query are those of an acquire", async 
   deepEqual([wrong.status, wrong.body.code], [400, "BAD_REQUEST"]);
 });
 
-testTerraform("[H-51] a LOCK that is taken is told the lock info of the holder", async (peer) => {
+testTerraform("[H-51] LOCK on a held name returns the holder's lock info", async (peer) => {
   await peer.ask("LOCK /terraform/prod", { body: APPLY });
   for (const query of ["", "?wait=1"]) {
     const { status, body } = await peer.ask(`LOCK /terraform/prod${query}`, { body: OTHER });
@@ -80,13 +83,13 @@ testTerraform("[H-51] a LOCK that is taken is told the lock info of the holder",
     match(Created, /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$/);
   }
   equal((await peer.ask("LOCK /terraform/test", { body: OTHER })).status, 200);
-  // Its name is a path of DoubleDutch.
+  // This lock name looks like a DoubleDutch route.
   await peer.ask("LOCK /terraform/getLock", { body: APPLY });
   equal((await peer.ask("LOCK /terraform/getLock", { body: OTHER })).body.Who, APPLY.Who);
 });
 
 testTerraform(
-  "[H-52] a LOCK that is repeated with its ID finds its lock, and UNLOCK ends it",
+  "[H-52] a LOCK retried with the same ID finds its lock, and UNLOCK releases it",
   async (peer) => {
     await peer.ask("LOCK /terraform/prod", { body: APPLY });
     const { token } = await holderOf(peer);
@@ -97,7 +100,7 @@ testTerraform(
   },
 );
 
-Deno.test("[H-51] [H-52] copies of a LOCK that arrive together are all refused while another has the name", async () => {
+Deno.test("[H-51] [H-52] concurrent duplicates of a LOCK are all refused while the name is held", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await new RestPeer(daemon).acquire({ name: "terraform/prod" });
@@ -109,7 +112,7 @@ Deno.test("[H-51] [H-52] copies of a LOCK that arrive together are all refused w
   }
 });
 
-testTerraform("[H-1] lock info of any shape is refused as a bad request", async (peer) => {
+testTerraform("[H-1] malformed lock info is rejected as a bad request", async (peer) => {
   for (const odd of [{ toString: 1 }, [[]], 7, `${"@".repeat(60_000)}\n`]) {
     for (const field of ["ID", "Who", "Operation", "Version"]) {
       const { status } = await peer.ask("LOCK /terraform/prod", { body: { ...APPLY, [field]: odd } });
@@ -120,7 +123,7 @@ testTerraform("[H-1] lock info of any shape is refused as a bad request", async 
   }
 });
 
-testTerraform("[H-52] an UNLOCK with another ID, or for another name, ends nothing", async (peer) => {
+testTerraform("[H-52] UNLOCK with the wrong ID or name releases nothing", async (peer) => {
   await peer.ask("LOCK /terraform/prod", { body: APPLY });
   equal((await peer.ask("UNLOCK /terraform/prod", { body: OTHER })).status, 404);
   equal((await peer.ask("UNLOCK /terraform/test", { body: APPLY })).status, 404);
@@ -136,7 +139,7 @@ testTerraform("[H-52] an UNLOCK with another ID, or for another name, ends nothi
 });
 
 testTerraform(
-  "[H-53] force-unlock ends the lock of a client of another kind by the ID that was told",
+  "[H-53] force-unlock breaks a non-Terraform lock by its reported ID",
   async (peer) => {
     const { lock } = await peer.acquire({ name: "terraform/prod", client: { name: "backup", host: "app3" } });
     const { body } = await peer.ask("LOCK /terraform/prod", { body: APPLY });
@@ -146,14 +149,14 @@ testTerraform(
   },
 );
 
-testTerraform("[H-53] force-unlock passes over older locks in NL", async (peer) => {
+testTerraform("[H-53] force-unlock skips older NL locks", async (peer) => {
   await peer.acquire({ name: "terraform/prod", mode: "NL" });
   equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
   equal((await peer.ask("UNLOCK /terraform/prod", { body: "" })).status, 200);
   equal((await peer.ask("LOCK /terraform/prod", { body: OTHER })).status, 200);
 });
 
-Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wants the right to break", async () => {
+Deno.test("[H-53] [H-54] the password is the access key, and unlocking another's lock requires the break permission", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -183,20 +186,20 @@ Deno.test("[H-53] [H-54] the password is the access key, and a lock of others wa
   equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 401);
   equal(await ask("eve", "LOCK /terraform/prod", APPLY), 401);
   equal(await ask("ops", "LOCK /terraform/prod", APPLY), 403);
-  // That its own lock has ended is told without the right to read.
+  // A caller needs no read permission to learn that its own lock has ended.
   for (const [method, status] of [["LOCK", 200], ["UNLOCK", 200], ["UNLOCK", 404]] as const) {
     equal(await ask("tim", `${method} /terraform/test`, APPLY), status);
   }
   equal(await ask("ana", "LOCK /terraform/prod", APPLY), 200);
   deepEqual((await answerTo("tim", "LOCK /terraform/prod", OTHER)).body, { ID: "unknown" });
-  // Neither its ID nor an empty body opens the lock of another subject.
+  // Neither the lock's ID nor an empty body unlocks another subject's lock.
   for (const body of [APPLY, forced(APPLY.ID), ""]) {
     equal(await ask("ben", "UNLOCK /terraform/prod", body), body === "" ? 403 : 404);
   }
   equal(await ask("tim", `UNLOCK /terraform/${"x".repeat(300)}`, ""), 400);
   equal(await ask("tim", "UNLOCK /terraform/prod", ""), 403);
   deepEqual(audited.slice(-2), ["denied.break ben terraform/prod", "denied.break tim terraform/prod"]);
-  // Nor does the one that others are told, not even for another job of the same subject.
+  // Nor does the ID reported to contenders, even for another job of the same subject.
   const { body: { ID: told } } = await answerTo("ana", "LOCK /terraform/prod", OTHER);
   for (const subject of ["ana", "ben"]) {
     equal(await ask(subject, "LOCK /terraform/prod", { ...OTHER, ID: told }), 423);

@@ -13,7 +13,7 @@ import { withLimit } from "../support/limits.ts";
 
 testScenarios("text_lines.json");
 
-Deno.test("[T-11] IS tells the fence of a lock that another daemon of the directory gave, once that is known", async () => {
+Deno.test("[T-11] IS returns the fence of another daemon's lock once it is known", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemon(directory.path);
   await using two = await startDaemon(directory.path);
@@ -29,7 +29,7 @@ Deno.test("[T-11] IS tells the fence of a lock that another daemon of the direct
   });
 });
 
-Deno.test("[T-17] an access key that is taken out after its AUTH opens no session", async () => {
+Deno.test("[T-17] an access key revoked after AUTH opens no session", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -63,7 +63,7 @@ for (const store of ["a directory", "etcd"]) {
     deepEqual(answers, ["NO", "GIVE", "LOCK", "NO", "GIVE", "NO"]);
   });
 
-  Deno.test(`[T-8] [T-15] an ON or TRY right behind a TRY of its lock is no second wait (${store})`, async () => {
+  Deno.test(`[T-8] [T-15] an ON or TRY pipelined after a TRY for the same lock does not queue twice (${store})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
     using one = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
@@ -80,7 +80,7 @@ for (const store of ["a directory", "etcd"]) {
 }
 
 for (const [verb, isGivenBack] of [["ON", false], ["TRY", false], ["ON", true]] as const) {
-  Deno.test(`[T-6] ${verb} of a lock that is just being broken acquires it anew (OFF follows: ${isGivenBack})`, async () => {
+  Deno.test(`[T-6] ${verb} reacquires a lock that is being broken (OFF follows: ${isGivenBack})`, async () => {
     const etcd = new FakeEtcd();
     await using daemon = await startOnEtcd({ etcd });
     await using other = await startOnEtcd({ etcd, run: "other" });
@@ -89,7 +89,7 @@ for (const [verb, isGivenBack] of [["ON", false], ["TRY", false], ["ON", true]] 
     await peer.say(peer.encode("ON a 60000 n1"), "whole");
     const token = Number((await peer.hear())?.split(" ")[2]);
     await breaker.who("a");
-    // The first daemon does not hear of the break.
+    // Hide the break from the first daemon.
     etcd.deaf = 0;
     await breaker.break("a", { token, reason: "test" });
     await peer.say(peer.encode(`${verb} a 70000 n2${isGivenBack ? "\nOFF a n3" : ""}`), "whole");
@@ -100,7 +100,7 @@ for (const [verb, isGivenBack] of [["ON", false], ["TRY", false], ["ON", true]] 
   });
 }
 
-/** Lines that would do something. None of them is about `mine`, but an IS. */
+/** Valid commands. Only the read-only IS refers to the lock `mine`. */
 const LINES = [
   "TRY other/lock-1 60000 n1",
   "ON other/lock-1 60000 n2",
@@ -110,7 +110,7 @@ const LINES = [
   "STATS n6",
 ];
 
-input("[T-3] mutations of text lines are answered, or end the connection in one line", async (daemon) => {
+input("[T-3] a mutated text line gets a response, or one error line and a disconnect", async (daemon) => {
   const random = randomFrom(20_260_801);
   const pieces = [
     "",

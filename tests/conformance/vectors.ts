@@ -5,24 +5,24 @@
  */
 import { readFileSync } from "node:fs";
 
-/** A piece of a text or of a stream of bytes. */
+/** A fragment of a string or byte stream. */
 export type Part = string | { readonly repeat: string; readonly times: number } | { readonly hex: string };
 
-/** A text, or the parts that it is joined from. */
+/** A string, or fragments to concatenate. */
 export type Parts = string | readonly Part[];
 
-/** The vectors of one file. */
+/** Reads the vectors in a file. */
 export function readVectors<V>(file: string): readonly V[] {
   const text = readFileSync(new URL(`./vectors/${file}`, import.meta.url), "utf8");
   return (JSON.parse(text) as { readonly vectors: readonly V[] }).vectors;
 }
 
-/** The text that the parts make. */
+/** Concatenates fragments into a string. */
 export function joinText(parts: Parts): string {
   return new TextDecoder("utf-8", { ignoreBOM: true, fatal: true }).decode(joinBytes(parts));
 }
 
-/** The bytes that the parts make. */
+/** Concatenates fragments into bytes. */
 export function joinBytes(parts: Parts): Uint8Array<ArrayBuffer> {
   const list = typeof parts === "string" ? [parts] : parts;
   return new Uint8Array(list.flatMap((part) => {
@@ -32,12 +32,12 @@ export function joinBytes(parts: Parts): Uint8Array<ArrayBuffer> {
   }));
 }
 
-/** True for a list that stands for a text: one of its parts is repeated. Other lists are lists. */
+/** An array represents a string only if it contains a `repeat` fragment. */
 function isParts(value: readonly unknown[]): boolean {
   return value.some((part) => typeof part === "object" && part !== null && Object.hasOwn(part, "repeat"));
 }
 
-/** A value whose lists of parts, however deep, are joined to texts. */
+/** Recursively replaces fragment arrays with the strings that they represent. */
 export function joinWithin(value: unknown): unknown {
   if (Array.isArray(value)) {
     return isParts(value) ? joinText(value as readonly Part[]) : value.map(joinWithin);

@@ -1,4 +1,4 @@
-// How the daemon gives the files of its web page.
+// How the daemon serves the web UI's static files.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ASSETS } from "../../server/web/assets.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -17,7 +17,7 @@ const POLICY: Readonly<Record<string, string>> = {
   "trusted-types": "'none'",
 };
 
-Deno.test("[H-22] the page and its files have a strict policy, their type, and a tag that saves sending them again", async () => {
+Deno.test("[H-22] web UI files have a strict content security policy, a content type and an ETag", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const peer = new RestPeer(daemon);
@@ -48,7 +48,7 @@ Deno.test("[H-22] the page and its files have a strict policy, their type, and a
   equal((await peer.ask("GET /web/assets.ts")).status, 404);
 });
 
-Deno.test("[H-22] the page has nothing inline, and knows only files that are there", () => {
+Deno.test("[H-22] the web UI has no inline code and references only existing files", () => {
   const { text } = ASSETS.get("/")!;
   ok(!/<style|\sstyle=|\son[a-z]+=|javascript:|<script(?![^>]* src=)/i.test(text));
   for (const [, file] of text.matchAll(/(?:src|href)="(web\/[^"]+)"/g)) ok(ASSETS.has(`/${file}`), file);
@@ -61,7 +61,7 @@ Deno.test("[H-22] the page has nothing inline, and knows only files that are the
   }
 });
 
-Deno.test("[H-22] a daemon may read its directory alone, and gives the page all the same", async () => {
+Deno.test("[H-22] the web UI is served even if the daemon can read only its lock directory", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const peer = new RestPeer(daemon);

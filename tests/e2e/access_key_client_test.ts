@@ -1,4 +1,4 @@
-// The client library with an access key: what its user sees of being let in, refused and sent away.
+// The client with an access key: authentication, denied requests and revocation.
 import { equal, match, ok, rejects } from "node:assert/strict";
 import { connect, ConnectionError, LockError } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
@@ -7,7 +7,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { withLimit } from "../support/limits.ts";
 
-Deno.test("[P-80] [P-84] a client locks with its access key, hears why it may not, and that it was sent away", async () => {
+Deno.test("[P-80] [P-84] a client locks with its access key, and reports denial and revocation", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -41,7 +41,7 @@ Deno.test("[P-80] [P-84] a client locks with its access key, hears why it may no
   }
 });
 
-Deno.test("commands say that their access key is refused, though another daemon is down", async () => {
+Deno.test("commands report a rejected access key even if another daemon is down", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -56,13 +56,13 @@ Deno.test("commands say that their access key is refused, though another daemon 
       const servers of [`distrilock://127.0.0.1:1,${daemon.url}`, `${daemon.url},distrilock://127.0.0.1:1`]
     ) {
       const { code, errors } = await runCommand(servers, words);
-      match(errors, /Cannot tell who asks: want an access key/);
+      match(errors, /Authentication required: provide an access key/);
       equal(code, 77);
     }
   }
 });
 
-Deno.test("commands that wait say that their access key is refused, whatever -E says", async () => {
+Deno.test("waiting commands report a rejected access key regardless of -E", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const [path, keyFile] = [`${files.path}/access-keys`, `${files.path}/key`];
@@ -87,11 +87,11 @@ Deno.test("commands that wait say that their access key is refused, whatever -E 
   await daemon.daemon.reloads.get("access-keys")?.();
   equal((await within("lock", lock.status)).code, 77);
   for (const command of [lock, lead]) {
-    await eventually("it says why", () => /no such access key/.test(command.errors));
+    await eventually("it says why", () => /the access key is unknown/.test(command.errors));
   }
 });
 
-Deno.test("[P-84] a client with a grace keeps its lock when its subject gets another access key", async () => {
+Deno.test("[P-84] a client with a grace period keeps its lock when its subject gets another access key", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -115,7 +115,7 @@ Deno.test("[P-84] a client with a grace keeps its lock when its subject gets ano
   equal(await lock.verify(), true);
 });
 
-Deno.test("[P-84] a client whose access key is changed under it comes back with the new one", async () => {
+Deno.test("[P-84] a client reconnects with the new access key after rotation", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;

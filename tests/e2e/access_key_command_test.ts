@@ -1,5 +1,4 @@
-// Access keys as an administrator makes them: the command, the file, and a daemon that is told of changes by
-// SIGHUP.
+// Access key administration: the CLI, the key file and reloading on SIGHUP.
 import { equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
@@ -21,7 +20,7 @@ async function run(permissions: readonly string[], args: readonly string[]) {
   return { code, line: decoder.decode(stdout), said: decoder.decode(stderr) };
 }
 
-Deno.test("access key new makes what a daemon takes, from its start and after a SIGHUP", async () => {
+Deno.test("a daemon accepts generated access keys at startup and after SIGHUP", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/access-keys`;
   const first = await accessKey("new", "alice", "acquire:a/*");
@@ -44,13 +43,13 @@ Deno.test("access key new makes what a daemon takes, from its start and after a 
   for (const { line, said } of [first, second]) ok(!line.includes(accessKeyOf({ said }) ?? ""));
 });
 
-Deno.test("access key check and the daemon refuse the same file, with the line", async () => {
+Deno.test("the check command and the daemon both reject an invalid access key file, naming the line", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/access-keys`;
   Deno.writeTextFileSync(path, "# none yet\nalice sha256:00 read:*\n", { mode: 0o600 });
   const checked = await accessKey("check", path);
   equal(checked.code, 64);
-  match(checked.said, /line 2: its second word/);
+  match(checked.said, /line 2: field 2 must be/);
   const ports = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
   const served = await run(daemonPermissions(directory.path), [
     ...ports,
@@ -60,5 +59,5 @@ Deno.test("access key check and the daemon refuse the same file, with the line",
     path,
   ]);
   equal(served.code, 69);
-  match(served.said, /Cannot use the file of access keys ".*": line 2: its second word/);
+  match(served.said, /Cannot load the access keys file ".*": line 2: field 2 must be/);
 });

@@ -1,5 +1,5 @@
-// Coding agents that work on one repository: `distrilock mcp` and `distrilock guard`, by the official client
-// of the Model Context Protocol. Each agent is a process of its own.
+// Coding agents sharing a repository: `distrilock mcp`, driven by the official MCP client, and `distrilock
+// guard`. Each agent is a separate process.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { hostname } from "node:os";
 import { fileURLToPath } from "node:url";
@@ -31,7 +31,7 @@ class Agent implements AsyncDisposable {
       name,
       ...options,
     ];
-    // As below `distrilock lock`, which tells its command the server of the lock.
+    // Simulate running under `distrilock lock`, which exports its server address to the child.
     const env = { DISTRILOCK_SERVER: "distrilock://127.0.0.1:1" };
     this.#child = new Deno.Command(program, { args, cwd, env, stdin: "piped", stdout: "piped" }).spawn();
     this.#lines = this.#child.stdout.pipeThrough(new TextDecoderStream()).getReader();
@@ -84,7 +84,7 @@ function newRepository(name = "shop"): { readonly path: string } & Disposable {
   return { path, [Symbol.dispose]: () => Deno.removeSync(scratch, { recursive: true }) };
 }
 
-Deno.test("two agents on one repository: the second hears who is at the file, and takes another", async () => {
+Deno.test("a second agent learns who has claimed a file and claims another", async () => {
   using repository = newRepository();
   const { agent: one, instructions } = await Agent.start("first", repository.path);
   await using _one = one;
@@ -98,7 +98,7 @@ Deno.test("two agents on one repository: the second hears who is at the file, an
   match(await other.ask("claim", { paths: ["README.md"], reason: "typo" }), /is yours: README.md/);
   match(await one.ask("claims"), /README.md: second@.*\nsrc\/db: you/);
 
-  // The hook of the agent that has it, then that of the other one.
+  // Run the holder's hook, then the other agent's.
   deepEqual(await one.ask("guard", "src/db/user.ts"), { code: 0, text: "src/db/user.ts is yours\n" });
   deepEqual(await one.ask("guard", "src"), { code: 0, text: "src is free\n" });
   deepEqual(await one.ask("guard", "-x"), { code: 0, text: "-x is free\n" });
@@ -107,22 +107,22 @@ Deno.test("two agents on one repository: the second hears who is at the file, an
     text: string;
   };
   equal(code, 2);
-  match(text, /do not write to src\/db\/user.ts: held by first@/);
+  match(text, /Do not write to src\/db\/user.ts: held by first@/);
   deepEqual(await other.ask("hook", "/etc/passwd"), { code: 0, text: "" });
 
   const waits = other.ask("claim", { paths: ["src/db/user.ts"], reason: "typo", wait_seconds: 50 });
-  // It hears of the wait with its next answer.
+  // The holder learns of the waiter in its next tool result.
   while (!/^somebody waits for src\/db: release it/m.test(await one.ask("claims")));
-  match(await one.ask("release", { paths: ["README.md"] }), /no claim of these paths/);
+  match(await one.ask("release", { paths: ["README.md"] }), /no claim on these paths/);
   match(await one.ask("release", { files: ["src/db"] }), /nrecognized/);
   match(await one.ask("release", { paths: ["src/db"] }), /Released src\/db/);
   match(await waits, /is yours: src\/db\/user.ts/);
 });
 
-Deno.test("agents in all trees of a repository see each other, wherever they and their hooks were started", async () => {
+Deno.test("agents in all worktrees see each other, wherever they and their hooks start", async () => {
   using repository = newRepository();
   const { path } = repository;
-  // The layout of `git clone --bare … .bare` with a working tree for each branch, and a repository in one.
+  // The layout of `git clone --bare … .bare`: one worktree per branch, one with a nested repository.
   const trees = ["main", "feature"].map((tree) => {
     Deno.mkdirSync(`${path}/.git/worktrees/${tree}`, { recursive: true });
     Deno.writeTextFileSync(`${path}/.git/worktrees/${tree}/commondir`, "../..\n");
@@ -147,20 +147,20 @@ Deno.test("agents in all trees of a repository see each other, wherever they and
   }
 });
 
-Deno.test("what an agent cannot have is refused at once, and it hears what to do", async () => {
+Deno.test("an impossible claim is refused immediately, with advice", async () => {
   using repository = newRepository();
   await using stack = new AsyncDisposableStack();
   const { agent } = await Agent.start("first", repository.path);
   stack.use(agent);
   const claim = (paths: string[]) => agent.ask("claim", { paths, reason: "typo", wait_seconds: 3_600 });
   match(await claim(["src/*.ts"]), /patterns are not expanded/);
-  match(await claim(Array.from({ length: 20 }, (_, index) => `src/${index}.ts`)), /Claim a directory above/);
+  match(await claim(Array.from({ length: 20 }, (_, index) => `src/${index}.ts`)), /Claim a parent directory/);
   match(await claim([""]), /paths/);
   match(await claim(["src/db"]), /is yours: src\/db\./);
-  match(await claim(["src"]), /src\/db: you, .*\nYou have a part of it already/);
-  // A path that is too long for a lock name stands for the directory above it.
+  match(await claim(["src"]), /src\/db: you, .*\nYou already hold part of this/);
+  // A path too long for a lock name falls back to its parent directory.
   const long = `src/db/${"ü".repeat(100)}`;
-  match(await claim([long]), /You have it already/);
+  match(await claim([long]), /Already covered by your claim/);
   deepEqual(await agent.ask("hook", long), { code: 0, text: "" });
   deepEqual(await agent.ask("hook", `src/db/${"x".repeat(300)}`), { code: 0, text: "" });
   const { agent: other } = await Agent.start("second", repository.path);
@@ -168,7 +168,7 @@ Deno.test("what an agent cannot have is refused at once, and it hears what to do
   equal((await other.ask("hook", long) as unknown as { code: number }).code, 2);
 });
 
-Deno.test("a refusal names the claims that are in the way, and none that is beside, shared or released", async () => {
+Deno.test("a refusal names blocking claims, but not sibling, shared or released ones", async () => {
   using repository = newRepository();
   const start = async (name: string) => (await Agent.start(name, repository.path)).agent;
   await using one = await start("first");
@@ -178,7 +178,7 @@ Deno.test("a refusal names the claims that are in the way, and none that is besi
     agent.ask("claim", { paths: [path], reason: "work", access });
   const take = async (agent: Agent, path: string, access: string) => {
     match(await claim(agent, path, access), /is yours/);
-    // Returns when the others can see whose it is.
+    // Wait until other agents can see the claim's holder.
     match(await asker.ask("claims"), new RegExp(`^${path}: `, "m"));
   };
   const named = async (path: string, access: string) =>
@@ -205,7 +205,7 @@ Deno.test("a refusal names the claims that are in the way, and none that is besi
   deepEqual(await hook("lib/b.ts"), { code: 0, text: "" });
 });
 
-Deno.test("guard knows an agent's own claim, however long its path and its reason are", async () => {
+Deno.test("guard recognizes an agent's own claim despite a long path or reason", async () => {
   using repository = newRepository();
   await using one = (await Agent.start("first", repository.path)).agent;
   await using other = (await Agent.start("second", repository.path)).agent;
@@ -232,7 +232,7 @@ Deno.test("without a server, others see a claim whose path is too long for the n
   equal(await other.ask("claims"), "Nothing is claimed");
 });
 
-Deno.test("a link stands for its target, also a missing one; for itself when it leads outside or nowhere", async () => {
+Deno.test("a symlink resolves to its target, even a missing one, unless it leads outside or is unresolvable", async () => {
   using repository = newRepository();
   await using one = (await Agent.start("first", repository.path)).agent;
   await using other = (await Agent.start("second", repository.path)).agent;
@@ -262,7 +262,7 @@ Deno.test("a link stands for its target, also a missing one; for itself when it 
   equal((await far.ask("hook", `${repository.path}/outside`) as unknown as { code: number }).code, 2);
 });
 
-Deno.test("a path with .. after a link is released as it was claimed, and a hook guards both readings", async () => {
+Deno.test("a path with .. after a symlink is released as claimed, and the hook guards both interpretations", async () => {
   using repository = newRepository();
   await using one = (await Agent.start("first", repository.path)).agent;
   await using other = (await Agent.start("second", repository.path)).agent;
@@ -272,7 +272,7 @@ Deno.test("a path with .. after a link is released as it was claimed, and a hook
   equal(await one.ask("release", { paths: ["deep/../a.ts"] }), "Released src/db/a.ts");
   const { code, text } = await other.ask("hook", "deep/../a.ts") as unknown as { code: number; text: string };
   equal(code, 2);
-  match(text, /do not write to a\.ts/);
+  match(text, /Do not write to a\.ts/);
 });
 
 Deno.test("agents of two clones see each other's claims on a server", async () => {
@@ -290,7 +290,7 @@ Deno.test("agents of two clones see each other's claims on a server", async () =
   match(await two.ask("claim", { paths: ["src"], reason: "typo" }), /src\/db: first@/);
 });
 
-Deno.test("agents see the claims of a repository whose name is no lock name", async () => {
+Deno.test("claims work in a repository whose name is not a valid lock name", async () => {
   using repository = newRepository("my répo");
   using locks = temporaryDirectory();
   await using daemon = await startDaemon(locks.path);
@@ -301,7 +301,7 @@ Deno.test("agents see the claims of a repository whose name is no lock name", as
   match(await other.ask("claims"), /^src\/db: first@.*\nrelease: first@.*$/);
 });
 
-Deno.test("an agent's answers stay short, however often others wait and however much they hold", async () => {
+Deno.test("tool results stay short regardless of the number of waits and claims", async () => {
   using repository = newRepository();
   using locks = temporaryDirectory();
   await using daemon = await startDaemon(locks.path);
@@ -311,7 +311,7 @@ Deno.test("an agent's answers stay short, however often others wait and however 
   for (let count = 1; count <= 20; count++) {
     await rejects(client.acquire("shop/a", { wait: 1, reason: `try ${count}` }), { code: "TIMEOUT" });
   }
-  match(await agent.ask("claims"), /^busy.* waits for a \(try 20\): release it .*\na: you, .*$/);
+  match(await agent.ask("claims"), /^busy.* is waiting for a \(try 20\)\. Release it .*\na: you, .*$/);
 
   const hold = (name: string) => client.acquire(`shop/${name}`, { mode: "PR" });
   await Promise.all(Array.from({ length: 150 }, (_, index) => [hold("b"), hold(`c/${index}`)]).flat());
@@ -319,7 +319,7 @@ Deno.test("an agent's answers stay short, however often others wait and however 
   deepEqual([lines.length, lines[9], lines[100]], [101, "b: and 142 more", "and more"]);
 });
 
-Deno.test("[I-1] agents that edit the same files never write one together, and nothing stays claimed", async () => {
+Deno.test("[I-1] agents never write the same file concurrently and leave no claims", async () => {
   using repository = newRepository();
   const files = ["src/a.ts", "src/db/b.ts", "src/db/c.ts"];
   const started = await Promise.all(["a", "b", "c", "d"].map((name) => Agent.start(name, repository.path)));
@@ -342,7 +342,7 @@ Deno.test("[I-1] agents that edit the same files never write one together, and n
       edits[index]!++;
     }
   };
-  // One agent dies with a claim, another one stands still for a while.
+  // Kill one agent while it holds a claim, and pause another.
   const [first, second, third, fourth] = started.map((_, index) => index) as [number, number, number, number];
   match(await started[fourth]!.agent.ask("claim", { paths: ["src"], reason: "everything" }), /is yours/);
   const working = Promise.all([first, second, third].map(work));
@@ -355,7 +355,7 @@ Deno.test("[I-1] agents that edit the same files never write one together, and n
   match(await started[first]!.agent.ask("claims"), /^Nothing is claimed$/m);
 });
 
-Deno.test("an agent's claims at a daemon are free, without a grace, when a signal ends its server", async () => {
+Deno.test("claims at a daemon are released without a grace period when a signal stops the MCP server", async () => {
   using repository = newRepository();
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
@@ -370,7 +370,7 @@ Deno.test("an agent's claims at a daemon are free, without a grace, when a signa
   }
 });
 
-Deno.test("a file of a working tree inside the repository has one claim, from above as from within", async () => {
+Deno.test("a file in a nested worktree has the same claim from inside and outside", async () => {
   using repository = newRepository();
   const tree = `${repository.path}/src/db`;
   Deno.mkdirSync(`${repository.path}/.git/worktrees/db`, { recursive: true });
@@ -389,11 +389,11 @@ Deno.test("a file of a working tree inside the repository has one claim, from ab
   for (const path of ["../b.ts", "link"]) {
     match(await within.ask("claim", { ...wish, paths: [path] }), /it is taken/);
   }
-  match(await above.ask("release", { paths: [] }), /^You have no claim of these/m);
+  match(await above.ask("release", { paths: [] }), /^You have no claim on these/m);
   match(await above.ask("release", { claim: Number(claim), names: [] }), /^Released src\/b.ts/m);
 });
 
-Deno.test("a claim is released by its path, whatever has become of that", async () => {
+Deno.test("a claim can be released by its path even after the path changes on disk", async () => {
   using repository = newRepository();
   await using agent = (await Agent.start("first", repository.path)).agent;
   for (const path of ["current", "src"]) {
@@ -401,7 +401,7 @@ Deno.test("a claim is released by its path, whatever has become of that", async 
   }
   equal(
     await agent.ask("release", { claim: 1, paths: ["src"] }),
-    "You have no claim 1 of these paths or names",
+    "You have no claim 1 on these paths or names",
   );
   Deno.symlinkSync("src", `${repository.path}/current`);
   equal(await agent.ask("release", { paths: ["./current"] }), "Released current");
@@ -415,7 +415,7 @@ Deno.test("an agent's reason may have several lines, and any length", async () =
   match(await agent.ask("claims"), /^a: you, .* \(one two 語{82}\)$/);
 });
 
-Deno.test("guard knows an agent's own claim when a script of Node has started Deno", async () => {
+Deno.test("guard recognizes an agent's own claim when a Node script launched Deno", async () => {
   using repository = newRepository();
   Deno.mkdirSync(`${repository.path}/deno`);
   const script =
@@ -426,13 +426,13 @@ Deno.test("guard knows an agent's own claim when a script of Node has started De
   deepEqual(await agent.ask("guard", "a"), { code: 0, text: "a is yours\n" });
 });
 
-Deno.test("every answer tells an agent of a lost claim, and none of a wait for a released one", async () => {
+Deno.test("every tool result reports lost claims, and none reports waits for released claims", async () => {
   using repository = newRepository();
   using locks = temporaryDirectory();
   await using daemon = await startDaemon(locks.path);
   const { agent, pid } = await Agent.start("first", repository.path, `--server=${daemon.url}`);
   await using _agent = agent;
-  // As a session that the agent has given up, and the daemon has not.
+  // Simulate a session that the agent has abandoned but the daemon still keeps.
   await using client = await connect(daemon.url, { name: "first", host: hostname(), pid });
   match(await agent.ask("claim", { names: ["ticket"], reason: "work" }), /is yours/);
   await rejects(client.acquire("shop:ticket", { wait: 1 }), { code: "TIMEOUT" });
@@ -445,11 +445,11 @@ Deno.test("every answer tells an agent of a lost claim, and none of a wait for a
   const refusal = () => agent.ask("claim", { paths: ["/etc"], reason: "work" });
   await eventually("it hears of the loss", async () => /^You lost claim .*\n.*outside/.test(await refusal()));
   await client.acquire("shop/a", { tree: true });
-  match(await agent.ask("claim", wish), /^a: a lost claim of yours/m);
+  match(await agent.ask("claim", wish), /^a: a claim that you lost/m);
 });
 
 Deno.test({
-  name: "an agent hears when its daemon cannot release a claim, and can release it later",
+  name: "a failed release is reported to the agent and can be retried",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using repository = newRepository();
@@ -464,7 +464,7 @@ Deno.test({
     const first = agent.ask("release");
     await agent.send("release");
     const answers = [await first, await agent.read() as string];
-    match(answers.join("\n"), /^Claim 1, a, may still keep others out.* etcd does not answer$/m);
+    match(answers.join("\n"), /^Claim 1 on a may still be blocking others.* etcd is not responding\.$/m);
     for (const answer of answers) match(answer, /Nothing was released$/);
     match(await agent.ask("claim", wish), /^Nothing was claimed/);
     member.signal("SIGCONT");
@@ -473,7 +473,7 @@ Deno.test({
   },
 });
 
-Deno.test("guard gives up a silent daemon as other commands that only ask, and mcp does at a signal", async () => {
+Deno.test("guard times out on an unresponsive daemon like other queries, and mcp exits on a signal", async () => {
   using repository = newRepository();
   using silent = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const url = `distrilock://127.0.0.1:${silent.addr.port}`;
@@ -484,7 +484,7 @@ Deno.test("guard gives up a silent daemon as other commands that only ask, and m
     "--connect-timeout=1h",
   );
   await using _agent = agent;
-  // Its server may end before it answers.
+  // The MCP server may exit before it responds.
   const claimed = agent.ask("claim", { paths: ["a"], reason: "work" }).catch(() => {});
   using _connection = await silent.accept();
   Deno.kill(pid, "SIGTERM");
@@ -493,7 +493,7 @@ Deno.test("guard gives up a silent daemon as other commands that only ask, and m
   deepEqual(guarded, await runCommand(url, ["who", "a"]));
 });
 
-Deno.test("a claim stays the agent's own when its daemon is drained, and started again", async () => {
+Deno.test("an agent keeps its claim across a daemon drain and restart", async () => {
   using repository = newRepository();
   using locks = temporaryDirectory();
   await using first = await startDaemonProcess(locks.path, ["--drain-timeout=1s"]);
@@ -508,11 +508,11 @@ Deno.test("a claim stays the agent's own when its daemon is drained, and started
     "both are its own",
     async () => /^b: you, .*\nsrc\/a: you, /.test(await agent.ask("claims")),
   );
-  match(await claim("src"), /You have a part of it already/);
+  match(await claim("src"), /You already hold part of this/);
   match(await agent.ask("release"), /^Released src\/a, b$/m);
 });
 
-Deno.test("guard does not take the paths of a submodule for those of the named repository", async () => {
+Deno.test("guard does not confuse a submodule's paths with those of the named repository", async () => {
   using repository = newRepository();
   Deno.mkdirSync(`${repository.path}/lib/.git`, { recursive: true });
   using locks = temporaryDirectory();

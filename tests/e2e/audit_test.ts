@@ -1,4 +1,4 @@
-// The audit stream of a daemon process with the permissions that the README names, and one file more.
+// The audit log of a daemon that has the README's permissions plus access to the audit file.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect, type Party } from "../../mod.ts";
@@ -19,7 +19,7 @@ function events(path: string): { event: string; [field: string]: unknown }[] {
   return Deno.readTextFileSync(path).trim().split("\n").map((line) => JSON.parse(line));
 }
 
-Deno.test("the audit stream has every break, kick, drain and reload, also over a rotation and to the very end", async () => {
+Deno.test("the audit log records every break, kick, drain and reload, across rotation and until exit", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit.jsonl`;
   await using daemon = await startDaemonProcess(directory.path, ["--audit-log", path]);
@@ -62,7 +62,7 @@ Deno.test("the audit stream has every break, kick, drain and reload, also over a
   deepEqual(daemon.log.filter(({ event }) => event.startsWith("audit.")), []);
 });
 
-Deno.test("without a file of its own the audit is in the log", async () => {
+Deno.test("without an audit file, audit records go to the main log", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   daemon.kill("SIGTERM");
@@ -72,7 +72,7 @@ Deno.test("without a file of its own the audit is in the log", async () => {
   deepEqual(audited, ["audit.daemon.start", "audit.daemon.signal", "audit.daemon.stop"]);
 });
 
-Deno.test("a full disk under the audit stream is said in the log, and takes no lock away", async () => {
+Deno.test("a full disk for the audit log is logged and loses no lock", async () => {
   using directory = temporaryDirectory();
   const lines: string[] = [];
   const log = createLog({ level: "info", clock: SYSTEM_CLOCK, write: (line) => lines.push(line) });
@@ -102,7 +102,7 @@ Deno.test("a full disk under the audit stream is said in the log, and takes no l
   await audit.close();
 });
 
-Deno.test("requests that are denied fill no disk: they are audited once a second, with their count", async () => {
+Deno.test("denied requests are audited once per second, with a count", async () => {
   using directory = temporaryDirectory();
   const accessKeysFile = `${directory.path}/access-keys`;
   writeAccessKeys(accessKeysFile, { anonymous: "read:*" });
@@ -127,12 +127,12 @@ Deno.test("requests that are denied fill no disk: they are audited once a second
 });
 
 for (const [what, flags] of [["log", []], ["audit stream", ["--audit-log", "-"]]] as const) {
-  Deno.test(`a daemon serves on while the reader of its ${what} stands still, and loses no record`, async () => {
+  Deno.test(`a daemon keeps serving and loses no record while the reader of its ${what} stalls`, async () => {
     using directory = temporaryDirectory();
-    // A daemon that stands still ends by no other signal.
+    // Only SIGKILL can stop a blocked daemon.
     await using child = new Deno.Command("timeout", {
       args: [
-        // Otherwise SIGTERM goes to the daemon twice, and the second one ends it at once.
+        // Otherwise the daemon receives SIGTERM twice and exits immediately.
         "--foreground",
         "--signal=KILL",
         "60",
@@ -169,13 +169,13 @@ for (const [what, flags] of [["log", []], ["audit stream", ["--audit-log", "-"]]
   });
 }
 
-/** Starts a daemon whose audit stream is its standard output, which the words `before` it redirect. */
+/** Starts a daemon that audits to stdout. `before` is a wrapper command that redirects stdout. */
 function startAuditing(directory: string, ...before: string[]) {
   const flags = "--audit-log - --address 127.0.0.1:0 --http-address off".split(" ");
   return startCommand("", ["serve", "--directory", directory, ...flags], { before });
 }
 
-Deno.test("a record that standard output does not take is in the log", async () => {
+Deno.test("a record that cannot be written to stdout goes to the main log", async () => {
   using directory = temporaryDirectory();
   await using daemon = startAuditing(directory.path, "sh", "-c", 'exec "$@" >/dev/full', "sh");
   await eventually("it says so", () => /"audit\.failed".*ENOSPC.*"daemon\.start"/.test(daemon.errors));
@@ -184,7 +184,7 @@ Deno.test("a record that standard output does not take is in the log", async () 
 const PYTHON = hasPython();
 if (!PYTHON) console.warn("skipped: a terminal that nobody reads: there is no python3");
 
-Deno.test("a terminal that nobody reads does not stop the daemon", { ignore: !PYTHON }, async () => {
+Deno.test("an unread terminal does not block the daemon", { ignore: !PYTHON }, async () => {
   using directory = temporaryDirectory();
   const script = "import os, sys; far, near = os.openpty(); os.set_inheritable(far, True); " +
     "os.dup2(near, 1); os.execvp(sys.argv[1], sys.argv[1:])";

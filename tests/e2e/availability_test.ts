@@ -1,4 +1,4 @@
-// Beside each misbehaving client, a holder keeps its lock and the daemon's memory stays bounded.
+// Despite each kind of misbehaving client, a holder keeps its lock and the daemon's memory stays bounded.
 import { equal, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -72,7 +72,7 @@ function peakMb(pid: number): number {
 }
 
 for (const [name, start] of Object.entries(MISBEHAVIOURS)) {
-  Deno.test(`[P-86] [I-6] [I-11] holders keep their locks beside ${name}`, async () => {
+  Deno.test(`[P-86] [I-6] [I-11] holders keep their locks despite ${name}`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "100"]);
     await using tcp = await connect(daemon.url);

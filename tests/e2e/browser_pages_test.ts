@@ -1,4 +1,4 @@
-// What a page of another site comes to in a real browser that runs on the daemon's own machine.
+// Cross-site requests from a real browser on the daemon's host.
 import { deepEqual, equal } from "node:assert/strict";
 import { findChromium, openBrowser } from "./runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -10,7 +10,7 @@ const PAGE_MS = 60_000;
 const chromium = findChromium();
 if (chromium === undefined) console.warn("skipped: pages of another site in Chromium, which is not here");
 
-/** A page that tries everything that a page can, and keeps what came of it in `seen`. */
+/** Returns a page that tries every kind of cross-site request and stores the results in `seen`. */
 function page(port: number): string {
   const tries = {
     socket: `new Promise((end) => {
@@ -33,7 +33,7 @@ function page(port: number): string {
     </script>`;
 }
 
-/** What the page saw. */
+/** Loads the page and returns its results. */
 async function show(daemonPort: number): Promise<Record<string, string>> {
   await using site = Deno.serve(
     { hostname: "127.0.0.1", port: 0, onListen() {} },
@@ -46,7 +46,7 @@ async function show(daemonPort: number): Promise<Record<string, string>> {
 }
 
 Deno.test({
-  name: "[P-85] a page of another site, in a browser on this machine, neither locks nor sees anything",
+  name: "[P-85] a cross-site page in a local browser can neither lock nor read anything",
   ignore: chromium === undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -55,7 +55,7 @@ Deno.test({
     await peer.ask({ id: 2, op: "acquire", name: "private" });
     const { posted, dutch, ...seen } = await show(daemon.httpPort);
     deepEqual(seen, { socket: "refused", fetched: "refused" });
-    // The page is not even told that it was refused: it sees an answer that it may not look into.
+    // The responses are opaque, so the page cannot even see the rejection.
     deepEqual([posted, dutch], ["opaque", "opaque"]);
     equal((await peer.ask({ id: 3, op: "who", name: "forged" })).heldCount, 0);
   },

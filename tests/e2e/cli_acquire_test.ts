@@ -1,4 +1,4 @@
-// A lock that one command acquires, and others renew and release, as the steps of a CI job do.
+// Separate CLI invocations acquire, renew and release one lock, like the steps of a CI job.
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
@@ -16,7 +16,7 @@ import { connectRaw } from "../support/raw_peer.ts";
 import { Relay } from "../support/relay.ts";
 import { runTool } from "../support/tools.ts";
 
-/** A daemon, and a file for a key. */
+/** Starts a daemon and provides a key file path. */
 async function scene(
   play: (daemon: DaemonProcess, keyFile: string, directory: string) => Promise<void>,
   flags: readonly string[] = [],
@@ -27,7 +27,7 @@ async function scene(
   await play(daemon, `${files.path}/deploy.key`, directory.path);
 }
 
-/** Runs a command, which has to end with a code. */
+/** Runs a command and asserts its exit code. */
 async function run(
   server: string,
   words: string,
@@ -67,13 +67,13 @@ for (const store of ["directory", "etcd"]) {
         const { held: [renewed] } = await client.who("deploy");
         equal(renewed?.token, holder?.token);
         ok(renewed!.expires! > holder!.expires!);
-        match((await run(url, "release --key-file=", 64)).errors, /it is empty/);
+        match((await run(url, "release --key-file=", 64)).errors, /the path is empty/);
         await run(url, `release --key-file ${keyFile}`, 0);
         deepEqual((await client.who("deploy")).held, []);
-        // The last step of a job runs in any case.
+        // A job's cleanup step always runs.
         match(
           (await run(url, `release --key-file ${keyFile}`, 0)).errors,
-          /no file \/\S+: nothing to release/,
+          /Nothing to release: there is no file \/\S+/,
         );
         await run(url, `renew --key-file ${keyFile}`, 76);
       }, cluster ? ["--etcd", cluster.urls] : []);
@@ -81,7 +81,7 @@ for (const store of ["directory", "etcd"]) {
   });
 
   Deno.test({
-    name: `release keeps a key that its daemon does not know, and says where the lock may be, ${store}`,
+    name: `release keeps a key unknown to the daemon and suggests where the lock may be, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
@@ -91,7 +91,7 @@ for (const store of ["directory", "etcd"]) {
           for (const verb of ["renew", "release"]) {
             match(
               (await run(url, `${verb} --key-file ${keyFile}`, 76)).errors,
-              /or it was acquired at other/,
+              /it was acquired on another server/,
             );
           }
         }, cluster ? ["--etcd", cluster.urls] : []);
@@ -103,7 +103,7 @@ for (const store of ["directory", "etcd"]) {
   });
 
   Deno.test({
-    name: `acquire: the lock ends by its ttl when no later command comes, ${store}`,
+    name: `a lock from acquire expires after its TTL unless renewed, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
@@ -122,7 +122,7 @@ for (const store of ["directory", "etcd"]) {
   });
 }
 
-Deno.test("a lock of acquire outlives its daemon, and is released at the next one", () =>
+Deno.test("a lock from acquire survives its daemon and is released at the next one", () =>
   scene(async (daemon, keyFile, directory) => {
     await run(daemon.url, `acquire deploy site --ttl 1m --key-file ${keyFile}`, 0);
     match(Deno.readTextFileSync(keyFile), /\nDISTRILOCK_NAME="deploy site"\nDISTRILOCK_TOKEN="\d+ \d+"\n$/);
@@ -130,12 +130,12 @@ Deno.test("a lock of acquire outlives its daemon, and is released at the next on
     await daemon.status;
     await using next = await startDaemonProcess(directory);
     await run(next.url, "acquire deploy --ttl 1m -n", 75);
-    // The first of the daemons is gone.
+    // The first daemon in the list is down.
     await run(`${daemon.url},${next.url}`, `release --key-file ${keyFile}`, 0);
     await run(next.url, "lock deploy -n -- true", 0);
   }));
 
-Deno.test("release succeeds when its answer is lost, and its session is gone by then", () =>
+Deno.test("release succeeds when its response is lost and its session is already gone", () =>
   scene(async (daemon, keyFile) => {
     await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     using relay = await Relay.open(daemon.tcpPort);
@@ -150,7 +150,7 @@ Deno.test("release succeeds when its answer is lost, and its session is gone by 
     await released;
   }));
 
-Deno.test("acquire prints the key for a shell, with which verify, renew and release find the lock", () =>
+Deno.test("acquire prints a key for the shell that verify, renew and release accept", () =>
   scene(async ({ url }) => {
     const program = [
       Deno.execPath(),
@@ -171,7 +171,7 @@ Deno.test("acquire prints the key for a shell, with which verify, renew and rele
     equal(result?.code, 0);
   }));
 
-Deno.test("acquire leaves neither a lock nor a key behind when it is ended while it waits", () =>
+Deno.test("acquire leaves no lock or key when terminated while waiting", () =>
   scene(async ({ url }, keyFile) => {
     await using client = await connect(url);
     await using held = await client.acquire("deploy");
@@ -184,24 +184,30 @@ Deno.test("acquire leaves neither a lock nor a key behind when it is ended while
       equal((await client.who("deploy")).waitingCount, 0);
       ok(!(await Deno.stat(keyFile).catch(() => undefined)));
     }
-    // The session of the killed one waits on. What it is granted ends soon, since nobody has the key.
+    // The killed command's session keeps waiting. Its grant expires soon, because nobody has the key.
     await held.release();
     const { held: [orphan] } = await client.who("deploy");
     ok(orphan!.expires! - Date.now() < 60_000);
-    match((await run(url, `release --key-file ${keyFile}`, 0)).errors, /no key in \/\S+: nothing to release/);
+    match(
+      (await run(url, `release --key-file ${keyFile}`, 0)).errors,
+      /Nothing to release: there is no key in \/\S+/,
+    );
   }));
 
-Deno.test("acquire leaves the key of a lock that is still held, and replaces one of no use", () =>
+Deno.test("acquire preserves the key of a held lock and replaces a stale key", () =>
   scene(async (daemon, keyFile) => {
     const { url } = daemon;
     const again = `acquire deploy --ttl 1m --key-file ${keyFile}`;
     await run(url, again, 0);
     const key = Deno.readTextFileSync(keyFile);
     for (const words of [again, `${again} -n -E 0`, again.replace("deploy", "other")]) {
-      match((await run(url, words, 75)).errors, /the key of a lock that is still held/);
+      match((await run(url, words, 75)).errors, /its lock is still held/);
     }
     daemon.kill("SIGSTOP");
-    match((await run(url, `${again} --connect-timeout 500ms`, 69)).errors, /whether the lock of the old/);
+    match(
+      (await run(url, `${again} --connect-timeout 500ms`, 69)).errors,
+      /whether the lock in the existing/,
+    );
     daemon.kill("SIGCONT");
     equal(Deno.readTextFileSync(keyFile), key);
     await using client = await connect(url);
@@ -213,7 +219,7 @@ Deno.test("acquire leaves the key of a lock that is still held, and replaces one
     equal((await client.who("deploy")).heldCount, 0);
   }));
 
-Deno.test("acquire that gets no lock leaves the key that another one wrote to its file meanwhile", () =>
+Deno.test("a failed acquire preserves a key that another acquire wrote to the same file", () =>
   scene(async ({ url }, keyFile) => {
     await using client = await connect(url);
     const held = await client.acquire("deploy");
@@ -230,7 +236,7 @@ Deno.test("acquire that gets no lock leaves the key that another one wrote to it
     equal((await client.who("deploy")).heldCount, 0);
   }));
 
-Deno.test("renew and release succeed beside each other", () =>
+Deno.test("concurrent renew and release commands succeed", () =>
   scene(async ({ url }, keyFile) => {
     await run(url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     const renew = () => runCommand(url, ["renew", "--key-file", keyFile]);
@@ -251,7 +257,7 @@ Deno.test("renew and release succeed after a command whose clock was far ahead",
     await run(daemon.url, `release --key-file ${keyFile}`, 0);
   }));
 
-Deno.test("acquire says so and releases its lock when the folder of its key file is gone", () =>
+Deno.test("acquire reports a missing key file directory and releases its lock", () =>
   scene(async ({ url }, keyFile) => {
     await using client = await connect(url);
     const held = await client.acquire("deploy");
@@ -264,7 +270,7 @@ Deno.test("acquire says so and releases its lock when the folder of its key file
     await client.acquire("deploy");
   }));
 
-Deno.test("a command with -n goes on trying when its daemon falls silent after the hello", () =>
+Deno.test("a command with -n retries when its daemon stops responding after hello", () =>
   scene(async ({ tcpPort, url }) => {
     using relay = await Relay.open(tcpPort);
     relay.deafenAt("acquire");
@@ -276,7 +282,7 @@ Deno.test("a command with -n goes on trying when its daemon falls silent after t
   }));
 
 for (const [end, code] of [["a signal", 143], ["--connect-timeout", 69]] as const) {
-  Deno.test(`acquire whose daemon falls silent after the grant ends by ${end}`, () =>
+  Deno.test(`acquire exits by ${end} when its daemon stops responding after the grant`, () =>
     scene(async ({ tcpPort, url }) => {
       using relay = await Relay.open(tcpPort);
       relay.deafenAt("renew");
@@ -293,7 +299,7 @@ for (const [end, code] of [["a signal", 143], ["--connect-timeout", 69]] as cons
     }));
 }
 
-Deno.test("renew and release go on to the next daemon when the first one is silent", () =>
+Deno.test("renew and release fail over when the first daemon is unresponsive", () =>
   scene(async ({ tcpPort, url }, keyFile) => {
     using silent = await Relay.open(tcpPort);
     silent.mute();
@@ -303,16 +309,16 @@ Deno.test("renew and release go on to the next daemon when the first one is sile
     await run(url, "lock -n deploy -- true", 0);
   }));
 
-Deno.test("acquire, renew and release refuse what they cannot do", async () => {
+Deno.test("acquire, renew and release reject invalid usage", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--grace-max", "1m"]);
   const cases: readonly (readonly [words: string, code: number, says: RegExp])[] = [
-    ["acquire deploy", 64, /want --ttl TIME/],
-    ["acquire deploy --ttl 100ms", 64, /want --ttl TIME, 1s at least/],
-    ["acquire deploy --ttl 2m", 64, /keeps a lock without a connection for 1m at most/],
+    ["acquire deploy", 64, /--ttl is required/],
+    ["acquire deploy --ttl 100ms", 64, /--ttl is required and must be at least 1s/],
+    ["acquire deploy --ttl 2m", 64, /maximum grace period is 1m /],
     ["acquire deploy --ttl 10s --key-file /nowhere/key", 64, /--key-file \/nowhere\/key: ENOENT/],
-    ["release", 64, /want --key-file PATH, or DISTRILOCK_KEY/],
-    ["renew --key-file /etc/passwd", 64, /did not write it/],
+    ["release", 64, /Pass --key-file PATH, or export the DISTRILOCK_KEY/],
+    ["renew --key-file /etc/passwd", 64, /was not written by/],
     ["release --server distrilock://127.0.0.1:1 --connect-timeout 1s", 69, /Cannot connect to/],
   ];
   for (const [words, code, says] of cases) {
@@ -326,21 +332,21 @@ Deno.test("acquire, renew and release refuse what they cannot do", async () => {
   deepEqual((await client.who("deploy")).held, []);
 });
 
-Deno.test("a --key-file that is no file, as /dev/null or /dev/stdin, is neither replaced nor removed", () =>
+Deno.test("a special --key-file such as /dev/null or /dev/stdin is neither replaced nor removed", () =>
   scene(async ({ url }, keyFile) => {
     const [link, pipe] = [`${keyFile}.link`, `${keyFile}.pipe`];
     await run(url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     Deno.symlinkSync(keyFile, link);
     equal((await runTool("mkfifo", [pipe]))?.code, 0);
     for (const path of [link, pipe]) {
-      match((await run(url, `acquire other --ttl 1m --key-file ${path}`, 64)).errors, /a device or a link/);
+      match((await run(url, `acquire other --ttl 1m --key-file ${path}`, 64)).errors, /not a regular file/);
     }
     await run(url, `release --key-file ${link}`, 0);
     deepEqual([Deno.lstatSync(link).isSymlink, Deno.lstatSync(pipe).isFifo], [true, true]);
     await run(url, "lock deploy other -n -- true", 0);
   }));
 
-Deno.test("acquire writes the key of its lock, though its daemon begins to drain at the grant", async () => {
+Deno.test("acquire writes its key even if the daemon starts draining at the grant", async () => {
   await scene(async (daemon, keyFile, directory) => {
     await using other = await startDaemon(directory);
     await using holder = await connectRaw(daemon, "tcp");
@@ -358,7 +364,7 @@ Deno.test("acquire writes the key of its lock, though its daemon begins to drain
   });
 });
 
-Deno.test("a command asks again when its grant has expired on the way", () =>
+Deno.test("a command retries when its grant expires in transit", () =>
   scene(async ({ url }) => {
     await using client = await connect(url);
     const held = await client.acquire("a");
@@ -372,7 +378,7 @@ Deno.test("a command asks again when its grant has expired on the way", () =>
   }));
 
 for (const [blocker, code] of [["another client", 0], ["its own earlier session", 69]] as const) {
-  Deno.test(`a command with -E 0 that stood still past its wait, kept out by ${blocker}, ends with ${code}`, () =>
+  Deno.test(`a command with -E 0 that is paused past its wait and blocked by ${blocker} exits with ${code}`, () =>
     scene(async ({ url }) => {
       await using client = await connect(url);
       const held = await client.acquire("a");
@@ -384,6 +390,6 @@ for (const [blocker, code] of [["another client", 0], ["its own earlier session"
       await new Promise((resolve) => setTimeout(resolve, 6_000));
       waiting.kill("SIGCONT");
       equal((await within("the end", waiting.status)).code, code);
-      equal(waiting.errors.includes("this command's earlier session"), code !== 0, waiting.errors);
+      equal(waiting.errors.includes("this command's previous session"), code !== 0, waiting.errors);
     }));
 }

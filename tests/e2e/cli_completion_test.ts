@@ -1,4 +1,4 @@
-// The completion scripts, in the shells that are there.
+// Shell completion scripts, tested in whichever shells are installed.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { runCommand } from "../support/command.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
@@ -51,11 +51,11 @@ Deno.test("completion bash completes commands, options, values, paths and the co
   deepEqual(await complete("serve", "--drain"), ["--drain-timeout"]);
   const path = `${directory.path}/token-`;
   deepEqual(await complete("ls", "--access-key-file", path), [`${path}of-mine`]);
-  // What stands after -- is another command's: none of ours.
+  // Arguments after -- belong to the child command, so our options are not offered.
   deepEqual(await complete("lock", "job", "--", "--k"), []);
 });
 
-Deno.test("completion zsh is a script that zsh can read, with every command", {
+Deno.test("completion zsh prints a valid script that covers every command", {
   ignore: isMissing("zsh"),
 }, async () => {
   const text = await script("zsh");
@@ -82,7 +82,7 @@ Deno.test(
   },
 );
 
-Deno.test("completion knows bash, zsh and fish only", async () => {
+Deno.test("completion supports only bash, zsh and fish", async () => {
   for (const words of [[], ["csh"], ["bash", "zsh"]]) {
     equal((await runCommand(NOWHERE, ["completion", ...words])).code, 64, words.join(" "));
   }

@@ -1,5 +1,5 @@
-// The command of `distrilock lock` and all that it started is gone before its lock is somebody else's. Both
-// ends write down the time of one clock: the family its last beat, the daemon its next grant.
+// The process tree under `distrilock lock` must be dead before its lock is granted to another client. Tests
+// compare the tree's last heartbeat with the daemon's next grant, on the same clock.
 import { equal, match, ok } from "node:assert/strict";
 import { allProcesses, type ProcessRow, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
@@ -10,7 +10,7 @@ import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../s
 import { eventually, within } from "../support/eventually.ts";
 import { Relay } from "../support/relay.ts";
 
-/** A lock that is lost may take its whole grace, and a kill. */
+/** Losing a lock can take the full grace period plus the kill delay. */
 const LOSS_MS = 30_000;
 
 interface Loss {
@@ -25,8 +25,8 @@ interface Loss {
 }
 
 /**
- * How the lock ends that is not renewed. A daemon with a slow heartbeat does not find out that the peer is
- * gone, so only the ttl counts.
+ * Ways in which an unrenewed lock expires. With a slow heartbeat the daemon does not detect the dead peer, so
+ * only the TTL applies.
  */
 const KINDS = {
   grace: { options: ["--grace", "3s", "--kill-after", "1s"], heartbeat: "500ms" },
@@ -42,13 +42,13 @@ interface LossOptions {
   readonly isStubborn?: boolean;
   /** See {@link BeatingFamily}. */
   readonly isHidden?: boolean;
-  /** More words for the daemon. */
+  /** Extra daemon flags. */
   readonly flags?: readonly string[];
-  /** The heir is at another daemon of the same directory. Default: at the same. */
+  /** Connects the waiter to a second daemon on the same directory. Default false. */
   readonly isElsewhere?: boolean;
-  /** The program with which the guard looks for the family takes 0.1 s more, as on a machine that is busy. */
+  /** Delays the guard's process search by 0.1 s to simulate a busy machine. */
   readonly isBusy?: boolean;
-  /** The family runs under another lock within the first. */
+  /** Runs the process tree under a second, nested lock. */
   readonly isNested?: boolean;
 }
 
@@ -93,7 +93,7 @@ function loss(
         `the family lived until ${lastBeatMs}, the lock was the heir's from ${inheritedMs}`,
       );
     }
-    // One that is only stopped does not beat either.
+    // A stopped process writes no heartbeats either, so check that all processes have exited.
     await eventually("no process of the family is left", () => !family.isLeft);
     equal(family.lastBeatMs, lastBeatMs);
   });
@@ -107,7 +107,7 @@ function slowPath(directory: string): string {
   return `${directory}:${path}`;
 }
 
-/** Waits until the heir has the lock; gives the time from which it has it, in milliseconds since 1970. */
+/** Waits until the waiter holds the lock, and returns the grant time in Unix milliseconds. */
 async function inherits({ heir }: Loss): Promise<number> {
   await within("the lock of the lost", heir.acquire("job"), LOSS_MS);
   const { held: [holder] } = await heir.who("job");
@@ -120,38 +120,46 @@ async function codeOf({ command }: Loss): Promise<number> {
 }
 
 const BUSY = { ...KINDS.ttl, isBusy: true };
-loss("[I-13] lock is stopped on a busy machine: a shell ends the family in time", BUSY, async (stage) => {
-  stage.command.kill("SIGSTOP");
-  const inheritedMs = await inherits(stage);
-  stage.command.kill("SIGCONT");
-  equal(await codeOf(stage), 76);
-  return inheritedMs;
-});
+loss(
+  "[I-13] the guard kills the process tree in time when the CLI is stopped on a busy machine",
+  BUSY,
+  async (stage) => {
+    stage.command.kill("SIGSTOP");
+    const inheritedMs = await inherits(stage);
+    stage.command.kill("SIGCONT");
+    equal(await codeOf(stage), 76);
+    return inheritedMs;
+  },
+);
 
 for (const [kind, options] of Object.entries(KINDS)) {
   loss(
-    `[I-13] the network is cut: the family is gone before the heir is there (${kind})`,
+    `[I-13] after a network failure, the process tree exits before the next grant (${kind})`,
     options,
     async (stage) => {
       stage.relay.mute();
       stage.relay.freeze();
       const inheritedMs = await inherits(stage);
       equal(await codeOf(stage), 76);
-      match(stage.command.errors, /^distrilock: Cannot .*, ending the command$/m);
+      match(stage.command.errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
       return inheritedMs;
     },
   );
 
-  loss(`[I-13] lock is stopped: a shell ends the family in time (${kind})`, options, async (stage) => {
-    stage.command.kill("SIGSTOP");
-    const inheritedMs = await inherits(stage);
-    stage.command.kill("SIGCONT");
-    equal(await codeOf(stage), 76);
-    return inheritedMs;
-  });
+  loss(
+    `[I-13] the guard kills the process tree in time when the CLI is stopped (${kind})`,
+    options,
+    async (stage) => {
+      stage.command.kill("SIGSTOP");
+      const inheritedMs = await inherits(stage);
+      stage.command.kill("SIGCONT");
+      equal(await codeOf(stage), 76);
+      return inheritedMs;
+    },
+  );
 
   loss(
-    `[I-13] the daemon stands still: the family is gone before it goes on (${kind})`,
+    `[I-13] when the daemon stalls, the process tree exits before the daemon continues (${kind})`,
     options,
     async (stage) => {
       const inherited = inherits(stage);
@@ -165,10 +173,10 @@ for (const [kind, options] of Object.entries(KINDS)) {
 }
 
 loss(
-  "[I-13] the daemon loses its client, who does not know: the family is gone before the heir is there",
+  "[I-13] after a disconnect that only the daemon sees, the process tree exits before the next grant",
   KINDS.grace,
   async (stage) => {
-    // The grace begins at once, while the client counts from its last sign of life.
+    // The daemon starts the grace period now, while the client counts from its last heartbeat.
     stage.relay.desert();
     const inheritedMs = await inherits(stage);
     equal(await codeOf(stage), 76);
@@ -176,59 +184,63 @@ loss(
   },
 );
 
-loss("[I-13] lock is killed: a shell ends the family in time", KINDS.grace, async (stage) => {
+loss("[I-13] the guard kills the process tree in time when the CLI is killed", KINDS.grace, async (stage) => {
   stage.command.kill("SIGKILL");
   const inheritedMs = await inherits(stage);
   equal(await codeOf(stage), 137);
   match(
     stage.command.errors,
-    /^distrilock: the process that kept the lock is gone, the command was ended\n$/,
+    /^distrilock: The process holding the lock died, so the command was terminated\.\n$/,
   );
   return inheritedMs;
 });
 
 for (const killAfter of ["1s", "0"]) {
   const hidden = { options: ["--grace", "3s", "--kill-after", killAfter], isHidden: true };
-  for (const fault of ["SIGKILL", "a cut"] as const) {
+  for (const fault of ["SIGKILL", "a disconnect"] as const) {
     const title =
-      `[I-13] a family without its environment is ended after ${fault} (--kill-after ${killAfter})`;
+      `[I-13] a process tree with a cleared environment is killed after ${fault} (--kill-after ${killAfter})`;
     loss(title, hidden, async (stage) => {
-      if (fault === "a cut") stage.relay.desert();
+      if (fault === "a disconnect") stage.relay.desert();
       else stage.command.kill(fault);
       return await inherits(stage);
     });
   }
 }
 
-for (const [end, code] of [["a cut", 76], ["SIGTERM", 143]] as const) {
+for (const [end, code] of [["a disconnect", 76], ["SIGTERM", 143]] as const) {
   const options = { ...KINDS.grace, isStubborn: false };
-  loss(`lock ends after ${end}, though the shell that guards it was stopped`, options, async (stage) => {
+  loss(`lock exits after ${end} even if its guard is stopped`, options, async (stage) => {
     const isGuard = ({ parent, program }: ProcessRow) => parent === stage.command.pid && program === "sh";
     const { pid } = allProcesses()!.find(isGuard)!;
     Deno.kill(pid, "SIGSTOP");
-    if (end === "a cut") stage.relay.desert();
+    if (end === "a disconnect") stage.relay.desert();
     else stage.command.kill(end);
     equal(await codeOf(stage).finally(() => send(pid, "SIGCONT")), code);
   });
 }
 
-/** Waits until the command itself has been ended, while the rest of its family goes on. */
+/** Waits until the direct child has exited while its descendants still run. */
 async function orphaned({ command }: Loss): Promise<void> {
   const isCommand = ({ parent, program }: ProcessRow) => parent === command.pid && program === "bash";
   await eventually("the parent has ended", () => !allProcesses()?.some(isCommand));
 }
 
 const SLOW_END = { options: ["--grace", "6s", "--kill-after", "3s"], isHidden: true };
-loss("[I-13] lock is killed after its TERM has made orphans: a shell ends them", SLOW_END, async (stage) => {
-  stage.relay.desert();
-  await orphaned(stage);
-  stage.command.kill("SIGKILL");
-  return await inherits(stage);
-});
+loss(
+  "[I-13] the guard kills orphans when the CLI is killed after sending SIGTERM",
+  SLOW_END,
+  async (stage) => {
+    stage.relay.desert();
+    await orphaned(stage);
+    stage.command.kill("SIGKILL");
+    return await inherits(stage);
+  },
+);
 
 const LEADER = { ...SLOW_END, verb: "lead", flags: ["--drain-timeout", "4s"], isElsewhere: true };
 loss(
-  "[I-13] lead is told to end while it ends a family: it leads until that is gone",
+  "[I-13] lead keeps leadership until the process tree exits, even if signalled while terminating it",
   LEADER,
   async (stage) => {
     await drain(stage.daemon);
@@ -242,7 +254,7 @@ loss(
 
 const NESTED = { ...KINDS.grace, isNested: true };
 loss(
-  "[I-13] lock is killed: what runs under another lock within it is ended in time, too",
+  "[I-13] a command under a nested lock is also killed in time when the CLI is killed",
   NESTED,
   async (stage) => {
     stage.command.kill("SIGKILL");
@@ -250,7 +262,7 @@ loss(
   },
 );
 
-/** Stops the process that loads it, when that has started its first guard. */
+/** Preload script that stops its process after the first guard is spawned. */
 const PAUSE = `
 const { prototype } = require("node:child_process").ChildProcess;
 const { unref } = prototype;
@@ -262,12 +274,12 @@ prototype.unref = function () {
 };`;
 
 for (const verb of ["lock", "lead"]) {
-  Deno.test(`[I-13] ${verb} starts no command under a lock that it has lost since the grant`, async () => {
+  Deno.test(`[I-13] ${verb} does not start its command if the lock is already lost`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", KINDS.grace.heartbeat]);
     Deno.writeTextFileSync(`${directory.path}/pause.cjs`, PAUSE);
     const environment = { NODE_OPTIONS: `--require ${directory.path}/pause.cjs` };
-    // The attempt to start it shows, however soon a real command would be killed.
+    // A spawn attempt is visible here, whereas a real command might be killed before leaving a trace.
     const words = [verb, "job", ...KINDS.grace.options, "--", "/nowhere"];
     await using command = startCommand(daemon.url, words, { environment });
     await eventually("it is stopped", () => command.output === "stopped\n");
@@ -275,14 +287,14 @@ for (const verb of ["lock", "lead"]) {
     const lock = await within("the lock of the lost", heir.acquire("job"), LOSS_MS);
     command.kill("SIGCONT");
     await eventually("it has decided", () => command.errors.includes("/nowhere"));
-    match(command.errors, /Cannot be sure of the lock any longer: \/nowhere is not started/);
+    match(command.errors, /The lock may have expired, so "\/nowhere" was not started/);
     await lock.release();
-    // A leader tries it in its next term.
+    // `lead` tries to spawn the command in its next term.
     equal((await within("the end", command.status, LOSS_MS)).code, verb === "lock" ? 76 : 127);
   });
 }
 
-/** Lets the clock of the process that loads it jump, at its first acquire and at its first renewal. */
+/** Preload script that steps its process's clock at the first acquire and the first renewal. */
 const JUMPS = `
 const { prototype } = require("node:net").Socket;
 const [write, now] = [prototype.write, performance.now.bind(performance)];
@@ -305,13 +317,13 @@ for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --gra
     const words = [...start.split(" "), "job", "--kill-after", "25s", "--", "/nowhere"];
     await using command = startCommand(daemon.url, words, { environment });
     const { code } = await within("the end", command.status);
-    // The answer to a ping may come just in time for the start. A leader tries again in its next term.
-    const isLeftOut = words[0] === "lock" && command.errors.includes("/nowhere is not started");
+    // A ping response may arrive just in time for the command to start. `lead` retries in its next term.
+    const isLeftOut = words[0] === "lock" && command.errors.includes('"/nowhere" was not started');
     equal(code, isLeftOut ? 76 : 127, command.errors);
   });
 }
 
-Deno.test("lock says why it ends its command when the daemon that is left refuses the access key", async () => {
+Deno.test("lock explains terminating its command when the remaining daemon rejects the access key", async () => {
   using directory = temporaryDirectory();
   await using stack = new AsyncDisposableStack();
   const start = async (subject: string) => {
@@ -336,11 +348,11 @@ Deno.test("lock says why it ends its command when the daemon that is left refuse
   equal((await within("the end of the command", command.status, LOSS_MS)).code, 76);
   match(
     command.errors,
-    /^distrilock: Cannot be sure of the lock .*: no such access key.*, ending the command$/m,
+    /^distrilock: The lock could not be renewed\. .*: the access key is unknown.*\. Terminating the command\.$/m,
   );
 });
 
-Deno.test("lock goes on at another daemon, though its command has removed the file of the access key", async () => {
+Deno.test("lock fails over even if its command has deleted the access key file", async () => {
   using directory = temporaryDirectory();
   const [keys, keyFile] = [`${directory.path}/keys`, `${directory.path}/key`];
   writeAccessKeys(keys, { alice: "acquire:*" });
@@ -352,12 +364,12 @@ Deno.test("lock goes on at another daemon, though its command has removed the fi
   await using command = startCommand(`${first.url},${second.url}`, words);
   await eventually("it runs", () => command.output === "begun\n");
   first.kill("SIGKILL");
-  await eventually("it is back", () => command.errors.includes("with the lock"));
+  await eventually("it is back", () => command.errors.includes("The lock is still held"));
   await command.feed("");
   equal((await within("the end of the command", command.status)).code, 0, command.errors);
 });
 
-Deno.test("lock ends with its command when the daemon is gone, at once when it is told to", async () => {
+Deno.test("with the daemon down, lock exits after its command, immediately if signalled", async () => {
   using directory = temporaryDirectory();
   const daemon = await startDaemonProcess(directory.path);
   const end = `${directory.path}/end`;
@@ -365,12 +377,12 @@ Deno.test("lock ends with its command when the daemon is gone, at once when it i
   await using command = startCommand(daemon.url, ["lock", "job", "--grace", "1h", "--", "sh", "-c", script]);
   await eventually("it runs", () => command.output === "begun\n");
   await daemon[Symbol.asyncDispose]();
-  await eventually("it knows", () => command.errors.includes("lost the connection"));
+  await eventually("it knows", () => command.errors.includes("Lost the connection"));
   Deno.writeTextFileSync(end, "");
-  // The command ignores a signal that comes before. One that comes after the last word would end the process.
+  // The command ignores an early signal, and a signal after the final message would kill the process.
   let killedMs = -Infinity;
   await eventually("the signal comes while it releases", () => {
-    if (command.errors.includes("Cannot release job: no daemon answers")) return true;
+    if (command.errors.includes('Cannot release "job": no server is responding')) return true;
     if (performance.now() - killedMs < 500) return false;
     command.kill("SIGTERM");
     killedMs = performance.now();
@@ -379,7 +391,7 @@ Deno.test("lock ends with its command when the daemon is gone, at once when it i
   equal((await within("the end", command.status)).code, 0);
 });
 
-loss("[I-13] the longest hold is over: the family is gone before", {
+loss("[I-13] the process tree exits before the maximum hold expires", {
   options: ["--max-hold", "3s", "--kill-after", "700ms"],
 }, async (stage) => {
   const inheritedMs = await inherits(stage);
@@ -387,13 +399,13 @@ loss("[I-13] the longest hold is over: the family is gone before", {
   return inheritedMs;
 });
 
-/** Takes a daemon out of service for good: after a signal, its sessions would wait for the next one. */
+/** Drains a daemon permanently. After a signal, its sessions would instead wait for a restart. */
 async function drain({ url }: DaemonProcess): Promise<void> {
   await using client = await connect(url);
   await client.administrator.drain();
 }
 
-loss("[I-13] the daemon drains: the family is gone before the heir is there", {
+loss("[I-13] during a drain, the process tree exits before the next grant", {
   options: ["--grace", "3s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "4s"],
   isElsewhere: true,
@@ -401,31 +413,34 @@ loss("[I-13] the daemon drains: the family is gone before the heir is there", {
   await drain(stage.daemon);
   const inheritedMs = await inherits(stage);
   equal(await codeOf(stage), 76);
-  match(stage.command.errors, /leaves service: the lock ends within 4s, and the command with it\n/);
+  match(
+    stage.command.errors,
+    /is shutting down\. The command will be terminated and its lock released within 4s\.\n/,
+  );
   return inheritedMs;
 });
 
-loss("[I-13] the connection is cut while the daemon drains: the family is gone before the heir is there", {
+loss("[I-13] after a disconnect during a drain, the process tree exits before the next grant", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "6s"],
   isElsewhere: true,
 }, async (stage) => {
   await drain(stage.daemon);
-  await eventually("it knows", () => stage.command.errors.includes("leaves service"));
+  await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
   stage.relay.cut();
   const inheritedMs = await inherits(stage);
   equal(await codeOf(stage), 76);
-  match(stage.command.errors, /came back[^]*its daemon leaves service, ending the command/);
+  match(stage.command.errors, /Reconnected[^]*the server is shutting down\. Terminating the command\./);
   return inheritedMs;
 });
 
-loss("[I-18] a command goes on when a daemon that drains is killed, and the next one has its lock", {
+loss("[I-18] a command keeps running when a draining daemon is killed and its successor recovers the lock", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "10s"],
   isStubborn: false,
 }, async (stage) => {
   await drain(stage.daemon);
-  await eventually("it knows", () => stage.command.errors.includes("leaves service"));
+  await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
   const overMs = Date.now() + 10_000;
   await stage.restart();
   await eventually("the family outlives the drain", () => stage.family.lastBeatMs > overMs, LOSS_MS);
@@ -433,20 +448,20 @@ loss("[I-18] a command goes on when a daemon that drains is killed, and the next
   equal(await codeOf(stage), 143);
 });
 
-loss("a command that ends by itself while the daemon drains keeps its lock until then", {
+loss("a command that finishes during a drain keeps its lock until it exits", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   isStubborn: false,
 }, async (stage) => {
   await drain(stage.daemon);
-  await eventually("it knows", () => stage.command.errors.includes("leaves service"));
+  await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
   stage.command.kill("SIGTERM");
   equal(await codeOf(stage), 143);
-  // Nobody else is left, so the daemon is done.
+  // The drain completes because no other holder remains.
   await within("the end of the daemon", stage.daemon.status);
 });
 
-for (const [what, isMuted] of [["is killed", false], ["dies without a word", true]] as const) {
-  loss(`[I-13] the daemon ${what}: the family is gone before the heir at another one is there`, {
+for (const [what, isMuted] of [["is killed", false], ["dies silently", true]] as const) {
+  loss(`[I-13] when the daemon ${what}, the process tree exits before another daemon grants the lock`, {
     options: ["--grace", "2s", "--kill-after", "700ms"],
     isElsewhere: true,
   }, async (stage) => {
@@ -457,13 +472,13 @@ for (const [what, isMuted] of [["is killed", false], ["dies without a word", tru
     stage.daemon.kill("SIGKILL");
     const inheritedMs = await inherits(stage);
     equal(await codeOf(stage), 76);
-    if (!isMuted) match(stage.command.errors, /lost the connection to .*, trying to come back\n/);
-    match(stage.command.errors, /^distrilock: .*, ending the command$/m);
+    if (!isMuted) match(stage.command.errors, /Lost the connection to .*\. Reconnecting\.\n/);
+    match(stage.command.errors, /^distrilock: .*\. Terminating the command\.$/m);
     return inheritedMs;
   });
 }
 
-loss("the lock is broken: it is somebody else's at once, and the family is ended at once", {
+loss("a break hands over the lock and terminates the process tree immediately", {
   options: ["--grace", "60s", "--kill-after", "1s"],
 }, async (stage) => {
   const { held: [party] } = await stage.heir.who("job");
@@ -472,16 +487,16 @@ loss("the lock is broken: it is somebody else's at once, and the family is ended
   equal(await codeOf(stage), 76);
   match(
     stage.command.errors,
-    /^distrilock: Cannot keep job: an administrator broke it: needed, ending the command\n$/,
+    /^distrilock: Lock "job" was lost: an administrator broke it: needed\. Terminating the command\.\n$/,
   );
 });
 
-loss("a connection that is lost and made anew costs the command nothing", {
+loss("a reconnect does not affect the command", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   isStubborn: false,
 }, async (stage) => {
   stage.relay.freeze();
-  await eventually("it came back", () => stage.command.errors.includes("came back"), LOSS_MS);
+  await eventually("it came back", () => stage.command.errors.includes("Reconnected"), LOSS_MS);
   equal((await stage.heir.who("job")).heldCount, 1);
   stage.command.kill("SIGTERM");
   equal(await codeOf(stage), 143);

@@ -1,4 +1,4 @@
-// The command line of the npm package, on Node: what the package has in it, not the sources.
+// The CLI on Node, run from the packed npm package instead of the sources.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { constants } from "node:fs";
 import { fileURLToPath } from "node:url";
@@ -25,7 +25,7 @@ function nodeMissing(): string | undefined {
 const missing = nodeMissing();
 if (missing !== undefined) console.warn(`the command line on Node is not tested: ${missing}`);
 
-/** Packs the client and unpacks it again; gives the path of the program. */
+/** Packs and extracts the client, and returns the path of the CLI. */
 async function packed(directory: string): Promise<string> {
   const archive = `${directory}/client.tgz`;
   const args = ["pack", "--allow-dirty", "--output", archive];
@@ -35,7 +35,7 @@ async function packed(directory: string): Promise<string> {
   return `${directory}/package/cli/distrilock.js`;
 }
 
-/** The packed program with a daemon, on a host where it is two days later than on that of the daemon. */
+/** The packed CLI and a daemon. The CLI's clock is two days ahead of the daemon's. */
 interface Stage {
   readonly daemon: DaemonProcess;
   readonly directory: string;
@@ -68,13 +68,13 @@ function scene(name: string, play: (stage: Stage) => Promise<void>): void {
 }
 
 scene(
-  "[I-13] the command line of the npm package runs on Node",
+  "[I-13] the npm package's CLI runs on Node",
   async ({ daemon, directory, start, run }) => {
     const held = await run("lock", "job", "--", "sh", "-c", 'echo "$DISTRILOCK_NAME"; exit 7');
     deepEqual([held.code, held.output, held.errors], [7, "job\n", ""]);
     equal((await run("lock", "job", "--", "/nowhere")).code, 127);
     const unfit = await run("lock", "job", "--", "/dev/null/tool");
-    deepEqual([unfit.code, unfit.errors], [126, "distrilock: Cannot run /dev/null/tool: ENOTDIR\n"]);
+    deepEqual([unfit.code, unfit.errors], [126, 'distrilock: Cannot run "/dev/null/tool": ENOTDIR.\n']);
     equal((await run("lock", "job", "--", "sh", "-c", "kill -TERM $$")).code, 143);
     const keyFile = `${directory}/lock.key`;
     for (
@@ -90,9 +90,9 @@ scene(
     equal((await run("value", "job")).output, "page 7\n");
     const serve = await run("serve");
     equal(serve.code, 64);
-    match(serve.errors, /this is the client alone/);
-    match((await run()).errors, /^distrilock: Cannot run: no command was given\n/);
-    match((await run("help")).output, /This is the client alone: serve, doctor/);
+    match(serve.errors, /not available in this client-only package/);
+    match((await run()).errors, /^distrilock: No command specified\.\n/);
+    match((await run("help")).output, /This client-only package omits serve, doctor/);
 
     await using heir = await connect(daemon.url, { name: "heir" });
     const family = new BeatingFamily(directory, { isStubborn: true });
@@ -107,7 +107,7 @@ scene(
 );
 
 scene(
-  "on Node, ages are those of the daemon, and pipes stay fit for others",
+  "on Node, ages use the daemon's clock, and shared pipes stay usable by other processes",
   async ({ daemon, start, run }) => {
     await using client = await connect(daemon.url);
     await using _lock = await client.acquire("job");
@@ -137,7 +137,7 @@ scene("on Node, a watch opens no debugger after USR1", async ({ daemon, start, r
 const PYTHON = hasPython();
 if (!PYTHON) console.warn("skipped: a closed terminal on Node: there is no python3");
 
-Deno.test("on Node, lock ends with 129 when its terminal is closed", {
+Deno.test("on Node, lock exits with 129 when its terminal closes", {
   ignore: missing !== undefined || !PYTHON,
 }, async () => {
   using directory = temporaryDirectory();
@@ -154,7 +154,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))`;
 });
 
 scene(
-  "[P-101] a job is not due earlier because the clock of its host is set while it connects",
+  "[P-101] a clock step while connecting does not make a job due early",
   async (stage) => {
     const step = `const { now } = Date, { prototype } = require("node:net").Socket, { connect } = prototype;
     prototype.connect = function (...all) {

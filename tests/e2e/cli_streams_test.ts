@@ -1,5 +1,5 @@
-// What passes through `distrilock lock`: input, output, ignored signals, names, labels; and what a command
-// leaves behind.
+// How `distrilock lock` handles standard streams, ignored signals, environment variables and background
+// processes.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import {
@@ -36,7 +36,7 @@ async function codeOf(command: Command): Promise<number> {
   return (await within("the end of the command", command.status, 30_000)).code;
 }
 
-scene("lock passes much through, in and out", async ({ lock }) => {
+scene("lock passes large input and output through", async ({ lock }) => {
   const bytes = 8_000_000;
   const writer = lock(["job", "--", "head", "-c", String(bytes), "/dev/zero"]);
   equal(await codeOf(writer), 0);
@@ -63,7 +63,7 @@ scene(
   },
 );
 
-scene("a command whose reader has gone ends as it would without a lock", async ({ daemon, client }) => {
+scene("a command with a broken output pipe exits as it would without a lock", async ({ daemon, client }) => {
   const script = '"$@" | head -n 1; echo "${PIPESTATUS[0]}"';
   const { stdout } = await new Deno.Command("bash", {
     args: ["-c", script, "bash", ...commandWords(["lock", "job", "--", "yes"])],
@@ -74,22 +74,22 @@ scene("a command whose reader has gone ends as it would without a lock", async (
 });
 
 scene(
-  "a full disk is told in words, and without a place for words commands go on",
+  "a full disk gives a readable error, and commands continue if stderr is unwritable",
   async ({ client, daemon, lock }) => {
     const to = (output: string) => ({ before: ["sh", "-c", `exec "$@" ${output}/dev/full`, "sh"] });
     await using status = startCommand(daemon.url, ["status"], to(">"));
     equal(await codeOf(status), 64);
-    match(status.errors, /^distrilock: Cannot write to the standard output: ENOSPC\n/);
+    match(status.errors, /^distrilock: Cannot write to standard output: ENOSPC\.\n/);
     await using _held = await client.acquire("job");
     equal(await codeOf(lock(["job", "-n", "--", "true"], to("2>"))), 75);
   },
 );
 
-/** Runs a program whose messages go to a full pipe, like a terminal after Ctrl-S. */
+/** Runs a program with stderr on a full pipe, like a terminal after Ctrl-S. */
 const FULL_PIPE =
   'mkfifo "$0"; exec 2<>"$0"; dd if=/dev/zero of="$0" oflag=nonblock status=none 2>/dev/null; exec "$@"';
 
-scene("a guard whose message is not read keeps no lock", async ({ client, directory, lock }) => {
+scene("a guard blocked on stderr does not keep the lock", async ({ client, directory, lock }) => {
   const before = ["sh", "-c", FULL_PIPE, `${directory}/messages`];
   const script = "exec 2>/dev/null; trap 'echo asked; exit' TERM; echo ready; sleep 20 & wait";
   const command = lock(["job", "--grace", "3s", "--kill-after", "1s", "--", "sh", "-c", script], { before });
@@ -106,7 +106,7 @@ scene("a guard whose message is not read keeps no lock", async ({ client, direct
   equal(await codeOf(command), 76);
 });
 
-scene("a reader of messages that stands still stops neither lock nor its command", async (stage) => {
+scene("a stalled stderr reader blocks neither lock nor its command", async (stage) => {
   const { client, daemon, directory } = stage;
   const relay = await Relay.open(daemon.tcpPort);
   const { port } = relay;
@@ -125,7 +125,7 @@ scene("a reader of messages that stands still stops neither lock nor its command
 
 scene("signals that are ignored stay ignored, as under nohup", async ({ lock }) => {
   const script = "kill -HUP $$; kill -INT $$; tr '\\0' '\\n' </proc/$$/environ | grep dotted; cat; exit 4";
-  // A shell that ignores INT and becomes nohup, which ignores HUP. Shells drop names with a dot.
+  // The shell ignores INT and execs nohup, which ignores HUP. Shells drop variables with a dot in the name.
   const before = ["sh", "-c", "trap '' INT; exec nohup env dotted.name=1 \"$@\"", "sh"];
   const command = lock(["job", "--", "sh", "-c", script], { before });
   await eventually("it lives", () => command.output === "dotted.name=1\n");
@@ -135,7 +135,7 @@ scene("signals that are ignored stay ignored, as under nohup", async ({ lock }) 
   equal(await codeOf(command), 4);
 });
 
-scene("lock tells its command about several names, labels and times", async ({ client, lock, daemon }) => {
+scene("lock passes multiple names, labels and times to its command", async ({ client, lock, daemon }) => {
   const command = lock([
     ...["b", "a", "--label", "team=ops", "--ttl", "1m", "--max-hold", "1h", "--reason", "why", "--"],
     ...["sh", "-c", 'echo "$DISTRILOCK_NAME|$DISTRILOCK_TOKEN|$DISTRILOCK_EXPIRES|$DISTRILOCK_SERVER"; cat'],
@@ -153,7 +153,7 @@ scene("lock tells its command about several names, labels and times", async ({ c
 });
 
 scene(
-  "what a command leaves in the background goes on without the lock, which is free at once",
+  "background processes outlive the command without delaying the release",
   async (stage) => {
     const { client, directory, lock } = stage;
     const script =
@@ -172,7 +172,7 @@ scene(
   },
 );
 
-scene("lock ends with every code of its command", async ({ daemon }) => {
+scene("lock propagates every exit code of its command", async ({ daemon }) => {
   for (const code of [1, 64, 75, 76, 128, 255]) {
     const ended = await runCommand(daemon.url, ["lock", "job", "--", "sh", "-c", `exit ${code}`]);
     deepEqual([ended.code, ended.errors], [code, ""]);
@@ -184,7 +184,7 @@ scene("lock ends with every code of its command", async ({ daemon }) => {
 });
 
 scene(
-  "lock takes the next of several servers, and a token from a file that it can read",
+  "lock fails over between servers and reads its access key from a file",
   async ({ daemon, directory }) => {
     const servers = `distrilock://127.0.0.1:1,${daemon.url}`;
     equal((await runCommand(servers, ["lock", "job", "--", "true"])).code, 0);
@@ -194,7 +194,10 @@ scene(
     for (const path of [`${directory}/none`, empty]) {
       const { code, errors } = await runCommand(daemon.url, ["ls", "--access-key-file", path]);
       equal(code, 64);
-      match(errors, new RegExp(`^distrilock: Cannot (read|use) the access key ${path}: `));
+      match(
+        errors,
+        new RegExp(`^distrilock: (Cannot read the access key|Invalid access key file) ${path}: `),
+      );
     }
     Deno.writeTextFileSync(empty, "s3cret\n");
     const told = [
@@ -208,18 +211,22 @@ scene(
       'echo "$DISTRILOCK_ACCESS_KEY_FILE"',
     ];
     equal((await runCommand(daemon.url, told)).output, `${empty}\n`);
-    // From here on it is the daemon that judges.
+    // The remaining cases are validated by the daemon.
     const judged = await runCommand(daemon.url, ["ls", "--access-key-file", empty]);
-    doesNotMatch(judged.errors, /Cannot (read|use)/);
+    doesNotMatch(judged.errors, /Cannot read|Invalid access key file/);
   },
 );
 
-Deno.test("lock says when a server gives less grace than its command needs", async () => {
+Deno.test("lock reports a grace period that is too short for its command", async () => {
   using directory = temporaryDirectory();
-  const cases = [["1s", 69, /^distrilock: Cannot keep job: .* or a server with a greater --grace-max\n$/], [
+  const cases = [[
+    "1s",
+    69,
+    /^distrilock: The server guarantees lock "job" .* or raise the server's --grace-max\.\n$/,
+  ], [
     "0s",
     5,
-    /^distrilock: the server gives no grace: /,
+    /^distrilock: The server allows no grace period\. /,
   ]] as const;
   for (const [graceMax, wanted, words] of cases) {
     await using daemon = await startDaemonProcess(`${directory.path}/locks`, ["--grace-max", graceMax]);
@@ -232,17 +239,17 @@ Deno.test("lock says when a server gives less grace than its command needs", asy
   }
 });
 
-scene("lock in a directory that its user may not enter says so", async ({ directory, lock }) => {
+scene("lock reports an inaccessible working directory", async ({ directory, lock }) => {
   const closed = `${directory}/closed`;
   Deno.mkdirSync(closed);
-  // Root may enter everything, unless it gives that right away.
+  // Root bypasses directory permissions unless it drops those capabilities.
   const humbly = Deno.uid() === 0 ? ["setpriv", "--bounding-set=-all"] : [];
   const before = [...humbly, "sh", "-c", 'cd "$0" && chmod 0 . && exec "$@"', closed];
   const command = lock(["job", "--", "true"], { before });
   equal(await codeOf(command), 126);
   equal(
     command.errors,
-    `distrilock: Cannot run true: this user may not enter the working directory ${closed}, want another one (cd /)\n`,
+    `distrilock: Cannot run "true": permission denied for the working directory ${closed}. Change directory first (cd /).\n`,
   );
   Deno.chmodSync(closed, 0o700);
 });

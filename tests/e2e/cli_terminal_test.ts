@@ -1,4 +1,4 @@
-// `distrilock lock` at a terminal: Ctrl-C, Ctrl-Z and questions, as without it.
+// `distrilock lock` in a terminal: Ctrl-C, Ctrl-Z and prompts work as they do without it.
 import { doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { SAME_SIGNAL_MS } from "../../server/cli/serve.ts";
@@ -16,7 +16,7 @@ interface Scene {
   readonly terminal: Terminal;
   readonly client: Client;
   readonly directory: string;
-  /** Waits for a text on the screen, after the one that was waited for before. */
+  /** Waits for terminal output that follows the previous match. */
   shows(text: RegExp): Promise<RegExpExecArray>;
 }
 
@@ -45,8 +45,7 @@ function scene(name: string, play: (scene: Scene) => Promise<void>): void {
 }
 
 /**
- * A line for the shell that runs a script under the lock. It is not the text itself that the screen shows
- * when the script prints.
+ * Returns a shell line that runs `script` under the lock. The echoed line differs from the script's output.
  */
 function line(script: string, ...options: string[]): string {
   const words = [...commandWords(["lock", "job", ...options, "--"]), "bash", "-c", script];
@@ -57,45 +56,48 @@ async function isHeld(client: Client): Promise<boolean> {
   return (await client.who("job")).heldCount === 1;
 }
 
-scene("Ctrl-C reaches the command once, and its end decides", async ({ terminal, client, shows }) => {
-  // A wait is interrupted at once, so that a second signal is not lost in the first one.
-  const script = `count=0; trap 'count=$((count + 1)); echo "interrupt-$count"' INT; echo "re""ady"
+scene(
+  "Ctrl-C reaches the command once, and the command determines the exit code",
+  async ({ terminal, client, shows }) => {
+    // The shell's `wait` is interrupted immediately, so a second signal is not coalesced with the first.
+    const script = `count=0; trap 'count=$((count + 1)); echo "interrupt-$count"' INT; echo "re""ady"
     while [ $count -eq 0 ]; do sleep 0.05 & wait $!; done
     for i in 1 2 3 4 5 6; do sleep 0.05 & wait $!; done; echo "total-$count"; exit $((count + 4))`;
-  await terminal.type(line(script));
-  await shows(/\nready/);
-  await terminal.type("\x03");
-  await shows(/interrupt-1/);
-  await shows(/total-1\r/);
-  await terminal.type("echo code-$?\n");
-  await shows(/code-5\r/);
-  equal(await isHeld(client), false);
-});
+    await terminal.type(line(script));
+    await shows(/\nready/);
+    await terminal.type("\x03");
+    await shows(/interrupt-1/);
+    await shows(/total-1\r/);
+    await terminal.type("echo code-$?\n");
+    await shows(/code-5\r/);
+    equal(await isHeld(client), false);
+  },
+);
 
-scene("a signal for the job reaches the command once, and one for lock alone too", async (scene) => {
+scene("a signal to the job, or to the CLI alone, reaches the command once", async (scene) => {
   const { terminal, shows } = scene;
   const script =
     `count=0; trap 'count=$((count + 1)); echo "term-$count"' TERM; trap 'exit $((count + 4))' USR1
     echo "re""ady"; while :; do sleep 0.05 & wait $!; done`;
   await terminal.type(line(script).trimEnd() + " &\n");
   await shows(/ready\r/);
-  // As timeout(1) does, and a shell with a job's number: to the whole group.
+  // Signal the whole process group, as timeout(1) and shell job control do.
   await terminal.type("kill -TERM %1\n");
   await shows(/term-1\r/);
-  // What is passed on comes in order: a second TERM would be there before this one.
+  // Signals are forwarded in order, so a duplicate TERM would arrive before this USR1.
   await terminal.type("kill -USR1 $!; wait %1; echo code-$?\n");
   await shows(/code-5\r/);
   doesNotMatch(terminal.screen, /term-2/);
 });
 
-scene("Ctrl-C reaches a command that has made a group of its own", async ({ terminal, client, shows }) => {
+scene("Ctrl-C reaches a command in its own process group", async ({ terminal, client, shows }) => {
   await terminal.type(line(`exec timeout 600 sh -c 'echo "re""ady"; exec sleep 600'`));
   await shows(/\nready/);
   await terminal.type("\x03");
   await eventually("it is released", async () => !await isHeld(client));
 });
 
-scene("Ctrl-C ends the wait", async ({ terminal, client, shows }) => {
+scene("Ctrl-C cancels the wait", async ({ terminal, client, shows }) => {
   await using _lock = await client.acquire("job");
   await terminal.type(line("echo no"));
   await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
@@ -106,7 +108,7 @@ scene("Ctrl-C ends the wait", async ({ terminal, client, shows }) => {
 });
 
 scene(
-  "Ctrl-Z stops the command, and fg goes on with it and its lock",
+  "Ctrl-Z suspends the command, and fg resumes it with its lock",
   async ({ terminal, client, shows }) => {
     await terminal.type(line('echo "re""ady"; read -r word; echo "read-$word"; exit 6', "--grace", "20s"));
     await shows(/\nready/);
@@ -124,7 +126,7 @@ scene(
 
 for (const [what, isHidden] of [["a command", false], ["a command without its environment", true]] as const) {
   scene(
-    `[I-13] ${what} that is stopped for too long is ended before its lock is somebody else's`,
+    `[I-13] ${what} that is suspended too long is killed before its lock is granted again`,
     async (scene) => {
       const { terminal, client, directory, shows } = scene;
       const family = new BeatingFamily(directory, { isStubborn: true, isHidden });
@@ -139,7 +141,7 @@ for (const [what, isHidden] of [["a command", false], ["a command without its en
       await within("the lock of the stopped", client.acquire("job"), 20_000);
       const { held: [holder] } = await client.who("job");
       await terminal.type("fg\n");
-      await shows(/the command was ended|ending the command/);
+      await shows(/the command was terminated|Terminating the command/);
       await terminal.type("echo code-$?\n");
       await shows(/code-76\r/);
       ok(family.lastBeatMs < holder!.since);
@@ -148,7 +150,7 @@ for (const [what, isHidden] of [["a command", false], ["a command without its en
 }
 
 scene(
-  "the command can ask at the terminal, and be in the background",
+  "the command can prompt on the terminal and run in the background",
   async ({ terminal, client, shows }) => {
     await terminal.type(line('echo "as""king"; read -r word </dev/tty; echo "heard-$word"'));
     await shows(/\nasking/);
@@ -163,16 +165,16 @@ scene(
   },
 );
 
-scene("a daemon ends when its terminal is closed", async ({ terminal, directory, shows }) => {
+scene("a daemon exits when its terminal closes", async ({ terminal, directory, shows }) => {
   const flags = ["--directory", `${directory}/own`, "--address", "127.0.0.1:0", "--http-address", "off"];
   await terminal.type(commandWords(["serve", ...flags]).join(" ") + "\n");
-  const [, url = ""] = await shows(/Serving the locks in \S+\/own at (distrilock:\S+)\r/);
+  const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
   await using client = await connect(url, { reconnect: false });
   await terminal[Symbol.asyncDispose]();
   await within("the end of the daemon", client.closed);
 });
 
-scene("a daemon says in words where it serves, and what it waits for when it is to end", async (scene) => {
+scene("on a terminal, a daemon prints its addresses and what its shutdown is waiting for", async (scene) => {
   const { terminal, directory, shows } = scene;
   const flags = [
     "--directory",
@@ -183,16 +185,16 @@ scene("a daemon says in words where it serves, and what it waits for when it is 
     "127.0.0.1:0",
   ];
   await terminal.type(commandWords(["serve", ...flags]).join(" ") + "\n");
-  const [, url = ""] = await shows(/Serving the locks in \S+\/own at (distrilock:\S+)\r/);
-  const [, page = ""] = await shows(/Web page: (http:\S+)\r\nPress Ctrl-C to stop.\r/);
+  const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
+  const [, page = ""] = await shows(/Web UI: (http:\S+)\r\nPress Ctrl-C to stop.\r/);
   match(await (await fetch(page)).text(), /<title>/);
   await using client = await connect(url, { reconnect: false });
   await client.acquire("job");
-  // This one goes on at the next daemon.
+  // This session can resume at the next daemon.
   await using lasting = await connect(url, { grace: 5_000, reconnect: false });
   await lasting.acquire("lasting");
   await terminal.type("\x03");
-  await shows(/Waiting until 1 lock is released, for 30s at most. Press Ctrl-C again to stop now.\r/);
+  await shows(/Waiting up to 30s until 1 lock is released. Press Ctrl-C again to stop now.\r/);
   await pause(SAME_SIGNAL_MS);
   await terminal.type("\x03");
   await client.closed;
@@ -201,7 +203,7 @@ scene("a daemon says in words where it serves, and what it waits for when it is 
   doesNotMatch(terminal.screen, /\{"ts"/);
 });
 
-scene("a terminal that does not know its width shows all columns", async ({ terminal, client, shows }) => {
+scene("all columns are shown if the terminal width is unknown", async ({ terminal, client, shows }) => {
   await client.acquire("job", { reason: "nightly" });
   await terminal.type(`stty cols 0; ${commandWords(["who", "job"]).join(" ")}\n`);
   await shows(/job +held +EX .*nightly/);

@@ -1,4 +1,4 @@
-// The command line as processes, through two daemons on one directory.
+// The CLI as a subprocess, against two daemons that share a directory.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { userInfo } from "node:os";
 import { allProcesses, familyOf, send } from "../../client/cli/child.ts";
@@ -17,7 +17,7 @@ import { freePorts } from "../support/ports.ts";
 interface Stage {
   readonly a: DaemonProcess;
   readonly b: DaemonProcess;
-  /** Their directory. */
+  /** The shared lock directory. */
   readonly path: string;
   /** A client of daemon A. */
   readonly client: Client;
@@ -38,10 +38,10 @@ function scene(name: string, play: (stage: Stage) => Promise<void>): void {
   });
 }
 
-/** Something for a shell to do for a while: it ends by itself when a test fails that should have ended it. */
+/** Keeps a shell busy. The loop is bounded so that a failed test leaves no process behind. */
 const LOOP = "for i in $(seq 600); do sleep 0.02; done";
 
-/** Waits for a line that the command of a run printed. */
+/** Waits until the command prints `line`. */
 async function printed(command: Command, line: string): Promise<void> {
   await eventually(`${line} in the output`, () => command.output.split("\n").includes(line));
 }
@@ -56,7 +56,7 @@ scene("lock finds its command without PATH, and sets none", async ({ a }) => {
   deepEqual([code, /^DISTRILOCK_NAME=free$/m.test(output), /^PATH=/m.test(output)], [0, true, false], errors);
 });
 
-scene("lock ends as its command does, and with its own codes otherwise", async ({ a, b, client }) => {
+scene("lock exits with its command's code, or with its own code on failure", async ({ a, b, client }) => {
   await using _held = await client.acquire("held");
   const cases: readonly (readonly [words: string, code: number])[] = [
     ["lock free -- true", 0],
@@ -83,7 +83,8 @@ scene("lock ends as its command does, and with its own codes otherwise", async (
     ["--version", 0],
     ["lock --help", 0],
   ];
-  // Tests in the background inherit ignored signals: then a shell starts the command, and tells its faults.
+  // Background tests inherit ignored signals, in which case a shell would spawn the command and report
+  // errors.
   const before = ["env", "--default-signal"];
   for (const [index, [words, wanted]] of cases.entries()) {
     const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, wordsOf(words), { before });
@@ -96,15 +97,15 @@ scene("lock ends as its command does, and with its own codes otherwise", async (
   ok(await client.tryAcquire("free"), "nothing is left of all these");
 });
 
-/** The words of a line, with '…' around those that have blanks. */
+/** Splits a line into arguments, honoring single quotes. */
 function wordsOf(line: string): string[] {
   return [...line.matchAll(/'([^']*)'|(\S+)/g)].map(([, quoted, plain]) => quoted ?? plain ?? "");
 }
 
-scene("lock tells its command about the lock, and passes its input on", async ({ a, client }) => {
+scene("lock passes lock details and stdin to its command", async ({ a, client }) => {
   const script =
     'echo "$DISTRILOCK_NAME $DISTRILOCK_MODE"; echo "$DISTRILOCK_TOKEN"; echo "$DISTRILOCK_SESSION"; cat';
-  // As in many containers.
+  // Many containers do not set these variables.
   const environment = { USER: "", LOGNAME: "" };
   await using command = startCommand(a.url, ["lock", "job", "-m", "update", "--", "sh", "-c", script], {
     environment,
@@ -126,8 +127,9 @@ scene("lock tells its command about the lock, and passes its input on", async ({
   equal((await client.who("job")).heldCount, 0);
 });
 
-scene("words and variables that are not UTF-8 reach the command as they are", async ({ a }) => {
-  // No runtime can start a program with such words: a shell adds the last one. It drops names with a dot.
+scene("non-UTF-8 arguments and variables reach the command unchanged", async ({ a }) => {
+  // The runtimes cannot pass non-UTF-8 arguments, so a shell appends one. Shells drop variables with a dot in
+  // the name.
   const before = [
     "sh",
     "-c",
@@ -136,7 +138,7 @@ scene("words and variables that are not UTF-8 reach the command as they are", as
   ];
   const script =
     `tr '\\0' '\\n' </proc/$$/environ | grep dotted; shift 4000; printf "%s|%s|%s" "$ODD" "$1" "$2" | od -An -tx1`;
-  // More than a single word can have, as xargs gives it.
+  // Exceed the size limit of a single argument in total, as xargs does.
   const many = Array.from({ length: 4_000 }, (_, index) => `somebody's "file" no. ${index} (copy).txt`);
   const words = ["lock", "job", "--", "sh", "-c", script, "sh", ...many, "é\n"];
   await using command = startCommand(a.url, words, { before });
@@ -168,18 +170,18 @@ scene(
   },
 );
 
-scene("lock says who is in the way, unless it is to be quiet", async ({ a, client, lock }) => {
+scene("lock reports the blocker unless it is quiet", async ({ a, client, lock }) => {
   const held = await client.acquire("job", { reason: "rebill" });
   const [waiting, quiet] = [lock(a, "--", "true"), lock(a, "--quiet", "--", "true")];
   await eventually("both wait", async () => (await client.who("job")).waitingCount === 2);
   await eventually("it is told", () => waiting.errors !== "");
-  match(waiting.errors, /^distrilock: waiting for job, held by .* for \ds \(rebill\)\n$/);
+  match(waiting.errors, /^distrilock: Waiting for "job", held by .* for \ds \(rebill\)\.\n$/);
   await using inner = startCommand(a.url, ["lock", "job", "--", "true"], {
     environment: { DISTRILOCK_SESSION: client.session },
   });
   await eventually("it is told", () => inner.errors !== "");
-  match(inner.errors, / \(rebill\), the lock of a command around this one: a deadlock\n$/);
-  // The first in the queue of a free name waits for another name, too.
+  match(inner.errors, / \(rebill\)\. Deadlock: an enclosing distrilock command holds this lock\.\n$/);
+  // The name is free, but its first waiter is also waiting for another name.
   await using _site = await client.acquire("site");
   await using first = startCommand(a.url, ["lock", "deploy", "site", "--reason", "release7", "--", "true"]);
   await eventually("it waits", async () => (await client.who("deploy")).waitingCount === 1);
@@ -187,10 +189,10 @@ scene("lock says who is in the way, unless it is to be quiet", async ({ a, clien
   await eventually("both are told", () => behind.errors !== "" && first.errors !== "");
   match(
     behind.errors,
-    /^distrilock: waiting for deploy, behind .*, which has waited for \ds \(release7\)\n$/,
+    /^distrilock: Waiting for "deploy", behind .*, which has waited for \ds \(release7\)\.\n$/,
   );
-  match(first.errors, /^distrilock: waiting for site, held by /);
-  // Nobody has to hear of a loss that counts as a success: cron would mail it.
+  match(first.errors, /^distrilock: Waiting for "site", held by /);
+  // Contention that counts as success prints nothing, because cron would mail the output.
   const losers = [
     lock(a, "-n", "-E", "0", "--", "false"),
     lock(a, "-qn", "--", "false"),
@@ -198,16 +200,16 @@ scene("lock says who is in the way, unless it is to be quiet", async ({ a, clien
   ];
   deepEqual(await Promise.all(losers.map(codeOf)), [0, 75, 75]);
   deepEqual(losers.map(({ errors }) => errors === ""), [true, true, false]);
-  // But of a command that can never run, since the daemon allows no such time.
+  // A command that can never run, because the daemon rejects its duration, is still reported.
   const never = lock(a, "-qn", "-E", "0", "--at-least", "2h", "--", "true");
   equal(await codeOf(never), 69);
-  match(never.errors, /^distrilock: Cannot keep a name for /);
+  match(never.errors, /^distrilock: The minimum hold of \d+ ms exceeds /);
   await held.release();
   deepEqual(await Promise.all([waiting, quiet].map(codeOf)), [0, 0]);
   equal(quiet.errors, "");
 });
 
-Deno.test("lock tells that the queue is full: with -E 0, too, and with another code than a lock that is held", async () => {
+Deno.test("lock reports a full queue even with -E 0, with a different exit code than for a held lock", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [
     "--queue-length-max",
@@ -226,18 +228,21 @@ Deno.test("lock tells that the queue is full: with -E 0, too, and with another c
 });
 
 scene(
-  "the command of a lock that is broken ends, and lock says why it was broken",
+  "a break terminates the command, and lock prints the reason",
   async ({ a, client, lock }) => {
     const command = lock(a, "--", "sh", "-c", `echo ready; ${LOOP}`);
     await printed(command, "ready");
     const { held: [holder] } = await client.who("job");
     await client.break("job", { token: holder!.token!, reason: "app3 burnt down" });
     equal(await codeOf(command), 76);
-    match(command.errors, /^distrilock: Cannot keep job: an administrator broke it: app3 burnt down, ending/);
+    match(
+      command.errors,
+      /^distrilock: Lock "job" was lost: an administrator broke it: app3 burnt down\. Terminating/,
+    );
   },
 );
 
-scene("lock hands its lock on when it is killed", async ({ a, b, lock }) => {
+scene("killing the CLI passes its lock to the next waiter", async ({ a, b, lock }) => {
   const first = lock(a, "--grace", "0", "--", "sh", "-c", "echo ready; exec cat");
   await printed(first, "ready");
   const second = lock(b, "--", "echo", "mine");
@@ -248,7 +253,7 @@ scene("lock hands its lock on when it is killed", async ({ a, b, lock }) => {
   equal(second.output, "mine\n");
 });
 
-scene("signals go to the command, and its end decides", async ({ a, client, lock }) => {
+scene("signals are forwarded, and the command determines the exit code", async ({ a, client, lock }) => {
   const script = `trap 'echo usr1' USR1; trap 'echo hup' HUP; trap 'exit 9' TERM; echo ready; ${LOOP}`;
   const command = lock(a, "--", "sh", "-c", script);
   await printed(command, "ready");
@@ -266,7 +271,7 @@ function unitOf(command: Command) {
   return familyOf(allProcesses() ?? [], ({ pid }) => pid === command.pid);
 }
 
-/** Signals as systemd does: the main process first, then all that is in its control group. */
+/** Sends a signal as systemd does: to the main process, then to its whole control group. */
 function signalUnit(command: Command, signal: NodeJS.Signals): void {
   for (const { pid } of unitOf(command)) send(pid, signal);
 }
@@ -285,14 +290,17 @@ scene("a signal for all processes of a unit reaches the command once", async ({ 
 
 for (const whom of ["lock alone", "all processes"]) {
   scene(
-    `[I-13] a signal for ${whom} ends a shell, and its step keeps the lock to clean up`,
+    `[I-13] a signal for ${whom} terminates a shell, and its child keeps the lock during cleanup`,
     async (stage) => {
       const step = "trap 'echo asked; read line; exit' TERM; echo ready; read line";
       const command = stage.lock(stage.a, "--", "sh", "-c", 'sh -c "$0"; echo next', step);
       await printed(command, "ready");
       if (whom === "lock alone") command.kill("SIGTERM");
       else signalUnit(command, "SIGTERM");
-      await eventually("it says why it waits", () => /waiting for its processes \d+:/.test(command.errors));
+      await eventually(
+        "it says why it waits",
+        () => /Waiting for its subprocesses \d+:/.test(command.errors),
+      );
       equal((await stage.client.who("job")).heldCount, 1);
       await command.feed("\n");
       equal(await codeOf(command), 143);
@@ -302,7 +310,7 @@ for (const whom of ["lock alone", "all processes"]) {
 }
 
 scene(
-  "a signal that ends a shell leaves what that has put in the background",
+  "a signal that terminates a shell spares its background processes",
   async ({ a, client, lock }) => {
     const server = "echo ready; head -n 1 <&3";
     for (const [start, signal] of [["setsid", "SIGTERM"], ["nohup", "SIGHUP"]] as const) {
@@ -316,31 +324,34 @@ scene(
   },
 );
 
-scene("a command with a handler decides what its steps get, until the next signal", async ({ a, lock }) => {
-  // The step is stopped, too.
-  const step = "trap 'echo asked; exit' TERM; echo ready; kill -STOP $$";
-  const script = `trap 'exit 143' TERM; sh -c "$0" & wait`;
-  const command = lock(a, "--", "sh", "-c", script, step);
-  await printed(command, "ready");
-  command.kill("SIGTERM");
-  await eventually("it says why it waits", () => command.errors.includes("waiting for its processes"));
-  equal(command.output, "ready\n");
-  command.kill("SIGTERM");
-  equal(await codeOf(command), 143);
-  equal(command.output, "ready\nasked\n");
-});
+scene(
+  "a command with a signal handler controls what its children receive, until the next signal",
+  async ({ a, lock }) => {
+    // The step is stopped, too.
+    const step = "trap 'echo asked; exit' TERM; echo ready; kill -STOP $$";
+    const script = `trap 'exit 143' TERM; sh -c "$0" & wait`;
+    const command = lock(a, "--", "sh", "-c", script, step);
+    await printed(command, "ready");
+    command.kill("SIGTERM");
+    await eventually("it says why it waits", () => command.errors.includes("Waiting for its subprocesses"));
+    equal(command.output, "ready\n");
+    command.kill("SIGTERM");
+    equal(await codeOf(command), 143);
+    equal(command.output, "ready\nasked\n");
+  },
+);
 
-scene("[I-13] a step that ignores signals while it cleans up keeps the lock", async ({ a, client, lock }) => {
+scene("[I-13] a child that ignores signals during cleanup keeps the lock", async ({ a, client, lock }) => {
   const step = `trap 'trap "" HUP; read line; exit' HUP; echo ready; read line`;
   const command = lock(a, "--", "sh", "-c", `sh -c 'sh -c "$0"; :' "$0"; :`, step);
   await printed(command, "ready");
   command.kill("SIGHUP");
-  await eventually("it says why it waits", () => command.errors.includes("waiting for its processes"));
+  await eventually("it says why it waits", () => command.errors.includes("Waiting for its subprocesses"));
   equal((await client.who("job")).heldCount, 1);
 });
 
 scene(
-  "a signal for the group of lock, as of timeout(1), reaches the running step, too",
+  "a signal to the CLI's process group, as from timeout(1), also reaches the running child",
   async ({ a, lock }) => {
     const script = "trap 'echo cleaned; exit 3' TERM; sh -c 'echo ready; kill -STOP $$; exec cat'; echo next";
     const command = lock(a, "--", "sh", "-c", script);
@@ -351,16 +362,19 @@ scene(
   },
 );
 
-scene("lock passes signals on when it goes on alone after a stop of its group", async ({ a, lock }) => {
-  const command = lock(a, "--", "sh", "-c", "echo ready; exec cat");
-  await printed(command, "ready");
-  send(-command.pid, "SIGSTOP");
-  for (const signal of ["SIGCONT", "SIGTERM"] as const) command.kill(signal);
-  equal(await codeOf(command), 143);
-});
+scene(
+  "lock forwards signals when it alone is continued after its process group was stopped",
+  async ({ a, lock }) => {
+    const command = lock(a, "--", "sh", "-c", "echo ready; exec cat");
+    await printed(command, "ready");
+    send(-command.pid, "SIGSTOP");
+    for (const signal of ["SIGCONT", "SIGTERM"] as const) command.kill(signal);
+    equal(await codeOf(command), 143);
+  },
+);
 
 for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
-  scene(`[I-13] the guard ends the command of a lock that is stopped, ${trouble}`, async ({ a }) => {
+  scene(`[I-13] the guard terminates the command of a stopped CLI, ${trouble}`, async ({ a }) => {
     const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
     const environment = trouble.includes("PATH") ? { PATH: "/nowhere" } : {};
     const words = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
@@ -373,12 +387,12 @@ for (const trouble of ["after a HUP for all processes", "with a PATH that has no
   });
 }
 
-scene("lead starts a command again that a HUP for it alone has ended", async ({ a }) => {
+scene("lead restarts a command killed by a SIGHUP sent only to the command", async ({ a }) => {
   await using command = startCommand(a.url, ["lead", "job", "--", "sh", "-c", "echo ran; exit 129"]);
   await eventually("it ran twice", () => command.output.startsWith("ran\nran\n"));
 });
 
-scene("a signal ends the wait, and nothing is left of it", async ({ a, client, lock }) => {
+scene("a signal cancels the wait and leaves no waiter", async ({ a, client, lock }) => {
   const held = await client.acquire("job");
   for (const [signal, code] of [["SIGINT", 130], ["SIGTERM", 143]] as const) {
     const command = lock(a, "--", "echo", "no");
@@ -393,7 +407,7 @@ scene("a signal ends the wait, and nothing is left of it", async ({ a, client, l
 });
 
 scene(
-  "[I-13] a command is asked to end once, also when lock goes on while its guard ends it",
+  "[I-13] a command gets one SIGTERM even if the CLI resumes while the guard is terminating it",
   async ({ a, lock }) => {
     const script = `trap 'echo asked' TERM; echo ready; ${LOOP}`;
     const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", "sh", "-c", script);
@@ -407,7 +421,7 @@ scene(
 );
 
 scene(
-  "[I-13] lock that goes on releases only when its guard has ended the orphans",
+  "[I-13] a resumed CLI releases only after its guard has killed the orphans",
   async ({ a, b, lock }) => {
     const orphan = `trap 'echo asked; sleep 1; date +%s%3N; exit' TERM; echo ready; ${LOOP}`;
     const words = ["sh", "-c", 'env -i setsid sh -c "$0" & wait', orphan];
@@ -424,7 +438,7 @@ scene(
   },
 );
 
-scene("[I-13] the guard ends what is started just before its KILL", async ({ a, lock }) => {
+scene("[I-13] the guard kills processes spawned just before its SIGKILL", async ({ a, lock }) => {
   const script = `trap 'env -i setsid sh -c "sleep 5; echo left"' TERM; echo ready; ${LOOP}`;
   const command = lock(a, "--kill-after", "900ms", "--", "sh", "-c", script);
   await printed(command, "ready");
@@ -433,7 +447,7 @@ scene("[I-13] the guard ends what is started just before its KILL", async ({ a, 
   equal(command.output, "ready\n");
 });
 
-scene("a command under two locks is told of the inner one only", async ({ a }) => {
+scene("a command under nested locks sees only the inner lock", async ({ a }) => {
   const inner = commandWords(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
   const outer = ["lock", "outer", "--slots", "2", "--max-hold", "1h", "--", ...inner];
   const { output } = await runCommand(a.url, outer);
@@ -441,7 +455,7 @@ scene("a command under two locks is told of the inner one only", async ({ a }) =
   doesNotMatch(output, /^DISTRILOCK_(SLOT|EXPIRES)=/m);
 });
 
-scene("a command under two locks is asked to end once by the guard of the outer one", async ({ a, lock }) => {
+scene("a command under nested locks gets one SIGTERM from the outer guard", async ({ a, lock }) => {
   const script = `trap 'echo asked; left=25' TERM; echo ready; left=600
     while [ $left -gt 0 ]; do sleep 0.02; left=$((left - 1)); done`;
   const command = lock(a, "--", ...commandWords(["lock", "inner", "--", "sh", "-c", script]));
@@ -451,7 +465,7 @@ scene("a command under two locks is asked to end once by the guard of the outer 
   equal(command.output, "ready\nasked\n");
 });
 
-scene("[I-13] a lock that is lost ends its command: asked first, then by force", async ({ a, b, lock }) => {
+scene("[I-13] losing the lock terminates the command with SIGTERM, then SIGKILL", async ({ a, b, lock }) => {
   const script = (
     onTerm: string,
   ) => ["sh", "-c", `trap '${onTerm}' TERM; echo ready; ${LOOP}`];
@@ -487,18 +501,18 @@ scene("[I-13] a lock that is lost ends its command: asked first, then by force",
   deepEqual(await Promise.all([polite, stubborn, brief].map(codeOf)), [76, 76, 76]);
   deepEqual(all.map(({ output }) => output), ["ready\ntidy\n", "ready\nnever\n", "ready\n", "ready\n"]);
   for (const { errors } of [polite, stubborn, brief]) {
-    match(errors, /^distrilock: Cannot .*ending the command$/m);
+    match(errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
   }
-  await eventually("it is told", () => careless.errors.includes("distrilock: Cannot keep job: "));
+  await eventually("it is told", () => careless.errors.includes('distrilock: Lock "job" was lost: '));
   await careless.feed("");
   equal(await codeOf(careless), 4);
-  // Nobody tells the other daemon that they are gone: for their grace it keeps out what did not get on with
-  // them.
+  // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their grace
+  // period.
   equal(await codeOf(lock(b, "-n", "--", "true")), 75);
   equal(await codeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
 });
 
-scene("ls and who tell who holds and who waits", async ({ a, b, client, lock }) => {
+scene("ls and who list holders and waiters", async ({ a, b, client, lock }) => {
   const lines = async (server: string, ...words: string[]) => {
     const { code, output } = await runCommand(server, words);
     equal(code, 0);
@@ -517,9 +531,9 @@ scene("ls and who tell who holds and who waits", async ({ a, b, client, lock }) 
   equal(await codeOf(waiting), 0);
 });
 
-Deno.test("each command waits for a daemon that is started anew", async () => {
+Deno.test("every command waits for a restarting daemon", async () => {
   using directory = temporaryDirectory();
-  // Who comes to this port has tried once before there is a daemon.
+  // A connection to this listener proves that the command tried once before the daemon started.
   const early = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = early.addr as Deno.NetAddr;
   await using stack = new AsyncDisposableStack();
@@ -543,10 +557,10 @@ Deno.test("each command waits for a daemon that is started anew", async () => {
   deepEqual(codes, lines.map(() => 0), commands.map(({ errors }) => errors).join(""));
 });
 
-Deno.test("--help of the whole program misses no command, and follows every word", async () => {
+Deno.test("--help lists every command and works after each of them", async () => {
   const { output } = await runCommand("", ["--help"]);
   for (const name of ["serve", "doctor", "access-key", "lock"]) match(output, new RegExp(`^  ${name} `, "m"));
-  doesNotMatch(output, /client alone/);
+  doesNotMatch(output, /client-only/);
   for (
     const words of [
       "serve",
@@ -560,7 +574,7 @@ Deno.test("--help of the whole program misses no command, and follows every word
   ) {
     const { code, output } = await runCommand("", [...words.split(" "), "--help"]);
     deepEqual([code, output.startsWith("Usage: distrilock ")], [0, true], words);
-    // A command to copy stays in one line.
+    // Example commands are not wrapped, so that they can be copied.
     const long = output.split("\n").filter((line) => line.length > 80 && !line.startsWith("  distrilock "));
     deepEqual(long, [], words);
   }
@@ -570,7 +584,7 @@ Deno.test("--help of the whole program misses no command, and follows every word
   equal(one!.output, other!.output);
 });
 
-scene("lock --slots lets several run, and tells each which slot it has", async ({ a, client }) => {
+scene("lock --slots runs several commands and passes each its slot number", async ({ a, client }) => {
   await using stack = new AsyncDisposableStack();
   const script = `echo "slot $DISTRILOCK_SLOT"; ${LOOP}`;
   const commands = [1, 2, 3].map(() =>
@@ -587,12 +601,12 @@ scene("lock --slots lets several run, and tells each which slot it has", async (
 });
 
 scene(
-  "lock tells which daemon shares nothing with that of its lock, and suspects no other one",
+  "lock warns only about daemons that do not share its lock's store",
   async ({ a, b, path }) => {
     using directory = temporaryDirectory();
     await using stranger = await startDaemonProcess(directory.path);
     await using client = await connect(stranger.url);
-    // Daemons that start in the same second can give the same token. Here they always do.
+    // Daemons started in the same second can issue the same token. Force that collision.
     const record = new Uint8Array(LINE_BYTES);
     writeLine(record, 0, { letter: "T", number: 2 ** 50, mode: "NL", origin: "f" });
     for (const each of [path, directory.path]) Deno.writeFileSync(`${each}/taken.lck`, record);
@@ -610,8 +624,8 @@ scene(
       equal(await codeOf(command), 0);
       equal(
         command.errors,
-        `distrilock: ${stranger.url} does not know of this lock, and would give it to others: ` +
-          "name only daemons that share a directory or an etcd cluster\n",
+        `distrilock: ${stranger.url} cannot see this lock and could grant it to another client. ` +
+          "All servers in --server must share a directory or an etcd cluster.\n",
       );
     }
   },
@@ -644,7 +658,7 @@ async function loadedBy(path: string): Promise<string[]> {
   return [...loaded];
 }
 
-Deno.test("a client command loads nothing of the daemon", async () => {
+Deno.test("a client command loads no daemon modules", async () => {
   const [, ...others] = await loadedBy("main.ts");
   deepEqual(others.filter((specifier) => !/\/client\/|^node:/.test(specifier)), []);
 });
@@ -655,7 +669,7 @@ Deno.test("serve and doctor load no gRPC for a directory", async () => {
   }
 });
 
-Deno.test("without a terminal a command says that no daemon answers yet, unless cron would mail it", async () => {
+Deno.test("without a terminal, a command reports an unreachable daemon unless cron would mail the message", async () => {
   const server = `distrilock://127.0.0.1:${freePorts(1)[0]}`;
   await using stack = new AsyncDisposableStack();
   const start = (line: string) => stack.use(startCommand(server, line.split(" ")));
@@ -666,30 +680,30 @@ Deno.test("without a terminal a command says that no daemon answers yet, unless 
   const loud = ["lock a -n -- true", "acquire a --ttl 1m", `acquire a --ttl 1m ${key}`, `release ${key}`];
   for (const command of loud.map(start)) {
     await eventually("a word", () => command.errors.endsWith("\n"), 10_000 + NEVER_MS);
-    equal(command.errors, `distrilock: no daemon answers yet at ${server}, still trying\n`);
+    equal(command.errors, `distrilock: No response yet from ${server}. Still trying.\n`);
   }
   deepEqual(quiet.map(({ errors }) => errors), ["", "", ""]);
 });
 
-Deno.test("who and explain take no lock, which a request for slots would meet", async () => {
+Deno.test("who and explain take no lock that could conflict with a semaphore request", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   for (const verb of ["who", "explain"]) {
-    match((await runCommand(daemon.url, [verb, "a"])).errors, /nobody holds or waits for a\n$/);
+    match((await runCommand(daemon.url, [verb, "a"])).errors, /Lock "a" has no holders or waiters\.\n$/);
   }
   equal(await locksOfVisitors(daemon, 2), 0);
 });
 
-Deno.test("lock says why the file of a free name cannot be made, and does not claim to wait for a holder", async () => {
+Deno.test("lock reports why a lock file cannot be created instead of claiming to wait for a holder", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   Deno.symlinkSync("nowhere/x", `${directory.path}/job.lck`);
   await using command = startCommand(daemon.url, ["lock", "job", "--", "true"]);
   await eventually("a word", () => command.errors.endsWith("\n"));
-  match(command.errors, /^distrilock: Cannot open .*job\.lck: .*: still trying\n$/);
+  match(command.errors, /^distrilock: Cannot open .*job\.lck: .*\. Still trying\.\n$/);
 });
 
-Deno.test("lock has patience with the store, however long it has waited for another holder", async () => {
+Deno.test("lock retries store failures, however long it has already waited for a holder", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
@@ -702,4 +716,17 @@ Deno.test("lock has patience with the store, however long it has waited for anot
   await eventually("its refusal", async () => (await client.who("a")).waitingCount === 0);
   Deno.removeSync(`${directory.path}/b.lck`);
   equal((await within("the end", command.status)).code, 0, command.errors);
+});
+
+Deno.test("serve --help lists common options first and leaves tuning to --help-all", async () => {
+  const brief = await runCommand("", ["serve", "--help"]);
+  const full = await runCommand("", ["serve", "--help-all"]);
+  deepEqual([brief.code, full.code], [0, 0]);
+  match(brief.output, /^Common options\n +--directory [^]*^Security\n +--access-keys [^]*^ +--help-all /m);
+  match(brief.output, /^DoubleDutch compatibility\n +--api-key TEXT +DoubleDutch endpoints only/m);
+  for (const flag of [/^ +--queue-length-max /m, /^ +--heartbeat /m, /^ +--libc /m]) {
+    doesNotMatch(brief.output, flag);
+    match(full.output, flag);
+  }
+  deepEqual(brief.output.split("\n").filter((line) => !full.output.includes(line)), []);
 });

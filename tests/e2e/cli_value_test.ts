@@ -1,11 +1,11 @@
-// The commands value and verify, the forms of what administrators do, and help.
+// The value and verify commands, output formats of administrative commands, and help.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 
-Deno.test("value prints what the last holder left, and leaves a text when nobody is in the way", async () => {
+Deno.test("value prints the last holder's value, and sets one when the lock is free", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
@@ -17,7 +17,7 @@ Deno.test("value prints what the last holder left, and leaves a text when nobody
   await using lock = await client.acquire("job");
   equal((await value("page 8", "-n")).code, 75);
   equal((await value("page 8", "-w", "50ms")).code, 75);
-  // Whoever holds it is not disturbed by a reader.
+  // Reading the value does not affect the holder.
   equal((await value()).output, "page 7\n");
   await lock.setValue("page 9");
   equal((await client.administrator.status()).counts.waiters, 0);
@@ -28,7 +28,7 @@ Deno.test("value prints what the last holder left, and leaves a text when nobody
   for (const words of [["x".repeat(1_025)], ["a", "b"], ["-n"]]) equal((await value(...words)).code, 64);
 });
 
-Deno.test("value with an empty text removes what was left", async () => {
+Deno.test("value with an empty string clears the value", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const value = (...words: string[]) => runCommand(daemon.url, ["value", "job", ...words]);
@@ -44,10 +44,10 @@ Deno.test("value does not wait for the lock that it runs under", async () => {
   const environment = { DISTRILOCK_NAME: "a job", DISTRILOCK_MODE: "EX" };
   await using command = startCommand(daemon.url, ["value", "job", "x"], { environment });
   equal((await command.status).code, 64);
-  match(command.errors, /would never become free/);
+  match(command.errors, /waiting would deadlock/);
 });
 
-Deno.test("verify tells whether a lock is still the one that it was", async () => {
+Deno.test("verify reports whether the same grant is still held", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
@@ -72,7 +72,7 @@ Deno.test("verify tells whether a lock is still the one that it was", async () =
   deepEqual([await under(client.session), await under("another")], [0, 76]);
 });
 
-Deno.test("[P-104] verify and break with --slot do not take the token of another slot", async () => {
+Deno.test("[P-104] verify and break with --slot reject another slot's token", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
@@ -86,7 +86,7 @@ Deno.test("[P-104] verify and break with --slot do not take the token of another
   }
 });
 
-Deno.test("break, kick and drain tell what they did in every form", async () => {
+Deno.test("break, kick and drain report their result in every output format", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url, { name: "victim", reconnect: false });
@@ -94,7 +94,7 @@ Deno.test("break, kick and drain tell what they did in every form", async () => 
   const run = (...words: string[]) => runCommand(daemon.url, words);
   const broken = await run("break", "job", "--token", String(lock.token), "--reason", "why", "-o", "json");
   deepEqual(JSON.parse(broken.output).map((party: { token: number }) => party.token), [lock.token]);
-  match(broken.errors, /^distrilock: broke job in EX, held by victim@127\.0\.0\.1\[\d+\] since /);
+  match(broken.errors, /^distrilock: Broke lock "job" \(EX\), held by victim@127\.0\.0\.1\[\d+\] since /);
   equal((await run("break", "job", "--token", String(lock.token), "--reason", "why")).code, 76);
   const kicked = await run("kick", client.session, "--reason", "why", "-o", "jsonl");
   equal(kicked.output, `{"session":"${client.session}"}\n`);
@@ -104,7 +104,7 @@ Deno.test("break, kick and drain tell what they did in every form", async () => 
   equal((await daemon.status).code, 0);
 });
 
-Deno.test("break and kick find their lock and their session at any of the daemons that are named", async () => {
+Deno.test("break and kick find their target at any of the listed daemons", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemon(directory.path);
   await using home = await startDaemon(directory.path);
@@ -114,14 +114,14 @@ Deno.test("break and kick find their lock and their session at any of the daemon
     runCommand(`${first.url},${home.url},distrilock://127.0.0.1:1`, [...words, "--reason=why"]);
   const missed = await run("break", "job", `--token=${lock.token + 1}`);
   equal(missed.code, 76);
-  match(missed.errors, /Cannot connect to distrilock:\/\/127.0.0.1:1\b.*\n.*Cannot break job/);
+  match(missed.errors, /Cannot connect to distrilock:\/\/127.0.0.1:1\b.*\n.*Cannot break "job"/);
   equal((await run("break", "job", `--token=${lock.token}`)).code, 0);
   await eventually("the break", () => !lock.held);
   equal((await run("kick", client.session)).code, 0);
   await eventually("the kick", async () => (await client.closed) !== null);
 });
 
-Deno.test("help is there for everything, and mistakes are explained", async () => {
+Deno.test("every command has help, and usage errors are explained", async () => {
   const nowhere = "distrilock://127.0.0.1:1";
   const help = await runCommand(nowhere, ["--help"]);
   equal(help.code, 0);
@@ -135,13 +135,13 @@ Deno.test("help is there for everything, and mistakes are explained", async () =
     match(asked.output, /^Usage: distrilock /);
     match((await runCommand(nowhere, ["help", command])).output, /^Usage: distrilock /);
   }
-  match((await runCommand(nowhere, ["lokc"])).errors, /no such command; did you mean lock\?\n/);
+  match((await runCommand(nowhere, ["lokc"])).errors, /Unknown command "lokc"\. Did you mean lock\?\n/);
   match(
     (await runCommand(nowhere, ["break", "job"])).errors,
-    /want --token N, which distrilock who job tells\n/,
+    /Missing --token N\. Run "distrilock who job" to find the token\.\n/,
   );
   match(
     (await runCommand(nowhere, ["ls", "--sever", "x"])).errors,
-    /did you mean --server\?\ndistrilock: see distrilock ls --help\n$/,
+    /Did you mean --server\?\ndistrilock: See "distrilock ls --help"\.\n$/,
   );
 });

@@ -1,4 +1,4 @@
-// The commands that look on, as processes: explain and watch.
+// The explain and watch commands, run as subprocesses.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
@@ -6,7 +6,7 @@ import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 
-Deno.test("explain shows the chain, for people and for programs", async () => {
+Deno.test("explain shows the wait chain in human- and machine-readable form", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using a = await connect(daemon.url, { name: "a", host: "one", pid: 1 });
@@ -33,7 +33,7 @@ Deno.test("explain shows the chain, for people and for programs", async () => {
   deepEqual(JSON.parse(json.output).map(({ name }: { name: string }) => name), ["x", "y"]);
   const free = await runCommand(daemon.url, ["explain", "free"]);
   deepEqual([free.code, free.output], [0, "free\n  free\n"]);
-  match(free.errors, /nobody holds or waits for free/);
+  match(free.errors, /Lock "free" has no holders or waiters/);
   await a.acquire("site/assets", { tree: true });
   match((await runCommand(daemon.url, ["explain", "site/other"])).output, /held {2}EX on site\/assets /);
   equal((await runCommand(daemon.url, ["explain", "site/assets/img"])).errors, "");
@@ -44,14 +44,14 @@ Deno.test("explain shows the chain, for people and for programs", async () => {
   }
 });
 
-Deno.test("watch prints what happens until it is interrupted, also after a restart of its daemon", async () => {
+Deno.test("watch prints events until interrupted, across a daemon restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   await using client = await connect(daemon.url, { name: "a" });
   await using table = startCommand(daemon.url, ["watch", "in/"]);
   await using lines = startCommand(daemon.url, ["watch", "-o", "jsonl"]);
-  // They tell that they have begun when somebody else's events reach them.
+  // Generate events until both watchers print one, which shows that they have started.
   await eventually("both watch", async () => {
     await (await client.acquire("in/1", { reason: "why" })).release();
     return table.output.includes("released") && lines.output.includes("released");
@@ -83,7 +83,7 @@ Deno.test("watch prints what happens until it is interrupted, also after a resta
   }
 });
 
-Deno.test("watch ends when nobody reads what it prints", async () => {
+Deno.test("watch exits when its output pipe closes", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);

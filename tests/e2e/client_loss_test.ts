@@ -1,5 +1,4 @@
-// Clients of real daemons through what takes connections, daemons and time away from them: what they keep,
-// what they lose, and that they say so.
+// Which locks a client keeps or reports as lost after disconnects, daemon failures, stalls and clock steps.
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/connect.ts";
@@ -12,7 +11,7 @@ import { Relay } from "../support/relay.ts";
 
 const BUSY_PROGRAM = fileURLToPath(new URL("../support/busy_program.ts", import.meta.url));
 
-Deno.test("[P-15] Client with a grace keeps its lock, its wait and its watch through lost connections", async () => {
+Deno.test("[P-15] a client with a grace period keeps its lock, wait and watch across disconnects", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   for (const port of [daemon.tcpPort, daemon.httpPort]) {
@@ -44,7 +43,7 @@ Deno.test("[P-15] Client with a grace keeps its lock, its wait and its watch thr
   }
 });
 
-Deno.test("[I-12] [I-14] Client with a grace whose network is gone knows of its loss before the lock is another's", async () => {
+Deno.test("[I-12] [I-14] a disconnected client with a grace period detects the loss before the next grant", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   using relay = await Relay.open(daemon.tcpPort);
@@ -58,13 +57,13 @@ Deno.test("[I-12] [I-14] Client with a grace whose network is gone knows of its 
     return next;
   });
   relay[Symbol.dispose]();
-  // Nobody listens at the port of the relay any more: only the clock of the client can tell.
+  // The relay is closed, so the client can detect the loss only by its own clock.
   const next = await within("the grant", inherited);
   ok(next.token > lock.token);
   deepEqual(order, ["lost", "granted"]);
 });
 
-Deno.test("[I-12] Client with a grace whose network says nothing any more knows of its loss before the lock is another's", async () => {
+Deno.test("[I-12] a client with a grace period detects the loss before the next grant when packets are dropped", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
   using relay = await Relay.open(daemon.tcpPort);
@@ -84,7 +83,7 @@ Deno.test("[I-12] Client with a grace whose network says nothing any more knows 
   ok(lock.signal.reason instanceof LockLostError);
 });
 
-Deno.test("Client of two daemons whose daemon is killed loses its lock, and what waits is granted at the other one", async () => {
+Deno.test("when its daemon is killed, a client loses its lock and its wait is granted at another daemon", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path);
   await using second = await startDaemonProcess(directory.path);
@@ -103,7 +102,7 @@ Deno.test("Client of two daemons whose daemon is killed loses its lock, and what
   ok((await within("the grant", waiting)).held);
 });
 
-Deno.test("[P-51] Client of two daemons moves on when one drains, and its lock stays until it releases it", async () => {
+Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock until release", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path, ["--drain-timeout", "30s"]);
   await using second = await startDaemonProcess(directory.path);
@@ -124,7 +123,7 @@ Deno.test("[P-51] Client of two daemons moves on when one drains, and its lock s
   equal((await within("the exit", first.status)).code, 0);
 });
 
-Deno.test("Client of a daemon that is replaced waits, and goes on with the new one", async () => {
+Deno.test("a client waits for a replacement daemon and reconnects", async () => {
   using directory = temporaryDirectory();
   const first = await startDaemonProcess(directory.path);
   const port = first.tcpPort;
@@ -139,11 +138,11 @@ Deno.test("Client of a daemon that is replaced waits, and goes on with the new o
   ok(lock.signal.aborted);
 });
 
-/** A program that was started, once it has its lock. */
+/** A child process that has acquired its lock. */
 interface BusyProgram {
   readonly token: number;
   readonly pid: number;
-  /** What it prints at its end. */
+  /** The result that the process prints before it exits. */
   readonly end: Promise<{ heldAtOnce: boolean; heldLater: boolean; reason: string | null }>;
 }
 
@@ -181,7 +180,7 @@ for (const liveness of ["process", "event-loop"] as const) {
     await Promise.all(outcomes);
   });
 
-  Deno.test(`A program that is suspended with liveness ${liveness} loses its lock, and knows it when it wakes`, async () => {
+  Deno.test(`a suspended program with liveness ${liveness} loses its lock and detects that on resume`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
     await using heir = await connect(daemon.url);
@@ -196,20 +195,20 @@ for (const liveness of ["process", "event-loop"] as const) {
   });
 }
 
-Deno.test("[P-95] A program that stands still for longer than three heartbeats does not believe in its lock when it goes on", async () => {
+Deno.test("[P-95] a program that stalls for over three heartbeats treats its lock as lost", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
   await using client = await connect(daemon.url);
   const lock = await client.acquire("a");
   ok(lock.held);
-  // Nothing else of this thread runs meanwhile, no timer either.
+  // Block the thread, including its timers.
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_500);
   equal(lock.signal.aborted, true);
   throws(() => lock.assertHeld(), LockLostError);
   ok((await within("the next lock", client.acquire("a"))).token > lock.token);
 });
 
-Deno.test("[P-95] A program whose computer slept does not believe in its lock when it wakes", async () => {
+Deno.test("[P-95] a program treats its lock as lost after system sleep", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   for (const grace of [undefined, 60_000]) {
@@ -218,7 +217,7 @@ Deno.test("[P-95] A program whose computer slept does not believe in its lock wh
     ok(lock.held);
     const { now } = Date;
     try {
-      // What a program sees of a sleep: the wall clock has moved on, and the monotonic one has not.
+      // Simulate system sleep: the wall clock advances but the monotonic clock does not.
       Date.now = () => now() + 600_000;
       throws(() => lock.assertHeld(), LockLostError);
       equal(lock.held, false);
@@ -229,7 +228,7 @@ Deno.test("[P-95] A program whose computer slept does not believe in its lock wh
   }
 });
 
-Deno.test("[I-6] Client with a grace keeps its lock while what stands before its daemon is started anew", async () => {
+Deno.test("[I-6] a client with a grace period keeps its lock across a proxy restart", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const before = await Relay.open(daemon.tcpPort);
@@ -248,7 +247,7 @@ Deno.test("[I-6] Client with a grace keeps its lock while what stands before its
   ok(await lock.verify());
 });
 
-Deno.test("connect and distrilock lock wait for a daemon that is started anew", async () => {
+Deno.test("connect and distrilock lock wait for a restarting daemon", async () => {
   using directory = temporaryDirectory();
   using relay = await Relay.open(1);
   const { port } = relay;
@@ -257,7 +256,7 @@ Deno.test("connect and distrilock lock wait for a daemon that is started anew", 
   const connecting = connect(url, { connectTimeoutMs: 60_000 });
   const words = ["lock", "job", "--connect-timeout", "60s", "--", "sh", "-c", "exit 5"];
   const running = runCommand(url, words);
-  // What gives up at once has done so by now.
+  // A client that does not retry would have failed by the end of this timeout.
   await rejects(connect(url, { connectTimeoutMs: 300 }), { code: "UNREACHABLE" });
   await using _daemon = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]);
   await using client = await within("the connection", connecting);
@@ -265,7 +264,7 @@ Deno.test("connect and distrilock lock wait for a daemon that is started anew", 
   equal((await within("the command", running)).code, 5);
 });
 
-/** The next time that the client is connected. */
+/** Waits for the client's next connection. */
 async function nextConnected(status: StatusStream): Promise<ConnectedEvent> {
   for (;;) {
     const { value } = await status.next();
@@ -273,7 +272,7 @@ async function nextConnected(status: StatusStream): Promise<ConnectedEvent> {
   }
 }
 
-Deno.test("[I-12] a step of the wall clock that only the worker has seen lengthens no lock", async () => {
+Deno.test("[I-12] a wall clock step seen only by the worker does not extend a lock", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(`${directory.path}/locks`);
   const worker = `${directory.path}/worker.mjs`;
@@ -293,20 +292,20 @@ Deno.test("[I-12] a step of the wall clock that only the worker has seen lengthe
 });
 
 for (const when of ["before", "after"] as const) {
-  Deno.test(`a try just ${when} a stall that ends the session is not kept out by that session`, async () => {
+  Deno.test(`a try just ${when} a stall is not blocked by the session that the stall expired`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using client = await connect(daemon.url, { grace: 3_000 });
     const held = await client.acquire("held");
     const early = when === "before" ? client.tryAcquire("a") : undefined;
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3_000);
-    // A grant with a least hold could not be taken back.
+    // A grant with a minimum hold could not be undone.
     const lock = await (early ?? client.tryAcquire("a", { atLeast: 30_000 }));
     deepEqual([held.held, lock?.held], [false, true]);
   });
 }
 
-Deno.test("[P-61] Client keeps its lock at a limit on connections, while the dead one still counts", async () => {
+Deno.test("[P-61] a client keeps its lock at the connection limit while its dead connection still counts", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--connections-per-address-max", "1"]);
   using relay = await Relay.open(daemon.tcpPort);
@@ -316,7 +315,7 @@ Deno.test("[P-61] Client keeps its lock at a limit on connections, while the dea
   equal(await lock.verify(), true);
 });
 
-Deno.test("[P-61] Client says that a limit on connections has kept its resume out", async () => {
+Deno.test("[P-61] a client reports that the connection limit prevented its resume", async () => {
   using directory = temporaryDirectory();
   await using home = await startDaemonProcess(directory.path);
   await using full = await startDaemonProcess(directory.path, ["--connections-per-address-max", "1"]);
@@ -325,10 +324,10 @@ Deno.test("[P-61] Client says that a limit on connections has kept its resume ou
   const lock = await client.acquire("a");
   home.kill("SIGKILL");
   await eventually("it is lost", () => !lock.held);
-  throws(() => lock.assertHeld(), /connectionsPerAddressMax/);
+  throws(() => lock.assertHeld(), /--connections-per-address-max/);
 });
 
-Deno.test("[P-59] Lock.convert upward reads what was set or removed at another daemon", async () => {
+Deno.test("[P-59] an upgrade reads a value that was set or cleared at another daemon", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
   await using two = await startDaemonProcess(directory.path);
@@ -344,7 +343,7 @@ Deno.test("[P-59] Lock.convert upward reads what was set or removed at another d
   }
 });
 
-Deno.test("[P-59] Lock.convert from NL to CR reads the value, though the token may stay", async () => {
+Deno.test("[P-59] converting from NL to CR reads the value even if the token is unchanged", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);

@@ -1,5 +1,4 @@
-// The one file that `deno task compile` makes: it has all that it needs in it, and works where there is no
-// other runtime, no home and no network.
+// The binary from `deno task compile` is self-contained: it needs no runtime, home directory or network.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
@@ -19,7 +18,7 @@ function* sources(path: string): Generator<string> {
   }
 }
 
-/** Fetches the page with all its files, and the metrics. */
+/** Fetches the web UI, its assets and the metrics. */
 async function checkPage(url: string): Promise<void> {
   const get = (path: string) => fetch(new URL(path, url), { signal: AbortSignal.timeout(NEVER_MS) });
   const page = await (await get("")).text();
@@ -32,40 +31,40 @@ async function checkPage(url: string): Promise<void> {
   }
 }
 
-Deno.test("the compile task includes the programs of all workers that Deno starts", () => {
+Deno.test("the compile task includes every Deno worker script", () => {
   const task = compileWords();
   const included = task.filter((_, index) => task[index - 1] === "--include");
   const workers = [...sources("client/"), ...sources("server/")].filter((path) =>
     /[_/]worker\.ts$/.test(path)
   );
-  // The server for agents is no worker, but loaded in the same way.
+  // The MCP server is not a worker, but is loaded the same way.
   const loaded = [...workers.filter((path) => !path.includes("/browser/")), "server/cli/mcp.ts"];
   deepEqual(loaded.toSorted(), included.toSorted());
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
 });
 
-Deno.test("[smoke:binary] the compiled program is daemon and client in one file", async (test) => {
+Deno.test("[smoke:binary] the compiled binary contains both daemon and client", async (test) => {
   using directory = temporaryDirectory();
   const program = `${directory.path}/distrilock`;
   const files = await compileProgram(program);
   const host = new BareHost(directory.path);
   const locks = ["--directory", `${directory.path}/locks`];
 
-  await test.step("what only tests and examples need is not in it", () => {
+  await test.step("excludes test and example dependencies", () => {
     match(files, /^.*\bhono\//m);
     const others = Object.keys(PACKAGES).filter((name) =>
-      // The server for agents needs ajv, through its own package.
+      // The MCP SDK depends on ajv.
       name !== "ajv" && PACKAGES[name]?.every((place) => /^(?:tests|examples|tools)\//.test(place))
     );
     deepEqual(others.filter((name) => files.includes(` ${name}/`)), []);
   });
 
-  await test.step("it says how it is used", async () => {
+  await test.step("prints usage", async () => {
     const { code, output } = await host.run(program, ["--help"]);
     deepEqual([code, output.includes("serve")], [0, true]);
   });
 
-  await test.step("a command runs under a lock of its daemon", async () => {
+  await test.step("runs a command under a lock", async () => {
     await using daemon = await host.serve(program, locks);
     const env = { DISTRILOCK_SERVER: daemon.server };
     const script = 'echo "$DISTRILOCK_NAME $DISTRILOCK_MODE $DISTRILOCK_TOKEN"; exit 7';
@@ -75,24 +74,24 @@ Deno.test("[smoke:binary] the compiled program is daemon and client in one file"
     equal(daemon.log.includes('"daemon.old_runtime"'), !await canFetchDenort(), daemon.log);
   });
 
-  await test.step("its web page comes with all that it is made of, and its metrics", async () => {
+  await test.step("serves the web UI, its assets and metrics", async () => {
     await using daemon = await host.serve(program, locks, "127.0.0.1:0");
     await checkPage(daemon.page);
   });
 
-  await test.step("it serves a WebSocket client", async () => {
+  await test.step("serves a WebSocket client", async () => {
     await using daemon = await host.serve(program, locks, "127.0.0.1:0");
     await using client = await connect(`ws://${new URL(daemon.page).host}/v1/ws`);
     equal(await client.request("job", (lock) => lock.verify()), true);
   });
 
-  await test.step("doctor, which starts itself once more", async () => {
+  await test.step("runs doctor, which spawns the binary again", async () => {
     const { code, output, errors } = await host.run(program, ["doctor", ...locks]);
     equal(code, 0, output + errors);
   });
 
   await test.step({
-    name: "the same on an etcd cluster",
+    name: "works with an etcd cluster",
     ignore: NO_ETCD !== undefined,
     async fn() {
       await using cluster = await EtcdCluster.start({ members: 1 });
@@ -103,7 +102,7 @@ Deno.test("[smoke:binary] the compiled program is daemon and client in one file"
     },
   });
 
-  await test.step("a program that is compiled like it has all workers in it", async () => {
+  await test.step("a program compiled with the same options includes all workers", async () => {
     const workers = `${directory.path}/workers`;
     await compileProgram(workers, "tests/support/workers_program.ts");
     await using daemon = await host.serve(program, locks);
@@ -115,21 +114,21 @@ Deno.test("[smoke:binary] the compiled program is daemon and client in one file"
 const oldDeno = (await openToolbox()).compiler?.deno;
 if (!oldDeno) console.warn("skipped: the start on an old Deno, since there is none for this machine");
 
-Deno.test("the sources say so when Deno is too old for them", { ignore: !oldDeno }, async () => {
+Deno.test("running from source reports an unsupported Deno version", { ignore: !oldDeno }, async () => {
   using directory = temporaryDirectory();
   const run = (...args: string[]) => runProgram(oldDeno!, args, { cwd: directory.path });
   const config = ["--quiet", "--frozen", "--config", fileURLToPath(new URL("deno.json", ROOT))];
   await rejects(
     run("run", "-A", ...config, `${ROOT}server/main.ts`),
-    /ended with 69\s+distrilock: Cannot run: Deno 2\.7\.11 is too old, want 2\.9 or later\n$/,
+    /ended with 69\s+distrilock: Cannot run: Deno 2\.9 or later is required \(found 2\.7\.11\)\.\n$/,
   );
   await rejects(
     run("eval", ...config, `import { openDirectory } from "${ROOT}mod.ts"; await openDirectory("locks");`),
-    /Cannot open locks: Deno 2\.7\.11 is too old, want 2\.9 or later/,
+    /Cannot open locks: Deno 2\.9 or later is required \(found 2\.7\.11\)/,
   );
 });
 
-/** Returns the packages that a command of Deno fetches when it has none. */
+/** Returns the packages that a Deno command downloads into an empty cache. */
 async function fetchedBy(args: readonly string[]): Promise<(string | undefined)[]> {
   using directory = temporaryDirectory();
   const { success, stderr } = await new Deno.Command(Deno.execPath(), {
@@ -147,7 +146,7 @@ async function fetchedBy(args: readonly string[]): Promise<(string | undefined)[
 
 // Any `deno task` fetches all packages of the project.
 for (const readme of ["README.md", "client/README.md"]) {
-  Deno.test(`the first start in ${readme} fetches the packages that the daemon needs, and no other`, async () => {
+  Deno.test(`the quick start in ${readme} downloads only the packages that the daemon needs`, async () => {
     const text = Deno.readTextFileSync(new URL(readme, ROOT));
     const [, words = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
     deepEqual(await fetchedBy([...words.split(" "), "--version"]), [

@@ -1,4 +1,4 @@
-// Many waits, many locks: nobody is forgotten, and all are served in their order.
+// With thousands of waits and locks, every request is served, in order.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { openSockets, socketsBackTo } from "../support/descriptors.ts";
@@ -8,12 +8,12 @@ import { connectRaw, type RawPeer, TRANSPORTS } from "../support/raw_peer.ts";
 const NAME = "crowd";
 const PEERS = 20;
 const WAITS_EACH = 500;
-/** Waits that one peer sends in one go, before the next peer's turn. */
+/** Number of waits that each peer sends per batch. */
 const WAITS_AT_ONCE = 125;
-/** Peers that are cut in the middle, one of each transport. */
+/** Peers that are disconnected midway, one per transport. */
 const CUT: readonly number[] = [4, 5];
 const PATIENCE_MS = 40_000;
-/** Peers that only listen are asked for no sign of life, which they would hear among the grants. */
+/** Disables heartbeats, so that pings are not interleaved with the grants. */
 const UNASKED = ["--heartbeat", "0ms"];
 
 interface Wait {
@@ -27,17 +27,17 @@ function range(count: number, first = 0): number[] {
 
 const stays = ({ peer }: { readonly peer: number }) => !CUT.includes(peer);
 
-/** Says many requests in one frame after another, without waiting for answers. */
+/** Pipelines requests without waiting for responses. */
 async function sayAll(peer: RawPeer, requests: readonly object[]): Promise<void> {
   for (const request of requests) await peer.say(request);
 }
 
-/** Resolves when the daemon has carried out all that this peer said; uses up an id. */
+/** Waits until the daemon has executed all of the peer's requests. Consumes a request id. */
 async function barrier(peer: RawPeer, id: number): Promise<void> {
   equal((await peer.ask({ id, op: "list", prefix: "nothing" })).ok, true);
 }
 
-/** Queues the waits of all peers, in an order that is known. */
+/** Queues all peers' waits in a known order. */
 async function queue(peers: readonly RawPeer[]): Promise<Wait[]> {
   const waits: Wait[] = [];
   let first = 2;
@@ -52,7 +52,7 @@ async function queue(peers: readonly RawPeer[]): Promise<Wait[]> {
   return waits;
 }
 
-/** Cancels some waits; all of them must have been waiting, and are told so. */
+/** Cancels waits and asserts that each was still pending. */
 async function cancel(peers: readonly RawPeer[], waits: readonly Wait[]): Promise<void> {
   for (const { peer, id } of waits) await peers[peer]?.say({ id: 2_000_000 + id, op: "cancel", request: id });
   for (const [peer, raw] of peers.entries()) {
@@ -64,7 +64,7 @@ async function cancel(peers: readonly RawPeer[], waits: readonly Wait[]): Promis
   }
 }
 
-Deno.test("[I-16] [P-23] ten thousand waits are granted first in, first out, cancels and cuts notwithstanding", async () => {
+Deno.test("[I-16] [P-23] 10,000 waits are granted in FIFO order despite cancellations and disconnects", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, UNASKED);
   await using stack = new AsyncDisposableStack();
@@ -108,7 +108,7 @@ Deno.test("[I-16] [P-23] ten thousand waits are granted first in, first out, can
   await Promise.all(serving);
 });
 
-Deno.test("[P-13] five thousand locks of one connection are free at once when it vanishes", async () => {
+Deno.test("[P-13] a disconnect releases 5,000 locks immediately", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, UNASKED);
   await using other = await startDaemonProcess(directory.path, UNASKED);
@@ -129,8 +129,8 @@ Deno.test("[P-13] five thousand locks of one connection are free at once when it
   await within("the grants to the heir", grantsOf(heir), PATIENCE_MS);
   heir.end();
   await socketsBackTo(before - 2, daemon.pid);
-  // A lock that was left in the kernel would never be granted here. Some wait for an instant, and come after
-  // others: those whose files the first daemon is about to remove.
+  // A leaked kernel lock would block these acquires forever. Grants may be out of order, because a request
+  // waits briefly if the first daemon is removing its file.
   await sayAll(stranger, acquires);
   const heard: { readonly lock?: number }[] = [];
   const hearAll = async () => {

@@ -1,4 +1,4 @@
-// A watcher that does not read: events are dropped for it, and it is there all the same when it reads again.
+// A watcher that stops reading misses events but stays connected.
 import { equal, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -11,7 +11,7 @@ const LABELS = Object.fromEntries(
 );
 const LOCKS = 10_000;
 
-Deno.test("[P-62] a watcher that reads nothing is not cut, and hears of a resync when it reads again", async () => {
+Deno.test("[P-62] a stalled watcher stays connected and gets a resync when it reads again", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
   await using client = await connect(daemon.url);
@@ -31,7 +31,7 @@ Deno.test("[P-62] a watcher that reads nothing is not cut, and hears of a resync
     return lines.map((line) => JSON.parse(line));
   };
   for (let answers = 0; answers < 2;) answers += (await read()).length;
-  // More than 20 MB of events: the kernel does not keep so much for both sides.
+  // Over 20 MB of events, which overflows the socket buffers on both sides.
   for (let done = 0; done < LOCKS; done += 100) {
     await Promise.all(Array.from({ length: 100 }, async (_, index) => {
       await (await client.acquire(`n/${index}`, { labels: LABELS })).release();
@@ -39,11 +39,11 @@ Deno.test("[P-62] a watcher that reads nothing is not cut, and hears of a resync
   }
   let [seq, resyncs, reads] = [0, 0, 0];
   for (let isOver = false; !isOver;) {
-    // Whether the watch follows again by now, or is behind and will be told so: something will come. What is
-    // heard of this came after all else.
+    // This produces an event if the watch has caught up, or else a resync. Its event marks the end of the
+    // backlog.
     await client.acquire(`after/${++reads}`);
     for (const push of await read()) {
-      // On a slow machine the daemon asks for a sign of life meanwhile.
+      // On a slow machine the daemon may send a ping in between.
       if (push.push === "ping") continue;
       equal(push.seq, ++seq, "no number is missing");
       if (push.push === "resync") resyncs++;

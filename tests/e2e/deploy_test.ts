@@ -1,5 +1,5 @@
-// What is in deploy/ fits the daemon: its flags, its metrics, its permissions. Programs that know the formats
-// better check them where they are installed.
+// Checks the files in deploy/ against the daemon's flags, metrics and permissions. External validators also
+// run if they are installed.
 import type { StatefulSet } from "kubernetes-types/apps/v1";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
@@ -21,7 +21,7 @@ function yaml<T>(path: string): T {
   return parse(read(path), { strict: true, uniqueKeys: true, merge: true }) as T;
 }
 
-/** The names of metrics in an expression, without the endings that a histogram adds. */
+/** Returns the metric names in an expression, without histogram suffixes. */
 function metricsIn(expression: string): string[] {
   const names = expression.match(/\b(?:distrilock|process)_\w+/g) ?? [];
   return names.map((name) => name.replace(/_(?:bucket|sum|count)$/, ""));
@@ -69,7 +69,7 @@ interface Compose {
   >;
 }
 
-Deno.test("every alert uses metrics that exist, has a severity, and is in docs/operations.md", () => {
+Deno.test("every alert uses existing metrics, has a severity and is documented", () => {
   const rules = yaml<Rules>("deploy/prometheus/alerts.yml").groups.flatMap((group) => group.rules);
   const names = rules.map(({ alert }) => alert);
   equal(new Set(names).size, names.length);
@@ -79,13 +79,13 @@ Deno.test("every alert uses metrics that exist, has a severity, and is in docs/o
     ok(["page", "ticket"].includes(severity), alert);
     ok(summary.length > 0, alert);
   }
-  const described = [...read("docs/operations.md").matchAll(/^### (Distrilock\w+)$/gm)].map(([, name]) =>
-    name
-  );
+  const described = [...read("docs/deployment/monitoring.md").matchAll(/^### (Distrilock\w+)$/gm)].map((
+    [, name],
+  ) => name);
   deepEqual(described, names);
 });
 
-Deno.test("promtool takes the alert rules, the settings, and what /metrics tells", async () => {
+Deno.test("promtool accepts the alert rules, the configuration and the /metrics output", async () => {
   for (const path of ["deploy/prometheus/alerts.yml", "deploy/prometheus/prometheus.yml"]) {
     const kind = path.endsWith("alerts.yml") ? "rules" : "config";
     const checked = await runTool("promtool", ["check", kind, ROOT + path]);
@@ -98,7 +98,7 @@ Deno.test("promtool takes the alert rules, the settings, and what /metrics tells
   deepEqual([linted?.code ?? 0, linted?.text ?? ""], [0, ""]);
 });
 
-Deno.test("the dashboard shows metrics that exist, and every one of them, in panels that do not overlap", () => {
+Deno.test("the dashboard shows exactly the existing metrics, in panels that do not overlap", () => {
   const { panels, templating } = JSON.parse(read("deploy/grafana/dashboard.json")) as Dashboard;
   const expressions = panels.flatMap(({ targets = [] }) => targets.map(({ expr }) => expr));
   const used = [...expressions, ...templating.list.map(({ definition = "" }) => definition)].flatMap(
@@ -123,7 +123,7 @@ Deno.test("the dashboard shows metrics that exist, and every one of them, in pan
   }
 });
 
-/** What a daemon is told by the unit, and by the file of settings that is installed with it. */
+/** Returns the daemon configuration from the systemd unit and its settings file. */
 function configured(settings: string, ...more: readonly string[]) {
   const [, environment = ""] = /^Environment=(.*)$/m.exec(read("deploy/systemd/distrilock.service")) ?? [];
   const lines = [...environment.split(" "), ...read(settings).split("\n"), ...more];
@@ -140,7 +140,7 @@ function variableOf(option: string): string {
   return `DISTRILOCK_${option.toUpperCase().replaceAll("-", "_")}`;
 }
 
-Deno.test("the unit and its settings have what the daemon knows, and systemd waits longer than a drain takes", () => {
+Deno.test("the systemd unit uses valid settings, and its stop timeout exceeds the drain timeout", () => {
   const { tlsCert, etcd, auditLog, limits } = configured("deploy/systemd/several-hosts.env");
   deepEqual([tlsCert, etcd, auditLog], [
     "/etc/distrilock/cert.pem",
@@ -154,10 +154,10 @@ Deno.test("the unit and its settings have what the daemon knows, and systemd wai
   ok(Number(seconds) * 1_000 > limits.drainTimeoutMs + 15_000);
 });
 
-Deno.test("systemd takes the unit, and finds little that it is exposed to", async () => {
+Deno.test("systemd accepts the unit and rates its exposure as low", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/distrilock.service`;
-  // Verified is also that the program is there.
+  // systemd also verifies that the executable exists.
   Deno.writeTextFileSync(
     path,
     Deno.readTextFileSync(UNIT).replaceAll("/usr/local/bin/distrilock", Deno.execPath()),
@@ -174,7 +174,7 @@ Deno.test("systemd takes the unit, and finds little that it is exposed to", asyn
   equal(judged?.code ?? 0, 0, judged?.text);
 });
 
-Deno.test("the Compose files name services, volumes and images that are there, and flags that the daemon knows", () => {
+Deno.test("the Compose files reference existing services, volumes, images and flags", () => {
   for (const path of ["deploy/compose/single.yml", "deploy/compose/cluster.yml"]) {
     const { services } = yaml<Compose>(path);
     for (
@@ -188,7 +188,7 @@ Deno.test("the Compose files name services, volumes and images that are there, a
       }
       if (!image.startsWith("distrilock:")) continue;
       equal(stop_grace_period, "45s");
-      // The store in etcd has its own tests; here it is enough that the rest of the line is right.
+      // The etcd store has its own tests, so check only the other flags.
       const flags = command.slice(1).filter((word, index, all) =>
         word !== "--etcd" && all[index - 1] !== "--etcd"
       );
@@ -220,9 +220,9 @@ function manifest(path: string): { readonly apiVersion: string; readonly kind: s
   });
 }
 
-Deno.test("the manifests have fields that Kubernetes knows, with values of their types", async () => {
+Deno.test("the manifests match the Kubernetes types", async () => {
   using directory = temporaryDirectory();
-  // The compiler finds fields that are missing, and those that the types do not have.
+  // The type checker finds missing and unknown fields.
   const files = MANIFESTS.map((path, index) => {
     const lines = manifest(path).map((document) => {
       const { apiVersion, kind } = document;
@@ -239,7 +239,7 @@ Deno.test("the manifests have fields that Kubernetes knows, with values of their
   equal(checked?.code, 0, checked?.text);
 });
 
-Deno.test("pods have flags that the daemon knows, probes of routes that it has, and time for a drain", async () => {
+Deno.test("pods use valid flags and probe routes, and allow time for a drain", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const [, image] = /^# {3}docker build .* -t (\S+) \.$/m.exec(read("deploy/docker/Dockerfile")) ?? [];
@@ -278,7 +278,7 @@ Deno.test("pods have flags that the daemon knows, probes of routes that it has, 
   }
 });
 
-Deno.test("the container runs the runtime that CI runs, as nobody, and says whether it lives", () => {
+Deno.test("the container uses the same runtime as CI, runs unprivileged and has a health check", () => {
   const text = read("deploy/docker/Dockerfile");
   const [, version = ""] = /^readonly DENO=deno@(\S+)$/m.exec(read(".ci/run")) ?? [];
   match(text, new RegExp(`^FROM denoland/deno:debian-${version.replaceAll(".", "\\.")}$`, "m"));

@@ -1,5 +1,4 @@
-// The doctor as people run it, and the daemon's own look before it serves, on the file systems of this
-// machine.
+// `distrilock doctor` and the daemon's startup checks, on the locally available file systems.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
@@ -33,7 +32,7 @@ function verdictOf({ findings }: Report, check: string): string | undefined {
   return findings.find((finding) => finding.check === check)?.verdict;
 }
 
-/** Directories on as many kinds of file systems as there are here. */
+/** Returns a directory on each available type of file system. */
 function directories(): string[] {
   const places = [undefined, SHARED_MEMORY];
   return places.flatMap((dir) => {
@@ -49,7 +48,7 @@ function directories(): string[] {
   });
 }
 
-Deno.test("doctor tries the directory, with a second process too, and says so for people and programs", async () => {
+Deno.test("doctor probes the directory, also from a second process, and reports as text and JSON", async () => {
   for (const directory of directories()) {
     const json = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
     equal(json.code, 0, json.stderr + json.stdout);
@@ -60,23 +59,23 @@ Deno.test("doctor tries the directory, with a second process too, and says so fo
     }
     const table = await run(["-A"], ["doctor"], { DISTRILOCK_DIRECTORY: directory });
     equal(table.code, 0);
-    match(table.stdout, /^ok {4}two processes {2}one process's lock keeps another one out$/m);
+    match(table.stdout, /^ok {4}two processes {2}a lock held by one process blocks another$/m);
     deepEqual([...Deno.readDirSync(directory)], []);
     Deno.removeSync(directory);
   }
 });
 
-Deno.test("doctor says that a missing directory will be made, and tries it out", async () => {
+Deno.test("doctor reports that a missing directory will be created, and probes it", async () => {
   using parent = temporaryDirectory();
   const directory = `${parent.path}/new/locks`;
   const { code, stdout } = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
   const report: Report = JSON.parse(stdout);
   deepEqual([code, report.verdict, verdictOf(report, "locks")], [0, "ok", "ok"], stdout);
-  equal(report.findings[0]?.text, `${directory} is missing: the daemon will make it`);
+  equal(report.findings[0]?.text, `${directory} does not exist yet; the server will create it`);
   deepEqual([...Deno.readDirSync(parent.path)], []);
 });
 
-/** What is said of a directory, by the doctor; a warning is mended by the command that it names. */
+/** Returns doctor's finding for a directory, and runs the fix that a warning suggests. */
 async function mend(directory: string, check: string): Promise<Finding> {
   const examine = async () => {
     const { stdout } = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
@@ -89,7 +88,7 @@ async function mend(directory: string, check: string): Promise<Finding> {
   return found;
 }
 
-Deno.test("a directory that strangers can enter is told of, with the command that mends it", async () => {
+Deno.test("doctor warns about a world-accessible directory and suggests a working fix", async () => {
   using parent = temporaryDirectory();
   const directory = `${parent.path}/it's`;
   Deno.mkdirSync(directory);
@@ -102,15 +101,15 @@ Deno.test("a directory that strangers can enter is told of, with the command tha
   equal((await mend(directory, "access")).verdict, "warn");
 });
 
-Deno.test("for a directory of everybody, as /tmp, the advice is another one, not a command for all its files", async () => {
+Deno.test("doctor suggests no recursive fix for a public directory such as /tmp", async () => {
   using directory = temporaryDirectory();
   Deno.chmodSync(directory.path, 0o1777);
   const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path, "-o", "json"]);
   const { advice } = (JSON.parse(stdout) as Report).findings.find(({ check }) => check === "access")!;
-  equal(advice, `use a directory of its own: --directory '${directory.path}'/distrilock`);
+  equal(advice, `use a dedicated directory: --directory '${directory.path}'/distrilock`);
 });
 
-Deno.test("a directory that is made in one of everybody, as /tmp, is closed to its group", async () => {
+Deno.test("a directory created in a public one such as /tmp denies group access", async () => {
   using parent = temporaryDirectory();
   Deno.chmodSync(parent.path, 0o1777);
   await using daemon = await startDaemonProcess(`${parent.path}/locks`);
@@ -119,7 +118,7 @@ Deno.test("a directory that is made in one of everybody, as /tmp, is closed to i
   for (const file of ["", "job.lck"]) equal(Deno.statSync(`${parent.path}/locks/${file}`).mode! & 0o077, 0);
 });
 
-Deno.test("a user is never told to join the group of root", async () => {
+Deno.test("doctor never suggests joining root's group", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using directory = temporaryDirectory();
   Deno.writeTextFileSync(`${directory.path}/job.lck`, "");
@@ -130,7 +129,7 @@ Deno.test("a user is never told to join the group of root", async () => {
   equal(advice, `chown -R ${NOBODY} '${directory.path}'/`);
 });
 
-Deno.test("a user whom files are closed to is told what mends it: the group, or chown", async () => {
+Deno.test("doctor suggests group membership or chown for inaccessible files", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using directory = temporaryDirectory();
   const [file, others] = [`${directory.path}/job.lck`, `${directory.path}/others`];
@@ -148,11 +147,11 @@ Deno.test("a user whom files are closed to is told what mends it: the group, or 
   match(await humbly("doctor", "--directory", directory.path), /usermod -aG 65534 USER/);
   const managed = ["--etcd-managed", "127.0.0.1", "--bootstrap", "--etcd-data", others];
   for (const flags of [managed, ["--audit-log", `${others}/audit`, "--directory", directory.path]]) {
-    match(await humbly("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags), /want chown\n/);
+    match(await humbly("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags), /run chown\.\n/);
   }
 });
 
-Deno.test("a daemon that cannot open a lock file says chown at its start and in /readyz, and serves other names", async () => {
+Deno.test("a daemon that cannot open a lock file suggests chown at startup and in /readyz, and serves other names", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using directory = temporaryDirectory();
   for (const name of ["job", `${"a/".repeat(99)}a`]) {
@@ -178,15 +177,17 @@ Deno.test("a daemon that cannot open a lock file says chown at its start and in 
   equal(answer.status, 200);
 });
 
-/** Says what the doctor finds wrong. It is loaded by root: nobody else may be able to read this project. */
+/**
+ * Script that prints doctor's findings. Root loads it, because other users may be unable to read the sources.
+ */
 const AS_NOBODY = `
   import { Libc } from "${new URL("../../ffi/libc.ts", import.meta.url)}";
-  import { examineDirectory } from "${new URL("../../server/store/doctor/directory.ts", import.meta.url)}";
+  import { checkDirectory } from "${new URL("../../server/store/doctor/directory.ts", import.meta.url)}";
   const calls = Libc.open();
   process.setgid(${NOBODY});
   process.setuid(${NOBODY});
-  const rest = { limits: { connectionsMax: 1 }, wallMs: Date.now(), rival: () => ({ told: "refused" }) };
-  console.log(JSON.stringify(examineDirectory({ calls, directory: Deno.args[0], ...rest })));`;
+  const rest = { limits: { connectionsMax: 1 }, wallMs: Date.now(), rival: () => ({ result: "refused" }) };
+  console.log(JSON.stringify(checkDirectory({ calls, directory: Deno.args[0], ...rest })));`;
 
 async function troublesOfNobody(directory: string): Promise<Finding[]> {
   const args = ["eval", AS_NOBODY, directory];
@@ -223,7 +224,7 @@ for (const mode of [0o700, 0o755, 0o777]) {
   }
 }
 
-Deno.test("root makes files for the user of the directory, and finds those that are closed to that one", async () => {
+Deno.test("root creates files for the directory's owner and detects files that the owner cannot access", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
   using home = temporaryDirectory();
   Deno.chownSync(home.path, NOBODY, NOBODY);
@@ -258,7 +259,7 @@ Deno.test("root makes files for the user of the directory, and finds those that 
   }
 });
 
-Deno.test("root finds the files that are closed to the group for which it has made a directory", async () => {
+Deno.test("root detects files that the directory's group cannot access", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files to any group");
   using directory = temporaryDirectory();
   const { path } = directory;
@@ -266,11 +267,14 @@ Deno.test("root finds the files that are closed to the group for which it has ma
   Deno.chmodSync(path, 0o2770);
   await (await startDaemon(path))[Symbol.asyncDispose]();
   Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
-  match((await mend(path, "owners")).text, /^files .* old\.lck \(1 in all\)/);
+  match(
+    (await mend(path, "owners")).text,
+    /^the daemon's user or group cannot open some files, such as old\.lck \(1 in total\)/,
+  );
   deepEqual(await troublesOfNobody(path), []);
 });
 
-Deno.test("root finds files and folders that a chmod has closed to the user or group of the directory", async () => {
+Deno.test("root detects entries that chmod made inaccessible to the directory's owner or group", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
   const closings = [[".", 0o660], [".distrilock", 0o660], [".distrilock", 0o550], [
     ".distrilock/ledger",
@@ -290,22 +294,25 @@ Deno.test("root finds files and folders that a chmod has closed to the user or g
   }
 });
 
-Deno.test("doctor finds a folder, a link and a pipe in the places of lock files", async () => {
+Deno.test("doctor detects a directory, symlink or FIFO in place of a lock file", async () => {
   using directory = temporaryDirectory();
   const args = ["-c", "mkdir a.lck && ln -s nowhere b.lck && mkfifo c.lck && touch d.lck"];
   await new Deno.Command("sh", { args, cwd: directory.path }).output();
   const { stdout } = await run(["-A"], ["doctor", "--directory", directory.path]);
-  match(stdout, /3 are no regular files, as [abc]\.lck/);
+  match(stdout, /not regular files, .*: [abc]\.lck \(3 in total\)/);
 });
 
-Deno.test("a folder for ended runs that belongs to root is found", async () => {
+Deno.test("doctor detects a root-owned directory for ended runs", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
   using directory = temporaryDirectory();
   const { path } = directory;
   Deno.chownSync(path, NOBODY, NOBODY);
   await (await startDaemon(path))[Symbol.asyncDispose]();
   Deno.chownSync(`${path}/.distrilock/ended`, 0, 0);
-  match((await mend(path, "owners")).text, /^files .* \.distrilock\/ended \(1 in all\)/);
+  match(
+    (await mend(path, "owners")).text,
+    /^the daemon's user or group cannot open some files, such as \.distrilock\/ended \(1 in total\)/,
+  );
   deepEqual(await troublesOfNobody(path), []);
 });
 
@@ -327,10 +334,10 @@ for (
   const [damage, alone, beside] of [
     ["true", undefined, undefined],
     ["rm ledger", undefined, undefined],
-    ["truncate -s 0 ledger", undefined, /floor line is damaged/],
-    ["truncate -s 100 ledger", undefined, /floor line is damaged/],
-    ["truncate -s 10 ledger", /no number in it/, /floor line is damaged/],
-    ["seq 1000 > ledger", /no number in it/, /floor line is damaged/],
+    ["truncate -s 0 ledger", undefined, /token floor is corrupt/],
+    ["truncate -s 100 ledger", undefined, /token floor is corrupt/],
+    ["truncate -s 10 ledger", /the file is corrupt/, /token floor is corrupt/],
+    ["seq 1000 > ledger", /the file is corrupt/, /token floor is corrupt/],
     ["mv ledger other && ln -s other ledger", /ELOOP/, /ELOOP/],
     ["rm ledger && mkdir ledger", /EISDIR/, /EISDIR/],
     ["cd .. && mv .distrilock other && touch .distrilock", /ENOTDIR/, /ENOTDIR/],
@@ -352,7 +359,7 @@ for (
   });
 }
 
-Deno.test("doctor leaves the ledger as it is, and passes beside a sole daemon", async () => {
+Deno.test("doctor leaves the ledger unchanged and passes while a sole daemon runs", async () => {
   using directory = temporaryDirectory();
   await using _daemon = await startDaemonProcess(directory.path, ["--sole"]);
   const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/ledger`);
@@ -361,7 +368,7 @@ Deno.test("doctor leaves the ledger as it is, and passes beside a sole daemon", 
   equal(read(), before);
 });
 
-Deno.test("doctor works under the daemon's permissions, and says what it cannot look at", async () => {
+Deno.test("doctor runs with the daemon's permissions and reports what it cannot check", async () => {
   using directory = temporaryDirectory();
   const { code, stdout } = await run(daemonPermissions(directory.path), [
     "doctor",
@@ -373,11 +380,11 @@ Deno.test("doctor works under the daemon's permissions, and says what it cannot 
   const report: Report = JSON.parse(stdout);
   equal(verdictOf(report, "locks"), "ok");
   deepEqual(report.findings.filter(({ verdict }) => verdict === "skip").map(({ text }) => text), [
-    "not tried: no permission to start another process (--allow-run)",
+    "not checked: no permission to start another process (--allow-run)",
   ]);
 });
 
-Deno.test("doctor ends with 1 where locks cannot be kept, and with 64 for what it does not understand", async () => {
+Deno.test("doctor exits with 1 for an unusable store and 64 for a usage error", async () => {
   const proc = await run(["-A"], ["doctor", "--directory", "/proc", "-o", "json"]);
   equal(proc.code, 1);
   equal((JSON.parse(proc.stdout) as Report).verdict, "fail");
@@ -388,10 +395,10 @@ Deno.test("doctor ends with 1 where locks cannot be kept, and with 64 for what i
   match((await run(["-A"], ["doctor", "--help"])).stdout, /^Usage: distrilock doctor/);
 });
 
-Deno.test("a daemon does not serve a directory that is unfit, and says why", async () => {
+Deno.test("a daemon refuses an unsupported directory and reports why", async () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
-  // So few open files that nobody could be served: the one fault that any user can make.
+  // A tiny open file limit is the only fault that any user can inject.
   const args = [
     "-c",
     'ulimit -n 90; exec "$0" "$@"',
@@ -411,15 +418,18 @@ Deno.test("a daemon does not serve a directory that is unfit, and says why", asy
   const { code, stderr } = await new Deno.Command("sh", { args, stdin: "null" }).output();
   const said = new TextDecoder().decode(stderr);
   equal(code, 69, said);
-  ok(said.startsWith(`distrilock: Cannot serve ${directory.path}: open files: 90 are too few`), said);
+  ok(
+    said.startsWith(`distrilock: Cannot serve ${directory.path}: open files: a limit of 90 is too low`),
+    said,
+  );
   match(said, /--force/);
 });
 
-Deno.test("a daemon that the system does not let start says so in a line, whatever the error", async () => {
+Deno.test("any system error at startup is reported in one line", async () => {
   const directory = `/tmp/${"x".repeat(300)}`;
   const args = ["run", "-A", "--quiet", MAIN, "--address=127.0.0.1:0", `--directory=${directory}`];
   const { code, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
   const said = new TextDecoder().decode(stderr);
   equal(code, 69, said);
-  match(said, /^distrilock: Cannot make the directory .*: File name too long .*\n$/);
+  match(said, /^distrilock: Cannot create the directory .*: File name too long .*\n$/);
 });

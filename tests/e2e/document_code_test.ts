@@ -1,5 +1,5 @@
-// The code in the documents is true: TypeScript is checked against the client and the examples, options
-// against the help of the command.
+// Checks the code in the documentation: TypeScript is type-checked, and CLI options are compared with the
+// help.
 import { deepEqual, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { runCommand } from "../support/command.ts";
@@ -8,11 +8,14 @@ import { codeBlocks } from "../support/document_code.ts";
 import { runTool } from "../support/tools.ts";
 
 const ROOT = new URL("../../", import.meta.url);
-const DOCUMENTS = ["README.md", "docs/fencing.md", "docs/migrating.md", "docs/web-locks.md"];
+const DOCUMENTS = [
+  "README.md",
+  ...["docs/", "docs/guides/", "docs/deployment/", "docs/reference/"].flatMap((folder) =>
+    [...Deno.readDirSync(new URL(folder, ROOT))].map(({ name }) => folder + name)
+  ).filter((path) => path.endsWith(".md")),
+];
 
-/**
- * What fragments use without saying where it comes from. A fragment that declares one of them has its own.
- */
+/** Globals that snippets may use without declaring them. A snippet's own declaration takes precedence. */
 const SURROUNDINGS = `
 declare const client: import("${ROOT}mod.ts").Client;
 declare const lock: import("${ROOT}mod.ts").Lock;
@@ -26,11 +29,12 @@ declare const url: string;
 declare const db: { query(sql: unknown, values: readonly unknown[]): Promise<void> };
 declare const signingFetch: (request: Request) => Promise<Response>;
 declare function rebill(id: number, options: { token: number; signal?: AbortSignal }): Promise<void>;
+declare function finishRunningJobs(): Promise<void>;
 declare function mail(id: number): Promise<void>;
 declare function save(token: number): Promise<void>;
 `;
 
-/** The same imports from wherever the fragment is put. */
+/** Rewrites a snippet's imports so that they resolve from any directory. */
 function rooted(fragment: string): string {
   return fragment
     .replaceAll('from "@distrilock/client"', `from "${ROOT}client/mod.ts"`)
@@ -42,7 +46,7 @@ function read(document: string): string {
   return Deno.readTextFileSync(new URL(document, ROOT));
 }
 
-Deno.test("the TypeScript in the documents is right", async () => {
+Deno.test("TypeScript snippets in the documentation type-check", async () => {
   using directory = temporaryDirectory();
   Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SURROUNDINGS);
   const files = DOCUMENTS.flatMap((document) =>
@@ -61,7 +65,7 @@ Deno.test("the TypeScript in the documents is right", async () => {
   ok(success, new TextDecoder().decode(stderr));
 });
 
-Deno.test("the options of distrilock lock in the documents are in its help", async () => {
+Deno.test("documented options of distrilock lock appear in its help", async () => {
   const { output, errors } = await runCommand("", ["lock", "--help"]);
   const help = output + errors;
   let looked = 0;
@@ -78,12 +82,20 @@ Deno.test("the options of distrilock lock in the documents are in its help", asy
   ok(looked >= 3, `${looked} commands`);
 });
 
-/** Examples that run as they stand, what they need, and what they say in the end. */
+/** Runnable examples, with their requirements and expected output. */
 const EXAMPLES = [
   { document: "README.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
   { document: "docs/internals/http.md", mark: "sh", needs: "jq", says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/ },
   { document: "docs/internals/http.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
-  { document: "docs/migrating.md", mark: "java", needs: "javac", says: /^working with token \d+$/ },
+  { document: "docs/guides/python.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
+  { document: "docs/guides/http.md", mark: "go", needs: "go", says: /^finished with token \d+$/ },
+  { document: "docs/guides/http.md", mark: "java", needs: "javac", says: /^finished with token \d+$/ },
+  {
+    document: "docs/reference/http-api.md",
+    mark: "sh",
+    needs: "jq",
+    says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/,
+  },
   {
     document: "docs/internals/protocol.md",
     mark: "sh",
@@ -92,7 +104,7 @@ const EXAMPLES = [
   },
 ];
 
-Deno.test("the first examples of the documents run as they stand, and leave no lock", async () => {
+Deno.test("introductory examples run unmodified and leave no lock", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
@@ -102,12 +114,15 @@ Deno.test("the first examples of the documents run as they stand, and leave no l
       continue;
     }
     const text = codeBlocks(read(document), mark)[0]?.text
+      // The Go and Java examples work for 3 s, so with this TTL they succeed only if they renew.
+      .replace(/(?<=ttl\\?":)30000/, "2000")
       .replaceAll("13123", `${daemon.tcpPort}`).replaceAll("13124", `${daemon.httpPort}`);
     const runners: Readonly<Record<string, readonly string[]>> = {
       sh: ["sh"],
       python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${fileURLToPath(ROOT)}client/python`, "python3"],
       // Java reads programs from files only.
       java: ["sh", "-c", 'cat >"$0" && java "$0"', `${files.path}/Example.java`],
+      go: ["sh", "-c", 'cat >"$0" && go run "$0"', `${files.path}/example.go`],
     };
     const run = await runTool("env", runners[mark] ?? [], text);
     match(run?.text.trim() ?? "", says);

@@ -1,4 +1,4 @@
-// Locks of a directory within this process, beside daemons and other processes on the same directory.
+// In-process locking with `openDirectory`, alongside daemons and other processes on the same directory.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { mock } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -18,7 +18,7 @@ import { BOUND } from "../support/tools.ts";
 
 const EXAMPLE = fileURLToPath(new URL("../../examples/without_daemon.ts", import.meta.url));
 
-Deno.test("openDirectory gives a client with locks, waits, conversions and watches", async () => {
+Deno.test("openDirectory supports locks, waits, conversions and watches", async () => {
   using directory = temporaryDirectory();
   await using locks = await openDirectory(directory.path, { name: "embedded", reason: "test" });
   await using watch = locks.watch("a");
@@ -49,7 +49,7 @@ Deno.test("openDirectory gives a client with locks, waits, conversions and watch
   equal(listed?.name, "a");
 });
 
-Deno.test("openDirectory renews a lock with a ttl, and tells of one that ran out", async () => {
+Deno.test("openDirectory renews a lock with a TTL and reports an expired lock", async () => {
   using directory = temporaryDirectory();
   await using locks = await openDirectory(directory.path);
   const kept = await locks.acquire("kept", { ttl: 2_000 });
@@ -79,7 +79,7 @@ Deno.test("[I-1] openDirectory and a daemon on the same directory exclude each o
   await (await locks.acquire("a", { wait: 5_000 })).release();
 });
 
-Deno.test("[P-26] a refusal does not name a path lock of another process that is only beside the path", async () => {
+Deno.test("[P-26] a refusal does not name another process's lock on a sibling path", async () => {
   using directory = temporaryDirectory();
   await using one = await openDirectory(directory.path);
   await using other = await openDirectory(directory.path);
@@ -93,7 +93,7 @@ Deno.test("[P-26] a refusal does not name a path lock of another process that is
   });
 });
 
-Deno.test("[I-14] locks of openDirectory end with its process", async () => {
+Deno.test("[I-14] openDirectory's locks are released when its process exits", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
@@ -105,7 +105,7 @@ Deno.test("[I-14] locks of openDirectory end with its process", async () => {
   ok(lock.token > holder.token);
 });
 
-Deno.test("[I-19] a directory that was closed leaves no lock and no descriptor", async () => {
+Deno.test("[I-19] closing a directory leaks no lock or file descriptor", async () => {
   using directory = temporaryDirectory();
   const locks = await openDirectory(directory.path);
   const lock = await locks.acquire(["a", "b"]);
@@ -120,7 +120,7 @@ Deno.test("[I-19] a directory that was closed leaves no lock and no descriptor",
   await rejects(locks.acquire("a"), { code: "SESSION_GONE" });
 });
 
-Deno.test("a directory that is drained by its own administrator ends its client", async () => {
+Deno.test("draining an embedded directory closes its client", async () => {
   using directory = temporaryDirectory();
   const locks = await openDirectory(directory.path);
   await locks.administrator.drain();
@@ -128,7 +128,7 @@ Deno.test("a directory that is drained by its own administrator ends its client"
   await locks.close();
 });
 
-Deno.test("openDirectory refuses what it cannot use, and leaves nothing behind", async () => {
+Deno.test("openDirectory rejects unusable input and leaks nothing", async () => {
   using directory = temporaryDirectory();
   await rejects(openDirectory(directory.path, { name: "two\nlines" }), { code: "BAD_REQUEST" });
   await rejects(openDirectory(directory.path, { libc: "/no/libc.so" }), /no\/libc\.so/);
@@ -136,7 +136,7 @@ Deno.test("openDirectory refuses what it cannot use, and leaves nothing behind",
   deepEqual(openFilesBelow(directory.path, Deno.pid), []);
 });
 
-Deno.test("openDirectory tells a log of its life", async () => {
+Deno.test("openDirectory logs its lifecycle", async () => {
   using directory = temporaryDirectory();
   const lines: string[] = [];
   await openDirectory(directory.path, { log: (line) => void lines.push(line) }).then((locks) =>
@@ -147,7 +147,7 @@ Deno.test("openDirectory tells a log of its life", async () => {
   match(lines[0] ?? "", /\n$/);
 });
 
-Deno.test("openDirectory needs the permissions of a daemon but for the network, and its process ends by itself", async () => {
+Deno.test("openDirectory needs a daemon's permissions except network access, and lets its process exit", async () => {
   using directory = temporaryDirectory();
   const permissions = daemonPermissions(directory.path).filter((flag) => !flag.startsWith("--allow-net"));
   const command = new Deno.Command(Deno.execPath(), {
@@ -159,7 +159,7 @@ Deno.test("openDirectory needs the permissions of a daemon but for the network, 
   match(new TextDecoder().decode(stdout), /^holding nightly with token \d+\na second try gets null\n$/);
 });
 
-/** Starts a program that has `openDirectory`, in a working directory. */
+/** Starts a script in `cwd` with `openDirectory` imported. */
 function startProgram(cwd: string, text: string): Deno.ChildProcess {
   const module = new URL("../../mod.ts", import.meta.url);
   const config = fileURLToPath(new URL("../../deno.json", import.meta.url));
@@ -168,7 +168,7 @@ function startProgram(cwd: string, text: string): Deno.ChildProcess {
   return new Deno.Command(program, { args, cwd, stdin: "null", stdout: "piped" }).spawn();
 }
 
-Deno.test("[I-1] openDirectory keeps to its directory when the working directory changes", async () => {
+Deno.test("[I-1] openDirectory is unaffected by a change of working directory", async () => {
   using directory = temporaryDirectory();
   Deno.mkdirSync(`${directory.path}/other/locks`, { recursive: true });
   await using locks = await openDirectory(`${directory.path}/locks`);
@@ -182,7 +182,7 @@ Deno.test("[I-1] openDirectory keeps to its directory when the working directory
   equal(await within("the answer", new Response(program.stdout).text()), "busy\n");
 });
 
-Deno.test("a program that does not close its directory ends by itself, but not while it waits", async () => {
+Deno.test("an unclosed directory keeps its process alive only while a request waits", async () => {
   using directory = temporaryDirectory();
   await using locks = await openDirectory(directory.path);
   const lock = await locks.acquire("a");
@@ -200,7 +200,7 @@ Deno.test("a program that does not close its directory ends by itself, but not w
   equal((await program.status).code, 0);
 });
 
-Deno.test("a least hold of openDirectory outlives a process that is killed right after the grant", async () => {
+Deno.test("an embedded minimum hold survives a kill right after the grant", async () => {
   using directory = temporaryDirectory();
   const script = `import { openDirectory } from "${new URL("../../mod.ts", import.meta.url)}";
     await (await openDirectory(Deno.args[0])).acquire("x", { atLeast: 60_000 });
@@ -211,7 +211,7 @@ Deno.test("a least hold of openDirectory outlives a process that is killed right
   equal((await locks.tryAcquire("x"))?.token, undefined);
 });
 
-Deno.test("[I-1] openDirectory grants nothing that its journal lacks on a dead disk, and its holders are told", async () => {
+Deno.test("[I-1] after a disk failure, openDirectory grants nothing unjournaled and notifies holders", async () => {
   using directory = temporaryDirectory();
   await using program = startProgram(
     directory.path,
@@ -247,7 +247,7 @@ Deno.test("openDirectory lets timers run during a loop that awaits nothing but l
   }
 });
 
-Deno.test("openDirectory goes on after its program has faked timers", async () => {
+Deno.test("openDirectory keeps working with fake timers", async () => {
   using directory = temporaryDirectory();
   await using locks = await openDirectory(directory.path);
   const rest = () => new Promise((resolve) => setTimeout(resolve, 50));

@@ -1,5 +1,5 @@
-// Real daemons of one directory that die, or end: clients with a grace know that their locks are lost before
-// anybody else has them.
+// When a daemon on a shared directory crashes or exits, clients with a grace period must report their locks
+// as lost before the locks are granted again.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../client/connect.ts";
 import type { Lock } from "../../client/mod.ts";
@@ -8,24 +8,24 @@ import { eventually, within } from "../support/eventually.ts";
 import { Relay } from "../support/relay.ts";
 
 const GRACE_MS = 1_500;
-/** Far longer than anything here may take: nobody has waited for it. */
+/** Far longer than any test timeout, so a passing test cannot have waited for this grace period. */
 const LONG_GRACE_MS = 600_000;
 
-/** A client with a grace, of a daemon that is reached through a relay. */
+/** Connects a client with a grace period through a relay. */
 async function connectThrough(relay: Relay) {
   const url = `distrilock://127.0.0.1:${relay.port}`;
   return await connect(url, { grace: GRACE_MS });
 }
 
-/** From now on the client hears nothing, and has only its own clock. */
+/** Isolates the client, so that it can rely only on its own clock. */
 function isolate(relay: Relay): void {
   relay.freeze();
   relay.mute();
 }
 
-/** Sees that a lock is lost before `next` has it. */
+/** Asserts that `lock` is reported lost before `next` is granted. */
 async function losesFirst(lock: Lock, next: Promise<Lock>): Promise<void> {
-  // The start of the next daemon may have taken longer than the grace.
+  // Starting the next daemon may have taken longer than the grace period.
   const order = lock.signal.aborted ? ["lost"] : [];
   lock.signal.addEventListener("abort", () => order.push("lost"));
   const { token } = await within(
@@ -42,10 +42,10 @@ async function losesFirst(lock: Lock, next: Promise<Lock>): Promise<void> {
 for (
   const [what, flags, signal] of [
     ["is killed", [], "SIGKILL"],
-    ["ends before its client could be told", ["--drain-timeout", "100ms"], "SIGTERM"],
+    ["exits before notifying its client", ["--drain-timeout", "100ms"], "SIGTERM"],
   ] as const
 ) {
-  Deno.test(`[I-12] a daemon ${what}: its lock is lost before another daemon gives it away`, async () => {
+  Deno.test(`[I-12] when a daemon ${what}, its lock is reported lost before another daemon grants it`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, flags);
     await using other = await startDaemonProcess(directory.path);
@@ -61,7 +61,7 @@ for (
   });
 }
 
-Deno.test("[I-12] a daemon is killed and started again: its lock is lost before the new one gives it away", async () => {
+Deno.test("[I-12] after a kill and restart, a lock is reported lost before the new daemon grants it", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   using relay = await Relay.open(daemon.tcpPort);
@@ -78,7 +78,7 @@ Deno.test("[I-12] a daemon is killed and started again: its lock is lost before 
   await losesFirst(lock, heir.acquire("a"));
 });
 
-Deno.test("a daemon that drains leaves nobody waiting for a grace", async () => {
+Deno.test("after a drain, no waiter has to wait out a grace period", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using other = await startDaemonProcess(directory.path);

@@ -1,4 +1,4 @@
-// Clients that pipeline as hard as they can cost others some milliseconds, and nobody a lock.
+// Clients that pipeline at full speed delay others by milliseconds and cause no lock loss.
 import { equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { once } from "node:events";
@@ -25,8 +25,8 @@ const RENEWALS = 9;
 const UPGRADE_REQUEST = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n");
 
 /**
- * How many answers eight greedy clients may have between two of a polite one, in most cases: what takes the
- * daemon some 100 ms. Without shares they have all that there are in some seconds.
+ * Typical upper bound on responses to eight greedy clients between two responses to a well-behaved client:
+ * about 100 ms of daemon work. Without fair scheduling it would be several seconds' worth.
  */
 const ANSWERS_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number>> = {
   pairs: 3_000,
@@ -37,7 +37,7 @@ const ANSWERS_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number>>
   "health checks": 700,
 };
 
-/** Renews a lock beside greedy clients; fails when it is lost, or when they have too much in between. */
+/** Renews a lock while greedy clients run. Fails if the lock is lost or the renewals are starved. */
 async function staysPolite(
   renew: () => Promise<void>,
   greedy: Greedy,
@@ -56,7 +56,7 @@ async function staysPolite(
 }
 
 for (const kind of Object.keys(ANSWERS_BETWEEN) as (keyof typeof ANSWERS_BETWEEN)[]) {
-  Deno.test(`[P-86] eight clients that pipeline hold nobody up (${kind})`, async () => {
+  Deno.test(`[P-86] eight pipelining clients do not starve others (${kind})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using client = await connect(daemon.url);
@@ -74,7 +74,7 @@ for (const kind of Object.keys(ANSWERS_BETWEEN) as (keyof typeof ANSWERS_BETWEEN
   });
 }
 
-Deno.test("[P-86] a flood of connections holds up nobody who is connected", async () => {
+Deno.test("[P-86] a connection flood does not starve connected clients", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
@@ -83,7 +83,7 @@ Deno.test("[P-86] a flood of connections holds up nobody who is connected", asyn
   let most = 0;
   for (let before = 0; before < 20_000; before = greedy.answers) {
     await lock.renew();
-    // What is always at work is found more often.
+    // Pause, because a continuously active connection would be polled more often.
     await pause(50);
     most = Math.max(most, greedy.answers - before);
   }
@@ -91,7 +91,7 @@ Deno.test("[P-86] a flood of connections holds up nobody who is connected", asyn
 });
 
 Deno.test({
-  name: "[P-86] eight clients that pipeline hold nobody up (pairs, with TLS)",
+  name: "[P-86] eight pipelining clients do not starve others (pairs, with TLS)",
   ignore: !hasOpenssl(),
   async fn() {
     await using daemon = await startTlsDaemon();
@@ -120,7 +120,7 @@ async function holdWithGrace(daemon: Place & { ca?: string }, transport: Transpo
   await ask(frame({ id: 1, op: "hello", version: 1, grace: 600_000 }), /"ok":true/);
   await ask(frame({ id: 2, op: "acquire", name }), /"ok":true/);
   return () => {
-    // More than one turn's work.
+    // More requests than fit in one batch.
     const before = Array.from({ length: 100 }, (_, index) => frame({ id: 3 + index, op: "who", name }));
     return once(socket.end(Buffer.concat([...before, frame({ id: 999, op: "release", lock: 2 })])), "close");
   };
@@ -129,7 +129,7 @@ async function holdWithGrace(daemon: Place & { ca?: string }, transport: Transpo
 for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [each, true]] as const)) {
   Deno.test({
     name:
-      `[P-13] a busy daemon carries out what came before a connection's end (${transport}, TLS: ${hasTls})`,
+      `[P-13] a busy daemon executes requests received before a disconnect (${transport}, TLS: ${hasTls})`,
     ignore: hasTls && !hasOpenssl(),
     async fn() {
       using directory = temporaryDirectory();
@@ -147,7 +147,7 @@ for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [
   });
 }
 
-Deno.test("an event is encoded once for all who watch", async () => {
+Deno.test("an event is encoded once for all watchers", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using stack = new AsyncDisposableStack();
@@ -162,14 +162,14 @@ Deno.test("an event is encoded once for all who watch", async () => {
   ok(encodings < 10, `${encodings} encodings for 160 watches`);
 });
 
-/** Returns a request that waits for a lock, whose grant would be kept for a repetition. */
+/** Returns a waiting acquire request whose grant would be retained for a retry. */
 function httpWait(name: string): string {
   const body = JSON.stringify({ name, wait: 300_000, ttl: 300_000 });
   return "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
     `Idempotency-Key: k\r\nContent-Length: ${body.length}\r\n\r\n${body}`;
 }
 
-/** Returns an upgrade and the frames of a wait, whose grant would keep the name taken. */
+/** Returns a WebSocket upgrade and a waiting acquire with a minimum hold. */
 function webSocketWait(name: string): Buffer {
   const requests = [{ id: 1, op: "hello", version: 1 }, { id: 2, op: "acquire", name, atLeast: 300_000 }];
   const payloads = requests.map((request) => Buffer.from(JSON.stringify(request)));
@@ -185,7 +185,7 @@ const HANG_UPS = [
 ] as const;
 for (const [way, end] of HANG_UPS) {
   Deno.test({
-    name: `[H-9] [P-13] a waiter that hangs up leaves no lock (${way}, ${end})`,
+    name: `[H-9] [P-13] a waiter that disconnects leaves no lock (${way}, ${end})`,
     ignore: way !== "ws" && !hasOpenssl(),
     async fn() {
       using directory = temporaryDirectory();

@@ -1,4 +1,4 @@
-// Connections that ask nothing make room for those that do, and what keeps locks alive is always answered.
+// HTTP connection handling: idle connections are evicted for active ones, and renewals are always served.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { Socket } from "node:net";
@@ -18,7 +18,7 @@ import { withLimit } from "../support/limits.ts";
 
 const HELLO = { id: 1, op: "hello", version: 1 };
 
-/** An HTTP client with a lock, on connections that are new each time. */
+/** Acquires an HTTP lock, using a new connection for each request. */
 async function lockOverHttp({ httpPort }: Place, name: string) {
   const ask = async (method: string, path: string, { key = "", body = {} } = {}) => {
     const lines = [`${method} ${path} HTTP/1.1`, "Host: localhost", "Content-Type: application/json"];
@@ -37,7 +37,7 @@ async function lockOverHttp({ httpPort }: Place, name: string) {
   };
 }
 
-Deno.test("[P-88] [I-11] thousands of silent connections keep nobody out: the oldest make room", async () => {
+Deno.test("[P-88] [I-11] thousands of idle connections block no client, because the oldest are evicted", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [
     "--connections-max",
@@ -70,7 +70,7 @@ Deno.test("[P-88] [I-11] thousands of silent connections keep nobody out: the ol
   for (const socket of silent) socket.close();
 });
 
-Deno.test("[P-88] connections that begin no TLS, or do not finish it, keep nobody out", {
+Deno.test("[P-88] connections that never start or finish the TLS handshake block no client", {
   ignore: !hasOpenssl(),
 }, async () => {
   await using daemon = await startTlsDaemon([
@@ -97,7 +97,8 @@ Deno.test("[P-88] connections that begin no TLS, or do not finish it, keep nobod
     // The head of a handshake record (RFC 8446 section 5.1).
     if (count % 4 < 2) await socket.write(Uint8Array.of(22, 3, 1, 2, 0));
   }
-  // First, since it tries again: until all are accepted, they can cut a newer one of their address.
+  // Connect this client first because it retries: until the backlog is accepted, a newer connection from the
+  // same address can be evicted.
   await using late = await connect(daemon.url, { ca: daemon.ca });
   ok(await late.tryAcquire("late"));
   await ask("/livez");
@@ -106,11 +107,11 @@ Deno.test("[P-88] connections that begin no TLS, or do not finish it, keep nobod
   ok(daemon.log.some(({ event }) => event === "connection.cut"), "they have made room");
 });
 
-Deno.test("[P-88] those that ask for pages without end, and do not read them, make room", async () => {
+Deno.test("[P-88] clients that request assets endlessly without reading are evicted", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "4"]);
   const deaf = await Promise.all(Array.from({ length: 8 }, () => Deno.connect({ port: daemon.httpPort })));
-  // More than the buffers of the kernel take.
+  // Overflow the kernel's socket buffers.
   const lines = ["GET /web/board.js HTTP/1.1", "Host: localhost", "Distrilock-Key: any", "", ""];
   const requests = new TextEncoder().encode(lines.join("\r\n").repeat(1_000));
   await Promise.all(deaf.map((socket) => socket.write(requests)));
@@ -120,7 +121,7 @@ Deno.test("[P-88] those that ask for pages without end, and do not read them, ma
   for (const socket of deaf) socket.close();
 });
 
-Deno.test("[H-23] a daemon that is full tells its health, and renews and releases locks", async () => {
+Deno.test("[H-23] a daemon at its connection limit still serves health checks, renewals and releases", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--connections-max", "3"]);
   const http = await lockOverHttp(daemon, "a");
@@ -140,7 +141,7 @@ Deno.test("[H-23] a daemon that is full tells its health, and renews and release
   equal(await http.release(), 200);
 });
 
-Deno.test("[H-23] [P-88] who waits with the keys of locks takes no more connections than there may be", async () => {
+Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the connection limit", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "3"]);
   const http = await lockOverHttp(daemon, "a");
@@ -157,12 +158,12 @@ Deno.test("[H-23] [P-88] who waits with the keys of locks takes no more connecti
     const head = [`POST /v1/locks/${lock}/convert HTTP/1.1`, "Host: localhost", `Distrilock-Key: ${key}`];
     const type = ["Content-Type: application/json", `Content-Length: ${wait.length}`];
     await socket.write(new TextEncoder().encode([...head, ...type, "", wait].join("\r\n")));
-    // The others are read from until they are closed below.
+    // Reads on the surviving sockets stay pending until they are closed below.
     void readToEnd(socket).then(() => cut++, () => {});
     waits.push(socket);
     equal((await http.ask("GET", "/livez")).status, 200);
   }
-  // 16 more than `connectionsMax` are open for requests like these.
+  // 16 connections beyond `connectionsMax` are reserved for these requests.
   await eventually("the others are cut", () => cut >= 30 - 3 - 16);
   equal(await http.renew(), 200);
   for (const socket of waits) socket.close();
@@ -223,7 +224,7 @@ Deno.test("[I-10] a lock shows the client's address, whatever its headers claim"
   equal((await rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost/v1/status?"])).status, 400);
 });
 
-Deno.test("HttpServer cuts connections that begin a request and do not end it, and none that is in use", async () => {
+Deno.test("HttpServer closes connections with incomplete requests, but not active ones", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 200)]);
   await using inUse = await connectRaw(daemon, "websocket");
@@ -235,7 +236,7 @@ Deno.test("HttpServer cuts connections that begin a request and do not end it, a
     }),
   );
   const trickle = setInterval(() => {
-    // Whoever is cut off in the middle is what this is about.
+    // Writes are expected to fail once the daemon disconnects.
     for (const socket of slow) void socket.write(new TextEncoder().encode("x")).catch(() => {});
   }, 50);
   const ends = slow.map((socket) => readToEnd(socket));
@@ -246,7 +247,7 @@ Deno.test("HttpServer cuts connections that begin a request and do not end it, a
   equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
 });
 
-Deno.test("HttpServer cuts connections that go on sending after an answer, but no request", async () => {
+Deno.test("HttpServer closes connections that keep sending after a response without starting a request", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   using socket = await Deno.connect({ port: daemon.httpPort });
@@ -257,7 +258,7 @@ Deno.test("HttpServer cuts connections that go on sending after an answer, but n
   match(await within("a cut", readToEnd(socket)).finally(() => clearInterval(trickle)), /^HTTP\/1.1 200 /);
 });
 
-/** What ends the HTTP of a connection, while its peer can go on sending. */
+/** Input that ends HTTP processing on a connection while the peer can still send. */
 const LAST_WORDS = {
   "no HTTP": "\0\0\0\0\0\r\n\r\n",
   "the preface of HTTP/2": "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
@@ -270,7 +271,9 @@ const LAST_WORDS = {
 
 for (const isTls of [false, true]) {
   Deno.test({
-    name: `[I-10] what a refused peer goes on sending is part of no other's request${isTls ? " (TLS)" : ""}`,
+    name: `[I-10] data from a rejected peer never leaks into another client's request${
+      isTls ? " (TLS)" : ""
+    }`,
     ignore: isTls && !hasOpenssl(),
     async fn() {
       using directory = temporaryDirectory();
@@ -281,7 +284,7 @@ for (const isTls of [false, true]) {
         const socket = "ca" in daemon
           ? connectTls({ ...options, ca: String(daemon.ca) })
           : new Socket(options).connect(options);
-        // The daemon may cut one that it has refused.
+        // The daemon may reset a rejected connection.
         return sockets.adopt(socket.on("error", () => {}), () => void socket.destroy());
       };
       const ask = async (socket: Socket, text = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n") => {
@@ -313,7 +316,7 @@ for (const isTls of [false, true]) {
   });
 }
 
-Deno.test("[I-10] the half request of a peer that has left is part of no other's", async () => {
+Deno.test("[I-10] a disconnected peer's partial request never leaks into another client's request", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const request =
@@ -327,7 +330,7 @@ Deno.test("[I-10] the half request of a peer that has left is part of no other's
   }
 });
 
-Deno.test("HttpServer passes requests and answers on as they are, small and large", async () => {
+Deno.test("HttpServer relays small and large requests and responses unchanged", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const large = await rawHttp(daemon.httpPort, [
@@ -348,7 +351,7 @@ Deno.test("HttpServer passes requests and answers on as they are, small and larg
   }
 });
 
-Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and closed", async () => {
+Deno.test("[P-61] a connection over connectionsPerAddressMax gets an error and is closed", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
   for (const transport of ["tcp", "websocket"] as const) {
@@ -357,7 +360,7 @@ Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and cl
     await using third = await connectRaw(daemon, transport, { hello: false });
     const refused = await third.ask(HELLO);
     equal(refused.error.code, "LIMIT");
-    ok(refused.error.message.includes("connectionsPerAddressMax"));
+    ok(refused.error.message.includes("--connections-per-address-max"));
     equal(await third.hear(), undefined);
     equal((await first.ask({ id: 2, op: "ping" })).ok, true);
     for (const peer of [first, second, third]) peer.end();
@@ -368,16 +371,16 @@ Deno.test("[P-61] a connection above connectionsPerAddressMax is told so, and cl
   }
 });
 
-Deno.test("[P-61] one address leaves room for others also when --connections-max is low", async () => {
+Deno.test("[P-61] one address cannot use all connections, even with a low --connections-max", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--connections-max", "8"]);
   await using peers = new AsyncDisposableStack();
   for (let count = 0; count < 6; count++) peers.use(await connectRaw(daemon, "tcp"));
   await using refused = await connectRaw(daemon, "tcp", { hello: false });
-  match((await refused.ask(HELLO)).error.message, /6 from its address are open/);
+  match((await refused.ask(HELLO)).error.message, /the limit is 6 per address/);
 });
 
-Deno.test("[H-23] [P-88] an address that has all its connections can renew and check the daemon's health", async () => {
+Deno.test("[H-23] [P-88] an address at its connection quota can still renew and check health", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
   const http = await lockOverHttp(daemon, "a");
@@ -386,7 +389,7 @@ Deno.test("[H-23] [P-88] an address that has all its connections can renew and c
   using slow = await Deno.connect({ port: daemon.httpPort });
   deepEqual(await Promise.all([1, 2, 3, 4].map(() => http.renew())), [200, 200, 200, 200]);
   await using third = await connectRaw(daemon, "tcp", { hello: false });
-  match((await third.ask(HELLO)).error.message, /connectionsPerAddressMax/);
+  match((await third.ask(HELLO)).error.message, /--connections-per-address-max/);
   equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
   match(await readToEnd(slow), /^HTTP\/1.0 200 /);
@@ -408,7 +411,7 @@ Deno.test("[P-61] a full daemon accepts a resume, but not with a wrong secret", 
   equal((await resume(secret)).locks.length, 1);
 });
 
-Deno.test("[P-61] one subject has a share of the connections, on every interface", async () => {
+Deno.test("[P-61] a subject's connection quota applies on every interface", async () => {
   using directory = temporaryDirectory();
   const keys = `${directory.path}/keys`;
   writeAccessKeys(keys, { eve: "read,acquire:*", "eve+2": "read,acquire:*", ana: "read,acquire:*" });
@@ -424,7 +427,7 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
   await first.ask({ id: 2, op: "acquire", name: "a" });
   for (let count = 1; count < 7; count++) equal((await hello("eve", "websocket")).refusal, undefined);
 
-  const excess = "Cannot take the connection: eve has 7 of 8, which is its share of connectionsMax";
+  const excess = "Too many connections: eve has reached its quota (7 of 8, limit: --connections-max).";
   for (const transport of TRANSPORTS) {
     const { peer, refusal } = await hello("eve+2", transport);
     deepEqual([refusal, await peer.hear()], [`LIMIT ${excess}`, undefined]);
@@ -437,12 +440,12 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
     `bearer.${testAccessKey("eve")}`,
   ]);
   const heard: string[] = [];
-  // It counts before its first request.
+  // The connection counts toward the quota before its first request.
   old.onmessage = ({ data }) => heard.push(data);
   await within("the end of the WebSocket", new Promise((resolve) => old.onclose = resolve));
   match(heard.join(), new RegExp(excess));
 
-  // A wait over HTTP is taken, but makes room for others.
+  // An HTTP wait is accepted, but can be evicted.
   using waits = await Deno.connect({ port: daemon.httpPort });
   const body = JSON.stringify({ name: "a", wait: 600_000 });
   const head = [
@@ -463,7 +466,7 @@ Deno.test("[P-61] one subject has a share of the connections, on every interface
   await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
 });
 
-Deno.test("[H-7] a wait ends with its connection, though a request for a WebSocket has followed it", async () => {
+Deno.test("[H-7] a disconnect cancels a wait even with a WebSocket upgrade pipelined behind it", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const http = await lockOverHttp(daemon, "a");
@@ -482,7 +485,7 @@ Deno.test("[H-7] a wait ends with its connection, though a request for a WebSock
   );
 });
 
-Deno.test("[P-86] [H-20] what thousands of requests in one piece ask for holds nobody else up", async () => {
+Deno.test("[P-86] [H-20] thousands of pipelined requests do not block other clients", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const http = await lockOverHttp(daemon, "a");
@@ -505,7 +508,7 @@ Deno.test("[P-86] [H-20] what thousands of requests in one piece ask for holds n
   ok(renewals > 10, `${renewals} renewals were answered meanwhile`);
 });
 
-Deno.test("who asks for a WebSocket that there is not is told, and leaves no descriptor", async () => {
+Deno.test("an upgrade on an unknown path gets an error and leaks no file descriptor", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const before = openSockets(daemon.pid);
@@ -517,19 +520,19 @@ Deno.test("who asks for a WebSocket that there is not is told, and leaves no des
   await socketsBackTo(before, daemon.pid);
 });
 
-Deno.test("a client that does not read its answers is cut, and counts as busy no longer", async () => {
+Deno.test("a client that does not read its responses is disconnected and no longer counts as busy", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   const before = openSockets(daemon.pid);
   using deaf = await Deno.connect({ port: daemon.httpPort });
-  // More than the buffers of the kernel take.
+  // Overflow the kernel's socket buffers.
   const requests = "GET /v1/openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1_000);
   await deaf.write(new TextEncoder().encode(requests));
   await eventually("a connection", () => openSockets(daemon.pid) > before);
   await socketsBackTo(before, daemon.pid);
 });
 
-Deno.test("a request before that for a WebSocket is answered before it", async () => {
+Deno.test("a request pipelined before a WebSocket upgrade gets its response first", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using socket = await Deno.connect({ port: daemon.httpPort });
@@ -543,13 +546,13 @@ Deno.test("a request before that for a WebSocket is answered before it", async (
     payload: new TextEncoder().encode('{"id":2,"op":"bye"}'),
   });
   await socket.write(new TextEncoder().encode([...lines, ...UPGRADE, "", ""].join("\r\n")));
-  // In one packet: the answer to the hello goes before the end.
+  // Send both in one packet: the hello response must precede the close.
   await socket.write(new Uint8Array([...hello, ...bye]));
   const text = await within("the end", readToEnd(socket));
   match(text, /^HTTP\/1.1 200 [^]*HTTP\/1.1 101 [^]*"id":1,"ok":true/);
 });
 
-Deno.test("HttpServer answers a request that offers to go on with another protocol", async () => {
+Deno.test("HttpServer serves a request that offers an upgrade to another protocol", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const offer = ["Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAEAAEAAAAIAAAAA"];
@@ -561,7 +564,7 @@ Deno.test("HttpServer answers a request that offers to go on with another protoc
   equal(status, 200, text);
 });
 
-Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the last of its connection", async () => {
+Deno.test("[I-10] [H-20] a request with ambiguous framing is the last on its connection", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const post = (path: string, body: string, more = "") =>
@@ -595,7 +598,7 @@ Deno.test("[I-10] [H-20] a request whose end a proxy may see elsewhere is the la
   equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
 });
 
-Deno.test("health checks that reset their connections are no reason for a warning", async () => {
+Deno.test("health checks that reset their connections log no warning", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const sockets = openSockets(daemon.pid);
@@ -618,7 +621,7 @@ Deno.test("health checks that reset their connections are no reason for a warnin
   deepEqual(daemon.log.slice(logged).filter(({ level }) => level !== "info"), []);
 });
 
-Deno.test("a wait outlasts the idle timeout, also behind an answered request of its connection", async () => {
+Deno.test("a wait outlasts the idle timeout, even after a completed request on its connection", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   const holder = await lockOverHttp(daemon, "a");
@@ -635,13 +638,13 @@ Deno.test("a wait outlasts the idle timeout, also behind an answered request of 
     return socket;
   };
   const waiters = [await send(health + wait), await send(health, wait)];
-  // Two that came later and ask no more are cut, one after the other: then every time of the port is over.
+  // Once two later idle connections have timed out in sequence, all HTTP timeouts have passed.
   for (const which of ["first", "second"]) await within(`the ${which} cut`, readToEnd(await send(health)));
   equal(await holder.release(), 200);
   for (const socket of waiters) match(await within("its grant", readToEnd(socket)), /HTTP\/1.1 201 /);
 });
 
-Deno.test("[P-61] one address cannot have all connections when descriptors allow fewer than were asked", async () => {
+Deno.test("[P-61] one address cannot use all connections when the file descriptor limit lowers the maximum", async () => {
   using directory = temporaryDirectory();
   const flags = ["--connections-max", "2000000000", "--connections-per-address-max", "1999999999"];
   await using daemon = await startDaemon(directory.path, flags);
@@ -650,7 +653,7 @@ Deno.test("[P-61] one address cannot have all connections when descriptors allow
   equal(connectionsPerAddressMax, Math.ceil(connectionsMax * 3 / 4));
 });
 
-Deno.test("both ports accept connections again after a time without free descriptors", async () => {
+Deno.test("both ports recover from file descriptor exhaustion", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const limitFiles = async (softLimit: number) => {

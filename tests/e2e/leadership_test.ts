@@ -1,4 +1,5 @@
-// Leadership: one candidate leads, its loss ends its work, the next one goes on, and others learn who it is.
+// Leader election: one candidate leads, stops when it loses the lock and is replaced, and observers are
+// notified.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { type Client, connect, type Leader, type Term } from "../../client/mod.ts";
@@ -11,7 +12,7 @@ import { countCalls } from "../support/stage_steps.ts";
 
 const EXAMPLE = fileURLToPath(new URL("../../examples/scheduler.ts", import.meta.url));
 
-/** Follows who leads, until the end of the test. */
+/** Observes the current leader until the test ends. */
 function follow(
   client: Client,
   signal: AbortSignal,
@@ -21,7 +22,7 @@ function follow(
     for await (const found of client.leader("scheduler", { signal })) told.push(textOf(found));
   };
   const end = read();
-  // When the test fails before, that is what it reports.
+  // Avoid an unhandled rejection if the test fails early.
   end.catch(() => {});
   return { told, end };
 }
@@ -30,21 +31,20 @@ function textOf(found: Leader | null): string | null {
   return found && `${found.client.name} ${found.value}`;
 }
 
-/** A body that leads until it has to stop. */
+/** A leader callback that runs until its term ends. */
 async function untilItsEnd({ signal }: Term): Promise<void> {
   if (!signal.aborted) await new Promise((resolve) => signal.addEventListener("abort", resolve));
 }
 
 for (const store of ["directory", "etcd"]) {
   Deno.test({
-    name:
-      `lead and leader: the next candidate leads when the first is lost, and everybody learns it, ${store}`,
+    name: `the next candidate takes over from a lost leader, and observers are notified, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       using directory = temporaryDirectory();
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
       const flags = cluster ? ["--etcd", cluster.urls] : [];
-      // The onlooker asks another daemon than the candidates.
+      // The observer and the candidates use different daemons.
       await using daemon = await startDaemonProcess(directory.path, flags);
       await using other = await startDaemonProcess(directory.path, flags);
       await using onlooker = await connect(other.url);
@@ -61,7 +61,7 @@ for (const store of ["directory", "etcd"]) {
           tokens.push(term.token);
           return untilItsEnd(term);
         });
-        // When the test fails before, that is what it reports.
+        // Avoid an unhandled rejection if the test fails early.
         campaign.catch(() => {});
         campaigns.push(campaign);
         await eventually("the first leader", () => tokens.length > 0 && told.includes("app1 at app1"));
@@ -69,7 +69,7 @@ for (const store of ["directory", "etcd"]) {
       equal(tokens.length, 1);
       await clients[0]!.close();
       await within("the end of the first campaign", campaigns[0]!);
-      // With etcd the onlooker may hear of it before the leader does.
+      // On etcd, the observer may be notified before the new leader.
       await eventually("the next leader", () => tokens.length === 2 && told.at(-1) === "app2 at app2");
       // An administrator breaks the lock: the leader loses it, and is elected again.
       await clients[1]!.break("scheduler", { token: tokens[1]!, reason: "a test" });
@@ -84,7 +84,7 @@ for (const store of ["directory", "etcd"]) {
   });
 }
 
-Deno.test("lead and leader go on at another daemon when theirs dies", async () => {
+Deno.test("lead and leader fail over when their daemon dies", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using other = await startDaemonProcess(directory.path);
@@ -111,7 +111,7 @@ Deno.test("lead and leader go on at another daemon when theirs dies", async () =
   await within("the end", Promise.all([campaign, end]));
 });
 
-Deno.test("a term ends when its lock is released, also with all others, and the candidate leads again", async () => {
+Deno.test("release and releaseAll end a term, and the candidate is re-elected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
@@ -126,7 +126,7 @@ Deno.test("a term ends when its lock is released, also with all others, and the 
   equal(terms, 2);
 });
 
-Deno.test("leader tells a term once, also when the server's clock is set", async () => {
+Deno.test("leader reports each term once, even across a server clock step", async () => {
   using directory = temporaryDirectory();
   let stepMs = 0;
   const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + stepMs };
@@ -136,14 +136,14 @@ Deno.test("leader tells a term once, also when the server's clock is set", async
   const stream = client.leader("scheduler");
   equal((await stream.next()).value?.token, lock.token);
   stepMs = 60_000;
-  // The term ends right after the next look at it.
+  // End the term right after the next `who` call.
   const who = client.who.bind(client);
   client.who = (name) => who(name).finally(() => lock.release());
   equal((await within("the end of the term", stream.next())).value, null);
   await stream.return();
 });
 
-Deno.test("lead ends with the error of its body, and with one of a name that cannot be locked", async () => {
+Deno.test("lead rejects if its callback throws or the name cannot be locked", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
@@ -154,7 +154,7 @@ Deno.test("lead ends with the error of its body, and with one of a name that can
   await rejects(client.leader("../x").next(), { code: "BAD_REQUEST" });
 });
 
-Deno.test("lead gives others their turn when its body returns", async () => {
+Deno.test("lead yields to other candidates when its callback returns", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using one = await connect(daemon.url);
@@ -172,7 +172,7 @@ Deno.test("lead gives others their turn when its body returns", async () => {
   deepEqual(order.toSorted(), [0, 0, 1, 1]);
 });
 
-Deno.test("leader ends with its signal, and with its client", async () => {
+Deno.test("leader stops when its signal aborts or its client closes", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
@@ -189,7 +189,7 @@ Deno.test("leader ends with its signal, and with its client", async () => {
   await last;
 });
 
-Deno.test("examples/scheduler.ts: the second candidate goes on when the first is killed", async () => {
+Deno.test("examples/scheduler.ts: the second candidate takes over when the first is killed", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const { code, stdout } = await new Deno.Command(Deno.execPath(), {
@@ -206,7 +206,7 @@ Deno.test("examples/scheduler.ts: the second candidate goes on when the first is
   match(text, /is killed[^]* starts job 1 with token \d+/);
 });
 
-/** Says what happens to it in a file, and goes on until it is told to end. */
+/** A service that logs its start and stop, and runs until it is terminated. */
 const SERVICE = `echo "start $DISTRILOCK_TOKEN"; trap 'echo end; exit 0' TERM; while :; do sleep 0.05; done`;
 
 Deno.test("distrilock lead runs the command on one host at a time, and again after a loss", async () => {
@@ -226,8 +226,8 @@ Deno.test("distrilock lead runs the command on one host at a time, and again aft
   await eventually("the second leader", () => starts(second) === 1);
   await eventually("the end of the command", () => first.output.endsWith("end\n"));
   // The command is ended without waiting for the message.
-  await eventually("the message", () => first.errors.includes("ending the command"));
-  match(first.errors, /an administrator broke it: a test, ending the command/);
+  await eventually("the message", () => first.errors.includes("Terminating the command"));
+  match(first.errors, /an administrator broke it: a test\. Terminating the command/);
   second.kill("SIGTERM");
   equal((await within("the end of the second", second.status)).code, 0);
   match(second.output, /^start \d+\nend\n$/);
@@ -237,7 +237,7 @@ Deno.test("distrilock lead runs the command on one host at a time, and again aft
   deepEqual((await client.who("scheduler")).held, []);
 });
 
-Deno.test("distrilock lead starts a command again that ended, and ends with one that cannot be run", async () => {
+Deno.test("distrilock lead restarts a command that exits, and fails if the command cannot be run", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using crashing = startCommand(daemon.url, [
@@ -249,7 +249,7 @@ Deno.test("distrilock lead starts a command again that ended, and ends with one 
     "echo ran; exit 3",
   ]);
   await eventually("another run", () => crashing.output.startsWith("ran\nran\n"), 10_000);
-  match(crashing.errors, /the command ended with 3: it starts again when this host leads again/);
+  match(crashing.errors, /The command exited with 3\. It will restart when this host is re-elected/);
   crashing.kill("SIGINT");
   const { code } = await within("the end", crashing.status);
   ok(code === 130 || code === 3, String(code));
@@ -259,22 +259,22 @@ Deno.test("distrilock lead starts a command again that ended, and ends with one 
   await using _lock = await holder.acquire("scheduler");
   await using waiting = startCommand(daemon.url, ["lead", "scheduler", "--", "true"]);
   await eventually("the wait", async () => (await holder.who("scheduler")).waitingCount === 1);
-  await eventually("who is in the way", () => waiting.errors.includes("waiting for scheduler, held by"));
+  await eventually("who is in the way", () => waiting.errors.includes('Waiting for "scheduler", held by'));
   waiting.kill("SIGTERM");
   equal((await within("the end", waiting.status)).code, 143);
 });
 
-Deno.test("distrilock lead tells no exit code of its own as that of a command that it has ended", async () => {
+Deno.test("distrilock lead does not report its own exit code as that of a command it terminated", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using leader = startCommand(daemon.url, ["lead", "a", "--grace", "8", "--", "sh", "-c", SERVICE]);
   await eventually("the start", () => leader.output.startsWith("start"));
   daemon.kill("SIGKILL");
-  await eventually("the message", () => leader.errors.includes("it starts again"), 20_000);
-  match(leader.errors, /the command has ended: it starts again/);
+  await eventually("the message", () => leader.errors.includes("It will restart"), 20_000);
+  match(leader.errors, /The command exited\. It will restart/);
 });
 
-Deno.test("lead ends soon after an abort while the daemon is away, which releases the lock when it is back", async () => {
+Deno.test("lead aborts promptly during an outage, and the lock is released when the daemon returns", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url, { grace: 60_000 });
@@ -288,11 +288,11 @@ Deno.test("lead ends soon after an abort while the daemon is away, which release
   await eventually("the release", async () => (await client.who("scheduler")).heldCount === 0);
 });
 
-Deno.test("campaigns that have ended leave nothing at their client, and one at a closed client ends", async () => {
+Deno.test("finished campaigns leak nothing, and a campaign on a closed client stops", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
-  // What waits for this promise is kept as long as the client.
+  // Callbacks on this promise are retained for the client's lifetime.
   const waiting = await countCalls(client.closed, "then", async () => {
     for (let count = 0; count < 10; count++) {
       await client.lead("a", { signal: AbortSignal.abort() }, () => {});

@@ -1,4 +1,4 @@
-// Names that try to lead out of the directory, through every dialect.
+// Path traversal through lock names, in every protocol.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -48,7 +48,7 @@ function below(folder: string): string[] {
   });
 }
 
-Deno.test("no name makes or touches a file outside the directory, whatever the dialect", async () => {
+Deno.test("no lock name creates or modifies a file outside the directory, in any protocol", async () => {
   using outside = temporaryDirectory();
   const directory = `${outside.path}/a/b/locks`;
   Deno.mkdirSync(directory, { recursive: true });

@@ -1,5 +1,5 @@
-// Clients of GoDistLock, DoubleDutch and the original distrilock side by side, as they loop: each tries until
-// it has the lock, gives it back, and connects again when it is cut off.
+// GoDistLock, DoubleDutch and original distrilock clients contend for one lock. Each retries until it has the
+// lock, releases it, and reconnects after a disconnect.
 import { deepEqual, equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { joinBytes, readVectors } from "../conformance/vectors.ts";
@@ -13,10 +13,10 @@ import { runTool } from "../support/tools.ts";
 
 const TURNS = 5;
 
-/** Tries once for the lock `nightly`. While it has it, `work` runs. False when it has not had it. */
+/** Tries once to acquire `nightly` and runs `work` while holding it. Returns false if it was not acquired. */
 type Try = (place: Place, work: () => Promise<void>) => Promise<boolean>;
 
-/** Keeps its connection from try to try, until that is cut. */
+/** Reuses its connection between attempts until it is disconnected. */
 function textClient(): Try & Disposable {
   let peer: LinePeer | undefined;
   const ask = async (line: string) => {
@@ -41,7 +41,7 @@ function textClient(): Try & Disposable {
   return Object.assign(tryOnce, { [Symbol.dispose]: () => peer?.leave() });
 }
 
-/** Has a connection for each try, and releases. */
+/** Opens a connection per attempt and releases explicitly. */
 const jsonClient: Try = async (place, work) => {
   using peer = await RawWebSocket.connect(place, "/distrilock");
   const ask = async (Command: number) => {
@@ -53,7 +53,7 @@ const jsonClient: Try = async (place, work) => {
   return await ask(3);
 };
 
-/** Never releases: it hangs up. */
+/** Releases by disconnecting. */
 const gobClient: Try = async ({ tcpPort }, work) => {
   const { hex, messages: [request] } = readVectors<
     { name: string; hex: string; messages: readonly object[] }
@@ -80,7 +80,7 @@ const dutchClient: Try = async (place, work) => {
   return (await peer.ask(`GET /releaseLock/nightly/${key}`)).body === "released";
 };
 
-Deno.test("[T-1] [L-13] [D-1] old clients of all kinds have one lock in turn, also after the daemon was killed", async () => {
+Deno.test("[T-1] [L-13] [D-1] legacy clients of all protocols exclude each other, even after the daemon is killed", async () => {
   using directory = temporaryDirectory();
   using text = textClient();
   const clients = Object.entries({ text, json: jsonClient, gob: gobClient, dutch: dutchClient });
@@ -105,7 +105,7 @@ Deno.test("[T-1] [L-13] [D-1] old clients of all kinds have one lock in turn, al
   }
 });
 
-Deno.test("[L-13] a program written in Go has its locks, and loses them with its connection", async () => {
+Deno.test("[L-13] a Go client acquires locks and loses them on disconnect", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const program = fileURLToPath(new URL("../support/gob_client.go", import.meta.url));

@@ -1,5 +1,5 @@
-// Cron on many hosts: a job that takes no time, on hosts whose clocks differ, runs once; on both stores, and
-// also when the daemon ends in that minute.
+// A short cron job runs once across hosts with skewed clocks, on both stores, even if the daemon restarts
+// meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
@@ -7,13 +7,13 @@ import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
 
-/** The words that run a job once, and write that down in a file. */
+/** CLI arguments for each way to run a job once. The job records its runs in a file. */
 const WAYS: Readonly<Record<string, readonly string[]>> = {
   once: ["once", "nightly", "--every", "20h"],
   least: ["lock", "rotate", "-n", "-E", "0", "--at-least", "10m"],
 };
 
-/** A night on some hosts: cron starts both jobs there, at a daemon. */
+/** Simulates cron starting both jobs on several hosts. */
 async function night(url: string, directory: string, hosts: number): Promise<void> {
   const runs = Object.entries(WAYS).flatMap(([way, words]) =>
     Array.from(
@@ -28,7 +28,7 @@ for (const store of ["directory", "etcd"]) {
   for (const signal of ["SIGKILL", "SIGTERM"] as const) {
     Deno.test({
       name:
-        `[P-100] [P-101] a short job runs once, whoever comes when, with a ${signal} of the daemon, ${store}`,
+        `[P-100] [P-101] a short job runs once despite staggered starts and a ${signal} of the daemon, ${store}`,
       ignore: store === "etcd" && NO_ETCD !== undefined,
       async fn() {
         using directory = temporaryDirectory();
@@ -36,10 +36,10 @@ for (const store of ["directory", "etcd"]) {
         const flags = cluster ? ["--etcd", cluster.urls] : [];
         await using daemon = await startDaemonProcess(directory.path, flags);
         await night(daemon.url, directory.path, 2);
-        // Hosts whose clocks are late.
+        // Simulate hosts whose clocks are behind.
         await night(daemon.url, directory.path, 1);
         daemon.kill(signal);
-        // Nobody waits for names that are kept.
+        // Shutdown does not wait for minimum holds.
         await within("the end of the daemon", daemon.status, 20_000);
         await using again = await startDaemonProcess(directory.path, flags);
         await night(again.url, directory.path, 1);
@@ -53,7 +53,7 @@ for (const store of ["directory", "etcd"]) {
 
 for (const store of ["directory", "etcd"]) {
   Deno.test({
-    name: `[P-101] a job that takes long is done in each period, and only once in it, ${store}`,
+    name: `[P-101] a long job runs exactly once per period, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       using directory = temporaryDirectory();
@@ -71,7 +71,7 @@ for (const store of ["directory", "etcd"]) {
       await client.request("nightly", async (lock) => {
         const waiting = once();
         await eventually("the wait", async () => (await client.who("nightly")).waitingCount === 1);
-        // A second ahead: the clock of the daemon differs from that of this test by milliseconds.
+        // Add a second of margin, because the daemon's clock differs from the test's by milliseconds.
         await lock.setValue(`due ${hoursAgo(24)}, done ${hoursAgo(-1 / 3_600)} by app1`);
         await lock.release();
         equal((await waiting).ran, false, "what was done while it waited need not be done again");
@@ -80,7 +80,7 @@ for (const store of ["directory", "etcd"]) {
   });
 }
 
-Deno.test("[P-101] a job is due when its command was started, also when no daemon was there then", async () => {
+Deno.test("[P-101] a job is due at its command's start time, even if no daemon was running then", async () => {
   using directory = temporaryDirectory();
   const nobody = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = nobody.addr;
@@ -98,7 +98,7 @@ Deno.test("[P-101] a job is due when its command was started, also when no daemo
   ok(!found.ran && found.done.due! <= askedMs, "not when it reached the daemon");
 });
 
-Deno.test("[P-101] a job waits for a store that refuses, for as long as it is told", async () => {
+Deno.test("[P-101] a job retries an unavailable store for the configured time", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const ledger = `${directory.path}/.distrilock/ledger`;
@@ -120,7 +120,7 @@ Deno.test("[P-101] a job waits for a store that refuses, for as long as it is to
   equal((await within("its turn", patient.status, 30_000)).code, 0);
 });
 
-Deno.test("[P-101] a command that fails is left to the next host, and whoever finds it done says nothing", async () => {
+Deno.test("[P-101] a failed job is left to the next host, and a completed job is skipped silently", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const once = (...command: readonly string[]) =>
@@ -132,7 +132,7 @@ Deno.test("[P-101] a command that fails is left to the next host, and whoever fi
   match((await runCommand(daemon.url, ["value", "nightly"])).output, /^due \S+Z, done \S+Z by \S/);
 });
 
-Deno.test("[P-101] once runs its body unless it was finished, and waits for whoever is at it", async () => {
+Deno.test("[P-101] once skips a completed job and waits for a running one", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url, { name: "app1" });

@@ -1,5 +1,4 @@
-// What those who run a daemon can see of it: /metrics against the table in docs/reference/metrics.md, /livez and
-// /readyz through a drain.
+// Observability: /metrics compared with the metrics reference, and /livez and /readyz during a drain.
 import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
 import { connect } from "../../mod.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
@@ -32,7 +31,7 @@ function documentedMetrics() {
   ));
 }
 
-Deno.test("/metrics has every metric that docs/reference/metrics.md tells of, and no other", async () => {
+Deno.test("/metrics has exactly the documented metrics", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const { status, text, type } = await get(daemon.httpPort, "/metrics");
@@ -45,7 +44,7 @@ Deno.test("/metrics has every metric that docs/reference/metrics.md tells of, an
   deepEqual(told, documentedMetrics().map(({ name, kind, help }) => ({ name, kind, help })));
 });
 
-Deno.test("every label of a sample is one that docs/reference/metrics.md tells of", async () => {
+Deno.test("every metric label is documented", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--metric-classes", "job/=jobs"]);
   await using client = await connect(daemon.url);
@@ -61,7 +60,7 @@ Deno.test("every label of a sample is one that docs/reference/metrics.md tells o
   }
 });
 
-Deno.test("/metrics tells what locks, waits, sessions and connections there are, and never a lock name", async () => {
+Deno.test("/metrics reports locks, waits, sessions and connections, but no lock names", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--metric-classes", "job/=jobs"]);
   await using client = await connect(daemon.url);
@@ -93,7 +92,7 @@ Deno.test("/metrics tells what locks, waits, sessions and connections there are,
   equal(after.get('distrilock_locks_held{mode="PR",class="jobs"}'), 1);
 });
 
-Deno.test("/metrics counts connections and watches that a limit keeps out", async () => {
+Deno.test("/metrics counts connections and watches rejected by a limit", async () => {
   using directory = temporaryDirectory();
   const flags = ["--connections-max", "2", withLimit("watchesPerSessionMax", 0)];
   await using daemon = await startDaemon(directory.path, flags);
@@ -102,7 +101,7 @@ Deno.test("/metrics counts connections and watches that a limit keeps out", asyn
   await using second = await connectRaw(daemon, "tcp");
   await using third = await connectRaw(daemon, "tcp", { hello: false });
   equal((await third.ask({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
-  // A scrape may need room as well.
+  // Free a connection for the scrape.
   second.end();
   const samples = await eventually("room for a scrape", async () => {
     const told = await scrape(daemon.httpPort);
@@ -114,7 +113,7 @@ Deno.test("/metrics counts connections and watches that a limit keeps out", asyn
   equal(samples.get('distrilock_limit{limit="connectionsMax"}'), 2);
 });
 
-Deno.test("/metrics counts what limits of HTTP clients keep out", async () => {
+Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
   using directory = temporaryDirectory();
   const flags = ["--http-locks-max", "0", withLimit("eventStreamsMax", 0)];
   await using daemon = await startDaemon(directory.path, flags);
@@ -131,7 +130,7 @@ Deno.test("/metrics counts what limits of HTTP clients keep out", async () => {
   equal(samples.get('distrilock_limit_refusals_total{limit="http"}'), 3);
 });
 
-Deno.test("/livez and /readyz say ok, and with verbose each check", async () => {
+Deno.test("/livez and /readyz return ok, and list each check when verbose", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   for (const path of ["/livez", "/readyz"]) {
@@ -146,7 +145,7 @@ Deno.test("/livez and /readyz say ok, and with verbose each check", async () => 
   equal(text, "[+]draining ok\n[+]accepting ok\n[+]store ok\nreadyz check passed\n");
 });
 
-Deno.test("/readyz says no as soon as the daemon drains, while /livez goes on saying yes", async () => {
+Deno.test("/readyz fails as soon as the daemon drains, while /livez still passes", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
@@ -154,30 +153,30 @@ Deno.test("/readyz says no as soon as the daemon drains, while /livez goes on sa
   const drained = daemon.daemon.drain();
   const { status, text } = await get(daemon.httpPort, "/readyz");
   equal(status, 503);
-  match(text, /^\[-\]draining failed: the daemon leaves service\n\[\+\]accepting ok\n/);
+  match(text, /^\[-\]draining failed: the server is shutting down\n\[\+\]accepting ok\n/);
   equal((await get(daemon.httpPort, "/livez")).status, 200);
   equal((await scrape(daemon.httpPort)).get("distrilock_draining"), 1);
   await lock.release();
   await drained;
 });
 
-Deno.test("/readyz says no when the ledger of the directory was deleted", async () => {
+Deno.test("/readyz fails when the directory's ledger is deleted", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   Deno.removeSync(`${directory.path}/.distrilock/ledger`);
   const { status, text } = await get(daemon.httpPort, "/readyz");
   equal(status, 503);
-  match(text, /^\[-\]store failed: the store cannot arbitrate now$/m);
+  match(text, /^\[-\]store failed: the store is unavailable$/m);
   equal((await scrape(daemon.httpPort)).get("distrilock_store_available"), 0);
 });
 
-Deno.test("the log says why a directory fails, with the path that clients are not told", async () => {
+Deno.test("a directory failure is logged with its path, which is hidden from clients", async () => {
   using parent = temporaryDirectory();
   const directory = `${parent.path}/locks`;
   await using daemon = await startDaemonProcess(directory);
   await using client = await connect(daemon.url);
   Deno.removeSync(directory, { recursive: true });
-  const why = "ENOENT; if its directory was removed, restart the daemon";
+  const why = "ENOENT. If the lock directory was removed, restart the server.";
   await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message: `Cannot open a.lck: ${why}` });
   const line = await eventually(
     "it is logged",
@@ -186,7 +185,7 @@ Deno.test("the log says why a directory fails, with the path that clients are no
   equal(line.error, `Cannot open ${directory}/a.lck: ${why}`);
 });
 
-Deno.test("a wrong port, and a time with a unit, are told with what is wanted instead", async () => {
+Deno.test("errors for a wrong port or a duration with a unit state what is expected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const wrong = `distrilock://127.0.0.1:${daemon.httpPort}`;
@@ -200,7 +199,7 @@ Deno.test("a wrong port, and a time with a unit, are told with what is wanted in
   }
 });
 
-Deno.test("[P-36] another daemon of the directory tells no end of a lock, which renewals would make wrong", async () => {
+Deno.test("[P-36] another daemon on the directory reports no expiry time, since renewals would make it stale", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemon(directory.path);
   await using two = await startDaemon(directory.path);
@@ -219,7 +218,7 @@ Deno.test("the event loop lag is measured while the daemon runs", async () => {
   });
 });
 
-Deno.test("/metrics is for who may read some name, while health is open to all", async () => {
+Deno.test("/metrics requires a read permission, while health checks are public", async () => {
   using directory = temporaryDirectory();
   const file = `${directory.path}/access-keys`;
   writeAccessKeys(file, { reader: "read:a/*", writer: "acquire:*" });
@@ -250,7 +249,7 @@ Deno.test("/metrics is for who may read some name, while health is open to all",
   deepEqual([await statusFor("/livez"), await statusFor("/readyz")], [200, 200]);
 });
 
-Deno.test("serve says in a line that a port is taken, and ends with 69", async () => {
+Deno.test("serve reports a port in use in one line and exits with 69", async () => {
   using directory = temporaryDirectory();
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const taken = `127.0.0.1:${listener.addr.port}`;
@@ -269,17 +268,17 @@ Deno.test("serve says in a line that a port is taken, and ends with 69", async (
   }
 });
 
-Deno.test("serve says which file it cannot use, what for, and ends with 69", async () => {
+Deno.test("serve reports an unusable file and its purpose, and exits with 69", async () => {
   using directory = temporaryDirectory();
   const file = `${directory.path}/file`;
   Deno.writeTextFileSync(file, "");
   const nowhere = `${directory.path}/none/x`;
   for (
     const [what, path, flags] of [
-      ["make the directory", file, ["--directory", file]],
+      ["create the directory", file, ["--directory", file]],
       ["open the audit file", nowhere, ["--directory", directory.path, "--audit-log", nowhere]],
       ["read", nowhere, ["--etcd", "http://127.0.0.1:1", "--etcd-ca", nowhere]],
-      ["make the directory", file, ["--etcd-managed", "127.0.0.1", "--etcd-data", file, "--bootstrap"]],
+      ["create the directory", file, ["--etcd-managed", "127.0.0.1", "--etcd-data", file, "--bootstrap"]],
     ] as const
   ) {
     const { code, errors } = await runCommand("", ["serve", "--http-address", "off", ...flags]);
@@ -291,7 +290,7 @@ Deno.test("serve says which file it cannot use, what for, and ends with 69", asy
 
 for (const store of ["directory", "etcd"]) {
   Deno.test({
-    name: `a clock that is set while the daemon runs is the one that times are told by (${store})`,
+    name: `timestamps follow a wall clock step (${store})`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       using directory = temporaryDirectory();
@@ -308,10 +307,10 @@ for (const store of ["directory", "etcd"]) {
         return [state.held[0].since, state.held[0].expires, sessions[0].since];
       };
       const before = await told();
-      // A day back and forth, as a host does that starts without a battery for its clock.
+      // Step a day in each direction, as on a host without a battery-backed clock.
       for (aheadMs of [86_400_000, -86_400_000]) {
         const after = await told();
-        // A clock counts as set from a second on.
+        // A change of one second or more counts as a clock step.
         deepEqual(
           after.map((ms, index) => Math.round((ms - before[index]) / 10_000)),
           Array(3).fill(aheadMs / 10_000),

@@ -1,4 +1,4 @@
-// What web pages may ask of the HTTP port, and how WebSockets of the original's dialect say who they are.
+// Origin and Host checks on the HTTP port, and authentication of the original distrilock's WebSocket.
 import { equal, match, ok } from "node:assert/strict";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
@@ -9,7 +9,7 @@ import { withLimit } from "../support/limits.ts";
 
 const PATHS = ["/v1/ws", "/distrilock", "/v1/status", "/", "/nowhere"];
 
-Deno.test("[P-85] no page of another origin gets an answer on any path, whatever the method", async () => {
+Deno.test("[P-85] cross-origin requests are rejected on every path and method", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const host = `Host: 127.0.0.1:${daemon.httpPort}`;
@@ -38,7 +38,7 @@ Deno.test("[P-85] no page of another origin gets an answer on any path, whatever
   equal(daemon.daemon.addresses.http?.hostname, "127.0.0.1");
 });
 
-Deno.test("[P-85] the log says which page was refused, since its browser does not", async () => {
+Deno.test("[P-85] a rejected origin is logged, because the browser hides the reason", async () => {
   using directory = temporaryDirectory();
   const told: unknown[] = [];
   const warn = (event: string, fields?: LogFields) => void told.push(event, fields?.["reason"]);
@@ -48,10 +48,10 @@ Deno.test("[P-85] the log says which page was refused, since its browser does no
   equal((await rawHttp(daemon.httpPort, ["GET /v1/names HTTP/1.1", ...ask.slice(1, 3), ""])).status, 403);
   equal(told.length, 2, "once a second");
   equal(told[0], "http.page_refused");
-  match(String(told[1]), /"https:\/\/app\.example": its origin is not one of --allow-origin/);
+  match(String(told[1]), /"https:\/\/app\.example" is not allowed\. Add it with --allow-origin/);
 });
 
-Deno.test("[P-85] a name that was pointed at the daemon gets no answer, and the daemon's own names do", async () => {
+Deno.test("[P-85] DNS rebinding is rejected, and the daemon's own host names are accepted", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--allow-origin", "https://app.example"]);
   const { httpPort } = daemon;
@@ -67,7 +67,7 @@ Deno.test("[P-85] a name that was pointed at the daemon gets no answer, and the 
   }
 });
 
-Deno.test("[L-12] the request for the original's WebSocket says who asks, in a header or a subprotocol", async () => {
+Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subprotocol", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -103,7 +103,7 @@ Deno.test("[L-12] the request for the original's WebSocket says who asks, in a h
     match(answer.text, /www-authenticate: bearer/i);
     ok(!answer.text.includes(good) && !answer.text.includes(bad));
   }
-  // An access key in the URL is none: it would end in logs.
+  // An access key in the URL is not accepted, because it would leak into logs.
   const url = await rawHttp(daemon.httpPort, [
     `GET /distrilock?accessKey=${good}&access_token=${good} HTTP/1.1`,
     "Host: localhost",
@@ -112,7 +112,7 @@ Deno.test("[L-12] the request for the original's WebSocket says who asks, in a h
   equal(url.status, 401);
 });
 
-Deno.test("[L-12] [P-84] the original's WebSocket ends with its access key, though it has asked nothing", async () => {
+Deno.test("[L-12] [P-84] an idle legacy WebSocket is closed when its access key is revoked", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
@@ -127,7 +127,7 @@ Deno.test("[L-12] [P-84] the original's WebSocket ends with its access key, thou
   equal((await within("the end", closed)).wasClean, true);
 });
 
-Deno.test("[P-85] an allowed page may ask, also by a preflight, and sees answers that refuse", async () => {
+Deno.test("[P-85] an allowed origin can send requests and preflights, and read error responses", async () => {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;

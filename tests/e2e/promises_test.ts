@@ -1,4 +1,4 @@
-// Invariants of docs/internals/guarantees.md that need a whole daemon, and are no rule of the protocol.
+// Invariants from docs/internals/guarantees.md that need a whole daemon and are not protocol rules.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect, LockLostError } from "../../client/mod.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -14,7 +14,7 @@ async function withDaemon(play: (daemon: DaemonProcess, directory: string) => Pr
   await play(daemon, directory.path);
 }
 
-/** A number once it has been the same for a while. */
+/** Polls a count until it is stable. */
 async function settled(count: () => number): Promise<number> {
   let [last, since] = [count(), 0];
   await eventually("the number stays", () => {
@@ -26,7 +26,7 @@ async function settled(count: () => number): Promise<number> {
   return last;
 }
 
-Deno.test("[I-12] a lock's signal aborts before another has the lock, when the network is gone without a word", () =>
+Deno.test("[I-12] after a silent network failure, a lock's signal aborts before the next grant", () =>
   withDaemon(async (daemon) => {
     using relay = await Relay.open(daemon.tcpPort);
     await using holder = await connect(`distrilock://127.0.0.1:${relay.port}`);
@@ -43,11 +43,11 @@ Deno.test("[I-12] a lock's signal aborts before another has the lock, when the n
     ok(second.token > lock.token);
   }));
 
-Deno.test("[I-6] a lock that is renewed in time is nobody else's, however long it is held", () =>
+Deno.test("[I-6] a lock that is renewed in time is never granted to another client", () =>
   withDaemon(async (daemon) => {
     await using holder = await connect(daemon.url);
     await using other = await connect(daemon.url);
-    // Long enough for a machine that stands still for a second.
+    // The TTL tolerates a one-second stall of the test machine.
     const lock = await holder.acquire("a", { ttl: 1_500 });
     for (const endMs = performance.now() + 2_500; performance.now() < endMs;) {
       equal(await other.tryAcquire("a"), null);
@@ -57,7 +57,7 @@ Deno.test("[I-6] a lock that is renewed in time is nobody else's, however long i
     ok(await other.tryAcquire("a"));
   }));
 
-Deno.test("[I-19] when all clients have left, no lock, wait, session, socket or kernel lock is left of them", () =>
+Deno.test("[I-19] no lock, wait, session, socket or kernel lock remains after all clients leave", () =>
   withDaemon(async (daemon, directory) => {
     // The runtime opens sockets of its own for the first connection of a process, and keeps them.
     await (await connect(daemon.url)).close();

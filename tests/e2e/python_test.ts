@@ -1,5 +1,5 @@
-// The Python client against real daemons: runs client/python/test_distrilock.py, and does what that
-// cannot do itself: it kills a daemon, and cuts connections.
+// Runs client/python/test_distrilock.py against real daemons, and kills daemons and drops connections on its
+// behalf.
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";

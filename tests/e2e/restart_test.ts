@@ -1,4 +1,4 @@
-// Daemons of a directory that are restarted and killed: sessions with a grace lose no lock, and no wait.
+// Sessions with a grace period keep their locks and waits when a directory daemon is restarted or killed.
 import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
@@ -24,13 +24,13 @@ import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
 import { LIBC } from "../support/store_bench.ts";
 import { withLimit } from "../support/limits.ts";
 
-/** How often a daemon is restarted: RESTARTS=3000 takes an hour. */
+/** Number of restarts. RESTARTS=3000 takes an hour. */
 const RESTARTS = Number(Deno.env.get("RESTARTS") ?? 8);
 const CLIENTS = 8;
 const NAMES = ["a", "b", "c"] as const;
 const MODES = ["EX", "EX", "PW", "PR", "CW", "CR"] as const satisfies Mode[];
 
-/** Ends a daemon, and starts one at the same ports. */
+/** Stops a daemon and starts another on the same ports. */
 async function restart(
   daemon: DaemonProcess,
   directory: string,
@@ -46,7 +46,7 @@ async function restart(
   ]);
 }
 
-/** Locks, holds and releases until it is over. */
+/** Acquires, holds and releases locks until the test ends. */
 async function play(client: Client, random: Random, history: History, isOver: () => boolean): Promise<void> {
   while (!isOver()) {
     const [name, mode] = [oneOf(random, NAMES), oneOf(random, MODES)];
@@ -57,7 +57,7 @@ async function play(client: Client, random: Random, history: History, isOver: ()
     const { token, signal } = lock;
     const hold = { name, mode, token, lives: [], fromMs: performance.now(), toMs: Infinity, lost: false };
     history.holds.push(hold);
-    // One in eight outlives a restart.
+    // One hold in eight is long enough to span a restart.
     await new Promise((resolve) => setTimeout(resolve, random(8) === 0 ? 1_000 : random(20)));
     hold.toMs = performance.now();
     hold.lost = signal.aborted;
@@ -66,7 +66,7 @@ async function play(client: Client, random: Random, history: History, isOver: ()
 }
 
 for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 2]] as const) {
-  Deno.test(`[I-1] [I-2] [I-6] [I-18] random locks of ${title}, with restarts: none is lost, none is given twice`, async () => {
+  Deno.test(`[I-1] [I-2] [I-6] [I-18] random locks on ${title} are neither lost nor granted twice across restarts`, async () => {
     const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
     console.log(`restarts of seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
     using directory = temporaryDirectory();
@@ -104,7 +104,7 @@ for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 
   });
 }
 
-Deno.test("[smoke:restart] [I-18] a job under distrilock lock survives restarts with one fencing token, and who waits goes on waiting", async () => {
+Deno.test("[smoke:restart] [I-18] a job under distrilock lock keeps its fencing token across restarts, and waiters keep waiting", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   const path = `${directory.path}/../end-${crypto.randomUUID()}`;
@@ -135,9 +135,9 @@ Deno.test("[smoke:restart] [I-18] a job under distrilock lock survives restarts 
   Deno.removeSync(path);
 });
 
-Deno.test("[I-18] an HTTP lock is renewed and released at the next daemon, by its key alone", async () => {
+Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with only its key", async () => {
   using directory = temporaryDirectory();
-  // Also when there is no room for detached sessions, as after others have filled it.
+  // This must work even when the detached session limit is reached.
   let daemon = await startDaemonProcess(directory.path, [withLimit("detachedSessionsMax", 0)]);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const ask = async (method: string, path: string, key = "", body?: object) => {
@@ -169,7 +169,7 @@ Deno.test("[I-18] an HTTP lock is renewed and released at the next daemon, by it
   ok((await ask("POST", `/${long.lock}/renew`, long.key)).answer.expiresIn > 7_100_000);
 });
 
-Deno.test("[P-30] [H-10] further locks of an HTTP session have new ids at the next daemon", async () => {
+Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -192,7 +192,7 @@ Deno.test("[P-30] [H-10] further locks of an HTTP session have new ids at the ne
   equal((await peer.ask(`GET /v1/locks/${later.lock}`, { key })).status, 200);
 });
 
-Deno.test("[I-17] HTTP requests wait for journals that cannot be read as long as their own wait", async () => {
+Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of their wait", async () => {
   using directory = temporaryDirectory();
   const searches: ((found: undefined) => void)[] = [];
   await using daemon = await startDaemon(directory.path, [], {
@@ -218,7 +218,7 @@ Deno.test("[I-17] HTTP requests wait for journals that cannot be read as long as
   deepEqual(await patient, [404, 410, 200]);
 });
 
-Deno.test("[H-11] the look at an HTTP lock tells the value at the next daemon as before", async () => {
+Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -238,7 +238,7 @@ Deno.test("[H-11] the look at an HTTP lock tells the value at the next daemon as
   }
 });
 
-Deno.test("[H-6] after a restart the name of an HTTP lock is kept until its last renewal is over", async () => {
+Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal expires", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -260,7 +260,7 @@ Deno.test("[H-6] after a restart the name of an HTTP lock is kept until its last
   deepEqual(await Promise.all(codes), [408, 408, 201, 201]);
 });
 
-Deno.test("[P-15] [P-51] [H-15] who comes back while a daemon leaves service goes on, and is not told of the end", async () => {
+Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and is not reported as ended", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -284,7 +284,7 @@ Deno.test("[P-15] [P-51] [H-15] who comes back while a daemon leaves service goe
   await plain.ask({ id: 2, op: "acquire", name: "plain" });
   daemon.kill("SIGTERM");
   equal((await plain.hear()).push, "draining");
-  // The first time from the daemon that died, the second time from this one.
+  // The first resume recovers the dead daemon's session; the second resumes it from this daemon.
   for (const _ of [1, 2]) {
     const { peer, answer } = await hello({ resume: { session, secret } });
     deepEqual(answer.locks?.map(({ name }: { name: string }) => name), ["job"]);
@@ -301,7 +301,7 @@ Deno.test("[P-15] [P-51] [H-15] who comes back while a daemon leaves service goe
   equal((await hello({ resume: { session, secret } })).answer.locks.length, 1);
 });
 
-Deno.test("[I-12] an HTTP lock that was granted since another client went is kept, however soon the daemon dies", async () => {
+Deno.test("[I-12] an HTTP lock granted after another client disconnects survives an immediate crash", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -328,14 +328,14 @@ Deno.test("[I-12] an HTTP lock that was granted since another client went is kep
   equal(status, 423);
 });
 
-/** What metrics tell of all locks and waits but those in CR. */
+/** Reads the lock and wait metrics, excluding mode CR. */
 async function countLasting({ httpPort }: DaemonProcess): Promise<object> {
   const samples = Object.entries(await scrapeLocks(httpPort));
   return samples.filter(([sample]) => !/CR|losses/.test(sample));
 }
 
 for (const flags of [[], ["--sole"]]) {
-  Deno.test(`[I-18] locks of every kind go on after restarts ${flags.join()}`, async () => {
+  Deno.test(`[I-18] locks of every kind survive restarts ${flags.join()}`, async () => {
     using directory = temporaryDirectory();
     let daemon = await startDaemonProcess(directory.path, flags);
     await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -347,7 +347,7 @@ for (const flags of [[], ["--sole"]]) {
     const readers = await other.acquire("shared", { mode: "PR" });
     const writers = [await one.acquire("sums", { mode: "CW" }), await other.acquire("sums", { mode: "CW" })];
     const renewed = await one.acquire("renewed", { ttl: 8_000 });
-    // In a mode of its own: it may end at any time.
+    // This lock may expire at any time, so it uses a mode that is not counted.
     const short = await one.acquire("short", { mode: "CR", maxHold: 12_000 });
     const job = await one.acquire("job", { every: 60_000 });
     const kept = await other.acquire("kept", { atLeast: 60_000 });
@@ -359,7 +359,7 @@ for (const flags of [[], ["--sole"]]) {
     await reworked.setValue("draft");
     await kept.release();
     const converted = reader.convert("EX", { wait: 60_000 });
-    // When the test fails before, that is what it reports.
+    // Avoid an unhandled rejection if the test fails early.
     converted.catch(() => {});
     const many = await Promise.all(
       Array.from({ length: 2_000 }, (_, index) => other.acquire(`many/${index}`)),
@@ -406,12 +406,12 @@ for (const flags of [[], ["--sole"]]) {
   });
 }
 
-Deno.test("[H-7] [H-15] a request that waits when its daemon ends gets nothing, there or at the next one", async () => {
+Deno.test("[H-7] [H-15] an HTTP wait pending at shutdown is granted neither before nor after the restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path, ["--drain-timeout=0"]);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const peer = new RestPeer(daemon);
-  // Its lock ends with the daemon.
+  // This session's lock does not survive the daemon.
   await using plain = await connectRaw(daemon, "tcp");
   await plain.ask({ id: 1, op: "acquire", name: "a" });
   const waits = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000, ttl: 600_000 } });
@@ -424,11 +424,11 @@ Deno.test("[H-7] [H-15] a request that waits when its daemon ends gets nothing, 
   await new RestPeer(daemon).acquire({ name: "a", wait: 0 });
 });
 
-Deno.test("[H-15] SIGTERM refuses the waits and acquires of HTTP at once, though their locks go on", async () => {
+Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTTP locks survive", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--drain-timeout=1h"]);
   const peer = new RestPeer(daemon);
-  // The daemon waits for its lock.
+  // The drain waits for this session's lock.
   await using plain = await connectRaw(daemon, "tcp");
   await plain.ask({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
   const { lock, key, session } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
@@ -452,7 +452,7 @@ Deno.test("[H-15] SIGTERM refuses the waits and acquires of HTTP at once, though
   equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
 });
 
-Deno.test("[H-52] a state is unlocked at the next daemon; a lock of DoubleDutch ends with its own", async () => {
+Deno.test("[H-52] a Terraform lock can be unlocked after a restart, while a DoubleDutch lock ends with its daemon", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -473,7 +473,7 @@ Deno.test("[H-52] a state is unlocked at the next daemon; a lock of DoubleDutch 
   equal((await ask("LOCK", "terraform/prod", theirs)).status, 200);
 });
 
-Deno.test("[H-52] [H-53] after a restart a state is locked by its job, or by who forces it", async () => {
+Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its job unless forced", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -496,7 +496,7 @@ Deno.test("[H-52] [H-53] after a restart a state is locked by its job, or by who
 });
 
 for (const flags of [[], ["--sole"]]) {
-  Deno.test(`[P-44] a lock whose client has not come back since a restart is broken ${flags.join()}`, async () => {
+  Deno.test(`[P-44] a lock can be broken after a restart before its client reconnects ${flags.join()}`, async () => {
     using directory = temporaryDirectory();
     let daemon = await startDaemonProcess(directory.path, flags);
     await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -520,7 +520,7 @@ for (const flags of [[], ["--sole"]]) {
   });
 }
 
-Deno.test("[I-18] a name that is kept after its release is free when that is over, also after a restart", async () => {
+Deno.test("[I-18] a minimum hold expires on time across a restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -538,7 +538,7 @@ Deno.test("[I-18] a name that is kept after its release is free when that is ove
   ok(keptMs > 2_990, `the name was another's after ${keptMs} ms`);
 });
 
-Deno.test("[P-15] a session that has ended is gone at the next daemon, though a name of it stays taken", async () => {
+Deno.test("[P-15] a closed session is gone after a restart, although its minimum hold remains", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -554,7 +554,7 @@ Deno.test("[P-15] a session that has ended is gone at the next daemon, though a 
   equal(await other.tryAcquire("kept"), null);
 });
 
-Deno.test("[I-18] requests for one HTTP lock that come at once to the next daemon are all answered", async () => {
+Deno.test("[I-18] concurrent requests for one HTTP lock all get responses after a restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -578,9 +578,9 @@ Deno.test("[I-18] requests for one HTTP lock that come at once to the next daemo
   deepEqual(statuses, [200, 200, 200, 201]);
 });
 
-Deno.test("[I-18] who waits keeps the place in the queue, although nothing happened before the daemon died", async () => {
+Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle before crashing", async () => {
   using directory = temporaryDirectory();
-  // Any answer has the daemon write down all waits, also that to a ping: so none comes for a minute.
+  // Any response, even to a ping, makes the daemon journal all waits. Suppress pings for a minute.
   const flags = ["--heartbeat=0"];
   let daemon = await startDaemonProcess(directory.path, flags);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -601,7 +601,7 @@ Deno.test("[I-18] who waits keeps the place in the queue, although nothing happe
       order.push(reason);
       await lock.release();
     });
-    // When the test fails before, that is what it reports.
+    // Avoid an unhandled rejection if the test fails early.
     wait.catch(() => {});
     waits.push(wait);
     await eventually(`the ${reason} wait is written down`, () => isWritten(reason));
@@ -613,7 +613,7 @@ Deno.test("[I-18] who waits keeps the place in the queue, although nothing happe
   deepEqual(order, ["first", "second"]);
 });
 
-Deno.test("[P-56] a client that keeps its session over a restart goes on watching, and is told of the gap", async () => {
+Deno.test("[P-56] a watch continues across a restart and reports the gap", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -630,7 +630,7 @@ Deno.test("[P-56] a client that keeps its session over a restart goes on watchin
   deepEqual(value?.event === "granted" && value.name, "w/1");
 });
 
-Deno.test("[I-18] locks and waits keep what is left of their times when the next daemon is in a container with clocks of its own", async () => {
+Deno.test("[I-18] locks and waits keep their remaining time when the daemon restarts in another time namespace", async () => {
   if (Deno.uid() !== 0) return console.log("not tried: only root can make a time namespace");
   using directory = temporaryDirectory();
   await using before = await startDaemonProcess(directory.path);
@@ -650,7 +650,7 @@ Deno.test("[I-18] locks and waits keep what is left of their times when the next
   ok((await within("the wait is granted", wanted)).held);
 });
 
-Deno.test("[I-18] a daemon that stops keeps its address while it waits for its clients, and has their sessions", async () => {
+Deno.test("[I-18] a stopping daemon keeps its address while it waits for clients and owns their sessions", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using slow = await Deno.connect({ port: daemon.tcpPort });
@@ -658,7 +658,7 @@ Deno.test("[I-18] a daemon that stops keeps its address while it waits for its c
   const buffer = new Uint8Array(4_096);
   await slow.read(buffer);
   const stopped = daemon.daemon.stop();
-  // It is told of the end, and does not close its side.
+  // This peer reads to EOF but does not close its side.
   while (await slow.read(buffer) !== null);
   throws(() => Deno.listen({ hostname: "127.0.0.1", port: daemon.tcpPort }).close(), Deno.errors.AddrInUse);
   await slow.closeWrite();
@@ -689,7 +689,7 @@ for (const transport of TRANSPORTS) {
   }
 }
 
-Deno.test("[P-51] [I-18] a session that comes to a draining daemon while its own restarts is left to that one", async () => {
+Deno.test("[P-51] [I-18] a draining daemon does not take over the session of a restarting daemon", async () => {
   using directory = temporaryDirectory();
   await using leaving = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
   await using home = await startDaemon(directory.path);
@@ -713,7 +713,7 @@ Deno.test("[P-51] [I-18] a session that comes to a draining daemon while its own
   equal((await back.ask({ ...hello, id: 5, resume: { session, secret } })).locks.length, 1);
 });
 
-Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds nothing", async () => {
+Deno.test("[I-18] a job is not terminated by the drain of a daemon where it holds no lock", async () => {
   using directory = temporaryDirectory();
   await using home = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
   await using other = await startDaemon(directory.path, ["--drain-timeout", "1s"]);
@@ -734,7 +734,7 @@ Deno.test("[I-18] a job is not ended for the drain of a daemon at which it holds
 });
 
 for (const store of ["a directory", "etcd"]) {
-  Deno.test(`[P-51] commands that lock nothing work during a drain, which does not wait for them (${store})`, async () => {
+  Deno.test(`[P-51] commands that take no lock work during a drain and do not delay it (${store})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp");
@@ -748,9 +748,9 @@ for (const store of ["a directory", "etcd"]) {
     deepEqual(await Promise.all(asks.map((words) => run(...words))), [0, 0, 0, 0, 0]);
     await using who = startCommand(daemon.url, ["who", "free"]);
     await who.status;
-    equal(who.errors, "distrilock: nobody holds or waits for free\n");
+    equal(who.errors, 'distrilock: Lock "free" has no holders or waiters.\n');
     await using watch = startCommand(daemon.url, ["watch"]);
-    await eventually("it watches", () => watch.errors.includes("watching"));
+    await eventually("it watches", () => watch.errors.includes("Watching"));
     await using visitor = await connectRaw(daemon, "tcp", { hello: false });
     equal((await visitor.ask({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
     equal((await visitor.ask({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
@@ -759,7 +759,7 @@ for (const store of ["a directory", "etcd"]) {
     await eventually("the watch has heard of it", () => watch.output.includes("broken"));
   });
 
-  Deno.test(`[P-51] a command without a grace is ended before the drain takes its lock (${store})`, async () => {
+  Deno.test(`[P-51] a command without a grace period is terminated before the drain removes its lock (${store})`, async () => {
     using directory = temporaryDirectory();
     const flags = ["--drain-timeout=4s"];
     await using daemon =
@@ -769,10 +769,10 @@ for (const store of ["a directory", "etcd"]) {
     await eventually("it runs", () => job.output.includes("runs"));
     await daemon.daemon.drain();
     equal((await job.status).code, 76);
-    ok(job.errors.includes("its daemon leaves service, ending the command"), job.errors);
+    ok(job.errors.includes("the server is shutting down. Terminating the command"), job.errors);
   });
 
-  Deno.test(`[P-47] [P-51] the kick of the last holder in a drain is answered (${store})`, async () => {
+  Deno.test(`[P-47] [P-51] kicking the last holder during a drain gets a response (${store})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp", { hello: false });
@@ -785,7 +785,7 @@ for (const store of ["a directory", "etcd"]) {
   });
 }
 
-Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of a client that is not back yet", async () => {
+Deno.test("[I-18] verify waits for a restart and finds the lock of a client that has not reconnected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using holder = await connectRaw(daemon, "tcp", { hello: false });
@@ -794,14 +794,14 @@ Deno.test("[I-18] verify waits for the next daemon, and finds there the lock of 
   await daemon[Symbol.asyncDispose]();
   const environment = { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
   await using verify = startCommand(daemon.url, ["verify"], { environment });
-  // Longer than commands that only ask would try.
+  // Exceed the connect timeout of read-only commands.
   await new Promise((resolve) => setTimeout(resolve, 3_000));
   await using _next = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]);
   equal((await verify.status).code, 0, verify.errors);
 });
 
 for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
-  Deno.test(`verify finds each of several holders at another daemon, and after that has ended: ${JSON.stringify(terms)}`, async () => {
+  Deno.test(`verify finds each of several holders at another daemon, even after it exits: ${JSON.stringify(terms)}`, async () => {
     using directory = temporaryDirectory();
     await using first = await startDaemon(directory.path);
     await using home = await startDaemon(directory.path);
@@ -848,7 +848,7 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer 
 });
 
 for (const request of ["renewal", "release", "grant over TCP", "grant over WebSocket"]) {
-  Deno.test(`[I-1] [H-6] a daemon ends before it answers a ${request} that its journal contradicts`, async () => {
+  Deno.test(`[I-1] [H-6] a daemon exits rather than confirm a ${request} that its journal contradicts`, async () => {
     using directory = temporaryDirectory();
     const ignoringLimit = ["env", "--ignore-signal=XFSZ"];
     await using daemon = await startDaemonProcess(directory.path, [], {}, [], ignoringLimit);
@@ -861,7 +861,7 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
     let shared;
     {
       using _failed = failDisk(daemon, directory.path);
-      // The journal is true without those who hold nothing.
+      // The journal need not record sessions that hold no lock.
       equal((await rest.ask("POST /v1/locks", { body: { name: "x", wait: 0 } })).status, 423);
       await (await connect(daemon.url, { grace: 60_000 })).close();
       // A second reader needs no write to the lock file.
@@ -878,7 +878,7 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
   });
 }
 
-Deno.test("[I-18] a lock whose file is busy at a resume goes on later; only the log has its path", async () => {
+Deno.test("[I-18] a lock whose file is busy during a resume is recovered later, and only the log shows its path", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path);
   const url = `http://127.0.0.1:${first.httpPort}/v1/locks`;
@@ -896,12 +896,12 @@ Deno.test("[I-18] a lock whose file is busy at a resume goes on later; only the 
     using stack = new DisposableStack();
     const fd = stack.adopt(LIBC.open(`${directory.path}/x.lck`, "existing"), (fd) => void LIBC.close(fd));
     await eventually("the file is ours", () => LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END) === 0);
-    deepEqual(await renew(), [503, "Cannot lock x.lck now: another process has it"]);
+    deepEqual(await renew(), [503, "Cannot lock x.lck: another process has it locked. Retry later."]);
   }
   deepEqual(await renew(), [200, undefined]);
   const line = await eventually(
     "it is logged",
     () => next.log.find(({ event }) => event === "directory.failed"),
   );
-  equal(line.error, `Cannot lock ${directory.path}/x.lck now: another process has it`);
+  equal(line.error, `Cannot lock ${directory.path}/x.lck: another process has it locked. Retry later.`);
 });

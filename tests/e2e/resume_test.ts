@@ -1,5 +1,5 @@
-// Peers that stop, and wires that break, between processes: sessions with a grace go on, others end, and
-// half-open connections are found.
+// Paused peers and broken connections between processes: sessions with a grace period resume, others end, and
+// half-open connections are detected.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/connect.ts";
 import { runCommand } from "../support/command.ts";
@@ -9,7 +9,7 @@ import { startHolderProcess } from "../support/holder_process.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
 import { Relay } from "../support/relay.ts";
 
-/** A peer whose frames go through a relay, with a session that has a grace, and what resumes it. */
+/** Opens a session with a grace period through a relay, and returns the peer and its resume credentials. */
 async function gracefulThrough(
   relay: Relay,
   daemon: DaemonProcess,
@@ -20,7 +20,7 @@ async function gracefulThrough(
   return { peer, hello, resume: { session: hello.session, secret: hello.secret } };
 }
 
-/** Answers every ping, until the answer with that id comes. */
+/** Responds to pings until the response with id `until` arrives. */
 async function keepAlive(peer: RawPeer, until: number): Promise<RawMessage> {
   for (let id = 1_000;; id++) {
     const message = await peer.hear();
@@ -29,7 +29,7 @@ async function keepAlive(peer: RawPeer, until: number): Promise<RawMessage> {
   }
 }
 
-Deno.test("[P-17] a client that is paused is found out, and its lock goes on", async () => {
+Deno.test("[P-17] a paused client is detected and its lock passes to the next waiter", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   await using holder = await startHolderProcess(daemon.url, { name: "a" });
@@ -40,7 +40,7 @@ Deno.test("[P-17] a client that is paused is found out, and its lock goes on", a
   Deno.kill(holder.pid, "SIGCONT");
 });
 
-Deno.test("[P-15] [P-17] a wire that breaks silently in the middle of a wait takes nothing from a session with a grace", async () => {
+Deno.test("[P-15] [P-17] a session with a grace period survives a silent connection failure during a wait", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "100ms"]);
   using relay = await Relay.open(daemon.tcpPort);
@@ -68,11 +68,11 @@ Deno.test("[P-15] [P-17] a wire that breaks silently in the middle of a wait tak
   const { locks, waiting } = await again.ask({ id: 1, op: "hello", version: 1, resume });
   deepEqual([locks.map(({ name }: RawMessage) => name), waiting], [["b", "a"], []]);
   equal(locks[0].token, kept.token);
-  // The grant that nobody heard is had by asking again.
+  // A retry recovers the grant whose response was lost.
   equal((await again.ask({ id: 3, op: "acquire", name: "a" })).token, locks[1].token);
 });
 
-Deno.test("[P-15] a connection that is cut can be resumed at once, whether the daemon knows of the cut or not", async () => {
+Deno.test("[P-15] a session resumes immediately, whether or not the daemon noticed the disconnect", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   let resume: object | undefined;
@@ -93,7 +93,7 @@ Deno.test("[P-15] a connection that is cut can be resumed at once, whether the d
   }
 });
 
-Deno.test("[P-15] a lock that ends while its client is paused is told of when it wakes, and its token is old", async () => {
+Deno.test("[P-15] a paused client learns on waking that its lock is lost, and its token is stale", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "100ms"]);
   using relay = await Relay.open(daemon.tcpPort);
@@ -109,19 +109,19 @@ Deno.test("[P-15] a lock that ends while its client is paused is told of when it
   deepEqual([locks, lost], [[], [{ lock: 2, name: "a", token: grant.token, reason: "expired" }]]);
 });
 
-Deno.test("[P-17] a client gives up a daemon that stands still", async () => {
+Deno.test("[P-17] a client disconnects from a stalled daemon", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   await using client = await connect(daemon.url, { reconnect: false });
   const lock = await client.acquire("a");
   daemon.kill("SIGSTOP");
   const error = await within("the end of the session", client.closed);
-  match(error?.message ?? "", /nothing was heard of the server for 600 ms/);
+  match(error?.message ?? "", /no response from the server for 600 ms/);
   ok(lock.signal.aborted);
   daemon.kill("SIGCONT");
 });
 
-Deno.test("[P-17] a daemon that stood still itself blames nobody", async () => {
+Deno.test("[P-17] a daemon does not time out clients for its own stall", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   await using peer = await connectRaw(daemon, "tcp");
@@ -135,7 +135,7 @@ Deno.test("[P-17] a daemon that stood still itself blames nobody", async () => {
   equal((await released)?.ok, true);
 });
 
-Deno.test("[P-49] a drain after SIGTERM waits for holders with a grace too", async () => {
+Deno.test("[P-49] a drain after SIGTERM also waits for holders with a grace period", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using plain = await connectRaw(daemon, "tcp");
@@ -151,7 +151,7 @@ Deno.test("[P-49] a drain after SIGTERM waits for holders with a grace too", asy
   equal((await within("the end of the daemon", daemon.status)).code, 0);
 });
 
-Deno.test("[P-47] [P-49] kick and drain end a session and a daemon, are written down, and no log has a secret", async () => {
+Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without logging secrets", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--log-level", "debug"]);
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
@@ -170,7 +170,7 @@ Deno.test("[P-47] [P-49] kick and drain end a session and a daemon, are written 
   peer.end();
   const drain = await runCommand(daemon.url, ["drain"]);
   equal(drain.code, 0, drain.errors);
-  // The lock of the session that could come back is kept for the time of its grace, no longer.
+  // The detached session's lock delays shutdown only for its grace period.
   const { code } = await within("the end of the daemon", daemon.status);
   equal(code, 0);
   const events = daemon.log.map(({ event }) => event);

@@ -1,5 +1,4 @@
-// No access key and no secret of a session is in anything that a daemon says, whatever goes wrong; and what
-// peers say cannot forge a line of its log.
+// A daemon never outputs an access key or session secret, even in errors, and peers cannot inject log lines.
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import {
   type DaemonProcess,
@@ -45,7 +44,7 @@ async function sayText(daemon: DaemonProcess): Promise<string[]> {
     `AUTH n ${accessKey} x\n`,
   ]);
   const said = await Promise.all(lines.map((line) => overTcp(daemon, [encoder.encode(line)])));
-  // Each has an answer, though its peer ended its side: what is not said cannot be searched.
+  // Require a response despite the half-close, or the search for secrets would pass trivially.
   for (const answer of said) notEqual(answer, "");
   return said;
 }
@@ -67,7 +66,7 @@ async function sayHttp({ httpPort }: DaemonProcess): Promise<string[]> {
   return said;
 }
 
-/** The secret of a session that was resumed, and what was said of it. */
+/** Resumes a session, and returns its secret and the daemon's responses. */
 async function resumeOnce(daemon: DaemonProcess): Promise<{ secret: string; said: string[] }> {
   const said: string[] = [];
   const ask = async (fields: object) => {
@@ -95,7 +94,7 @@ async function resumeOnce(daemon: DaemonProcess): Promise<{ secret: string; said
   return { secret, said };
 }
 
-Deno.test("[P-80] no access key and no secret comes back in an answer, a log line or the audit", async () => {
+Deno.test("[P-80] access keys and secrets never appear in responses, logs or audit records", async () => {
   using directory = temporaryDirectory();
   const accessKeys = `${directory.path}/access-keys`;
   writeAccessKeys(accessKeys, { alice: "read,acquire,break,admin:*" });
@@ -116,8 +115,8 @@ Deno.test("[P-80] no access key and no secret comes back in an answer, a log lin
   );
   ok(daemon.log.some(({ event }) => event === "access.refused"));
   const everything = [...said, ...daemon.log.map((line) => JSON.stringify(line))].join("\n");
-  // A session id in place of the secret may be shown: it is public. What stands where a nonce stands comes
-  // back, as a nonce does. Their beginnings: messages show long texts in part.
+  // Session ids are public and nonces are echoed, so both are excluded. Search for prefixes, because messages
+  // truncate long strings.
   const secrets = [GOOD, secret, ...WRONG.filter((accessKey) => accessKey !== "short")].map((accessKey) =>
     accessKey.slice(0, 12)
   );
@@ -126,7 +125,7 @@ Deno.test("[P-80] no access key and no secret comes back in an answer, a log lin
   }
 });
 
-Deno.test("texts of peers stay one field of one line of the log, and of one line of an answer", async () => {
+Deno.test("peer input cannot inject fields or lines into logs or responses", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--log-level", "debug"]);
   const forged = '{"ts":"2027","level":"error","event":"forged"}';
@@ -158,7 +157,7 @@ Deno.test("texts of peers stay one field of one line of the log, and of one line
   deepEqual(daemon.log.filter(({ level }) => level === "error"), []);
 });
 
-Deno.test("a client is told which file is at fault, and not where it is", async () => {
+Deno.test("a client error names the failing file but not its directory", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   Deno.mkdirSync(`${directory.path}/a.lck`);
@@ -169,7 +168,7 @@ Deno.test("a client is told which file is at fault, and not where it is", async 
   doesNotMatch(error.message, /\//);
 });
 
-Deno.test("[D-5] a daemon warns of an API key in the list of processes, and does not repeat it", async () => {
+Deno.test("[D-5] a daemon warns that an API key is visible in the process list, without logging it", async () => {
   const warningsOf = async (flags: readonly string[], environment = {}) => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, flags, environment, ["--allow-env"]);

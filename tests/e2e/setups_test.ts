@@ -1,5 +1,4 @@
-// docs/setups.md works word for word: its commands are run as they stand there, on machines that have nothing
-// yet, by their systemd.
+// Runs the commands of the deployment guides verbatim, on fresh machines with systemd.
 import type { StatefulSet } from "kubernetes-types/apps/v1";
 import { equal, match } from "node:assert/strict";
 import { parseAllDocuments } from "yaml";
@@ -12,24 +11,27 @@ import { Machines, NO_MACHINES } from "../support/machines.ts";
 
 const ROOT = new URL("../../", import.meta.url);
 const HOSTS = ["app1", "app2", "app3", "app4", "app5"];
-/** The etcd of somebody else, which wants to see certificates. */
+/** An external etcd that requires client certificates. */
 const ETCD = "etcd --data-dir data --listen-client-urls https://0.0.0.0:2379 " +
   "--advertise-client-urls https://etcd1:2379 --client-cert-auth --trusted-ca-file ca.pem " +
   "--cert-file cert.pem --key-file key.pem";
 const ignore = NO_MACHINES !== undefined;
-/** Longest time in which daemons found a cluster, in milliseconds. */
+/** Cluster bootstrap timeout, in milliseconds. */
 const FOUNDING_MS = 60_000;
 
 /** The commands below a heading of the page, block by block. */
-function commandsOf(heading: string): string[] {
-  const page = Deno.readTextFileSync(new URL("docs/setups.md", ROOT));
+function commandsOf(path: string, heading: string): string[] {
+  const page = Deno.readTextFileSync(new URL(`docs/${path}.md`, ROOT));
   const [, section = ""] = page.split(new RegExp(`^#+ ${heading}$`, "m"));
   const blocks = codeBlocks(section.split(/^#+ /m)[0] ?? "", "sh").map(({ text }) => text);
   equal(blocks.length > 0, true, heading);
   return blocks;
 }
 
-/** Has cron on some hosts run its line at once, while something else is done; prints what it would mail. */
+/**
+ * Returns a script that runs the cron line on several hosts concurrently with `meanwhile`, and prints what
+ * cron would mail.
+ */
 function nightly(hosts: readonly string[], meanwhile = ":"): string {
   const cron = `line=$(sed -n "s/^0 3 [*] [*] [*]  root  //p" /etc/cron.d/nightly)
     env -i HOME=/root LOGNAME=root SHELL=/bin/sh PATH=/usr/bin:/bin sh -c "$line" 2>&1`;
@@ -37,14 +39,16 @@ function nightly(hosts: readonly string[], meanwhile = ":"): string {
 }
 
 Deno.test({
-  name: "one machine: systemd runs the daemon, and all users have the command",
+  name: "one machine: systemd runs the daemon, and every user can run the CLI",
   ignore,
   async fn() {
     using directory = temporaryDirectory();
     await using machines = new Machines(directory.path, ["one"]);
     await machines.up("one");
-    await machines.must(`${commandsOf("Set it up")}\nscp -r dist deploy root@one:/root`);
-    const [install, tryIt] = commandsOf("One machine");
+    await machines.must(
+      `${commandsOf("installation", "Build the binary")}\nscp -r dist deploy root@one:/root`,
+    );
+    const [install, tryIt] = commandsOf("deployment/single-server", "Run with systemd");
     await machines.must(`ssh root@one 'set -e\n${install}'`);
     equal(await machines.must(`ssh root@one '${tryIt}'`), "alone\n");
     equal(await machines.must(`ssh root@one 'cd /; runuser -u nobody -- ${tryIt}'`), "alone\n");
@@ -52,7 +56,7 @@ Deno.test({
   },
 });
 
-/** A job that tells when it has begun, and ends when it is told to. */
+/** Returns a job that signals its start and runs until it is told to stop. */
 function holding(name: string): string {
   return `distrilock lock ${name} -- sh -c "touch /tmp/begun; until [ -e /tmp/end ]; do sleep 0.1; done"`;
 }
@@ -69,14 +73,18 @@ Deno.test({
     const daemon = "locks.example.com";
     await using machines = new Machines(directory.path, [daemon], [...HOSTS, "etcd1"]);
     await machines.up(daemon);
-    const [names] = commandsOf("One daemon for several hosts");
+    const [names] = commandsOf("deployment/tls", "TLS and access keys");
     const run = (...commands: readonly (string | undefined)[]) => {
       return machines.must([names, ...commands].join("\n"));
     };
     const etcdNames = "names=$names,DNS:etcd1,DNS:etcd2,DNS:etcd3";
-    await run(...commandsOf("Set it up"), etcdNames, ...commandsOf("Certificate and access keys"));
-    await run(...commandsOf("The daemon"));
-    const [install, tryIt, who] = commandsOf("The hosts");
+    await run(
+      ...commandsOf("installation", "Build the binary"),
+      etcdNames,
+      ...commandsOf("deployment/tls", "Create credentials"),
+    );
+    await run(...commandsOf("deployment/tls", "Install the server"));
+    const [install, tryIt, who] = commandsOf("deployment/tls", "Install the clients");
     await run(install);
     match(await run(tryIt), ONE_HOST);
 
@@ -87,7 +95,7 @@ Deno.test({
     equal(await run(nightly(HOSTS)), "", "nor do hosts whose clocks are behind");
     match(
       await run(`${who} 2>&1`),
-      /nobody holds or waits for nightly; its work was due .*, done .* by root@app/,
+      /Lock "nightly" has no holders or waiters\. Its last run was due .*, completed .* by root@app/,
     );
     equal(await run("ssh root@app1 'runuser -u nobody -- distrilock ls || echo $?'"), "77\n");
     const later = run(`ssh root@app3 '${holding("nightly")}'`);
@@ -99,42 +107,49 @@ Deno.test({
       "scp secrets/*.pem root@etcd1:/root/",
       `ssh root@etcd1 '${ETCD} >/dev/null 2>&1 &'`,
       `ssh root@${daemon} 'sed -i "s/ etcd1$/ etcd1 etcd2 etcd3/" /etc/hosts'`,
-      ...commandsOf("With an etcd that is there"),
+      ...commandsOf("deployment/high-availability", "Use an existing etcd cluster"),
     );
-    match(await run(...commandsOf("Upgrade")), new RegExp(SOFTWARE_VERSION));
-    // What was done is not known there.
+    match(
+      await run(...commandsOf("deployment/upgrades", "Upgrades and restarts")),
+      new RegExp(SOFTWARE_VERSION),
+    );
+    // The new store has no record of the completed job.
     match(await run(tryIt), ONE_HOST);
   },
 });
 
 Deno.test({
-  name: "three daemons: a job goes on with its lock when one of their hosts dies, and others get theirs",
+  name: "three daemons: a job keeps its lock when one host dies, and other jobs still get theirs",
   ignore: ignore || NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
     const daemons = ["lock1", "lock2", "lock3"];
     await using machines = new Machines(directory.path, daemons, HOSTS);
     for (const daemon of daemons) await machines.up(daemon);
-    const [names, install] = commandsOf("Three daemons");
+    const [names, install] = commandsOf("deployment/high-availability", "Deploy three servers");
     const run = (...commands: readonly (string | undefined)[]) => {
       return machines.must([names, ...commands].join("\n"));
     };
-    await run(...commandsOf("Set it up"), ...commandsOf("Certificate and access keys"), install);
+    await run(
+      ...commandsOf("installation", "Build the binary"),
+      ...commandsOf("deployment/tls", "Create credentials"),
+      install,
+    );
     for (const daemon of daemons) {
       const isActive = () => machines.run(`ssh root@${daemon} systemctl -q is-active distrilock`);
       await eventually(`${daemon} serves`, async () => (await isActive()).code === 0, FOUNDING_MS);
       match(await run(`ssh root@${daemon} distrilock status`), new RegExp(daemon), "it asks its own daemon");
     }
-    const [give, tryIt] = commandsOf("The hosts");
+    const [give, tryIt] = commandsOf("deployment/tls", "Install the clients");
     await run(give);
     match(await run(tryIt), ONE_HOST);
 
     const job = run(`ssh root@app1 '${holding("job")}'`);
-    // When the test fails before, that is what it reports.
+    // Avoid an unhandled rejection if the test fails early.
     job.catch(() => {});
     await run("until ssh root@app1 test -e /tmp/begun; do :; done");
     await machines.crash("lock1");
-    // Until the others have a new leader, etcd answers nobody.
+    // etcd is unavailable until the remaining members elect a leader.
     const { code, errors } = await machines.run("ssh root@app2 distrilock lock job --wait 5s -- true");
     equal(code, 75, `app1 has it: ${errors}`);
     await run("ssh root@app1 touch /tmp/end");
@@ -143,7 +158,7 @@ Deno.test({
   },
 });
 
-/** The administrator's `kubectl`, which does nothing but keep the Secret as pods find it. */
+/** A fake `kubectl` that only stores the Secret in the form in which pods mount it. */
 const KUBECTL = `kubectl() {
   [ "$1" = create ] || return 0
   mkdir -p secret/..data
@@ -153,7 +168,7 @@ const KUBECTL = `kubectl() {
   done
 }`;
 
-/** A pod of a manifest: its commands, on a machine in place of its image. */
+/** Returns commands that simulate a manifest's pod on a test machine, without its image. */
 function podOf(manifest: string, pod: string): { readonly prepare: string; readonly start: string } {
   const read = (path: string) => Deno.readTextFileSync(new URL(path, ROOT));
   const documents = parseAllDocuments(read(`deploy/kubernetes/${manifest}`)).map((each) => each.toJS());
@@ -182,7 +197,7 @@ Deno.test({
     const three = [0, 1, 2].map((index) => `distrilock-${index}.distrilock-members`);
     const programs = ["billing", "reports"];
     await using machines = new Machines(directory.path, [], ["distrilock", ...three, ...programs]);
-    const [, names, install] = commandsOf("Kubernetes");
+    const [, names, install] = commandsOf("deployment/kubernetes", "Kubernetes");
     const run = (...commands: readonly (string | undefined)[]) => {
       return machines.must([names, KUBECTL, ...commands].join("\n"));
     };
@@ -199,7 +214,11 @@ Deno.test({
         DISTRILOCK_CA_FILE=ca.pem DISTRILOCK_ACCESS_KEY_FILE=${program}.key; ${command}'`);
 
     for (const host of ["distrilock", ...three, ...programs]) await machines.up(host);
-    await run(...commandsOf("Set it up"), ...commandsOf("Certificate and access keys"), install);
+    await run(
+      ...commandsOf("installation", "Build the binary"),
+      ...commandsOf("deployment/tls", "Create credentials"),
+      install,
+    );
     for (const program of programs) {
       await run(`scp secrets/ca.pem secrets/${program}.key dist/distrilock root@${program}:/usr/local/bin/`);
     }

@@ -1,4 +1,4 @@
-// Peers that do not read: they cost a bounded amount of memory, and nobody else notices.
+// Peers that do not read use bounded memory and do not affect other clients.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
@@ -30,7 +30,7 @@ const LONG_TEXT = '"'.repeat(256);
 
 type Ports = Pick<DaemonProcess, "tcpPort" | "httpPort">;
 
-/** A peer that says requests and reads nothing, over TCP or WebSocket. */
+/** A TCP or WebSocket peer that sends requests and never reads. */
 interface DeafPeer extends Disposable {
   say(frames: readonly string[]): Promise<void>;
 }
@@ -59,7 +59,7 @@ async function writeAll(socket: Deno.Conn, bytes: Uint8Array): Promise<void> {
   for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
 }
 
-/** Holders of the name; eight make the refusal of a wait 12 KiB long. */
+/** Adds holders with long reasons. With eight holders, a refusal is 12 KiB long. */
 async function holdWithLongReasons(
   daemon: Pick<DaemonProcess, "url">,
   name: string,
@@ -78,7 +78,7 @@ function memoryOf(pid: number, field: "VmRSS" | "VmHWM" = "VmRSS"): number {
   return Number(kilobytes) * 1_024;
 }
 
-Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and locks than it has memory for", async () => {
+Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its container's memory", async () => {
   const script = `mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory &&
     echo ${
     64 * 2 ** 20
@@ -94,7 +94,7 @@ Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and l
   const hoard = async () => {
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
-  await rejects(hoard, { code: "LIMIT", message: /of 1024, which is its share of locksMax/ });
+  await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: locksMax/ });
   await using configured = await start("--connections-max=200");
   const limitsOf = async (asked: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
@@ -104,7 +104,7 @@ Deno.test("[P-61] [P-92] a daemon in a container takes no more connections and l
   deepEqual(await limitsOf(configured), [200, 150]);
 });
 
-/** A daemon that ends when its objects take more than 100 MB. */
+/** Starts a daemon that crashes if its heap exceeds 100 MB. */
 function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
   return startDaemonProcess(directory, [], { DENO_V8_FLAGS: "--max-old-space-size=100" });
 }
@@ -116,10 +116,10 @@ async function askAndLeave({ httpPort }: Ports, line: string, header: string): P
   await writeAll(socket, ENCODER.encode(head.join("\r\n")));
 }
 
-/** A header that takes much longer to understand than to read. */
+/** A header that is expensive to parse. */
 const SLOW_ACCEPT = ",".repeat(15_000);
 
-Deno.test("a release over HTTP is carried out, though its client has left before its turn", async () => {
+Deno.test("a queued HTTP release is executed even if its client has disconnected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const peer = new RestPeer(daemon);
@@ -139,7 +139,7 @@ function get(path: string): Uint8Array {
   return ENCODER.encode(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`);
 }
 
-/** Opens an event stream that is not read, and causes 10 MB of events: more than the kernel keeps. */
+/** Opens an event stream without reading it, and overflows the socket buffers with 10 MB of events. */
 async function clogEvents({ httpPort }: DaemonProcess, client: Client): Promise<Disposable> {
   const stream = await Deno.connect({ port: httpPort });
   await writeAll(stream, get("/v1/events"));
@@ -150,7 +150,7 @@ async function clogEvents({ httpPort }: DaemonProcess, client: Client): Promise<
   return stream;
 }
 
-Deno.test("[H-17] a client that does not read the end of its event stream is cut", async () => {
+Deno.test("[H-17] a client that does not read the end of its event stream is disconnected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
@@ -162,7 +162,7 @@ Deno.test("[H-17] a client that does not read the end of its event stream is cut
   await socketsBackTo(sockets, daemon.pid);
 });
 
-Deno.test("[P-60] a wait of the text dialect does not keep its whole line in memory", async () => {
+Deno.test("[P-60] a text protocol wait does not retain its whole input line", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startWithSmallHeap(directory.path);
   await using polite = await connect(daemon.url);
@@ -177,7 +177,7 @@ Deno.test("[P-60] a wait of the text dialect does not keep its whole line in mem
 });
 
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
-  Deno.test(`[P-60] a client that does not read is cut, and its lock goes on (${transport})`, async () => {
+  Deno.test(`[P-60] a client that does not read is disconnected, and its lock passes on (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using client = await connect(daemon.url);
@@ -185,7 +185,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await deaf.say([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
     await eventually("the deaf peer has its lock", async () => (await client.who("job")).heldCount === 1);
     const waiter = client.acquire("job");
-    // Grants of 30 MB in all that nobody reads: more than the kernel keeps for both sides.
+    // 30 MB of unread grants overflows the socket buffers on both sides.
     const configs = await Promise.all([..."01234"].map((digit) => client.acquire(`config${digit}`)));
     for (const config of configs) await config.setValue("\u0001".repeat(1_024));
     await deaf.say(Array.from({ length: 5_000 }, (_, index) => {
@@ -219,7 +219,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     ok(daemon.log.every(({ event }) => event !== "connection.cut"));
   });
 
-  Deno.test(`[P-62] events of others that a client has not read hold up none of its requests (${transport})`, async () => {
+  Deno.test(`[P-62] unread events caused by others do not block a client's requests (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
@@ -232,7 +232,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     }
   });
 
-  Deno.test(`one answer longer than outputBytesMax may wait to be read, and others too (${transport})`, async () => {
+  Deno.test(`one response over outputBytesMax can be buffered along with others (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
@@ -247,7 +247,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await deaf.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}']);
     await deaf.say(['{"id":3,"op":"acquire","name":"next"}']);
     await eventually("it waits", async () => (await client.who("next")).waitingCount === 1);
-    // Enough to fill the sockets, so that the answer waits in the daemon.
+    // Fill the socket buffers, so that the response is queued in the daemon.
     await beginManyWaits(client, "job");
     await deaf.say(['{"id":4,"op":"who","name":"long"}']);
     await daemonRests(daemon);
@@ -257,7 +257,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   });
 }
 
-/** Begins waits with long reasons, and gives them up at once. */
+/** Starts waits with long reasons and cancels them immediately. */
 async function beginManyWaits(client: Client, name: string): Promise<void> {
   for (let round = 0; round < 10; round++) {
     const begun = Array.from({ length: 1_000 }, () => new AbortController());
@@ -267,7 +267,7 @@ async function beginManyWaits(client: Client, name: string): Promise<void> {
   }
 }
 
-Deno.test("a WebSocket peer gets the grant that came while it did not read, without asking again", async () => {
+Deno.test("a WebSocket peer that resumes reading gets its buffered grant without retrying", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat=1h"]);
   await using _holders = await holdWithLongReasons(daemon, "long", 400);
@@ -283,7 +283,7 @@ Deno.test("a WebSocket peer gets the grant that came while it did not read, with
   }
 });
 
-Deno.test("a peer that asks and does not read is held up, and loses nothing when it reads", async () => {
+Deno.test("a peer that does not read gets backpressure and loses no responses", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
   await using _holders = await holdWithLongReasons(daemon, "busy");
@@ -292,8 +292,8 @@ Deno.test("a peer that asks and does not read is held up, and loses nothing when
   const socket = await Deno.connect({ port: daemon.tcpPort });
   const ids = Array.from({ length: 10_000 }, (_, index) => index + 2);
   const asks = ids.map((id) => `{"id":${id},"op":"who","name":"busy"}\n`).join("");
-  // Answers of 120 MB: the request that is held up stays in the sockets, so this write does not end before
-  // somebody reads.
+  // The responses total 120 MB. Backpressure leaves requests in the socket buffers, so this write completes
+  // only once the peer reads.
   const saying = writeAll(socket, ENCODER.encode(`${HELLO}\n${asks}`));
   const heardIds: number[] = [];
   const { promise: heldUp, resolve: startReading } = Promise.withResolvers<void>();
@@ -319,7 +319,7 @@ Deno.test("a peer that asks and does not read is held up, and loses nothing when
   socket.close();
 });
 
-/** Waits until a daemon uses no more processor time: whatever holds it up is in effect. */
+/** Waits until the daemon stops using CPU, which means that backpressure is in effect. */
 async function daemonRests({ pid }: DaemonProcess): Promise<void> {
   const ticks = () =>
     Deno.readTextFileSync(`/proc/${pid}/stat`).split(") ")[1]?.split(" ").slice(11, 13).join();
@@ -333,7 +333,7 @@ async function daemonRests({ pid }: DaemonProcess): Promise<void> {
 }
 
 for (const transport of ["tcp", "websocket"] as const) {
-  Deno.test(`answers longer than outputBytesMax reach a peer that reads (${transport})`, async () => {
+  Deno.test(`responses over outputBytesMax reach a peer that reads (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using _holders = await holdWithLongReasons(daemon, "busy");
@@ -343,13 +343,13 @@ for (const transport of ["tcp", "websocket"] as const) {
     }
     await using peer = await connectRaw(daemon, transport);
     for (let id = 2; id < 12; id++) equal((await peer.ask({ id, op: "who", name: "long" }))?.heldCount, 100);
-    // Who asks for too much is held up.
+    // Too many large requests trigger backpressure.
     for (let id = 12; id < 32; id++) await peer.say({ id, op: "who", name: "long" });
     for (let id = 12; id < 32; id++) equal((await peer.hear())?.id, id);
   });
 }
 
-Deno.test("[P-60] a WebSocket with many requests in one piece is held up, and hears all answers", async () => {
+Deno.test("[P-60] a pipelining WebSocket gets backpressure and receives all responses", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
   await using _holders = await holdWithLongReasons(daemon, "busy");
@@ -367,7 +367,7 @@ Deno.test("[P-60] a WebSocket with many requests in one piece is held up, and he
 });
 
 for (const transport of TRANSPORTS) {
-  Deno.test(`[P-86] a client with too many unanswered requests is held up, and others are not (${transport})`, async () => {
+  Deno.test(`[P-86] too many pending requests throttle only their own client (${transport})`, async () => {
     const answered = Promise.withResolvers<void>();
     const asked: string[] = [];
     let isHeldUp = true;
@@ -396,7 +396,7 @@ for (const transport of TRANSPORTS) {
 }
 
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
-  Deno.test(`[P-17] a paused client loses its lock, though its unread answers hold it up (${transport})`, async () => {
+  Deno.test(`[P-17] a paused client loses its lock even while under backpressure (${transport})`, async () => {
     const asked: string[] = [];
     class BusyStore extends EtcdStore {
       override who(...command: Parameters<EtcdStore["who"]>): void {
@@ -420,7 +420,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   });
 }
 
-Deno.test("[I-11] [H-23] renewals whose clients have left do not pile up, and hold up no other lock", async () => {
+Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate nor block other locks", async () => {
   const begun: (() => void)[] = [];
   let isSlow = true;
   class SlowStore extends EtcdStore {
@@ -446,7 +446,7 @@ Deno.test("[I-11] [H-23] renewals whose clients have left do not pile up, and ho
   await eventually("it is renewed again", async () => await renew(a) === 200);
 });
 
-Deno.test("[P-90] idle detached sessions make room for those that come from another daemon", async () => {
+Deno.test("[P-90] idle detached sessions are evicted for sessions from another daemon", async () => {
   const etcd = new FakeEtcd();
   await using one = await startOnEtcd({ etcd });
   await using other = await startOnEtcd({ etcd, run: "other", flags: [withLimit("detachedSessionsMax", 2)] });
@@ -463,7 +463,7 @@ Deno.test("[P-90] idle detached sessions make room for those that come from anot
 });
 
 for (const transport of TRANSPORTS) {
-  Deno.test(`[P-86] requests behind a resume wait for its answer, however many they are (${transport})`, async () => {
+  Deno.test(`[P-86] all requests pipelined after a resume wait for its response (${transport})`, async () => {
     await using daemon = await startOnEtcd({});
     await using peer = await connectRaw(daemon, transport, { hello: false });
     const ids = Array.from({ length: 5_000 }, (_, index) => index + 3);
@@ -473,7 +473,7 @@ for (const transport of TRANSPORTS) {
     for (const id of [2, ...ids]) equal((await peer.hear())?.id, id);
   });
 
-  Deno.test(`[P-15] a peer that leaves before its resume is answered is noticed (${transport})`, async () => {
+  Deno.test(`[P-15] a disconnect during a pending resume is detected (${transport})`, async () => {
     const asked = Promise.withResolvers<Parameters<EtcdStore["adoptSession"]>[1]>();
     class SilentStore extends EtcdStore {
       override adoptSession(...[, client]: Parameters<EtcdStore["adoptSession"]>): void {
@@ -493,18 +493,18 @@ for (const transport of TRANSPORTS) {
 }
 
 for (const transport of TRANSPORTS) {
-  Deno.test(`[P-60] a client that reads hears all answers, also when etcd is asked first (${transport})`, async () => {
+  Deno.test(`[P-60] a reading client receives all responses, including those that wait for etcd (${transport})`, async () => {
     await using daemon = await startOnEtcd({ flags: [withLimit("outputBytesMax", 65_536)] });
     await using _holders = await holdWithLongReasons(daemon, "busy", 80);
     await using peer = await connectRaw(daemon, transport);
     const ids = Array.from({ length: 300 }, (_, index) => index + 2);
-    // 36 MB of answers, while the connection is cut when 1 MB waits.
+    // The responses total 36 MB, and a 1 MB backlog would close the connection.
     await Promise.all(ids.map((id) => peer.say({ id, op: "who", name: "busy" })));
     for (const id of ids) equal((await within("the next answer", peer.hear()))?.id, id);
   });
 }
 
-Deno.test("a drain is not held up by peers that neither read nor leave", async () => {
+Deno.test("a drain is not blocked by peers that neither read nor disconnect", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("helloTimeoutMs", 3_600_000)]);
   const holders = await holdWithLongReasons(daemon, "busy");
@@ -523,7 +523,7 @@ Deno.test("a drain is not held up by peers that neither read nor leave", async (
   await saying.catch((error) => match(error.name, /ConnectionReset|BrokenPipe/));
 });
 
-Deno.test("[P-61] connections that are over leave nothing behind, whether their peers note it or not", async () => {
+Deno.test("[P-61] closed connections leak nothing, whether or not their peers notice", async () => {
   using directory = temporaryDirectory();
   const flags = ["--connections-max", "8", withLimit("outputBytesMax", 64 * 2 ** 20)];
   await using daemon = await startDaemonProcess(directory.path, flags);
@@ -533,7 +533,7 @@ Deno.test("[P-61] connections that are over leave nothing behind, whether their 
   const waits = Array.from({ length: 2_000 }, (_, index) => {
     return JSON.stringify({ id: index + 2, op: "acquire", name: "busy", mode: "EX", wait: 100 });
   });
-  // Neither of these two reads its farewell, and the second does not end its own side either.
+  // Neither peer reads the final message, and the second does not close its side.
   using halfClosed = await Deno.connect({ port: daemon.tcpPort });
   await writeAll(halfClosed, ENCODER.encode(`${HELLO}\n${waits.join("\n")}\n`));
   await eventually("the waits begin", async () => (await client.who("busy")).waitingCount > 0);
@@ -551,7 +551,7 @@ Deno.test("[P-61] connections that are over leave nothing behind, whether their 
   await socketsBackTo(before, daemon.pid);
 });
 
-Deno.test("[P-60] a peer cannot make the kernel's buffers of its connection grow", async () => {
+Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   for (const [scheme, port] of [["distrilock", daemon.tcpPort], ["ws", daemon.httpPort]]) {

@@ -1,11 +1,11 @@
-// A daemon that has its directory for itself, as a process.
+// A daemon process with exclusive use of its directory (`--sole`).
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { runCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
 
-Deno.test("[I-1] serve --sole has its directory alone, beside no other daemon; after kill -9 tokens go on and others may come", async () => {
+Deno.test("[I-1] serve --sole excludes other daemons; after kill -9, others can start and tokens keep increasing", async () => {
   using directory = temporaryDirectory();
   const serve = (...flags: string[]) => {
     const ports = ["--address", "127.0.0.1:0", "--http-address", "off"];
@@ -16,14 +16,14 @@ Deno.test("[I-1] serve --sole has its directory alone, beside no other daemon; a
     await using daemon = await startDaemonProcess(directory.path, ["--sole"]);
     await using client = await connect(daemon.url);
     await using lock = await client.acquire("a");
-    // The kernel knows of no lock on the file: nobody else is there to be kept out.
+    // A sole daemon takes no kernel lock on the file, because there is no other daemon to exclude.
     deepEqual(lockedFiles(directory.path), []);
     equal(await client.tryAcquire("a"), null);
     equal(await lock.verify(), true);
     token = lock.token;
     const late = await serve();
     equal(late.code, 69);
-    match(late.errors, /^distrilock: Cannot use .*: a daemon has the directory alone \(--sole\); stop it/m);
+    match(late.errors, /^distrilock: Cannot use .*: another daemon is running with --sole\. Stop it/m);
     daemon.kill("SIGKILL");
     await daemon.status;
   }
@@ -35,6 +35,6 @@ Deno.test("[I-1] serve --sole has its directory alone, beside no other daemon; a
   equal(sole.code, 69);
   match(
     sole.errors,
-    /^distrilock: Cannot have .* alone \(--sole\): other daemons use the directory; stop them$/m,
+    /^distrilock: Cannot use --sole: other daemons are using .*\. Stop them, or remove --sole\.$/m,
   );
 });

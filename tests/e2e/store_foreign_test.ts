@@ -1,6 +1,6 @@
 /**
- * Programs that lock the same files by `lockf` take part: an exclusive lock of the whole file is EX, a shared
- * one is about PR.
+ * Interoperability with programs that use `lockf` on the same files: an exclusive whole-file lock acts as EX,
+ * and a shared one roughly as PR.
  *
  * @module
  */
@@ -16,7 +16,7 @@ if (!python) {
   console.warn("skipped: tests/e2e/store_foreign_test.ts needs python3, which is not here");
 }
 
-/** The modes that a daemon is given now. */
+/** Returns the modes that the daemon can currently acquire. */
 function possible(daemon: BenchDaemon, firstId: number): string[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
@@ -38,7 +38,7 @@ function foreignTest(name: string, body: (bench: StoreBench, foreign: ForeignLoc
 }
 
 foreignTest(
-  "a foreign exclusive lock keeps all modes out but NL, a shared one lets readers in",
+  "a foreign exclusive lock blocks all modes but NL, and a shared one admits readers",
   async (bench, foreign) => {
     const daemon = bench.daemon();
     deepEqual(possible(daemon, 1), MODES);
@@ -55,7 +55,7 @@ foreignTest(
 );
 
 foreignTest(
-  "a lock whose file a program has taken since a restart is lost, and no other",
+  "after a restart, only the lock whose file a foreign program took is lost",
   async (bench, foreign) => {
     const one = bench.daemon({ saves: true });
     const token = one.grant(1, "EX", GRACED);
@@ -69,7 +69,7 @@ foreignTest(
 );
 
 foreignTest(
-  "each resume waits a moment for a program, though an earlier one did so in vain",
+  "each resume waits briefly for a foreign lock, even after an earlier resume timed out",
   async (bench, foreign) => {
     const one = bench.daemon({ saves: true });
     for (const session of ["first", "second"]) one.grant(1, "PR", { ...GRACED, session });
@@ -87,7 +87,7 @@ foreignTest(
   },
 );
 
-foreignTest("our modes keep foreign locks out as EX and PR would", async (bench, foreign) => {
+foreignTest("our modes block foreign locks as they would block EX and PR", async (bench, foreign) => {
   const daemon = bench.daemon();
   const expected = {
     NL: ["locked", "locked"],
@@ -133,7 +133,7 @@ foreignTest("we get the lock when the foreign program that holds it is killed", 
   ok((daemon.grants().at(-1)?.token ?? 0) > before);
 });
 
-foreignTest("a file that a foreign program made is not removed from under it", async (bench, foreign) => {
+foreignTest("a file created by a foreign program is not removed while in use", async (bench, foreign) => {
   const daemon = bench.daemon();
   daemon.grant(1, "EX");
   daemon.release(1);

@@ -1,7 +1,7 @@
 /**
- * Processes that race for locks whose files are removed at every release: the moment in which lock managers
- * lose their exclusion. Seen failing with "held by two at once" when, by hand, the look at `links` after a
- * claim was left out, and when files were removed without an EX claim.
+ * Processes race for locks whose files are unlinked on every release, a classic way to lose mutual exclusion.
+ * The test was seen to fail without the `links` check after a claim, and with files unlinked without an EX
+ * claim.
  *
  * @module
  */
@@ -22,7 +22,7 @@ function start(directory: string, racer: string): Promise<Deno.CommandOutput> {
   }).output();
 }
 
-Deno.test("[P-22] [P-24] three processes that remove lock files all the time are never two holders, and tokens grow", async () => {
+Deno.test("[P-22] [P-24] three processes that keep unlinking lock files never hold a lock together, and tokens increase", async () => {
   const directory = Deno.makeTempDirSync({ prefix: "distrilock-race-" });
   try {
     Deno.mkdirSync(`${directory}/.distrilock`);

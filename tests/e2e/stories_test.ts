@@ -1,15 +1,15 @@
-// The stories that docs/internals/guarantees.md tells, played by the script that users are shown.
+// Runs the example script for the failure scenarios in docs/internals/guarantees.md.
 import { equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
 const STORIES = fileURLToPath(new URL("../../examples/stories.ts", import.meta.url));
 
-Deno.test("[I-3] [I-14] [I-18] the stories of the guarantees page end as it says", async () => {
+Deno.test("[I-3] [I-14] [I-18] the failure scenarios in the guarantees document have the documented outcomes", async () => {
   const { code, stdout } = await new Deno.Command(Deno.execPath(), {
     args: ["run", "--quiet", "-A", STORIES],
     stderr: "inherit",
   }).output();
   const text = new TextDecoder().decode(stdout);
-  match(text, /stories as promised, 0 not\n$/, text);
+  match(text, /scenarios passed, 0 failed\n$/, text);
   equal(code, 0);
 });

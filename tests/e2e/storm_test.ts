@@ -1,4 +1,5 @@
-// Everything at once, for a fixed number of requests, and what must be true of it.
+// Stress test: a fixed number of random requests with disconnects and daemon kills, checked against the
+// invariants.
 import { deepEqual, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -13,7 +14,7 @@ const REQUESTS_EACH = 300;
 const KILLS = 10;
 const PATIENCE_MS = 60_000;
 
-/** Kills daemons in turn, evenly over the requests. */
+/** Kills daemons in turn, spread evenly over the requests. */
 async function kill(daemons: StormDaemons, history: History): Promise<void> {
   for (let count = 1; count <= KILLS; count++) {
     const due = count * CLIENTS * REQUESTS_EACH / (KILLS + 1);
@@ -22,7 +23,7 @@ async function kill(daemons: StormDaemons, history: History): Promise<void> {
   }
 }
 
-/** Everything is free: each daemon in turn can take each name, and so can the other after it. */
+/** Checks that every name is free by acquiring it at each daemon in turn. */
 async function settles(daemons: StormDaemons, history: History): Promise<void> {
   const names = new Set(history.holds.map(({ name }) => name));
   for (const { daemon } of daemons.places) {
@@ -31,14 +32,14 @@ async function settles(daemons: StormDaemons, history: History): Promise<void> {
       return (await Array.fromAsync(client.list())).length === 0;
     });
     for (const name of names) {
-      // A wait note of the storm may still tell this daemon to let another one go first.
+      // A leftover wait note may still make this daemon yield to another.
       const lock = await eventually(`${name} is free`, () => client.tryAcquire(name));
       await lock.release();
     }
   }
 }
 
-Deno.test("[I-1] [I-2] [P-22] [P-24] no storm of clients, cuts and kills makes two conflicting locks, or loses a request", async () => {
+Deno.test("[I-1] [I-2] [P-22] [P-24] random requests, disconnects and kills cause no conflicting grants or lost requests", async () => {
   const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
   console.log(`storm of seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
   using directory = temporaryDirectory();

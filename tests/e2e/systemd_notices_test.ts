@@ -1,9 +1,9 @@
-// What a daemon process tells systemd, at a socket of this test as systemd makes one.
+// The daemon's sd_notify messages, received on a socket like systemd's.
 import { deepEqual, equal } from "node:assert/strict";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 
-/** A datagram socket with a name in the file system, which the runtime cannot make. */
+/** Script that binds a Unix datagram socket, which the runtime cannot do. */
 const LISTENER = `
 import socket, sys
 listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -39,7 +39,7 @@ function listen(path: string): (AsyncDisposable & { readonly messages: readonly 
 }
 
 for (const kind of ["a path", "an abstract name"] as const) {
-  Deno.test(`the daemon tells systemd that it is ready, that it lives, and that it leaves, at ${kind}`, async () => {
+  Deno.test(`the daemon sends ready, watchdog and stopping notifications to ${kind}`, async () => {
     using directory = temporaryDirectory();
     const path = `${directory.path}/notify`;
     const name = kind === "a path" ? path : `@${path}`;
@@ -58,7 +58,7 @@ for (const kind of ["a path", "an abstract name"] as const) {
   });
 }
 
-Deno.test("a systemd that is not there is said in the log, and nothing else happens", async () => {
+Deno.test("an unreachable systemd socket is logged and otherwise ignored", async () => {
   using directory = temporaryDirectory();
   const environment = { NOTIFY_SOCKET: `${directory.path}/nobody` };
   await using daemon = await startDaemonProcess(directory.path, [], environment, [

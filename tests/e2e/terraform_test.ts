@@ -1,5 +1,5 @@
-// The `http` backend of Terraform and of OpenTofu, where they are installed, locks at a daemon with access
-// keys, and has its state on another web server.
+// Runs Terraform and OpenTofu, if installed, with the `http` backend locking at a daemon with access keys and
+// storing its state on a separate server.
 import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -8,7 +8,7 @@ import { runTool } from "../support/tools.ts";
 
 const OTHER = { ID: "9db590f1-b6fe-c5f2-2678-8804f089deba", Operation: "OperationTypePlan", Who: "ana@app3" };
 
-/** A web server that keeps one text. `onWrite` is called before it is replaced. */
+/** Starts a server that stores one state file, and calls `onWrite` before replacing it. */
 function startStateServer(onWrite: () => Promise<void>): Deno.HttpServer<Deno.NetAddr> {
   let state: string | undefined;
   return Deno.serve({ port: 0, hostname: "127.0.0.1", onListen: () => {} }, async (request) => {
@@ -23,7 +23,7 @@ function startStateServer(onWrite: () => Promise<void>): Deno.HttpServer<Deno.Ne
 
 for (const program of ["terraform", "tofu"]) {
   Deno.test(`[H-50] [H-51] [H-53] [H-54] ${program} locks, is refused, and forces an unlock`, async () => {
-    // No question about newer versions.
+    // Disable the update check.
     Deno.env.set("CHECKPOINT_DISABLE", "1");
     if (!await runTool(program, ["version"])) return;
     using directory = temporaryDirectory();

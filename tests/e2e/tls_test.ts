@@ -1,4 +1,4 @@
-// TLS on both ports, and certificates that are replaced while connections live.
+// TLS on both ports, and certificate rotation with open connections.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
 import { type AddressInfo, connect as connectTcp } from "node:net";
@@ -29,7 +29,7 @@ import { withLimit } from "../support/limits.ts";
 const ignore = !hasOpenssl();
 
 Deno.test({
-  name: "connect says what is missing where TLS is not spoken, or its authority is not known",
+  name: "connect explains a TLS mismatch or an unknown CA",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -39,24 +39,24 @@ Deno.test({
     const place = `localhost:${daemon.tcpPort}`;
     await rejects(
       connect(`distrilocks://${place}`),
-      /want the certificate of its authority \(--ca-file, ca\)$/,
+      /provide the CA certificate \(--ca-file, ca\)\.$/,
     );
     await rejects(connect(`distrilock://${place}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
     await using plain = await startDaemon(`${directory.path}/plain`);
     const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
-    const hint = /is that its port for HTTP, and does it want ws:\/\/ or wss:/;
+    const hint = /check that this is the server's HTTP port, and check the scheme \(ws or wss\)/;
     await Promise.all(wrong.map(([scheme, port]) => rejects(connect(`${scheme}://localhost:${port}`), hint)));
     for (const port of [plain.tcpPort, plain.httpPort]) {
       await rejects(
         connect(`distrilocks://localhost:${port}`),
-        /: it speaks no TLS, or another version; without TLS want distrilock:\/\/$/,
+        /: TLS is disabled or incompatible on the server; use distrilock:\/\/ for plain TCP\.$/,
       );
     }
   },
 });
 
 Deno.test({
-  name: "[P-89] who speaks TLS to a plain port, or none to one with TLS, is told so, and so is the operator",
+  name: "[P-89] TLS on a plaintext port, or the reverse, is reported to the client and logged",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -87,11 +87,11 @@ Deno.test({
       match(error.message, new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {
-      // The beginning of a record with a ClientHello is answered by a fatal alert: protocol_version.
+      // The start of a ClientHello record gets a fatal protocol_version alert.
       const answer = await answerTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
       equal(answer.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
     }
-    // The beginning of gob, whose programs cannot show an answer.
+    // The start of a gob stream. Gob clients cannot display the response.
     await using other = await startDaemon(`${directory.path}/other`, [], { log });
     await answerTo(other.httpPort, "\x4b\x7f\x03\x01");
     const kinds = new Set(logged.map((line) => JSON.stringify(line)));
@@ -106,7 +106,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a lock goes on when the authority of its daemon was replaced, if the client is told to look again",
+  name: "a lock survives CA rotation if the client is configured to reload the CA",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -128,7 +128,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a client, and a daemon towards etcd, refuse a certificate that has only the name of their authority",
+  name: "clients and the daemon's etcd client reject a certificate that matches their CA only by name",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -151,7 +151,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a client on Deno says what is wrong with a certificate of a plain openssl req -x509",
+  name: "a client on Deno explains why a plain openssl req -x509 certificate is rejected",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -166,12 +166,12 @@ Deno.test({
     const connecting = connect(`distrilocks://localhost:${daemon.tcpPort}`, {
       ca: Deno.readTextFileSync(cert),
     });
-    await rejects(connecting, /want a certificate with subjectAltName and basicConstraints=CA:FALSE/);
+    await rejects(connecting, /needs a certificate with subjectAltName and basicConstraints=CA:FALSE/);
   },
 });
 
 Deno.test({
-  name: "a daemon takes a file with its key before its certificate, and says when that has expired",
+  name: "a daemon accepts a PEM file with the key first, and reports an expired certificate",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -189,7 +189,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon refuses a chain with a damaged certificate, and authorities of etcd without any",
+  name: "a daemon rejects a corrupt certificate chain and an etcd CA file without certificates",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -202,11 +202,11 @@ Deno.test({
     await start("--tls-cert", cert, "--tls-key", key);
     append(Deno.readTextFileSync(ca).split("\n").toSpliced(2, 1).join("\n"));
     await rejects(start("--tls-cert", cert, "--tls-key", key), { name: "TlsFilesError" });
-    await rejects(start("--etcd", "https://localhost:1", "--etcd-ca", key), /no certificate in PEM/);
+    await rejects(start("--etcd", "https://localhost:1", "--etcd-ca", key), /no PEM certificate/);
   },
 });
 
-/** All that a port says to a text. */
+/** Sends `text` to a port and returns the full response. */
 async function answerTo(port: number, text: string): Promise<string> {
   using socket = await Deno.connect({ port });
   await socket.write(new TextEncoder().encode(text));
@@ -219,7 +219,7 @@ async function answerTo(port: number, text: string): Promise<string> {
   }
 }
 
-/** A channel that keeps what it hears. */
+/** Opens a channel that records incoming messages. */
 async function open(port: number, ca: string, host = "localhost") {
   const heard: string[] = [];
   const { promise: ended, resolve: onClose } = Promise.withResolvers<Error | undefined>();
@@ -259,7 +259,7 @@ function copy(from: Certificates, to: Certificates): void {
 const HELLO = { id: 1, op: "hello", version: 1 };
 
 Deno.test({
-  name: "socketOpener speaks with a daemon whose certificate fits, and with no other",
+  name: "socketOpener connects only to a daemon with a matching certificate",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -283,8 +283,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[smoke:tls] connect speaks TLS with distrilocks://, also by a worker, and believes the authorities of ca alone",
+  name: "[smoke:tls] distrilocks:// uses TLS, also from a worker, and trusts only the CAs in ca",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -298,7 +297,7 @@ Deno.test({
     ]);
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     for (const liveness of ["event-loop", "process"] as const) {
-      // The runtime of the tests checks the types of a worker's program when that is started.
+      // Allow time for Deno to type-check the worker script at startup.
       const options = { liveness, connectTimeoutMs: 60_000 };
       await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(right.ca) });
       ok((await client.acquire(liveness)).held);
@@ -306,7 +305,10 @@ Deno.test({
       await rejects(connect(url, { ...options, ca: Deno.readTextFileSync(wrong.ca) }), untrusted);
       await rejects(connect(url, options), untrusted);
       const ca = (() => Deno.readTextFile("/no/such.pem")) as never;
-      await rejects(connect(url, { ...options, ca }), { code: "UNSUPPORTED", message: /ca gives a promise/ });
+      await rejects(connect(url, { ...options, ca }), {
+        code: "UNSUPPORTED",
+        message: /ca callback returned a promise/,
+      });
     }
     await rejects(
       connect(`distrilock://localhost:${daemon.tcpPort}`, { connectTimeoutMs: 1_000 }),
@@ -316,7 +318,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon shows its new certificate after a reload, and keeps connections of before on both ports",
+  name: "a reload switches to the new certificate and keeps existing connections, on both ports",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -369,7 +371,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon goes on with the certificate that it has when the new one is no good",
+  name: "a daemon keeps its current certificate if the new one is invalid",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -406,7 +408,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[P-12] a connection that speaks no TLS where it is wanted is closed like one without a hello",
+  name: "[P-12] a connection that never starts TLS is closed like one without a hello",
   ignore,
   async fn() {
     using files = temporaryDirectory();
@@ -431,7 +433,7 @@ Deno.test({
 
 for (const transport of ["tcp", "websocket"]) {
   Deno.test({
-    name: `[P-60] [I-11] a peer with TLS that does not read is not read either (${transport})`,
+    name: `[P-60] [I-11] a TLS peer that does not read gets backpressure (${transport})`,
     ignore,
     async fn() {
       await using daemon = await startTlsDaemon();
@@ -455,9 +457,9 @@ for (const transport of ["tcp", "websocket"]) {
       const sending = (async () => {
         while (sent < BYTES_MAX) sent += await deaf.write(many.subarray(sent % many.length));
       })();
-      // Ends with the connection.
+      // The write fails when the connection closes.
       sending.catch(() => {});
-      // Until nothing more is taken while the daemon answers another client many times.
+      // Loop until the daemon accepts no more data while it serves many requests from another client.
       for (let before = -1; sent > before;) {
         before = sent;
         for (let count = 0; count < 200; count++) await polite.who("a");
@@ -470,7 +472,7 @@ for (const transport of ["tcp", "websocket"]) {
 }
 
 Deno.test({
-  name: "handshakes that fail at their first bytes end their connections and nothing else, on both ports",
+  name: "a handshake that fails on its first bytes closes only its own connection, on both ports",
   ignore,
   async fn() {
     await using daemon = await startTlsDaemon();
@@ -505,7 +507,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[P-60] a record that cannot be decrypted ends its connection, on both ports",
+  name: "[P-60] a record that cannot be decrypted closes its connection, on both ports",
   ignore,
   async fn() {
     await using daemon = await startTlsDaemon([
@@ -517,7 +519,7 @@ Deno.test({
       "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
     ]] as const;
     for (const [port, request] of requests) {
-      // A relay, to get below TLS.
+      // Use a relay to access the TCP stream beneath TLS.
       using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
       const plain = await Deno.connect({ port: listener.addr.port });
       using near = await listener.accept();
@@ -538,7 +540,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a reset below TLS ends the session, and its lock is free, on both ports",
+  name: "a TCP reset under TLS closes the session and releases its lock, on both ports",
   ignore,
   async fn() {
     await using daemon = await startTlsDaemon(["--heartbeat", "1h"]);
@@ -565,7 +567,7 @@ Deno.test({
   },
 });
 
-/** Passes bytes on until one of the connections has ended. */
+/** Forwards bytes until either connection closes. */
 async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
   const buffer = new Uint8Array(65_536);
   try {

@@ -1,5 +1,4 @@
-// Spans as they leave a daemon process, at a collector of this test: OTLP over HTTP in JSON, which the
-// runtime's exporter speaks.
+// Checks the spans that a daemon exports to a test collector, as OTLP/HTTP JSON.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../mod.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -20,7 +19,7 @@ interface TracesMessage {
   }[];
 }
 
-/** A collector that keeps the spans that it is sent. */
+/** Starts a collector that records the spans it receives. */
 function startCollector(): AsyncDisposable & {
   readonly url: string;
   readonly spans: readonly SpanMessage[];
@@ -47,7 +46,7 @@ function attributesOf(span: SpanMessage | undefined): Record<string, unknown> {
   return Object.fromEntries(span?.attributes.map(({ key, value }) => [key, Object.values(value)[0]]) ?? []);
 }
 
-Deno.test("a daemon that is told to trace sends a span of each wait and each hold, linked, without lock names", async () => {
+Deno.test("tracing exports linked wait and hold spans without lock names", async () => {
   await using collector = startCollector();
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--metric-classes", "job/=jobs"], {
@@ -85,7 +84,7 @@ Deno.test("a daemon that is told to trace sends a span of each wait and each hol
   ok(!JSON.stringify(collector.spans).includes("secret"));
 });
 
-Deno.test("a lock over HTTP is part of the trace that its request names", async () => {
+Deno.test("an HTTP lock joins the trace of its request", async () => {
   await using collector = startCollector();
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [], {

@@ -1,4 +1,4 @@
-// Two daemon processes on one directory: between them there is only the kernel.
+// Two daemon processes share a directory and coordinate only through the kernel.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Client, connect, LockLostError } from "../../client/mod.ts";
 import { SAME_SIGNAL_MS } from "../../server/cli/serve.ts";
@@ -35,7 +35,7 @@ function scene(name: string, play: (stage: Stage) => Promise<void>): void {
   });
 }
 
-/** Waits until a daemon counts so many waiters of a name. */
+/** Waits until the daemon reports `count` waiters for `name`. */
 async function waiting(client: Client, name: string, count = 1): Promise<void> {
   await eventually(`${count} wait for ${name}`, async () => (await client.who(name)).waitingCount === count);
 }
@@ -55,7 +55,7 @@ scene(
   },
 );
 
-scene("[P-40] who tells of other processes as outside", async ({ clientOfA, clientOfB }) => {
+scene("[P-40] who reports other processes as outside holders", async ({ clientOfA, clientOfB }) => {
   for (const mode of MODES) {
     await using _lock = await clientOfA.acquire(`outside/${mode}`, { mode });
     const { held, outside } = await clientOfB.who(`outside/${mode}`);
@@ -101,7 +101,7 @@ scene("a waiter gets the lock of a client process that is killed", async ({ a, c
 });
 
 scene(
-  "[P-24] tokens grow across daemons, kills and restarts, and never go down",
+  "[P-24] tokens increase across daemons, kills and restarts",
   async ({ a, b, clientOfA, clientOfB, start, connect }) => {
     const tokens: number[] = [];
     const visit = async (client: Client) => {
@@ -118,7 +118,7 @@ scene(
     for (const client of [clientOfC, clientOfB, clientOfC]) await visit(client);
     for (const daemon of [b, c]) daemon.kill("SIGKILL");
     await Promise.all([b.status, c.status]);
-    // Nobody is left who remembers: what goes on is on the disk.
+    // All daemons are dead, so the next token must come from the disk.
     const d = await start();
     const clientOfD = await connect(d.url);
     await visit(clientOfD);
@@ -133,7 +133,7 @@ scene(
 );
 
 scene(
-  "[P-51] a daemon that is told to end drains: waiters go, holders stay until they release, then it exits with 0",
+  "[P-51] a signalled daemon refuses waiters, waits for holders to release and exits with 0",
   async ({ a, clientOfA }) => {
     await using holder = await connectRaw(a, "tcp");
     await using idle = await connectRaw(a, "websocket");
@@ -157,7 +157,7 @@ scene(
     late.end();
 
     equal((await holder.ask({ id: 4, op: "acquire", name: "new" })).error.code, "DRAINING");
-    // A retry of what is held is not a new lock.
+    // Retrying a held lock's acquire does not count as a new lock.
     equal((await holder.ask({ id: 3, op: "acquire", name: "other" })).ok, true);
     equal((await holder.ask({ id: 5, op: "release", lock: 2 })).ok, true);
     equal((await holder.ask({ id: 6, op: "who", name: "other" })).heldCount, 1);
@@ -172,7 +172,7 @@ scene(
 );
 
 scene(
-  "[P-51] a drain ends with its time: who still holds is cut off, and another daemon gives the lock",
+  "[P-51] the drain timeout disconnects remaining holders, and another daemon grants the lock",
   async ({ start, connect, clientOfB }) => {
     const daemon = await start(["--drain-timeout", "100ms"]);
     const client = await connect(daemon.url);
@@ -187,7 +187,7 @@ scene(
   },
 );
 
-scene("a second signal ends a draining daemon at once", async ({ a, clientOfA, clientOfB }) => {
+scene("a second signal stops a draining daemon immediately", async ({ a, clientOfA, clientOfB }) => {
   const lock = await clientOfA.acquire("job");
   for (const count of [1, 2]) {
     a.kill("SIGTERM");
@@ -203,9 +203,9 @@ scene("a second signal ends a draining daemon at once", async ({ a, clientOfA, c
   ok((await within("the grant", clientOfB.acquire("job"))).token > lock.token);
 });
 
-scene("a signal that comes twice at once, as through a wrapper, is one", async ({ a, clientOfA }) => {
+scene("two simultaneous signals, as from a wrapper, count as one", async ({ a, clientOfA }) => {
   const lock = await clientOfA.acquire("job");
-  // Two of one kind would be one for the kernel.
+  // Use different signals, because the kernel would coalesce identical ones.
   for (const signal of ["SIGSTOP", "SIGINT", "SIGTERM", "SIGCONT"] as const) a.kill(signal);
   await eventually("both arrived", () => countOf(a, "daemon.signal") === 2);
   equal(await lock.verify(), true);

@@ -1,4 +1,4 @@
-// What WebLocks does where the standard says nothing, or where many machines are not one browser.
+// WebLocks behaviour that the standard does not cover, or that differs in a distributed setting.
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import {
   type Client,
@@ -25,7 +25,7 @@ function untyped(locks: WebLocks): Locks {
   return locks as unknown as Locks;
 }
 
-Deno.test("WebLock has the token and the signal of its lock, and the lock", () =>
+Deno.test("WebLock exposes the token, the signal and the underlying lock", () =>
   withClients(async (client) => {
     const locks = new WebLocks(client);
     const kept = await locks.request("a", (lock) => {
@@ -41,7 +41,7 @@ Deno.test("WebLock has the token and the signal of its lock, and the lock", () =
     equal(String(locks), "[object LockManager]");
   }));
 
-Deno.test("WebLocks.request says of a lock what its options say: reason, labels, life", () =>
+Deno.test("WebLocks.request passes on the reason, labels and lifetime options", () =>
   withClients(async (client, other) => {
     const options = { reason: "rebill", labels: { team: "a" }, ttl: 60_000, maxHold: 120_000 };
     const locks = new WebLocks(client);
@@ -55,7 +55,7 @@ Deno.test("WebLocks.request says of a lock what its options say: reason, labels,
     }
   }));
 
-Deno.test("WebLocks and other programs meet at names that are both", () =>
+Deno.test("WebLocks and other clients contend on names that are valid for both", () =>
   withClients(async (client, other) => {
     const locks = new WebLocks(client);
     await locks.request("invoice/42", async () => equal(await other.tryAcquire("invoice/42"), null));
@@ -72,7 +72,7 @@ Deno.test("WebLocks.request refuses a name that is too long as a lock name", () 
     }
   }));
 
-Deno.test("WebLocks with a prefix see and hold only names that begin so", () =>
+Deno.test("WebLocks with a prefix sees and locks only names with that prefix", () =>
   withClients(async (client, other) => {
     const locks = new WebLocks(client, { prefix: "shop/" });
     await using elsewhere = await other.acquire("cart");
@@ -96,7 +96,7 @@ Deno.test("WebLocks with a prefix see and hold only names that begin so", () =>
     equal(elsewhere.held, true);
   }));
 
-Deno.test("WebLocks.query shows locks of other programs as they look to its requests, with the party", () =>
+Deno.test("WebLocks.query includes other clients' locks, with holder details", () =>
   withClients(async (client, other) => {
     const locks = new WebLocks(client);
     const modes = { CR: "shared", PR: "shared", CW: "exclusive", PW: "exclusive", EX: "exclusive" } as const;
@@ -110,7 +110,7 @@ Deno.test("WebLocks.query shows locks of other programs as they look to its requ
     );
   }));
 
-Deno.test("WebLocks.request is rejected with AbortError whatever the lock was lost by, and says by what", async () => {
+Deno.test("WebLocks.request rejects with AbortError on any loss, and includes the cause", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const client = await connect(daemon.url);
@@ -123,7 +123,7 @@ Deno.test("WebLocks.request is rejected with AbortError whatever the lock was lo
   await rejects(new WebLocks(client).request("a", () => {}), { code: "SESSION_GONE" });
 });
 
-Deno.test("WebLocks.request with steal waits for a holder at another daemon, and then tells who it is", async () => {
+Deno.test("WebLocks.request with steal waits for a holder at another daemon, then names it", async () => {
   using directory = temporaryDirectory();
   await using here = await startDaemon(directory.path);
   await using there = await startDaemon(directory.path);
@@ -141,7 +141,7 @@ Deno.test("WebLocks.request with steal waits for a holder at another daemon, and
   deepEqual((await near.who("a")).held, []);
 });
 
-Deno.test("WebLocks.request with steal breaks a holder that has not come back after a restart", async () => {
+Deno.test("WebLocks.request with steal breaks a holder that has not reconnected after a restart", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path);
   await using away = await connect(first.url, { grace: 60_000 });
@@ -152,7 +152,7 @@ Deno.test("WebLocks.request with steal breaks a holder that has not come back af
   equal(await new WebLocks(thief).request("a", { steal: true }, () => "mine"), "mine");
 });
 
-Deno.test("WebLocks fits the type that browsers give navigator.locks", async () => {
+Deno.test("WebLocks is assignable to the type of navigator.locks", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/fits.ts`;
   const mod = new URL("../../client/mod.ts", import.meta.url);

@@ -1,5 +1,4 @@
-// The Web Locks API: the same cases against the runtime's own navigator.locks, where they must hold too, and
-// against a daemon.
+// Runs the same Web Locks cases against the runtime's navigator.locks, as a reference, and against a daemon.
 import { connect, WebLocks } from "../../client/mod.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";

@@ -1,5 +1,5 @@
 /**
- * Files of access keys for tests.
+ * Access key files for tests.
  *
  * @module
  */
@@ -7,14 +7,14 @@ import { accessKeyDigest } from "../../server/session/access_keys.ts";
 
 const ACCESS_KEY_LENGTH = 32;
 
-/** The access key of a subject in tests: its name and as many x as make 32 characters. */
+/** Returns the subject's name padded with "x" to 32 characters. */
 export function testAccessKey(subject: string): string {
   return subject.padEnd(ACCESS_KEY_LENGTH, "x");
 }
 
 /**
- * A file of access keys at that path: subjects with their rules, `anonymous` for those without an access key.
- * `alice+2` is another access key of `alice`. Only its owner may read it.
+ * Writes an owner-only access key file from a map of subject to rules. `anonymous` applies to clients without
+ * a key, and `alice+2` is a second key for `alice`.
  */
 export function writeAccessKeys(path: string, rulesOf: Readonly<Record<string, string>>): void {
   const lines = Object.entries(rulesOf).map(([subject, rules]) => {

@@ -1,7 +1,7 @@
 /**
- * A scripted coding agent: a process of its own that starts `distrilock mcp`, as agents do, and calls its
- * tools for lines of JSON on standard input: `["claim", {…}]`, or `["guard", PATH]`, `["hook", PATH]` for
- * what its hook would say. Answers each with a line of JSON. Arguments: its name, then options of `mcp`.
+ * A scripted coding agent that runs `distrilock mcp`. Each JSON line on stdin calls a tool (`["claim", {…}]`)
+ * or a hook (`["guard", PATH]`, `["hook", PATH]`), and produces a JSON line on stdout. Arguments: the agent's
+ * name, then options for `mcp`.
  *
  * @module
  */
@@ -12,7 +12,7 @@ import { commandWords } from "./command.ts";
 
 const [name = "agent", ...options] = Deno.args;
 const words = commandWords(["mcp", ...options]);
-// As where npm has installed Deno without running its scripts.
+// Mimics an npm installation of Deno with install scripts disabled.
 const [command, ...args] = existsSync("deno/bin.cjs") ? ["node", "deno/bin.cjs", ...words] as const : words;
 const client = new Client({ name, version: "1" });
 const transport = new StdioClientTransport({ command, args, env: Deno.env.toObject() });

@@ -1,5 +1,5 @@
 /**
- * A daemon on NFS whose workers answer when, and what, the test says. One session, one name.
+ * An NFS store with one session and one lock name, where the test scripts every worker response.
  *
  * @module
  */
@@ -13,12 +13,11 @@ import type { Answer, Courier, Errand, Operation, Reply } from "../../server/sto
 import { NfsClaims } from "../../server/store/directory/nfs/nfs_claims.ts";
 import { operatorLog } from "./inline_nfs_store.ts";
 
-/** What follows from its lease time. */
+/** The timing derived from a 10 s NFS lease. */
 export const BELIEF = beliefOf(10_000);
-/** Its session. */
 export const SESSION = "s" as SessionId;
 
-/** Keeps what was sent until the test answers it. */
+/** Holds jobs until the test responds to them. */
 class HeldCourier implements Courier {
   readonly lanes = 2;
   onReply: (lane: number, reply: Reply) => void = () => {};
@@ -29,7 +28,7 @@ class HeldCourier implements Courier {
     this.open.push({ lane, errand });
   }
 
-  /** The first operation of a kind that has not been answered. */
+  /** Finds the first pending job of a kind. */
   find(op: Operation["op"]): { lane: number; errand: Errand } {
     const found = this.open.find(({ errand }) => errand.operation.op === op);
     ok(found, `${op} among ${this.open.map(({ errand }) => errand.operation.op)}`);
@@ -42,10 +41,12 @@ class HeldCourier implements Courier {
     this.onReply(found.lane, { id: found.errand.id, answer });
   }
 
-  /** Answers what has no result, so that further operations are sent. */
+  /** Completes jobs that return no result, which unblocks later jobs. */
   finishChores(): void {
     for (const { errand: { operation: { op } } } of [...this.open]) {
-      if (["note", "drop", "settle", "await", "calm"].includes(op)) this.answer(op, { type: "done" });
+      if (["note", "drop", "settle", "await", "clear-wait-note"].includes(op)) {
+        this.answer(op, { type: "done" });
+      }
     }
   }
 
@@ -54,14 +55,14 @@ class HeldCourier implements Courier {
   }
 }
 
-/** The daemon. */
+/** The store under test and its scripted worker pool. */
 export class AnswerBench {
   readonly courier = new HeldCourier();
   readonly effects: Effect[] = [];
   readonly timers = new Timers();
   readonly store: DirectoryStore;
   nowMs = 0;
-  /** How long the machine slept: the clock of daemons stands still then, that of beliefs does not. */
+  /** Time spent suspended. It counts against lease validity, but not on the daemon's clock. */
   sleptMs = 0;
   readonly reports: string[] = [];
   woken = 0;
@@ -109,7 +110,7 @@ export class AnswerBench {
     return { type: "granted", descriptor: 7, token, value: undefined, provenMs };
   }
 
-  /** What is left of the belief in the claim, in milliseconds. */
+  /** The claim's remaining lease validity. */
   get beliefMs(): number {
     const claim = this.claims?.get("x");
     return claim?.given ? this.claims!.endOf(claim) - this.bootMs : -Infinity;
@@ -119,7 +120,7 @@ export class AnswerBench {
     this.store.release({ session: SESSION, request: 100 + lock, lock }, this.nowMs);
   }
 
-  /** The operations that were sent and not answered. */
+  /** The pending operations. */
   get open(): string[] {
     return this.courier.open.map(({ errand }) => errand.operation.op);
   }

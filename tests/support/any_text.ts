@@ -1,5 +1,5 @@
 /**
- * Random text for properties.
+ * Random strings for property tests.
  *
  * @module
  */
@@ -7,7 +7,7 @@ import fc from "fast-check";
 
 const SURROGATES = { first: 0xd800, count: 0x800 };
 
-/** Any code points, as `fc.string({ unit: "binary" })`, which takes seconds to build a table of them all. */
+/** Like `fc.string({ unit: "binary" })`, without the seconds spent building a code point table. */
 export const ANY_TEXT: fc.Arbitrary<string> = fc.string({
   unit: fc.nat(0x10ffff - SURROGATES.count).map((code) =>
     String.fromCodePoint(code < SURROGATES.first ? code : code + SURROGATES.count)

@@ -1,24 +1,24 @@
 /**
- * A command that does not want to end, and all that it starts: each of them writes down again and again that
- * it lives.
+ * A process tree that resists termination. Each process writes heartbeats, so tests can see when it died.
  *
  * @module
  */
 import { allProcesses } from "../../client/cli/child.ts";
 
-/** How often one says that it lives, in seconds. */
+/** Heartbeat interval in seconds. */
 const BEAT = "0.02";
 const WHO = ["parent", "child", "daemon"] as const;
 
-/** Processes that beat into files of a directory. */
+/** Processes that append timestamps to files in a directory. */
 export class BeatingFamily {
   readonly #directory: string;
   readonly #isStubborn: boolean;
   readonly #isHidden: boolean;
 
   /**
-   * `isStubborn`: there are three of them, and TERM ends none. Else the parent is alone, and TERM ends it.
-   * `isHidden`: none of the three has its environment, the child is an orphan, and TERM ends the parent.
+   * By default there is one process, which exits on SIGTERM. With `isStubborn`, three processes ignore
+   * SIGTERM. With `isHidden`, all three clear their environment, the child is orphaned, and the parent exits
+   * on SIGTERM.
    */
   constructor(
     directory: string,
@@ -32,13 +32,10 @@ export class BeatingFamily {
     this.#isHidden = isHidden;
   }
 
-  /**
-   * The command: a parent, and if they are stubborn a child in the background, and one that left for a
-   * session of its own.
-   */
+  /** Starts the parent and, if stubborn, a background child and a child in its own session. */
   get command(): readonly string[] {
     const [parent, child, daemon] = WHO.map((who) => `${this.#directory}/beats-${who}`);
-    // Without a process for each beat: reading what nobody writes is how the shell itself sleeps.
+    // Sleep with a timed read on an idle pipe, to avoid forking for each heartbeat.
     const beat = `exec 3<> <(:); while :; do echo $((\${EPOCHREALTIME/[.,]/} / 1000)) >>"$0" || exit; ` +
       `read -rt ${BEAT} -u 3; done`;
     if (this.#isHidden) {
@@ -55,24 +52,24 @@ export class BeatingFamily {
     return this.#isStubborn ? WHO : ["parent"];
   }
 
-  /** Whether all of them have said that they live. */
+  /** Whether every process has written a heartbeat. */
   get isBorn(): boolean {
     return this.#members.every((who) => this.#beats(who).length > 0);
   }
 
-  /** When the last one of them said that it lives, in milliseconds since 1970. */
+  /** The latest heartbeat of any process, in Unix milliseconds. */
   get lastBeatMs(): number {
     return Math.max(...this.#members.map((who) => this.#beats(who).at(-1) ?? 0));
   }
 
-  /** Whether a process of theirs exists, be it one that is stopped. */
+  /** Whether any of the processes still exists, even if stopped. */
   get isLeft(): boolean {
     return allProcesses()!.some(({ pid, program }) => {
       try {
         return program === "bash" &&
           Deno.readTextFileSync(`/proc/${pid}/cmdline`).includes(`${this.#directory}/beats-`);
       } catch {
-        // It has ended meanwhile.
+        // The process exited during the scan.
         return false;
       }
     });

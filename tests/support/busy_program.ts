@@ -1,8 +1,7 @@
 /**
- * A program of its own that takes a lock with a short life, prints its token, and then has no time for it:
- * `busy_program.ts URL NAME LIVENESS MS`. For so many milliseconds it computes; with 0 it waits for the loss
- * of the lock, as one that is suspended does. Then it prints a line of JSON: whether it held the lock at
- * once, and a little later, and why not.
+ * Acquires a lock with a short TTL, prints the token, and blocks the event loop for MS milliseconds:
+ * `busy_program.ts URL NAME LIVENESS MS`. With MS = 0, waits for the lock to be lost instead. Then prints
+ * JSON: whether the lock was held immediately and shortly afterwards, and the reason for any loss.
  *
  * @module
  */
@@ -21,7 +20,7 @@ if (busyMs === "0") {
 } else {
   const startMs = performance.now();
   while (performance.now() - startMs < Number(busyMs)) {
-    // Too busy for timers and messages.
+    // Block timers and messages.
   }
 }
 const heldAtOnce = lock.held;

@@ -1,11 +1,11 @@
 /**
- * Certificates for tests, made by openssl: an authority, and servers that it vouches for.
+ * Generates test CAs and server certificates with openssl.
  *
  * @module
  */
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
 
-/** One authority and one server of it: paths of PEM files. */
+/** PEM file paths for a CA and a server certificate that it signed. */
 export interface Certificates {
   readonly ca: string;
   readonly cert: string;
@@ -16,18 +16,18 @@ const NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-
 const NAMES = "subjectAltName=DNS:localhost,IP:127.0.0.1";
 const DAYS = ["-days", "2"];
 
-/** Whether openssl is here; says aloud when it is not. */
+/** Whether openssl is installed. Prints a notice if not. */
 export function hasOpenssl(): boolean {
   try {
     return run("version").success;
   } catch (error) {
     if (!(error instanceof Deno.errors.NotFound)) throw error;
-    console.warn("skipped: the tests of TLS need openssl, which is not here");
+    console.warn("skipped: TLS tests: openssl is not installed");
     return false;
   }
 }
 
-/** Starts a daemon with TLS on a new directory. Its `url` is for TLS; `ca` is the authority, in PEM. */
+/** Starts a TLS daemon on a new directory. `ca` is the CA certificate in PEM. */
 export async function startTlsDaemon(
   flags: readonly string[] = [],
   environment: Readonly<Record<string, string>> = {},
@@ -48,9 +48,7 @@ export async function startTlsDaemon(
   };
 }
 
-/**
- * Makes an authority and a server for `localhost` and 127.0.0.1, in files of a folder that begin with `name`.
- */
+/** Creates a CA and a certificate for `localhost` and 127.0.0.1, in files prefixed with `name`. */
 export function makeCertificates(folder: string, name: string, days = 2): Certificates {
   const path = (ending: string) => `${folder}/${name}${ending}`;
   const [ca, cert, key] = [path("-ca.pem"), path("-cert.pem"), path("-key.pem")];
@@ -64,8 +62,8 @@ export function makeCertificates(folder: string, name: string, days = 2): Certif
 }
 
 /**
- * Makes certificates for the key of `server` whose issuer has only the name of its authority: texts in PEM.
- * `node:tls` of Deno 2.9.6 accepts each of them.
+ * Returns forged PEM certificates for the server's key, whose issuer matches the CA in name only. `node:tls`
+ * in Deno 2.9.6 accepts all of them.
  */
 export function forgeCertificates(folder: string, name: string, server: Certificates): string[] {
   const path = (ending: string) => `${folder}/forged${ending}`;
@@ -83,12 +81,12 @@ export function forgeCertificates(folder: string, name: string, server: Certific
   return [
     version1,
     sign(path("-between.pem"), server.key, NAMES) + version1,
-    // A BOOLEAN is not encoded as DER wants it.
+    // Contains a BOOLEAN that is not valid DER.
     sign(ca, caKey, `${NAMES}\n2.5.29.19=DER:30:03:01:01:01`),
   ];
 }
 
-/** Makes a certificate as a plain `openssl req -x509` does, an authority that signed itself: its path. */
+/** Creates a self-signed CA certificate, as `openssl req -x509` does by default, and returns its path. */
 export function selfSigned(folder: string, { key }: Certificates, extension = NAMES): string {
   const path = `${folder}/self-signed.pem`;
   run("req", "-x509", "-key", key, "-out", path, ...DAYS, "-subj", "/CN=localhost", "-addext", extension);

@@ -1,5 +1,5 @@
 /**
- * Three daemons on three etcd members, with wires between them that can be cut, and players on them.
+ * A stress test cluster: three daemons, three etcd members, partitionable links and random clients.
  *
  * @module
  */
@@ -11,16 +11,16 @@ import { StormPlayers } from "./storm_players.ts";
 import { Wire } from "./wire.ts";
 import { withLimit } from "./limits.ts";
 
-/** How long the daemons of a storm rely on their last word from etcd, in milliseconds. */
+/** The daemons' etcd lease duration. */
 const STORM_LEASE_MS = 3_000;
-/** How long its clients outlive a connection, in milliseconds: patience for busy machines. */
+/** The clients' grace period, long enough for a heavily loaded machine. */
 export const GRACE_MS = 15_000;
 const FLAGS = [
   ...["--etcd-lease", `${STORM_LEASE_MS}ms`, withLimit("etcdCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
 
-/** A daemon in a place of its own: it comes back on the same port. Between it and etcd there are wires. */
+/** A daemon that restarts on the same port and reaches etcd through partitionable proxies. */
 export class StormPlace {
   daemon: DaemonProcess;
   readonly wires: readonly Wire[];
@@ -39,7 +39,7 @@ export class StormPlace {
     return new StormPlace(daemon, wires, directory);
   }
 
-  /** Starts a daemon where one has ended. */
+  /** Restarts the daemon after it has exited. */
   async again(): Promise<void> {
     const { tcpPort } = this.daemon;
     await this.daemon[Symbol.asyncDispose]();
@@ -55,7 +55,7 @@ export class StormPlace {
   }
 }
 
-/** What happens to whom. */
+/** The cluster and its workload. */
 export class ClusterStorm implements AsyncDisposable {
   readonly cluster: EtcdCluster;
   readonly places: readonly StormPlace[];
@@ -73,18 +73,18 @@ export class ClusterStorm implements AsyncDisposable {
     return new ClusterStorm(cluster, places, random);
   }
 
-  /** Where clients find daemons, beginning with one. */
+  /** Returns the daemon URLs, starting at index `first`. */
   servers(first: number): string[] {
     return [0, 1, 2].map((index) => this.places[(first + index) % 3]!.daemon.url);
   }
 
-  /** A client that begins at a daemon and plays until the storm is over. */
+  /** Runs a random client, initially on daemon `index`, until the test ends. */
   async play(index: number): Promise<void> {
     await using client = await connect(this.servers(index), { name: `player-${index}`, grace: GRACE_MS });
     await this.players.play(client);
   }
 
-  /** Two clients that hand one lock to and fro until the storm is over. */
+  /** Passes a lock back and forth between two clients until the test ends. */
   async relay(index: number): Promise<void> {
     const open = (at: number) => connect(this.servers(at), { name: `runner-${at}`, grace: GRACE_MS });
     await using one = await open(index);

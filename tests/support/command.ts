@@ -1,5 +1,5 @@
 /**
- * The command line as a process of its own, as a shell would start it.
+ * Runs the CLI as a subprocess.
  *
  * @module
  */
@@ -7,34 +7,33 @@
 import { fileURLToPath } from "node:url";
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 
-/** A run of the command line. */
+/** A running CLI process. */
 export interface Command extends AsyncDisposable {
   readonly pid: number;
-  /** What it printed so far. */
+  /** Standard output so far. */
   readonly output: string;
-  /** What it told people so far. */
+  /** Standard error so far. */
   readonly errors: string;
-  /** Resolves when it has ended and all that it printed was read. */
+  /** Resolves once the process has exited and its output has been read. */
   readonly status: Promise<Deno.CommandStatus>;
-  /** Gives it something to read, and then the end of its input. */
+  /** Writes to stdin and closes it. */
   feed(text: string): Promise<void>;
   kill(signal: Deno.Signal): void;
 }
 
-/** What starts the command line in another way than by itself. */
 export interface StartOptions {
-  /** Words in front of it, such as `nohup`. */
+  /** A wrapper command, such as `nohup`. */
   readonly before?: readonly string[];
-  /** Variables beside those of this process. */
+  /** Additional environment variables. */
   readonly environment?: Readonly<Record<string, string>>;
 }
 
-/** The words that run the command line with some words of its own. */
+/** Returns the full argv that runs the CLI with the given arguments. */
 export function commandWords(words: readonly string[]): readonly [string, ...string[]] {
   return [Deno.execPath(), "run", "--no-prompt", "--quiet", "-A", MAIN, ...words];
 }
 
-/** Starts `distrilock` with some words; `server` is what it finds in its environment. It has no terminal. */
+/** Starts the CLI without a terminal, passing `server` through the environment. */
 export function startCommand(
   server: string,
   words: readonly string[],
@@ -47,7 +46,7 @@ export function startCommand(
     stdin: "piped",
     stdout: "piped",
     stderr: "piped",
-    // Whoever runs the tests may have a terminal.
+    // Detach from the test runner's terminal, if there is one.
     detached: true,
   }).spawn();
   const texts = { output: "", errors: "" };
@@ -63,7 +62,7 @@ export function startCommand(
     try {
       child.kill(signal);
     } catch (error) {
-      // It has ended already.
+      // The process has already exited.
       if (!(error instanceof TypeError)) throw error;
     }
   }
@@ -99,7 +98,7 @@ export function startCommand(
   };
 }
 
-/** Runs `distrilock` to its end without input. */
+/** Runs the CLI to completion with empty input. */
 export async function runCommand(
   server: string,
   words: readonly string[],

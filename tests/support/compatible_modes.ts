@@ -1,11 +1,11 @@
 /**
- * The matrix of [P-22], written down once more: tests do not take it from what they test.
+ * An independent copy of the compatibility matrix [P-22], so tests do not rely on the code under test.
  *
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 
-/** Each mode with those that may be in force beside it. */
+/** The modes that can be held concurrently with each mode. */
 export const COMPATIBLE_MODES: Readonly<Record<Mode, readonly Mode[]>> = {
   NL: ["NL", "CR", "CW", "PR", "PW", "EX"],
   CR: ["NL", "CR", "CW", "PR", "PW"],

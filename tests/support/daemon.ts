@@ -1,6 +1,6 @@
 /**
- * Real daemons for tests: in this process, where a test wants to be quick, or as processes of their own with
- * the narrow permissions that the README names, where it wants to kill them.
+ * Starts real daemons for tests: in-process for speed, or as killable subprocesses with the documented
+ * minimal permissions.
  *
  * @module
  */
@@ -27,13 +27,13 @@ const MAIN_WITH_OVERRIDES = fileURLToPath(new URL("./limits.ts", import.meta.url
 const PROGRAM = fileURLToPath(new URL("../../", import.meta.url));
 const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
 
-/** A directory of its own for one test, removed at the end. */
+/** Creates a directory that is removed on disposal. */
 export function temporaryDirectory(): Disposable & { readonly path: string } {
   const path = Deno.makeTempDirSync({ prefix: "distrilock-" });
   return { path, [Symbol.dispose]: () => Deno.removeSync(path, { recursive: true }) };
 }
 
-/** Where a test finds a daemon. */
+/** A daemon's addresses. */
 export interface Place {
   /** `distrilock://…` for the native protocol on TCP. */
   readonly url: string;
@@ -43,7 +43,7 @@ export interface Place {
   readonly httpPort: number;
 }
 
-/** The flags, and the directory of the locks where they are in one. */
+/** Adds the lock directory to `flags`, if the store uses one. */
 function storeFlags(directory: string, flags: readonly string[]): readonly string[] {
   const isOnEtcd = flags.includes("--etcd") || flags.includes("--etcd-managed");
   return isOnEtcd ? flags : ["--directory", directory, ...flags];
@@ -52,11 +52,11 @@ function storeFlags(directory: string, flags: readonly string[]): readonly strin
 /** A daemon in this process. */
 export interface StartedDaemon extends Place, AsyncDisposable {
   readonly daemon: Daemon;
-  /** What it remembers of its last minutes: a sample is a step of that. */
+  /** The daemon's recent history. Each `sample()` adds a data point. */
   readonly history: Pick<History, "sample">;
 }
 
-/** Starts a daemon in this process. A rule that it breaks fails the test as an uncaught error. */
+/** Starts an in-process daemon. A failed assertion in the daemon fails the test as an uncaught error. */
 export async function startDaemon(
   directory: string,
   flags: readonly string[] = [],
@@ -64,7 +64,7 @@ export async function startDaemon(
 ): Promise<StartedDaemon> {
   const config = readTestConfig([...ANY_PORTS, ...storeFlags(directory, flags)]);
   const remembered: History[] = [];
-  // Else a test would have to send its bytes within so short a time, however busy the machine is.
+  // With a real clock, short hello timeouts would be flaky under load.
   const clock = config.limits.helloTimeoutMs <= 200 ? steppingClock() : undefined;
   const daemon = await Daemon.start(config, {
     clock: clock ?? SYSTEM_CLOCK,
@@ -86,7 +86,7 @@ export async function startDaemon(
   };
 }
 
-/** A clock that counts turns of the event loop, and so not the time for which this process stands still. */
+/** A clock driven by event loop iterations, so it does not advance while the process is stalled. */
 export function steppingClock(): Clock & Disposable {
   const [stepMs, startMs] = [2, Date.now()];
   let nowMs = 0;
@@ -94,7 +94,7 @@ export function steppingClock(): Clock & Disposable {
   return { now: () => nowMs, wallMs: () => startMs + nowMs, [Symbol.dispose]: () => clearInterval(timer) };
 }
 
-/** Starts a daemon on a cluster in memory; `onEffect` hears what its store says. */
+/** Starts a daemon on a fake etcd. `onEffect` receives the store's effects. */
 export function startOnEtcd(
   {
     flags = [],
@@ -106,7 +106,7 @@ export function startOnEtcd(
   }: {
     readonly flags?: readonly string[];
     readonly etcd?: FakeEtcd;
-    /** Tells it from other daemons of the cluster. */
+    /** Identifies the daemon within the cluster. */
     readonly run?: string;
     readonly Store?: typeof EtcdStore;
     readonly onEffect?: (effect: StoreEffect) => void;
@@ -116,7 +116,7 @@ export function startOnEtcd(
   return startDaemon("", ["--etcd", "http://127.0.0.1:1", ...flags], {
     log,
     openEtcdStore: (_config, { effects, ...parts }) => {
-      const times = { leaseMs: 10_000, callMs: 2_000, restMs: 1 };
+      const times = { leaseMs: 10_000, callMs: 2_000, backoffMs: 1 };
       const host = { clock: "host", zeroMs: 0 };
       const emit = (effect: StoreEffect) => {
         onEffect(effect);
@@ -127,32 +127,30 @@ export function startOnEtcd(
   });
 }
 
-/** A daemon as a process of its own. */
+/** A daemon subprocess. */
 export interface DaemonProcess extends Place, AsyncDisposable {
   readonly pid: number;
   readonly status: Promise<Deno.CommandStatus>;
-  /** What it logged so far, an object a line. */
+  /** The parsed log records so far. */
   readonly log: readonly { readonly event: string; readonly [field: string]: unknown }[];
-  /** Sends a signal. */
   kill(signal: Deno.Signal): void;
 }
 
-/** The permissions that a daemon needs, as the README names them. */
+/** The documented minimal Deno permissions for a daemon. */
 export function daemonPermissions(directory: string, hasWorkers = false): string[] {
   using libc = Libc.open();
   return [
     `--allow-ffi=${libc.path}`,
     "--allow-net=127.0.0.1",
-    // A daemon on NFS has workers, which are read like files.
+    // On NFS the daemon starts workers, which requires read access to their source.
     `--allow-read=${directory}${hasWorkers ? `,${PROGRAM}` : ""}`,
     `--allow-write=${directory}`,
   ];
 }
 
 /**
- * Starts a daemon process and waits until it says that it is ready. `through` is a command that runs the one
- * that is given behind it, such as `nsenter`; it must become it; the daemon gets the permissions of one on
- * NFS then.
+ * Starts a daemon subprocess and waits until it is ready. `through` is a wrapper such as `nsenter`, which
+ * must exec the daemon. A wrapped daemon gets the permissions needed for NFS.
  */
 export async function startDaemonProcess(
   directory: string,
@@ -176,7 +174,7 @@ export async function startDaemonProcess(
       ...ports,
       ...storeFlags(directory, flags),
     ],
-    // The runtime's search for a newer release has sockets for a moment, and tests count the daemon's.
+    // Deno's update check opens sockets, which would disturb tests that count them.
     env: { DENO_NO_UPDATE_CHECK: "1", ...environment },
     stdin: "null",
     stdout: "null",
@@ -200,7 +198,7 @@ export async function startDaemonProcess(
       try {
         child.kill("SIGKILL");
       } catch (error) {
-        // It has ended already.
+        // The process has already exited.
         if (!(error instanceof TypeError)) throw error;
       }
       await child.status;
@@ -246,7 +244,7 @@ export async function scrape(httpPort: number): Promise<ReadonlyMap<string, numb
   }));
 }
 
-/** Waits until `count` sessions came to a daemon and ended. Returns how many locks they asked for. */
+/** Waits until `count` sessions have opened and closed, and returns how many locks they requested. */
 export async function locksOfVisitors({ httpPort }: Place, count: number): Promise<number> {
   const samples = await eventually(`${count} sessions, which have ended`, async () => {
     const samples = await scrape(httpPort);
@@ -258,7 +256,7 @@ export async function locksOfVisitors({ httpPort }: Place, count: number): Promi
     .reduce((sum, [, value]) => sum + value, 0);
 }
 
-/** Returns how many locks and waits `/metrics` tells of, by mode, and how many were lost. */
+/** Reads held and waiting counts by mode, and the number of lost locks, from `/metrics`. */
 export async function scrapeLocks(httpPort: number): Promise<Readonly<Record<string, number>>> {
   const samples = [...await scrape(httpPort)].filter(([sample, value]) =>
     value > 0 && /^distrilock_(locks_held|waiters|losses_total)/.test(sample)
@@ -266,7 +264,7 @@ export async function scrapeLocks(httpPort: number): Promise<Readonly<Record<str
   return Object.fromEntries(samples);
 }
 
-/** Until it is disposed, a daemon can neither write a file nor delete its journal: as on a read-only disk. */
+/** Simulates a read-only disk until disposed: the daemon cannot write files or delete its journal. */
 export function failDisk({ pid }: { readonly pid: number }, directory: string): Disposable {
   const [journal = ""] = globSync(`${directory}/.distrilock/journal-*`);
   ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, "--fsize=0"] }).outputSync().success);

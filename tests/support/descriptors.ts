@@ -1,5 +1,5 @@
 /**
- * How many files a process has open, as the kernel counts them (proc_pid_fd(5)).
+ * Inspects a process's open file descriptors (proc_pid_fd(5)).
  *
  * @module
  */
@@ -10,12 +10,12 @@ export function openDescriptors(pid: number): number {
   return [...Deno.readDirSync(`/proc/${pid}/fd`)].length;
 }
 
-/** Open sockets of a process: lock files and what the runtime opens for itself do not count. */
+/** Counts only sockets, excluding lock files and the runtime's own descriptors. */
 export function openSockets(pid: number): number {
   return openPaths(pid).filter((path) => path.startsWith("socket:")).length;
 }
 
-/** Files of a directory that a process has open, also those that were removed meanwhile. */
+/** Lists a process's open files under a directory, including deleted files. */
 export function openFilesBelow(directory: string, pid: number): string[] {
   return openPaths(pid).filter((path) => path.startsWith(directory));
 }
@@ -25,14 +25,14 @@ function openPaths(pid: number): string[] {
     try {
       return [Deno.readLinkSync(`/proc/${pid}/fd/${name}`)];
     } catch (error) {
-      // It was closed between the two looks.
+      // The descriptor was closed after the directory was listed.
       if (error instanceof Deno.errors.NotFound) return [];
       throw error;
     }
   });
 }
 
-/** Waits until a process has as many sockets as it had before: nothing of its connections is left. */
+/** Waits until the socket count returns to `count`, which shows that no connection leaked. */
 export async function socketsBackTo(count: number, pid: number): Promise<void> {
   await eventually(`${count} sockets of process ${pid}`, () => openSockets(pid) === count);
 }

@@ -1,17 +1,17 @@
 /**
- * The code that documents show, so that tests can look at it.
+ * Extracts code blocks from Markdown, so that examples can be tested.
  *
  * @module
  */
 
-/** One piece of code of a document. */
+/** A fenced code block. */
 export interface CodeBlock {
-  /** Where it begins. */
+  /** The starting line. */
   readonly line: number;
   readonly text: string;
 }
 
-/** All blocks of a document that are marked with exactly that word. */
+/** Returns the blocks whose info string equals `mark`. */
 export function codeBlocks(document: string, mark: string): CodeBlock[] {
   const lines = document.split("\n");
   return lines.flatMap((line, index) => {

@@ -1,17 +1,16 @@
 /**
- * File calls that remember what would be on the disk if the power failed: the state of the directory at the
- * last fsync. In truth an fsync covers one file and others may reach the disk as well, so the test chooses
- * which picture of each file it restores.
+ * Simulates power loss by snapshotting the directory at each fsync. A real fsync covers one file, and other
+ * files may or may not reach the disk, so the test chooses which snapshot to restore for each file.
  *
  * @module
  */
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { forwarded } from "./inline_courier.ts";
 
-/** What files a directory has, by their paths in it, and what is in them. */
+/** File contents by relative path. */
 export type Picture = ReadonlyMap<string, Uint8Array<ArrayBuffer>>;
 
-/** The files of a directory and of those within. */
+/** Reads all files recursively. */
 export function takePicture(directory: string, under = ""): Map<string, Uint8Array<ArrayBuffer>> {
   const picture = new Map<string, Uint8Array<ArrayBuffer>>();
   for (const { name, isDirectory } of Deno.readDirSync(`${directory}/${under}`)) {
@@ -22,17 +21,17 @@ export function takePicture(directory: string, under = ""): Map<string, Uint8Arr
   return picture;
 }
 
-/** Makes the files of a directory what a picture shows, no more and no less. The directories in it stay. */
+/** Replaces a directory's files with the snapshot. Subdirectories are kept. */
 export function restorePicture(directory: string, picture: Picture): void {
   for (const path of takePicture(directory).keys()) Deno.removeSync(`${directory}/${path}`);
   for (const [path, bytes] of picture) Deno.writeFileSync(`${directory}/${path}`, bytes);
 }
 
-/** File calls passed on, with a picture of the directory after each fsync. */
+/** Forwards file calls and takes a snapshot after each fsync. */
 export class DurableFiles {
-  /** The files as they were at the last fsync that worked. */
+  /** The snapshot from the last successful fsync. */
   synced: Picture = new Map();
-  /** How many there were. */
+  /** The number of fsyncs. */
   syncs = 0;
   readonly #directory: string;
 
@@ -40,7 +39,7 @@ export class DurableFiles {
     this.#directory = directory;
   }
 
-  /** Stands between a daemon and its calls. */
+  /** Intercepts a daemon's file calls. */
   wrap(calls: FileCalls): FileCalls {
     return {
       ...forwarded(calls),

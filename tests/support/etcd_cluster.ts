@@ -1,6 +1,5 @@
 /**
- * Real etcd members as processes on loopback, for tests: one or three, that can be killed, stopped, started
- * again.
+ * Runs real etcd members on loopback. Tests can kill, pause and restart them.
  *
  * @module
  */
@@ -10,10 +9,10 @@ import { eventually } from "./eventually.ts";
 import { BOUND } from "./tools.ts";
 import { freePorts } from "./ports.ts";
 
-/** After so long without a leader there will be none. */
+/** Timeout for a leader election. */
 const ELECTION_MS = 30_000;
 
-/** Why tests that need etcd cannot run here, or undefined. Said aloud, once. */
+/** The reason to skip etcd tests, if any. Printed once. */
 export const NO_ETCD: string | undefined = missingReason();
 
 function missingReason(): string | undefined {
@@ -29,15 +28,15 @@ function missingReason(): string | undefined {
   return reason;
 }
 
-/** How members differ from the usual. */
+/** Overrides for the cluster's defaults. */
 export interface ClusterSpec {
   readonly members?: 1 | 3;
   readonly flags?: readonly string[];
-  /** What clients speak. */
+  /** The client URL scheme. */
   readonly scheme?: "http" | "https";
 }
 
-/** Some members. */
+/** A running etcd cluster. */
 export class EtcdCluster implements AsyncDisposable {
   readonly members: EtcdMember[];
   readonly #directory: string;
@@ -66,17 +65,16 @@ export class EtcdCluster implements AsyncDisposable {
     return cluster;
   }
 
-  /** What `--etcd` is given. */
+  /** The value for `--etcd`. */
   get urls(): string {
     return this.members.map(({ url }) => url).join(",");
   }
 
-  /** Waits until each member answers, as a majority has it. */
+  /** Waits until every member serves quorum reads. */
   ready(): Promise<void> {
     return untilReady(this.urls);
   }
 
-  /** The member that leads now. */
   leader(): Promise<EtcdMember> {
     return eventually("a member leads", async () => {
       for (const member of this.members) {
@@ -86,7 +84,6 @@ export class EtcdCluster implements AsyncDisposable {
     }, ELECTION_MS);
   }
 
-  /** A member that does not lead. */
   async follower(): Promise<EtcdMember> {
     const leader = await this.leader();
     return this.members.find((member) => member !== leader && member.isRunning) as EtcdMember;
@@ -101,21 +98,21 @@ export class EtcdCluster implements AsyncDisposable {
 /** How a member is started. */
 export interface MemberPlan {
   readonly name: string;
-  /** Of the whole cluster. */
+  /** The directory for the whole cluster. */
   readonly directory: string;
-  /** Where clients find it, and where other members do. */
+  /** The client and peer URLs. */
   readonly client: string;
   readonly peer: string;
   /** `NAME=PEER` of all members. */
   readonly cluster: string;
-  /** `existing`: it joins a cluster that is there. */
+  /** Use `existing` to join a running cluster. */
   readonly state?: "new" | "existing";
   readonly flags?: readonly string[];
-  /** A command that runs another one, and becomes it, so that signals reach that. */
+  /** A wrapper command. It must exec etcd so that signals reach the member. */
   readonly through?: readonly string[];
 }
 
-/** One member: a process that can be ended and started again with its data. */
+/** An etcd process that keeps its data across restarts. */
 export class EtcdMember {
   readonly plan: MemberPlan;
   #child: Deno.ChildProcess | undefined;
@@ -147,14 +144,14 @@ export class EtcdMember {
         "--initial-cluster-token",
         directory,
       ],
-      // Quick elections, since what is measured is the store.
+      // Use fast elections, because the tests measure the store rather than etcd.
       ...["--heartbeat-interval", "50", "--election-timeout", "500", ...flags],
     ];
     this.#child ??= new Deno.Command(program, { args, stdin: "null", stdout: "null", stderr: "null" })
       .spawn();
   }
 
-  /** SIGKILL, and waits for the end. */
+  /** Sends SIGKILL and waits for exit. */
   async kill(): Promise<void> {
     const child = this.#child;
     this.#child = undefined;
@@ -162,7 +159,7 @@ export class EtcdMember {
     await child?.status;
   }
 
-  /** SIGTERM, and waits for the end. */
+  /** Sends SIGTERM and waits for exit. */
   async stop(): Promise<void> {
     const child = this.#child;
     this.#child = undefined;
@@ -170,18 +167,18 @@ export class EtcdMember {
     await child?.status;
   }
 
-  /** SIGSTOP or SIGCONT. */
+  /** Pauses or resumes the member. */
   signal(signal: "SIGSTOP" | "SIGCONT"): void {
     this.#child?.kill(signal);
     if (!this.#child || signal !== "SIGSTOP") return;
-    // Its other threads go on answering until the first one has run, and taken the signal.
+    // Other threads keep serving until the main thread is scheduled and handles the signal.
     const path = `/proc/${this.#child.pid}/stat`;
     while (!/\) [TZ] /.test(Deno.readTextFileSync(path))) {
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
     }
   }
 
-  /** Whether it says that it leads, by etcd's JSON gateway. */
+  /** Whether the member reports itself as leader on etcd's JSON gateway. */
   async leads(): Promise<boolean> {
     try {
       const response = await fetch(`${this.url}/v3/maintenance/status`, {
@@ -192,15 +189,15 @@ export class EtcdMember {
       const { header, leader } = await response.json();
       return response.ok && header.member_id === leader;
     } catch {
-      // Stopped, or not yet there: it does not lead.
+      // The member is paused or still starting.
       return false;
     }
   }
 }
 
 /**
- * Waits until each member answers, as a majority has it. A new member votes before it serves clients. If the
- * leader is killed in between, it serves them only seconds later.
+ * Waits until every member serves quorum reads. A new member votes before it serves clients, and killing the
+ * leader in that window delays the member by several seconds.
  */
 export async function untilReady(urls: string): Promise<void> {
   for (const url of urls.split(",")) await untilServing(url);

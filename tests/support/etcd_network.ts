@@ -1,20 +1,19 @@
 /**
- * Three etcd members, each on a network of its own (Linux network namespaces): a link to the clients, and one
- * to the other members, that can be cut apart from each other. Needs root, iproute2, and the right to make
- * namespaces.
+ * Three etcd members in separate network namespaces, with independently partitionable client and peer links.
+ * Requires root, iproute2 and permission to create namespaces.
  *
  * @module
  */
 import { EtcdMember, NO_ETCD, untilReady } from "./etcd_cluster.ts";
 import { mustIp, NO_SPACES } from "./net_spaces.ts";
 
-/** Why tests on such networks cannot run here, or undefined. */
+/** The reason to skip these tests, if any. */
 export const NO_NETWORK: string | undefined = NO_ETCD ?? NO_SPACES;
 
 /** A member on its networks. */
 export interface NetworkMember {
   readonly member: EtcdMember;
-  /** Cuts it off from the other members, or mends that. */
+  /** Partitions the member from its peers, or heals the partition. */
   peers(how: "cut" | "mend"): void;
 }
 
@@ -31,7 +30,7 @@ export class EtcdNetwork implements AsyncDisposable {
   }
 
   static async start(): Promise<EtcdNetwork> {
-    // Names of links have at most 15 characters.
+    // Interface names are limited to 15 characters.
     const mark = (Deno.pid % 10_000).toString(36);
     const [net] = crypto.getRandomValues(new Uint8Array(1));
     const directory = Deno.makeTempDirSync({ prefix: "distrilock-etcd-" });
@@ -66,12 +65,12 @@ export class EtcdNetwork implements AsyncDisposable {
     return network;
   }
 
-  /** What `--etcd` is given. */
+  /** The value for `--etcd`. */
   get urls(): string {
     return this.members.map(({ member }) => member.url).join(",");
   }
 
-  /** The member that leads, as it says. */
+  /** Finds the member that reports itself as leader. */
   async leader(): Promise<NetworkMember> {
     for (;;) {
       for (const each of this.members) if (await each.member.leads()) return each;

@@ -1,5 +1,5 @@
 /**
- * What operators do to a cluster: replace a member, make room, take a snapshot and go back to it.
+ * etcd maintenance for tests: member replacement, compaction, snapshot and restore.
  *
  * @module
  */
@@ -7,15 +7,15 @@ import { ok } from "node:assert/strict";
 import { type EtcdCluster, EtcdMember } from "./etcd_cluster.ts";
 import { eventually } from "./eventually.ts";
 
-/** For what an operator would wait for. */
+/** Timeout for maintenance operations. */
 const LONG_MS = 30_000;
 /**
- * When a change of members is asked for again. A new leader drops one until it has applied its log ("ignoring
- * conf change"), and etcd never answers it.
+ * Retry interval for membership changes. Until a new leader has applied its log, it drops them ("ignoring
+ * conf change") without responding.
  */
 const CHANGE_MS = 5_000;
 
-/** Why snapshots cannot be had here, or undefined. Said aloud, once. */
+/** The reason to skip snapshot tests, if any. Printed once. */
 export const NO_ETCDCTL: string | undefined = missingReason();
 
 function missingReason(): string | undefined {
@@ -29,12 +29,12 @@ function missingReason(): string | undefined {
   return reason;
 }
 
-/** Runs `etcdctl` to its end. */
+/** Runs `etcdctl` to completion. */
 export function etcdctl(args: readonly string[]): Deno.CommandOutput {
   return new Deno.Command("etcdctl", { args: [...args], env: { ETCDCTL_API: "3" } }).outputSync();
 }
 
-/** Asks a member over etcd's JSON gateway. */
+/** Sends a request to a member's JSON gateway. */
 export async function askGateway(
   { url }: EtcdMember,
   path: string,
@@ -48,7 +48,7 @@ export async function askGateway(
   return JSON.parse(text);
 }
 
-/** Forgets all history, gives the room back, and takes the alarm off: for a cluster of one. */
+/** Compacts and defragments a single-member cluster, and clears its alarm. */
 export async function makeRoom(member: EtcdMember): Promise<void> {
   await compact(member);
   await askGateway(member, "maintenance/defragment");
@@ -58,13 +58,13 @@ export async function makeRoom(member: EtcdMember): Promise<void> {
   }
 }
 
-/** Forgets all history up to now. */
+/** Compacts up to the current revision. */
 export async function compact(member: EtcdMember): Promise<void> {
   const { header: { revision } } = await askGateway(member, "kv/range", { key: btoa("x") });
   await askGateway(member, "kv/compaction", { revision });
 }
 
-/** Replaces a member that is gone for good by a new one at its address, with nothing of its data. */
+/** Replaces a dead member with an empty one at the same address. */
 export async function replaceMember(cluster: EtcdCluster, gone: EtcdMember): Promise<EtcdMember> {
   const other = cluster.members.find((member) => member !== gone && member.isRunning) as EtcdMember;
   const { name, peer, directory } = gone.plan;
@@ -74,7 +74,7 @@ export async function replaceMember(cluster: EtcdCluster, gone: EtcdMember): Pro
   };
   const change = (verb: string, body: object) =>
     askGateway(other, `cluster/member/${verb}`, body, CHANGE_MS).catch((error) => {
-      // "unhealthy": until the others have been together for some seconds.
+      // etcd reports "unhealthy" until the remaining members have been connected for a few seconds.
       if (!/TimeoutError|unhealthy cluster/.test(String(error))) throw error;
     });
   const { ID } = await find();
@@ -101,10 +101,7 @@ export function takeSnapshot({ url }: EtcdMember, file: string): void {
   ok(success, new TextDecoder().decode(stderr));
 }
 
-/**
- * Has the one member of a cluster go back to a snapshot. `token` names the cluster from then on; absent: as
- * before.
- */
+/** Restores a single-member cluster from a snapshot, optionally with a new cluster `token`. */
 export async function restoreSnapshot(member: EtcdMember, file: string, token?: string): Promise<void> {
   const { name, directory, peer, cluster } = member.plan;
   await member.stop();

@@ -4,7 +4,7 @@
  * @module
  */
 
-/** Lets so many turns of the event loop go by. */
+/** Waits for `count` event loop iterations. */
 export async function turnsPass(count: number): Promise<void> {
   for (let turn = 0; turn < count; turn++) await new Promise((resolve) => setImmediate(resolve));
 }

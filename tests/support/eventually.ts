@@ -1,18 +1,17 @@
 /**
- * Waiting for what a test can only observe: it is looked at until it is so, with a limit so generous that a
- * failure means "never".
+ * Polling and timeout helpers. The timeouts are generous, so a failure indicates a hang rather than load.
  *
  * @module
  */
 import { AssertionError } from "node:assert/strict";
 
-/** Longest time that anything may take before a test calls it never, in milliseconds. */
+/** The default timeout. */
 export const NEVER_MS = 10_000;
 const LOOK_MS = 5;
 
 /**
- * Resolves to the first value of `look` that is neither false, null nor undefined; fails with `what` when
- * there is none in time.
+ * Polls until the callback returns something other than false, null or undefined, and returns that value.
+ * Fails with `what` on timeout.
  */
 export async function eventually<T>(
   what: string,
@@ -29,7 +28,7 @@ export async function eventually<T>(
   }
 }
 
-/** Fails with `what` when a promise is not settled in time; a test that would hang says so instead. */
+/** Fails with `what` if the promise does not settle in time. */
 export async function within<T>(what: string, promise: Promise<T>, limitMs: number = NEVER_MS): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const late = new Promise<never>((_resolve, reject) => {

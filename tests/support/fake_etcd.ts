@@ -1,6 +1,5 @@
 /**
- * An etcd cluster in memory, for tests: one history of revisions, and calls that can be told to fail. Leases
- * end when a test says so.
+ * An in-memory etcd with revision history and fault injection. Leases expire only when the test ends them.
  *
  * @module
  */
@@ -26,10 +25,9 @@ import {
 import { turnsPass } from "./event_loop.ts";
 
 /**
- * What becomes of a transaction: carried out and answered; carried out, the answer lost; lost itself; held
- * back until it is {@link FakeEtcd.deliver}ed; refused if it puts keys, since the database is full; carried
- * out and refused all the same, since it has filled the database; refused since etcd is overloaded, or for
- * lack of rights.
+ * The fault to inject into a transaction: none; response lost; request lost; delayed until {@link
+ * FakeEtcd.deliver}; puts rejected because the database is full; applied but reported as failed because it
+ * filled the database; or rejected because of overload or missing permissions.
  */
 export type Fate = "fine" | "answer-lost" | "request-lost" | "late" | "full" | "fills" | "busy" | "denied";
 
@@ -37,11 +35,11 @@ interface Watcher {
   readonly key: string;
   readonly end: string;
   readonly listener: ChangeListener;
-  /** The revisions that are on their way to it. */
+  /** Revisions not yet delivered to this watch. */
   readonly untold: (readonly Change[])[];
 }
 
-/** The cluster itself. */
+/** The simulated cluster. */
 export class FakeEtcd {
   revision = 1;
   readonly #entries = new Map<string, Entry>();
@@ -49,27 +47,27 @@ export class FakeEtcd {
   /** The keys of the entries, in order. */
   readonly #keys: string[] = [];
   readonly leases = new Map<number, number>();
-  /** Decides what becomes of the next transactions. */
+  /** Chooses the fault for each transaction. */
   fate: (transaction: Transaction) => Fate = () => "fine";
-  /** For how many more turns of the event loop a transaction is on its way. */
+  /** Extra delay for each transaction, in event loop iterations. */
   turnsOf: (transaction: Transaction) => number = () => 0;
   /** etcd's `--max-txn-ops`. */
   operationsMax = OPERATIONS_MAX;
-  /** Nobody is answered. */
+  /** Makes the cluster unavailable. */
   isDown = false;
-  /** Whether renewals of leases are answered. */
+  /** Whether lease renewals get a response. */
   renews = true;
-  /** Number of renewals that are answered as if the lease were over, as by a leader that is new. */
+  /** How many renewals fail with "lease not found", as can happen after a leader change. */
   notFound = 0;
-  /** How long what happened is on its way to those who watch, in milliseconds. */
+  /** Delay before watch events are delivered. */
   lagMs = 0;
-  /** Whether watches hear only what a test has them {@link tell}: answers are then ahead of them. */
+  /** Holds watch events until {@link tell} is called, so responses overtake them. */
   isHeldBack = false;
   /** While set, transactions wait for this promise before they are applied. */
   gate: Promise<void> | undefined;
-  /** The watch that is told of nothing until it is {@link cut}, by its number. */
+  /** The number of a watch that receives no events until {@link cut} is called. */
   deaf: number | undefined;
-  /** How many transactions were carried out. */
+  /** The number of applied transactions. */
   transactions = 0;
   readonly #history: Change[] = [];
   readonly #watchers = new Set<Watcher>();
@@ -77,7 +75,7 @@ export class FakeEtcd {
   readonly #late: Transaction[] = [];
   #compacted = 0;
 
-  /** The calls of one daemon. */
+  /** Creates a client for one daemon. */
   calls(): EtcdCalls {
     return {
       transact: async (transaction) => {
@@ -106,9 +104,9 @@ export class FakeEtcd {
       },
       grantLease: async (lease, ttlS) => {
         await this.#answer();
-        if (this.leases.has(lease)) return "there";
+        if (this.leases.has(lease)) return "existed";
         this.leases.set(lease, ttlS);
-        return "made";
+        return "created";
       },
       revokeLease: async (lease) => {
         await this.#answer();
@@ -122,7 +120,7 @@ export class FakeEtcd {
     };
   }
 
-  /** Carries a transaction out. */
+  /** Applies a transaction. */
   transact(transaction: Transaction): Outcome {
     this.transactions++;
     const changes: Change[] = [];
@@ -132,26 +130,26 @@ export class FakeEtcd {
     return { ...branch, revision: this.revision };
   }
 
-  /** Carries out what was held back. */
+  /** Applies the delayed transactions. */
   deliver(): void {
     for (const transaction of this.#late.splice(0)) {
       try {
         this.transact(transaction);
       } catch (error) {
-        // Nobody waits for the answer.
+        // The caller has already given up on the response.
         if (!(error instanceof EtcdFault)) throw error;
       }
     }
   }
 
-  /** Tells watches of revisions that were held back, one at a time: each watch of `count()` of them. */
+  /** Delivers up to `count()` held revisions to each watch, one at a time. */
   tell(count = () => Infinity): void {
     for (const { untold, listener } of this.#watchers) {
       for (const changes of untold.splice(0, count())) listener.changed(changes);
     }
   }
 
-  /** Ends a lease with its keys. */
+  /** Expires a lease and deletes its keys. */
   endLease(lease: number): void {
     if (!this.leases.delete(lease)) return;
     const revision = this.revision + 1;
@@ -160,7 +158,7 @@ export class FakeEtcd {
     if (keys.length > 0) this.#commit(keys.map((deleted) => ({ deleted, revision })));
   }
 
-  /** Forgets all history. */
+  /** Discards the revision history. */
   compact(): void {
     this.#compacted = this.revision;
     this.#history.length = 0;

@@ -1,6 +1,6 @@
 /**
- * Asks a member of etcd that answers nothing and then says farewell (GOAWAY, RFC 9113 section 6.8) on the
- * idle connection. Run as a program: what it finds out may end it.
+ * Calls a fake etcd member that never responds, then sends GOAWAY (RFC 9113 section 6.8) on the idle
+ * connection. Runs as a subprocess because the bug under test can crash the process.
  *
  * @module
  */
@@ -13,9 +13,9 @@ const SETTINGS = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 const SETTINGS_ACK = [0, 0, 0, 4, 1, 0, 0, 0, 0];
 /** CANCEL for stream 1. */
 const RST_STREAM = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 8];
-/** NO_ERROR, with the greatest number of a stream. */
+/** NO_ERROR, with the maximum stream id. */
 const GOAWAY = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0];
-/** What harm was done shows a little later, when memory is tidied up. */
+/** The crash is delayed until memory is reclaimed. */
 const AFTERMATH_MS = 100;
 
 /** Reads until the client has opened a stream. */

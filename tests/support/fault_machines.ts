@@ -1,5 +1,5 @@
 /**
- * Programs of a cluster that can be killed, stopped and cut off: members of etcd, daemons, clients.
+ * A common interface for killing, pausing and partitioning etcd members, daemons and clients.
  *
  * @module
  */
@@ -9,29 +9,28 @@ import type { EtcdMember } from "./etcd_cluster.ts";
 import { NO_SPACES, type Space } from "./net_spaces.ts";
 import { Victim } from "./victim.ts";
 
-/** What can be done to a program. */
+/** The faults that can be injected. */
 export const HARMS = ["kill -9", "SIGSTOP", "cut"] as const;
 
-/** What can be done to a program. */
 export type Harm = typeof HARMS[number];
 
-/** A program in its space. */
+/** A process in its own network namespace. */
 export interface Machine {
   readonly space: Space;
   kill(): Promise<void>;
-  /** Starts it again after it was killed. */
+  /** Restarts the process after a kill. */
   start(): Promise<void> | void;
   signal(signal: "SIGSTOP" | "SIGCONT"): void;
 }
 
-/** Harms programs. */
+/** Injects a fault into each machine. */
 export async function harm(machines: readonly Machine[], how: Harm): Promise<void> {
   if (how === "kill -9") await Promise.all(machines.map((machine) => machine.kill()));
   else if (how === "SIGSTOP") { for (const machine of machines) machine.signal("SIGSTOP"); }
   else for (const { space } of machines) space.cut();
 }
 
-/** Takes the harm from them. */
+/** Reverts the fault on each machine. */
 export async function heal(machines: readonly Machine[], how: Harm): Promise<void> {
   if (how === "kill -9") await Promise.all(machines.map((machine) => machine.start()));
   else if (how === "SIGSTOP") { for (const machine of machines) machine.signal("SIGCONT"); }
@@ -55,12 +54,11 @@ export class MemberMachine implements Machine {
   }
 }
 
-/** What a daemon is started with. */
 export interface DaemonSpec {
   readonly directory: string;
   readonly port: number;
   readonly flags: readonly string[];
-  /** Hosts that it may speak with. */
+  /** The hosts for `--allow-net`. */
   readonly hosts: readonly string[];
 }
 
@@ -80,7 +78,7 @@ export class DaemonMachine implements Machine, AsyncDisposable {
   async start(): Promise<void> {
     const { directory, port, flags, hosts } = this.#spec;
     const { host, through } = this.space;
-    // On loopback alone a daemon needs no more than it always has.
+    // Without namespaces, the default loopback permission is enough.
     const more = NO_SPACES === undefined ? [`--allow-net=${[host, ...hosts].join(",")}`] : [];
     this.#daemon = await startDaemonProcess(
       directory,
@@ -102,7 +100,7 @@ export class DaemonMachine implements Machine, AsyncDisposable {
     this.#daemon?.kill(signal);
   }
 
-  /** Grants a lock to a newcomer, or throws a LockError. */
+  /** Checks that a new client can acquire a lock. Throws LockError otherwise. */
   async serve(name: string): Promise<void> {
     await using client = await connect(this.url, { reconnect: false, connectTimeoutMs: 2_000 });
     await using _lock = await client.acquire(name, { wait: 2_000 });
@@ -131,13 +129,13 @@ export class VictimMachine implements Machine, AsyncDisposable {
     this.#graceMs = graceMs;
   }
 
-  /** The process that holds the lock, or did. */
+  /** The current or most recent holder process. */
   get victim(): Victim {
     if (!this.#victim) throw new Error("the victim was not started");
     return this.#victim;
   }
 
-  /** Starts one: it asks for the lock, and this is over when it has it. */
+  /** Starts a holder and waits until it has the lock. */
   async start(): Promise<void> {
     const { name } = this;
     const { through } = this.space;

@@ -1,10 +1,9 @@
 /**
- * Three etcd members, three daemons and two clients as processes, each on a network of its own where that can
- * be had, with players on them, and two faults at once.
+ * Injects two overlapping faults into a loaded cluster of three etcd members, three daemons and two client
+ * processes, each in its own network namespace if possible.
  *
- * Whom a fault hits is decided when it begins, among those that are well: the leader is whoever leads then,
- * the majority are two members, the leader among them. So a second fault may leave the cluster without a
- * majority, or all members harmed.
+ * Targets are chosen among the healthy processes when the fault starts. "Majority" means the current leader
+ * and one other member. A second fault can therefore remove the quorum or affect all members.
  *
  * @module
  */
@@ -23,30 +22,27 @@ import { withLimit } from "./limits.ts";
 const PLAYERS = 6;
 const RELAYS = 2;
 const KEEPERS = 3;
-/** How long clients that live outlive a connection, in milliseconds: longer than any fault here. */
+/** Grace period for healthy clients, longer than any injected fault. */
 const GRACE_MS = 15_000;
-/** The same of victims, who wait for it to be over. */
+/** Grace period for faulted clients. It is short because the test waits for it to expire. */
 const VICTIM_GRACE_MS = 3_000;
 const FLAGS = [
   ...["--etcd-lease", "3000ms", withLimit("etcdCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
-/**
- * From the first fault to the second, from there to the end of the first, and from there to that of the
- * second, in milliseconds.
- */
+/** Durations of the three phases: first fault only, both faults, second fault only. */
 const [ALONE_MS, TOGETHER_MS, REST_MS] = [600, 1_400, 600];
-/** For what has to happen in the end. */
+/** Timeout for recovery. */
 const PATIENCE_MS = 60_000;
 
-/** One client that is harmed, and the one that waits for its lock. */
+/** A holder to be faulted, and the client waiting for its lock. */
 interface Succession {
   readonly machine: VictimMachine;
   readonly hold: Hold;
   readonly next: Promise<Lock>;
 }
 
-/** All of it. */
+/** The cluster, its workload and the fault injector. */
 export class FaultStage implements AsyncDisposable {
   readonly players: StormPlayers;
   readonly #members: readonly MemberMachine[];
@@ -87,7 +83,6 @@ export class FaultStage implements AsyncDisposable {
     });
   }
 
-  /** Starts all of it. */
   static async open(directory: string, random: Random): Promise<FaultStage> {
     const stage = new FaultStage(directory, random);
     try {
@@ -99,7 +94,7 @@ export class FaultStage implements AsyncDisposable {
     }
   }
 
-  /** Two faults, the second of which begins during the first, and ends after it. */
+  /** Injects two faults. The second starts during the first and outlasts it. */
   async play(one: Fault, other: Fault): Promise<PairMeasure> {
     const { players, players: { history } } = this;
     const clients = [one, other].filter(({ who }) => who === "client").length;
@@ -126,7 +121,7 @@ export class FaultStage implements AsyncDisposable {
     };
   }
 
-  /** The end of all clients; what was seen and should not have been. */
+  /** Stops all clients and returns the violations found. */
   async end(): Promise<string[]> {
     this.players.isOver = true;
     await this.#telling(within("the players end", this.#playing, PATIENCE_MS));
@@ -165,7 +160,7 @@ export class FaultStage implements AsyncDisposable {
       playing.push(players.relay(one, other, `relay/${index}`));
     }
     this.#playing = Promise.all(playing);
-    // Whoever waits for them hears of it.
+    // The error surfaces when the promise is awaited later.
     this.#playing.catch(() => {});
     seeing.catch(() => {});
     const kept: Lock[] = [];
@@ -181,10 +176,7 @@ export class FaultStage implements AsyncDisposable {
     return [0, 1, 2].map((index) => this.#daemons[(first + index) % 3]!.url);
   }
 
-  /**
-   * Does what the fault says to whom it says, for so long; answers when the next one had the lock of a
-   * client.
-   */
+  /** Injects a fault for `ms`. For a client fault, returns the time until the next holder got the lock. */
   async #inflict({ how, who }: Fault, ms: number): Promise<number | undefined> {
     const machines = await this.#targets(who);
     for (const machine of machines) this.#harmed.add(machine);
@@ -217,13 +209,13 @@ export class FaultStage implements AsyncDisposable {
   }
 
   /**
-   * A client is harmed until somebody else has its lock. It may believe in it until then: as long as it says,
-   * or, when it cannot say anything, for all of its grace.
+   * Faults a holder until its successor has the lock. The hold counts until the holder reports the loss or,
+   * if it cannot report, until its grace period expires.
    */
   async #inherit(succession: Succession, { how }: Fault, fromMs: number): Promise<number> {
     const { machine, hold, next } = succession;
     const { victim } = machine;
-    // On a machine that stood still it may have lost it before.
+    // If the machine stalled, the lock may have been lost earlier.
     hold.lives[0]!.endedMs = hold.toMs = Math.min(fromMs + VICTIM_GRACE_MS, victim.lostMs ?? Infinity);
     hold.lost = true;
     const lock = await within("the lock of a client is given on", next, PATIENCE_MS);
@@ -235,7 +227,7 @@ export class FaultStage implements AsyncDisposable {
     if (how !== "kill -9") {
       await heal([machine], how);
       const lostMs = await eventually("the client knows of its loss", () => victim.lostMs, PATIENCE_MS);
-      // One that could run has said itself until when it believed.
+      // A partitioned holder keeps running and reports when it gave up the lock.
       if (how === "cut") hold.lives[0]!.endedMs = hold.toMs = lostMs;
     }
     heard.toMs = performance.now();
@@ -244,7 +236,7 @@ export class FaultStage implements AsyncDisposable {
     return heard.fromMs - fromMs;
   }
 
-  /** A client takes its lock, and its heir waits for it. */
+  /** Starts a holder and queues its successor. */
   async #succession(machine: VictimMachine, heir: Client): Promise<Succession> {
     await machine.start();
     const hold: Hold = {
@@ -258,7 +250,7 @@ export class FaultStage implements AsyncDisposable {
     return { machine, hold, next };
   }
 
-  /** Tells what is known, for whoever looks for a fault, when something did not come about. */
+  /** Adds diagnostics if the promise rejects. */
   async #telling<T>(promise: Promise<T>): Promise<T> {
     try {
       return await promise;
@@ -275,7 +267,7 @@ export class FaultStage implements AsyncDisposable {
     }
   }
 
-  /** All daemons serve. */
+  /** Waits until every daemon grants locks. */
   async #settle(): Promise<void> {
     const serve = (daemon: DaemonMachine, index: number) => persist(() => daemon.serve(`probe/${index}`));
     await within("all daemons serve", Promise.all(this.#daemons.map(serve)), PATIENCE_MS);
@@ -285,7 +277,7 @@ export class FaultStage implements AsyncDisposable {
   }
 }
 
-/** Asks until it is given: others may refuse it while something is broken. */
+/** Retries a request that may fail during a fault. */
 async function persist<T>(ask: () => Promise<T>): Promise<T> {
   for (;;) {
     try {

@@ -1,5 +1,5 @@
 /**
- * The faults of the matrix, all pairs of them, and the table of what they did.
+ * The fault matrix: all pairs of faults, and the table of results.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import type { Random } from "./random.ts";
 
 const TARGETS = ["leader", "follower", "majority", "daemon", "client"] as const;
 
-/** Something is done to somebody. */
+/** A fault kind and its target. */
 export interface Fault {
   readonly how: Harm;
   readonly who: typeof TARGETS[number];
@@ -18,28 +18,28 @@ export interface Fault {
 /** Two faults at once. */
 export type Pair = readonly [Fault, Fault];
 
-/** What a pair of faults did. */
+/** The measured impact of a fault pair. */
 export interface PairMeasure {
   /** Locks that were granted meanwhile. */
   readonly locks: number;
   /** The longest time without any grant. */
   readonly gapMs: number;
-  /** Locks that were lost by clients that lived. */
+  /** Locks lost by healthy clients. */
   readonly lost: number;
-  /** From the fault of a client until another one had its lock; the longer one of two. */
+  /** Time from a client fault to the next grant of its lock. The maximum, if both faults hit clients. */
   readonly nextMs: number | undefined;
 }
 
-/** All faults that can be had here: networks cannot be cut everywhere. */
+/** The supported faults. Partitions require network namespaces. */
 export const FAULTS: readonly Fault[] = HARMS.filter((how) => how !== "cut" || NO_SPACES === undefined)
   .flatMap((how) => TARGETS.map((who) => ({ how, who })));
 
-/** Every two different ones. */
+/** All pairs of distinct faults. */
 export const PAIRS: readonly Pair[] = FAULTS.flatMap((one, index) =>
   FAULTS.slice(index + 1).map((other) => [one, other] as const)
 );
 
-/** Some of them, each in one order or the other. */
+/** Picks `count` random pairs, each in random order. */
 export function samplePairs(random: Random, count: number): Pair[] {
   const left = [...PAIRS];
   return Array.from({ length: Math.min(count, left.length) }, () => {
@@ -48,12 +48,11 @@ export function samplePairs(random: Random, count: number): Pair[] {
   });
 }
 
-/** In words. */
 export function shownFault({ how, who }: Fault): string {
   return `${how} of ${who}`;
 }
 
-/** The pairs that a text names, as `kill -9 of leader + cut of daemon; …`. */
+/** Parses a list such as `kill -9 of leader + cut of daemon; …`. */
 export function parsePairs(text: string): Pair[] {
   const find = (name: string) => {
     const fault = FAULTS.find((one) => shownFault(one) === name.trim());
@@ -66,7 +65,7 @@ export function parsePairs(text: string): Pair[] {
   });
 }
 
-/** A triangle of service gaps in seconds, with the time until the next holder where a client was hit. */
+/** Formats a triangular table of outages in seconds, with the handover time for client faults. */
 export function pairTable(played: readonly (readonly [Pair, PairMeasure])[]): string {
   const cells = new Map(played.map(([[one, other], measure]) => [key(one, other), measure]));
   const cell = (one: Fault, other: Fault) => {

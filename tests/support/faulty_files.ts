@@ -1,7 +1,6 @@
 /**
- * File calls that go wrong on order, for sweeps in the manner of SQLite's system call tests: run a scenario
- * once to count its calls, then once for every call and every error number, and see that no lock is leaked
- * and none is believed held.
+ * System call fault injection, modelled on SQLite's tests. Run a scenario once to count its calls, then once
+ * per call and errno, checking that no lock is leaked or wrongly considered held.
  *
  * @module
  */
@@ -20,25 +19,22 @@ export type CallKind = keyof FileCalls;
 
 /** Which calls fail, how often, and how. Without `kind` calls of every kind count and fail. */
 export interface Fault {
-  /** The (positive) error number that the call ends with. */
+  /** The errno, as a positive number. */
   readonly errno: number;
   /** Only calls of this kind count and fail. */
   readonly kind?: CallKind;
-  /**
-   * The first call to fail, counted from 1 among those that count since the fault was set; by default the
-   * next.
-   */
+  /** The first matching call to fail, counted from 1 since the fault was set. Default: 1. */
   readonly from?: number;
-  /** How many calls fail, from that one on; Infinity = all. By default one. */
+  /** The number of calls that fail, or Infinity. Default: 1. */
   readonly times?: number;
   /**
-   * What the failing call does before it fails: `none` (the default) or `done`, as when only the answer of a
-   * file server was lost. A failing `close` always closes, as Linux does.
+   * With `done`, the call takes effect before failing, as if the file server's response were lost. Default:
+   * `none`. A failing `close` always closes, as on Linux.
    */
   readonly effect?: "none" | "done";
 }
 
-/** File calls passed on to others, save for those that a {@link Fault} makes fail. */
+/** Forwards file calls, except those that match the current {@link Fault}. */
 export class FaultyFiles implements FileCalls {
   readonly #files: FileCalls;
   readonly #trace: CallKind[] = [];
@@ -61,17 +57,17 @@ export class FaultyFiles implements FileCalls {
     return this.#trace;
   }
 
-  /** How many calls the present fault made fail: a sweep is over when it stays 0. */
+  /** The number of calls failed by the current fault. Zero means the sweep is complete. */
   get failed(): number {
     return this.#failed;
   }
 
-  /** The descriptors that were opened and not closed again: what a scenario leaked. */
+  /** Descriptors that are still open, for leak checks. */
   get openDescriptors(): readonly number[] {
     return [...this.#open];
   }
 
-  /** Sets the fault, in place of the one before. */
+  /** Replaces the current fault. */
   fail(fault: Fault): void {
     assert(fault.errno > 0, "an error number is positive");
     this.#fault = fault;
@@ -79,7 +75,7 @@ export class FaultyFiles implements FileCalls {
     this.#failed = 0;
   }
 
-  /** Takes the fault away: from now on every call is passed on. */
+  /** Clears the fault. */
   heal(): void {
     this.#fault = undefined;
   }
@@ -143,7 +139,7 @@ export class FaultyFiles implements FileCalls {
     return -fault.errno;
   }
 
-  /** Notes a call and returns the fault when this call is one to fail. */
+  /** Records a call, and returns the fault if the call should fail. */
   #next(kind: CallKind): Fault | undefined {
     this.#trace.push(kind);
     const fault = this.#fault;

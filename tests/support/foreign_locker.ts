@@ -1,6 +1,6 @@
 /**
- * A program in another language that locks whole files with `lockf`, as programs do that never heard of this
- * project: python3 with `fcntl.lockf`. It is told what to do line by line and answers each line.
+ * A Python process that locks whole files with `fcntl.lockf`, standing in for programs unaware of distrilock.
+ * Controlled through a line-based protocol.
  *
  * @module
  */
@@ -25,7 +25,7 @@ const SILENCE_MS_MAX = 20_000;
 /** The interpreter's path, once known. Version managers put a slow shell script on PATH instead. */
 let interpreter: string | undefined;
 
-/** Whether python3 is here. */
+/** Whether python3 is installed. */
 export function hasPython(): boolean {
   if (interpreter !== undefined) return true;
   try {
@@ -63,19 +63,19 @@ export class ForeignLocker implements AsyncDisposable {
     return locker;
   }
 
-  /** Locks or unlocks the whole file at once: `locked` or `busy`. */
+  /** Locks or unlocks without blocking. Returns `locked` or `busy`. */
   async lock(kind: "exclusive" | "shared" | "none"): Promise<string> {
     await this.#tell(`${kind} now`);
     return this.#line();
   }
 
-  /** Begins to wait for a lock; the promise within resolves when it has it. */
+  /** Starts a blocking lock call. The inner promise resolves once the lock is acquired. */
   async wait(kind: "exclusive" | "shared"): Promise<{ locked: Promise<string> }> {
     await this.#tell(`${kind} wait`);
     return { locked: this.#line() };
   }
 
-  /** Ends it by SIGKILL. */
+  /** Sends SIGKILL. */
   async kill(): Promise<void> {
     this.#child.kill("SIGKILL");
     await this.#end();
@@ -85,7 +85,7 @@ export class ForeignLocker implements AsyncDisposable {
     try {
       this.#child.kill("SIGKILL");
     } catch (error) {
-      // It was killed before.
+      // The process was already killed.
       if (!(error instanceof TypeError || error instanceof Deno.errors.NotFound)) throw error;
     }
     await this.#end();
@@ -101,10 +101,7 @@ export class ForeignLocker implements AsyncDisposable {
     await this.#input.write(new TextEncoder().encode(`${line}\n`));
   }
 
-  /**
-   * The next line; `ended` when it is gone, and it is ended when it says nothing for long: a test fails
-   * rather than hangs.
-   */
+  /** Reads a line, or `ended` after exit. Kills an unresponsive process so the test cannot hang. */
   async #line(): Promise<string> {
     const guard = setTimeout(() => this.#child.kill("SIGKILL"), SILENCE_MS_MAX);
     try {

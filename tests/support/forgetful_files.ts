@@ -1,7 +1,7 @@
 /**
- * File calls to a server that can forget its locks, as measured with the NFS client of Linux 6.1: other hosts
- * get them at once; this host is told nothing, and may even lock again; but reads and writes through a
- * descriptor whose locks were forgotten fail with EIO, until something of it is unlocked or it is closed.
+ * Simulates an NFS server that loses its lock state, as observed with the Linux 6.1 client. Other hosts can
+ * lock immediately. This host is not notified and can even lock again, but I/O on an affected descriptor
+ * fails with EIO until a range is unlocked or the descriptor is closed.
  *
  * @module
  */
@@ -9,13 +9,12 @@ import { ERRNO } from "../../ffi/errno.ts";
 import { type FileCalls, LOCK_TO_END, LOCK_UNLOCK } from "../../ffi/file_calls.ts";
 import { forwarded } from "./inline_courier.ts";
 
-/** File calls, and a way to have the locks of all open files forgotten. */
+/** File calls, plus a trigger that drops the locks of all open files. */
 export interface ForgetfulFiles {
   readonly calls: FileCalls;
   forget(): void;
 }
 
-/** Makes them. */
 export function forgetfulFiles(files: FileCalls): ForgetfulFiles {
   const open = new Set<number>();
   const marked = new Set<number>();

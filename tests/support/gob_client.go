@@ -1,5 +1,5 @@
-// A client as programs of the original distrilock are: it says requests in gob on one TCP connection.
-// Arguments: the address, then a command number and a lock name for each request. Prints a line for each answer.
+// A client for the original distrilock protocol: gob-encoded requests over one TCP connection.
+// Arguments: the address, then a command number and lock name per request. Prints one line per response.
 package main
 
 import (

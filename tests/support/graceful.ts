@@ -1,5 +1,5 @@
 /**
- * Peers whose sessions outlive their connections.
+ * Helpers for raw peers whose sessions have a grace period.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import type { Stage } from "./stage.ts";
 
 type Connect = Stage["connect"];
 
-/** A peer with a session that has a grace, and what resumes it. */
+/** Opens a session with a grace period, and returns the peer and its resume credentials. */
 export async function graceful(
   connect: Connect,
   grace = 60_000,
@@ -21,12 +21,12 @@ export async function graceful(
 
 let attempts = 0;
 
-/** The id of a hello that resumes a session: above those of all before. */
+/** Returns an increasing request id for a hello that resumes a session. */
 export function nextAttempt(): number {
   return ++attempts;
 }
 
-/** Another connection that resumes a session, and the answer. */
+/** Resumes a session on a new connection, and returns the peer and the response. */
 export async function resumed(
   connect: Connect,
   resume: object,
@@ -36,7 +36,7 @@ export async function resumed(
   return { peer, hello: await peer.ask({ id, op: "hello", version: 1, resume }) };
 }
 
-/** Waits until the daemon knows that a connection has ended. */
+/** Waits until the daemon reports the session as detached. */
 export async function detached(watcher: RawPeer, session: string, firstId: number): Promise<RawMessage> {
   let id = firstId;
   return await eventually("the session is detached", async () => {

@@ -1,5 +1,5 @@
 /**
- * Clients that pipeline requests as fast as they are answered, in a thread of their own.
+ * Clients that pipeline requests at full speed from a worker thread.
  *
  * @module
  */
@@ -7,22 +7,22 @@ import type { Place } from "./daemon.ts";
 import { OPCODE, webSocketBytes } from "./raw_web_socket.ts";
 import { UPGRADE } from "./raw_http.ts";
 
-/** How much a client says in one piece, in characters. It has two such pieces on their way. */
+/** Batch size in characters. Each client keeps two batches in flight. */
 const PIECE_LENGTH = 32_768;
 const ENCODER = new TextEncoder();
 
 interface Kind {
   readonly port: "tcpPort" | "httpPort";
-  /** The head of a request whose answer is waited for before anything else is said. */
+  /** An upgrade request that must complete before anything else is sent. */
   readonly upgrade?: Uint8Array<ArrayBuffer>;
-  /** What a connection begins with. */
+  /** The handshake bytes. */
   readonly opening: Uint8Array<ArrayBuffer>;
   /** Requests with the ids from `id` on, two for each; `client` is the number of the connection. */
   readonly requests: (id: number, client: number) => readonly string[];
   readonly encode: (requests: readonly string[]) => Uint8Array<ArrayBuffer>;
-  /** What is once in each answer. */
+  /** A substring that occurs once per response. */
   readonly mark: string;
-  /** How many connections it opens at a time, only to close them: each counts as an answer. */
+  /** The number of connections to open and close at a time. Each counts as a response. */
   readonly connects?: number;
 }
 
@@ -41,11 +41,11 @@ const HTTP = {
 } as const;
 
 const KINDS = {
-  /** Locks and unlocks names of its own. */
+  /** Acquires and releases uncontended locks. */
   pairs: { ...NATIVE, requests: lockAndUnlock },
   /** Lists all names. */
   lists: { ...NATIVE, requests: (id) => [`{"id":${id},"op":"list","limit":1000}`] },
-  /** Comes and goes. */
+  /** Connects and disconnects. */
   connects: { ...NATIVE, requests: () => [], connects: 400 },
   "text lines": {
     ...NATIVE,
@@ -64,11 +64,10 @@ const KINDS = {
     ...HTTP,
     requests: () => ["GET /v1/names?prefix=greedy HTTP/1.1\r\nHost: localhost\r\n\r\n"],
   },
-  /** Asks whether the daemon is healthy. */
   "health checks": { ...HTTP, requests: () => ["GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"] },
 } as const satisfies Readonly<Record<string, Kind>>;
 
-/** What greedy clients do. */
+/** The available workloads. */
 export type GreedyKind = keyof typeof KINDS;
 
 interface Order {
@@ -79,13 +78,13 @@ interface Order {
   readonly caCerts: string[] | undefined;
 }
 
-/** Greedy clients that are at work. */
+/** Running greedy clients. */
 export interface Greedy extends Disposable {
-  /** How many answers they have had. */
+  /** The number of responses received. */
   readonly answers: number;
 }
 
-/** Starts greedy clients; with `caCerts` they speak TLS. */
+/** Starts greedy clients, over TLS if `caCerts` is given. */
 export function startGreedy(
   { tcpPort, httpPort }: Place,
   kind: GreedyKind,

@@ -1,19 +1,19 @@
 /**
- * What clients saw of their locks, written down with one clock, and the promises that it is checked against.
+ * Checks client-observed lock histories, recorded on a single clock, against the safety guarantees.
  *
- * A hold is what a client could rely on: from the moment that it learned of the grant to the moment that it
- * asked for the release, or that something ended which no lock outlives. The lock itself lasted longer on
- * both sides, so two holds that overlap here were two locks at once.
+ * A hold runs from when the client received the grant until it sent the release, or until its daemon or
+ * connection died. The actual lock starts earlier and ends later, so overlapping holds prove that two locks
+ * were held at once.
  *
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 
-/** Something that no lock outlives: a daemon process, or a connection. */
+/** The lifetime of a daemon or connection, which bounds its locks. */
 export interface Life {
   readonly what: string;
-  /** When it was ended, taken just before that; Infinity while it lasts. */
+  /** Recorded just before termination. Infinity while alive. */
   endedMs: number;
 }
 
@@ -22,30 +22,29 @@ export interface Hold {
   readonly name: string;
   readonly mode: Mode;
   readonly token: number;
-  /** What the lock hangs on. */
+  /** The lifetimes that the lock depends on. */
   readonly lives: readonly Life[];
   readonly fromMs: number;
-  /** When its client gave it up or learned of its loss; Infinity while neither is so. */
+  /** When the client released the lock or learned of its loss. Infinity while held. */
   toMs: number;
   /** Whether its client learned of a loss. */
   lost: boolean;
-  /** The same lock in the mode that it had before. */
+  /** The hold that this one was converted from. */
   readonly before?: Hold;
 }
 
-/** One request, and how often it was answered. */
+/** A request and its number of outcomes. */
 export interface Ask {
   readonly what: string;
   outcomes: number;
 }
 
-/** Everything that was seen. */
 export interface History {
   readonly holds: Hold[];
   readonly asks: Ask[];
 }
 
-/** What was seen and should not have been; empty when all is well. */
+/** Returns the violations in a history. */
 export function checkHistory({ holds, asks }: History): string[] {
   const wrong = asks.filter(({ outcomes }) => outcomes !== 1);
   return [
@@ -69,7 +68,7 @@ function checkName(holds: readonly Hold[]): string[] {
     real.slice(0, index).flatMap((earlier) => {
       if (COMPATIBLE_MODES[earlier.mode].includes(later.mode)) return [];
       if (endOf(earlier) > later.fromMs) return [`${shown(earlier)} overlaps ${shown(later)}`];
-      // Of a lock that keeps out less than before the token stays.
+      // A downgrade keeps its token.
       if (earlier.token < later.token || (later.before === earlier && earlier.token === later.token)) {
         return [];
       }
@@ -78,7 +77,7 @@ function checkName(holds: readonly Hold[]): string[] {
   );
 }
 
-/** Whether the grant reached its client after what it hangs on had ended. The client is told of that next. */
+/** Whether the grant arrived after its daemon or connection died. A loss notification must follow. */
 function isVoid({ lives, fromMs }: Hold): boolean {
   return lives.some(({ endedMs }) => endedMs <= fromMs);
 }

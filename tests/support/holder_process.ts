@@ -1,5 +1,5 @@
 /**
- * A client as a process of its own, for tests that kill it.
+ * Runs a lock holder as a subprocess that tests can kill.
  *
  * @module
  */
@@ -12,7 +12,7 @@ const PROGRAM = fileURLToPath(new URL("./holder_program.ts", import.meta.url));
 export interface HolderProcess extends AsyncDisposable {
   readonly token: number;
   readonly pid: number;
-  /** Ends it as a crash would. */
+  /** Simulates a crash. */
   kill(): void;
 }
 
@@ -36,7 +36,7 @@ export async function startHolderProcess(
     try {
       child.kill("SIGKILL");
     } catch (error) {
-      // It has ended already.
+      // The process has already exited.
       if (!(error instanceof TypeError)) throw error;
     }
   };

@@ -1,7 +1,6 @@
 /**
- * A program of its own that takes a lock and keeps it until it is killed:
- * `holder_program.ts PLACE NAME MODE`. Its place is the address of a daemon, or a directory that it locks in
- * itself. It prints the token.
+ * Acquires a lock, prints the token, and holds the lock until killed: `holder_program.ts TARGET NAME MODE`.
+ * TARGET is a daemon URL or a lock directory.
  *
  * @module
  */
@@ -13,6 +12,6 @@ const client = place.includes("://")
   : await openDirectory(place, { name: "holder" });
 const lock = await client.acquire(name, { mode: mode as ModeName });
 console.log(lock.token);
-// Also where nothing else keeps the process alive.
+// Keep the process alive even without an open connection.
 setInterval(() => {}, 60_000);
 await client.closed;

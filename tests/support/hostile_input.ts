@@ -1,6 +1,6 @@
 /**
- * Hostile input: a daemon process where somebody holds a lock, and bytes that are sent to it. Whatever they
- * are, the daemon goes on, the lock stays untouched, and no descriptor is left behind.
+ * Sends malformed input to a daemon, and checks that the daemon survives, keeps an existing lock, and leaks
+ * no descriptors.
  *
  * @module
  */
@@ -10,7 +10,7 @@ import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./da
 import { openSockets, socketsBackTo } from "./descriptors.ts";
 import { within } from "./eventually.ts";
 
-/** Runs input against a daemon where somebody holds `mine`; afterwards all is as it was before. */
+/** Registers a test that sends input while another client holds the lock `mine`. */
 export function input(name: string, send: (daemon: DaemonProcess) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
@@ -25,7 +25,7 @@ export function input(name: string, send: (daemon: DaemonProcess) => Promise<voi
   });
 }
 
-/** A connection that sends bytes, and reads lines to the end. */
+/** Sends bytes on a new connection and reads lines until EOF. */
 export async function overTcp(
   daemon: Pick<DaemonProcess, "tcpPort">,
   parts: readonly Uint8Array[],
@@ -39,14 +39,13 @@ export async function overTcp(
     }
     await socket.closeWrite();
   } catch (error) {
-    // The daemon hung up on us in the middle, as it may on a stream that makes no sense.
+    // The daemon may close the connection as soon as it sees invalid input.
     const { BrokenPipe, ConnectionReset, NotConnected } = Deno.errors;
     if (![BrokenPipe, ConnectionReset, NotConnected].some((kind) => error instanceof kind)) throw error;
   }
   return await within("the daemon's last word", reading);
 }
 
-/** All that a connection says. */
 export async function readToEnd(socket: Deno.TcpConn): Promise<string> {
   let text = "";
   const [buffer, decoder] = [new Uint8Array(65_536), new TextDecoder()];

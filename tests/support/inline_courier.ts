@@ -1,6 +1,5 @@
 /**
- * A courier without workers: what is sent is performed when the test says so, in this thread. While it is cut
- * off, nothing is performed.
+ * A deterministic replacement for the NFS worker pool. Jobs run on the calling thread when the test decides.
  *
  * @module
  */
@@ -14,7 +13,6 @@ import { slotsOfJournals } from "../../server/store/directory/journal.ts";
 import type { DirectCalls } from "../../server/store/directory/nfs/direct_files.ts";
 import { MARK_SLOTS } from "../../server/store/directory/record.ts";
 
-/** What an inline courier stands on. */
 export interface InlineCourierOptions {
   readonly calls: FileCalls;
   readonly directory: string;
@@ -23,16 +21,16 @@ export interface InlineCourierOptions {
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
   /** The number of workers. Default: 1. */
   readonly lanes?: number | undefined;
-  /** Looks at a directory anew, which only NFS needs. */
+  /** Revalidates a directory. Only needed on real NFS. */
   readonly lookAt?: ((path: string) => void) | undefined;
 }
 
 const LIBC = Libc.open();
 
-/** Stands for the descriptor of a directory that was looked at. */
+/** A placeholder descriptor for a revalidated directory. */
 const NO_DESCRIPTOR = 2 ** 30;
 
-/** File calls whose `open` is past the cache. */
+/** File calls that open files with the page cache bypassed. */
 export function openedDirect(libc: Libc): FileCalls {
   return { ...forwarded(libc), open: (path, mode) => libc.openDirect(path, mode) };
 }
@@ -53,7 +51,7 @@ export function forwarded(calls: FileCalls): FileCalls {
   };
 }
 
-/** The calls of a host on NFS, made of local ones. */
+/** Emulates an NFS host's file calls on a local file system. */
 export function directCalls(
   calls: FileCalls,
   { bootMs, lookAt }: Pick<InlineCourierOptions, "bootMs" | "lookAt">,
@@ -63,31 +61,31 @@ export function directCalls(
     openDirect: (path, mode) => calls.open(path, mode),
     openForReading: (path) => (lookAt?.(path), NO_DESCRIPTOR),
     close: (fd) => fd === NO_DESCRIPTOR ? 0 : calls.close(fd),
-    // `calls` counts it, and may let it fail.
+    // Also go through `calls`, so the call is counted and can have a fault injected.
     linksAt: (fd, path) => Math.min(LIBC.linksAt(fd, path), calls.links(fd)),
     changedMs: () => -ERRNO.EOPNOTSUPP,
     bootMs,
   };
 }
 
-/** Of all slots only these are preferred, so that daemons that start together often want the same one. */
+/** Prefer only a few slots, so that daemons starting together often collide. */
 const SLOTS_WANTED = 6;
 let couriers = 0;
 
-/** Few slots leave few numbers, so two daemons would often have the same one if all of it were random. */
+/** Picks a run id. With so few slots, fully random ids would often be duplicates. */
 function runOfNext(directory: string): number {
   const unwanted = Array.from({ length: MARK_SLOTS - SLOTS_WANTED }, (_, index) => SLOTS_WANTED + index);
   const slot = slotOf(newRun(new Set([...slotsOfJournals(directory), ...unwanted])));
   return slot + MARK_SLOTS * (couriers++ % (RUNS / MARK_SLOTS));
 }
 
-/** Performs operations when it is told to. */
+/** Queues jobs until the test runs them. */
 export class InlineCourier implements Courier {
   readonly lanes: number;
   onReply: (lane: number, reply: Reply) => void = () => {};
-  /** Nothing is performed, as if the file server were away. */
+  /** Simulates an unreachable file server: no job runs. */
   cutOff = false;
-  /** What was performed, in order. */
+  /** The executed operations, in order. */
   readonly performed: Operation[] = [];
   readonly #hosts: readonly ClaimHost[];
   #waiting: (Errand & { readonly lane: number })[] = [];
@@ -105,24 +103,24 @@ export class InlineCourier implements Courier {
   }
 
   send(lane: number, errand: Errand): void {
-    // Heartbeats have no worker of their own here.
+    // Unlike in production, heartbeats have no dedicated worker.
     this.#waiting.push({ ...errand, lane: lane % this.lanes });
     if (errand.operation.op === "close") this.work();
   }
 
-  /** Whether there is something to perform. */
+  /** Whether any job is pending. */
   get isAsked(): boolean {
     return !this.cutOff && this.#waiting.length > 0;
   }
 
-  /** Performs what was sent, or the first `most` of it. Answers whether that was anything. */
+  /** Runs up to `limit` pending jobs, and returns whether any ran. */
   work(most = Infinity): boolean {
     if (!this.isAsked) return false;
     for (const errand of this.#waiting.splice(0, most)) this.#perform(errand.lane, errand);
     return true;
   }
 
-  /** Performs the next operation of one worker, which so passes the others. */
+  /** Runs one worker's next job, ahead of the other workers. */
   step(lane: number): void {
     const index = this.#waiting.findIndex((errand) => errand.lane === lane);
     if (index >= 0) this.#perform(lane, this.#waiting.splice(index, 1)[0]!);

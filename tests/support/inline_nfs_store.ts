@@ -1,6 +1,5 @@
 /**
- * The store on a directory on NFS, with its worker in this thread: the real one but for the way between the
- * threads.
+ * The real NFS store, with its worker jobs running on the calling thread.
  *
  * @module
  */
@@ -15,7 +14,7 @@ import { beliefOf } from "../../server/store/directory/nfs/belief.ts";
 import { NfsClaims } from "../../server/store/directory/nfs/nfs_claims.ts";
 import { InlineCourier } from "./inline_courier.ts";
 
-/** What is needed beside what every directory store does. */
+/** NFS-specific additions to the directory store's options. */
 export interface InlineNfsStoreOptions extends Omit<DirectoryStoreOptions, "arbiter"> {
   readonly calls: FileCalls;
   readonly directory: string;
@@ -26,22 +25,22 @@ export interface InlineNfsStoreOptions extends Omit<DirectoryStoreOptions, "arbi
   readonly leaseMs: number;
   readonly lanes?: number | undefined;
   readonly saving?: LocalStoreOptions["saving"];
-  /** What an operator is told. */
+  /** Collects log events about the file server. */
   readonly reports?: string[];
-  /** Looks at a directory anew, which only a real mount needs. */
+  /** Revalidates a directory. Only needed on real NFS. */
   readonly lookAt?: (path: string) => void;
 }
 
 const HOST_APART_MS = 3_600_000;
 let hosts = 0;
 
-/** Makes one, and what carries its operations. */
+/** Creates the store and its inline worker pool. */
 export function inlineNfsStore(options: InlineNfsStoreOptions): {
   readonly store: DirectoryStore;
   readonly courier: InlineCourier;
 } {
   const { calls, directory, clock, timers, limits, leaseMs, reports = [], lookAt, lanes, daemon } = options;
-  // No two hosts were started at the same time.
+  // Give each host a different uptime.
   const upMs = HOST_APART_MS * hosts++;
   const bootMs = () => upMs + clock.now();
   const courier = new InlineCourier({
@@ -62,7 +61,7 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
   return { store, courier };
 }
 
-/** Makes a log that notes in a word what an operator is told of the file server. */
+/** Creates a log that appends a short form of each file server event to `reports`. */
 export function operatorLog(reports: string[]): Log {
   return {
     ...SILENT_LOG,

@@ -1,6 +1,6 @@
 /**
- * Which files of a directory are locked. The kernel is asked about each file: /proc/locks is read in pieces,
- * and leaves out locks that are held when any process releases another lock between two pieces.
+ * Finds locked files by querying each one. /proc/locks is unreliable: it is read in chunks, and can omit held
+ * locks if any process unlocks between two reads.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { ERRNO, errnoName } from "../../ffi/errno.ts";
 import { LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 
-/** Names of the files in a directory that somebody holds a POSIX or OFD lock on. */
+/** Lists the files in a directory that have a POSIX or OFD lock. */
 export function lockedFiles(directory: string): string[] {
   using libc = Libc.open();
   const names = [...Deno.readDirSync(directory)].filter(({ isFile }) => isFile).map(({ name }) => name);

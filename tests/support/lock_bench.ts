@@ -1,6 +1,5 @@
 /**
- * A lock table on claims that answer as they are told, with all that it says; `lock_scenario.ts` plays
- * scenarios on it.
+ * A lock table with scripted claims and recorded effects. `lock_scenario.ts` runs scenarios on it.
  *
  * @module
  */
@@ -17,19 +16,19 @@ import type { LockTableLimits } from "../../server/lock/answers.ts";
 import { LockTable } from "../../server/lock/table.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 
-/** How a claim is answered. */
+/** The scripted result of a claim. */
 export type ScriptedAnswer = "yes" | "outside" | "later" | ErrorCode;
 
-/** Claims that answer as they are told, and check what they are asked. */
+/** A fake `Claims` that returns scripted results and validates its calls. */
 export class ScriptedClaims implements Claims {
   available = true;
-  /** Decides about each admission. */
+  /** Chooses the result of each admission. */
   answer: (candidate: Candidate) => ScriptedAnswer = () => "yes";
-  /** What the daemon claims of each name, NL left out. */
+  /** The claimed mode per name, excluding NL. */
   readonly claimed = new Map<string, Mode>();
-  /** Candidates that were answered `later` and wait for it. */
+  /** Candidates with a deferred (`later`) result. */
   readonly pending: Candidate[] = [];
-  /** Names that are to be tried again. */
+  /** Names awaiting a retry. */
   readonly awaited = new Set<string>();
   /** How often each method was called. */
   readonly count = { admit: 0, settle: 0, awaitOutside: 0 };
@@ -76,7 +75,7 @@ export class ScriptedClaims implements Claims {
     this.awaited.add(name);
   }
 
-  /** The admission that an answer stands for; a yes raises the claim to what was asked for. */
+  /** Converts a scripted result to an admission. `yes` raises the claim to the requested mode. */
   told(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): Exclude<Admission, "later"> {
     if (answer === "outside") return answer;
     if (answer !== "yes") return { code: answer, message: "Cannot claim: told so" };
@@ -94,20 +93,20 @@ export const WIDE: LockTableLimits = {
   queueLengthMax: 100_000,
 };
 
-/** How an acquire differs from one of `x` that waits for ever. */
+/** Overrides for the default acquire: name `x`, no timeout. */
 export type BenchWish = Partial<Omit<Acquire, "session" | "request" | "mode">> & { readonly name?: string };
 
-/** A table with its claims, its clock and all that it said. */
+/** A lock table with scripted claims and a manual clock. */
 export class LockBench {
   readonly claims = new ScriptedClaims();
   readonly timers = new Timers(() => this.runningMs());
   readonly table: LockTable;
-  /** Effects since they were taken last. */
+  /** Effects that the test has not consumed yet. */
   effects: Effect[] = [];
-  /** Happenings since they were taken last; none before {@link watch}. */
+  /** Unconsumed lock events. Recording starts with {@link watch}. */
   happenings: Happening[] = [];
   now = 0;
-  /** The time as it goes on during a command. */
+  /** The clock that advances within a command. */
   runningMs = () => 0;
 
   constructor(limits: Partial<LockTableLimits> = {}) {
@@ -124,7 +123,7 @@ export class LockBench {
     this.table.watch((happening) => this.happenings.push(happening));
   }
 
-  /** Returns how often `work` looks at locks, waits and conversions: a measure of its time. */
+  /** Counts accesses to locks, waits and conversions during `work`, as a deterministic measure of cost. */
   countLooks(work: () => void): number {
     let looks = 0;
     for (const { requests, conversions } of this.table.sessions.values()) {
@@ -154,7 +153,7 @@ export class LockBench {
     this.table.release({ session: session as SessionId, request, lock }, this.now);
   }
 
-  /** Cancels a request or conversion, and answers with what it was. */
+  /** Cancels a request or conversion, and returns its previous state. */
   cancel(session: string, target: number): CancelledState {
     this.table.cancel(session as SessionId, 0, target, this.now);
     const answer = this.effects.pop();
@@ -170,17 +169,14 @@ export class LockBench {
     this.table.convert(wanted, this.now);
   }
 
-  /** The answer to an admission that came later. */
+  /** Delivers a deferred admission result. */
   admitted(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): void {
     const { pending } = this.claims;
     pending.splice(pending.indexOf(candidate), 1);
     this.table.admitted(candidate, this.claims.told(candidate, answer), this.now);
   }
 
-  /**
-   * The first candidate of a request, or of a conversion, that waits for its claim, on a name if one is
-   * given.
-   */
+  /** Finds the first pending candidate of a request or conversion, optionally for one name. */
   pendingOf(session: string, id: number, name?: string): Candidate | undefined {
     return this.claims.pending.find((one) => {
       const request = one instanceof Conversion ? one : one.request;
@@ -189,7 +185,7 @@ export class LockBench {
     });
   }
 
-  /** The invariants of the table, and that every claim is what its name needs. */
+  /** Checks the table's invariants, and that each claim has the required mode. */
   check(): void {
     const { awaited, claimed, pending } = this.claims;
     checkInvariants(this.table, (name) => awaited.has(name));

@@ -1,9 +1,9 @@
 /**
- * What the lock table should do, said as plainly as can be: arrays, searched through for every question.
- * Written from the rules of `docs/internals/protocol.md` § 3, not from the table, so that the two can be compared.
+ * A naive reference model of the lock table, using arrays and linear search. Written from
+ * `docs/internals/protocol.md` § 3, independently of the table, for differential testing.
  *
- * Effects are words as in `lock_scenario.ts`, but a grant has its names (`+a1 x,y until 90`) and a BUSY or
- * TIMEOUT those in the way (`-a1 BUSY by b1 b2`).
+ * Effects use the notation of `lock_scenario.ts`, except that grants list their names (`+a1 x,y until 90`),
+ * and BUSY and TIMEOUT list the blockers (`-a1 BUSY by b1 b2`).
  *
  * @module
  */
@@ -17,7 +17,7 @@ import {
   type Orphan,
 } from "./lock_model_parts.ts";
 
-/** The lock table as arrays: what sessions ask, and what becomes due. */
+/** The model's commands and timers. */
 export class LockModel extends ModelMoves {
   readonly #highest = new Map<string, number>();
   readonly #limits: ModelLimits;
@@ -33,7 +33,7 @@ export class LockModel extends ModelMoves {
     this.now = now;
   }
 
-  /** What happened since it was asked last. */
+  /** Returns and clears the recorded effects. */
   takeEffects(): string[] {
     const effects = this.effects;
     this.effects = [];
@@ -69,7 +69,7 @@ export class LockModel extends ModelMoves {
     if (this.#conversion(session, id)) return refuse("BAD_REQUEST");
     if (id <= highest) return refuse("NOT_HELD");
     const mine = this.requests.filter((one) => one.wish.session === session);
-    // All sessions are of one account, whose share of a queue is three quarters.
+    // All sessions share one account, whose quota is three quarters of a queue.
     const { locksPerSessionMax, queueLengthMax } = this.#limits;
     if (mine.flatMap(({ names }) => names).length + wish.names.length > locksPerSessionMax) {
       return refuse("LIMIT");
@@ -121,7 +121,7 @@ export class LockModel extends ModelMoves {
     this.effects.push(`^${session}${lock}${until(held.ends)}`);
   }
 
-  /** Ends the locks of the name that have the token that was meant; nothing when it is nobody's. */
+  /** Breaks the given holders' locks on a name. Does nothing if there are none. */
   break(name: string, meant: ModelRequest[]): void {
     const held = this.requests.filter((one) =>
       one.state === "held" && one.names.includes(name) && one.mode !== "NL"
@@ -153,7 +153,7 @@ export class LockModel extends ModelMoves {
     return was;
   }
 
-  /** Does all that is due, in the order in which it fell due. */
+  /** Processes expired deadlines in order. */
   expire(now: number): void {
     for (this.now = now;;) {
       const dues = [
@@ -173,7 +173,7 @@ export class LockModel extends ModelMoves {
     this.settle(name);
   }
 
-  /** The late answer for one name of a request that is being admitted. */
+  /** Delivers a deferred claim result for one name of a request. */
   answer(request: ModelRequest, name: string, answer: Answer): void {
     request.asked = request.asked.filter((one) => one !== name);
     if (answer !== "yes") return this.setBack(request, name, answer);
@@ -182,7 +182,7 @@ export class LockModel extends ModelMoves {
     this.settle(name);
   }
 
-  /** The late answer for a conversion that is being admitted. */
+  /** Delivers a deferred claim result for a conversion. */
   answerConversion(conversion: ModelConversion, answer: Answer): void {
     conversion.state = "waiting";
     this.decideConversion(conversion, answer);
@@ -190,7 +190,7 @@ export class LockModel extends ModelMoves {
     this.settle(conversion.request.names[0] ?? "", { modes: waits ? [conversion.mode] : [] });
   }
 
-  /** The late answer that nobody waits for any more. */
+  /** Delivers a deferred claim result whose request no longer exists. */
   answerNobody({ key, name, mode }: Orphan): void {
     const index = this.orphans.findIndex((one) => one.key === key && one.name === name && one.mode === mode);
     if (index >= 0) this.orphans.splice(index, 1);
@@ -252,7 +252,7 @@ export class LockModel extends ModelMoves {
     if (held.conversion !== conversion) this.settle(name);
   }
 
-  /** Whether a newcomer would wait for itself. A request without an owner is never refused so. */
+  /** Whether a new request would deadlock. Requests without an owner are exempt. */
   #closesCircle(newcomer: ModelRequest): boolean {
     this.requests.push(newcomer);
     const closes = newcomer.wish.owner !== undefined && this.isInCircle(newcomer.actor);

@@ -1,17 +1,16 @@
 /**
- * How the naive model of the lock table changes: who is granted, set back, refused, removed, and what is done
- * when something ended.
+ * State transitions of the reference model: granting, requeueing, rejecting and removing requests.
  *
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 import { friends, type ModelConversion, ModelRequest, ModelState } from "./lock_model_parts.ts";
 
-/** How the world outside the daemon answers when it is asked for a name. */
+/** The simulated state outside the daemon, which determines claim results. */
 export interface World {
-  /** What other processes hold of a name; NL or nothing for none. */
+  /** The mode that other processes hold on each name. NL or absent means none. */
   readonly outside: Map<string, Mode>;
-  /** Names whose admissions are answered later. */
+  /** Names whose admissions are deferred. */
   readonly delayed: Set<string>;
   /** Names whose admissions fail. */
   readonly broken: Set<string>;
@@ -24,25 +23,24 @@ export interface ModelLimits {
   readonly queueLengthMax: number;
 }
 
-/** An answer of the world. */
+/** The result of a claim. */
 export type Answer = "yes" | "outside" | "broken";
 
-/** What the world refused just now. */
+/** Claims refused during the current step. */
 interface Refused {
   readonly modes: Mode[];
   readonly request?: ModelRequest;
 }
 
-/** The moves of the model. */
 export class ModelMoves extends ModelState {
   protected effects: string[] = [];
   protected now = 0;
-  /** Who waited for whom when a DEADLOCK was said, by who was refused. */
+  /** The wait-for graph at each DEADLOCK, keyed by victim. */
   readonly graphs = new Map<string, Map<string, Set<string>>>();
   readonly #world: World;
   readonly #tryMs: number;
 
-  /** `tryMs` is how long a `wait: 0` may hang in a claim that is answered later. */
+  /** `tryMs` limits how long a `wait: 0` request waits for a deferred claim. */
   constructor(world: World, tryMs: number) {
     super();
     this.#world = world;
@@ -64,14 +62,14 @@ export class ModelMoves extends ModelState {
     return this.requests.filter((one) => one.state === "waiting" && one.names.includes(name));
   }
 
-  /** Those in the way, as a BUSY or TIMEOUT names them. */
+  /** Formats the blockers for a BUSY or TIMEOUT. */
   protected by(waiter: ModelRequest | ModelConversion): string {
     const inTheWay = waiter instanceof ModelRequest ? this.inTheWay(waiter) : this.inTheWayOf(waiter);
     const named = inTheWay.filter((one) => one instanceof ModelRequest);
     return inTheWayInWords(named.map(({ wish }) => `${wish.session}${wish.id}`));
   }
 
-  /** Asks for all names, or none. Answers with the name that was not given, if it was not later. */
+  /** Claims all names or none. On an immediate refusal, returns the refused name. */
   protected askAll(request: ModelRequest): "yes" | "later" | { name: string; answer: "outside" | "broken" } {
     for (const name of request.names) {
       const answer = this.#ask(name, request.mode);
@@ -99,7 +97,7 @@ export class ModelMoves extends ModelState {
     this.sayGrant(request);
   }
 
-  /** Tells a new holder who wishes so of the first who waits for it: conversions come before the queue. */
+  /** Sends a new holder a yield notice for its first waiter, if requested. Conversions come first. */
   #tellOfFirst(holder: ModelRequest): void {
     const { wish } = holder;
     for (const name of wish.yields ? holder.names : []) {
@@ -125,7 +123,7 @@ export class ModelMoves extends ModelState {
     for (const name of request.names) this.notify(request, name, request.mode);
   }
 
-  /** Tells holders who wish so that somebody began to wait for what they have. */
+  /** Sends yield notices for a new waiter to the holders that requested them. */
   protected notify({ wish: { session, id } }: ModelRequest, name: string, mode: Mode): void {
     for (const holder of this.requests.filter((one) => one.state === "held" && one.names.includes(name))) {
       const { wish } = holder;
@@ -136,14 +134,14 @@ export class ModelMoves extends ModelState {
     }
   }
 
-  /** Takes a request out. What was asked for goes on keeping others out until it is answered. */
+  /** Removes a request. Its pending claims keep blocking others until they complete. */
   protected remove(request: ModelRequest): void {
     this.#giveBack(request);
     if (request.conversion) this.#dropConversion(request.conversion);
     this.requests = this.requests.filter((one) => one !== request);
   }
 
-  /** Ends a request, of which its session is told, with whoever that frees. */
+  /** Ends a request and grants any waiters that it blocked. */
   protected finish(request: ModelRequest): void {
     this.remove(request);
     for (const name of request.names) this.settle(name);
@@ -162,7 +160,7 @@ export class ModelMoves extends ModelState {
     for (const name of new Set(lost.flatMap(({ names }) => names))) this.settle(name);
   }
 
-  /** A request that is being admitted does not get one of its names: it waits again, or ends. */
+  /** Requeues or fails a request after one of its claims was refused. */
   protected setBack(request: ModelRequest, refusing: string, answer: "outside" | "broken"): void {
     const { id, wait } = request.wish;
     const waits = answer === "outside" && wait > 0;
@@ -185,7 +183,7 @@ export class ModelMoves extends ModelState {
   }
 
   /**
-   * Grants all of the name that neither a lock, nor an earlier waiter, nor the world stands in the way of.
+   * Grants every waiter on the name that is not blocked by a holder, an earlier waiter or another process.
    */
   protected settle(name: string, refused: Refused = { modes: [] }): void {
     this.#convertAll(name, [...refused.modes]);
@@ -210,7 +208,7 @@ export class ModelMoves extends ModelState {
     }
   }
 
-  /** Asks the world for a conversion that nobody here is in the way of. */
+  /** Claims the mode for a conversion that has no local blockers. */
   protected askFor({ request, mode }: ModelConversion): Answer | "later" {
     return this.#ask(request.names[0] ?? "", mode);
   }
@@ -238,7 +236,7 @@ export class ModelMoves extends ModelState {
     this.#dropConversion(conversion);
   }
 
-  /** Of conversions and owners that wait for each other one is refused. */
+  /** Rejects a conversion that would deadlock. */
   protected refuseCircle(conversion: ModelConversion): boolean {
     if (!this.isInCircle(conversion.request.actor)) return false;
     this.graphs.set(`${conversion.request.wish.session}${conversion.id}`, this.graph());
@@ -282,13 +280,13 @@ export class ModelMoves extends ModelState {
   }
 }
 
-/** Those in the way; of more than an answer names, only that they are more. */
+/** Formats blockers. Beyond the number that a response lists, only notes that there are more. */
 export function inTheWayInWords(keys: string[]): string {
   const named = [...new Set(keys)].sort();
   return named.length < 8 ? ["by", ...named].join(" ") : "by many";
 }
 
-/** When something ends, as an answer tells it. */
+/** Formats an expiry time. */
 export function until(ends: number): string {
   return ends === Infinity ? "" : ` until ${Math.round(ends)}`;
 }

@@ -1,12 +1,12 @@
 /**
- * What the naive model of the lock table is made of, and who waits for whom there. Written from
- * `docs/internals/protocol.md`, not from the table.
+ * The reference model's state and wait-for graph. Written from `docs/internals/protocol.md`, independently of
+ * the lock table.
  *
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 
-/** The modes that may be in force beside each mode, as [P-22] lists them. */
+/** The compatibility matrix [P-22]. */
 export const FRIENDS: Readonly<Record<Mode, string>> = {
   NL: "NL CR CW PR PW EX",
   CR: "NL CR CW PR PW",
@@ -20,17 +20,16 @@ const PAIRS = new Set(
   Object.entries(FRIENDS).flatMap(([one, others]) => others.split(" ").map((other) => `${one} ${other}`)),
 );
 
-/** Whether two modes of one name may be in force at once. */
 export function friends(one: Mode, other: Mode): boolean {
   return PAIRS.has(`${one} ${other}`);
 }
 
-/** Whether a mode keeps out no more than another one [P-38]. */
+/** Whether `mode` conflicts only with modes that `than` also conflicts with [P-38]. */
 export function isNoStronger(mode: Mode, than: Mode): boolean {
   return FRIENDS[than].split(" ").every((friend) => friends(mode, friend as Mode));
 }
 
-/** What a session asks for. Times in ms, Infinity for never. */
+/** Acquire parameters. Times are in ms; Infinity means no limit. */
 export interface ModelWish {
   readonly session: string;
   readonly id: number;
@@ -43,14 +42,14 @@ export interface ModelWish {
   readonly yields?: boolean;
 }
 
-/** One acquire that lives. */
+/** An active acquire, waiting or granted. */
 export class ModelRequest {
   readonly names: readonly string[];
   mode: Mode;
   state: "waiting" | "admitting" | "held" = "waiting";
-  /** Names whose claim was asked for and has not answered. */
+  /** Names with a pending claim. */
   asked: string[] = [];
-  /** Names whose claim was given. */
+  /** Names with a granted claim. */
   given: string[] = [];
   conversion: ModelConversion | undefined = undefined;
   hasWaited = false;
@@ -77,7 +76,7 @@ export class ModelRequest {
     return this.asked.includes(name) || this.given.includes(name);
   }
 
-  /** Its life begins, or begins anew. */
+  /** Starts or restarts the TTL. */
   live(now: number): void {
     const { maxHold = Infinity } = this.wish;
     this.ends = Math.min(now + this.ttl, this.since + maxHold);
@@ -85,7 +84,7 @@ export class ModelRequest {
   }
 }
 
-/** One conversion that was not done at once. */
+/** A pending conversion. */
 export interface ModelConversion {
   readonly request: ModelRequest;
   readonly id: number;
@@ -96,23 +95,20 @@ export interface ModelConversion {
   state: "waiting" | "admitting";
 }
 
-/** A claim that was asked for, and that nobody wants any more: it keeps others out until it has answered. */
+/** A pending claim whose request has ended. It blocks others until it completes. */
 export interface Orphan {
   readonly key: string;
   readonly name: string;
   readonly mode: Mode;
 }
 
-/** All that lives, in the order of arrival, and who is in the way of whom. */
+/** Active requests in arrival order, and their blocking relationships. */
 export class ModelState {
   requests: ModelRequest[] = [];
   conversions: ModelConversion[] = [];
   orphans: Orphan[] = [];
 
-  /**
-   * Those in the way of a request: holders, conversions, earlier waiters; of orphans only that there are
-   * some.
-   */
+  /** Returns a request's blockers: holders, conversions, earlier waiters and orphaned claims. */
   inTheWay(request: ModelRequest): (ModelRequest | Orphan)[] {
     const { names, mode, arrival } = request;
     return names.flatMap((name) => [
@@ -125,14 +121,14 @@ export class ModelState {
     ]);
   }
 
-  /** Those in the way of a conversion: other holders, and earlier conversions. */
+  /** Returns a conversion's blockers: other holders and earlier conversions. */
   inTheWayOf({ request, mode, arrival }: ModelConversion): (ModelRequest | Orphan)[] {
     const [name = ""] = request.names;
     const holders = this.#holders(name, mode).filter((one) => one !== request);
     return [...holders, ...this.#converting(name, mode, arrival)];
   }
 
-  /** Who waits for whom, from actor to actors. */
+  /** Builds the wait-for graph between actors. */
   graph(): Map<string, Set<string>> {
     const graph = new Map<string, Set<string>>();
     const add = (from: string, to: (ModelRequest | Orphan)[]) => {
@@ -147,7 +143,7 @@ export class ModelState {
     return graph;
   }
 
-  /** Whether an actor waits for itself, through whomever. */
+  /** Whether an actor transitively waits for itself. */
   isInCircle(actor: string, graph: Map<string, Set<string>> = this.graph()): boolean {
     const reached = new Set<string>();
     const open = [...graph.get(actor) ?? []];
@@ -159,7 +155,7 @@ export class ModelState {
     return reached.has(actor);
   }
 
-  /** The actors that wait for themselves. */
+  /** Returns the deadlocked actors. */
   circles(): string[] {
     const graph = this.graph();
     return [...graph.keys()].filter((actor) => this.isInCircle(actor, graph));

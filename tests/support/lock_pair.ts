@@ -1,6 +1,6 @@
 /**
- * The lock table and the naive model of it side by side: both must say the same after every command, and what
- * they say must make sense whatever the model says.
+ * Runs the lock table and the reference model in lockstep. Their effects must match after every command, and
+ * must also satisfy invariants that do not depend on the model.
  *
  * @module
  */
@@ -19,20 +19,20 @@ import { inWords } from "./lock_scenario.ts";
 
 const BLOCKERS_MAX = 8;
 
-/** Both, with what must be true of tokens and answers. */
+/** The table and the model, with checks on tokens and responses. */
 export class LockPair {
   readonly world: World = { outside: new Map(), delayed: new Set(), broken: new Set() };
   readonly bench: LockBench;
   readonly model: LockModel;
-  /** What was said of requests and conversions, by how often. */
+  /** Counts of request and conversion outcomes. */
   readonly said: Record<string, number> = {};
   readonly #ended = new Set<string>();
   readonly #grants = new Map<string, { mode: Mode; token: number }[]>();
   readonly #tokens = new Map<string, number>();
   readonly #answered = new Set<string>();
-  /** Ids of converts: an acquire may have the same one when it is over. */
+  /** Conversion ids, which an acquire may reuse after the conversion finishes. */
   readonly #converts = new Set<string>();
-  /** What was done and said, for the message of a failure. */
+  /** A trace of commands and effects for failure messages. */
   readonly #trail: string[] = [];
 
   constructor(limits: ModelLimits) {
@@ -46,7 +46,7 @@ export class LockPair {
     };
   }
 
-  /** Does one thing to both, and compares what they say and what they are. */
+  /** Applies a command to both, then compares effects and state. */
   step(what: string, act: (bench: LockBench, model: LockModel) => void): void {
     this.#trail.push(what);
     try {
@@ -57,7 +57,7 @@ export class LockPair {
   }
 
   open(session: string): void {
-    // A name of its own for each life would be fairer, but the same one finds what a life leaves behind.
+    // Session names are reused on purpose, to expose state left over from the previous session.
     for (const keys of [this.#ended, this.#answered, this.#converts]) {
       for (const key of keys) if (key.startsWith(session)) keys.delete(key);
     }
@@ -110,7 +110,7 @@ export class LockPair {
     return this.#tokens.get(`${session}${id} ${name}`) ?? 0;
   }
 
-  /** Answers the claim of a candidate late. */
+  /** Delivers a candidate's deferred claim result. */
   answerLate(index: number, answer: "yes" | "outside" | "broken"): void {
     const candidate = this.bench.claims.pending[index];
     if (!candidate) return;
@@ -137,7 +137,7 @@ export class LockPair {
 
   #step(act: (bench: LockBench, model: LockModel) => void): void {
     const { bench, model } = this;
-    // No two deadlines are equal: which of them is first nobody promises.
+    // Keep deadlines distinct, because the order of ties is unspecified.
     bench.now += 0.001;
     model.at(bench.now);
     act(bench, model);
@@ -152,7 +152,7 @@ export class LockPair {
     deepEqual(model.circles(), [], "[P-33] nobody waits for itself");
   }
 
-  /** Who holds and who waits is the same, and whoever holds one of its names holds all. */
+  /** Checks that holders and waiters match, and that multi-name locks are all-or-nothing. */
   #compareNames(): void {
     const { model, bench } = this;
     const inWords = ({ session, request, mode }: Party) => `${session}${request} ${mode}`;
@@ -179,7 +179,7 @@ export class LockPair {
     }
   }
 
-  /** What holds of every effect by itself. */
+  /** Checks the invariants of a single effect. */
   #judge(effect: Effect): void {
     const { session } = effect;
     const word = effect.type === "refused" ? effect.code : effect.type;
@@ -244,7 +244,7 @@ function found<T>(one: T | undefined): T {
   return one;
 }
 
-/** An effect in the words of the model. */
+/** Formats an effect in the model's notation. */
 function pairWords(effect: Effect): string {
   const { session } = effect;
   if (effect.type === "released") return `=${session}${effect.request} of ${effect.lock}`;

@@ -1,10 +1,10 @@
 /**
- * A small language for scenarios of a lock table, one command a line with what it says:
+ * A DSL for lock table scenarios. Each line has a command and its expected effects:
  *
  * ```text
  * a 1 EX             -> +a1            session a acquires x in EX as request 1, waiting for ever
  * b 1 PR y wait 50   ->                another name, a time limit (0 = try once)
- * b 2 EX y,z owner o -> -b2 DEADLOCK: b2 y   several names, an owner; the circle: who waits for what
+ * b 2 EX y,z owner o -> -b2 DEADLOCK: b2 y   several names and an owner; the error lists the cycle
  * a off 1            -> =a1, +b1       release; off 1 7: as request 7 -> =a7 of 1
  * a cancel 1         -> -a1 CANCELLED, was waiting
  * a conv 1 PR as 7   -> ~a7 PR         converts lock 1 as request 7; wait as above
@@ -12,14 +12,14 @@
  * a renew 3 ttl 60   -> ^a3 until 150  ?a3 20: it expires in 20 ms
  * c break x 1 why    -> broke a1, !a1 broken why   the lock of x with token 1
  * a end              ->                %b1 x a2: lock b1 should yield x to a2
- * at 100             -> -b1 TIMEOUT    sets the clock and lets what is due expire
- * world outside      ->                how claims answer: yes, outside, later, or a code; world y outside: those of y
- * late a 1 yes       -> +a1            the answer to an admission that came later; late a 1 yes y: for that name
- * retry | lose | drain                 calls of the table about x, or about another name: lose y
+ * at 100             -> -b1 TIMEOUT    sets the clock and processes deadlines
+ * world outside      ->                claim result: yes, outside, later or a code; world y outside: y only
+ * late a 1 yes       -> +a1            delivers a deferred claim result; late a 1 yes y: for name y
+ * retry | lose | drain                 calls that table method for x, or for another name: lose y
  * ```
  *
- * `!a1` is the loss of a lock with the reason `store`, other reasons are told. After every command the
- * invariants of the table are checked, and that the claims are exactly what is held.
+ * `!a1` means the lock was lost with reason `store`; other reasons are spelled out. After each command, the
+ * runner checks the table's invariants and that the claims match the held locks.
  *
  * @module
  */
@@ -30,14 +30,14 @@ import type { Effect, Happening, SessionId } from "../../server/lock/commands.ts
 import type { LockTableLimits } from "../../server/lock/answers.ts";
 import { LockBench, type ScriptedAnswer } from "./lock_bench.ts";
 
-/** Runs a scenario on a table of its own. */
+/** Runs a scenario on a new table. */
 export function play(scenario: string, limits: Partial<LockTableLimits> = {}): LockBench {
   const bench = new LockBench(limits);
   playOn(bench, scenario);
   return bench;
 }
 
-/** Goes on with a scenario. */
+/** Runs a scenario on an existing table. */
 export function playOn(bench: LockBench, scenario: string): void {
   const lines = scenario.split("\n").map((line) => line.replace(/#.*/, "").trim()).filter(Boolean);
   for (const line of lines) {
@@ -49,14 +49,14 @@ export function playOn(bench: LockBench, scenario: string): void {
   }
 }
 
-/** What a bench said since it was asked last, in words. */
+/** Returns and clears the recorded effects, in scenario notation. */
 export function takeWords(bench: LockBench): string[] {
   const words = bench.effects.map(inWords);
   bench.effects = [];
   return words;
 }
 
-/** What the watcher of a bench heard since it was asked last: `granted a1 x`. */
+/** Returns and clears the recorded lock events, such as `granted a1 x`. */
 export function takeHappenings(bench: LockBench): string[] {
   const words = bench.happenings.map(({ what, name, party, reason }: Happening) =>
     `${what} ${party.session}${party.request} ${name}${reason === undefined ? "" : ` ${reason}`}`
@@ -65,7 +65,7 @@ export function takeHappenings(bench: LockBench): string[] {
   return words;
 }
 
-/** Who waits for what, in a circle. */
+/** Formats a deadlock cycle. */
 export function cycleInWords(cycle: readonly CycleParty[]): string {
   return cycle.map(({ session, request, name }) => `${session}${request} ${name}`).join(" ");
 }
@@ -120,7 +120,7 @@ function runFor(bench: LockBench, session: SessionId, words: string[]): string[]
 
 const OPTIONS = ["wait", "owner", "ttl", "hold", "yield", "reason"];
 
-/** The names and options of an acquire. */
+/** Parses an acquire's names and options. */
 export function wishOf(rest: string[]) {
   const names = rest[0] === undefined || OPTIONS.includes(rest[0]) ? "x" : rest[0];
   return {
@@ -140,7 +140,7 @@ export function option(words: string[], key: string): string | undefined {
   return at < 0 ? undefined : words[at + 1];
 }
 
-/** One effect, as scenarios write it. */
+/** Formats an effect in scenario notation. */
 export function inWords(effect: Effect): string {
   const { session } = effect;
   switch (effect.type) {

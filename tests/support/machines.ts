@@ -1,9 +1,8 @@
 /**
- * Machines of a test's own. Each has an address, a file system that begins as that of this machine and ends
- * with the test, its own processes and, where it shall run services, its own systemd. The test is their
- * administrator: its shell reaches them by `ssh` and `scp`.
+ * Lightweight containers for deployment tests. Each has an IP address, a temporary overlay of the host's file
+ * system, its own processes and optionally systemd. Test scripts reach them through `ssh` and `scp`.
  *
- * Made of namespaces(7), an overlay and a control group each; needs root.
+ * Built from namespaces(7), overlayfs and cgroups. Requires root.
  *
  * @module
  */
@@ -14,10 +13,10 @@ import { NetSpaces, NO_SPACES } from "./net_spaces.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SYSTEMD = "/usr/lib/systemd/systemd";
-/** Longest start that ends, in milliseconds. */
+/** Boot timeout. */
 const START_MS = 60_000;
 
-/** Why there can be no such machines here, or undefined. Said aloud, once. */
+/** The reason to skip these tests, if any. Printed once. */
 export const NO_MACHINES: string | undefined = NO_SPACES ?? missingSystemd();
 
 function missingSystemd(): string | undefined {
@@ -26,14 +25,14 @@ function missingSystemd(): string | undefined {
     return undefined;
   } catch (error) {
     if (!(error instanceof Deno.errors.NotFound)) throw error;
-    console.error("skipped: tests on machines of their own: systemd is not installed");
+    console.error("skipped: deployment tests: systemd is not installed");
     return "systemd is not installed";
   }
 }
 
 /**
- * Gives a machine a control group, in which systemd keeps its services, and has it run until the end of the
- * input: until the test ends, however it ends. The words are those of {@link BOOT}.
+ * Creates a cgroup for the machine's systemd, and runs the machine until stdin closes, so it stops even if
+ * the test crashes. Takes the same arguments as {@link BOOT}.
  */
 const CARRY = `cd "$2"
 mkdir groups
@@ -48,11 +47,11 @@ wait
 until find $group -depth -type d -exec rmdir {} +; do :; done`;
 
 /**
- * Makes a machine, and becomes its first process. $0: a directory for its files; $1: its name; $2: where its
- * runtime is; $3: where the packages of that are; $4: what that process is.
+ * Sets up a machine and execs its init process. $0: state directory; $1: host name; $2: Deno's location; $3:
+ * Deno's package cache; $4: init command.
  *
- * The project and its runtime are in /opt, since services see no homes. It cannot change settings of the
- * kernel, which all share.
+ * The project and Deno are under /opt because services cannot see home directories. The machine cannot change
+ * settings of the shared kernel.
  */
 const BOOT = `set -e
 mkdir files work root
@@ -92,7 +91,7 @@ umount -l old
 touch run/booted
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin $4`;
 
-/** What the administrator's shell finds in its PATH. */
+/** Stub commands on the test shell's PATH. */
 const TOOLS = {
   ssh: `#!/bin/sh
 host=\${1#root@}
@@ -110,7 +109,7 @@ while [ $# -gt 1 ]; do
   shift
 done
 `,
-  // What \`deno task compile\` makes has a test of its own, and takes minutes. This is the same program.
+  // Run from source, because `deno task compile` takes minutes and is tested separately.
   npx: `#!/bin/sh
 [ "$*" = "-y deno@${Deno.version.deno} task compile" ] || exit 1
 mkdir -p dist
@@ -123,17 +122,14 @@ chmod +x dist/distrilock
 `,
 };
 
-/** Some machines, and their administrator. */
+/** A set of machines and a shell to administer them. */
 export class Machines implements AsyncDisposable {
   readonly #directory: string;
   readonly #spaces: NetSpaces;
-  /** What carries the machines, by their names. */
+  /** Supervisor processes by machine name. */
   readonly #carriers = new Map<string, Deno.ChildProcess>();
 
-  /**
-   * Starts machines, which know each other by these names; those of `services` have a systemd. The directory
-   * is for their files, and for the administrator's.
-   */
+  /** Starts machines that resolve each other by name. Those in `services` run systemd. */
   constructor(directory: string, services: readonly string[], others: readonly string[] = []) {
     this.#directory = directory;
     const names = [...services, ...others];
@@ -157,7 +153,7 @@ export class Machines implements AsyncDisposable {
     }
   }
 
-  /** Waits until a machine can be worked on. */
+  /** Waits until a machine has booted. */
   async up(name: string): Promise<void> {
     const isUp =
       'test -e /run/booted && { [ "$(cat /proc/1/comm)" = sleep ] || systemctl -q is-active basic.target; }';
@@ -182,14 +178,14 @@ export class Machines implements AsyncDisposable {
     return { code, output, errors };
   }
 
-  /** The same, where nothing may fail. Gives what was printed. */
+  /** Like `run`, but requires success and returns the output. */
   async must(script: string): Promise<string> {
     const { code, output, errors } = await this.run(`set -e\n${script}`);
     equal(code, 0, `${script}\n${output}${errors}`);
     return output;
   }
 
-  /** Cuts the power of a machine. */
+  /** Simulates a power failure. */
   async crash(name: string): Promise<void> {
     const carrier = this.#carriers.get(name);
     this.#carriers.delete(name);

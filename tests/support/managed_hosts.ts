@@ -1,6 +1,5 @@
 /**
- * Hosts of a cluster whose daemons run the members of etcd: places on loopback, each with ports and a
- * directory of its own, and what can happen to them.
+ * Simulated `--etcd-managed` hosts on loopback, each with its own ports and directory.
  *
  * @module
  */
@@ -10,7 +9,7 @@ import { eventually, within } from "./eventually.ts";
 import { freePairs } from "./ports.ts";
 import { withLimit } from "./limits.ts";
 
-/** Quick elections, as all settings of etcd that the daemon does not make: by etcd's own variables. */
+/** Fast elections. Settings that the daemon does not manage are passed through etcd's own variables. */
 const ENVIRONMENT = { ETCD_HEARTBEAT_INTERVAL: "50", ETCD_ELECTION_TIMEOUT: "500" };
 const FLAGS = [
   "--etcd-lease",
@@ -22,17 +21,17 @@ const FLAGS = [
   "5s",
 ];
 
-/** Longer than any start that ends, in milliseconds. */
+/** Startup timeout. */
 const START_MS = 60_000;
 
-/** One host. */
+/** A daemon and its managed etcd member. */
 export class ManagedHost implements AsyncDisposable {
   readonly directory: string;
-  /** Where its member is, as `--etcd-self` has it. */
+  /** The value for `--etcd-self`. */
   readonly self: string;
   readonly tcpPort: number;
   readonly #flags: readonly string[];
-  /** Beside those that every daemon has: its program, and what is beside its directory, certificates. */
+  /** Extra permissions to run etcd and read certificates. */
   readonly #permissions: readonly string[];
   #daemon: DaemonProcess | undefined;
 
@@ -45,7 +44,7 @@ export class ManagedHost implements AsyncDisposable {
     Deno.mkdirSync(directory);
   }
 
-  /** Where clients find its daemon, which comes back there. */
+  /** The daemon's URL, which is stable across restarts. */
   get url(): string {
     return `distrilock://127.0.0.1:${this.tcpPort}`;
   }
@@ -55,7 +54,7 @@ export class ManagedHost implements AsyncDisposable {
     return this.#daemon;
   }
 
-  /** Starts its daemon with few rights, and waits until that is ready. */
+  /** Starts the daemon with minimal permissions and waits until it is ready. */
   async start(...flags: readonly string[]): Promise<DaemonProcess> {
     await this.#daemon?.[Symbol.asyncDispose]();
     const all = [...this.#flags, "--address", `127.0.0.1:${this.tcpPort}`, ...flags];
@@ -63,18 +62,18 @@ export class ManagedHost implements AsyncDisposable {
     return this.#daemon = await within(`${this.self} is ready`, starting, START_MS);
   }
 
-  /** The process of its member, as the daemon wrote it down. */
+  /** The member's pid, from the daemon's pid file. */
   get memberPid(): number {
     return Number(Deno.readTextFileSync(`${this.directory}/data/etcd.pid`).split(" ")[0]);
   }
 
-  /** The process group of its member, as the kernel has it. */
+  /** The member's process group. */
   get memberGroup(): number {
     const [, fields = ""] = Deno.readTextFileSync(`/proc/${this.memberPid}/stat`).split(") ");
     return Number(fields.split(" ")[2]);
   }
 
-  /** Waits until its daemon, which is starting, says at the place of its member that it has no past. */
+  /** Waits until the starting daemon reports, on its member's address, that it has no data. */
   async waitsForFounders(): Promise<void> {
     const [host, port] = this.self.split(":");
     await eventually("it waits for others to found a cluster with", async () => {
@@ -88,7 +87,7 @@ export class ManagedHost implements AsyncDisposable {
     }, 30_000);
   }
 
-  /** Ends all that runs there at once, as a power cut does. */
+  /** Kills the daemon and the member together, like a power failure. */
   async crash(): Promise<void> {
     const { memberPid } = this;
     this.daemon.kill("SIGKILL");
@@ -100,12 +99,12 @@ export class ManagedHost implements AsyncDisposable {
     kill(this.memberPid);
   }
 
-  /** The disk is empty now. */
+  /** Deletes the host's data. */
   loseDisk(): void {
     Deno.removeSync(`${this.directory}/data`, { recursive: true });
   }
 
-  /** The identity of its member, as another one has it in its list. */
+  /** Looks up another host's id in the member list. */
   async memberId({ self }: ManagedHost): Promise<string | undefined> {
     using membership = new GrpcMembership({ endpoints: [`http://${self}`], callMs: 2_000 });
     const [host, port] = this.self.split(":");
@@ -113,12 +112,12 @@ export class ManagedHost implements AsyncDisposable {
     return (await membership.list()).find(({ peerUrls }) => peerUrls.includes(ours))?.id;
   }
 
-  /** How its daemon started its member, from the first time on. */
+  /** The state logged for each start of the member. */
   get states(): unknown[] {
     return this.daemon.log.filter(({ event }) => event === "etcd.started").map(({ state }) => state);
   }
 
-  /** Waits until its daemon has logged an event, or so many of them. */
+  /** Waits until the daemon has logged an event `count` times. */
   logged(event: string, count = 1): Promise<unknown> {
     return eventually(`${event} at ${this.self}`, () => {
       return this.daemon.log.filter((line) => line.event === event).length >= count;
@@ -127,7 +126,7 @@ export class ManagedHost implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     if (!this.#daemon) return;
-    // The member of a daemon that was killed is nobody's.
+    // A killed daemon leaves its member orphaned.
     kill(this.memberPid);
     await this.#daemon[Symbol.asyncDispose]();
     kill(this.memberPid);
@@ -144,13 +143,13 @@ function kill(pid: number): void {
   }
 }
 
-/** Some hosts of one cluster. */
+/** The hosts of one cluster. */
 export class ManagedHosts implements AsyncDisposable {
   readonly hosts: readonly ManagedHost[];
-  /** What `--etcd-managed` is given. */
+  /** The value for `--etcd-managed`. */
   readonly members: string;
 
-  /** Chooses places below a directory; nothing runs yet. */
+  /** Allocates ports and directories without starting anything. */
   constructor(directory: string, count: number, flags: readonly string[] = []) {
     const ports = freePairs(2 * count);
     const members = ports.slice(count).map((port) => `127.0.0.1:${port}`);
@@ -161,7 +160,6 @@ export class ManagedHosts implements AsyncDisposable {
     });
   }
 
-  /** Where clients find the daemons. */
   get urls(): string[] {
     return this.hosts.map(({ url }) => url);
   }

@@ -1,6 +1,5 @@
 /**
- * What tests of grace marks share: a session with a grace, what lock files say of it, and how long others
- * wait.
+ * Shared helpers for grace mark tests.
  *
  * @module
  */
@@ -11,12 +10,11 @@ import { HEAD_BYTES, MARK_SLOTS } from "../../server/store/directory/record.ts";
 import { RETRY_MS_MAX } from "../../server/store/directory/claims.ts";
 import type { BenchDaemon, StoreBench } from "./store_bench.ts";
 
-/** A grace, in milliseconds. */
 export const GRACE_MS = 5_000;
-/** A session with a grace, and how it asks. */
+/** Acquire options for a session with a grace period. */
 export const GRACED = { session: "g", graceMs: GRACE_MS } as const;
 
-/** The marks that stand in a lock file. */
+/** Reads the grace marks in a lock file. */
 export function marks(bench: StoreBench, file = "x.lck"): Mark[] {
   const head = new Uint8Array(HEAD_BYTES);
   head.set(Deno.readFileSync(bench.path(file)).subarray(0, HEAD_BYTES));
@@ -25,23 +23,23 @@ export function marks(bench: StoreBench, file = "x.lck"): Mark[] {
   );
 }
 
-/** What they say. */
+/** Summarizes the marks as tuples for assertions. */
 export function said(bench: StoreBench, file?: string): [Mode, number][] {
   return marks(bench, file).map((mark) => [mark.mode, graceOf(mark)]);
 }
 
-/** Has a daemon ask, and answers how long it had to wait, in milliseconds. */
+/** Acquires a lock and returns the wait time in milliseconds. */
 export function waited(bench: StoreBench, daemon: BenchDaemon, id: number, mode: Mode): number {
   if (daemon.acquire(id, mode, { waitMs: Infinity })?.type === "granted") return 0;
   return bench.until(() => daemon.holds(id), 3 * GRACE_MS);
 }
 
-/** Whether a wait was for a grace. */
+/** Whether a wait lasted one grace period, allowing for the retry interval. */
 export function waitedOut(ms: number, retryMs = RETRY_MS_MAX): boolean {
   return ms >= GRACE_MS && ms <= GRACE_MS + retryMs;
 }
 
-/** Has that session convert a lock. */
+/** Converts a lock held by the session with the grace period. */
 export function convert(bench: StoreBench, daemon: BenchDaemon, lock: number, mode: Mode): void {
   const session = GRACED.session as string as SessionId;
   daemon.store.convert({ session, request: 4_000_000 + lock, lock, mode, waitMs: Infinity }, bench.nowMs);

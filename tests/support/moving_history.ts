@@ -1,8 +1,7 @@
 /**
- * Random histories of sessions that move between daemons on an etcd in memory, with locks that end by
- * themselves while they are converted, renewed or moved, sessions that their daemon lets go, transactions
- * that are lost, late or refused, watches that fall behind or miss a compacted part, and an etcd that is
- * silent or full for a while. One seed is one history, as far as the event loop repeats itself.
+ * Randomized tests of session failover on a fake etcd. Covers locks that expire during conversion, renewal or
+ * failover; abandoned sessions; lost, delayed and rejected transactions; lagging or compacted watches; and an
+ * unresponsive or full etcd. A seed reproduces a history as long as event loop ordering is the same.
  *
  * @module
  */
@@ -17,35 +16,35 @@ import { FakeEtcdStage } from "./store_stage.ts";
 
 const MODES = ["EX", "EX", "NL", "NL", "PR", "PW", "CR", "CW"] as const;
 const FATES: readonly [Fate, ...Fate[]] = ["answer-lost", "request-lost", "late", "busy"];
-/** The modes by their digits in keys. */
+/** Modes, indexed by their digit in etcd keys. */
 const ORDER = ["NL", "CR", "CW", "PW", "EX", "PR"];
-/** What a session is opened with. */
+/** Session options. */
 const TERMS = { graceMs: 5_000, digest: "d1" };
 
 type Life = { readonly ttlMs?: number; readonly maxHoldMs?: number };
 
-/** A lock as its client believes in it. */
+/** The client's view of a lock. */
 interface Belief {
   readonly name: string;
   readonly mode: Mode;
 }
 
-/** One session, wherever it is. */
+/** A simulated client with one session. */
 class Player {
   store: Store;
   readonly beliefs = new Map<number, Belief>();
-  /** What it asked for and was not answered, by its id. */
+  /** Ids of outstanding requests. */
   readonly open = new Set<number>();
-  /** The locks that it wants to convert, as they are until then, by the ids of the converts. */
+  /** Locks being converted, with their previous state, by conversion id. */
   readonly converts = new Map<number, { readonly lock: number; readonly belief: Belief }>();
-  /** The requests that it has cancelled, whatever became of them. */
+  /** Requests that the client tried to cancel, regardless of the outcome. */
   readonly cancelled = new Set<number>();
   /** The id of its last convert. */
   lastConvert = 0;
   lastId = 0;
   attempt = 0;
   isMoving = false;
-  /** Its daemon let it go: its client relies on nothing before another one has it. */
+  /** The daemon abandoned the session. The client relies on no lock until it has resumed. */
   isGone = false;
 
   constructor(readonly id: SessionId, store: Store) {
@@ -53,7 +52,7 @@ class Player {
   }
 }
 
-/** Plays the history of a seed, and tells what was wrong in it. `fills`: see {@link fatesOf}. */
+/** Runs one seed and returns the violations. For `fills`, see {@link fatesOf}. */
 export async function playHistory(seed: number, { steps = 150, fills = false } = {}): Promise<string[]> {
   const random = randomFrom(seed);
   const wrong: string[] = [];
@@ -96,8 +95,7 @@ export async function playHistory(seed: number, { steps = 150, fills = false } =
   etcd.tell();
   etcd.fate = () => "fine";
   await Promise.all(moves);
-  // What was granted while a lease was not renewed is held when it is, or when another daemon has the
-  // session.
+  // A grant made while the lease was overdue takes effect once the lease is renewed or the session moves.
   for (let turn = 0; turn < 5; turn++) {
     stage.nowMs += 1_000;
     stage.tick();
@@ -114,14 +112,14 @@ export async function playHistory(seed: number, { steps = 150, fills = false } =
   return [...wrong, ...await unanswered(stage, all)];
 }
 
-/** Decides what becomes of each transaction. `fills`: the database is full now and then. */
+/** Chooses a random fault per transaction. With `fills`, the database is occasionally full. */
 function fatesOf(
   random: Random,
   { players, fills }: { readonly players: readonly Player[]; readonly fills: boolean },
 ): () => Fate {
   let isFull = false;
   return () => {
-    // No session can move without room.
+    // A session cannot move while the database is full.
     if (players.some(({ isMoving }) => isMoving) || random(60) === 0) isFull = false;
     else if (isFull) return "full";
     else if (fills && random(40) === 0) {
@@ -129,12 +127,12 @@ function fatesOf(
       return oneOf<Fate>(random, ["fills", "answer-lost"]);
     }
     const fate = random(6) === 0 ? oneOf(random, FATES) : "fine";
-    // Without room nothing can shut a late transaction out (docs/internals/guarantees.md).
+    // A full database cannot fence off a delayed transaction (docs/internals/guarantees.md).
     return fills && fate === "late" ? "request-lost" : fate;
   };
 }
 
-/** Releases all locks, again and again: then every request has to be answered, and nothing may be left. */
+/** Releases all locks repeatedly, then checks that every request completed and no state remains. */
 async function unanswered(stage: FakeEtcdStage, players: readonly Player[]): Promise<string[]> {
   const holders = () => players.filter(({ id, store }) => store.holdingsOf(id).locks.length > 0);
   while (holders().length > 0) {
@@ -151,7 +149,7 @@ async function unanswered(stage: FakeEtcdStage, players: readonly Player[]): Pro
   ];
 }
 
-/** Has a session ask for something. */
+/** Sends a random request. */
 function act(player: Player, random: Random, now: number): void {
   const { store, id: session, beliefs } = player;
   const request = ++player.lastId;
@@ -174,7 +172,7 @@ function act(player: Player, random: Random, now: number): void {
     const owner = oneOf(random, [undefined, "o"]);
     store.acquire({ session, request, names, mode: oneOf(random, MODES), waitMs, owner, ...life }, now);
   } else if (what < 4 && !player.converts.values().some((convert) => convert.lock === lock)) {
-    // Until it is answered, nobody can say in which mode it is; so one conversion at a time.
+    // The mode is unknown while a conversion is pending, so run only one at a time.
     const belief = beliefs.get(lock) as Belief;
     beliefs.set(lock, { ...belief, mode: "NL" });
     player.converts.set(player.lastConvert = request, { lock, belief });
@@ -189,14 +187,14 @@ function act(player: Player, random: Random, now: number): void {
   }
 }
 
-/** As when its lease was not renewed in time: its daemon lets it go. Now and then the lease ends then. */
+/** Abandons a session as if its lease renewal had timed out, and sometimes expires the lease. */
 function letGo({ etcd }: FakeEtcdStage, player: Player, random: Random): void {
   player.store.checkSession?.(player.id, Infinity);
   const lease = etcd.entries.get(`t/s/${player.id}`)?.lease;
   if (player.isGone && lease !== undefined && random(3) === 0) etcd.endLease(lease);
 }
 
-/** Has a session go on at some daemon, left by the one that had it or not. */
+/** Resumes a session on a random daemon, with or without a handover by the previous daemon. */
 async function move(stage: FakeEtcdStage, player: Player, random: Random): Promise<void> {
   if (player.isMoving) return;
   player.isMoving = true;
@@ -231,7 +229,7 @@ function hear(
     player.beliefs.clear();
     return player.open.clear();
   }
-  // The sessions pass these to no client.
+  // Effects of internal requests never reach clients.
   if ("request" in effect && effect.request === OWN_REQUEST) return;
   if ("request" in effect && !player.open.delete(effect.request) && effect.type !== "granted") {
     wrong.push(`${effect.type} of ${effect.session} ${effect.request} was not asked for`);
@@ -246,7 +244,7 @@ function hear(
     const belief = player.beliefs.get(effect.lock);
     if (!belief) return;
     const told = { ...belief, mode: effect.mode };
-    // After a move, a convert may follow one that still waited: if it is refused, the lock has that mode.
+    // After a move, a second conversion may follow a pending one. If the second fails, this mode applies.
     const [next] = player.converts.entries().find(([, { lock }]) => lock === effect.lock) ?? [];
     if (next === undefined) believe(player, effect.lock, told, { players, wrong });
     else player.converts.set(next, { lock: effect.lock, belief: told });
@@ -272,7 +270,7 @@ function believe(
   }
 }
 
-/** Each lock that is not being converted has to have the mode that its client was told. */
+/** Reports locks whose mode differs from the client's view, except during conversion. */
 function wrongModes({ id, store, beliefs, converts }: Player): string[] {
   return [...beliefs].flatMap(([lock, { mode }]) => {
     const held = store.holdingOf(id, lock)?.mode;
@@ -281,7 +279,7 @@ function wrongModes({ id, store, beliefs, converts }: Player): string[] {
   });
 }
 
-/** What etcd has of locks and waits has to be what the daemons of their sessions say, and nothing else. */
+/** Reports differences between the locks and waits in etcd and those that the daemons report. */
 function differences({ etcd, nowMs }: FakeEtcdStage, players: readonly Player[]): string[] {
   const known = players.flatMap(({ id, store }) => {
     const { locks, waiting } = store.holdingsOf(id);

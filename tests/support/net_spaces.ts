@@ -1,16 +1,15 @@
 /**
- * Networks of a test's own (Linux network namespaces): spaces that programs run in, each with one link to a
- * bridge that all share with the test, and that can be cut. Needs root, iproute2, and the right to make
- * namespaces.
+ * Network namespaces, each connected to a shared bridge by a link that tests can take down. Requires root,
+ * iproute2 and permission to create namespaces.
  *
  * @module
  */
 
-/** Why such networks cannot be made here, or undefined. Said aloud, once. */
+/** The reason namespaces are unavailable, if any. Printed once. */
 export const NO_SPACES: string | undefined = missingReason();
 
 function missingReason(): string | undefined {
-  // Test files that run at once share one process.
+  // The pid is not unique, because parallel test files share a process.
   const name = `distrilock-try-${crypto.randomUUID()}`;
   const reason = "network namespaces cannot be made here (root and iproute2 are needed)";
   if (ip("netns", "add", name)) {
@@ -18,7 +17,7 @@ function missingReason(): string | undefined {
     ip("netns", "delete", name);
     if (works) return undefined;
   }
-  console.error(`skipped: tests with networks of their own: ${reason}`);
+  console.error(`skipped: tests that need network namespaces: ${reason}`);
   return reason;
 }
 
@@ -31,22 +30,22 @@ function ip(...args: string[]): boolean {
   }
 }
 
-/** Runs `ip` with the words of a line. */
+/** Runs `ip` with space-separated arguments, and throws on failure. */
 export function mustIp(line: string): void {
   if (!ip(...line.split(" "))) throw new Error(`Cannot do: ip ${line}`);
 }
 
-/** A place that a program runs in. */
+/** A network namespace. */
 export interface Space {
   readonly host: string;
-  /** The command that runs another one there, which becomes it. */
+  /** A command prefix that execs a program in the namespace. */
   readonly through: readonly string[];
-  /** Nothing goes in or out any more, and nobody is told. Not where all share one network. */
+  /** Silently drops all traffic. Unavailable in the loopback fallback. */
   cut(): void;
   mend(): void;
 }
 
-/** Removes what a test left that was killed: names have the id of its process. */
+/** Removes leftovers of killed test runs, identified by the pid in their names. */
 function removeOrphans(): void {
   const { stdout } = new Deno.Command("ip", { args: ["netns", "list"] }).outputSync();
   for (const [name, pid = "", count] of new TextDecoder().decode(stdout).matchAll(/dls-(\d+)x(\d+)-\d+/g)) {
@@ -60,15 +59,15 @@ function isRunning(pid: number): boolean {
   return new Deno.Command("kill", { args: ["-0", String(pid)], stderr: "null" }).outputSync().success;
 }
 
-/** Some spaces. */
+/** A set of bridged namespaces. */
 export class NetSpaces implements Disposable {
   static #count = 0;
   readonly all: readonly Space[];
   readonly #mark: string;
 
-  /** All on the loopback of this machine, when networks of their own cannot be made. */
+  /** Falls back to loopback if namespaces are unavailable. */
   constructor(count: number) {
-    // Names of links have at most 15 characters.
+    // Interface names are limited to 15 characters.
     const mark = this.#mark = `${Deno.pid}x${NetSpaces.#count++ % 10}`;
     const [half = 0, net = 0] = crypto.getRandomValues(new Uint8Array(2));
     const network = `10.${192 + half % 32}.${net}`;
@@ -104,7 +103,7 @@ export class NetSpaces implements Disposable {
   [Symbol.dispose](): void {
     if (NO_SPACES !== undefined) return;
     for (const index of this.all.keys()) {
-      // A namespace lives on for connections that nobody ended, and its link with it.
+      // Delete the link explicitly, because lingering connections keep the namespace alive.
       mustIp(`link delete dls${this.#mark}${index}`);
       mustIp(`netns delete dls-${this.#mark}-${index}`);
     }

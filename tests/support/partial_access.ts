@@ -1,12 +1,12 @@
 /**
- * An access that may what a test says, and can be ended.
+ * A fake `Access` whose permissions a test can change or revoke.
  *
  * @module
  */
 import { allows, allowsBelow, parseRule, type Rule } from "../../server/session/access_keys.ts";
 import type { Access } from "../../server/session/access.ts";
 
-/** Somebody with rules of a file of access keys, which the test can change. */
+/** Takes rules in the syntax of the access key file. */
 export class PartialAccess implements Access {
   ended: string | undefined = undefined;
   isReplaced = false;
@@ -19,7 +19,7 @@ export class PartialAccess implements Access {
     this.#rules = parse(rules);
   }
 
-  /** Has other rules from now on. */
+  /** Replaces the rules. */
   change(...rules: readonly string[]): void {
     this.#rules = parse(rules);
   }

@@ -1,27 +1,27 @@
 /**
- * Ports for programs that tests start, and start again.
+ * Allocates ports that stay available while a test restarts a process.
  *
  * @module
  */
 
 /**
- * Where ports are chosen: below those that the kernel gives to whoever asks for any (ip(7),
- * `ip_local_port_range`). A port of a daemon that is down would be somebody else's when it comes back.
+ * Below the ephemeral range (ip(7), `ip_local_port_range`), so the kernel cannot reassign a port while its
+ * daemon is down.
  */
 const PORTS_FROM = 14_000;
 const PORT_PAIRS = 9_000;
 /**
- * The variable with the ports that this run has given out, also those at which nothing listens yet. Test
- * files that run in parallel share the environment, and nothing else.
+ * The environment variable that records allocated ports, including those not yet bound. Parallel test files
+ * share no other state.
  */
 const GIVEN_PORTS = "PORTS_OF_TESTS";
 
-/** Ports of this machine that nobody uses. */
+/** Allocates unused ports. */
 export function freePorts(count: number): number[] {
   return freePairs(Math.ceil(count / 2)).flatMap((port) => [port, port + 1]).slice(0, count);
 }
 
-/** Ports of which the next one is free as well. */
+/** Allocates pairs of consecutive ports, and returns the first of each. */
 export function freePairs(count: number): number[] {
   const listeners: Deno.Listener[] = [];
   const ports: number[] = [];

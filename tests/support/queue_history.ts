@@ -1,12 +1,9 @@
 /**
- * What became of requests that stood in the queues of a cluster, and the promises that it is checked against:
- * first in, first out; no lock for a request that was told that it has none; no waiter that is forgotten
- * beside a free lock.
+ * Checks a cluster's queueing guarantees: FIFO order, no grant after a rejection, and no lost wake-ups.
  *
- * Only what is certain counts. Where a request stands in its queue no client is told, so an observer watches:
- * a request that it saw waiting was in the queue before that moment, and whoever asked after it came later.
- * In what order two grants were given their tokens tell, which are revisions of the whole cluster. All times
- * are milliseconds of one monotonic clock.
+ * Only provable violations are reported. Clients do not know their queue position, so an observer records
+ * when each request was seen waiting; any request sent after that is behind it. Tokens are cluster-wide
+ * revisions, so they give the order of grants. Times are milliseconds on one monotonic clock.
  *
  * @module
  */
@@ -14,57 +11,50 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 import type { Ask } from "./history.ts";
 
-/** A request, from its sending to the end of what came of it. */
+/** The timeline of one request. */
 export interface Wish extends Ask {
-  /** What the observer knows it by. */
+  /** Identifies the request to the observer. */
   readonly id: string;
   readonly names: readonly string[];
   readonly mode: Mode;
   readonly sentMs: number;
-  /** Infinity while it has no answer. */
+  /** Infinity until the response arrives. */
   answeredMs: number;
-  /** By name, when it was granted. */
+  /** The granted token for each name. */
   tokens?: ReadonlyMap<string, number>;
-  /**
-   * It ended without a lock as its client wished, at a timeout or an abort, and not before this time; until
-   * then it stood in its queue.
-   */
+  /** For a request that timed out or was aborted, the earliest time it could have left the queue. */
   leftMs?: number;
   /**
-   * When the time that its client would wait is over: it may be taken out of its queue then. A client that
-   * does not hear of that, since its daemon ended, asks once more elsewhere, and stands at the end.
+   * When the wait timeout elapses and the request may be dequeued. If its daemon dies before reporting the
+   * timeout, the client retries elsewhere and joins the back of the queue.
    */
   patienceEndsMs?: number;
   /** Why it was not granted. */
   error?: string;
-  /** When nothing of it is left: its release, or its end without a lock, was answered. */
+  /** When the release or the rejection was confirmed. */
   freeMs: number;
 }
 
-/** What an observer was told of a request. */
+/** A lock event received by the observer. */
 export interface Sighting {
   readonly what: "waiting" | "granted";
   readonly id: string;
-  /** Of a grant. */
+  /** Set for grants. */
   readonly token?: number | undefined;
   readonly seenMs: number;
 }
 
-/** All that was seen. */
 export interface QueueHistory {
   readonly wishes: Wish[];
   readonly sightings: Sighting[];
-  /** From when to when something was broken on purpose: nobody promises then when something happens. */
+  /** Intervals with injected faults, during which latency is not guaranteed. */
   readonly troubles: { readonly fromMs: number; toMs: number }[];
 }
 
-/**
- * A waiter beside a free lock is forgotten when it waits longer than this, not counting troubles: so generous
- * that it means "for ever".
- */
+/** Waiting this long for a free lock, excluding fault intervals, counts as a lost wake-up. */
 const FORGOTTEN_MS = 10_000;
 
-/** What was seen and should not have been; empty when all is well. `nowMs` is the end of what was seen. */
+/** Returns the violations in a history that ends at `nowMs`. */
 export function checkQueues(history: QueueHistory, nowMs: number): string[] {
   const queued = new Map<string, number>();
   for (const { what, id, seenMs } of history.sightings) {
@@ -85,7 +75,7 @@ export function checkQueues(history: QueueHistory, nowMs: number): string[] {
   ];
 }
 
-/** Nobody who asked later is granted before an earlier one that it conflicts with. */
+/** Checks that no request overtakes an earlier conflicting request. */
 function checkOrder(name: string, wishes: readonly Wish[], queued: ReadonlyMap<string, number>): string[] {
   const sent = wishes.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
   return wishes.flatMap((first) => {
@@ -105,13 +95,13 @@ function checkOrder(name: string, wishes: readonly Wish[], queued: ReadonlyMap<s
 }
 
 /**
- * A request that was told that it has no lock has none that was given later. That a grant is later its token
- * shows: it is above one that was asked for later.
+ * Checks that no request is granted after its rejection. A grant is provably later if its token exceeds that
+ * of a request sent after the rejection.
  */
 function checkPhantoms({ wishes, sightings, troubles }: QueueHistory): string[] {
   const byId = new Map(wishes.map((wish) => [wish.id, wish]));
   const sent = wishes.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
-  // The least token of those that were sent from there on.
+  // Suffix minimum of the tokens, in send order.
   const least = new Array<number>(sent.length + 1).fill(Infinity);
   for (let index = sent.length - 1; index >= 0; index--) {
     least[index] = Math.min(least[index + 1] ?? Infinity, ...sent[index]?.tokens?.values() ?? []);
@@ -119,18 +109,15 @@ function checkPhantoms({ wishes, sightings, troubles }: QueueHistory): string[] 
   return sightings.flatMap(({ what, id, token }) => {
     const wish = byId.get(id);
     if (what !== "granted" || !wish || wish.leftMs === undefined || token === undefined) return [];
-    // Who cannot be reached may be given what it does not want any more, and gives it back when it is heard
-    // of.
+    // During a fault, an unreachable client may be granted an abandoned request, and releases it on
+    // reconnect.
     const isTroubled = troubles.some(({ fromMs, toMs }) => fromMs <= wish.answeredMs && wish.sentMs <= toMs);
     const isLater = (least[after(sent, wish.answeredMs)] ?? Infinity) < token;
     return isLater && !isTroubled ? [`${shown(wish)} was granted token ${token} after that`] : [];
   });
 }
 
-/**
- * Nobody waits for ever beside a lock that is free: when all have ended who asked before it was seen waiting,
- * it is its turn.
- */
+/** Checks that a waiter is granted once every request that could be ahead of it has finished. */
 function checkForgotten(
   { wishes, troubles }: QueueHistory,
   byName: ReadonlyMap<string, readonly Wish[]>,
@@ -151,7 +138,7 @@ function checkForgotten(
   });
 }
 
-/** Where those begin that were sent after that moment. */
+/** Returns the index of the first request sent after `ms`. */
 function after(sorted: readonly Wish[], ms: number): number {
   let [low, high] = [0, sorted.length];
   while (low < high) {

@@ -1,15 +1,14 @@
 /**
- * Random numbers that a seed repeats.
+ * A seeded pseudorandom number generator.
  *
  * Source: mulberry32 by Tommy Ettinger (public domain).
  *
  * @module
  */
 
-/** Gives whole numbers from 0 to `below` - 1. */
+/** Returns an integer from 0 to `below` - 1. */
 export type Random = (below: number) => number;
 
-/** The numbers of one seed. */
 export function randomFrom(seed: number): Random {
   let state = seed;
   return (below) => {
@@ -20,7 +19,7 @@ export function randomFrom(seed: number): Random {
   };
 }
 
-/** One of several. */
+/** Picks a random element. */
 export function oneOf<T>(random: Random, choices: readonly [T, ...T[]]): T {
   return choices[random(choices.length)] ?? choices[0];
 }

@@ -1,20 +1,19 @@
 /**
- * HTTP requests by hand, with whatever headers no client would send.
+ * Sends raw HTTP requests, including malformed ones.
  *
  * @module
  */
 import { readToEnd } from "./hostile_input.ts";
 import { within } from "./eventually.ts";
 
-/** What came back. */
 export interface RawAnswer {
-  /** 0 when nothing came. */
+  /** 0 if there was no response. */
   readonly status: number;
-  /** Status line, headers and body as they came. */
+  /** The raw status line, headers and body. */
   readonly text: string;
 }
 
-/** The header lines of a request for a WebSocket. */
+/** WebSocket upgrade headers. */
 export const UPGRADE = [
   "Upgrade: websocket",
   "Connection: Upgrade",
@@ -22,7 +21,7 @@ export const UPGRADE = [
   "Sec-WebSocket-Version: 13",
 ] as const;
 
-/** Sends a request with these lines, and reads the answer; of a WebSocket only its head. */
+/** Sends the request lines and reads the response. After an upgrade, reads only the headers. */
 export async function rawHttp(port: number, lines: readonly string[], body = ""): Promise<RawAnswer> {
   using socket = await Deno.connect({ port });
   const isUpgrade = lines.some((line) => line.toLowerCase().startsWith("upgrade:"));
@@ -31,7 +30,7 @@ export async function rawHttp(port: number, lines: readonly string[], body = "")
   try {
     for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
   } catch (error) {
-    // It may hang up on what is too long before it has read all of it.
+    // The server may close the connection partway through an oversized request.
     if (!(error instanceof Deno.errors.BrokenPipe || error instanceof Deno.errors.ConnectionReset)) {
       throw error;
     }

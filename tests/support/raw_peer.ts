@@ -1,25 +1,24 @@
 /**
- * A peer that speaks frames and knows nothing of their meaning, over either transport: for tests that say
- * what no client would.
+ * A frame-level client for TCP and WebSocket, for sending messages that the real client would not.
  *
  * @module
  */
 import type { Place } from "./daemon.ts";
 import { within } from "./eventually.ts";
 
-/** How long a peer listens for a message that it wants before it fails the test, in milliseconds. */
+/** Timeout for an expected message. */
 const SILENCE_MS = 30_000;
 
-/** A message of the server, as it came: tests look into messages of every shape, and into wrong ones. */
+/** Untyped, because tests inspect messages of any shape. */
 export type RawMessage = ReturnType<typeof JSON.parse>;
 
 /** One connection. */
 export interface RawPeer extends AsyncDisposable {
-  /** Sends a frame: an object as JSON, a text as it is. */
+  /** Sends an object as JSON, or a string verbatim. */
   say(frame: unknown): Promise<void>;
   /** The next message, or undefined when the connection has ended. */
   hear(): Promise<RawMessage | undefined>;
-  /** Says a request and waits for the answer with its id; what comes before it is kept for `hear`. */
+  /** Sends a request and waits for its response. Other messages are queued for `receive`. */
   ask(request: { readonly id: number; readonly [field: string]: unknown }): Promise<RawMessage>;
   /** Ends the connection. */
   end(): void;
@@ -33,7 +32,7 @@ export type Transport = "tcp" | "websocket";
 /** Both transports, for suites that run on each. */
 export const TRANSPORTS: readonly Transport[] = ["tcp", "websocket"];
 
-/** Connects a peer, and introduces it unless `hello` is false. */
+/** Connects and sends a hello, unless `hello` is false. */
 export async function connectRaw(
   place: Place,
   transport: Transport,
@@ -103,7 +102,7 @@ async function connectTcp(port: number): Promise<RawPeer> {
   return makePeer(inbox, {
     async write(text) {
       const bytes = new TextEncoder().encode(text + "\n");
-      // The kernel may take a part of them.
+      // Handle short writes.
       for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
     },
     end,

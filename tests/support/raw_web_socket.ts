@@ -1,6 +1,5 @@
 /**
- * A WebSocket by hand, on a bare TCP connection: for frames that no WebSocket of a runtime would send, and
- * for peers that do not read.
+ * A minimal WebSocket client over TCP, for sending invalid frames and simulating slow readers.
  *
  * Source: RFC 6455 sections 4.1 and 5.2.
  *
@@ -19,7 +18,7 @@ export interface WebSocketFrame {
   readonly last?: boolean;
 }
 
-/** A connection that speaks WebSocket, and answers nothing by itself. */
+/** A WebSocket connection that never responds to control frames automatically. */
 export class RawWebSocket implements Disposable {
   readonly #socket: Deno.TcpConn;
   #unread = new Uint8Array(0);
@@ -52,7 +51,7 @@ export class RawWebSocket implements Disposable {
     for (let sent = 0; sent < bytes.length;) sent += await this.#socket.write(bytes.subarray(sent));
   }
 
-  /** Sends a text, in one frame. */
+  /** Sends one text frame. */
   say(text: string): Promise<void> {
     return this.write(webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(text) }));
   }
@@ -75,7 +74,7 @@ export class RawWebSocket implements Disposable {
     }
   }
 
-  /** What the peer says until it closes: its messages, and the status of its close if there was one. */
+  /** Reads until the connection closes. Returns the messages and the close code, if any. */
   async hearToEnd(): Promise<{ readonly messages: readonly string[]; readonly status: number | undefined }> {
     const messages: string[] = [];
     let status: number | undefined;
@@ -88,7 +87,7 @@ export class RawWebSocket implements Disposable {
     return { messages, status };
   }
 
-  /** Cuts the connection without a word. */
+  /** Closes the socket without a close frame. */
   [Symbol.dispose](): void {
     if (this.#open) this.#socket.close();
     this.#open = false;
@@ -106,7 +105,7 @@ export class RawWebSocket implements Disposable {
   }
 }
 
-/** A frame as a client sends it: masked, with a mask of zeros, which leaves the payload readable. */
+/** Encodes a client frame. The all-zero mask leaves the payload unchanged. */
 export function webSocketBytes({ opcode, payload, last = true }: WebSocketFrame): Uint8Array<ArrayBuffer> {
   const head = [opcode | (last ? 0x80 : 0)];
   if (payload.length < 126) head.push(payload.length | 0x80);

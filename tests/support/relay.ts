@@ -1,16 +1,16 @@
 /**
- * A wire between a client and a daemon that a test can cut in the middle, so that neither end was asked.
+ * A TCP proxy for injecting network faults between a client and a daemon.
  *
  * @module
  */
 import { connect, createServer, type Server, type Socket } from "node:net";
 
-/** Passes bytes on between a port of its own and the port of a daemon, until it is cut. */
+/** Forwards a local port to the daemon's port. */
 export class Relay implements Disposable {
   readonly #server: Server;
   readonly #sockets = new Set<Socket>();
   readonly #farSockets = new Set<Socket>();
-  /** How many further connections are not passed on. */
+  /** The number of upcoming connections to blackhole. */
   #muted = 0;
   #lastWord: string | undefined;
 
@@ -18,7 +18,7 @@ export class Relay implements Disposable {
     this.#server = server;
   }
 
-  /** Opens a relay to a port of this machine; at a port that is free unless it is said. */
+  /** Starts a proxy to `targetPort`. Listens on a free port by default. */
   static open(targetPort: number, port = 0): Promise<Relay> {
     const server = createServer();
     const relay = new Relay(server);
@@ -35,13 +35,13 @@ export class Relay implements Disposable {
     });
   }
 
-  /** The port that stands for the daemon's. */
+  /** The port that clients connect to. */
   get port(): number {
     const address = this.#server.address();
     return address !== null && typeof address === "object" ? address.port : 0;
   }
 
-  /** Passes nothing on any more, in either direction, and says so to nobody: a network that is gone. */
+  /** Silently stops forwarding in both directions, like a network partition. */
   freeze(): void {
     for (const socket of this.#sockets) {
       socket.unpipe();
@@ -49,17 +49,17 @@ export class Relay implements Disposable {
     }
   }
 
-  /** Takes connections, and passes nothing on: a host that is there and answers nobody. Default: all. */
+  /** Accepts the next `connections` connections but forwards nothing, like a hung server. */
   mute(connections = Infinity): void {
     this.#muted = connections;
   }
 
-  /** Passes no more answers on over a connection, once its client has sent that word. */
+  /** Drops a connection's responses once the client has sent `word`. */
   deafenAt(word: string): void {
     this.#lastWord = word;
   }
 
-  /** Hangs up on the daemon alone: the client hears nothing of it, or of anything else. */
+  /** Closes only the daemon's side, leaving the client with a half-open connection. */
   desert(): void {
     this.mute();
     this.freeze();
@@ -69,12 +69,12 @@ export class Relay implements Disposable {
     }
   }
 
-  /** Cuts all connections; new ones are passed on. */
+  /** Closes existing connections. New connections are still forwarded. */
   cut(): void {
     for (const socket of this.#sockets) socket.destroy();
   }
 
-  /** Cuts all connections, and takes no more. */
+  /** Closes all connections and stops listening. */
   [Symbol.dispose](): void {
     this.#server.close();
     for (const socket of this.#sockets) socket.destroy();
@@ -88,7 +88,7 @@ export class Relay implements Disposable {
     for (const [one, other] of [[near, far], [far, near]] as const) {
       this.#sockets.add(one);
       one.pipe(other);
-      // Whatever ends one side ends the other.
+      // Closing either side closes the other.
       one.on("error", () => other.destroy());
       one.on("close", () => {
         this.#sockets.delete(one);

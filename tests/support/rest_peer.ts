@@ -1,23 +1,21 @@
 /**
- * A client of the HTTP port that knows nothing of locks: requests and answers, as values.
+ * A thin HTTP client for testing the REST API.
  *
  * @module
  */
 import { equal } from "node:assert/strict";
 import { eventually, within } from "./eventually.ts";
 
-/** What an answer has in its body: tests look into bodies of every shape. */
+/** Untyped, because tests inspect bodies of any shape. */
 export type RestBody = ReturnType<typeof JSON.parse>;
 
-/** An answer. */
 export interface RestAnswer {
   readonly status: number;
   readonly headers: Headers;
-  /** JSON as a value, other text as it is; undefined when there is none. */
+  /** Parsed JSON, plain text, or undefined if empty. */
   readonly body: RestBody;
 }
 
-/** What goes with a request. */
 export interface RestOptions {
   readonly body?: unknown;
   readonly key?: string | undefined;
@@ -25,7 +23,7 @@ export interface RestOptions {
   readonly signal?: AbortSignal;
 }
 
-/** A lock of an HTTP client. */
+/** A lock granted over HTTP. */
 export interface RestGrant {
   readonly lock: string;
   readonly session: string;
@@ -36,7 +34,7 @@ export interface RestGrant {
   readonly [field: string]: RestBody;
 }
 
-/** Asks a daemon over HTTP. */
+/** Sends HTTP requests to one daemon. */
 export class RestPeer {
   readonly #base: string;
 
@@ -56,7 +54,7 @@ export class RestPeer {
     };
   }
 
-  /** Sends a request, and gives the answer as it begins. */
+  /** Sends a request and returns the response without reading its body. */
   async open(line: string, { body, key, headers = {}, signal }: RestOptions = {}): Promise<Response> {
     const [method = "", path = ""] = line.split(" ");
     const isRaw = body === undefined || typeof body === "string" || body instanceof Uint8Array;
@@ -76,20 +74,20 @@ export class RestPeer {
     );
   }
 
-  /** Acquires a lock that is to be had. */
+  /** Acquires a lock and asserts success. */
   async acquire(body: object, options: RestOptions = {}): Promise<RestGrant> {
     const answer = await this.ask("POST /v1/locks", { ...options, body });
     equal(answer.status, 201, JSON.stringify(answer.body));
     return answer.body;
   }
 
-  /** Gives a lock back that is held. */
+  /** Releases a lock and asserts success. */
   async release({ lock, key }: Pick<RestGrant, "lock" | "key">): Promise<void> {
     const answer = await this.ask(`DELETE /v1/locks/${lock}`, { key });
     equal(answer.status, 200, JSON.stringify(answer.body));
   }
 
-  /** Resolves when so many wait for a name. */
+  /** Waits until the name has `count` waiters. */
   async untilWaiting(name: string, count: number): Promise<void> {
     await eventually(`${count} wait for ${name}`, async () => {
       const { body } = await this.ask(`GET /v1/names/${name}`);

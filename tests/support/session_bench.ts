@@ -1,6 +1,5 @@
 /**
- * The sessions of a daemon without connections: a store on real files, a clock that the test moves, and
- * listeners that write down what they hear.
+ * The session layer without networking: a store on real files, a manual clock and recording listeners.
  *
  * @module
  */
@@ -25,9 +24,8 @@ const WIDE = {
   outputBytesMax: 1_048_576,
 };
 
-/** Sessions to play with. */
 export class SessionBench implements Disposable {
-  /** The time that goes on during a turn. */
+  /** The clock that advances within a batch. */
   runningMs = () => 0;
   readonly timers = new Timers(() => this.runningMs());
   readonly #storeTimers = new Timers();
@@ -35,7 +33,7 @@ export class SessionBench implements Disposable {
   readonly store: DirectoryStore;
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
-  /** Looks on. */
+  /** Collects lock metrics. */
   readonly tally = new LockTally(new NameClasses([{ prefix: "job/", className: "jobs" }]));
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
@@ -81,14 +79,14 @@ export class SessionBench implements Disposable {
     });
   }
 
-  /** Opens a session, which must be possible. */
+  /** Opens a session and asserts success. */
   open(ear: SessionListener, graceMs = 0, access: Access = OPEN_ACCESS): Session {
     const session = this.sessions.open(ear, { name: "bench" }, { access, graceMs });
     if (!session) throw new Error("the session was refused");
     return session;
   }
 
-  /** Asks for `x` in EX. */
+  /** Requests `x` in EX mode. */
   acquire(
     session: Session,
     request: number,
@@ -98,7 +96,7 @@ export class SessionBench implements Disposable {
     session.do({ id: request, op: "acquire", names: [name], mode: "EX", wait: waitMs, ttl: ttlMs });
   }
 
-  /** Lets time pass, and what is due be done. */
+  /** Advances the clock and runs due timers. */
   pass(ms: number): void {
     this.nowMs += ms;
     this.#storeTimers.run(this.nowMs);
@@ -120,13 +118,13 @@ export class SessionBench implements Disposable {
   }
 }
 
-/** A listener that writes down what it hears. */
+/** A session listener that records what it receives. */
 export class Ear implements SessionListener {
   readonly effects: Effect[] = [];
-  /** Why it was hung up on; null for no reason, undefined while it was not. */
+  /** The disconnect reason: null if none was given, undefined while connected. */
   hungUp: string | null | undefined;
   drainedMs: number | undefined;
-  /** What its client has not read yet. */
+  /** Simulates output that the client has not read. */
   unsentBytes = 0;
 
   hear(effect: Effect): void {
@@ -141,7 +139,7 @@ export class Ear implements SessionListener {
     this.hungUp = reason ?? null;
   }
 
-  /** The types of what was heard. */
+  /** The types of the recorded effects. */
   get heard(): string[] {
     return this.effects.map(({ type }) => type);
   }

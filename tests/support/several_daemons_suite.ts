@@ -1,6 +1,5 @@
 /**
- * What every store on a directory does with several daemons, whoever arbitrates: the cases that run over each
- * kind.
+ * Tests for daemons that share a directory, run against every kind of directory store.
  *
  * @module
  */
@@ -14,12 +13,12 @@ import { runsOf } from "./short_run.ts";
 
 /** The kind of store that the suite runs over. */
 export interface StoreKind {
-  /** How the names of the tests begin. */
+  /** The prefix for test titles. */
   readonly title: string;
   readonly options: BenchOptions;
-  /** Paths at which hosts see the export; absent for a directory on this machine. */
+  /** Each host's NFS mount point. Absent for a local directory. */
   readonly mounts?: readonly [string, string];
-  /** Within how many ms a daemon takes a lock that another one let go. */
+  /** Maximum time for a daemon to acquire a lock that another daemon released. */
   readonly handOverMs: number;
 }
 
@@ -36,7 +35,7 @@ export function severalDaemonsSuite(kind: StoreKind): void {
   }
 }
 
-/** Which modes a daemon could be given now. */
+/** Returns the modes that the daemon can currently acquire. */
 function possible(daemon: BenchDaemon, firstId: number): Mode[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
@@ -45,13 +44,13 @@ function possible(daemon: BenchDaemon, firstId: number): Mode[] {
   });
 }
 
-/** Within how many ms a daemon notices that the file of a held lock was deleted. */
+/** Maximum time to detect that a held lock's file was deleted. */
 function noticeMs({ options }: StoreKind): number {
   return 1 + (options.over === "nfs" ? 1.2 * beliefOf(BENCH_LEASE_MS).beatMs : TIDY_INTERVAL_MS);
 }
 
 const CASES: Readonly<Record<string, Case>> = {
-  "[P-22] two daemons hold all 36 pairs of modes as the matrix says": (_bench, daemon) => {
+  "[P-22] two daemons follow the compatibility matrix for all 36 mode pairs": (_bench, daemon) => {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const held of MODES) {
@@ -68,7 +67,7 @@ const CASES: Readonly<Record<string, Case>> = {
     equal(id, 36);
   },
 
-  "[P-22] a claim that moves between any two modes keeps out exactly what is held": (_bench, daemon) => {
+  "[P-22] after any mode change, a claim excludes exactly the conflicting modes": (_bench, daemon) => {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const first of MODES) {
@@ -95,7 +94,7 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "[P-24] tokens grow with every conflicting grant, whichever daemon gives it": (_bench, daemon) => {
+  "[P-24] tokens increase with every conflicting grant across daemons": (_bench, daemon) => {
     const daemons = [daemon(), daemon()];
     let last: { token: number; mode: Mode } = { token: 0, mode: "EX" };
     for (let id = 1; id <= 120; id++) {
@@ -108,7 +107,7 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "[I-15] a session waits for a lock of another daemon and gets it soon after its release": (
+  "[I-15] a waiter is granted soon after another daemon releases the lock": (
     bench,
     daemon,
     { handOverMs },
@@ -125,7 +124,7 @@ const CASES: Readonly<Record<string, Case>> = {
         bench.until(() => other.holds(id), handOverMs);
         ok((other.grants().at(-1)?.token ?? 0) > token, `${wanted} after ${held}`);
         other.release(id);
-        // What was said of the wait is forgotten, and so is that it was.
+        // Let the wait note and its bookkeeping expire.
         bench.pass(2_000);
       }
     }
@@ -141,7 +140,7 @@ const CASES: Readonly<Record<string, Case>> = {
     ok((other.grants()[0]?.token ?? 0) > token);
   },
 
-  "[P-23] [P-27] a wait for another daemon ends in time, tells who holds, and leaves nothing behind": (
+  "[P-23] [P-27] a wait for another daemon times out, reports the holder, and leaks nothing": (
     bench,
     daemon,
   ) => {
@@ -159,7 +158,7 @@ const CASES: Readonly<Record<string, Case>> = {
     one.grant(2, "EX");
   },
 
-  "[P-26] a refusal names the holder at another daemon before those who wait here": (bench, daemon) => {
+  "[P-26] a refusal lists a remote holder before local waiters": (bench, daemon) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
     bench.pass(600);
@@ -170,7 +169,7 @@ const CASES: Readonly<Record<string, Case>> = {
     deepEqual(answer.blockedBy?.map(({ mode }) => mode), ["EX", "PR"]);
   },
 
-  "[P-40] who tells the strongest mode that other daemons hold": (_bench, daemon) => {
+  "[P-40] who reports the strongest mode held by other daemons": (_bench, daemon) => {
     const [one, observer] = [daemon(), daemon()];
     equal(observer.outside(), null);
     MODES.forEach((mode, index) => {
@@ -203,7 +202,7 @@ const CASES: Readonly<Record<string, Case>> = {
     ok(Math.min(...counts) > Math.max(...counts) / 2, `${counts}`);
   },
 
-  "[P-59] a value goes from daemon to daemon, and is not valid when its writer died": (_bench, daemon) => {
+  "[P-59] a value passes between daemons, and is invalid if its writer died": (_bench, daemon) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
     one.setValue(1, "page 7");
@@ -222,7 +221,7 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "[P-58] verify tells a lock that is held": (_bench, daemon) => {
+  "[P-58] verify confirms a held lock": (_bench, daemon) => {
     const [one, other] = [daemon(), daemon()];
     for (const [index, mode] of MODES.entries()) {
       const id = index + 1;
@@ -233,7 +232,7 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "[P-32] several names are given all or none, whichever daemon holds one of them": (
+  "[P-32] a multi-name acquire is all-or-nothing across daemons": (
     bench,
     daemon,
     { handOverMs },
@@ -249,7 +248,7 @@ const CASES: Readonly<Record<string, Case>> = {
     for (const name of ["x", "y", "z"]) equal(one.refusal(20 + name.charCodeAt(0), "EX", { name }), "BUSY");
   },
 
-  "[P-23] [P-105] a try of some of several names gets the first ones that no other daemon holds": (
+  "[P-23] [P-105] trying a subset of names takes the first ones that no other daemon holds": (
     _bench,
     daemon,
   ) => {
@@ -267,7 +266,7 @@ const CASES: Readonly<Record<string, Case>> = {
     for (const [index, name] of ["b", "d", "e"].entries()) one.grant(3 + index, "EX", { name });
   },
 
-  "[I-1] [I-2] a lock file that was deleted while idle is made anew, whichever host did it": (
+  "[I-1] [I-2] an idle lock file is recreated after any host deletes it": (
     bench,
     daemon,
   ) => {
@@ -301,7 +300,7 @@ const CASES: Readonly<Record<string, Case>> = {
     equal(one.refusal(2, "EX"), "BUSY");
   },
 
-  "[P-50] a lock file that is deleted while held: the holders are told, the waiters get the new file": (
+  "[P-50] deleting a held lock's file notifies the holders and grants waiters the new file": (
     bench,
     daemon,
     kind,
@@ -325,7 +324,7 @@ const CASES: Readonly<Record<string, Case>> = {
     equal(one.effects.filter((effect) => effect.type === "lost").length, 1);
   },
 
-  "[P-50] a deleted file that somebody else holds anew: the waiters wait for that one": (
+  "[P-50] waiters keep waiting if another process locks the recreated file": (
     bench,
     daemon,
     kind,
@@ -342,7 +341,7 @@ const CASES: Readonly<Record<string, Case>> = {
     ok((one.grants()[1]?.token ?? 0) > token);
   },
 
-  "[I-1] a second after its file was deleted, a lock is not handed on within its daemon": (bench, daemon) => {
+  "[I-1] a lock is not handed over locally a second after its file was deleted": (bench, daemon) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
     one.wait(2, "EX");
@@ -355,7 +354,7 @@ const CASES: Readonly<Record<string, Case>> = {
     bench.until(() => one.holds(2), 100);
   },
 
-  "[P-58] verify tells at once that a lock file was deleted or moved": (bench, daemon) => {
+  "[P-58] verify immediately detects a deleted or moved lock file": (bench, daemon) => {
     const one = daemon();
     const directory = bench.directories.at(-1);
     one.grant(1, "EX");

@@ -12,10 +12,10 @@ export function slowTest(name: string, fn: () => void | Promise<void>): void {
   Deno.test({ name, ignore: IS_SHORT, fn });
 }
 
-/** A short run plays one case in this many. A prime: every value of a nested loop has its turn. */
+/** A short run samples one case in this many. Prime, so that every value of a nested loop is covered. */
 export const STRIDE = IS_SHORT ? 7 : 1;
 
-/** Returns how many of `count` random cases this run plays. */
+/** Returns how many of `count` random cases to run. */
 export function runsOf(count: number): number {
   return Math.ceil(count / STRIDE);
 }

@@ -1,21 +1,21 @@
 /**
- * A stage for tests of single rules: a daemon in this process, and peers that say what the rule is about.
+ * A fixture for protocol rule tests: an in-process daemon and raw peers.
  *
  * @module
  */
 import { type Place, startDaemon, steppingClock, temporaryDirectory } from "./daemon.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "./raw_peer.ts";
 
-/** What a test of a rule plays on. */
+/** The context passed to a rule test. */
 export interface Stage {
   readonly place: Place;
   readonly transport: Transport;
   readonly directory: string;
-  /** Connects one more peer, which says hello unless told otherwise. */
+  /** Connects a peer, which sends a hello by default. */
   connect(options?: { hello?: boolean; name?: string }): Promise<RawPeer>;
 }
 
-/** A test of one rule: it runs over both transports, each time against a daemon of its own. */
+/** Registers a test for both transports, each with a fresh daemon. */
 export function rule(
   name: string,
   play: (stage: Stage) => Promise<void>,
@@ -24,7 +24,7 @@ export function rule(
   for (const transport of TRANSPORTS) {
     Deno.test(`${name} (${transport})`, async () => {
       using directory = temporaryDirectory();
-      // Else a test would have to send its bytes within a short heartbeat, however busy the machine is.
+      // With a real clock, short heartbeats would be flaky under load.
       using clock = /--heartbeat [1-9]\d*ms/.test(flags.join(" ")) ? steppingClock() : undefined;
       await using daemon = await startDaemon(directory.path, flags, clock && { clock });
       await using peers = new AsyncDisposableStack();

@@ -1,5 +1,5 @@
 /**
- * Small steps on a stage whose etcd does not do what it should.
+ * Helpers for stepping stores through etcd faults.
  *
  * @module
  */
@@ -10,7 +10,7 @@ import { turnsPass } from "./event_loop.ts";
 
 export { turnsPass };
 
-/** Lets seconds pass, with keep-alives on the way. */
+/** Advances the clock while letting keep-alives run. */
 export async function pass(stage: FakeEtcdStage, ms: number): Promise<void> {
   for (const endMs = stage.nowMs + ms; stage.nowMs < endMs;) {
     stage.nowMs = Math.min(endMs, stage.nowMs + 500);
@@ -19,7 +19,7 @@ export async function pass(stage: FakeEtcdStage, ms: number): Promise<void> {
   }
 }
 
-/** Has a store take over a session, with that secret. */
+/** Resumes a session on a store with the given secret. */
 export function adopt(
   store: Store,
   digest: string,
@@ -30,12 +30,12 @@ export function adopt(
   return new Promise((resolve) => store.adoptSession?.(session as SessionId, asker, resolve));
 }
 
-/** Lets other tasks go on for some steps. */
+/** Yields to other tasks `count` times. */
 export async function steps(count: number): Promise<void> {
   for (let step = 0; step < count; step++) await Promise.resolve();
 }
 
-/** Lets what is under way go on a little, when it cannot be waited for: calls to etcd, and pauses of 1 ms. */
+/** Gives background etcd calls and 1 ms delays time to progress, when there is nothing to await. */
 export async function breathe(): Promise<void> {
   for (let pause = 0; pause < 4; pause++) {
     await turnsPass(5);
@@ -43,7 +43,7 @@ export async function breathe(): Promise<void> {
   }
 }
 
-/** What was said since it was asked last, in words, sorted. */
+/** Returns and clears the recorded effects, formatted and sorted. */
 export function said(stage: StoreStage): string[] {
   const words = stage.effects.map((effect) => {
     const what = effect.type === "refused" ? effect.code : effect.type === "lost" ? effect.reason : "";
@@ -54,7 +54,7 @@ export function said(stage: StoreStage): string[] {
   return words.sort();
 }
 
-/** Returns how often a method is called during `work`: a measure of time that no machine changes. */
+/** Counts calls to a method during `work`, as a deterministic measure of cost. */
 export async function countCalls<T>(
   prototype: T,
   name: keyof T,

@@ -1,6 +1,6 @@
 /**
- * Directory stores on real files, several in one process: their locks belong to open file descriptions, so
- * the kernel arbitrates between them as between processes. Time is a number that the test moves.
+ * Runs several directory stores in one process, on real files with a manual clock. The stores use OFD locks,
+ * so the kernel treats them like separate processes.
  *
  * @module
  */
@@ -22,7 +22,7 @@ import { type InlineCourier, openedDirect } from "./inline_courier.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";
 import { IS_SHORT } from "./short_run.ts";
 
-/** How a daemon of the bench differs from the usual. */
+/** Overrides for a daemon's defaults. */
 export interface BenchOptions {
   readonly keepFiles?: boolean;
   readonly sole?: boolean;
@@ -30,41 +30,38 @@ export interface BenchOptions {
   readonly locksMax?: number;
   readonly idleFilesMax?: number;
   readonly queueLengthMax?: number;
-  /** Keeps a journal of its sessions with a grace. */
+  /** Enables the journal for sessions with a grace period. */
   readonly saves?: boolean;
   readonly onBroken?: (error: Error) => void;
-  /**
-   * The arbiter: of a local directory (the default), or of one on NFS, here with its worker in the same
-   * thread.
-   */
+  /** The kind of directory. Default: local. NFS jobs run on the calling thread. */
   readonly over?: "local" | "nfs";
   /** The number of workers over NFS. Default: 1. */
   readonly lanes?: number;
-  /** Stands between the daemon and the C library. */
+  /** Intercepts the daemon's file calls. */
   readonly wrap?: (calls: FileCalls) => FileCalls;
 }
 
-/** How an acquire of the bench differs from `x`, once, by session `s`. */
+/** Overrides for the default acquire: name `x`, no waiting, session `s`. */
 export interface BenchAcquire {
   readonly name?: string;
   readonly waitMs?: number;
   readonly session?: string;
-  /** The grace of its session, if it is new. By default it has none. */
+  /** The grace period, if the session is new. Default: none. */
   readonly graceMs?: number;
-  /** The account of its session, if it is new. By default all have the same. */
+  /** The account, if the session is new. By default all sessions share one account. */
   readonly account?: string;
   readonly terms?: Partial<Pick<Acquire, "reason" | "ttlMs" | "yieldNotice" | "names" | "slots" | "take">>;
 }
 
-/** 2026-06-01T00:00:00Z, where the clocks of a bench begin. */
+/** The initial wall clock time: 2026-06-01T00:00:00Z. */
 export const BENCH_START_MS = 1_780_272_000_000;
 
-/** The lease time of the file server of a bench over NFS. */
+/** The simulated NFS server's lease time. */
 export const BENCH_LEASE_MS = 10_000;
 
-/** Opened once: a sweep makes thousands of benches. */
+/** Shared, because a sweep creates thousands of fixtures. */
 export const LIBC = Libc.open();
-/** The same without fsync, which on one machine only a power failure could tell. */
+/** Skips fsync, which on a single machine only matters after a power failure. */
 export const UNSYNCED_LIBC: Libc = Object.assign(Libc.open(), { sync: () => 0 });
 
 /** A short run keeps its lock directories on tmpfs, where creating and deleting files is cheaper. */
@@ -73,19 +70,16 @@ const SCRATCH = IS_SHORT && existsSync("/dev/shm") ? { dir: "/dev/shm" } : {};
 /** A directory and the daemons that share it. */
 export class StoreBench implements Disposable {
   readonly libc: Libc;
-  /** The directory as each host sees it; daemons are on these hosts in turn. */
+  /** The directory's path on each host. Daemons are assigned to hosts round-robin. */
   readonly directories: readonly string[];
   readonly daemons: BenchDaemon[] = [];
   nowMs = 0;
-  /** What the wall clocks are ahead of monotonic time. */
+  /** Wall clock time minus monotonic time. */
   wallOffsetMs: number = BENCH_START_MS;
-  /** Names the boot of the machine. */
+  /** The simulated boot id. */
   boot = "first";
 
-  /**
-   * `mounts` are the paths at which hosts see one and the same NFS export; absent for a directory on this
-   * machine.
-   */
+  /** `mounts` lists each host's mount point of one NFS export. Omit it for a local directory. */
   constructor(readonly mounts?: readonly [string, ...string[]]) {
     this.libc = mounts ? LIBC : UNSYNCED_LIBC;
     const prefix = "distrilock-store-";
@@ -118,7 +112,7 @@ export class StoreBench implements Disposable {
     }).sort();
   }
 
-  /** Lets time pass, in steps of one millisecond, and every daemon do what is due. */
+  /** Advances the clock in 1 ms steps, running each daemon's due timers. */
   pass(ms: number): void {
     for (let step = 0; step < ms; step++) {
       this.nowMs++;
@@ -126,7 +120,7 @@ export class StoreBench implements Disposable {
     }
   }
 
-  /** Lets time pass until something is so, which must be within `withinMs`. Answers how long it took. */
+  /** Advances the clock until `holds()` is true, and returns the elapsed time. Fails after `withinMs`. */
   until(holds: () => boolean, withinMs: number): number {
     for (let ms = 0; ms <= withinMs; ms++) {
       if (holds()) return ms;
@@ -141,18 +135,18 @@ export class StoreBench implements Disposable {
   }
 }
 
-/** One daemon: a store, its file calls and all that it said. */
+/** A simulated daemon: a store, its file calls and its recorded effects. */
 export class BenchDaemon {
   readonly calls: FaultyFiles;
   readonly timers = new Timers(() => this.runningMs());
-  /** The time as it goes on during a command. */
+  /** The clock that advances within a command. */
   runningMs = () => 0;
   readonly clock: TurnClock;
   readonly store: DirectoryStore;
-  /** The way to the file server, of a daemon over NFS. */
+  /** The worker pool, on NFS only. */
   readonly courier: InlineCourier | undefined;
   readonly effects: Effect[] = [];
-  /** What it reported to its operator. */
+  /** Recorded log events. */
   readonly reports: string[] = [];
   readonly #bench: StoreBench;
   readonly #sessions = new Set<string>();
@@ -164,7 +158,7 @@ export class BenchDaemon {
     this.calls = new FaultyFiles(options.wrap?.(libc) ?? (mounts ? openedDirect(libc) : libc));
     const index = bench.daemons.length;
     const directory = directories[index % directories.length] as string;
-    // Each a millisecond off: two notes of the same millisecond would be taken for one.
+    // Offset each daemon by 1 ms, because notes with the same timestamp are indistinguishable.
     const wallMs = () => bench.wallOffsetMs + bench.nowMs + index;
     const clock = this.clock = new TurnClock({ now: () => bench.nowMs, wallMs });
     const limits = {
@@ -211,7 +205,7 @@ export class BenchDaemon {
     this.store = made.store;
   }
 
-  /** Asks for a lock and answers with what was said about it, or undefined when it waits. */
+  /** Requests a lock. Returns the resulting effect, or undefined if the request is waiting. */
   acquire(request: number, mode: Mode, wanted: BenchAcquire = {}): Effect | undefined {
     const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = wanted;
     this.#open(session, graceMs, account);
@@ -221,21 +215,21 @@ export class BenchDaemon {
     return this.answer(request, session);
   }
 
-  /** Asks for a lock that must be granted, and answers with its token. */
+  /** Requests a lock, asserts a grant, and returns the token. */
   grant(request: number, mode: Mode, wanted: BenchAcquire = {}): number {
     const answer = this.acquire(request, mode, wanted);
     ok(answer?.type === "granted", `request ${request} in ${mode} is granted: ${JSON.stringify(answer)}`);
     return answer.fenced[0].token;
   }
 
-  /** Asks for a lock that must be refused; answers with the code. */
+  /** Requests a lock, asserts a refusal, and returns the error code. */
   refusal(request: number, mode: Mode, wanted: BenchAcquire = {}): string {
     const answer = this.acquire(request, mode, wanted);
     ok(answer?.type === "refused", `request ${request} in ${mode} is refused: ${JSON.stringify(answer)}`);
     return answer.code;
   }
 
-  /** Asks for a lock that must wait. */
+  /** Requests a lock and asserts that the request waits. */
   wait(request: number, mode: Mode, wanted: BenchAcquire = {}): void {
     deepEqual(this.acquire(request, mode, { waitMs: Infinity, ...wanted }), undefined);
   }
@@ -246,7 +240,7 @@ export class BenchDaemon {
     ok(this.effects.findLast((one) => one.type === "released" && one.lock === lock));
   }
 
-  /** Asks for several names in EX, or for `take` of them. */
+  /** Requests several names in EX mode, or any `take` of them. */
   acquireAll(
     request: number,
     names: readonly string[],
@@ -260,7 +254,6 @@ export class BenchDaemon {
     return this.answer(request);
   }
 
-  /** Leaves a value with a lock. */
   setValue(lock: number, value: string, session = "s"): void {
     const request = 2_000_000 + lock;
     this.store.setValue({ session: session as SessionId, request, lock, value });
@@ -269,7 +262,7 @@ export class BenchDaemon {
     equal(said?.type, "value-set");
   }
 
-  /** The token of a lock that is verified; undefined when it is not. */
+  /** Verifies a lock. Returns its token, or undefined on failure. */
   verified(lock: number, session = "s"): number | undefined {
     const request = 3_000_000 + lock;
     this.store.verify({ session: session as SessionId, request, lock }, this.#bench.nowMs);
@@ -285,7 +278,7 @@ export class BenchDaemon {
     this.work();
   }
 
-  /** The answer to an acquire. */
+  /** Finds the response to an acquire. */
   answer(request: number, session = "s"): Effect | undefined {
     return this.effects.findLast((one) =>
       (one.type === "granted" || one.type === "refused") && one.session === session && one.request === request
@@ -299,7 +292,7 @@ export class BenchDaemon {
     );
   }
 
-  /** Whether a session holds a lock, as far as the store believes. */
+  /** Whether the store considers the lock held. */
   holds(request: number, session = "s"): boolean {
     return this.store.sessions.get(session as SessionId)?.requests.get(request)?.state === "held";
   }
@@ -318,7 +311,7 @@ export class BenchDaemon {
     this.work();
   }
 
-  /** Has the worker do all that it was told, and hears the answers. Nothing, where there is none. */
+  /** Runs all pending NFS jobs and delivers their results. Does nothing on a local directory. */
   work(): void {
     do {
       while (this.#alive && this.courier?.work()) this.#tick();
@@ -326,7 +319,7 @@ export class BenchDaemon {
     } while (this.#alive && this.courier?.isAsked);
   }
 
-  /** Continues a session of a daemon that has ended; undefined when there is none. */
+  /** Resumes a dead daemon's session. Undefined if there is none. */
   adopt(session = "s"): Adopted | undefined {
     let adopted: Adopted | undefined;
     this.adoptFault = undefined;
@@ -339,10 +332,10 @@ export class BenchDaemon {
     return adopted;
   }
 
-  /** Why a session could not be taken over the last time, though it may be later. */
+  /** The retryable error from the last `adopt`, if any. */
   adoptFault: string | undefined;
 
-  /** When something is to be done next. */
+  /** The next timer deadline. */
   get nextDueMs(): number {
     return Math.min(this.timers.nextMs(), this.store.nextDueMs);
   }
@@ -352,7 +345,7 @@ export class BenchDaemon {
     this.store.tick(this.#bench.nowMs);
   }
 
-  /** The invariants of the lock table. `waitsOutside`: a waiter may wait for another daemon. */
+  /** Checks the lock table's invariants. `waitsOutside` allows waiters blocked by another daemon. */
   check(waitsOutside = true): void {
     checkInvariants(this.store, () => waitsOutside);
   }
@@ -362,7 +355,7 @@ export class BenchDaemon {
     void this.store.close();
   }
 
-  /** Ends without a word, as by SIGKILL: the kernel closes its descriptors. */
+  /** Simulates SIGKILL by closing the descriptors without cleanup. */
   kill(): void {
     this.#alive = false;
     this.calls.heal();

@@ -1,7 +1,7 @@
 /**
- * One of several processes that take and release a few locks of one directory as fast as they can, each time
- * removing the lock file. A holder proves that it is alone: it makes a file that must not be there, and adds
- * its token to a list. Arguments: directory, name of this racer, rounds. Ends with 1 when it was not alone.
+ * Races other processes to acquire, release and delete a few lock files. Each holder proves exclusivity by
+ * creating a file that must not exist, and appends its token to a log. Arguments: directory, racer name,
+ * rounds. Exits with status 1 if mutual exclusion is violated.
  *
  * @module
  */
@@ -17,7 +17,7 @@ const SESSION = "s" as SessionId;
 
 using libc = Libc.open();
 const effects: Effect[] = [];
-/** Jumps ahead after each release, so that tidying is due: idle files are removed then. */
+/** Advanced after each release to trigger the cleanup of idle files. */
 let jumpedMs = 0;
 const now = () => performance.now() + jumpedMs;
 const most = 1_000_000;

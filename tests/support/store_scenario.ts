@@ -1,7 +1,6 @@
 /**
- * Plays scenarios on stores, in the language of `lock_scenario.ts` as far as a store has it. Effects of one
- * command are compared as a set, sorted, since daemons do not answer in the order of a table. What is more
- * than there:
+ * Runs `lock_scenario.ts` scenarios against stores. Each command's effects are sorted before comparison,
+ * because the order across daemons is unspecified. Additional syntax:
  *
  * ```text
  * c break x of a1 why  -> broke a1, !a1 broken why   the lock of x that a1 holds
@@ -18,7 +17,6 @@ import type { SessionId, StoreEffect } from "../../server/store/store.ts";
 import { inWords, option, wishOf } from "./lock_scenario.ts";
 import type { StoreStage } from "./store_stage.ts";
 
-/** Plays a scenario. */
 export async function playOnStores(stage: StoreStage, scenario: string): Promise<void> {
   const lines = scenario.split("\n").map((line) => line.replace(/#.*/, "").trim()).filter(Boolean);
   const tokens = new Map<string, number>();

@@ -1,7 +1,6 @@
 /**
- * Stores on which scenarios are played: whatever kind, they are asked the same and have to say the same.
- * Sessions are dealt out over the stores of a stage, so with several of them a scenario is one of several
- * daemons.
+ * Fixtures for running the same scenarios against every kind of store. Sessions are distributed over a
+ * fixture's stores, so a scenario also tests several daemons working together.
  *
  * @module
  */
@@ -25,14 +24,14 @@ const LIMITS = {
   queueLengthMax: 1_000,
   locksMax: 2_000,
 };
-/** The lease time of the file server of a stage on NFS. */
+/** The simulated NFS server's lease time. */
 const LEASE_MS = 10_000;
-/** By how much the wall clocks of daemons on etcd differ. */
+/** Wall clock skew between daemons on etcd. */
 export const CLOCKS_APART_MS = 120_000;
 /** 2026-06-01T00:00:00Z. */
 const EPOCH_MS = 1_780_272_000_000;
 
-/** Stores, a clock that is moved by hand, and what was said. */
+/** Stores with a manual clock and recorded effects. */
 export abstract class StoreStage implements AsyncDisposable {
   abstract readonly stores: readonly Store[];
   nowMs = 0;
@@ -42,11 +41,11 @@ export abstract class StoreStage implements AsyncDisposable {
   readonly timers = new Timers();
   readonly #homes = new Map<string, Store>();
 
-  /** Resolves when nothing is under way. */
+  /** Resolves when no operation is in flight. */
   abstract settle(): Promise<void>;
   abstract [Symbol.asyncDispose](): Promise<void>;
 
-  /** The store of a session, which is opened when it is met first. */
+  /** Returns a session's store, opening the session on first use. */
   home(session: string): Store {
     let store = this.#homes.get(session);
     if (!store) {
@@ -57,19 +56,19 @@ export abstract class StoreStage implements AsyncDisposable {
     return store;
   }
 
-  /** A session has ended, or is at another store. */
+  /** Records that a session has closed or moved to another store. */
   move(session: string, store?: Store): void {
     if (store) this.#homes.set(session, store);
     else this.#homes.delete(session);
   }
 
-  /** Has everything done that is due. */
+  /** Runs due timers. */
   tick(): void {
     this.timers.run(this.nowMs);
     for (const store of this.stores) store.tick(this.nowMs);
   }
 
-  /** Moves the clock and has everything done that is due. */
+  /** Sets the clock and runs due timers. */
   async at(ms: number): Promise<void> {
     this.nowMs = ms;
     this.tick();
@@ -77,24 +76,21 @@ export abstract class StoreStage implements AsyncDisposable {
   }
 }
 
-/** Whose directory a stage is on. */
 export interface DirectoryStageOptions {
   readonly limits?: Partial<typeof LIMITS>;
-  /** Where a host sees an NFS export; absent for a directory on this machine. */
+  /** The NFS mount point. Absent for a local directory. */
   readonly mount?: string;
-  /**
-   * The arbiter: that of a local directory (the default), or of one on NFS, with its worker in this thread.
-   */
+  /** The kind of directory. Default: local. NFS jobs run on the calling thread. */
   readonly over?: "local" | "nfs";
-  /** The daemon has the directory alone. Local only. */
+  /** The daemon has exclusive use of the directory. Local only. */
   readonly sole?: boolean;
-  /** How many daemons share it: 1 unless given. Local only. */
+  /** The number of daemons. Default: 1. Local only. */
   readonly daemons?: number;
 }
 
-/** How long daemons of a directory may take until each has found what the others let go, in milliseconds. */
+/** Maximum time for daemons to notice each other's releases. */
 const HAND_OVER_MS = 500;
-/** Longest time between two looks of a daemon that waits for others, in milliseconds. */
+/** Maximum polling interval while waiting for another daemon. */
 const LOOK_MS = 25;
 
 /** One store on a directory, or several. */
@@ -143,24 +139,23 @@ export class DirectoryStage extends StoreStage {
   }
 }
 
-/** How the stores of an etcd stage differ from the usual. */
 export interface EtcdStageOptions {
   readonly prefix?: string;
   readonly daemons?: number;
-  /** The calls of each daemon. */
+  /** Creates each daemon's etcd client. */
   readonly calls: () => EtcdCalls;
   readonly leaseMs?: number;
   readonly limits?: Partial<typeof LIMITS>;
   readonly log?: Log;
   readonly wake?: () => void;
-  /** Hears all effects as well, with the number of the store. */
+  /** Also receives every effect, with the store's index. */
   readonly deliver?: (effect: StoreEffect, store: number) => void;
 }
 
-/** Several stores on one etcd cluster, real or not. */
+/** Several stores on one real or fake etcd cluster. */
 export class EtcdStage extends StoreStage {
   readonly stores: readonly EtcdStore[];
-  /** The host of each daemon. Its clock stands still when the machine does. */
+  /** Each daemon's simulated host, whose clock stops while the machine is stalled. */
   readonly hosts: { readonly clock: string; zeroMs: number }[];
 
   constructor(options: EtcdStageOptions) {
@@ -173,7 +168,7 @@ export class EtcdStage extends StoreStage {
       new EtcdStore({
         calls: calls(),
         prefix,
-        // No two hosts agree on the time.
+        // Skew the hosts' wall clocks.
         clock: { ...this.clock, wallMs: () => this.clock.wallMs() + index * CLOCKS_APART_MS },
         limits: { ...LIMITS, lossesPerSessionMax: 20, ...limits },
         times: { leaseMs, callMs: 2_000, restMs: 1 },
@@ -205,12 +200,12 @@ export class EtcdStage extends StoreStage {
   async [Symbol.asyncDispose](): Promise<void> {
     for (const store of this.stores) void store.close();
     await Promise.all(this.stores.map((store) => store.settled()));
-    // What the cluster in memory was about to say comes to nothing now.
+    // Drain the fake etcd's pending callbacks.
     await turnsPass(3);
   }
 }
 
-/** Three stores on an etcd in memory. */
+/** Three stores on a fake etcd. */
 export class FakeEtcdStage extends EtcdStage {
   readonly etcd: FakeEtcd;
 
@@ -221,7 +216,7 @@ export class FakeEtcdStage extends EtcdStage {
   }
 }
 
-/** Every kind of store, by what a test calls it. */
+/** A fixture factory for each kind of store, keyed by the name used in test titles. */
 export const STAGES: Readonly<Record<string, () => StoreStage>> = {
   "a directory": () => new DirectoryStage(),
   "two daemons of a directory": () => new DirectoryStage({ daemons: 2 }),

@@ -1,6 +1,6 @@
 /**
- * Many clients that do with locks whatever a client can do, while their connections are cut and their daemons
- * killed, and what they saw of it.
+ * A stress test workload: clients run random lock operations and record a history, while connections are
+ * dropped and daemons are killed.
  *
  * @module
  */
@@ -24,9 +24,9 @@ const MODES = ["EX", "EX", "PW", "PR", "PR", "CW", "CR", "NL"] as const satisfie
 const KINDS = ["try", "wait", "abort", "stay"] as const;
 const HOLD_MS_MAX = 3;
 const WAIT_MS_MAX = 30;
-/** The wire to a daemon that was killed leads nowhere, also when another one has taken its place. */
+/** Short, because a proxy to a killed daemon stays dead even after the daemon is replaced. */
 const CONNECT_MS = 500;
-/** One request in so many ends with its connection: closed by the client, or cut. */
+/** On average, one request in this many ends with a closed or dropped connection. */
 const REQUESTS_A_CONNECTION = 25;
 
 /** Daemons on one directory, which are killed and started again. */
@@ -36,23 +36,23 @@ export class StormDaemons implements AsyncDisposable {
   /** How many were killed. */
   killed = 0;
 
-  /** `start` starts a daemon for a place, on the directory that all share. */
+  /** `start` launches the daemon with a given index on the shared directory. */
   constructor(start: (place: number) => Promise<DaemonProcess>) {
     this.#start = start;
   }
 
-  /** Those that run, or did a moment ago. */
+  /** The current daemons, possibly including one that was just killed. */
   get places(): readonly { readonly daemon: DaemonProcess; readonly life: Life }[] {
     return this.#running;
   }
 
-  /** Starts one in a place of its own, or where another one was. */
+  /** Starts a daemon at a new or existing index. */
   async start(place: number = this.#running.length): Promise<void> {
     const daemon = await this.#start(place);
     this.#running[place] = { daemon, life: { what: `daemon ${daemon.pid}`, endedMs: Infinity } };
   }
 
-  /** Kills one and starts another in its place. */
+  /** Kills and replaces a daemon. */
   async replace(place: number): Promise<void> {
     const { daemon, life } = this.#running[place]!;
     life.endedMs = performance.now();
@@ -67,7 +67,7 @@ export class StormDaemons implements AsyncDisposable {
   }
 }
 
-/** One client after another, each on a wire that can be cut. */
+/** A client that connects through a proxy and is recreated after each disconnect. */
 export class StormClient implements AsyncDisposable {
   readonly #daemons: StormDaemons;
   readonly #random: Random;
@@ -75,7 +75,7 @@ export class StormClient implements AsyncDisposable {
   readonly #mayRefuse: readonly ErrorCode[];
   #line: { client: Client; lives: readonly [Life, Life]; relay: Relay; ended: boolean } | undefined;
 
-  /** `mayRefuse` are codes with which daemons may refuse a request, beside what its wait is for. */
+  /** `mayRefuse` lists tolerated error codes, in addition to those expected from the wait option. */
   constructor(
     daemons: StormDaemons,
     { random, history, mayRefuse = [] }: {
@@ -120,8 +120,7 @@ export class StormClient implements AsyncDisposable {
       if (ending) await this.#end(oneOf(random, ["close", "cut"]));
       hold.toMs = Math.min(hold.toMs, performance.now());
       await lock.release().catch(() => {});
-      // The end of a connection ends a release that is on its way; that the client has ended too is told in
-      // the same turn of the event loop.
+      // A disconnect fails an in-flight release. Yield so that the client's closure is reported too.
       await pause(0);
       hold.lost = lock.signal.aborted || line.ended;
     } else if (ending) await this.#end(oneOf(random, ["close", "cut"]));
@@ -134,7 +133,7 @@ export class StormClient implements AsyncDisposable {
     return hold;
   }
 
-  /** The connection that there is, or a new one to some daemon. */
+  /** Returns the current connection, or connects to a random daemon. */
   async #connected() {
     while (!this.#line || this.#line.ended) {
       await this.#end("close");
@@ -173,7 +172,7 @@ export class StormClient implements AsyncDisposable {
   }
 }
 
-/** Asks for a lock in one of the ways; null when it was refused as it may be. */
+/** Acquires a lock in the given way. Returns null on an expected refusal. */
 async function acquireBy(
   client: Client,
   { name, mode, kind, ms, mayRefuse }: {

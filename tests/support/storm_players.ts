@@ -1,6 +1,6 @@
 /**
- * Clients of a cluster that do with locks whatever a client can do, others that hand a lock to and fro, one
- * that watches them all, and what they saw.
+ * The workload for cluster stress tests: random clients, pairs that pass a lock back and forth, and an
+ * observer, all recording one history.
  *
  * @module
  */
@@ -16,16 +16,16 @@ import { checkHistory, type History, type Hold } from "./history.ts";
 import { checkQueues, type QueueHistory, type Wish } from "./queue_history.ts";
 import { oneOf, type Random } from "./random.ts";
 
-/** What all names begin with. */
+/** The prefix of all lock names. */
 const PREFIX = "storm/";
 const NAMES = ["storm/a", "storm/b", "storm/c", "storm/d"] as const;
 const MODES = ["EX", "EX", "PW", "PR", "PR", "CW", "CR", "NL"] as const satisfies Mode[];
 const KINDS = ["try", "wait", "abort", "stay", "stay", "two", "convert"] as const;
 const HOLD_MS_MAX = 4;
 const WAIT_MS_MAX = 200;
-/** How long a runner keeps its lock: about as long as it takes another one to ask for it. */
+/** Maximum hold time in a handover pair: roughly the time the partner needs to queue. */
 const RELAY_MS_MAX = 12;
-/** Codes with which a request may end while etcd, daemons and wires fail. */
+/** Error codes that are expected during injected faults. */
 const FAILURES = new Set([
   "STORE_UNAVAILABLE",
   "SESSION_GONE",
@@ -41,11 +41,11 @@ interface Request {
   readonly kind: typeof KINDS[number];
 }
 
-/** They play until it is over. */
+/** Runs the workload until it is stopped. */
 export class StormPlayers {
   readonly history: History = { holds: [], asks: [] };
   readonly queues: QueueHistory = { wishes: [], sightings: [], troubles: [] };
-  /** Failures that requests met, by their codes. */
+  /** Failure counts by error code. */
   readonly failures = new Map<string, number>();
   isOver = false;
   readonly #random: Random;
@@ -59,9 +59,7 @@ export class StormPlayers {
     while (!this.isOver) await this.#request(client);
   }
 
-  /**
-   * Has two clients hand a lock to and fro. Nobody else asks for it, so one that is forgotten waits for ever.
-   */
+  /** Passes a lock between two clients. No other client uses the lock, so a lost wake-up hangs forever. */
   async relay(one: Client, other: Client, name: string): Promise<void> {
     const request: Request = { names: [`${PREFIX}${name}`], mode: "EX", kind: "stay" };
     let [runner, next] = [one, other];
@@ -75,7 +73,7 @@ export class StormPlayers {
     }
   }
 
-  /** Watches who waits and who is granted, until the signal. */
+  /** Records waits and grants until `signal` aborts. */
   async observe(client: Client, signal: AbortSignal): Promise<void> {
     for await (const event of client.watch(PREFIX, { signal })) {
       if (event.event !== "waiting" && event.event !== "granted") continue;
@@ -84,7 +82,7 @@ export class StormPlayers {
     }
   }
 
-  /** Does something that breaks, and is over when all is well again. */
+  /** Records a fault interval around `work`, which must resolve only after recovery. */
   async trouble<T>(work: () => Promise<T>): Promise<T> {
     const trouble = { fromMs: performance.now(), toMs: Infinity };
     this.queues.troubles.push(trouble);
@@ -95,12 +93,12 @@ export class StormPlayers {
     }
   }
 
-  /** What was seen and should not have been. */
+  /** Returns the violations in the recorded history. */
   faults(): string[] {
     return [...checkHistory(this.history), ...checkQueues(this.queues, performance.now())];
   }
 
-  /** The longest time without any grant, among those in the given time. */
+  /** Returns the longest gap between grants in an interval. */
   gapMs(fromMs: number, toMs: number): number {
     const times = this.history.holds.map(({ fromMs }) => fromMs).filter((ms) => ms >= fromMs && ms <= toMs);
     const all = [fromMs, ...times.toSorted((one, other) => one - other), toMs];
@@ -119,7 +117,7 @@ export class StormPlayers {
     await this.#give(held);
   }
 
-  /** Asks for a lock, and writes down what comes of it. */
+  /** Requests a lock and records the outcome. */
   async #take(client: Client, request: Request): Promise<Held | undefined> {
     const { names, mode, kind } = request;
     const { history, queues } = this;
@@ -144,7 +142,7 @@ export class StormPlayers {
 
   async #give({ lock, wish, holds }: Held): Promise<void> {
     for (const hold of holds) hold.toMs = Math.min(hold.toMs, performance.now());
-    // Lost is what was lost before its holder was done with it.
+    // Only count losses that occur before the release.
     for (const hold of holds) hold.lost = lock.signal.aborted;
     await this.#tolerate(() => lock.release());
     wish.freeMs = performance.now();
@@ -152,8 +150,7 @@ export class StormPlayers {
 
   async #convert({ lock, holds }: Held): Promise<void> {
     const before = holds[0]!;
-    // Until it is answered either mode may be the one that counts: the weaker of both is what can be relied
-    // on.
+    // Either mode may apply during the conversion, so only the weaker mode is guaranteed.
     const toMs = performance.now();
     const done = await this.#tolerate(() => lock.convert("PR", { wait: 50 }).then(() => true));
     before.toMs = Math.min(before.toMs, toMs);
@@ -206,7 +203,7 @@ export class StormPlayers {
     }
   }
 
-  /** Undefined when it failed as it may. */
+  /** Returns undefined on an expected failure. */
   async #tolerate<T>(
     work: () => Promise<T>,
     isWished: (error: unknown) => boolean = () => false,
@@ -232,7 +229,6 @@ interface Held {
   readonly holds: Hold[];
 }
 
-/** Waits. */
 export function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }

@@ -1,19 +1,18 @@
 /**
- * A terminal with a shell in it, as a person has: `script` of util-linux gives the pseudo-terminal, and an
- * interactive `bash` the job control.
+ * An interactive `bash` with job control, on a pseudo-terminal provided by util-linux's `script`.
  *
  * @module
  */
 
 /** A shell at a terminal. */
 export interface Terminal extends AsyncDisposable {
-  /** All that the screen showed so far. */
+  /** All terminal output so far. */
   readonly screen: string;
   /** Types; `\x03` is Ctrl-C, `\x1a` is Ctrl-Z, `\n` is Enter. */
   type(keys: string): Promise<void>;
 }
 
-/** Why there is no terminal to be had here; undefined when there is. */
+/** The reason to skip terminal tests, if any. */
 export function terminalMissing(): string | undefined {
   for (const program of ["script", "bash"]) {
     try {
@@ -50,7 +49,7 @@ export function openTerminal(environment: Readonly<Record<string, string>>): Ter
       try {
         child.kill("SIGKILL");
       } catch (error) {
-        // It has ended already.
+        // The process has already exited.
         if (!(error instanceof TypeError)) throw error;
       }
       await writer.close().catch(() => {});

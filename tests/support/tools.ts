@@ -1,27 +1,23 @@
 /**
- * Programs of the system that a test would like to have: it runs them where they are, and says aloud that it
- * skips where they are not.
+ * Runs optional system tools, and prints a skip notice if one is missing.
  *
  * @module
  */
 
 /**
- * Words before those of a program that runs beside a test: it is asked to end when the test run is gone, also
- * when that was killed (prctl(2), `PR_SET_PDEATHSIG`).
+ * A command prefix that signals the program when the test process dies, even by SIGKILL (prctl(2),
+ * `PR_SET_PDEATHSIG`).
  */
 export const BOUND: readonly string[] = ["setpriv", "--pdeathsig", "TERM"];
 
-/** What a program said. */
+/** The result of running a tool. */
 export interface ToolRun {
   readonly code: number;
   /** Standard output and error together. */
   readonly text: string;
 }
 
-/**
- * Runs a program to its end; undefined, and a word on the console, when it is not installed. `input` is a
- * text for its standard input.
- */
+/** Runs a program with `input` on stdin. Prints a notice and returns undefined if it is not installed. */
 export async function runTool(
   program: string,
   args: readonly string[],

@@ -1,6 +1,5 @@
 /**
- * A client as a process of its own that holds a lock in a session with a grace, for tests that kill it, stop
- * it or cut it off.
+ * A lock holder subprocess with a grace period, for tests that kill, pause or partition it.
  *
  * @module
  */
@@ -11,14 +10,13 @@ import { BOUND } from "./tools.ts";
 
 const PROGRAM = fileURLToPath(new URL("./victim_program.ts", import.meta.url));
 
-/** What a victim says. */
+/** A status line printed by the subprocess. */
 interface Word {
   readonly what: "held" | "lost";
   readonly token: number;
   readonly bootMs: number;
 }
 
-/** The process. */
 export class Victim implements AsyncDisposable {
   readonly token: number;
   readonly #child: Deno.ChildProcess;
@@ -39,12 +37,12 @@ export class Victim implements AsyncDisposable {
     this.token = token;
   }
 
-  /** Starts it, and waits until it has the lock. */
+  /** Starts the process and waits until it holds the lock. */
   static async start({ servers, name, graceMs, through }: {
     readonly servers: readonly string[];
     readonly name: string;
     readonly graceMs: number;
-    /** A command that runs another one, and becomes it. */
+    /** A wrapper command that execs the process. */
     readonly through: readonly string[];
   }): Promise<Victim> {
     const [program = "", ...before] = [...BOUND, ...through, Deno.execPath()];
@@ -63,10 +61,7 @@ export class Victim implements AsyncDisposable {
     return new Victim(child, { words, reading, token });
   }
 
-  /**
-   * When it stopped believing in its lock, by the clock of `performance.now()` here; undefined while it does
-   * not say so.
-   */
+  /** When the process reported losing the lock, on this process's `performance.now()` clock. */
   get lostMs(): number | undefined {
     const word = this.#words.find(({ what }) => what === "lost");
     if (!word) return undefined;
@@ -74,7 +69,6 @@ export class Victim implements AsyncDisposable {
     return word.bootMs - libc.bootMs() + performance.now();
   }
 
-  /** Sends a signal. */
   signal(signal: "SIGSTOP" | "SIGCONT" | "SIGKILL"): void {
     this.#child.kill(signal);
   }
@@ -83,7 +77,7 @@ export class Victim implements AsyncDisposable {
     try {
       this.#child.kill("SIGKILL");
     } catch (error) {
-      // It has ended already.
+      // The process has already exited.
       if (!(error instanceof TypeError)) throw error;
     }
     await this.#child.status;

@@ -1,8 +1,6 @@
 /**
- * A program of its own that takes a lock in a session with a grace, and keeps it:
- * `victim_program.ts SERVERS NAME GRACE_MS`. It prints a line of JSON when it has the lock, and when it
- * believes no more that it has; each with the time since the machine was started, which is one for all
- * processes.
+ * Holds a lock in a session with a grace period: `victim_program.ts SERVERS NAME GRACE_MS`. Prints a JSON
+ * line on grant and on loss. Timestamps are relative to boot, so they are comparable across processes.
  *
  * @module
  */
@@ -20,5 +18,5 @@ const lock = await client.acquire(name);
 const say = (what: string) => console.log(JSON.stringify({ what, bootMs: libc.bootMs(), token: lock.token }));
 say("held");
 lock.signal.addEventListener("abort", () => say("lost"));
-// Also where nothing else keeps the process alive.
+// Keep the process alive even without an open connection.
 await new Promise((resolve) => setTimeout(resolve, 2 ** 31 - 1));

@@ -1,13 +1,11 @@
 /**
- * A wire to a port of this machine that can be cut and mended: while it is cut nothing passes, in either
- * direction, and neither end is told, also not one that connects meanwhile. A network that is gone, not a
- * process that is.
+ * A TCP proxy that simulates a network partition rather than a crash. While partitioned, it silently drops
+ * traffic in both directions, including on new connections.
  *
  * @module
  */
 import { connect, createServer, type Server, type Socket } from "node:net";
 
-/** A wire. */
 export class Wire implements AsyncDisposable {
   readonly #server: Server;
   readonly #targetPort: number;
@@ -19,7 +17,7 @@ export class Wire implements AsyncDisposable {
     this.#targetPort = targetPort;
   }
 
-  /** Opens a wire to a port. */
+  /** Starts a proxy to a local port. */
   static async open(targetPort: number): Promise<Wire> {
     const server = createServer();
     const wire = new Wire(server, targetPort);
@@ -31,7 +29,7 @@ export class Wire implements AsyncDisposable {
     return wire;
   }
 
-  /** The port at this end. */
+  /** The port that clients connect to. */
   get port(): number {
     const address = this.#server.address();
     return address !== null && typeof address === "object" ? address.port : 0;
@@ -45,7 +43,7 @@ export class Wire implements AsyncDisposable {
     }
   }
 
-  /** Lets new connections pass. What was there when it was cut is over. */
+  /** Heals the partition. Existing connections are closed, and new ones are forwarded. */
   mend(): void {
     this.#isCut = false;
     for (const socket of this.#sockets) socket.destroy();
@@ -70,7 +68,7 @@ export class Wire implements AsyncDisposable {
 
   #keep(socket: Socket): void {
     this.#sockets.add(socket);
-    // Its end is heard by "close".
+    // The "close" handler cleans up.
     socket.on("error", () => {});
     socket.on("close", () => this.#sockets.delete(socket));
   }

@@ -1,6 +1,5 @@
 /**
- * A program that starts every kind of worker there is: one that renews a session, and one that claims locks
- * of a directory on NFS. Prints what came of each.
+ * Exercises both kinds of worker, session renewal and NFS locking, and prints the results.
  *
  * @module
  */

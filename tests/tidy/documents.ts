@@ -9,10 +9,7 @@ import { ROOT } from "./tree.ts";
 const FIRST = "deno.json";
 const VERSION_FILES = [FIRST, "client/deno.json", "client/protocol/version.ts"];
 
-/**
- * Links of documents that lead nowhere: to a file that is not there, or to a heading that its file has not.
- * Links to other sites are not followed.
- */
+/** Reports links to missing files or headings. External links are not checked. */
 export function checkLinks(files: readonly SourceFile[], isThere = isOnDisk): string[] {
   const documents = new Map(
     files.filter(({ path }) => path.endsWith(".md")).map((file) => [file.path, file]),
@@ -26,9 +23,7 @@ export function checkLinks(files: readonly SourceFile[], isThere = isOnDisk): st
           const path = decodeURI(pathname.slice(1));
           const target = documents.get(path);
           const leads = hash === "" || !target ? isThere(path) : anchorsOf(target.text).has(hash.slice(1));
-          return leads
-            ? []
-            : [`${file.at(index + 1)}: a link to ${link} is banned, use one that leads somewhere`];
+          return leads ? [] : [`${file.at(index + 1)}: broken link to ${link}`];
         },
       )
     )
@@ -41,12 +36,12 @@ function blank(code: string): string {
   return code.replaceAll(/[^\n]/g, " ");
 }
 
-/** The text with the code in it blanked, line by line. */
+/** Replaces code with spaces, preserving line numbers. */
 function outsideOfCode(text: string): string {
   return text.replaceAll(FENCED_CODE, blank).replaceAll(/`[^`\n]+`/g, blank);
 }
 
-/** What a document can be linked to by: its headings, in the way of the usual viewers, and marks in HTML. */
+/** Returns a document's anchors: GitHub-style heading slugs and HTML ids. */
 function anchorsOf(text: string): ReadonlySet<string> {
   const anchors = new Set<string>();
   for (const [, heading = ""] of text.matchAll(/^#{1,6} +(.+)$/gm)) {
@@ -69,13 +64,13 @@ function isOnDisk(path: string): boolean {
   }
 }
 
-/** Versions that differ from that of the root. */
+/** Reports versions that differ from the root deno.json. */
 export function checkVersions(files: readonly SourceFile[]): string[] {
   const wanted = versionIn(files, FIRST);
   return VERSION_FILES.flatMap((path) => {
     const version = versionIn(files, path);
     if (version !== undefined && version === wanted) return [];
-    return [`${path}: version ${version} is banned, use ${wanted}, as ${FIRST} does`];
+    return [`${path}: version ${version} is not allowed; use ${wanted}, as ${FIRST} does`];
   });
 }
 

@@ -11,7 +11,7 @@ function links(text: string): string[] {
   return checkLinks(planted, (path) => planted.some((file) => file.path === path));
 }
 
-Deno.test("checkLinks accepts links to files, headings and sites, and what is code", () => {
+Deno.test("checkLinks accepts valid and external links, and ignores code", () => {
   deepEqual(links("[a](b.md) [b](./b.md#one-word-two) [c](../docs/b.md#one-1) [d](../mod.ts)"), []);
   deepEqual(
     links("# Here\n\n[a](#here) [b](https://x.org/y#z) `[c](gone.md)`\n\n```\n[d](gone.md)\n```\n"),
@@ -23,7 +23,7 @@ Deno.test("checkLinks accepts links to files, headings and sites, and what is co
 Deno.test("checkLinks finds links to files and headings that are not there", () => {
   for (const link of ["gone.md", "docs/b.md", "b.md#two", "b.md#one-2", "#here", "../gone.ts"]) {
     deepEqual(links(`# A\n\nSee [it](${link}).\n`), [
-      `docs/a.md:3: a link to ${link} is banned, use one that leads somewhere`,
+      `docs/a.md:3: broken link to ${link}`,
     ]);
   }
   deepEqual(links('<source srcset="gone.png">').length, 1);
@@ -40,10 +40,10 @@ Deno.test("checkVersions finds a version that differs or is missing", () => {
     }));
   deepEqual(versions("1.2.3", "1.2.3", "1.2.3"), []);
   deepEqual(versions("1.2.3", "1.2.4", "1.2.3"), [
-    "client/deno.json: version 1.2.4 is banned, use 1.2.3, as deno.json does",
+    "client/deno.json: version 1.2.4 is not allowed; use 1.2.3, as deno.json does",
   ]);
   deepEqual(versions("1.2.3", "1.2.3", "1.2"), [
-    "client/protocol/version.ts: version 1.2 is banned, use 1.2.3, as deno.json does",
+    "client/protocol/version.ts: version 1.2 is not allowed; use 1.2.3, as deno.json does",
   ]);
   deepEqual(checkVersions([]).length, 3);
 });

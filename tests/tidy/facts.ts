@@ -1,39 +1,37 @@
 /**
- * What the tidy checks want to know of a TypeScript file, read from its syntax tree: comments and strings
- * cannot deceive it. The parser is that of `deno lint`, which a plugin may use inside of `deno test`.
+ * Extracts what the tidy checks need from a TypeScript syntax tree, so comments and strings cause no false
+ * matches. Uses the `deno lint` plugin API, which is available inside `deno test`.
  *
  * Source: https://docs.deno.com/runtime/reference/lint_plugins/
  *
  * @module
  */
 
-/** Something with a line, counted from 1. */
+/** A value with its 1-based line number. */
 export interface Found<T> {
   readonly what: T;
   readonly line: number;
 }
 
-/** A function, method or accessor; of a callback, with the call that it is given to. */
+/** A function, method or accessor. A callback is named after the call it is passed to. */
 export interface FunctionFact {
   readonly name: string;
   readonly lines: number;
 }
 
-/** What there is in one file. */
+/** The facts extracted from one file. */
 export interface Facts {
   /** Module specifiers of imports, re-exports, dynamic imports and import types. */
   readonly imports: readonly Found<string>[];
   readonly functions: readonly Found<FunctionFact>[];
   /**
-   * What somebody may want to ban: free identifiers (`Deno`), one member of them (`Date.now`), and
-   * constructs, in words that no identifier can be (`async function`, `await …`, `the type any`, `enum`,
+   * Usages that a check can ban: free identifiers (`Deno`), their members (`Date.now`), and language
+   * constructs, under labels that cannot collide with identifiers (`async function`, `await …`, `the type
+   * any`, `enum`,
    * `declared namespace`, `export default`, `new Date()`, `.only`).
    */
   readonly words: readonly Found<string>[];
-  /**
-   * Texts that may name a test: all but those that are a later argument of a call, such as the message of an
-   * assertion.
-   */
+  /** Possible test titles: all strings except call arguments after the first, such as assertion messages. */
   readonly names: readonly Found<string>[];
 }
 
@@ -43,14 +41,14 @@ type FunctionNode =
   | Deno.lint.FunctionExpression
   | Deno.lint.ArrowFunctionExpression;
 
-/** Reads a file. Throws when it is no TypeScript. */
+/** Parses a file. Throws on a syntax error. */
 export function readFacts(path: string, text: string): Facts {
   const reader = new FactReader(text);
   const rules = { facts: { create: () => reader.visitor() } };
   try {
     Deno.lint.runPlugin({ name: "tidy", rules }, path, text);
   } catch (cause) {
-    throw new Error(`Cannot read ${path}: it is no TypeScript`, { cause });
+    throw new Error(`Cannot read ${path}: invalid TypeScript`, { cause });
   }
   return reader;
 }
@@ -114,7 +112,7 @@ class FactReader implements Facts {
   #import(source: Node | null): void {
     if (source === null) return;
     const [start, end] = source.range;
-    // A specifier that is computed is told as it is written, and no table knows it.
+    // A computed specifier is reported as source text, so it matches no allowlist entry.
     const what = this.#text.slice(start, end).replace(/^(["'`])(.*)\1$/s, "$2");
     this.imports.push({ what, line: this.#lineOf(start) });
   }
@@ -126,9 +124,7 @@ class FactReader implements Facts {
     this.functions.push({ what: { name: this.#nameOf(node), lines: this.#lineOf(end) - line + 1 }, line });
   }
 
-  /**
-   * How a message calls a function: the text from where its declaration begins to its first bracket or arrow.
-   */
+  /** Labels a function with the start of its declaration. */
   #nameOf(node: FunctionNode): string {
     const isNamedByParent = [
       "MethodDefinition",
@@ -166,10 +162,7 @@ class FactReader implements Facts {
   }
 }
 
-/**
- * Whether an identifier is what stands behind a dot or before a colon: the name of a member, which means
- * nothing by itself.
- */
+/** Whether the identifier is a property name rather than a variable reference. */
 function isMemberName(node: Deno.lint.Identifier): boolean {
   const { parent } = node;
   switch (parent.type) {

@@ -25,7 +25,7 @@ const h = await import("./h" + f);`),
   );
 });
 
-Deno.test("readFacts is not deceived by comments, strings and patterns", () => {
+Deno.test("readFacts ignores comments, strings and regular expressions", () => {
   const text = `// import "./a.ts"; await x; Deno
 /* enum A {} */ const s = "Deno.x await any"; const t = \`Date.now()\`; const r = /["'/*]Deno/; const u = '// "';`;
   deepEqual(imports(text), []);
@@ -80,7 +80,7 @@ Deno.test("readFacts finds constructs, free identifiers and their members", () =
   ]);
 });
 
-Deno.test("readFacts leaves members of other things alone", () => {
+Deno.test("readFacts does not treat property names as globals", () => {
   const text =
     `a.crypto; b.performance; const c = { crypto: 1 }; interface D { crypto: X; await(): X } class E { crypto = 1; any() {} }
 new Date(5); E.Deno; type T = E.crypto; function f(any: number, namespace: string, async: X) {}`;
@@ -123,12 +123,12 @@ Deno.test("five", async () => {
   ]);
 });
 
-Deno.test("readFacts finds what may name a test, but no later arguments", () => {
+Deno.test("readFacts collects possible test titles, but not assertion messages", () => {
   const text =
     `Deno.test("a", f); t.step(\`b \${x} c\`, f); const table = [["d", 1], { name: "e" }]; equal(1, 2, "message");`;
   deepEqual(readFacts("x.ts", text).names.map(({ what }) => what), ["a", "b … c", "d", "e"]);
 });
 
-Deno.test("readFacts refuses what is no TypeScript", () => {
-  throws(() => readFacts("x.ts", "const = ;"), /Cannot read x.ts: it is no TypeScript/);
+Deno.test("readFacts rejects invalid TypeScript", () => {
+  throws(() => readFacts("x.ts", "const = ;"), /Cannot read x.ts: invalid TypeScript/);
 });

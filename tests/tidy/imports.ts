@@ -1,16 +1,16 @@
 /**
- * Who may import whom: the floors of the architecture as a table. Imports go down, never up, and never in a
- * circle; from outside comes only what the list of dependencies names (`docs/internals/design/dependencies.md`).
+ * Enforces the architecture's layers. Imports point downwards and form no cycles, and external packages must
+ * be listed in `docs/internals/design/dependencies.md`.
  *
  * @module
  */
 import type { SourceFile } from "./source_file.ts";
 
-/** What the files of one place may import. */
+/** The import rule for one layer. */
 export interface Floor {
-  /** A folder (`client/`: all below it) or single files (`server/*`: not those in folders of it). */
+  /** A file, a folder with its subfolders (`client/`), or a folder's direct children (`server/*`). */
   readonly place: string;
-  /** Folders and files that it may import; all of a folder. */
+  /** The files and folders that the layer may import. */
   readonly may: readonly string[];
 }
 
@@ -22,7 +22,7 @@ const UNDER_SESSION = [
   "client/protocol/",
 ];
 
-/** The floors, the most special place first: the first that fits counts. */
+/** Ordered from most to least specific. The first match applies. */
 export const FLOORS: readonly Floor[] = [
   { place: "client/protocol/", may: ["client/protocol/"] },
   { place: "client/", may: ["client/"] },
@@ -30,12 +30,12 @@ export const FLOORS: readonly Floor[] = [
   { place: "server/runtime/", may: ["server/runtime/", "client/protocol/"] },
   { place: "server/lock/", may: ["server/lock/", "server/runtime/", "client/protocol/"] },
   {
-    // From the configuration; the cluster is looked at as the doctor does.
+    // Builds the store from the configuration, and runs the same cluster checks as `doctor`.
     place: "server/store/etcd/open_store.ts",
     may: ["server/store/", "server/config/", "ffi/", "server/runtime/"],
   },
   {
-    // Checks the certificate of a member as the client checks that of a daemon.
+    // Reuses the client's certificate verification for etcd members.
     place: "server/store/etcd/grpc_calls.ts",
     may: ["client/transport/deno_tls.ts", "server/store/", "server/runtime/"],
   },
@@ -48,16 +48,16 @@ export const FLOORS: readonly Floor[] = [
     place: "server/api/",
     may: ["server/api/", "server/web/", "server/observe/", ...UNDER_SESSION],
   },
-  // Runs in browsers; of the daemon it knows the types of its answers, in comments.
+  // Runs in browsers, and refers to the daemon's response types only in JSDoc.
   { place: "server/web/", may: ["server/web/"] },
   {
-    // The seam of the client's transports: a connection within one process is both ends.
+    // An in-process connection implements both the client transport and the server side.
     place: "server/net/in_process.ts",
     may: ["client/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
   },
   { place: "server/net/", may: ["server/net/", "server/config/", "server/api/", ...UNDER_SESSION] },
   {
-    // Looks on at sessions, and counts the calls that a store makes: over both, and under what shows it.
+    // Observes sessions and stores, so it sits above both and below the API.
     place: "server/observe/",
     may: ["server/observe/", "ffi/", ...UNDER_SESSION],
   },
@@ -75,27 +75,25 @@ export const FLOORS: readonly Floor[] = [
   { place: "server/*", may: ["server/", "client/", "ffi/"] },
   { place: "server/cli/", may: ["server/", "client/", "ffi/"] },
   { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
-  // Its scenes are played as those of tests are.
+  // Uses the test helpers to set up screenshots.
   { place: "tools/pictures.ts", may: ["server/", "client/", "tests/", "mod.ts"] },
   { place: "tools/", may: ["tools/"] },
   { place: "examples/", may: ["examples/", "mod.ts"] },
-  // What users are shown is tested too.
+  // Tests also cover the examples and tools.
   { place: "tests/", may: ["server/", "client/", "ffi/", "tests/", "tools/", "examples/", "mod.ts"] },
 ];
 
-/**
- * Packages from a registry, by the name that the import map gives them, with the places that may import them.
- */
+/** Approved packages by import map name, with the paths that may import them. */
 export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "@bufbuild/protobuf": ["server/store/etcd/"],
   "@connectrpc/connect": ["server/store/etcd/"],
   "@connectrpc/connect-node": ["server/store/etcd/"],
-  // Ours: the suite of the client imports it by the name that it is installed under.
+  // The runtime tests import our own client by its published name.
   "@distrilock/client": ["tests/e2e/runtimes/"],
   "@redis/client": ["tests/"],
   "@seriousme/openapi-schema-validator": ["tests/"],
   "ajv": ["tests/"],
-  // The one module of it that knows the JSON Schema of today.
+  // The entry point for JSON Schema 2020-12.
   "ajv/dist/2020.js": ["tests/"],
   "axe-core": ["tests/"],
   "esbuild": ["tests/e2e/runtimes/", "tools/"],
@@ -105,7 +103,6 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "playwright-core": ["tests/"],
   "postgres": ["examples/", "tests/"],
   "hono": ["server/api/rest/"],
-  // Its router alone.
   "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
   "yaml": ["tests/"],
@@ -119,19 +116,19 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "zod": ["server/cli/mcp.ts"],
 };
 
-/** Imports that the floors do not allow. */
+/** Reports imports that violate the layers. */
 export function checkFloors(files: readonly SourceFile[]): string[] {
   return files.filter(({ isTypeScript }) => isTypeScript).flatMap((file) => {
     const floor = FLOORS.find(({ place }) => isIn(file.path, place));
     if (floor === undefined) {
       return [
-        `${file.path}: a file outside all floors is banned, use a folder of the table in tests/tidy/imports.ts`,
+        `${file.path}: a file outside all layers is not allowed; use a folder of the table in tests/tidy/imports.ts`,
       ];
     }
     return relativeImports(file)
       .filter(({ path }) => !floor.may.some((place) => isIn(path, place)))
       .map(({ path, line }) =>
-        `${file.at(line)}: import of ${path} is banned, use what ${floor.place} may import: ${
+        `${file.at(line)}: import of ${path} is not allowed; use what ${floor.place} may import: ${
           floor.may.join(" ")
         }`
       );
@@ -156,19 +153,17 @@ export function checkCircles(files: readonly SourceFile[]): string[] {
     done.add(path);
   };
   for (const path of graph.keys()) visit(path, []);
-  return circles.map((circle) =>
-    `${circle}: a circle of imports is banned, use a file of its own for what both need`
-  );
+  return circles.map((cycle) => `${cycle}: import cycle; move the shared code into a separate module`);
 }
 
-/** Imports from outside the project that nobody has agreed to. */
+/** Reports unapproved external imports. */
 export function checkPackages(files: readonly SourceFile[]): string[] {
   return files.flatMap((file) => {
     if (file.isTypeScript) {
       return file.facts.imports.filter(({ what }) => !isAgreed(file.path, what)).map(({ what, line }) =>
         `${
           file.at(line)
-        }: import of ${what} is banned, use a relative path, node:, or what docs/internals/design/dependencies.md names`
+        }: import of ${what} is not allowed; use a relative path, node:, or what docs/internals/design/dependencies.md names`
       );
     }
     return /(^|\/)deno\.json$/.test(file.path) ? checkImportMap(file) : [];
@@ -187,10 +182,10 @@ function checkImportMap(file: SourceFile): string[] {
     const isPinned = new RegExp(`^npm:${name}@\\d+\\.\\d+\\.\\d+$`).test(target);
     if (!Object.hasOwn(PACKAGES, name)) {
       return [
-        `${file.path}: package ${name} is banned, use what docs/internals/design/dependencies.md names`,
+        `${file.path}: package ${name} is not allowed; use what docs/internals/design/dependencies.md names`,
       ];
     }
-    return isPinned ? [] : [`${file.path}: ${target} is banned, use npm:${name}@ with an exact version`];
+    return isPinned ? [] : [`${file.path}: ${target} is not allowed; use npm:${name}@ with an exact version`];
   });
 }
 

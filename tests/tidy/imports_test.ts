@@ -2,7 +2,7 @@ import { deepEqual } from "node:assert/strict";
 import { checkCircles, checkFloors, checkPackages } from "./imports.ts";
 import { plant } from "./planted.ts";
 
-/** Who imports what, and whether that is allowed. */
+/** Importer, imported path, and whether the import is allowed. */
 const IMPORTS: readonly [importer: string, specifier: string, isAllowed: boolean][] = [
   ["client/protocol/codec.ts", "./codes.ts", true],
   ["client/protocol/codec.ts", "../errors.ts", false],
@@ -39,7 +39,7 @@ const IMPORTS: readonly [importer: string, specifier: string, isAllowed: boolean
   ["tests/unit/x_test.ts", "../support/clock.ts", true],
 ];
 
-Deno.test("checkFloors knows who may import whom", async (t) => {
+Deno.test("checkLayers enforces the layer table", async (t) => {
   for (const [importer, specifier, isAllowed] of IMPORTS) {
     await t.step(`${importer} imports ${specifier}`, () => {
       const what = importer.endsWith(".js") ? "" : "type ";
@@ -49,23 +49,23 @@ Deno.test("checkFloors knows who may import whom", async (t) => {
   }
 });
 
-Deno.test("checkFloors says what is banned and what to use", () => {
+Deno.test("checkLayers lists the allowed imports in its message", () => {
   deepEqual(checkFloors(plant({ "server/lock/table.ts": 'export * from "../store/store.ts";' })), [
-    "server/lock/table.ts:1: import of server/store/store.ts is banned, use what server/lock/ may import: " +
+    "server/lock/table.ts:1: import of server/store/store.ts is not allowed; use what server/lock/ may import: " +
     "server/lock/ server/runtime/ client/protocol/",
   ]);
 });
 
-Deno.test("checkFloors refuses a file outside all floors", () => {
+Deno.test("checkLayers rejects a file that belongs to no layer", () => {
   for (const path of ["server/elsewhere/x.ts", "scripts/x.ts", "x.ts"]) {
     deepEqual(checkFloors(plant({ [path]: "" })), [
-      `${path}: a file outside all floors is banned, use a folder of the table in tests/tidy/imports.ts`,
+      `${path}: a file outside all layers is not allowed; use a folder of the table in tests/tidy/imports.ts`,
     ]);
   }
 });
 
-Deno.test("checkCircles finds a circle however long", () => {
-  const advice = "a circle of imports is banned, use a file of its own for what both need";
+Deno.test("checkCycles finds cycles of any length", () => {
+  const advice = "import cycle; move the shared code into a separate module";
   deepEqual(
     checkCircles(plant({
       "a/one.ts": 'import "./two.ts";',
@@ -81,7 +81,7 @@ Deno.test("checkCircles finds a circle however long", () => {
   );
 });
 
-Deno.test("checkCircles lets two paths lead to one file", () => {
+Deno.test("checkCycles allows diamond dependencies", () => {
   const files = plant({
     "a.ts": 'import "./b.ts"; import "./c.ts";',
     "b.ts": 'import "./d.ts";',
@@ -91,7 +91,7 @@ Deno.test("checkCircles lets two paths lead to one file", () => {
   deepEqual(checkCircles(files), []);
 });
 
-/** What is imported where, and whether that is agreed. */
+/** Importer, specifier, and whether the import is approved. */
 const PACKAGES: readonly [importer: string, specifier: string, isAgreed: boolean][] = [
   ["server/daemon.ts", "node:net", true],
   ["tests/unit/x_test.ts", "fast-check", true],
@@ -104,17 +104,17 @@ const PACKAGES: readonly [importer: string, specifier: string, isAgreed: boolean
   ["server/daemon.ts", "constructor", false],
 ];
 
-Deno.test("checkPackages knows what may come from outside", async (t) => {
+Deno.test("checkPackages enforces the allowlist", async (t) => {
   for (const [importer, specifier, isAgreed] of PACKAGES) {
     await t.step(`${importer} imports ${specifier}`, () => {
       const message =
-        `${importer}:1: import of ${specifier} is banned, use a relative path, node:, or what docs/internals/design/dependencies.md names`;
+        `${importer}:1: import of ${specifier} is not allowed; use a relative path, node:, or what docs/internals/design/dependencies.md names`;
       deepEqual(checkPackages(plant({ [importer]: `import "${specifier}";` })), isAgreed ? [] : [message]);
     });
   }
 });
 
-Deno.test("checkPackages takes a module beside its importer for one, however it is named", () => {
+Deno.test("checkPackages treats a relative URL as a local import", () => {
   const files = plant({ "a.ts": 'await import(new URL("./b.ts", import.meta.url).href);' });
   deepEqual(checkPackages(files), []);
 });
@@ -133,8 +133,8 @@ Deno.test("checkPackages reads the import maps too", () => {
       "client/deno.json": map({ express: "npm:express@5.0.0" }),
     })),
     [
-      "deno.json: npm:fast-check@^4.0.0 is banned, use npm:fast-check@ with an exact version",
-      "client/deno.json: package express is banned, use what docs/internals/design/dependencies.md names",
+      "deno.json: npm:fast-check@^4.0.0 is not allowed; use npm:fast-check@ with an exact version",
+      "client/deno.json: package express is not allowed; use what docs/internals/design/dependencies.md names",
     ],
   );
 });

@@ -1,11 +1,11 @@
 /**
- * Files that exist only in a test: the planted violations that the tidy checks must find.
+ * In-memory source files for testing the tidy checks.
  *
  * @module
  */
 import { SourceFile } from "./source_file.ts";
 
-/** Files with these texts, by their paths. */
+/** Creates source files from a map of path to content. */
 export function plant(texts: Readonly<Record<string, string>>): SourceFile[] {
   return Object.entries(texts).map(([path, text]) => new SourceFile(path, text));
 }

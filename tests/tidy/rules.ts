@@ -1,6 +1,6 @@
 /**
- * The rules of the interfaces and the tests that prove them: `docs/internals/protocol.md` defines **[P-12]**, and the
- * name of at least one test has [P-12] in it.
+ * Links specification rules to tests. If `docs/internals/protocol.md` defines **[P-12]**, at least one test
+ * title must contain [P-12].
  *
  * @module
  */
@@ -8,7 +8,7 @@ import type { SourceFile } from "./source_file.ts";
 
 const DIALECTS = "docs/internals/compatibility.md";
 
-/** Which document defines the rules that begin with a letter. */
+/** The defining document for each rule prefix. */
 const DOCUMENTS: Readonly<Record<string, string>> = {
   P: "docs/internals/protocol.md",
   T: DIALECTS,
@@ -18,33 +18,31 @@ const DOCUMENTS: Readonly<Record<string, string>> = {
   I: "docs/internals/guarantees.md",
 };
 
-/** Rules that no test names. */
+/** Reports rules that no test cites. */
 export function checkRulesHaveTests(files: readonly SourceFile[]): string[] {
   const named = new Set(
     files.flatMap(testNames).flatMap((name) => [...name.matchAll(/\[([A-Z]-\d+)\]/g)].map(([, id]) => id)),
   );
   return [...definedRules(files)].filter((id) => !named.has(id)).map((id) =>
-    `${documentOf(id)}: a rule without a test is banned, use [${id}] in the name of a test that proves it`
+    `${documentOf(id)}: untested rule; cite [${id}] in a test title`
   );
 }
 
-/** Rules that are defined twice, and mentions, in tests or elsewhere, of rules that are not defined. */
+/** Reports duplicate definitions and references to undefined rules. */
 export function checkRulesExist(files: readonly SourceFile[]): string[] {
   const defined = definedRules(files);
   const twice = [...defined].filter((id) => textOf(files, documentOf(id)).split(`**[${id}]**`).length > 2);
   return [
-    ...twice.map((id) =>
-      `${documentOf(id)}: a second definition of ${id} is banned, use a number of its own`
-    ),
+    ...twice.map((id) => `${documentOf(id)}: ${id} is defined twice; assign a new number`),
     ...files.flatMap((file) =>
       mentions(file).filter((id) => !defined.has(id)).map((id) =>
-        `${file.path}: ${id} is banned, use a rule that ${documentOf(id)} defines`
+        `${file.path}: ${id} is not defined in ${documentOf(id)}`
       )
     ),
   ];
 }
 
-/** Each document defines the rules of its own letters only. */
+/** A definition only counts in the document that owns its prefix. */
 function definedRules(files: readonly SourceFile[]): ReadonlySet<string> {
   const found = [...new Set(Object.values(DOCUMENTS))].flatMap((path) =>
     [...textOf(files, path).matchAll(/\*\*\[([A-Z]-\d+)\]\*\*/g)].map(([, id = ""]) => id)
@@ -61,10 +59,7 @@ function textOf(files: readonly SourceFile[], wanted: string): string {
   return files.find(({ path }) => path === wanted)?.text ?? "";
 }
 
-/**
- * What may be a test's name: in tests, texts that are no later argument; in their tables, which are data,
- * everything.
- */
+/** Returns possible test titles. For test vector files, returns the whole content. */
 function testNames(file: SourceFile): string[] {
   if (!file.path.startsWith("tests/") || isTidy(file.path)) return [];
   if (file.isTypeScript) return file.facts.names.map(({ what }) => what);
@@ -78,7 +73,7 @@ function mentions({ path, text }: SourceFile): string[] {
   return [...new Set([...mentioned].map(([, id = ""]) => id))];
 }
 
-/** The planted violations of these checks prove nothing about the interfaces. */
+/** Rule ids in the tidy tests are fixtures, not citations. */
 function isTidy(path: string): boolean {
   return path.startsWith("tests/tidy/");
 }

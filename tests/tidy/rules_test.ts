@@ -3,8 +3,7 @@ import { plant } from "./planted.ts";
 import { checkRulesExist, checkRulesHaveTests } from "./rules.ts";
 
 const PROTOCOL = { "docs/internals/protocol.md": "* **[P-1]** First.\n* **[P-12]** As [P-1].\n" };
-const UNTESTED =
-  "docs/internals/protocol.md: a rule without a test is banned, use [P-12] in the name of a test that proves it";
+const UNTESTED = "docs/internals/protocol.md: untested rule; cite [P-12] in a test title";
 
 function untested(path: string, text: string): string[] {
   return checkRulesHaveTests(
@@ -52,7 +51,7 @@ Deno.test("checkRulesExist finds rules that are named but not defined", () => {
     ] as const
   ) {
     deepEqual(checkRulesExist(plant({ ...PROTOCOL, [path]: text })), [
-      `${path}: P-13 is banned, use a rule that docs/internals/protocol.md defines`,
+      `${path}: P-13 is not defined in docs/internals/protocol.md`,
     ]);
   }
   deepEqual(
@@ -63,7 +62,7 @@ Deno.test("checkRulesExist finds rules that are named but not defined", () => {
 
 Deno.test("checkRulesExist finds a rule that is defined twice", () => {
   deepEqual(checkRulesExist(plant({ "docs/internals/protocol.md": "**[P-1]** A.\n**[P-1]** B." })), [
-    "docs/internals/protocol.md: a second definition of P-1 is banned, use a number of its own",
+    "docs/internals/protocol.md: P-1 is defined twice; assign a new number",
   ]);
 });
 
@@ -72,17 +71,17 @@ const DIALECTS = {
   "docs/internals/compatibility.md": "* **[T-1]** Text.\n* **[L-2]** Legacy.\n* **[P-99]** Misplaced.\n",
 };
 
-Deno.test("checkRulesHaveTests and checkRulesExist take the rules of text lines and of the original's JSON from docs/internals/compatibility.md", () => {
+Deno.test("the rule checks read T and L rules from the compatibility specification", () => {
   const tests = { "tests/one_test.ts": 'Deno.test("[P-1] [P-12] [T-1] f does", f);' };
   deepEqual(checkRulesHaveTests(plant({ ...DIALECTS, ...tests })), [
-    "docs/internals/compatibility.md: a rule without a test is banned, use [L-2] in the name of a test that proves it",
+    "docs/internals/compatibility.md: untested rule; cite [L-2] in a test title",
   ]);
   deepEqual(checkRulesExist(plant({ ...DIALECTS, "server/a.ts": "// [T-1] [L-2] [T-2] [P-99] [X-1]" })), [
-    "docs/internals/compatibility.md: P-99 is banned, use a rule that docs/internals/protocol.md defines",
-    "server/a.ts: T-2 is banned, use a rule that docs/internals/compatibility.md defines",
-    "server/a.ts: P-99 is banned, use a rule that docs/internals/protocol.md defines",
+    "docs/internals/compatibility.md: P-99 is not defined in docs/internals/protocol.md",
+    "server/a.ts: T-2 is not defined in docs/internals/compatibility.md",
+    "server/a.ts: P-99 is not defined in docs/internals/protocol.md",
   ]);
   deepEqual(checkRulesExist(plant({ "docs/internals/compatibility.md": "**[T-1]** A.\n**[T-1]** B." })), [
-    "docs/internals/compatibility.md: a second definition of T-1 is banned, use a number of its own",
+    "docs/internals/compatibility.md: T-1 is defined twice; assign a new number",
   ]);
 });

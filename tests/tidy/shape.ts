@@ -1,20 +1,19 @@
 /**
- * The shape of files: how long their functions may be, what they may be called, and how they begin. A file
- * may be as long as its subject.
+ * Checks function length, comment width, file names and module headers. File length is not limited.
  *
  * @module
  */
 import { linesOf, type SourceFile } from "./source_file.ts";
 
-/** Longest function, in lines from its head to its closing brace: what fits a screen. */
+/** Maximum function length, including the signature: about one screen. */
 export const FUNCTION_LINES_MAX = 70;
 
-/** Longest line of a comment, in characters: that of the formatter, which wraps code only. */
+/** Matches the line width of `deno fmt`, which does not wrap comments. */
 export const COMMENT_WIDTH_MAX = 110;
 
 const SNAKE_CASE = /^[a-z0-9]+(?:_[a-z0-9]+)*(?:\.d)?\.[tj]s$/;
 
-/** Comments that are too wide. Examples, diagrams and tables are as wide as they have to be. */
+/** Reports overlong comment lines, except in code blocks and tables. */
 export function checkCommentWidths(files: readonly SourceFile[]): string[] {
   return files.filter(({ isTypeScript }) => isTypeScript).flatMap((file) => {
     let isFenced = false;
@@ -28,7 +27,9 @@ export function checkCommentWidths(files: readonly SourceFile[]): string[] {
       const width = [...line].length;
       if (isFenced || text.startsWith("|") || width <= COMMENT_WIDTH_MAX) return [];
       return [
-        `${file.at(index + 1)}: a comment of ${width} columns is banned, use at most ${COMMENT_WIDTH_MAX}`,
+        `${
+          file.at(index + 1)
+        }: a comment of ${width} columns is not allowed; use at most ${COMMENT_WIDTH_MAX}`,
       ];
     });
   });
@@ -40,7 +41,7 @@ export function checkFunctionLengths(files: readonly SourceFile[]): string[] {
     file.facts.functions.filter(({ what }) => what.lines > FUNCTION_LINES_MAX).map(({ what, line }) =>
       `${
         file.at(line)
-      }: a function of ${what.lines} lines is banned, use functions of at most ${FUNCTION_LINES_MAX}: ${what.name}`
+      }: a function of ${what.lines} lines is not allowed; use functions of at most ${FUNCTION_LINES_MAX}: ${what.name}`
     )
   );
 }
@@ -49,17 +50,17 @@ export function checkFunctionLengths(files: readonly SourceFile[]): string[] {
 export function checkFileNames(files: readonly SourceFile[]): string[] {
   return files.filter(({ path, isTypeScript }) =>
     isTypeScript && !SNAKE_CASE.test(path.slice(path.lastIndexOf("/") + 1))
-  ).map(({ path }) => `${path}: that name is banned, use snake_case.ts`);
+  ).map(({ path }) => `${path}: invalid file name; use snake_case.ts`);
 }
 
-/** Files that do not begin with a doc comment that says what they are for. Tests say it with their names. */
+/** Reports files without a module comment. Test files are exempt. */
 export function checkModuleComments(files: readonly SourceFile[]): string[] {
   return files.filter(({ path, isTypeScript }) => isTypeScript && !path.endsWith("_test.ts")).flatMap(
     ({ path, text }) => {
       const [comment = ""] = /^(?:#!.*\n)?\/\*\*(?:[^*]|\*(?!\/))*\*\//.exec(text) ?? [];
       if (/^ \* @module$/m.test(comment)) return [];
       return [
-        `${path}:1: a file without a first comment is banned, use /** … @module */ that says what it is for`,
+        `${path}:1: missing module comment; add /** … @module */`,
       ];
     },
   );

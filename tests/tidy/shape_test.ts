@@ -2,7 +2,7 @@ import { deepEqual, match } from "node:assert/strict";
 import { plant } from "./planted.ts";
 import { checkCommentWidths, checkFileNames, checkFunctionLengths, checkModuleComments } from "./shape.ts";
 
-Deno.test("checkCommentWidths accepts 110 columns and refuses 111, but for what cannot be broken", () => {
+Deno.test("checkCommentWidths allows 110 columns, and exempts code blocks and tables", () => {
   const found = (text: string) => checkCommentWidths(plant({ "server/a.ts": `x;\n${text}\nx;\n` }));
   const words = (width: number) => "ö".repeat(width);
   for (
@@ -11,7 +11,7 @@ Deno.test("checkCommentWidths accepts 110 columns and refuses 111, but for what 
     const room = 110 - before.split("\n").at(-1)!.length - after.split("\n")[0]!.length;
     deepEqual(found(before + words(room) + after), []);
     const [message = "", ...others] = found(before + words(room + 1) + after);
-    match(message, /^server\/a.ts:\d: a comment of 111 columns is banned, use at most 110$/);
+    match(message, /^server\/a.ts:\d: a comment of 111 columns is not allowed; use at most 110$/);
     deepEqual(others, []);
   }
   const wide = words(200);
@@ -21,7 +21,7 @@ Deno.test("checkCommentWidths accepts 110 columns and refuses 111, but for what 
   deepEqual(found(`/**\n * \`\`\`text\n */\n// ${wide}`).length, 1);
 });
 
-Deno.test("checkFunctionLengths accepts 70 lines and refuses 71, of every kind of function", () => {
+Deno.test("checkFunctionLengths limits every kind of function to 70 lines", () => {
   const body = (lines: number) => `{\n${"x;\n".repeat(lines - 2)}}`;
   const found = (text: string) => checkFunctionLengths(plant({ "server/a.ts": text }));
   const heads = ["function f() ", "const f = async () => ", "class A { get f() ", "run(1, function () "];
@@ -29,7 +29,10 @@ Deno.test("checkFunctionLengths accepts 70 lines and refuses 71, of every kind o
   for (const [index, head] of heads.entries()) {
     deepEqual(found(`\n${head}${body(70)}${tails[index]}`), []);
     const [message = "", ...others] = found(`\n${head}${body(71)}${tails[index]}`);
-    match(message, /^server\/a.ts:2: a function of 71 lines is banned, use functions of at most 70: .+\{$/);
+    match(
+      message,
+      /^server\/a.ts:2: a function of 71 lines is not allowed; use functions of at most 70: .+\{$/,
+    );
     deepEqual(others, []);
   }
 });
@@ -37,7 +40,7 @@ Deno.test("checkFunctionLengths accepts 70 lines and refuses 71, of every kind o
 Deno.test("checkFileNames refuses names that are not in snake case", () => {
   const found = (path: string) => checkFileNames(plant({ [path]: "" }));
   for (const path of ["server/lockTable.ts", "server/Lock.ts", "server/lock-table.ts", "server/lock_.ts"]) {
-    deepEqual(found(path), [`${path}: that name is banned, use snake_case.ts`]);
+    deepEqual(found(path), [`${path}: invalid file name; use snake_case.ts`]);
   }
   for (
     const path of [
@@ -53,7 +56,7 @@ Deno.test("checkFileNames refuses names that are not in snake case", () => {
   }
 });
 
-Deno.test("checkModuleComments wants a first doc comment that ends in @module, but in tests", () => {
+Deno.test("checkModuleComments requires a @module header, except in tests", () => {
   const found = (path: string, text: string) => checkModuleComments(plant({ [path]: text }));
   const good = "/**\n * What it is for.\n *\n * @module\n */\nexport {};\n";
   deepEqual(found("server/a.ts", good), []);
@@ -68,7 +71,7 @@ Deno.test("checkModuleComments wants a first doc comment that ends in @module, b
   ];
   for (const text of bad) {
     deepEqual(found("tests/support/a.ts", text), [
-      "tests/support/a.ts:1: a file without a first comment is banned, use /** … @module */ that says what it is for",
+      "tests/support/a.ts:1: missing module comment; add /** … @module */",
     ]);
   }
 });

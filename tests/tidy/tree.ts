@@ -1,6 +1,5 @@
 /**
- * The text files of the project: those that git knows or would add, or, where there is no git, all below the
- * root but for what `.gitignore` names.
+ * Lists the project's text files with git, falling back to a directory walk that honours `.gitignore`.
  *
  * @module
  */
@@ -12,10 +11,10 @@ export const ROOT = new URL("../../", import.meta.url);
 const TEXT =
   /(?:\.(?:ts|js|mjs|md|json|jsonc|sh|py|c|h|txt|yml|yaml|html|css|service)|(?:^|\/)(?:run|LICENSE|Dockerfile))$/;
 
-/** Made by a program, which has a style of its own. */
+/** Generated code is exempt from the checks. */
 const GENERATED = /\/gen\/\w+\.ts$/;
 
-/** All text files of the project that people write, sorted by path. */
+/** Reads all handwritten text files, sorted by path. */
 export function readTree(root: URL = ROOT): SourceFile[] {
   const paths = (gitPaths(root) ?? walkedPaths(root)).filter((path) =>
     TEXT.test(path) && !GENERATED.test(path)
@@ -27,9 +26,9 @@ export function readTree(root: URL = ROOT): SourceFile[] {
   });
 }
 
-/** The paths that git tells, or undefined when it tells none: it is not installed, or this is no checkout. */
+/** Lists files that git does not ignore. Undefined if git is missing or this is not a checkout. */
 export function gitPaths(root: URL): string[] | undefined {
-  // A checkout that another user owns, as in a container, is as good to read.
+  // safe.directory allows a checkout owned by another user, which is common in containers.
   const args = ["-c", "safe.directory=*", "ls-files", "-z", "--cached", "--others", "--exclude-standard"];
   try {
     const { success, stdout } = new Deno.Command("git", { args, cwd: root, stderr: "null" }).outputSync();
@@ -42,10 +41,7 @@ export function gitPaths(root: URL): string[] | undefined {
   }
 }
 
-/**
- * The paths below the root that neither begin with `.git` nor stand in `.gitignore` as a whole directory
- * (`name/`).
- */
+/** Lists files under `root`, skipping `.git` and the directories named in `.gitignore`. */
 export function walkedPaths(root: URL): string[] {
   const ignored = new Set([
     ".git",
@@ -64,7 +60,7 @@ function readText(url: URL): string | undefined {
   try {
     return Deno.readTextFileSync(url);
   } catch (error) {
-    // Git also tells files that were just deleted.
+    // Git still lists files whose deletion is not staged.
     if (error instanceof Deno.errors.NotFound) return undefined;
     throw error;
   }

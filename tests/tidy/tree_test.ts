@@ -1,7 +1,7 @@
 import { deepEqual, ok } from "node:assert/strict";
 import { gitPaths, readTree, ROOT, walkedPaths } from "./tree.ts";
 
-Deno.test("readTree reads the files of the project, sorted, this one among them", () => {
+Deno.test("readTree returns the project's files in sorted order", () => {
   const paths = readTree().map(({ path }) => path);
   for (const path of ["tests/tidy/tree_test.ts", "deno.json", "docs/internals/protocol.md", ".ci/run"]) {
     ok(paths.includes(path), path);
@@ -10,7 +10,7 @@ Deno.test("readTree reads the files of the project, sorted, this one among them"
   ok(!paths.some((path) => path.startsWith(".git/")));
 });
 
-Deno.test("walkedPaths finds what git finds, where git is not there", () => {
+Deno.test("walkedPaths lists the same files as git", () => {
   const temp = Deno.makeTempDirSync();
   try {
     const root = new URL(`file://${temp}/`);

@@ -1,6 +1,6 @@
 /**
- * Words that are banned, with what to use instead: in pure files all that reads the world or waits for it,
- * everywhere the constructs that the house does without, and what was only meant for a day of work.
+ * Checks for banned code: I/O, clocks and randomness in pure modules, unwanted language constructs, and
+ * markers of unfinished work.
  *
  * @module
  */
@@ -8,19 +8,19 @@ import { linesOf, type SourceFile } from "./source_file.ts";
 
 type Words = Readonly<Record<string, string>>;
 
-/** Files that only decide: events and `now` in, effects out. */
+/** Pure modules take events and `now`, and return effects. */
 const PURE =
-  /^(?:client\/protocol\/|client\/errors\.ts$|server\/lock\/|server\/api\/(?:native|conversation|compat\/(?:original|godistlock)|rest\/openapi)\.ts$|server\/observe\/(?:health|metrics|name_classes|tallies)\.ts$|server\/web\/(?:board|words)\.js$)/;
+  /^(?:client\/protocol\/|client\/errors\.ts$|server\/lock\/|server\/api\/(?:native|protocol_handler|compat\/(?:original|godistlock)|rest\/openapi)\.ts$|server\/observe\/(?:health|metrics|name_classes|counters)\.ts$|server\/web\/(?:board|words)\.js$)/;
 
-/** Files that may talk to people directly. */
+/** Files that may use the console. */
 const TALKS = /^(?:client\/cli\/|tools\/|server\/(?:main\.ts$|cli\/)|examples\/|tests\/)/;
 
-const EDGE = "an effect that the caller carries out";
+const EDGE = "an effect that the caller executes";
 const NOW = "the `now` argument";
 
 const IMPURE_WORDS: Words = {
-  "async function": "a function that returns effects at once",
-  "await …": "a function that returns effects at once",
+  "async function": "a synchronous function that returns effects",
+  "await …": "a synchronous function that returns effects",
   "Deno": EDGE,
   "Date.now": NOW,
   "new Date()": NOW,
@@ -37,17 +37,17 @@ const IMPURE_WORDS: Words = {
 
 const CONSTRUCTS: Words = {
   "the type any": "unknown, or the type itself",
-  "enum": "a union of texts, or a const object",
+  "enum": "a string union, or a const object",
   "declared namespace": "a file",
   "export default": "a named export",
   ".only": "deno test --filter",
   "the pathname of a file": "fileURLToPath, since a path may have spaces",
 };
 
-// Written in halves, so that this file does not find itself.
+// The markers are split so that this file passes its own check.
 const UNFINISHED = new RegExp(`\\b(?:${["FIX" + "ME", "TO" + "DO", "XX" + "X"].join("|")})\\b`);
 
-/** Words and imports in pure files that only the edge may use. */
+/** Reports side effects and nondeterminism in pure modules. */
 export function checkPurity(files: readonly SourceFile[]): string[] {
   const pure = files.filter(({ path, isTypeScript }) => isTypeScript && PURE.test(path));
   const imports = pure.flatMap((file) =>
@@ -59,8 +59,8 @@ export function checkPurity(files: readonly SourceFile[]): string[] {
 }
 
 /**
- * Wall clocks in the client, where somebody who sets one would lengthen a lock. Its clock looks at one to see
- * that the computer slept, and its command line shows times to people.
+ * Reports wall clock reads in the client, where a clock step could extend a lock. Exempts `clock.ts`, which
+ * uses the wall clock to detect suspend, and the CLI, which displays times.
  */
 export function checkClocks(files: readonly SourceFile[]): string[] {
   const library = files.filter(({ path, isTypeScript }) =>
@@ -70,18 +70,18 @@ export function checkClocks(files: readonly SourceFile[]): string[] {
   return findWords(library, { "Date.now": monotonic, "new Date()": monotonic }, " in the client");
 }
 
-/** Constructs that the house does without. */
+/** Reports banned language constructs. */
 export function checkConstructs(files: readonly SourceFile[]): string[] {
   return findWords(files.filter(({ isTypeScript }) => isTypeScript), CONSTRUCTS, "");
 }
 
-/** Direct talk to people where the log or the caller should do it. */
+/** Reports console use in library code. */
 export function checkConsole(files: readonly SourceFile[]): string[] {
   const silent = files.filter(({ path, isTypeScript }) => isTypeScript && !TALKS.test(path));
   return findWords(silent, { console: "the log, or a value for the caller" }, "");
 }
 
-/** Marks of unfinished work, in whatever text. */
+/** Reports markers of unfinished work in any text file. */
 export function checkUnfinished(files: readonly SourceFile[]): string[] {
   return files.flatMap((file) =>
     linesOf(file.text).flatMap((line, index) => {
@@ -102,5 +102,5 @@ function findWords(files: readonly SourceFile[], words: Words, where: string): s
 }
 
 function banned(file: SourceFile, line: number, what: string, instead: string): string {
-  return `${file.at(line)}: ${what} is banned, use ${instead}`;
+  return `${file.at(line)}: ${what} is not allowed; use ${instead}`;
 }

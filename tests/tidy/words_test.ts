@@ -2,7 +2,7 @@ import { deepEqual, match } from "node:assert/strict";
 import { plant } from "./planted.ts";
 import { checkClocks, checkConsole, checkConstructs, checkPurity, checkUnfinished } from "./words.ts";
 
-/** One violation each; the second line, so that the line is seen to be right. */
+/** One violation each. The test puts it on line 2 to verify the reported line number. */
 const IMPURE: readonly [code: string, word: string][] = [
   ["async function f() {}", "async function"],
   ["const f = async () => {};", "async function"],
@@ -25,20 +25,20 @@ const IMPURE: readonly [code: string, word: string][] = [
   ['import { readFileSync } from "node:fs";', "node:fs"],
 ];
 
-Deno.test("checkPurity finds what a pure file may not do", async (t) => {
+Deno.test("checkPurity reports side effects in pure modules", async (t) => {
   for (const [code, word] of IMPURE) {
     await t.step(code, () => {
       const found = checkPurity(plant({ "server/lock/table.ts": `\n${code}` }));
       deepEqual(found.length, 1);
       match(
         found[0] ?? "",
-        new RegExp(`^server/lock/table.ts:2: ${RegExp.escape(word)} in a pure file is banned, use .`),
+        new RegExp(`^server/lock/table.ts:2: ${RegExp.escape(word)} in a pure file is not allowed; use .`),
       );
     });
   }
 });
 
-Deno.test("checkPurity looks at pure files only, and at their code only", () => {
+Deno.test("checkPurity ignores other modules, comments and strings", () => {
   const text = IMPURE.map(([code]) => code).join("\n");
   const where = (path: string) => checkPurity(plant({ [path]: text })).length > 0;
   const paths = [
@@ -62,18 +62,18 @@ Deno.test("checkPurity looks at pure files only, and at their code only", () => 
   deepEqual(checkPurity(plant({ "server/lock/table.ts": quiet })), []);
 });
 
-Deno.test("checkConstructs finds what the house does without, in tests too", () => {
+Deno.test("checkConstructs reports banned constructs, including in tests", () => {
   const text =
     "const a: any = 1;\nenum B {}\nnamespace C {}\nexport default a;\nDeno.test.only(f);\n(x as any[]);" +
     '\nnew URL("a", import.meta.url).pathname;\nnew URL(url).pathname;';
   deepEqual(checkConstructs(plant({ "tests/unit/a_test.ts": text })), [
-    "tests/unit/a_test.ts:1: the type any is banned, use unknown, or the type itself",
-    "tests/unit/a_test.ts:2: enum is banned, use a union of texts, or a const object",
-    "tests/unit/a_test.ts:3: declared namespace is banned, use a file",
-    "tests/unit/a_test.ts:4: export default is banned, use a named export",
-    "tests/unit/a_test.ts:5: .only is banned, use deno test --filter",
-    "tests/unit/a_test.ts:6: the type any is banned, use unknown, or the type itself",
-    "tests/unit/a_test.ts:7: the pathname of a file is banned, use fileURLToPath, since a path may have spaces",
+    "tests/unit/a_test.ts:1: the type any is not allowed; use unknown, or the type itself",
+    "tests/unit/a_test.ts:2: enum is not allowed; use a string union, or a const object",
+    "tests/unit/a_test.ts:3: declared namespace is not allowed; use a file",
+    "tests/unit/a_test.ts:4: export default is not allowed; use a named export",
+    "tests/unit/a_test.ts:5: .only is not allowed; use deno test --filter",
+    "tests/unit/a_test.ts:6: the type any is not allowed; use unknown, or the type itself",
+    "tests/unit/a_test.ts:7: the pathname of a file is not allowed; use fileURLToPath, since a path may have spaces",
   ]);
   deepEqual(
     checkConstructs(
@@ -86,29 +86,29 @@ Deno.test("checkConstructs finds what the house does without, in tests too", () 
   );
 });
 
-Deno.test("checkConsole lets only the edges talk to people", () => {
+Deno.test("checkConsole allows console output only outside library code", () => {
   const found = (path: string) => checkConsole(plant({ [path]: '\nconsole.log("x");' }));
   for (const path of ["client/lock.ts", "server/daemon.ts", "server/runtime/log.ts"]) {
-    deepEqual(found(path), [`${path}:2: console is banned, use the log, or a value for the caller`]);
+    deepEqual(found(path), [`${path}:2: console is not allowed; use the log, or a value for the caller`]);
   }
   for (const path of ["client/cli/inspect.ts", "server/main.ts", "tests/bench/main.ts"]) {
     deepEqual(found(path), []);
   }
 });
 
-Deno.test("checkUnfinished finds the marks in whatever text", () => {
+Deno.test("checkUnfinished reports markers in any text file", () => {
   const marks = ["FIX" + "ME", "TO" + "DO", "XX" + "X"];
   for (const mark of marks) {
     for (const path of ["server/a.ts", "README.md", ".ci/run"]) {
       deepEqual(checkUnfinished(plant({ [path]: `\n# ${mark}: later` })), [
-        `${path}:2: ${mark} is banned, use an issue, or do it now`,
+        `${path}:2: ${mark} is not allowed; use an issue, or do it now`,
       ]);
     }
   }
   deepEqual(checkUnfinished(plant({ ".ci/run": `mktemp ${"X".repeat(6)}; todo` })), []);
 });
 
-Deno.test("checkClocks finds wall clocks in the client, and leaves its command line alone", () => {
+Deno.test("checkClocks reports wall clock reads in the client, except in the CLI", () => {
   const text = "const one = Date.now();\nconst other = new Date();";
   const found = checkClocks(
     plant({
@@ -119,5 +119,5 @@ Deno.test("checkClocks finds wall clocks in the client, and leaves its command l
     }),
   );
   deepEqual(found.length, 2);
-  match(found[1] ?? "", /^client\/lease.ts:2: new Date\(\) in the client is banned/);
+  match(found[1] ?? "", /^client\/lease.ts:2: new Date\(\) in the client is not allowed/);
 });

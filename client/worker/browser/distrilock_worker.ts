@@ -1,5 +1,5 @@
 /**
- * The program of the renewal worker for browsers.
+ * Entry point of the renewal worker for browsers.
  *
  * @module
  */
@@ -22,11 +22,11 @@ new RenewalWorker({
     post: (report) => scope.postMessage(report),
     listen: (onMessage) => scope.addEventListener("message", ({ data }) => onMessage(data)),
   },
-  // Not `dialer`: it imports TCP when needed, and Vite before 8 refuses a worker that has more than one file.
+  // Avoid `dialer`: its dynamic import splits the worker into chunks, which Vite before version 8 rejects.
   dialWith: () => (address, signal) => {
     return address.protocol.startsWith("ws")
       ? Promise.resolve(webSocketOpener(address, signal))
-      : Promise.reject(unsupported("this runtime cannot open sockets"));
+      : Promise.reject(unsupported("this runtime does not support TCP sockets"));
   },
   clock: STEADY_CLOCK,
 });

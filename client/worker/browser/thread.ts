@@ -6,9 +6,10 @@
 import type { Report, Thread } from "../messages.ts";
 
 /**
- * Starts the thread. Its program is beside this file, or at `program`.
+ * Starts the worker from `script`, or from the bundled script by default. Load errors are reported through
+ * `onFailure`.
  *
- * @throws {Error} without support for workers. `fail` reports a program that cannot be loaded.
+ * @throws {Error} if workers are not supported.
  */
 export function startThread(program: string | URL | undefined): Thread {
   const worker = program === undefined ? startOwn() : new Worker(program, { type: "module" });
@@ -17,7 +18,7 @@ export function startThread(program: string | URL | undefined): Thread {
     listen: (onMessage) => worker.addEventListener("message", ({ data }) => onMessage(data as Report)),
     fail(onError) {
       worker.addEventListener("error", (event) => {
-        // Reported to the client alone.
+        // Keep the error from also reaching the page's global error handler.
         event.preventDefault();
         onError(new Error(event.message || "the worker could not be started"));
       });
@@ -28,13 +29,15 @@ export function startThread(program: string | URL | undefined): Thread {
 
 function startOwn(): Worker {
   try {
-    // Bundlers recognise this expression, and include the program.
+    // Bundlers recognise this exact pattern and include the worker script.
     return new Worker(new URL("./distrilock_worker.ts", import.meta.url), { type: "module" });
   } catch (cause) {
-    // A shared worker or a service worker can start none.
-    if (typeof Worker === "undefined") throw new TypeError('Cannot have liveness "process": no Worker here');
-    // A bundle that is not a module does not know its own address.
-    const advice = "say in the option worker where it is, at the origin of the page";
-    throw new TypeError(`Cannot find the program of the worker: ${advice}`, { cause });
+    // Shared workers and service workers cannot start workers.
+    if (typeof Worker === "undefined") {
+      throw new TypeError('Option liveness: "process" requires the Worker API.');
+    }
+    // `import.meta.url` is unavailable in a bundle that is not an ES module.
+    const advice = "Set the worker option to its URL, on the same origin as the page.";
+    throw new TypeError(`Worker script not found. ${advice}`, { cause });
   }
 }

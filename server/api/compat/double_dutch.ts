@@ -1,7 +1,7 @@
 /**
- * The routes of DoubleDutch in both forms (`docs/internals/compatibility.md` section 3): plain text in the old one, JSON in
- * the new one. Every failure has the body of a lock that was not acquired, since programs of the old form
- * take any other text for a key.
+ * DoubleDutch's two APIs (`docs/internals/compatibility.md` section 3): the old one in plain text and the new
+ * one in JSON. Every failure returns the "not acquired" body, because clients of the old API treat any other
+ * body as a lock key.
  *
  * @module
  */
@@ -61,7 +61,7 @@ export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
 
 const TEXT = { "content-type": "text/plain; charset=utf-8", "cache-control": "no-store" };
 
-/** Answers in the old form: with the result, or with `false`. Errors are left to {@link errorAsFalse}. */
+/** Builds an old-API response: the result, or `false`. Errors are rethrown for {@link errorAsFalse}. */
 async function answerText(work: () => Promise<string>): Promise<Answer> {
   try {
     return { status: 200, headers: TEXT, body: await work() };
@@ -82,18 +82,18 @@ export function wantsFalse(request: string): boolean {
   return !/^([A-Z]+ )?\/(v1|terraform)\//.test(request) && /\/(get|release)Lock([/? ]|$)/.test(request);
 }
 
-/** Gives any error at a path of the old form the body `false`, also one that no route has seen. */
+/** Replaces the body of any error on an old-API path with `false`, including errors raised before routing. */
 export function errorAsFalse(path: string, answer: Answer): Answer {
   if (answer.status < 400 || !wantsFalse(path)) return answer;
   return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
 }
 
-/** Returns the parameters of the query, decoded like the parts of a path. */
+/** Parses the query string, with the same Latin-1 fallback as path segments. */
 function queryOf({ query }: HttpRequest): URLSearchParams {
   return new URLSearchParams(query.replace(ESCAPES, (run) => encodeURIComponent(percentDecoded(run))));
 }
 
-/** Answers in the new form: `body` with the changes that the work returns, or with its error. */
+/** Builds a new-API response by merging the result of `work`, or its error, into `body`. */
 async function answerJson(body: object, work: () => object | Promise<object>): Promise<Answer> {
   try {
     return json({ ...body, ...await work() });
@@ -102,24 +102,24 @@ async function answerJson(body: object, work: () => object | Promise<object>): P
     const status = statusOf(error);
     if (status === 200) return json(body);
     const { code, message } = error.error;
-    // The original has only one error for a failed release.
+    // DoubleDutch reports every failed release as 400.
     if (code === "NOT_HELD") return json({ ...body, error: `BAD_REQUEST: ${message}` }, 400);
     return json({ ...body, error: `${code}: ${message}` }, status, retryAfter(status));
   }
 }
 
-/** Returns the status of a refusal. A lock that another client holds is no error. */
+/** Maps a refusal to an HTTP status. DoubleDutch reports lock contention with 200. */
 function statusOf({ status, error: { code } }: Refusal): number {
   return status ?? (code === "BUSY" || code === "TIMEOUT" ? 200 : STATUS_OF[code]);
 }
 
-/** The locks of DoubleDutch clients at one daemon: HTTP locks that are identified by name and key. */
+/** The HTTP locks of DoubleDutch clients, which identify a lock by its name and key. */
 class DutchLocks {
   readonly #parts: HttpParts;
   readonly #locks: HttpLocks;
   /**
-   * The held locks, by their names: they are held in EX, so each name has one. Their keys are kept, since
-   * making thousands for {@link list} would hold up all clients.
+   * Held locks by name. All are exclusive, so a name has at most one. The keys are cached because deriving
+   * thousands of them in {@link list} would block the event loop.
    */
   readonly #held = new Map<string, { readonly lock: HttpLock; readonly key: string }>();
 
@@ -142,8 +142,8 @@ class DutchLocks {
     const ttl = readLifetimeMs(lifetime);
     const { httpWaitMsMax } = this.#parts.limits;
     const wait = timeout === null ? 0 : Math.min(readSecondsMs("timeout", timeout), httpWaitMsMax);
-    // A HEAD would lock the name, and lose the key.
-    if (request.method === "HEAD") throw badRequest("Cannot lock by HEAD: nobody would have the key", 405);
+    // A HEAD response has no body, so the client would hold a lock without knowing its key.
+    if (request.method === "HEAD") throw badRequest("A HEAD request cannot acquire a lock. Use GET.", 405);
     const held: { lock?: HttpLock; hasEnded?: true } = {};
     const onEnd = () => {
       held.hasEnded = true;
@@ -156,8 +156,8 @@ class DutchLocks {
       onEnd,
       foundBy: null,
     }).catch((error) => {
-      // The command is valid: others use the name with slots, which this dialect does not know. Or a very
-      // short lifetime was over before the answer.
+      // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
+      // NOT_HELD means that a very short lifetime expired before the response. Report both as contention.
       const isMissed = error instanceof Refusal && ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
       throw isMissed ? new Refusal({ ...error.error, code: "BUSY" }) : error;
     });
@@ -167,9 +167,7 @@ class DutchLocks {
     return key;
   }
 
-  /**
-   * Releases a lock. Rejects with a {@link Refusal} when the key is wrong, or the lock is another caller's.
-   */
+  /** Releases a lock. Rejects with a {@link Refusal} if the key is wrong or another subject owns the lock. */
   async release(
     request: HttpRequest,
     { name: text, key }: { readonly name: string; readonly key: string },
@@ -177,10 +175,10 @@ class DutchLocks {
     const { caller } = this.#clientOf(request);
     const name = readDutchName(text);
     const { lock, key: wanted = name } = this.#held.get(name) ?? {};
-    // Compared in any case, so that the time reveals nothing.
+    // Compare even if the lock does not exist, to avoid a timing side channel.
     const fits = isSameText(wanted, key);
     if (!lock?.session.belongsTo(caller) || !fits) {
-      const message = `Cannot release ${name}: nobody holds it with that key`;
+      const message = `Lock "${name}" is not held with this key.`;
       throw new Refusal({ code: "NOT_HELD", message });
     }
     await this.#locks.release(lock);
@@ -188,8 +186,8 @@ class DutchLocks {
   }
 
   /**
-   * Lists the held locks with names that the caller may read. It sees the keys of its own locks, and only if
-   * it sent the API key.
+   * Lists the held locks that the caller may read. Lock keys are included only for the caller's own locks,
+   * and only when an API key protects the route.
    */
   list(request: HttpRequest): object[] {
     const { caller } = this.#clientOf(request);
@@ -206,37 +204,37 @@ class DutchLocks {
     });
   }
 
-  /** Authenticates the caller. Throws a {@link Refusal} when it has no access. */
+  /** Authenticates the request, or throws a {@link Refusal}. */
   #clientOf(request: HttpRequest): HttpClient {
     const { sessions, apiKey } = this.#parts;
     const { headers, peer: host } = request;
     if (mayBeForged(headers, { wantsSecret: apiKey !== null })) {
-      const message = "Cannot answer a browser: a page of another site may have made it ask";
+      const message = "Browser request denied: it may be a cross-site request forgery.";
       throw new Refusal({ code: "DENIED", message });
     }
     if (apiKey !== null) {
       const auth = new URLSearchParams(request.query).get("auth");
-      if (!auth) throw badRequest("Cannot answer without auth: want the API key");
+      if (!auth) throw badRequest("API key required: pass it in the auth parameter.");
       if (!isSameText(apiKey, auth)) {
-        throw new Refusal({ code: "UNAUTHENTICATED", message: "Cannot answer: auth is not the API key" });
+        throw new Refusal({ code: "UNAUTHENTICATED", message: "Invalid API key in the auth parameter." });
       }
     }
-    // The API key only opens these routes. The rights come from the access key, or are those of anonymous
-    // clients.
+    // The API key only gates these routes. Permissions come from the access key, or from the rules for
+    // anonymous clients.
     return { caller: callerOf(request, sessions.gate), profile: { name: "a DoubleDutch client", host } };
   }
 }
 
-/** Converts a `lockname`, which may be any text, to a lock name. Throws a {@link Refusal}. */
+/** Escapes a `lockname`, which may be any string, into a valid lock name. Throws a {@link Refusal}. */
 function readDutchName(text: string): string {
   const fault = escapedNameFault(text);
   if (fault === undefined) return lockNameOf(text);
-  throw badRequest(`Cannot read lockname ${shown(text)}: ${fault}`);
+  throw badRequest(`Invalid lockname ${shown(text)}: ${fault}.`);
 }
 
 /**
- * Parses a lifetime in seconds, and returns the nearest possible `ttl` in milliseconds. Throws a {@link
- * Refusal}.
+ * Converts a lifetime in seconds to a TTL in milliseconds, clamped to the supported range.
+ * Throws a {@link Refusal}.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -252,22 +250,25 @@ export function readLifetimeMs(text: string | undefined): number {
 }
 
 function readSecondsMs(field: string, text: string): number {
-  // As programs print a computed number: 4.999871, 1E-05.
+  // Accept floats as other languages print them, such as 4.999871 and 1E-05.
   if (/^\d+(\.\d+)?(e[+-]?\d+)?$/i.test(text)) return Math.round(Number(text) * 1_000);
-  throw badRequest(`Cannot read ${field} ${shown(text)}: it is not a number of seconds`);
+  throw badRequest(`Invalid ${field} ${shown(text)}: expected a number of seconds.`);
 }
 
-/** Whether a page of another site may be behind a request. A GET changes something, so links count [D-9]. */
+/**
+ * Whether a request may be a cross-site forgery. GET acquires locks in this API, so even following a link
+ * counts [D-9].
+ */
 function mayBeForged(
   headers: HttpRequest["headers"],
   { wantsSecret }: { readonly wantsSecret: boolean },
 ): boolean {
-  // A prefetch that a page has ordered looks like an address that was typed.
+  // A prefetch triggered by a page is otherwise indistinguishable from a URL that the user typed.
   if (headers.has("sec-purpose")) return true;
-  // The server has checked it.
+  // The HTTP server has already validated the origin.
   if (headers.has("origin")) return false;
   const site = headers.get("sec-fetch-site");
   if (site) return site !== "none" && site !== "same-origin";
-  // Browsers tell the site only over HTTPS, and to `localhost` or its usual numbers.
+  // Browsers send Sec-Fetch-Site only over HTTPS and to loopback, so fall back to the user agent.
   return !wantsSecret && /AppleWebKit|Gecko\//.test(headers.get("user-agent") ?? "");
 }

@@ -1,15 +1,15 @@
 /**
- * The text dialect: GoDistLock's lines (`docs/internals/compatibility.md` section 1), which can also be typed by hand.
+ * GoDistLock's line-based text protocol (`docs/internals/compatibility.md` section 1).
  *
  * ```text
- *   NEW ──any command but AUTH──▶ OPEN ──▶ ENDED      [ended]; from NEW too
+ *   NEW ──any command but AUTH──▶ OPEN ──▶ ENDED      [onClose]; from NEW too
  * ```
  *
- * - NEW: no session, at most an AUTH. An invalid line ends the connection, as it does later.
- * - OPEN: commands go to the session under rising ids; its effects are sent as lines.
- * - ENDED: no session, no connection.
+ * - NEW: no session yet; only AUTH has been accepted. An invalid line closes the connection in any state.
+ * - OPEN: commands go to the session with increasing request ids, and its effects are sent as lines.
+ * - ENDED: the session and the connection are closed.
  *
- * A name is in at most one of two maps: the locks that the connection holds, and those that it waits for.
+ * Invariant: a connection never both holds and waits for the same name.
  *
  * @module
  */
@@ -31,32 +31,29 @@ import type { Effect } from "../../store/store.ts";
 import { CLOSE, type CloseCode, type Conversation, profileAt, type Wire } from "../conversation.ts";
 
 const TEXT_VERSION = 1;
-/** The profile of such a connection, as others see it. */
+/** How these clients appear in lists of holders and waiters. */
 const CLIENT = { name: "a text client" };
-/** All requests of a connection are one flow of control. */
+/** Deadlock detection treats all requests on a connection as one owner. */
 const OWNER = "connection";
-/**
- * The fence in the answer to an IS when the lock is held by a program that uses no tokens. No grant has it.
- */
+/** The fence that IS reports for an external holder without a fencing token. Real tokens are never 0. */
 const UNKNOWN_FENCE = 0;
 
 /**
- * Refusals that are a normal answer in this dialect: the connection does not have the lock. `BAD_REQUEST` is
- * that of a name with slots, which the dialect does not know. All others are an
- * ERR.
+ * Error codes that are sent as `NO` instead of `ERR`. `BAD_REQUEST` means here that the name is in use as a
+ * semaphore, which this protocol does not support.
  */
 const NO: ReadonlySet<ErrorCode> = new Set<ErrorCode>(["BUSY", "CANCELLED", "NOT_HELD", "BAD_REQUEST"]);
 
 export interface TextOptions {
   readonly sessions: Sessions;
-  /** Longest silence of a peer without locks and without pending answers, in ms. */
+  /** Idle timeout for a connection with no locks and no pending requests. */
   readonly textSilenceMs: number;
 }
 
 type Described = Effect & { readonly type: "described" };
 
 interface Held {
-  /** The id of its acquire. */
+  /** The request id of the acquire. */
   readonly lock: number;
   readonly fence: number;
 }
@@ -65,7 +62,7 @@ interface Asked {
   readonly verb: Verb;
   readonly nonce: string;
   readonly lock: string;
-  /** The fence, which is repeated when the lock is renewed. */
+  /** The fence to echo when a renewal succeeds. */
   readonly fence: number;
 }
 
@@ -73,24 +70,27 @@ export class TextConversation implements Conversation, SessionListener {
   readonly silenceMsMax: number;
   readonly #sessions: Sessions;
   readonly #wire: Wire;
-  /** Unanswered commands, by their ids. */
+  /** Commands awaiting a response, by request id. */
   readonly #asked = new Map<number, Asked>();
   readonly #held = new Map<string, Held>();
-  /** Waiting names, with the ids of their acquires. */
+  /** The request id of each pending acquire, by name. */
   readonly #waits = new Map<string, number>();
-  /** Names with an unanswered TRY or IS, and its id. */
+  /** The request id of each pending TRY or IS, by name. */
   readonly #undecided = new Map<string, number>();
-  /** Unanswered ON and TRY of held names, by these: if the lock has just ended, they acquire it anew. */
+  /**
+   * Pending ON and TRY commands for names that the connection already holds. They run as renewals, and fall
+   * back to a new acquire if the lock has just expired.
+   */
   readonly #retaken = new Map<string, { readonly request: number; readonly command: TextCommand }>();
-  /** Set while a command waits for the answer to another one for its lock: no further one is read. */
+  /** A command that must wait for an earlier command on the same lock. Reading is paused meanwhile. */
   #behind:
     | (PromiseWithResolvers<void> & { readonly request: number; readonly command: TextCommand })
     | undefined;
-  /** From an AUTH. It is checked again when the session is opened: it may have ended by then. */
+  /** Set by AUTH, and checked again when the session opens in case the key was revoked in between. */
   #accessKey: string | undefined;
   #session: Session | undefined;
   #lastId = 0;
-  /** Whether a lock has ended without a message since the last time limit. */
+  /** Whether a lock was lost since the idle timeout last fired. The protocol has no message for a loss. */
   #hasLost = false;
 
   constructor({ sessions, textSilenceMs }: TextOptions, wire: Wire) {
@@ -123,7 +123,7 @@ export class TextConversation implements Conversation, SessionListener {
       transport: this.#wire.transport,
     });
     if (this.#session) return this.#carryOut(this.#session, command);
-    const message = "Cannot open a session: the daemon leaves service";
+    const message = "The server is shutting down. Retry, or use another server.";
     this.#endWith(command.nonce, { code: "DRAINING", message }, CLOSE.goingAway);
   }
 
@@ -132,11 +132,11 @@ export class TextConversation implements Conversation, SessionListener {
   }
 
   timeOut(afterMs: number): void {
-    // The silence of a client that waits for a lock, or has one, counts only from the end of that.
+    // A client is not idle while it holds or waits for a lock, and gets a full timeout afterwards.
     const hasLost = this.#hasLost;
     this.#hasLost = false;
     if (this.#asked.size > 0 || this.#held.size > 0 || hasLost) return;
-    const message = `Cannot keep the connection: no command within ${afterMs} ms`;
+    const message = `Connection timed out: no command within ${afterMs} ms.`;
     this.#endWith(NO_NONCE, { code: "TIMEOUT", message }, CLOSE.policy);
   }
 
@@ -164,11 +164,11 @@ export class TextConversation implements Conversation, SessionListener {
       this.#asked.delete(request);
       this.#wire.send(line);
     }
-    // In a turn of its own, since the store must not be called back now.
+    // Defer to a later batch, because the store is not reentrant.
     if (isAnew || this.#behind?.request === request) void this.#wire.defer(() => this.#goOn(request, asked));
   }
 
-  /** Carries out what has waited for the answer to a request. */
+  /** Runs the commands that were waiting for `request` to complete. */
   #goOn(request: number, { lock }: Asked): void {
     const retaken = this.#retaken.get(lock);
     if (retaken?.request === request) {
@@ -190,7 +190,7 @@ export class TextConversation implements Conversation, SessionListener {
 
   #authenticate({ nonce, accessKey }: TextCommand): void {
     if (this.#session) {
-      const message = "Cannot do AUTH: want it before all other commands";
+      const message = "AUTH must be the first command on a connection.";
       return this.#endWith(nonce, { code: "BAD_REQUEST", message }, CLOSE.protocol);
     }
     const access = this.#sessions.gate.identify(accessKey, this.#wire.peer);
@@ -247,7 +247,7 @@ export class TextConversation implements Conversation, SessionListener {
       }
       case "lost":
         if (this.#held.get(effect.name)?.lock === effect.lock) this.#held.delete(effect.name);
-        // The only sign that the dialect has for an outage of etcd, which takes all locks [T-14].
+        // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
         if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.hangUp();
         this.#hasLost = true;
     }
@@ -256,7 +256,7 @@ export class TextConversation implements Conversation, SessionListener {
   #acquire(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, timeoutMs: ttl } = command;
     if (this.#waits.has(lock)) {
-      const message = `Cannot wait for ${lock}: the connection does so already`;
+      const message = `This connection is already waiting for lock "${lock}".`;
       return this.#wire.send(
         verb === "TRY" ? `NO ${nonce}` : errorLine(nonce, { code: "DEADLOCK", message }),
       );
@@ -276,7 +276,7 @@ export class TextConversation implements Conversation, SessionListener {
   #giveBack(session: Session, command: TextCommand, held: Held | undefined): void {
     const { nonce, lock } = command;
     const wait = this.#waits.get(lock);
-    // Removed at once: the next command for it starts anew, even if the store is still releasing it.
+    // Forget the lock now, so that the next ON or TRY is a new acquire even while the release is pending.
     this.#held.delete(lock);
     this.#waits.delete(lock);
     if (held) session.do({ id: this.#ask(command), op: "release", lock: held.lock });
@@ -290,7 +290,7 @@ export class TextConversation implements Conversation, SessionListener {
       version: SOFTWARE_VERSION,
       guarantee: store.guarantee,
       draining: Number(draining),
-      // Figures about other clients are for administrators.
+      // Statistics about other clients require the admin permission.
       ...(access.allows("admin", WHOLE_DAEMON) ? { sessions: size, locks: store.lockCount } : {}),
       "own-locks": this.#held.size,
       "own-waits": this.#waits.size,
@@ -299,7 +299,7 @@ export class TextConversation implements Conversation, SessionListener {
     this.#wire.send(`STATSEND ${nonce}`);
   }
 
-  /** Assigns an id to a command, and registers it for the effect that answers it. */
+  /** Registers a command as pending and returns its request id. */
   #ask({ verb, nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
     this.#asked.set(++this.#lastId, { verb, nonce, lock, fence });
     if (verb === "TRY" || verb === "IS") this.#undecided.set(lock, this.#lastId);
@@ -316,7 +316,7 @@ export class TextConversation implements Conversation, SessionListener {
   }
 }
 
-/** Returns the line for an effect that answers a command; undefined for others. */
+/** Formats the response line for an effect, or returns undefined if the effect is not a response. */
 function lineFor(effect: Effect, { nonce, fence }: Asked): string | undefined {
   switch (effect.type) {
     case "granted":
@@ -337,7 +337,7 @@ function lineFor(effect: Effect, { nonce, fence }: Asked): string | undefined {
   }
 }
 
-/** Returns the greatest fence of the holders of a name; undefined when there are none. */
+/** Returns the highest fence among a name's holders, or undefined if the name is free. */
 function newestFence({ state, outside, outsideHolder }: Described): number | undefined {
   const held = state.held.filter(({ mode }) => mode !== "NL");
   const fences = held.map(({ token = UNKNOWN_FENCE }) => token);
@@ -349,10 +349,10 @@ function errorLine(nonce: string, { code, message }: Fault): string {
   return `ERR ${nonce} ${code} ${message}`;
 }
 
-/** Replaces the nonce in an answer when the line had no readable one. */
+/** The placeholder nonce for responses to lines without a valid one. */
 export const NO_NONCE = "-";
 
-/** The commands with their fields. The last field of each is a nonce, which is repeated in the answer. */
+/** The fields of each command. Every command also ends with a nonce, which the response echoes. */
 const FIELDS_OF = {
   AUTH: ["access-key"],
   HELLO: ["version"],
@@ -369,29 +369,28 @@ export type Verb = keyof typeof FIELDS_OF;
 
 type Field = "access-key" | "version" | "lock" | "timeout" | "fence";
 
-/** A parsed command. Fields that its verb does not have are empty, or 0. */
+/** A parsed command. Fields that do not apply to the verb are "" or 0. */
 export interface TextCommand {
   readonly verb: Verb;
   readonly nonce: string;
   readonly accessKey: string;
-  /** The lock name for the text in the line. */
+  /** Escaped into a valid lock name. */
   readonly lock: string;
   readonly timeoutMs: number;
   readonly fence: number;
 }
 
-/** Why a line is invalid. */
+/** A parse error. */
 export interface TextFault {
   readonly fault: true;
   readonly nonce: string;
-  /** For people. */
   readonly message: string;
 }
 
 const SYNOPSES = Object.keys(FIELDS_OF).map((verb) => synopsisOf(verb as Verb));
 
 /**
- * Parses a line, without its end.
+ * Parses one line, given without its line terminator.
  *
  * ```ts
  * import { deepEqual, match, ok } from "node:assert/strict";
@@ -414,7 +413,7 @@ export function readTextLine(line: string): TextCommand | TextFault {
     return {
       fault: true,
       nonce: NO_NONCE,
-      message: `Cannot do ${verb} with ${count}: want ${synopsisOf(verb)}`,
+      message: `Invalid ${verb} command: got ${count}, expected ${synopsisOf(verb)}.`,
     };
   }
   const nonceFault = faultOf("nonce", nonce);
@@ -429,48 +428,48 @@ export function readTextLine(line: string): TextCommand | TextFault {
     else if (field === "timeout") timeoutMs = Math.min(Math.max(Number(value), LIFE_MS_MIN), LIFE_MS_MAX);
     else if (field === "fence" && Number.isSafeInteger(Number(value))) fence = Number(value);
   }
-  // A copy: a part of a string keeps all of it in memory, for as long as a wait or a lock lasts.
+  // Copy the strings: V8 substrings would retain the whole input buffer for the lifetime of the lock.
   return JSON.parse(JSON.stringify({ verb, nonce, accessKey, lock, timeoutMs, fence }));
 }
 
-/** Returns what is wrong with the value of a field, as the end of a sentence, or undefined. */
+/** Validates a field. Returns the problem as a sentence fragment, or undefined if the value is valid. */
 function faultOf(field: Field | "nonce", value: string): string | undefined {
   switch (field) {
     case "nonce":
     case "version":
       if (value.length <= WORD_BYTES_MAX && /^[!-~]+$/.test(value)) return undefined;
-      return `it is not 1 to ${WORD_BYTES_MAX} printable ASCII characters`;
+      return `expected 1 to ${WORD_BYTES_MAX} printable ASCII characters`;
     case "access-key":
       if (isAccessKeyText(value)) return undefined;
-      return `it is not 1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters`;
+      return `expected 1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters`;
     case "lock":
       return escapedNameFault(value);
     case "timeout":
-      // However long: it means the longest time that a lock can have.
-      return /^\d+$/.test(value) ? undefined : "it is not a number of ms";
+      // There is no upper bound, because the caller clamps the value to the maximum TTL.
+      return /^\d+$/.test(value) ? undefined : "expected a number of milliseconds";
     case "fence":
-      // Also one that no lock can have, like a program's -1 for none: a fault would end all its locks.
-      return /^-?\d+$/.test(value) ? undefined : "it is not a fencing token";
+      // Accept impossible fences such as -1: a parse error would close the connection and drop all its locks.
+      return /^-?\d+$/.test(value) ? undefined : "expected a fencing token";
   }
 }
 
 function faulty(field: Field | "nonce", value: string, nonce: string, fault: string): TextFault {
-  // An access key is never shown, not even to its sender.
+  // Never echo an access key.
   const what = field === "access-key" ? field : `${field} ${quoted(value)}`;
-  return { fault: true, nonce, message: `Cannot read ${what}: ${fault}` };
+  return { fault: true, nonce, message: `Invalid ${what}: ${fault}.` };
 }
 
-/** Returns the help for a person who tries the port by hand, in a single line, like any answer. */
+/** Returns one line of usage help for someone who is typing commands by hand. */
 function helpFor(line: string): string {
-  const example = `for example: TRY invoice/42 30000 n1`;
-  // Shows the first word only: an access key may follow after a misspelt AUTH.
+  const example = "Example: TRY invoice/42 30000 n1";
+  // Echo only the first word, because an access key may follow a misspelled AUTH.
   const [word = ""] = line.split(" ");
-  return `Cannot do ${quoted(word)}: want one of ${
-    SYNOPSES.join(" | ")
-  }; timeout in ms, nonce any word; ${example}`;
+  const commands = SYNOPSES.join(" | ");
+  const hint = "The timeout is in ms and the nonce is any word.";
+  return `Invalid command ${quoted(word)}: expected one of ${commands}. ${hint} ${example}`;
 }
 
-/** Quotes a text of the peer, such that it fits in one line and no terminal interprets it. */
+/** Quotes untrusted input, escaping line breaks and terminal control characters. */
 function quoted(text: string): string {
   return shown(text).replace(/[^ -~…]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }

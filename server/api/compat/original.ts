@@ -1,8 +1,7 @@
 /**
- * The dialect of the original distrilock: four commands in JSON, or in gob, which is translated to JSON
- * (`docs/internals/compatibility.md` section 2). No request waits, and the locks of a connection end with it.
- *
- * The conversation stores a name from the grant of its lock to its release or loss.
+ * The protocol of the original Go distrilock (`docs/internals/compatibility.md` section 2): four commands,
+ * encoded as JSON or as gob, which is translated to JSON. Acquires never wait, and locks are released when
+ * the connection closes.
  *
  * @module
  */
@@ -22,7 +21,7 @@ export const COMMAND = { peek: 1, acquire: 2, release: 3, verify: 4 } as const;
 
 export const RESULT = { failed: 1, success: 2, badRequest: 3, internalError: 4 } as const;
 
-/** The reasons of failures, word for word: programs compare them. */
+/** Reason strings. Do not reword them: existing clients compare them. */
 export const REASON = {
   none: "",
   noOp: "no-op",
@@ -35,7 +34,7 @@ export const REASON = {
   badMessage: "not a JSON object",
 } as const;
 
-/** A request, as far as it could be parsed; its fields are repeated in the answer. */
+/** The fields that could be parsed from a request. The response echoes them. */
 export interface LegacyRequest {
   readonly VersionMajor: number;
   readonly VersionMinor: number;
@@ -43,22 +42,22 @@ export interface LegacyRequest {
   readonly LockName: string;
 }
 
-/** The fields that the answer adds to those of the request. */
+/** The fields that a response adds to the echoed request. */
 export interface LegacyOutcome {
   readonly Result: typeof RESULT[keyof typeof RESULT];
   readonly Reason: string;
-  /** Whether the lock is held now, as far as the command has found out. */
+  /** Whether the command found or left the lock held. */
   readonly IsLocked: boolean;
 }
 
-/** Stands for a request that could not be parsed at all. */
+/** The placeholder that is echoed for an unparsable request. */
 export const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
 
 const [MAJOR, MINOR] = [0, 1];
 const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
 
 /**
- * Parses a message. `fault` is the reason to refuse it, if there is one.
+ * Parses a JSON request. `fault` is set if the request is invalid.
  *
  * ```ts
  * import { deepEqual, equal } from "node:assert/strict";
@@ -92,8 +91,8 @@ function faultOf({ VersionMajor, VersionMinor, Command, LockName }: LegacyReques
 }
 
 /**
- * Returns 0 for a missing or invalid number, as the language of the original does for a missing one. One that
- * is too large becomes the largest that can be repeated in the answer.
+ * Returns 0, Go's zero value, for a missing or invalid integer. Clamps to the safe integer range so that the
+ * response can echo the value.
  */
 function numberOr0(value: unknown): number {
   if (typeof value !== "number" || Math.trunc(value) !== value) return 0;
@@ -103,13 +102,13 @@ function numberOr0(value: unknown): number {
 export interface LegacyOptions {
   readonly sessions: Sessions;
   /**
-   * The access of the request for the WebSocket: the dialect itself has no authentication. Undefined on TCP,
-   * where every client is anonymous.
+   * The permissions from the WebSocket upgrade request, since the protocol itself has no authentication.
+   * Undefined on TCP, where every client is anonymous.
    */
   readonly access: Access | undefined;
 }
 
-/** The profile of such a connection, as others see it. */
+/** How these clients appear in lists of holders and waiters. */
 const CLIENT = { name: "a distrilock 0.1 client" };
 
 /** The possible outcomes of the four commands. */
@@ -126,11 +125,11 @@ export class LegacyConversation implements Conversation, SessionListener {
   readonly #sessions: Sessions;
   #access: Access | undefined;
   readonly #wire: Wire;
-  /** Unanswered requests, by their ids. */
+  /** Requests awaiting a response, by id. */
   readonly #asked = new Map<number, LegacyRequest>();
-  /** The names that the connection holds, with the ids of their acquires. */
+  /** The request id of the acquire for each held name. */
   readonly #held = new Map<string, number>();
-  /** Resolves when all requests are answered; set while the next one waits for that. */
+  /** Resolves when the pending request completes. Created only when the transport needs to wait. */
   #answered: PromiseWithResolvers<void> | undefined;
   #session: Session | undefined;
   #lastId = 0;
@@ -141,17 +140,20 @@ export class LegacyConversation implements Conversation, SessionListener {
     this.#wire = wire;
   }
 
-  /** From then on it may be silent without limit. */
+  /** After the handshake there is no idle timeout. */
   get introduced(): boolean {
     return this.#access !== undefined;
   }
 
-  /** Requests are carried out one at a time: a release needs the result of its acquire. */
+  /** Requests run one at a time, because a release depends on the result of the preceding acquire. */
   get backlog(): Promise<void> | undefined {
     return this.#asked.size === 0 ? undefined : (this.#answered ??= Promise.withResolvers<void>()).promise;
   }
 
-  /** A client that is known counts from the start, and ends with its access key, though it may never ask. */
+  /**
+   * Opens an authenticated client's session immediately, so that connection limits and key revocation apply
+   * even if the client never sends a request.
+   */
   begin(): void {
     if (this.#access) this.#open(this.#access, NO_REQUEST);
   }
@@ -168,7 +170,7 @@ export class LegacyConversation implements Conversation, SessionListener {
     else this.#say(request, outcome(RESULT.badRequest, fault, false));
   }
 
-  /** Opens its session; or refuses `request`, and closes the connection. */
+  /** Opens the session. On failure, rejects `request` and closes the connection. */
   #open(access: Access, request: LegacyRequest): Session | undefined {
     const wire = this.#wire;
     const excess = wire.admit(access.account);
@@ -177,7 +179,7 @@ export class LegacyConversation implements Conversation, SessionListener {
       ? undefined
       : this.#sessions.open(this, profileAt(wire, CLIENT), { access, transport: wire.transport });
     if (this.#session) return this.#session;
-    const message = "Cannot open a session: the daemon leaves service";
+    const message = "The server is shutting down. Retry, or use another server.";
     this.#say(request, broken(excess ?? { code: "DRAINING", message }));
     wire.close(excess ? CLOSE.policy : CLOSE.goingAway);
     return undefined;
@@ -195,7 +197,7 @@ export class LegacyConversation implements Conversation, SessionListener {
   }
 
   timeOut(afterMs: number): void {
-    const message = `Cannot keep the connection: no request within ${afterMs} ms`;
+    const message = `Connection timed out: no request within ${afterMs} ms.`;
     this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
   }
 
@@ -224,11 +226,11 @@ export class LegacyConversation implements Conversation, SessionListener {
       }
       case "lost":
         if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
-        // The only sign that the dialect has for an outage of etcd, which takes all locks [L-10].
+        // An etcd outage loses all locks, and disconnecting is the only way to signal that here [L-10].
         if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.hangUp();
         return;
       default:
-        // No other commands are sent, and other effects have no form in this dialect.
+        // This protocol has no representation for the remaining effects.
     }
   }
 
@@ -243,7 +245,7 @@ export class LegacyConversation implements Conversation, SessionListener {
       if (held !== undefined) return this.#say(request, OUTCOME.noOp);
       return session.do({ id: this.#ask(request), op: "acquire", names: [name], mode: "EX", wait: 0 });
     }
-    // For a lock of others, the answer only says whether it is held.
+    // If this connection does not hold the lock, the response depends only on who does.
     if (held === undefined || Command === COMMAND.peek) {
       return session.do({ id: this.#ask(request), op: "who", name });
     }
@@ -275,7 +277,7 @@ function outcome(Result: LegacyOutcome["Result"], Reason: string, IsLocked: bool
   return { Result, Reason, IsLocked };
 }
 
-/** Makes the outcome for errors that the original did not have. */
+/** Reports an error that the original protocol has no result for as an internal error. */
 function broken({ code, message }: Fault): LegacyOutcome {
   return outcome(RESULT.internalError, `${code}: ${message}`, false);
 }
@@ -283,14 +285,13 @@ function broken({ code, message }: Fault): LegacyOutcome {
 function refusalOutcome(refused: Effect & { readonly type: "refused" }): LegacyOutcome {
   switch (refused.code) {
     case "BUSY":
-      // `blockedBy` may also have waiters, and holders at other daemons: a party here with a token is a
-      // holder here.
+      // `blockedBy` also lists waiters (no token) and holders on other daemons. Look for a local holder.
       return (refused.blockedBy ?? []).some(({ token, daemon }) =>
           token !== undefined && daemon === undefined
         )
         ? OUTCOME.otherSession
         : OUTCOME.otherProcess;
-    // Others use the name with slots, which this dialect does not know.
+    // The name is in use as a semaphore, which this protocol does not support.
     case "BAD_REQUEST":
       return OUTCOME.otherSession;
     case "NOT_HELD":
@@ -304,7 +305,7 @@ function peekOutcome(state: NameState, outside: Mode | null): LegacyOutcome {
   return outside !== null || isHeld(state) ? OUTCOME.done : OUTCOME.free;
 }
 
-/** Returns the outcome for a lock that the connection does not hold. */
+/** Returns the outcome of releasing or verifying a lock that this connection does not hold. */
 function absenceOutcome(state: NameState): LegacyOutcome {
   const here = { ...state, held: state.held.filter(({ daemon }) => daemon === undefined) };
   return isHeld(here) ? OUTCOME.otherSession : OUTCOME.notFound;
@@ -314,15 +315,15 @@ function isHeld({ held }: NameState): boolean {
   return held.some(({ mode }) => mode !== "NL");
 }
 
-/** Longest message in bytes. A request with the longest lock name takes a tenth of it. */
+/** Maximum size of a gob message, about ten times the largest valid request. */
 const MESSAGE_BYTES_MAX = 4_096;
-/** Numbers above 127 begin with the negated count of their bytes, at most 8. */
+/** gob prefixes integers above 127 with their negated byte count. This is the lowest prefix, -8. */
 const LONG_NUMBER = 0xf8;
-/** The id -64, which defines the first type of a program in newer releases of Go. Go 1.19 begins at 65. */
+/** Encodes type id -64, the first type definition in recent Go releases. Go 1.19 starts at 65. */
 const FIRST_DEFINITION = 0x7f;
 const ENCODER = new TextEncoder();
 
-/** Type ids: those of gob's basic types, and the first two that a stream defines. */
+/** Ids of gob's built-in types, and of the two types that our responses define. */
 const TYPE = { boolean: 1, unsigned: 3, text: 6, request: 65, answer: 66 } as const;
 
 type Field = readonly [name: string, type: number];
@@ -340,44 +341,41 @@ const ANSWER_FIELDS: readonly Field[] = [
   ["IsLocked", TYPE.boolean],
 ];
 
-/**
- * Whether a stream is gob, by its second byte, the first one of the type id: no line of text has it.
- */
+/** Detects gob by the stream's second byte, which starts a type id and never occurs in the text protocol. */
 export function isGob(second: number | undefined): boolean {
   return second !== undefined && (second >= LONG_NUMBER || second === FIRST_DEFINITION);
 }
 
 /**
- * Parses the requests in one stream of `gob`, the encoding of Go's package `encoding/gob`, and returns them
- * as the JSON that {@link readLegacyRequest} parses. Programs of the original send one struct, and expect
- * one; no other type is supported. After a fault it returns no more requests.
+ * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link readLegacyRequest}. Only the
+ * original client's request struct is supported. Decoding stops at the first error.
  *
- * A stream consists of messages, each preceded by its length. A message with a negative type id defines a
- * type, one with a positive id is a value of it. Fields that are zero are left out.
+ * A stream is a sequence of length-prefixed messages. A negative type id introduces a type definition, and a
+ * positive id a value of that type. Zero-valued fields are omitted.
  *
  * Source: https://pkg.go.dev/encoding/gob, "Encoding Details".
  */
 export class GobRequests {
   #unread: Uint8Array = new Uint8Array(0);
-  /** The id that the peer has assigned to the type of its requests. */
+  /** The type id that the peer assigned to its request struct. */
   #type: number | undefined;
-  /** Why reading has stopped, or undefined. */
+  /** The error that stopped decoding. */
   fault: FrameFault | undefined;
 
-  /** Whether it has read all bytes, and they were good. */
+  /** Whether all input was decoded without error. */
   get isWhole(): boolean {
     return this.#unread.length === 0 && !this.fault;
   }
 
-  /** Takes the bytes that were read, and returns the requests that they complete, as JSON. */
+  /** Adds input and returns the requests that are now complete, as JSON. */
   push(bytes: Uint8Array): readonly string[] {
     const requests: string[] = [];
     let unread = join(this.#unread, bytes);
     while (this.fault === undefined) {
       const reader = new GobReader(unread);
       const length = reader.number();
-      if (length > MESSAGE_BYTES_MAX) this.#fail("LIMIT", `it is longer than ${MESSAGE_BYTES_MAX} bytes`);
-      // The length is NaN while a part of it is missing.
+      if (length > MESSAGE_BYTES_MAX) this.#fail("LIMIT", `longer than ${MESSAGE_BYTES_MAX} bytes`);
+      // Negated because `length` is NaN while the length prefix is incomplete.
       if (!(reader.at + length <= unread.length)) break;
       const end = reader.at + length;
       const request = this.#read(unread.subarray(reader.at, end));
@@ -396,16 +394,16 @@ export class GobRequests {
       return undefined;
     }
     const request = id === this.#type ? readRequest(reader) : undefined;
-    if (!request) this.#fail("BAD_REQUEST", "it is no LockRequest of distrilock 0.1");
+    if (!request) this.#fail("BAD_REQUEST", "expected a distrilock 0.1 LockRequest");
     return request;
   }
 
   #fail(code: FrameFault["code"], why: string): void {
-    this.fault = { code, message: `Cannot read the gob message: ${why}` };
+    this.fault = { code, message: `Invalid gob message: ${why}.` };
   }
 }
 
-/** Parses a stream of gob with one request, as a WebSocket has it in a frame; undefined for any other. */
+/** Decodes a WebSocket frame. Returns undefined unless it is a gob stream with exactly one request. */
 export function readGobRequest(stream: Uint8Array): string | undefined {
   if (stream.length > MESSAGE_BYTES_MAX) return undefined;
   const requests = new GobRequests();
@@ -413,17 +411,17 @@ export function readGobRequest(stream: Uint8Array): string | undefined {
   return another === undefined && requests.isWhole ? request : undefined;
 }
 
-/** What comes before the first answer of a stream. */
+/** The type definitions that precede the first response on a stream. */
 const DEFINITIONS = [
   message(definition(TYPE.answer, "LockResponse", ANSWER_FIELDS)),
   message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
 ];
 
-/** Encodes the answers of one stream as gob. */
+/** Encodes the responses on one stream as gob. */
 export class GobAnswers {
   #hasDefined = false;
 
-  /** Encodes an answer that is given as JSON. */
+  /** Converts a JSON response to gob. */
   encode(frame: string): Uint8Array {
     const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as LegacyRequest & LegacyOutcome;
     const { VersionMajor, VersionMinor, Command, LockName } = request;
@@ -437,14 +435,14 @@ export class GobAnswers {
   }
 }
 
-/** Encodes the only answer of a stream whose request is not read. */
+/** Encodes a standalone error response for a connection that is rejected before its request is read. */
 export function gobRefusal(message: string): Uint8Array {
   return new GobAnswers().encode(
     JSON.stringify({ ...NO_REQUEST, ...outcome(RESULT.badRequest, message, false) }),
   );
 }
 
-/** Reads numbers and texts one after the other. A missing number is NaN, and a text may be incomplete. */
+/** Reads gob values sequentially. Past the end of input, numbers are NaN and strings are truncated. */
 class GobReader {
   at = 0;
   readonly #bytes: Uint8Array;
@@ -456,14 +454,14 @@ class GobReader {
   number(): number {
     const first = this.#bytes[this.at++] ?? NaN;
     if (!(first >= 0x80)) return first;
-    // No such number is valid. One of 128 bytes would be Infinity, which cannot be encoded again.
+    // Integers over 8 bytes are invalid. Cap them, because Infinity could not be encoded in the response.
     if (first < LONG_NUMBER) return 2 ** 64;
     let value = 0;
     for (let left = 0x100 - first; left > 0; left--) value = value * 0x100 + (this.#bytes[this.at++] ?? NaN);
     return value;
   }
 
-  /** Reads a signed number: its lowest bit says whether all others are inverted. */
+  /** Reads a signed integer, whose lowest bit indicates that the remaining bits are complemented. */
   signedNumber(): number {
     const value = this.number();
     return value % 2 === 0 ? value / 2 : -(value + 1) / 2;
@@ -477,7 +475,7 @@ class GobReader {
   }
 }
 
-/** Reads the fields of a request; returns undefined for an invalid value. */
+/** Decodes a request struct, or returns undefined if it is invalid. */
 function readRequest(reader: GobReader): LegacyRequest | undefined {
   const request = { VersionMajor: 0, VersionMinor: 0, Command: 0, LockName: "" };
   let index = -1;
@@ -495,11 +493,11 @@ function readRequest(reader: GobReader): LegacyRequest | undefined {
 function definition(id: number, name: string, fields: readonly Field[]): Uint8Array {
   const described = (name: string, type: number) => struct([name, signedNumber(type)]);
   const list = join(number(fields.length), ...fields.map(([field, type]) => described(field, type)));
-  // Of the kinds of types that can be defined, the struct is the third.
+  // A struct definition is the third field of gob's `wireType`.
   return join(signedNumber(-id), struct([0, 0, struct([described(name, id), list])]));
 }
 
-/** Encodes a struct of numbers, texts, and encoded values. */
+/** Encodes a struct whose fields are numbers, strings or already encoded values. */
 function struct(fields: readonly (number | string | Uint8Array)[]): Uint8Array {
   const parts: Uint8Array[] = [];
   let step = 1;
@@ -517,7 +515,7 @@ function encoded(field: string | Uint8Array): Uint8Array {
   return typeof field === "string" ? message(ENCODER.encode(field)) : field;
 }
 
-/** Puts the length in front of a message. */
+/** Adds the length prefix. */
 function message(bytes: Uint8Array): Uint8Array {
   return join(number(bytes.length), bytes);
 }

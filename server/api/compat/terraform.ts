@@ -1,7 +1,7 @@
 /**
- * The locks of the `http` backend of Terraform and OpenTofu (`docs/internals/http.md` section 8). They are HTTP locks
- * that are identified by the ID of the lock info, and last until UNLOCK, since these programs never renew.
- * The state is stored elsewhere.
+ * State locking for the `http` backend of Terraform and OpenTofu (`docs/internals/http.md` section 8). These
+ * are HTTP locks identified by the `ID` in the lock info. Neither tool renews, so the TTL must last until
+ * UNLOCK. The state itself is stored elsewhere.
  *
  * Sources: https://developer.hashicorp.com/terraform/language/backend/http, and the recorded requests of
  * Terraform 1.11 and OpenTofu 1.11 (`tests/conformance/terraform_test.ts`).
@@ -16,10 +16,10 @@ import { callerOf, type HttpRequest, readRest, readRestAcquire } from "../rest/r
 import { json } from "../rest/response.ts";
 import type { HttpParts, Routes } from "../rest/context.ts";
 
-/** Default `ttl` of a state lock, in milliseconds: longer than an apply, since nothing renews it. */
+/** The default TTL must outlast any apply, because Terraform never renews its lock. */
 const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
 
-/** Returns the handlers of `/terraform/NAME`, which is also the lock name. */
+/** Returns the handlers for `/terraform/NAME`, which locks the name `terraform/NAME`. */
 export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   const { limits, sessions: { gate, clock } } = parts;
   return {
@@ -27,7 +27,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       const caller = callerOf(request, gate);
       const { ID, Operation: reason, Who, Version = "" } = request.bodyFields();
       if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
-        throw badRequest("Cannot read field ID: want 1 to 64 printable ASCII characters");
+        throw badRequest('Invalid field "ID": expected 1 to 64 printable ASCII characters.');
       }
       const name = nameOf(request);
       const asked = readRestAcquire({
@@ -42,7 +42,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       const asker = { caller, profile: undefined, signal: request.signal, waitMs: asked.command.wait };
       const sinceMs = clock.now();
       const key = replayKeyOf(name, ID);
-      // The job may have got the lock from a daemon that has ended.
+      // This may be a retry of a LOCK that the previous daemon granted before it exited.
       if (!locks.repeated(caller, key) && await locks.foundBy(asker, key)) return json({ ID });
       try {
         await locks.acquire(asked, {
@@ -60,13 +60,15 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
     "UNLOCK /terraform/*": async (request) => {
       const caller = callerOf(request, gate);
       const { ID } = request.bodyFields();
-      if (ID !== undefined && typeof ID !== "string") throw badRequest("Cannot read field ID: want a text");
+      if (ID !== undefined && typeof ID !== "string") {
+        throw badRequest('Invalid field "ID": expected a string.');
+      }
       const name = nameOf(request);
       const key = replayKeyOf(name, String(ID));
       const own = locks.repeated(caller, key) ?? await locks.foundBy({ caller, signal: request.signal }, key);
       if (own) await locks.release(own);
       else if (ID !== undefined && locks.hasEnded(caller, key)) {
-        throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: its lock has ended` });
+        throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
       } else await forceUnlock(parts, { caller, name, id: ID, signal: request.signal });
       return json({});
     },
@@ -74,8 +76,8 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
 }
 
 /**
- * Breaks the lock of another caller, which needs the right to. OpenTofu's `force-unlock` sends the ID that a
- * refused LOCK was told, Terraform's sends nothing.
+ * Breaks another caller's lock, which requires the break permission. OpenTofu's `force-unlock` sends the ID
+ * reported by a failed LOCK. Terraform's sends no ID.
  */
 async function forceUnlock(
   parts: HttpParts,
@@ -87,27 +89,27 @@ async function forceUnlock(
   },
 ): Promise<void> {
   const client = { caller, signal, profile: { name: "force-unlock" } };
-  // Denied by the question that follows, so no session sees the break [P-81].
+  // The `who` below will be denied before the break is attempted, so audit the denial here [P-81].
   if (!caller.allows("read", name)) {
     parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
   }
   const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });
-  // Maybe of a daemon that has ended.
+  // The external holder may belong to a daemon that has exited, in which case it can be broken here.
   const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;
   const holder = holders.find((party) =>
     id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
   );
   if (holder?.token === undefined) {
     const whose = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
-    throw new Refusal({ code: "NOT_HELD", message: `Cannot unlock ${name}: nobody here holds it${whose}` });
+    throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held on this server${whose}.` });
   }
   const { token, slot } = holder;
   await askOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
 }
 
 /**
- * Returns the lock info of any holder; `undefined` stands for one that is unknown, or hidden. Its ID is not
- * the one of LOCK, with which others could release the lock.
+ * Describes a holder as Terraform lock info. `holder` is undefined if unknown or hidden from the caller. The
+ * ID deliberately differs from the one sent with LOCK, which would let others release the lock.
  */
 function lockInfoOf(holder: Party | undefined): Readonly<Record<string, string>> {
   if (!holder) return { ID: "unknown" };
@@ -121,19 +123,19 @@ function lockInfoOf(holder: Party | undefined): Readonly<Record<string, string>>
   };
 }
 
-/** Splits `user@host`. Anything else is taken for the name, and checked as that. */
+/** Splits `user@host`. Any other value is passed on as the client name and validated later. */
 function clientOf(who: unknown): { readonly name: unknown; readonly host?: string } {
   if (typeof who !== "string" || !who.includes("@")) return { name: who };
   const at = who.lastIndexOf("@");
   return { name: who.slice(0, at), host: who.slice(at + 1) };
 }
 
-/** Throws a {@link Refusal} when the path gives no lock name. */
+/** Returns the lock name for the request path. Throws a {@link Refusal} if it is invalid. */
 function nameOf({ params }: HttpRequest): string {
   return readRest("who", { name: `terraform/${params.name}` }).name;
 }
 
-/** Makes the idempotency key of a LOCK: an ID is valid for one name. */
+/** Returns the idempotency key for a LOCK. IDs are scoped to one lock name. */
 function replayKeyOf(name: string, id: string): string {
   return `${name} ${id}`;
 }

@@ -19,25 +19,25 @@ export interface HttpParts extends HttpLocksParts {
   readonly limits: Limits;
   readonly log: Log;
   readonly operation: OperationParts;
-  /** The API key that DoubleDutch clients must send; null: none. */
+  /** The API key that DoubleDutch clients must send, or null if none is required. */
   readonly apiKey: string | null;
-  /** Returns a text that was never used and cannot be guessed. */
+  /** Generates a unique, unguessable id. */
   readonly newWord: () => string;
 }
 
-/** The functions for health checks and metrics. */
+/** Data sources for the health and metrics endpoints. */
 export interface OperationParts {
-  /** Returns the present checks of readiness. */
+  /** Runs the readiness checks. */
   readonly readiness: () => readonly Check[];
-  /** Returns all metrics, in the text format of Prometheus. */
+  /** Renders all metrics in the Prometheus text format. */
   readonly metrics: () => string;
 }
 
-/** Answers a request for one route. Throws, or rejects with, a `Refusal`. */
+/** Handles a request for one route. Reports errors by throwing a `Refusal`. */
 export type Handler = (request: HttpRequest) => Answer | Promise<Answer>;
 
 /**
- * Handlers by method and path, `GET /v1/locks/:lock`. A `*` is the rest of a path: a lock name, which may
- * contain `/`.
+ * Handlers keyed by method and path, such as `GET /v1/locks/:lock`. A trailing `*` matches a lock name, which
+ * may contain slashes.
  */
 export type Routes = Readonly<Record<string, Handler>>;

@@ -1,5 +1,5 @@
 /**
- * The event streams: events of names, as Server-Sent Events (`docs/internals/http.md` section 5).
+ * Streams lock events as Server-Sent Events (`docs/internals/http.md` section 5).
  *
  * Source: WHATWG HTML section 9.2 (Server-sent events).
  *
@@ -19,7 +19,7 @@ import type { HttpParts } from "./context.ts";
 
 export class EventStreams {
   readonly #parts: HttpParts;
-  /** The streams, by their ids. */
+  /** Keyed by stream id. */
   readonly #streams = new Map<string, EventStream>();
   readonly #shares: Shares;
 
@@ -28,7 +28,7 @@ export class EventStreams {
     this.#shares = new Shares("eventStreamsMax", parts.limits.eventStreamsMax);
   }
 
-  /** Answers `GET /v1/events` with a new stream, or resumes the one that `Last-Event-ID` names. */
+  /** Handles `GET /v1/events` by resuming the stream in `Last-Event-ID`, or else opening a new one. */
   answer(request: HttpRequest): Answer {
     const { prefix } = readRest("watch", request.queryFields());
     const headers = {
@@ -47,7 +47,7 @@ export class EventStreams {
       return { status: 200, headers, body: known.body({ access, seq: Number(seq) }) };
     }
     const stream = this.#open(client, prefix);
-    // A client of a stream that no longer exists has missed events.
+    // A client whose previous stream no longer exists has missed events and needs a resync.
     const from = { access, seq: last === null ? undefined : UNKNOWN_SEQ };
     return { status: 200, headers, body: stream.body(from) };
   }
@@ -60,7 +60,7 @@ export class EventStreams {
       if (this.#streams.delete(word)) this.#shares.add(account, -1);
     };
     const stream = new EventStream(this.#parts, { client, word, prefix, onEnd });
-    // Only now: what is refused must not end the stream of another client.
+    // Evict only after the watch succeeded, so that a rejected request cannot close another client's stream.
     room?.end();
     this.#streams.set(word, stream);
     this.#shares.add(account, 1);
@@ -68,8 +68,9 @@ export class EventStreams {
   }
 
   /**
-   * Returns the stream without a reader that has to end for one more: one of that client, or the oldest of
-   * others if there are too many. Throws a {@link Refusal} when the client has its share.
+   * Picks a disconnected stream to evict if the account needs room: preferably its own, or else the oldest
+   * one when the global limit is reached. Throws a {@link Refusal} if the account would still exceed its
+   * quota.
    */
   #roomFor(account: string): EventStream | undefined {
     if (!this.#shares.refusal(account)) return undefined;
@@ -77,23 +78,23 @@ export class EventStreams {
     const own = unread.find(({ client }) => client.caller.account === account);
     if (own) return own;
     const other = this.#shares.isFull ? unread[0] : undefined;
-    // Whether there is room for this client without the other stream.
+    // Check the quota as if the other stream had been evicted.
     if (other) this.#shares.add(other.client.caller.account, -1);
     const refusal = this.#shares.refusal(account);
     if (other) this.#shares.add(other.client.caller.account, 1);
     if (!refusal) return other;
     this.#parts.sessions.counts.httpRefused++;
-    throw new Refusal({ code: "LIMIT", message: `Cannot open a stream: ${refusal}` });
+    throw new Refusal({ code: "LIMIT", message: `Too many event streams: ${refusal}.` });
   }
 }
 
-/** Where a reader is of whom no stream knows: no event has this number, so the answer is a resync. */
+/** A sequence number that no event has. Resuming from it forces a resync. */
 const UNKNOWN_SEQ = 999_999_999_999_999;
 
-/** The id of the only watch of the session. */
+/** The request id of the session's only watch. */
 const WATCH = 1;
 
-/** Who reads a stream, and the last event that it has. */
+/** A reader's permissions and the sequence number of the last event it received. */
 interface Position {
   readonly access: Access;
   readonly seq: number | undefined;
@@ -101,26 +102,26 @@ interface Position {
 
 interface EventStreamOptions {
   readonly client: HttpClient;
-  /** The id of the stream; it cannot be guessed. */
+  /** Must be unguessable. */
   readonly word: string;
   readonly prefix: string;
   readonly onEnd: () => void;
 }
 
 /**
- * One stream: a watch in a separate session, and the connection that reads it now.
+ * A resumable event stream: a watch in a dedicated session, and the response that currently reads it.
  *
  * ```text
- *   open ──▶ READ ◀──▶ UNREAD ──▶ ENDED      [tell, detach; it was not resumed in time]
- *              └─────────────────▲           [hangUp, end]
+ *   open ──▶ ATTACHED ◀──▶ DETACHED ──▶ CLOSED      [#attach, #detach; not resumed in time]
+ *               └─────────────────────────▲         [hangUp, end]
  * ```
  *
- * - READ: events go to the reader, and into the replay buffer.
- * - UNREAD: events go into the replay buffer alone, which drops the oldest ones; a timer runs.
- * - ENDED: no session, no reader, no timer.
+ * - ATTACHED: events go to the reader and to the replay buffer.
+ * - DETACHED: events go only to the replay buffer, which drops the oldest. The expiry timer is running.
+ * - CLOSED: no session, reader or timer remains.
  *
- * A slow reader costs no memory: the watch drops events and reports that (`server/session/watches.ts`). One
- * that does not read at all is disconnected.
+ * Memory is bounded for a slow reader, because the watch drops events and sends a resync
+ * (`server/session/watches.ts`). A stalled reader is disconnected.
  */
 class EventStream implements SessionListener {
   readonly client: HttpClient;
@@ -131,10 +132,10 @@ class EventStream implements SessionListener {
   #reader: ResponseStream | undefined;
   #refusal: Refusal | undefined;
   #lastSeq = 0;
-  /** The timer for the next heartbeat while it is read, and for its end while it is not. */
+  /** The heartbeat timer while attached, or the expiry timer while detached. */
   #timer: ReturnType<typeof setTimeout> | undefined;
 
-  /** Starts the watch. Throws a {@link Refusal} when that is impossible. */
+  /** Starts the watch, or throws a {@link Refusal}. */
   constructor(parts: HttpParts, options: EventStreamOptions) {
     this.#parts = parts;
     this.#options = options;
@@ -152,7 +153,7 @@ class EventStream implements SessionListener {
     throw this.#refusal;
   }
 
-  /** Whether a client may resume it. */
+  /** Whether a client with this access and prefix may resume the stream. */
   isOf(access: Access, prefix: string): boolean {
     return this.#options.prefix === prefix && this.client.caller.subject === access.subject &&
       access.allowsBelow("read", prefix);
@@ -166,7 +167,7 @@ class EventStream implements SessionListener {
     return this.#reader?.unsentBytes ?? 0;
   }
 
-  /** Returns the body of an answer. The stream counts as read from now on. */
+  /** Attaches a new reader and returns it as a response body. */
   body(from: Position): ResponseStream {
     const reader = new ResponseStream();
     this.#tell(reader, from);
@@ -174,19 +175,19 @@ class EventStream implements SessionListener {
   }
 
   /**
-   * Sends a reader all events after `seq`, past and future; only future ones when undefined. A previous
-   * reader is disconnected. `access` is that of the reader, which may have another access key by now.
+   * Replaces the current reader and replays the events after `seq`, if given. The session takes on the new
+   * reader's permissions, because the client may have changed access keys.
    */
   #tell(reader: ResponseStream, { access, seq }: Position): void {
     if (!this.#session) return reader.end();
-    // A previous reader that is behind would keep its unsent events in memory.
+    // Closing a lagging reader gracefully would keep its unsent events in memory.
     if (this.unsentBytes > 0) this.#reader?.abort();
     this.#stopTelling();
     this.#session.access = access;
     this.#reader = reader;
     void reader.done.then(() => this.#detach(reader));
     this.#beatLater(reader);
-    // Not yet the position after the events that follow: the connection may be cut before them.
+    // Report the position before the replay, in case the connection drops before the replay arrives.
     reader.write(openingText({ word: this.#options.word, seq: seq ?? this.#lastSeq }));
     if (seq === undefined) return;
     const firstSeq = this.#memory[0]?.seq ?? this.#lastSeq + 1;
@@ -214,7 +215,7 @@ class EventStream implements SessionListener {
     this.#ended();
   }
 
-  /** Ends the stream; does nothing when it has ended. */
+  /** Closes the stream. Idempotent. */
   end(): void {
     const session = this.#session;
     this.#ended();
@@ -232,8 +233,7 @@ class EventStream implements SessionListener {
   }
 
   /**
-   * Sends comments, so that a silent stream stays open, and disconnects a reader that has not read for some
-   * heartbeats.
+   * Sends heartbeats to keep an idle stream open, and disconnects a reader that stalls for several of them.
    */
   #beatLater(reader: ResponseStream, stalledBeats = 0): void {
     const { heartbeatMs } = this.#parts.limits;
@@ -267,12 +267,12 @@ class EventStream implements SessionListener {
 /** An event of a stream, with its sequence number. */
 export type Told = Omit<WatchEvent, "session" | "watch"> | Omit<WatchResync, "session" | "watch">;
 
-/** A comment that keeps a silent stream open. */
+/** An SSE comment, which clients ignore. */
 export const HEARTBEAT_TEXT = ":\n\n";
 
 /**
- * Returns the beginning of a stream: the reconnection delay in ms, and the position, in case it ends before
- * the first event.
+ * Formats the stream preamble: the reconnect delay in milliseconds, and an event id so that the client can
+ * resume even if it disconnects before the first event.
  */
 export function openingText({ word, seq }: { readonly word: string; readonly seq: number }): string {
   return `retry: 1000\nid: ${word}.${seq}\n\n`;
@@ -284,7 +284,7 @@ export function eventText(word: string, told: Told): string {
   return `${id}\nevent: ${told.happening.what}\ndata: ${happeningText(told.happening)}\n\n`;
 }
 
-/** Returns the end of a stream: the session was ended for that reason, or the daemon leaves service. */
+/** Formats the final event: `closing` if the session was closed for a reason, or else `draining`. */
 export function endText(reason: string | undefined): string {
   const data = reason === undefined ? { event: "draining" } : { event: "closing", reason };
   return `event: ${data.event}\ndata: ${JSON.stringify(data)}\n\n`;

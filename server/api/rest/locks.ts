@@ -1,16 +1,16 @@
 /**
- * The locks of HTTP clients. Instead of a connection, a client has a key. Each lock is in a separate session
- * (or, on request, in that of another lock), and lasts for its `ttl`. The key is needed to renew, convert and
- * release it. `docs/internals/design/0013-http-locks.md` gives the reasons.
+ * Locks held over HTTP. There is no connection to tie them to, so a lock lasts for its TTL, and the client
+ * proves ownership with a lock key to renew, convert or release it. Each lock gets its own session unless the
+ * client joins an existing one. See `docs/internals/design/0013-http-locks.md`.
  *
  * ```text
  *   acquire ──▶ WAITING ──▶ HELD ──▶ ENDED      [release, lost, session ended]
  *                  └──────────────────▲         [refused, or no request waits for it any more]
  * ```
  *
- * - WAITING: an open request waits for it.
- * - HELD: the store has granted it.
- * - ENDED: it is in no list; its session has ended if this was its last lock.
+ * - WAITING: at least one HTTP request is waiting for the grant.
+ * - HELD: the store has granted the lock.
+ * - ENDED: the lock is no longer tracked. A session closes with its last lock.
  *
  * @module
  */
@@ -30,84 +30,90 @@ import type { Effect, SessionId } from "../../store/store.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import type { HttpClient, RestAcquire } from "./request.ts";
 
-/** How long a request without a `wait` waits for the journals of ended daemons, in milliseconds. */
+/** How long a request without `wait` may spend searching the journals of exited daemons. */
 const SEARCH_MS = 10_000;
 
 export interface HttpLocksParts extends HttpSessionParts {
   readonly limits: { readonly httpLocksMax: number; readonly idempotencyKeysMax: number };
-  /** Bytes that cannot be guessed, for {@link LockKeys}. */
+  /** The random secret for {@link LockKeys}. */
   readonly keySecret: Uint8Array;
 }
 
-/** A lock, or a wait for one. */
+/** A held lock or a pending acquire. */
 export interface HttpLock {
-  /** The id of the lock in paths. */
+  /** The lock id used in URLs. */
   readonly id: string;
   readonly session: HttpSession;
-  /** The id of its acquire in the session. */
+  /** The request id of the acquire within the session. */
   readonly request: number;
   readonly granted: Promise<EffectOf<"granted">>;
-  /** The value on its name, as known to its holder. */
+  /** The name's value as the holder last saw it. */
   value: ValueBlock | undefined;
-  /** How long it lasts after a renewal, in milliseconds; undefined when another daemon was told. */
+  /** Undefined for a lock recovered from another daemon, until its next renewal. */
   ttlMs: number | undefined;
 }
 
 /** The caller of an acquire. */
 export interface Asker extends HttpClient {
   readonly signal: AbortSignal;
-  /** Identifies repetitions of the same request. */
+  /** Identifies retries of the same request. */
   readonly idempotencyKey?: string | undefined;
-  /** The key of the session that the lock shall be in. */
+  /** The lock key of an existing session to join. */
   readonly key?: string | undefined;
   readonly onEnd?: () => void;
   /**
-   * By what the client finds the lock at the next daemon if it has no lock key, see {@link
-   * HttpLocks.foundBy}; null: by nothing, so the lock ends with this one.
+   * Lets a client without a lock key recover the lock after a restart, see {@link HttpLocks.foundBy}. If
+   * null, the lock does not survive this daemon.
    */
   readonly foundBy?: string | null;
-  /** How much of the wait is over already, in milliseconds. */
+  /** How much of the wait time has already elapsed. */
   readonly waitedMs?: number;
 }
 
-/** The caller of a request that may be about a lock of a daemon that has ended. */
+/** The caller of a request that may have to recover a lock from an exited daemon's journal. */
 interface Searcher {
   readonly caller: Access;
   readonly signal?: AbortSignal;
-  /** The `wait` of an acquire or a convert, in milliseconds. */
+  /** The `wait` of an acquire or convert, which also limits the journal search. */
   readonly waitMs?: number | undefined;
 }
 
-/** The requests that wait until the journals were searched for one session. */
+/** The requests waiting on one journal search. */
 type Search = Set<PromiseWithResolvers<void>>;
 
 interface Entry extends HttpLock {
-  /** The account that it counts for. */
+  /** The account whose quota the lock counts against. */
   readonly account: string;
   readonly replay: string | undefined;
   readonly onEnd: (() => void) | undefined;
-  /** Wakes the requests that wait for it. Waiting for `granted` would keep those whose clients have left. */
+  /**
+   * Wake-up callbacks of the waiting HTTP requests. Awaiting `granted` directly would keep disconnected
+   * requests in memory.
+   */
   readonly askers: Set<() => void>;
   wasGranted: boolean;
-  /** Whether its grant stays for a repetition: it was answered, or a cancel would leave its names taken. */
+  /**
+   * Whether to keep the grant for a retry when the client disconnects. True once a response was sent, or if
+   * cancelling would leave the names reserved anyway (`atLeast`, `every`).
+   */
   isForRepetition: boolean;
-  /** How many releases are under way: others may have the lock before they are answered. */
+  /** The number of pending releases. Another client may get the lock before they complete. */
   releases: number;
   hasEnded: boolean;
 }
 
-/** Returns what is left of a wait, in milliseconds. It never becomes a try, whose refusal is another. */
+/** Returns the remaining wait time. A nonzero wait never drops to 0, which would turn TIMEOUT into BUSY. */
 export function restOfWait(waitMs: number, waitedMs: number): number {
   return waitMs && Math.max(1, Math.ceil(waitMs - waitedMs));
 }
 
-/** The locks of HTTP clients at one daemon. */
+/** All HTTP locks on this daemon. */
 export class HttpLocks {
   readonly #parts: HttpLocksParts;
-  /** By the ids of their sessions, then by their own ids. */
+  /** Keyed by session id, then by lock id. */
   readonly #locks = new Map<string, Map<string, Entry>>();
   readonly #keys: LockKeys;
-  /** Sessions of dead daemons that are being looked for, by their ids and the subjects of their callers. */
+  /** Journal searches in progress, keyed by session id and subject. */
   readonly #continuing = new Map<string, Search>();
   readonly #replays: Replays<Entry>;
   readonly #shares: Shares;
@@ -115,11 +121,11 @@ export class HttpLocks {
   constructor(parts: HttpLocksParts) {
     this.#parts = parts;
     this.#keys = new LockKeys(parts.keySecret);
-    this.#shares = new Shares("httpLocksMax", parts.limits.httpLocksMax);
+    this.#shares = new Shares("--http-locks-max", parts.limits.httpLocksMax);
     this.#replays = new Replays({ endedMax: parts.limits.idempotencyKeysMax });
   }
 
-  /** The number of locks, including waits. */
+  /** The number of held locks and pending acquires. */
   get size(): number {
     return [...this.#locks.values()].reduce((sum, { size }) => sum + size, 0);
   }
@@ -145,13 +151,12 @@ export class HttpLocks {
     signal.addEventListener("abort", leave);
     try {
       if (waits) await woken;
-      // It goes on for others, or until the store has cancelled it.
+      // This request has disconnected. The acquire stays pending for other retries, or until it is cancelled.
       if ((signal.aborted || !entry.hasEnded) && entry.session.awaits(entry.request)) {
-        throw new Refusal({ code: "CANCELLED", message: "Stopped waiting: the client has left" });
+        throw new Refusal({ code: "CANCELLED", message: "The client disconnected." });
       }
       await entry.granted;
-      // If the client disconnected just before the grant, that is reported within the next turn of the event
-      // loop.
+      // Yield to the event loop once, to detect a client that disconnected just before the grant.
       if (waits) await new Promise((resolve) => setTimeout(resolve, 0));
     } finally {
       signal.removeEventListener("abort", leave);
@@ -162,7 +167,7 @@ export class HttpLocks {
     return entry;
   }
 
-  /** Releases a lock when the answer with its grant did not reach the client. */
+  /** Releases a lock whose grant response was not delivered, unless an idempotent retry can still get it. */
   unsent(lock: HttpLock): void {
     const entry = this.#find(lock.id);
     if (!entry || entry.replay !== undefined) return;
@@ -170,13 +175,13 @@ export class HttpLocks {
     this.#forget(entry);
   }
 
-  /** Returns the lock of a caller that has its key. Rejects with a {@link Refusal}. */
+  /** Looks up a held lock and verifies the caller's key. Rejects with a {@link Refusal}. */
   async find(
     id: string,
     searcher: Searcher & { readonly key: string | null },
   ): Promise<HttpLock> {
     const { key, caller } = searcher;
-    if (key === null) throw badRequest("Cannot find the lock's key: want the header Distrilock-Key");
+    if (key === null) throw badRequest("Lock key required: pass it in the Distrilock-Key header.");
     if (!this.#find(id)) await this.#continue(id, key, searcher);
     const entry = this.#find(id);
     if (!entry) throw this.#isAt(id);
@@ -185,24 +190,24 @@ export class HttpLocks {
     return entry;
   }
 
-  /** Returns the lock that the caller acquired, or waits for, with that idempotency key. */
+  /** Returns the caller's held or pending lock for an idempotency key. */
   repeated(caller: Access, idempotencyKey: string): HttpLock | undefined {
     return this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now())?.living;
   }
 
-  /** Whether the caller had a lock with that idempotency key, which has ended. */
+  /** Whether the caller's lock for an idempotency key has been released or lost. */
   hasEnded(caller: Access, idempotencyKey: string): boolean {
     const replay = this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now());
     return replay !== undefined && !replay.living;
   }
 
-  /** Returns the lock that the caller acquired with that {@link Asker.foundBy} at a daemon that has ended. */
+  /** Recovers the lock that the caller acquired from an exited daemon with this {@link Asker.foundBy}. */
   async foundBy(searcher: Searcher, text: string): Promise<HttpLock | undefined> {
     const { caller } = searcher;
     const id = this.#keys.sessionOf(replayKey(caller, text));
     await this.#continue(id, this.#keys.keyOf(id), searcher);
     const [entry] = this.#locks.get(id)?.values() ?? [];
-    // Not one that a copy of the request has begun here meanwhile: that may be a wait.
+    // Ignore an entry that a concurrent retry created meanwhile, because it may not be granted yet.
     return entry?.session.belongsTo(caller) && entry.replay === undefined ? entry : undefined;
   }
 
@@ -211,8 +216,7 @@ export class HttpLocks {
   }
 
   /**
-   * Returns for how many ms the client may rely on a lock that ends at `expires`: at most as long as the
-   * store guarantees it ([P-18] of `docs/internals/protocol.md`).
+   * Returns how long the client may rely on a lock: the remaining TTL, capped by the lease validity [P-18].
    */
   expiresInMs({ session }: HttpLock, expires = Infinity): number {
     const { clock } = this.#parts.sessions;
@@ -228,7 +232,7 @@ export class HttpLocks {
     try {
       await lock.session.ask("released", { op: "release", lock: lock.request });
     } catch (error) {
-      // A store that did not answer in time releases it later.
+      // After a store timeout the release still completes in the background.
       isLeaving = error instanceof Refusal && error.error.code === "STORE_UNAVAILABLE";
       throw error;
     } finally {
@@ -237,18 +241,18 @@ export class HttpLocks {
     }
   }
 
-  /** Returns why a lock is not known here. */
+  /** Builds the most specific error for an unknown lock id. */
   #isAt(id: string): Refusal {
     if (!/\.\d+$/.test(id)) {
       const shown = JSON.stringify(id);
-      const message = `Cannot find the lock ${shown}: want its id, the field "lock" of its grant`;
+      const message = `Invalid lock id ${shown}: use the "lock" field of the acquire response.`;
       return new Refusal({ code: "NOT_HELD", message });
     }
     const [session = ""] = id.split(".", 1);
     const { store } = this.#parts.sessions;
     const daemon = store.daemonOf?.(session as SessionId);
     if (daemon === undefined) return notHeld(id, { isAlone: store.daemonOf !== undefined });
-    return badRequest(`Cannot use the lock ${JSON.stringify(id)} here: it is at the daemon ${daemon}`);
+    return badRequest(`Lock ${JSON.stringify(id)} is held on server ${daemon}. Send the request there.`);
   }
 
   #find(id: string): Entry | undefined {
@@ -262,11 +266,11 @@ export class HttpLocks {
     const replay = this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now());
     if (!replay) return undefined;
     if (replay.asked !== digestOf(asked)) {
-      throw badRequest("Cannot repeat the request: another one had that Idempotency-Key");
+      throw badRequest("This Idempotency-Key was already used for a different request.");
     }
     replay.living?.session.goOnAs(caller, replay.living.request);
     if (replay.living?.releases === 0) return replay.living;
-    const message = "Cannot repeat the request: the lock that came of it has ended";
+    const message = "The lock acquired with this Idempotency-Key is no longer held. Use a new key.";
     throw new Refusal({ code: "NOT_HELD", message });
   }
 
@@ -276,7 +280,7 @@ export class HttpLocks {
     const refusal = this.#shares.refusal(account);
     if (refusal) {
       this.#parts.sessions.counts.httpRefused++;
-      throw new Refusal({ code: "LIMIT", message: `Cannot lock over HTTP: ${refusal}` });
+      throw new Refusal({ code: "LIMIT", message: `Too many HTTP locks: ${refusal}.` });
     }
     const session = this.#sessionFor(asked, asker);
     const wait = asked.command.wait && restOfWait(asked.command.wait, waitedMs);
@@ -313,14 +317,14 @@ export class HttpLocks {
       releases: 0,
       hasEnded: false,
     };
-    // Only those that go on after a restart are above the share.
+    // Only locks recovered after a restart can exceed the quota here.
     this.#shares.addPromised(account);
     const locks = this.#locks.get(session.id) ?? new Map<string, Entry>();
     this.#locks.set(session.id, locks.set(entry.id, entry));
     return entry;
   }
 
-  /** Continues the locks of a session whose daemon has ended, for a caller that has their key. */
+  /** Recovers a session and its locks from an exited daemon's journal, if the caller has the right key. */
   async #continue(
     lock: string,
     key: string,
@@ -329,11 +333,11 @@ export class HttpLocks {
     const { sessions: { store } } = this.#parts;
     const [id = ""] = lock.split(".", 1);
     if (!store.savesSessions || this.#locks.has(id) || !this.#keys.fits(id, key)) return;
-    // Several requests may come at once. Another subject finds nothing, whatever key it has.
+    // Concurrent requests share a search, but only per subject: another subject must find nothing.
     const name = `${id} ${caller.subject}`;
     const search = this.#continuing.getOrInsertComputed(name, () => this.#search(name, { id, caller }));
     const request = Promise.withResolvers<void>();
-    const message = "Cannot look for locks of daemons that have ended: the file server has not answered yet";
+    const message = "Lock recovery timed out: the file server is not responding. Retry later.";
     const giveUp = () => request.reject(new Refusal({ code: "STORE_UNAVAILABLE", message }));
     const timer = setTimeout(giveUp, signal?.aborted ? 0 : Math.max(waitMs, TRY_ADMISSION_MS));
     signal?.addEventListener("abort", giveUp);
@@ -347,14 +351,14 @@ export class HttpLocks {
     }
   }
 
-  /** Begins a search. The store drops it if no request waits for it when its turn comes. */
+  /** Queues a journal search. The store skips the search if no request is still waiting for it. */
   #search(name: string, { id, caller }: { readonly id: string; readonly caller: Access }): Search {
     const search: Search = new Set();
     const end = () => {
       if (this.#continuing.get(name) === search) this.#continuing.delete(name);
     };
     const isWanted = () => {
-      // No later request may take its result for "not found".
+      // Unregister a skipped search now, or a later request could join it and conclude "not found".
       if (search.size === 0) end();
       return search.size > 0;
     };
@@ -368,12 +372,12 @@ export class HttpLocks {
   async #goOn(caller: Access, before: FormerSession): Promise<void> {
     const { sessions: { store } } = this.#parts;
     const session = this.#newSession({ caller, profile: undefined }, { before });
-    // The store may still have locks of a session that has ended here: their names are kept for a while.
+    // Rely on the recovery result, not on the holdings: a closed session can still have minimum holds.
     if (!await session.continued) return;
     const { locks } = store.holdingsOf(session.id as SessionId);
     if (locks.length === 0) return session.end();
     for (const { lock: request } of locks) {
-      const granted = Promise.reject(new Error("the grant was told by another daemon"));
+      const granted = Promise.reject(new Error("The lock was granted by another daemon."));
       granted.catch(() => {});
       const { account } = caller;
       const told = { ttlMs: undefined, replay: undefined, onEnd: undefined };
@@ -391,13 +395,13 @@ export class HttpLocks {
     return session;
   }
 
-  /** Returns the session for a lock: a new one, or, on request, that of another lock. */
+  /** Opens a session for a new lock, or returns the existing session that the request names. */
   #sessionFor(
     { client, command, session: id }: RestAcquire,
     { key, caller, profile, foundBy }: Asker,
   ): HttpSession {
     if (id === undefined) {
-      // The longest there is, since each lock is kept until its own `ttl` is over.
+      // Use the maximum grace period, because each lock is already limited by its own TTL.
       const graceMs = foundBy === null ? 0 : Infinity;
       const terms = foundBy
         ? { graceMs: command.ttl, neverRenews: true, id: this.#keys.sessionOf(replayKey(caller, foundBy)) }
@@ -405,37 +409,37 @@ export class HttpLocks {
       return this.#newSession({ caller, profile: client ?? profile }, terms);
     }
     if (client !== undefined) {
-      throw badRequest("Cannot read field client: a session that is there keeps its own");
+      throw badRequest('Invalid field "client": an existing session keeps its original client.');
     }
-    if (key === undefined) throw badRequest("Cannot find the session's key: want the header Distrilock-Key");
+    if (key === undefined) throw badRequest("Session key required: pass it in the Distrilock-Key header.");
     const [entry] = this.#locks.get(id)?.values() ?? [];
     if (!entry) {
-      const message = `Cannot lock in the session ${JSON.stringify(id)}: no lock is in it`;
+      const message = `Session ${JSON.stringify(id)} was not found. A session closes with its last lock.`;
       throw new Refusal({ code: "SESSION_GONE", message });
     }
     this.#checkKey(entry.session, { key, caller, id });
     return entry.session;
   }
 
-  /** Checks that a caller has the key of a session, and updates its rights. Throws a {@link Refusal}. */
+  /** Verifies the caller's key and updates the session's permissions. Throws a {@link Refusal}. */
   #checkKey(
     session: HttpSession,
     { key, caller, id }: { readonly key: string; readonly caller: Access; readonly id: string },
   ): void {
-    // A session of another caller gets the same message: a leaked key is useless to others.
+    // A wrong subject is treated like a wrong key, so a leaked key is useless to other subjects.
     if (!this.#keys.fits(session.id, key) || !session.belongsTo(caller)) {
-      const message = `Cannot use ${JSON.stringify(id)}: the header Distrilock-Key has another key`;
+      const message = `The Distrilock-Key header does not match ${JSON.stringify(id)}.`;
       throw new Refusal({ code: "DENIED", message });
     }
     session.goOnAs(caller);
   }
 
-  /** Handles the end of a request that waited for the lock. */
+  /** Cancels an acquire once its last waiting request has disconnected. */
   #leave(entry: Entry): void {
     if (entry.askers.size > 0 || entry.hasEnded) return;
     if (entry.replay !== undefined) {
       if (entry.isForRepetition && !entry.session.awaits(entry.request)) return;
-      // No client knows of a grant, so the request may be sent again.
+      // No client has seen a grant, so the idempotency key can be reused.
       this.#replays.forget(entry.replay);
     }
     entry.session.cancel(entry.request);
@@ -443,7 +447,7 @@ export class HttpLocks {
   }
 
   /**
-   * Removes a lock that has ended. The session may call this from its listener, so `onEnd` is called later.
+   * Stops tracking a lock. This can run inside the session's listener, so closing the session is deferred.
    */
   #forget(entry: Entry): void {
     if (entry.hasEnded) return;
@@ -452,7 +456,7 @@ export class HttpLocks {
     this.#shares.add(account, -1);
     const now = this.#parts.sessions.clock.now();
     if (replay !== undefined && wasGranted) this.#replays.end(replay, { account, now });
-    // A request that has got no lock may be sent again.
+    // The request was never granted, so its idempotency key can be reused.
     else if (replay !== undefined) this.#replays.forget(replay);
     entry.onEnd?.();
     const locks = this.#locks.get(session.id);
@@ -463,66 +467,62 @@ export class HttpLocks {
   }
 }
 
-/** Returns a short digest that distinguishes requests. A repetition may come from another host or process. */
+/** Fingerprints a request. The client profile is excluded, because a retry may come from another process. */
 function digestOf({ command, session }: RestAcquire): string {
-  // Many languages give the keys of a map another order in each process.
+  // Sort the labels, because many languages randomize map order per process.
   const labels = Object.entries(command.labels ?? {}).sort(([a], [b]) => a < b ? -1 : 1);
   return createHash("sha256").update(JSON.stringify([{ ...command, labels }, session])).digest("base64");
 }
 
-/**
- * Makes the key for {@link Replays}: each idempotency key belongs to one caller, so guessing another one's
- * gives no lock.
- */
+/** Scopes an idempotency key to its subject, so that guessing another subject's key yields no lock. */
 function replayKey({ subject }: Access, key: string): string {
   return JSON.stringify([subject, key]);
 }
 
-/** `isAlone`: it is known that no other daemon has the lock. */
+/** Pass `isAlone: false` if another daemon might hold the lock. */
 function notHeld(id: string, { isAlone = true } = {}): Refusal {
-  const others = isAlone ? "" : ", or another daemon of the directory has it";
+  const others = isAlone ? "" : ", or is held on another server that shares the directory";
   return new Refusal({
     code: "NOT_HELD",
-    message: `Cannot find the lock ${JSON.stringify(id)}: it has ended${others}`,
+    message: `Lock ${JSON.stringify(id)} is no longer held${others}.`,
   });
 }
 
-/** Makes the answer for a request about a lock that ended before it was carried out. */
+/** The error for a request whose lock was released or lost before the request ran. */
 function lockEnded(): Refusal {
-  return new Refusal({ code: "NOT_HELD", message: "Cannot go on: the lock has ended" });
+  return new Refusal({ code: "NOT_HELD", message: "The lock is no longer held." });
 }
 
 export interface HttpSessionParts {
   readonly sessions: Sessions;
   /**
-   * Runs a batch, which every call to a session needs: see `server/net/connections.ts`. `work` must not
-   * throw.
+   * Runs `work`, which must not throw, in a batch. Every call into a session needs one, see
+   * `server/net/connections.ts`.
    */
   readonly batch: (work: () => void) => void;
 }
 
 export interface HttpSessionTerms {
-  /** How long it outlives its daemon, in milliseconds, where the store saves sessions. */
+  /** How long the session survives its daemon, if the store persists sessions. */
   readonly graceMs?: number;
-  /** Whether its client relies on its lock without asking: NFS does not shorten that grace. */
+  /** Set for clients that never renew. Their grace period is not shortened on NFS. */
   readonly neverRenews?: boolean;
-  /** The session to continue. */
+  /** The session to recover instead of opening a new one. */
   readonly before?: FormerSession;
-  /** The id of a new session; absent: any. */
+  /** The id for a new session. Default: random. */
   readonly id?: string;
 }
 
-/** A session of a daemon that has ended. */
+/** A session left by a daemon that has exited. */
 interface FormerSession {
   readonly id: string;
-  /** Whether a request still waits for it. */
+  /** Whether any request is still waiting for the recovery. */
   readonly isWanted: () => boolean;
 }
 
-/** One kind of effect. */
 export type EffectOf<T extends Effect["type"]> = Extract<Effect, { readonly type: T }>;
 
-/** The types of effects that answer a request. */
+/** The effect types that are responses to a request. */
 type AnswerType = (Effect & { readonly request: number })["type"];
 
 /** A command without its id, which the session assigns. */
@@ -535,26 +535,26 @@ interface Asked {
   reject(refusal: Refusal): void;
 }
 
-/** A session for HTTP requests: each command returns a promise of the effect that answers it. */
+/** A promise-based wrapper around a session: each command resolves to its response effect. */
 export class HttpSession implements SessionListener {
   readonly id: string;
   readonly #parts: HttpSessionParts;
   readonly #subject: string;
   readonly #onLoss: (lock: number | "all") => void;
   readonly #asked = new Map<number, Asked>();
-  /** The id of the last command of each kind about each lock, while it is unanswered. */
+  /** The id of the latest pending command for each operation and lock. */
   readonly #lastOf = new Map<string, number>();
-  /** Resolves to whether a session of a dead daemon was found. Rejects with a {@link Refusal}. */
+  /** When recovering, resolves to whether the session was found. Rejects with a {@link Refusal}. */
   readonly continued: Promise<boolean> | undefined;
   /** The id of the last command. */
   lastRequest = 0;
   #session: Session | undefined;
-  /** Why another party has ended the session; undefined otherwise. */
+  /** Set if the daemon closed the session, for example after a kick or during a drain. */
   ending: Refusal | undefined;
 
   /**
-   * Opens a session. Throws a {@link Refusal} when that is impossible. `onLoss` is called when a lock has
-   * ended without a release, or all have with the session. It must not call back into the session.
+   * Opens a session, or throws a {@link Refusal}. `onLoss` receives the id of a lost lock, or "all" when the
+   * daemon closes the session. It must not call back into the session.
    */
   constructor(
     parts: HttpSessionParts,
@@ -582,7 +582,7 @@ export class HttpSession implements SessionListener {
   #continue({ id: session, isWanted }: FormerSession, access: Access): Promise<boolean> {
     const { sessions, batch } = this.#parts;
     const { promise, resolve, reject } = Promise.withResolvers<boolean>();
-    // No client knows the secret: its locks are continued by their key alone.
+    // HTTP clients prove ownership with the lock key, so the session secret is only a placeholder.
     const resume = { session, secret: crypto.randomUUID() };
     const how = { attempt: 1, access, listener: this, transport: "http", isWanted, isProven: true };
     batch(() => {
@@ -591,10 +591,11 @@ export class HttpSession implements SessionListener {
         if (found) {
           this.#session = found;
           const { locks, waiting } = sessions.store.holdingsOf(found.id);
-          // The last daemon has used more ids than those that are left, but not one a millisecond since 1970.
+          // Avoid reusing the previous daemon's request ids. They are not all known, but are below the
+          // current Unix time in milliseconds.
           const unused = Math.ceil(sessions.clock.wallMs());
           this.lastRequest = Math.max(unused, ...locks.map(({ lock }) => lock), ...waiting);
-          // Their requests have ended with the daemon. Cancelled now, before one of them is granted.
+          // The HTTP requests behind these waits died with the daemon. Cancel them before any is granted.
           for (const request of waiting) found.do({ op: "cancel", id: ++this.lastRequest, request });
         }
         resolve(found !== undefined);
@@ -604,14 +605,14 @@ export class HttpSession implements SessionListener {
     return promise;
   }
 
-  /** Whether the session belongs to a caller; its keys and secrets are useless to others. */
+  /** Whether the caller has the subject that opened the session. */
   belongsTo({ subject }: Access): boolean {
     return subject === this.#subject;
   }
 
   /**
-   * Applies the present rights of its caller, which may have another access key by now: to the next commands,
-   * and to one that is `repeated`.
+   * Applies the caller's current permissions to later commands, and to the pending request being retried, if
+   * any. The caller may have changed access keys since the session opened.
    */
   goOnAs(caller: Access, repeated = 0): void {
     if (this.#session) this.#session.access = caller;
@@ -624,8 +625,8 @@ export class HttpSession implements SessionListener {
   }
 
   /**
-   * Sends a command with the next id. Resolves to the effect of the wanted type. Throws or rejects with a
-   * {@link Refusal}. With `read` it resolves to the result of that, which runs before any later effect.
+   * Sends a command and resolves to its response effect. Throws or rejects with a {@link Refusal}. If given,
+   * `read` transforms the effect synchronously, before any later effect is delivered.
    */
   ask<T extends AnswerType, R = EffectOf<T>>(
     wanted: T,
@@ -634,10 +635,10 @@ export class HttpSession implements SessionListener {
   ): Promise<R> {
     if (!this.#session) throw this.ending ?? lockEnded();
     const kind = "lock" in question ? `${question.op} ${question.lock}` : undefined;
-    // Where a connection would not be read [P-86]. Nothing else limits requests whose clients have left.
+    // The HTTP equivalent of backpressure [P-86]. Nothing else bounds commands from disconnected requests.
     if (kind && this.#lastOf.has(kind) && this.#session.backlog) {
-      const state = "the last one is unanswered, and too many requests of this client wait for the store";
-      throw new Refusal({ code: "LIMIT", message: `Cannot ${question.op} again: ${state}` });
+      const state = "the previous one is still pending and this client has too many requests in progress";
+      throw new Refusal({ code: "LIMIT", message: `Cannot ${question.op} again: ${state}. Retry later.` });
     }
     const request = ++this.lastRequest;
     if (kind) this.#lastOf.set(kind, request);
@@ -649,34 +650,34 @@ export class HttpSession implements SessionListener {
       reject,
     });
     const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
-    // This also handles a refusal whose client has left.
+    // This also prevents an unhandled rejection if the client has disconnected.
     promise.then(answered, answered);
     this.#parts.batch(() => this.#session?.do({ ...question, id: request } as Command));
     return promise;
   }
 
-  /** Whether a request is still unanswered. */
+  /** Whether a request is still awaiting its response. */
   awaits(request: number): boolean {
     return this.#asked.has(request);
   }
 
-  /** Cancels the command with that id, so that it neither is nor becomes a grant. */
+  /** Cancels a request, undoing its grant if it was already granted. */
   cancel(target: number): void {
     if (this.#session) void this.ask("cancelled", { op: "cancel", request: target });
   }
 
-  /** See {@link Session.validForMs}; 0 when it has ended. */
+  /** See {@link Session.validForMs}. 0 once the session has closed. */
   get validForMs(): number | undefined {
     return this.#session ? this.#session.validForMs : 0;
   }
 
-  /** Returns the lock with the id of its acquire; undefined when that has ended. */
+  /** Returns the lock that a request acquired, or undefined if it is no longer held. */
   holding(request: number): HeldLock | undefined {
     const session = this.#session;
     return session && this.#parts.sessions.store.holdingOf(session.id, request);
   }
 
-  /** Ends the session with all its locks and waits; does nothing when it has ended. */
+  /** Closes the session, dropping all its locks and waits. Idempotent. */
   end(): void {
     const session = this.#session;
     if (!session) return;
@@ -686,7 +687,10 @@ export class HttpSession implements SessionListener {
     this.#refuseAll(lockEnded());
   }
 
-  /** Ends the session when the store has released a lock for work that was not due: that is not lost. */
+  /**
+   * Closes the session after its pending releases. An acquire rejected with DONE briefly holds the lock, and
+   * closing earlier would report that lock as lost.
+   */
   endAfterReleases(): void {
     const { sessions, batch } = this.#parts;
     batch(() => sessions.kept.letGo(sessions.clock.now()));
@@ -702,7 +706,7 @@ export class HttpSession implements SessionListener {
     if (!asked) return;
     this.#asked.delete(effect.request);
     if (effect.type === "refused") return asked.reject(new Refusal(effect));
-    assert(effect.type === asked.wanted, `an answer of type ${asked.wanted}`);
+    assert(effect.type === asked.wanted, `the response has type ${asked.wanted}`);
     asked.resolve(effect);
   }
 
@@ -710,8 +714,8 @@ export class HttpSession implements SessionListener {
     this.#session = undefined;
     this.ending = new Refusal(
       reason === undefined
-        ? { code: "DRAINING", message: "Cannot go on: the daemon leaves service" }
-        : { code: "SESSION_GONE", message: `Cannot go on: ${reason}` },
+        ? { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." }
+        : { code: "SESSION_GONE", message: `Session closed: ${reason}.` },
     );
     this.#refuseAll(this.ending);
     this.#onLoss("all");
@@ -723,7 +727,7 @@ export class HttpSession implements SessionListener {
   }
 }
 
-/** Sends one command in a session that ends with the answer. Rejects with a {@link Refusal}. */
+/** Runs one command in a temporary session. Rejects with a {@link Refusal}. */
 export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
   parts: HttpSessionParts,
   client: HttpClient,
@@ -739,21 +743,19 @@ export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
   }
 }
 
-/** Length of a key in characters, the same as DoubleDutch's: 192 bits. */
+/** 32 characters, as in DoubleDutch, which is 192 bits. */
 const KEY_LENGTH = 32;
 
 /**
- * The keys of HTTP locks. A key is a digest of its session's id with a secret, that of the directory where
- * there is one. So the next daemon knows it, a client that repeats a request gets it again, and there is no
- * list of keys that could leak.
+ * Derives lock keys as a keyed hash of the session id. A directory store persists the secret, so keys survive
+ * a restart. Deriving keys also gives a retry the same key, and leaves no key table that could leak.
  *
- * Sources: RFC 7693 (BLAKE2 has no length extension, so a digest with a secret prefix authenticates);
- * `timingSafeEqual` of node:crypto resists timing attacks.
+ * Source: RFC 7693. BLAKE2 is immune to length extension, so hashing with a secret prefix is a secure MAC.
  */
 export class LockKeys {
   readonly #secret: Uint8Array;
 
-  /** `secret`: bytes that cannot be guessed, at least 32. */
+  /** `secret` must be at least 32 random bytes. */
   constructor(secret: Uint8Array) {
     this.#secret = secret;
   }
@@ -763,46 +765,45 @@ export class LockKeys {
     return digest.slice(0, KEY_LENGTH);
   }
 
-  /** Returns the id of the session of a lock that is found by a text. No session id has a space. */
+  /** Derives a session id from a recovery key. Session ids contain no spaces, so this is never a lock key. */
   sessionOf(text: string): string {
     return noOption(this.keyOf(`by ${text}`));
   }
 
-  /** Whether a key is that for the locks of a session. Takes the same time for every wrong key. */
+  /** Checks a session's lock key in constant time. */
   fits(session: string, key: string): boolean {
     return isSameText(this.keyOf(session), key);
   }
 }
 
-/** Whether two texts are equal. The time reveals nothing about the secret one except its length. */
+/** Compares strings in constant time. Only the secret's length can leak. */
 export function isSameText(secret: string, shown: string): boolean {
   const [one, other] = [Buffer.from(secret), Buffer.from(shown)];
   const isAsLong = one.length === other.length;
   return timingSafeEqual(one, isAsLong ? other : one) && isAsLong;
 }
 
-/** How long the idempotency key of an ended lock is remembered, in milliseconds. */
+/** How long an idempotency key is remembered after its lock is released or lost. */
 export const REMEMBERED_MS = 600_000;
 
 /** The state of one idempotency key. */
 export interface Replay<T> {
-  /** The request: a key is valid for one only. */
+  /** The fingerprint of the only request that the key is valid for. */
   readonly asked: string;
-  /** Its lock; undefined once that has ended. */
+  /** The lock, or undefined once it is released or lost. */
   readonly living: T | undefined;
 }
 
 /**
- * The results of requests with an `Idempotency-Key`: a repeated request gets its lock again, and never a
- * second one. Pure: time is an argument.
+ * Tracks `Idempotency-Key` values, so that a retry gets the original lock and never a second one. Pure.
  *
  * ```text
- *   begin ──▶ LIVING ──▶ ENDED ──▶ forgotten      [end; later: after a time, or when there are too many]
- *                └──▶ forgotten                   [forget: there was no lock, so it may be tried again]
+ *   begin ──▶ ACTIVE ──▶ ENDED ──▶ forgotten      [end; then expiry or eviction]
+ *                └──▶ forgotten                   [forget: never granted, so the key can be reused]
  * ```
  *
- * - LIVING: its lock is held or waited for; there are no more such keys than locks.
- * - ENDED: its lock has ended, so a late repetition is refused. Kept in the order of their ends.
+ * - ACTIVE: the lock is held or pending. The limit on locks bounds these keys.
+ * - ENDED: the lock was released or lost, so a late retry is rejected. Kept oldest first.
  *
  * Source: draft-ietf-httpapi-idempotency-key-header.
  */
@@ -814,7 +815,7 @@ export class Replays<T> {
     readonly untilMs: number;
     readonly account: string;
   }>();
-  /** How many of these each account has. */
+  /** The number of ended keys per account. */
   readonly #endedOf = new Map<string, number>();
 
   constructor({ endedMax }: { readonly endedMax: number }) {
@@ -831,18 +832,18 @@ export class Replays<T> {
     return this.#living.get(key) ?? this.#ended.get(key)?.replay;
   }
 
-  /** Adds an unknown key, whose request has begun. */
+  /** Registers a new key. */
   begin(key: string, asked: string, living: T): void {
-    assert(!this.#living.has(key) && !this.#ended.has(key), "a key is for one request");
+    assert(!this.#living.has(key) && !this.#ended.has(key), "the idempotency key is unused");
     this.#living.set(key, { asked, living });
   }
 
-  /** Removes a key whose request has got no lock. */
+  /** Removes a key whose request was never granted. */
   forget(key: string): void {
     this.#living.delete(key);
   }
 
-  /** Marks a key whose lock has ended. When there are too many, who has most loses its oldest one. */
+  /** Marks a key as ended. Over the limit, evicts the oldest key of the account that has the most. */
   end(key: string, { account, now }: { readonly account: string; readonly now: number }): void {
     const replay = this.#living.get(key);
     if (!replay) return;

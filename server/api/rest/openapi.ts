@@ -1,9 +1,8 @@
 /**
- * The OpenAPI document of the HTTP interface, for programs. `docs/internals/http.md` is normative.
+ * Builds the OpenAPI document for the HTTP API. `docs/internals/http.md` is normative.
  *
- * The parts that HTTP shares with the native protocol are derived from the table in
- * `client/protocol/operations.ts`: the fields of bodies, queries and answers. This file adds the paths and
- * the texts.
+ * Fields shared with the native protocol are derived from `client/protocol/operations.ts`. This file adds the
+ * paths and descriptions.
  *
  * Source: OpenAPI Specification 3.1.1, JSON Schema 2020-12.
  *
@@ -36,21 +35,19 @@ export interface RestOperation {
   readonly method: string;
   readonly path: string;
   readonly summary: string;
+  readonly description: string;
   readonly parameters: readonly (keyof typeof PARAMETERS)[];
-  /** Name of the schema of its body; absent when it has none. */
+  /** The schema name of the request body, if any. */
   readonly body?: string;
-  /** Name of the schema of the answer; absent for a stream of events and for this document. */
+  /** The schema name of the response. Absent for the event stream and for this document. */
   readonly answer?: string;
-  /** The status of a successful answer. */
+  /** The HTTP status on success. */
   readonly status: number;
-  /** The possible refusals, besides {@link ALWAYS} and, with a body, {@link WITH_BODY}. */
+  /** Possible errors in addition to {@link ALWAYS} and {@link WITH_BODY}. */
   readonly refusals: readonly ErrorCode[];
 }
 
-/**
- * Refusals that every operation can have: because of the caller, its rights or its origin, of connectionsMax,
- * a drain, or an internal error.
- */
+/** Errors that any operation can return. */
 export const ALWAYS: readonly ErrorCode[] = [
   "BAD_REQUEST",
   "UNAUTHENTICATED",
@@ -60,7 +57,7 @@ export const ALWAYS: readonly ErrorCode[] = [
   "INTERNAL",
 ];
 
-/** Refusals that every operation with a body can have: the body did not arrive in time. */
+/** Errors that any operation with a request body can return: reading the body may time out. */
 export const WITH_BODY: readonly ErrorCode[] = ["TIMEOUT"];
 
 const STORE: readonly ErrorCode[] = ["STORE_UNAVAILABLE"];
@@ -76,110 +73,136 @@ const WAITING: readonly ErrorCode[] = [
 
 /** All operations of `/v1`. */
 export const REST_OPERATIONS: readonly RestOperation[] = [
-  operation("acquire", "POST /v1/locks", {
-    summary: "Acquires a lock of one name, or of several, all or none",
+  operation("acquireLock", "POST /v1/locks", {
+    summary: "Acquire a lock",
+    description: "Locks one name, or several atomically. The lock expires after `ttl` unless you renew it. " +
+      "Keep the returned `lock` and `key` for later requests.",
     parameters: ["idempotency", "keyIfSession"],
     body: "AcquireRequest",
     status: 201,
     answer: "Grant",
     refusals: [...WAITING, "DONE", ...OWN_LOCK],
   }),
-  operation("look", "GET /v1/locks/{lock}", {
-    summary: "Tells of a lock to whoever has its key",
+  operation("getLock", "GET /v1/locks/{lock}", {
+    summary: "Get a lock",
+    description: "Returns the current mode, fencing token and expiry of a lock that you hold.",
     answer: "HeldLock",
     refusals: ["NOT_HELD"],
   }),
-  operation("release", "DELETE /v1/locks/{lock}", {
-    summary: "Gives a lock back",
-    answer: "LockDone",
+  operation("releaseLock", "DELETE /v1/locks/{lock}", {
+    summary: "Release a lock",
+    description: "Frees the lock for the next waiter, once any minimum hold has elapsed.",
+    answer: "LockReference",
     refusals: OWN_LOCK,
   }),
-  operation("done", "POST /v1/locks/{lock}/done", {
-    summary:
-      "Notes that the work of a lock is done, for those who acquire it with `every`, and gives it back",
-    body: "Nothing",
-    answer: "LockDone",
+  operation("markDone", "POST /v1/locks/{lock}/done", {
+    summary: "Mark the work as done and release the lock",
+    description: "Later acquires that use `every` fail with DONE until the work is due again.",
+    body: "EmptyRequest",
+    answer: "LockReference",
     refusals: OWN_LOCK,
   }),
-  operation("renew", "POST /v1/locks/{lock}/renew", {
-    summary: "Lets a lock live longer",
+  operation("renewLock", "POST /v1/locks/{lock}/renew", {
+    summary: "Renew a lock",
+    description: "Restarts the TTL. Call this well before `expiresIn` elapses.",
     body: "RenewRequest",
-    answer: "Renewed",
+    answer: "RenewResponse",
     refusals: OWN_LOCK,
   }),
-  operation("convert", "POST /v1/locks/{lock}/convert", {
-    summary: "Changes the mode of a lock without letting it go",
+  operation("convertLock", "POST /v1/locks/{lock}/convert", {
+    summary: "Change the mode of a lock",
+    description: "The conversion is atomic. The lock stays held in its current mode while the request waits.",
     body: "ConvertRequest",
-    answer: "Converted",
+    answer: "ConvertResponse",
     refusals: [...WAITING, ...OWN_LOCK],
   }),
-  operation("verify", "POST /v1/locks/{lock}/verify", {
-    summary: "Asks the arbiter whether a lock is held; never takes it again",
-    body: "Nothing",
-    answer: "Verified",
+  operation("verifyLock", "POST /v1/locks/{lock}/verify", {
+    summary: "Verify that a lock is still held",
+    description: "Checks the lock against the store. A lost lock is never reacquired.",
+    body: "EmptyRequest",
+    answer: "VerifyResponse",
     refusals: OWN_LOCK,
   }),
-  operation("setValue", "PUT /v1/locks/{lock}/value", {
-    summary: "Leaves a value on the name of a lock, for later holders",
+  operation("setLockValue", "PUT /v1/locks/{lock}/value", {
+    summary: "Set the value of a lock",
+    description: "Stores a string on the name. Later holders receive it with their grant.",
     body: "ValueRequest",
-    answer: "LockDone",
+    answer: "LockReference",
     refusals: OWN_LOCK,
   }),
-  operation("list", "GET /v1/names", {
-    summary: "Tells which names are held or waited for",
+  operation("listNames", "GET /v1/names", {
+    summary: "List locked names",
+    description: "Returns one page of the names that have holders or waiters.",
     parameters: ["prefix", "after", "limit"],
     answer: "NameList",
     refusals: STORE,
   }),
-  operation("who", "GET /v1/names/{name}", {
-    summary: "Tells who holds and who waits for a name, and whether it is free",
-    answer: "Name",
+  operation("getName", "GET /v1/names/{name}", {
+    summary: "Get the state of a name",
+    description: "Returns the holders and waiters of a name, and whether it is free.",
+    answer: "NameDetails",
     refusals: STORE,
   }),
-  operation("explain", "GET /v1/explain/{name}", {
-    summary: "Tells who waits for whom, beginning with a name",
+  operation("explainName", "GET /v1/explain/{name}", {
+    summary: "Explain why a name is blocked",
+    description: "Follows the chain of holders and waiters that starts at a name.",
     answer: "Explanation",
     refusals: STORE,
   }),
-  operation("break", "POST /v1/break", {
-    summary: "Ends the locks of a name that have that token, whoever holds them",
+  operation("breakLock", "POST /v1/break", {
+    summary: "Break a lock",
+    description:
+      "Forcibly releases the locks with the given name and token. The holder may still be running.",
     body: "BreakRequest",
-    answer: "Broken",
+    answer: "BreakResponse",
     refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
-  operation("sessions", "GET /v1/sessions", {
-    summary: "Tells the sessions of the daemon",
+  operation("listSessions", "GET /v1/sessions", {
+    summary: "List sessions",
+    description: "Returns one page of this server's sessions. Requires the admin permission.",
     parameters: ["after", "limit"],
     answer: "SessionList",
   }),
-  operation("kick", "POST /v1/kick", {
-    summary: "Ends the session of another client",
+  operation("kickSession", "POST /v1/kick", {
+    summary: "Terminate a session",
+    description: "Closes a session and releases its locks. Requires the admin permission.",
     body: "KickRequest",
-    answer: "Kicked",
+    answer: "KickResponse",
     refusals: ["SESSION_GONE", ...STORE],
   }),
-  operation("status", "GET /v1/status", { summary: "Tells how the daemon does", answer: "Status" }),
-  operation("history", "GET /v1/history", {
-    summary: "Tells how many locks there were in the last ten minutes",
+  operation("getStatus", "GET /v1/status", {
+    summary: "Get the server status",
+    description: "Returns the version, store, limits and usage. Requires the admin permission.",
+    answer: "Status",
+  }),
+  operation("getHistory", "GET /v1/history", {
+    summary: "Get recent lock statistics",
+    description: "Returns samples for the last ten minutes, oldest first. Requires the admin permission.",
     answer: "History",
   }),
-  operation("drain", "POST /v1/drain", {
-    summary: "Makes the daemon leave service",
-    body: "Nothing",
+  operation("drainServer", "POST /v1/drain", {
+    summary: "Shut the server down gracefully",
+    description: "Stops granting locks, then exits when the holders finish or the drain timeout expires. " +
+      "Requires the admin permission.",
+    body: "EmptyRequest",
     status: 202,
-    answer: "Draining",
+    answer: "DrainResponse",
   }),
-  operation("events", "GET /v1/events", {
-    summary: "Tells what happens to names, as it happens (Server-Sent Events)",
+  operation("streamEvents", "GET /v1/events", {
+    summary: "Stream lock events",
+    description: "Sends lock events as Server-Sent Events. Use `Last-Event-ID` to resume after a disconnect.",
     parameters: ["prefix", "lastEventId"],
   }),
-  operation("openapi", "GET /v1/openapi.json", { summary: "Tells this document" }),
+  operation("getOpenApiDocument", "GET /v1/openapi.json", {
+    summary: "Get the OpenAPI document",
+    description: "Returns this API description in OpenAPI 3.1 format.",
+  }),
 ];
 
 function operation(
   id: string,
   rest: string,
-  about: Pick<RestOperation, "summary"> & Partial<RestOperation>,
+  about: Pick<RestOperation, "summary" | "description"> & Partial<RestOperation>,
 ): RestOperation {
   const [method = "", path = ""] = rest.split(" ");
   const parameters = path.includes("{lock}")
@@ -190,11 +213,11 @@ function operation(
   return { id, method: method.toLowerCase(), path, parameters, status: 200, refusals: [], ...about };
 }
 
-/** Statuses of HTTP itself, whose code is BAD_REQUEST. */
+/** HTTP-level errors, which all have the code BAD_REQUEST. */
 const OF_HTTP = {
-  406: "The answer cannot be had in what Accept allows",
-  413: "The body is longer than frameBytesMax",
-  415: "The body is not application/json",
+  406: "The Accept header does not allow the response's content type",
+  413: "The request body exceeds the server's size limit (frameBytesMax)",
+  415: "The request body is not application/json",
 } as const;
 
 export function openApiDocument(): object {
@@ -207,7 +230,7 @@ export function openApiDocument(): object {
     info: {
       title: "distrilock",
       version: SOFTWARE_VERSION,
-      summary: "Locks between processes, hosts and languages",
+      summary: "HTTP API of the distrilock distributed lock manager",
       license: { name: "MIT", identifier: "MIT" },
     },
     servers: [{ url: "/" }],
@@ -221,10 +244,11 @@ export function openApiDocument(): object {
 }
 
 function describe(operation: RestOperation): object {
-  const { id, summary, parameters, body } = operation;
+  const { id, summary, description, parameters, body } = operation;
   return {
     operationId: id,
     summary,
+    description,
     ...(parameters.length > 0 ? { parameters: parameters.map((name) => PARAMETERS[name]) } : {}),
     ...(body === undefined ? {} : {
       requestBody: { required: isNeeded(body), content: { "application/json": { schema: ref(body) } } },
@@ -240,10 +264,10 @@ function isNeeded(body: string): boolean {
 }
 
 function success({ answer, id, status }: RestOperation): object {
-  const description = status === 201 ? "Granted" : status === 202 ? "It has begun" : "Done";
-  if (id === "events") {
+  const description = status === 201 ? "Lock acquired" : status === 202 ? "Accepted" : "Success";
+  if (id === "streamEvents") {
     return {
-      description: "A stream, each event with EventData",
+      description: "An event stream. The data of each event is an EventData object.",
       content: { "text/event-stream": { schema: TEXT } },
     };
   }
@@ -263,13 +287,13 @@ function refusals({ refusals: own, body }: RestOperation): Record<string, object
   if (body !== undefined) meanings.set(413, [OF_HTTP[413]]).set(415, [OF_HTTP[415]]);
   const content = { "application/problem+json": { schema: ref("Problem") } };
   return Object.fromEntries(
-    [...meanings].map(([status, texts]) => [status, { description: texts.join("; "), content }]),
+    [...meanings].map(([status, texts]) => [status, { description: texts.join("\n\n"), content }]),
   );
 }
 
 type Schema = { readonly [keyword: string]: unknown };
 
-/** Schemas by the names of fields, or by the words of the table. */
+/** Schemas keyed by field name or by field type. */
 type Schemas = Readonly<Record<string, Schema>>;
 
 const TEXT = { type: "string" };
@@ -277,11 +301,11 @@ const INTEGER = { type: "integer" };
 const COUNT = { type: "integer", minimum: 0 };
 const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
-const TIME = { type: "integer", description: "Milliseconds since 1970-01-01 UTC by the server's clock" };
+const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const LIFE = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
-const SURE = { ...COUNT, description: "How many ms the lock is surely the client's, from the answer on" };
+const SURE = { ...COUNT, description: "Milliseconds for which the lock is guaranteed, from this response" };
 
-/** The schemas for the words of requests. */
+/** Schemas for the field types of requests. */
 const ASKED: Schemas = {
   name: ref("LockName"),
   names: {
@@ -296,7 +320,7 @@ const ASKED: Schemas = {
     type: "integer",
     minimum: 0,
     maximum: WAIT_MS_MAX,
-    description: "Milliseconds; 0 = try once, also unless given; httpWaitMsMax of the daemon is the most",
+    description: "Milliseconds to wait, up to the server's httpWaitMsMax. Default: 0 (try once).",
   },
   life: LIFE,
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
@@ -314,7 +338,7 @@ const ASKED: Schemas = {
   session: TEXT,
 };
 
-/** The schemas for the words of answers. */
+/** Schemas for the field types of responses. */
 const TOLD: Schemas = {
   id: INTEGER,
   token: TOKEN,
@@ -337,31 +361,32 @@ const TOLD: Schemas = {
 };
 
 const PARAMETERS = {
-  lock: parameter("path", "lock", "The lock of a grant"),
-  name: parameter("path", "name", "A lock name; its / may be written as they are", ref("LockName")),
-  prefix: parameter("query", "prefix", "Only names that begin so"),
-  after: parameter("query", "after", "The next of the answer before"),
+  lock: parameter("path", "lock", "The `lock` id from the acquire response"),
+  name: parameter("path", "name", "The lock name. Slashes need no escaping.", ref("LockName")),
+  prefix: parameter("query", "prefix", "Include only names with this prefix"),
+  after: parameter("query", "after", "Pagination cursor: the `next` value from the previous page"),
   limit: {
     name: "limit",
     in: "query",
+    description: "Maximum number of results per page",
     schema: { type: "integer", minimum: 1, maximum: LIST_NAMES_MAX, default: LIST_NAMES_DEFAULT },
   },
-  key: { ...parameter("header", "Distrilock-Key", "The key of the grant"), required: true },
+  key: { ...parameter("header", "Distrilock-Key", "The `key` from the acquire response"), required: true },
   keyIfSession: parameter(
     "header",
     "Distrilock-Key",
-    "The key of the other lock, when the body has its session",
+    "The `key` of a lock in the session to join. Required if the body has `session`.",
   ),
   idempotency: parameter(
     "header",
     "Idempotency-Key",
-    "A text that was never used before, and that nobody can guess: a repeated request never takes a second lock",
+    "A unique, unguessable string such as a UUID. A retry with the same key never acquires a second lock.",
     { type: "string", minLength: 1, maxLength: 255 },
   ),
   lastEventId: parameter(
     "header",
     "Last-Event-ID",
-    "The id of the last event: goes on from there, or says by a resync that something is missing",
+    "Resume after this event id. If events were missed, the stream sends a `resync` event.",
   ),
 };
 
@@ -369,12 +394,12 @@ function parameter(place: string, name: string, description: string, schema: Sch
   return { name, in: place, ...(place === "path" ? { required: true } : {}), schema, description };
 }
 
-/** The records of answers that are named schemas in the document; others are inlined. */
+/** Response records that become named schemas. All others are inlined. */
 const NAMES: Readonly<Record<string, string>> = {
   party: "Party",
   cycleParty: "CycleParty",
   nameState: "NameState",
-  fenced: "Fenced",
+  fenced: "GrantedName",
   valueBlock: "Value",
 };
 
@@ -382,20 +407,20 @@ function ref(name: string): Schema {
   return { $ref: `#/components/schemas/${name}` };
 }
 
-/** Makes the schema of an object that may have further fields in later versions, as answers may. */
+/** An object schema that allows unknown fields, because later versions may add fields to responses. */
 function open(properties: Schemas, required: readonly string[] = Object.keys(properties)): Schema {
   return { type: "object", properties, ...(required.length > 0 ? { required } : {}) };
 }
 
 /**
- * Makes the schema of an object without further fields, as request bodies are. No field has a `default`,
- * since client generators would then make it required; its description gives the default.
+ * An object schema that rejects unknown fields, for request bodies. Defaults are given in descriptions,
+ * because client generators treat a field with `default` as required.
  */
 function closed(properties: Schemas, required?: readonly string[]): Schema {
   return { ...open(properties, required), additionalProperties: false };
 }
 
-/** Makes the schema of an answer, or of a record in it. `own` are fields that HTTP adds or replaces. */
+/** Builds the schema of a response or nested record. `own` adds or overrides fields for HTTP. */
 function answer(fields: Words, own: Schemas = {}): Schema {
   const properties = Object.entries(fields).map(([name, word]) => [name, told(word.replace("?", ""))]);
   const required = Object.keys(fields).filter((name) => !fields[name]!.endsWith("?"));
@@ -410,10 +435,7 @@ function told(word: string): Schema {
   return TOLD[word] ?? answer(RECORDS[word as keyof typeof RECORDS]);
 }
 
-/**
- * Makes the schema of a request body: the fields of the native request, except those that HTTP has elsewhere,
- * or not at all.
- */
+/** Builds a request body schema from the native request's fields, omitting those not allowed in a body. */
 function body(operation: Operation, descriptions: Readonly<Record<string, string>> = {}): Schema {
   const { fields, defaults = {} }: Row = OPERATIONS[operation];
   const names = Object.keys(fields).filter((name) => !NOT_IN_BODIES.includes(name));
@@ -428,7 +450,7 @@ function body(operation: Operation, descriptions: Readonly<Record<string, string
 
 const LOCK = { lock: TEXT };
 const HELD = {
-  lock: { type: "string", description: "Names the lock in paths; authorises nothing" },
+  lock: { type: "string", description: "The lock id for use in URLs. It is not a secret." },
   session: TEXT,
   name: TEXT,
   mode: ref("Mode"),
@@ -443,14 +465,14 @@ const HELD_PERHAPS = {
   all: told("fenced[]"),
 };
 const { properties: ACQUIRE } = body("acquire", {
-  mode: "EX unless given",
-  ttl: "Milliseconds; 30,000 unless given",
-  any: "Enough are this many of the names, whichever are free first",
-  slots: "This many may hold the name at once, each in a slot of its own",
-  take: "How many slots to take; 1 unless given",
-  atLeast: "The name stays taken for this many ms; graceMsMax of the daemon is the most",
-  every: "Refused with DONE when the work was done within this many ms",
-  overdue: "The work of `every` was due this many ms ago",
+  mode: "The lock mode. Default: EX (exclusive).",
+  ttl: "Milliseconds until the lock expires unless renewed. Default: 30,000, or `atLeast` if longer.",
+  any: "Acquire only this many of `names`, whichever are free first",
+  slots: "Use the name as a semaphore with this many slots",
+  take: "The number of semaphore slots to acquire. Default: 1.",
+  atLeast: "Minimum hold in milliseconds, even after a release. At most the server's graceMsMax.",
+  every: "Fail with DONE if the work was marked as done within this many milliseconds",
+  overdue: "With `every`: how many milliseconds ago the work became due",
 });
 
 const SCHEMAS: Schemas = {
@@ -469,7 +491,7 @@ const SCHEMAS: Schemas = {
     ...closed({
       ...ACQUIRE as Schemas,
       client: { ...answer(RECORDS.profile), additionalProperties: false },
-      session: { type: "string", description: "Of another lock of the client, whose key goes with it" },
+      session: { type: "string", description: "An existing session to join. Requires Distrilock-Key." },
     }, []),
     oneOf: [{ required: ["name"] }, { required: ["names"] }],
   },
@@ -478,33 +500,35 @@ const SCHEMAS: Schemas = {
   ValueRequest: { ...body("set"), required: ["value"] },
   BreakRequest: body("break"),
   KickRequest: body("kick"),
-  Nothing: closed({}),
+  EmptyRequest: closed({}),
   Grant: open(
     { ...HELD, ...HELD_PERHAPS, key: TEXT, ttl: LIFE, expiresIn: SURE, guarantee: TOLD.guarantee! },
     [...Object.keys(HELD), "key", "ttl", "expiresIn", "guarantee"],
   ),
   HeldLock: open({ ...HELD, ...HELD_PERHAPS }, Object.keys(HELD)),
-  LockDone: open(LOCK),
-  Renewed: open({ ...LOCK, ttl: LIFE, expires: TIME, expiresIn: SURE }),
-  Converted: answer(OPERATIONS.convert.answer, LOCK),
-  Verified: answer(OPERATIONS.verify.answer, LOCK),
-  Name: answer(OPERATIONS.who.answer, { free: { ...BOOLEAN, description: "Nobody holds it above NL" } }),
+  LockReference: open(LOCK),
+  RenewResponse: open({ ...LOCK, ttl: LIFE, expires: TIME, expiresIn: SURE }),
+  ConvertResponse: answer(OPERATIONS.convert.answer, LOCK),
+  VerifyResponse: answer(OPERATIONS.verify.answer, LOCK),
+  NameDetails: answer(OPERATIONS.who.answer, {
+    free: { ...BOOLEAN, description: "True if the name has no holders other than in NL mode" },
+  }),
   NameList: answer(OPERATIONS.list.answer),
   Explanation: answer(OPERATIONS.explain.answer),
-  Broken: answer(OPERATIONS.break.answer),
+  BreakResponse: answer(OPERATIONS.break.answer),
   SessionList: answer(OPERATIONS.sessions.answer),
-  Kicked: open({ session: TEXT }),
+  KickResponse: open({ session: TEXT }),
   Status: answer(OPERATIONS.status.answer),
   History: open({
-    step: { ...COUNT, description: "Milliseconds that one sample stands for" },
+    step: { ...COUNT, description: "The sampling interval in milliseconds" },
     samples: { type: "array", items: open({ locks: COUNT, waiters: COUNT, grants: COUNT }) },
   }),
-  Draining: answer(OPERATIONS.drain.answer),
+  DrainResponse: answer(OPERATIONS.drain.answer),
   Problem: open({
     type: TEXT,
     title: TEXT,
     status: INTEGER,
-    detail: { type: "string", description: "For people; programs look at the code" },
+    detail: { type: "string", description: "A human-readable message. Match on `code` instead of this." },
     code: { enum: Object.keys(ERROR_CODES) },
     blockedBy: told("party[]"),
     cycle: told("cycleParty[]"),

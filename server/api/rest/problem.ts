@@ -1,8 +1,8 @@
 /**
- * Errors over HTTP: the status for each code, and problem documents.
+ * Maps error codes to HTTP statuses and problem documents.
  *
- * Sources: RFC 9457 (problem details), RFC 9110 section 15 (status codes). Proxies log 499 for a client that
- * has disconnected.
+ * Sources: RFC 9457 (problem details), RFC 9110 section 15 (status codes). 499 is the proxy convention for a
+ * client that disconnected.
  *
  * @module
  */
@@ -53,12 +53,12 @@ const TITLE_OF: Readonly<Record<number, string | undefined>> = {
   503: "Service Unavailable",
 };
 
-/** Statuses of HTTP itself. Their code is BAD_REQUEST: the request did not reach the service. */
+/** Statuses for HTTP-level errors, which all have the code BAD_REQUEST. */
 export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
 
 /**
- * Makes the answer with the problem document for an error. The `type` is the code as a URI that never
- * changes, the `detail` is for people. `status` is given if HTTP has a special one.
+ * Builds a problem response. `type` is a stable URI for the error code, and `detail` is the human-readable
+ * message. `status` overrides the code's default status.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -89,12 +89,12 @@ export function problemAnswer(
   };
 }
 
-/** Returns the header that says after how many seconds the client may try again, here or elsewhere. */
+/** Returns a Retry-After header for retryable statuses. */
 export function retryAfter(status: number): Answer["headers"] {
   return status === 503 || status === 429 ? { "retry-after": "1" } : {};
 }
 
-/** Refuses a request with a problem document. */
+/** Thrown by a route handler to respond with a problem document. */
 export class Refusal extends Error {
   override readonly name = "Refusal";
 

@@ -1,5 +1,5 @@
 /**
- * HTTP requests: their fields, their authentication, and the protection against pages of other sites.
+ * Parsing, authentication and cross-site protection for HTTP requests.
  *
  * @module
  */
@@ -22,15 +22,15 @@ export class HttpRequest {
   readonly query: string;
   readonly headers: Headers;
   readonly peer: string;
-  /** The variable parts of the path, decoded. */
+  /** Decoded path parameters. */
   params: Readonly<Record<string, string>> = {};
-  /** The access of the client, from {@link callerOf} on: below `/v1/` before the route is called. */
+  /** The client's permissions, set by {@link callerOf}. For `/v1/` routes that happens before the handler. */
   caller!: Access;
-  /** Called when the answer did not reach the client. */
+  /** Called if the response could not be delivered. */
   onUnsent: (() => void) | undefined;
   readonly #body: Body;
   readonly #left = new AbortController();
-  /** Aborted when the client has disconnected before its answer. */
+  /** Aborted if the client disconnects before the response. */
   readonly signal = this.#left.signal;
 
   constructor(
@@ -49,23 +49,23 @@ export class HttpRequest {
     this.#body = body;
   }
 
-  /** The client with its profile for others: the host is its address, unless a request names another one. */
+  /** The caller with a default profile, whose host is the peer's address. */
   get client(): HttpClient {
     return { caller: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
   }
 
-  /** Records that its client has left. */
+  /** Signals that the client has disconnected. */
   abort(): void {
-    // With a reason, since making the default one takes time.
+    // Pass a reason, because constructing the default DOMException is slow.
     this.#left.abort("left");
   }
 
-  /** Returns the parameters of the query: each may occur once, and `numbers` are converted. */
+  /** Parses the query string, rejecting duplicates. Parameters named in `numbers` are converted. */
   queryFields(...numbers: readonly string[]): Fields {
     const fields: Record<string, unknown> = {};
     for (const [name, text] of new URLSearchParams(this.query)) {
       if (Object.hasOwn(fields, name)) {
-        throw badRequest(`Cannot read parameter ${JSON.stringify(name)}: it comes twice`);
+        throw badRequest(`Duplicate query parameter ${JSON.stringify(name)}.`);
       }
       fields[name] = numbers.includes(name) && /^\d{1,16}$/.test(text) ? Number(text) : text;
     }
@@ -73,7 +73,7 @@ export class HttpRequest {
   }
 
   /**
-   * Returns the fields of the body, a JSON object; none when there is no body. Throws a {@link Refusal}.
+   * Parses the body as a JSON object. An empty body has no fields. Throws a {@link Refusal}.
    *
    * Source: RFC 9110 sections 8.3 (Content-Type), 15.5.14 (413) and 15.5.16 (415).
    */
@@ -83,27 +83,26 @@ export class HttpRequest {
     // The access key may have been revoked while the route was looking for the lock.
     const { ended } = this.caller;
     if (ended !== undefined) {
-      throw new Refusal({ code: "UNAUTHENTICATED", message: `Cannot go on: ${ended}` });
+      throw new Refusal({ code: "UNAUTHENTICATED", message: `Authentication failed: ${ended}.` });
     }
     if (!bytes?.length) return {};
     const [type = ""] = (this.headers.get("content-type") ?? "").split(";", 1);
-    // Types that a page may send without a preflight request (forms, plain text) are refused, so no page of
-    // another site can lock with a form.
+    // Browsers send forms and plain text cross-site without a preflight. Requiring JSON prevents CSRF.
     if (type.trim().toLowerCase() !== "application/json") {
-      throw badRequest(`Cannot read a body of type ${JSON.stringify(type)}: want application/json`, 415);
+      throw badRequest(`Unsupported Content-Type ${JSON.stringify(type)}: expected application/json.`, 415);
     }
     const encoding = this.headers.get("content-encoding") ?? "identity";
     if (encoding.toLowerCase() !== "identity") {
-      throw badRequest(`Cannot read a body in ${JSON.stringify(encoding)}: want it as it is`, 415);
+      throw badRequest(`Unsupported Content-Encoding ${JSON.stringify(encoding)}: expected identity.`, 415);
     }
     let value: unknown;
     try {
       value = JSON.parse(UTF_8.decode(bytes));
     } catch (error) {
       if (!(error instanceof SyntaxError) && !(error instanceof TypeError)) throw error;
-      throw badRequest("Cannot read the body: it is no JSON in UTF-8");
+      throw badRequest("The request body is not valid UTF-8 JSON.");
     }
-    if (!isFields(value)) throw badRequest("Cannot read the body: it is no JSON object");
+    if (!isFields(value)) throw badRequest("The request body must be a JSON object.");
     return value;
   }
 }
@@ -112,8 +111,8 @@ export class HttpRequest {
 export const ESCAPES = /(?:%[0-9a-f]{2})+/gi;
 
 /**
- * Decodes a part of a URL. Bytes that are not UTF-8 are Latin-1, as old programs send it; a `%` that begins
- * no escape stays.
+ * Percent-decodes a URL component. Invalid UTF-8 is read as Latin-1, which older clients send. A stray `%` is
+ * left unchanged.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -141,11 +140,11 @@ export async function readBody(request: Request, { frameBytesMax, helloTimeoutMs
   if (length > frameBytesMax) return tooLarge(frameBytesMax);
   const { promise, resolve } = Promise.withResolvers<Body>();
   const timer = setTimeout(() => {
-    const message = `Cannot read the body: it did not come within ${helloTimeoutMs} ms`;
+    const message = `The request body was not received within ${helloTimeoutMs} ms.`;
     resolve(new Refusal({ code: "TIMEOUT", message }));
   }, helloTimeoutMs);
   const reading = isChunked ? readChunks(request, frameBytesMax) : request.bytes();
-  reading.then(resolve, () => resolve(badRequest("Cannot read the body: it was cut off")));
+  reading.then(resolve, () => resolve(badRequest("The request body was truncated.")));
   return await promise.finally(() => clearTimeout(timer));
 }
 
@@ -161,19 +160,19 @@ async function readChunks({ body }: Request, bytesMax: number): Promise<Body> {
 }
 
 function tooLarge(bytesMax: number): Refusal {
-  return badRequest(`Cannot read the body: it is longer than frameBytesMax, ${bytesMax} bytes`, 413);
+  return badRequest(`The request body exceeds the limit of ${bytesMax} bytes (frameBytesMax).`, 413);
 }
 
-/** The client of a session over HTTP. */
+/** The client on whose behalf an HTTP session is opened. */
 export interface HttpClient {
   readonly caller: Access;
-  /** Its profile for others. */
+  /** How the client appears to other clients. */
   readonly profile: ClientProfile | undefined;
-  /** Aborted when it has disconnected. */
+  /** Aborted when the client disconnects. */
   readonly signal?: AbortSignal;
 }
 
-/** Returns the password of Basic authentication (RFC 7617), which only Terraform may use: it has no other. */
+/** Returns the Basic auth password (RFC 7617). Accepted only for Terraform, which has no bearer tokens. */
 function basicPassword({ path, headers }: HttpRequest): string | undefined {
   if (!path.startsWith("/terraform/")) return undefined;
   const [, credentials] = /^basic +(\S+) *$/i.exec(headers.get("authorization") ?? "") ?? [];
@@ -190,25 +189,25 @@ export function callerOf(request: HttpRequest, gate: Gate): Access {
 }
 
 export interface PageGuardOptions {
-  /** Origins whose pages have access, as browsers write them. */
+  /** Allowed origins, in the format of the Origin header. */
   readonly origins: readonly string[];
   /** The host that the port listens on, as configured. */
   readonly host: string;
-  /** Whether it is reachable from this machine only. */
+  /** Whether the port is bound to a loopback address. */
   readonly isLoopback: boolean;
-  /** Whether clients without an access key have any rights now. */
+  /** Whether anonymous clients currently have any permissions. */
   readonly admitsStrangers: () => boolean;
 }
 
-/** Headers of every answer to a page of another origin. */
+/** Headers added to every cross-origin response. */
 const CORS_HEADERS = {
   "access-control-expose-headers": "location, retry-after, allow",
   "vary": "Origin",
-  // Chromium repeats a request that gets 408 on a connection that was used before: a wait would begin anew.
+  // Chromium silently retries after a 408 on a reused connection, which would restart a timed-out wait.
   "connection": "close",
 };
 
-/** Tells a browser which requests pages of allowed origins may send. */
+/** The response to a CORS preflight from an allowed origin. */
 export const PREFLIGHT_ANSWER: Answer = {
   status: 204,
   headers: {
@@ -220,16 +219,17 @@ export const PREFLIGHT_ANSWER: Answer = {
 };
 
 /**
- * Refuses requests from pages of other sites, sent through the browser of a user who can reach the port. A
- * page in a browser on this machine can reach loopback like any program. This applies to every request, above
- * all to WebSocket upgrades, which browsers send to any site.
+ * Blocks cross-site browser requests. Any web page can make a visitor's browser contact this port, even on
+ * loopback. The check applies to every request, and matters most for WebSocket upgrades, which CORS does not
+ * restrict.
  *
- * - A request with an `Origin` is accepted when that origin is allowed, or is that of the requested host.
- * - One without is accepted unless the browser says that the page of another site would read the answer.
- * - On loopback, while anonymous clients have any rights, the requested host must be one of ours. Otherwise a
- *   page whose name was changed to our address (DNS rebinding) would be of the same origin. A daemon on other
- *   addresses that admits anonymous clients trusts all that can reach it, and they use names that it does not
- *   know. A numeric address cannot be redirected, and `localhost` is never looked up (RFC 6761 section 6.3).
+ * - A request with an `Origin` header must be same-origin or come from an allowed origin.
+ * - A request without one is accepted unless Fetch Metadata marks it as a subresource of another site.
+ * - On loopback, if anonymous clients have any permissions, `Host` must be a known name. Otherwise DNS
+ *   rebinding would make an attacker's page same-origin. IP addresses cannot be rebound, and `localhost` is
+ *   never resolved through DNS (RFC 6761 section 6.3). Other bind addresses skip this check: allowing
+ *   anonymous clients there already trusts the network, and clients use host names that the daemon cannot
+ *   know.
  *
  * Sources: RFC 6454 (origins), RFC 6455 section 10.2, Fetch (WHATWG) section 3.2 (CORS), Fetch Metadata
  * (W3C).
@@ -240,7 +240,7 @@ export class PageGuard {
 
   constructor(options: PageGuardOptions) {
     this.#options = options;
-    // A proxy in front of the daemon forwards the host name of its pages.
+    // A reverse proxy forwards its own public host name, so accept the hosts of allowed origins.
     const origins = options.origins.filter((origin) => URL.canParse(origin));
     this.#hosts = new Set([
       "localhost",
@@ -249,31 +249,27 @@ export class PageGuard {
     ]);
   }
 
-  /** Returns why a request is refused; undefined when it is accepted. */
+  /** Returns the error if the request must be denied. */
   refusal(headers: Headers): Denial | undefined {
     const { origins, isLoopback, admitsStrangers } = this.#options;
     const host = headers.get("host");
     if (host !== null && isLoopback && admitsStrangers() && !this.#isOurs(host)) {
       return denied(
-        `a request to ${shown(host)}: want a numeric address, localhost, or the host of an --allow-origin`,
+        `Host ${shown(host)} is not allowed. Use an IP address or localhost, or add it with --allow-origin.`,
       );
     }
     const origin = headers.get("origin");
     if (origin !== null) {
       if (isSameOrigin(origin, host) || origins.includes(origin)) return undefined;
-      return denied(`a page of ${shown(origin)}: its origin is not one of --allow-origin`);
+      return denied(`Origin ${shown(origin)} is not allowed. Add it with --allow-origin.`);
     }
-    // Images and scripts of another site have no origin. A link that a user followed is not a request by a
-    // page.
+    // Cross-site images and scripts are requested without an Origin header. Following a link is allowed.
     const isForeign = ["cross-site", "same-site"].includes(headers.get("sec-fetch-site") ?? "none");
     if (!isForeign || headers.get("sec-fetch-mode") === "navigate") return undefined;
-    return denied("the page of another site");
+    return denied("Cross-site requests are not allowed.");
   }
 
-  /**
-   * Returns the headers that let a page of another origin read the answer; undefined unless that origin is
-   * allowed.
-   */
+  /** Returns the CORS response headers if the request is cross-origin and its origin is allowed. */
   corsHeaders(headers: Headers): Answer["headers"] | undefined {
     const origin = headers.get("origin");
     if (origin === null || isSameOrigin(origin, headers.get("host"))) return undefined;
@@ -297,19 +293,19 @@ function shown(text: string): string {
   return JSON.stringify(text.slice(0, 100));
 }
 
-function denied(what: string): Denial {
-  return { code: "DENIED", message: `Cannot answer ${what}` };
+function denied(message: string): Denial {
+  return { code: "DENIED", message };
 }
 
 /** Default `ttl` of a lock over HTTP, in milliseconds. */
 export const TTL_MS_DEFAULT = 30_000;
 
-/** Fields of native requests that are elsewhere in HTTP requests, or missing. */
+/** Native request fields that HTTP expresses in the URL or does not support. */
 export const NOT_IN_BODIES = ["id", "op", "lock", "yield", "done"];
 
 /**
- * Checks the fields of a body or a query by the rules of a native operation (`docs/internals/http.md`). `own` are
- * fields from other parts of the request. Throws a {@link Refusal}.
+ * Validates body or query fields against a native operation's schema (`docs/internals/http.md`). `own`
+ * supplies fields from other parts of the request. Throws a {@link Refusal}.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
@@ -320,7 +316,7 @@ export const NOT_IN_BODIES = ["id", "op", "lock", "yield", "done"];
  */
 export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields = {}): Checked<O> {
   for (const name of NOT_IN_BODIES) {
-    if (Object.hasOwn(fields, name)) throw badRequest(`Cannot read field ${name}: no such field`);
+    if (Object.hasOwn(fields, name)) throw badRequest(`Unknown field "${name}".`);
   }
   const request = checkRequest({ ...fields, ...own, id: 1, op });
   if ("fault" in request) throw new Refusal({ code: request.code, message: request.message });
@@ -331,18 +327,18 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
 export interface RestAcquire {
   readonly command: Checked<"acquire"> & { readonly ttl: number };
   readonly client?: ClientProfile | undefined;
-  /** The session of another lock of the client, in which this one shall be as well. */
+  /** An existing session of this client to acquire the lock in. */
   readonly session?: string | undefined;
 }
 
-/** Checks the body of an acquire. Throws a {@link Refusal}. */
+/** Validates an acquire request body and applies the HTTP defaults. Throws a {@link Refusal}. */
 export function readRestAcquire({ client, session, ...fields }: Fields, waitMsMax: number): RestAcquire {
   const acquire = readRest("acquire", fields);
   const hello = client === undefined
     ? undefined
     : readRest("hello", { client }, { version: PROTOCOL_VERSION });
   if (session !== undefined && typeof session !== "string") {
-    throw badRequest("Cannot read field session: it is not a text");
+    throw badRequest('Invalid field "session": expected a string.');
   }
   const { wait, ttl = Math.max(TTL_MS_DEFAULT, acquire.atLeast ?? 0) } = acquire;
   return {
@@ -352,12 +348,9 @@ export function readRestAcquire({ client, session, ...fields }: Fields, waitMsMa
   };
 }
 
-/**
- * Returns how long a request waits, in milliseconds; default 0. Throws a {@link Refusal} when that is longer
- * than the daemon keeps a request open.
- */
+/** Returns the wait time, which defaults to 0. Throws a {@link Refusal} if it exceeds the limit for HTTP. */
 export function readRestWait(waitMs = 0, waitMsMax: number): number {
   if (waitMs <= waitMsMax) return waitMs;
-  const message = `Cannot wait for ${waitMs} ms: ${waitMsMax} are the most, which is httpWaitMsMax`;
+  const message = `A wait of ${waitMs} ms exceeds the limit of ${waitMsMax} ms (httpWaitMsMax).`;
   throw badRequest(message);
 }

@@ -1,7 +1,6 @@
 /**
- * The routes of the HTTP port: one table of handlers for each section of `docs/internals/http.md`, and the checks that
- * apply to all. Those of DoubleDutch are in `double_dutch.ts`, those of Terraform in `terraform.ts`,
- * WebSockets in `server/net/http.ts`.
+ * The HTTP router, with one handler table per section of `docs/internals/http.md`. DoubleDutch and Terraform
+ * routes are in `../compat/`, and WebSocket upgrades are in `server/net/http.ts`.
  *
  * @module
  */
@@ -32,13 +31,12 @@ import {
 import { type Answer, json } from "./response.ts";
 import { terraformRoutes } from "../compat/terraform.ts";
 
-/** Answers all requests that are not WebSocket upgrades. */
+/** Handles all HTTP requests except WebSocket upgrades. */
 export interface HttpApp {
   readonly routes: readonly { readonly method: string; readonly path: string }[];
   readonly answer: Answerer;
 }
 
-/** Makes the application from all routes. */
 export function createApp(parts: HttpParts): HttpApp {
   const locks = new HttpLocks(parts);
   const streams = new EventStreams(parts);
@@ -64,7 +62,7 @@ export function createApp(parts: HttpParts): HttpApp {
     const { method, path } = request;
     try {
       if (path.startsWith("/v1/")) admit(request, parts.sessions);
-      // A HEAD is handled as a GET, and answered without the body.
+      // HEAD runs the GET handler. The HTTP server omits the body.
       const [[found], values] = find(method === "HEAD" ? "GET" : method, path);
       if (!found) return answerUnknown(request, METHODS.filter((one) => find(one, path)[0].length > 0));
       const [handler, places] = found;
@@ -73,7 +71,7 @@ export function createApp(parts: HttpParts): HttpApp {
     } catch (error) {
       if (error instanceof Refusal) return problemAnswer(error.error, { status: error.status });
       parts.log.error("http.failed", { error });
-      const message = "Cannot answer: the daemon broke one of its own rules, its log says which";
+      const message = "Internal error. See the server log.";
       return problemAnswer({ code: "INTERNAL", message });
     }
   };
@@ -83,7 +81,7 @@ export function createApp(parts: HttpParts): HttpApp {
 /** Methods that a route can have; HEAD is handled as GET. */
 const METHODS = ["GET", "POST", "PUT", "DELETE", "LOCK", "UNLOCK"];
 
-/** The indices of the path's parameters in the values of the router. */
+/** Maps each path parameter to its index in the router's match array. */
 type Places = Readonly<Record<string, number>>;
 
 function decodeParams(places: Places, values: readonly string[]): Record<string, string> {
@@ -95,20 +93,20 @@ function decodeParams(places: Places, values: readonly string[]): Record<string,
   return params;
 }
 
-/** Paths whose operation has its fields in the query, and checks them. */
+/** The paths that accept query parameters. Their handlers validate them. */
 const WITH_QUERY = ["/v1/events", "/v1/names", "/v1/sessions"];
 
-/** Checks the parts that all requests below `/v1/` have in common. Throws a {@link Refusal}. */
+/** Validates and authenticates a `/v1/` request before routing. Throws a {@link Refusal}. */
 function admit(request: HttpRequest, { gate }: Sessions): void {
   const { path, query, headers } = request;
   const accept = headers.get("accept");
   const type = path === "/v1/events" ? "text/event-stream" : "application/json";
   if (!accepts(accept, type)) {
-    throw badRequest(`Cannot answer in ${accept}: want to be asked for ${type}`, 406);
+    throw badRequest(`The Accept header must allow ${type}, but is ${JSON.stringify(accept)}.`, 406);
   }
-  // Refuses unknown parameters, above all a key, which must not be in a URL.
+  // Reject unknown parameters, in particular keys, which must never appear in a URL.
   const [field] = query === "" || WITH_QUERY.includes(path) ? [] : new URLSearchParams(query).keys();
-  if (field !== undefined) throw badRequest(`Cannot read field ${field}: no such field`);
+  if (field !== undefined) throw badRequest(`Unknown field "${field}" in the query string.`);
   callerOf(request, gate);
 }
 
@@ -137,21 +135,19 @@ export function accepts(header: string | null, type: string): boolean {
   return ranges.get(type) ?? ranges.get(type.replace(/\/.*/, "/*")) ?? ranges.get("*/*") ?? false;
 }
 
-/** Answers a request without a route: the path may exist with another method. */
+/** Handles an unmatched request. `methods` lists the methods that the path does support. */
 function answerUnknown({ method, path }: HttpRequest, methods: readonly string[]): Answer {
   if (methods.length === 0) {
-    const message = `Cannot find ${path}: no such route`;
+    const message = `No route matches ${path}.`;
     return problemAnswer({ code: "BAD_REQUEST", message }, { status: 404 });
   }
   const allow = [...methods, ...(methods.includes("GET") ? ["HEAD"] : []), "OPTIONS"].join(", ");
   if (method === "OPTIONS") return { status: 204, headers: { allow } };
-  const message = `Cannot ${method} ${path}: want one of ${allow}`;
+  const message = `Method ${method} is not allowed for ${path}. Use one of ${allow}.`;
   return problemAnswer({ code: "BAD_REQUEST", message }, { status: 405, headers: { allow } });
 }
 
-/**
- * Returns the handlers for locks (section 2): acquire, read, renew, convert, verify, store a value, release.
- */
+/** Routes for acquiring and managing locks (section 2). */
 function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   const find = (request: HttpRequest) => findLock(request, locks);
   return {
@@ -193,24 +189,24 @@ function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
   };
 }
 
-/** Returns the lock of the path. Its key is in a header, since URLs end up in logs. */
+/** Looks up the lock named in the path. The key is passed in a header, because URLs end up in logs. */
 function findLock(request: HttpRequest, locks: HttpLocks, waitMs?: number): Promise<HttpLock> {
   const { params, headers, caller, signal } = request;
   return locks.find(params.lock ?? "", { key: headers.get("distrilock-key"), caller, signal, waitMs });
 }
 
-/** Returns a held lock as it is now. Throws a {@link Refusal} when it has ended. */
+/** Returns a lock's current state. Throws a {@link Refusal} if it is no longer held. */
 function describe({ id, session, request, value }: HttpLock) {
   const held = session.holding(request);
   if (held) {
-    // When it was asked for is not for HTTP clients.
+    // The request timestamp is not part of the HTTP API.
     return { ...held, asked: undefined, lock: id, session: session.id, value };
   }
-  const message = `Cannot find the lock ${JSON.stringify(id)}: it has ended`;
+  const message = `Lock ${JSON.stringify(id)} is no longer held.`;
   throw new Refusal({ code: "NOT_HELD", message });
 }
 
-/** Acquires a lock, and answers with its grant and its key. */
+/** Acquires a lock and responds with the grant and the lock key. */
 async function acquire(
   request: HttpRequest,
   { limits, sessions }: HttpParts,
@@ -219,14 +215,14 @@ async function acquire(
   const { headers, signal, client } = request;
   const idempotencyKey = headers.get("idempotency-key") ?? undefined;
   if (idempotencyKey !== undefined && !/^[!-~]{1,255}$/.test(idempotencyKey)) {
-    throw badRequest("Cannot read Idempotency-Key: want 1 to 255 printable ASCII characters");
+    throw badRequest("Invalid Idempotency-Key: expected 1 to 255 printable ASCII characters.");
   }
   const asked = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
   const key = headers.get("distrilock-key") ?? undefined;
   const lock = await locks.acquire(asked, { ...client, signal, idempotencyKey, key });
   request.onUnsent = () => locks.unsent(lock);
   const { fenced: all } = await lock.granted;
-  // It may have been converted or renewed since its grant, when the request is a repetition.
+  // Report the current state: on a retry, the lock may have been converted or renewed since the grant.
   const held = describe(lock);
   return json(
     {
@@ -242,20 +238,20 @@ async function acquire(
   );
 }
 
-/** Converts a lock. The wait is withdrawn when the client disconnects. */
+/** Converts a lock. A pending conversion is cancelled if the client disconnects. */
 async function convert(
   request: HttpRequest,
   { limits, sessions: { clock } }: HttpParts,
   locks: HttpLocks,
 ): Promise<Answer> {
-  // Read before the lock is known: the search for that is part of the wait.
+  // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
   const command = readRest("convert", request.bodyFields(), { lock: 1 });
   const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
   const sinceMs = clock.now();
   const held = await findLock(request, locks, waitMs);
   const { id, session, request: lock } = held;
   const wait = restOfWait(waitMs, clock.now() - sinceMs);
-  // Another request of the session may have come since the search.
+  // A concurrent request may have changed the session's permissions since the lookup.
   session.goOnAs(request.caller);
   const before = session.holding(lock)?.mode ?? "NL";
   const converted = session.ask("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
@@ -273,10 +269,7 @@ async function convert(
   }
 }
 
-/**
- * Returns the handlers for lock names (section 3): list them, read one, explain its waits, and break its
- * locks.
- */
+/** Routes for inspecting names and breaking locks (section 3). */
 function nameRoutes(parts: HttpParts): Routes {
   return {
     "GET /v1/names": (request) => {
@@ -299,7 +292,7 @@ function nameRoutes(parts: HttpParts): Routes {
   };
 }
 
-/** The daemon and its sessions (section 4). */
+/** Administrative routes (section 4). */
 function daemonRoutes({ administration, history, sessions, batch }: HttpParts): Routes {
   const admitted = ({ client }: HttpRequest, verb: AdministrationVerb): Administrator => {
     const administrator = administration.admit({ access: client.caller, client: client.profile }, verb);
@@ -320,7 +313,7 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpParts): 
       const { session, reason } = readRest("kick", request.bodyFields());
       const administrator = admitted(request, "kick");
       if (!sessions.find(session)) {
-        const message = `Cannot kick ${session}: there is no such session at this daemon`;
+        const message = `Session "${session}" was not found on this server.`;
         throw new Refusal({ code: "SESSION_GONE", message });
       }
       const fault = await new Promise<Fault | undefined | void>((resolve) => {
@@ -337,20 +330,20 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpParts): 
 }
 
 /**
- * Returns the handlers for health checks and metrics, for operators. `/livez` and `/readyz` are open to all:
- * they reveal no more than a connection attempt does, and probes send no credentials. `/metrics` has no lock
- * names, but shows how busy the daemon is: it is for callers with the right to read some name.
+ * Routes for health checks and metrics. `/livez` and `/readyz` are unauthenticated, because probes send no
+ * credentials and learn no more than a connection attempt would. `/metrics` contains no lock names but
+ * reveals load, so it requires read permission on at least one name.
  */
 function operationRoutes({ operation, sessions }: HttpParts): Routes {
   return {
-    // An answer is enough: a restart would not repair the store.
+    // Liveness ignores the store, because restarting the daemon would not fix a store outage.
     "GET /livez": (request) => answerHealth(request, [{ name: "ping", fault: undefined }]),
     "GET /readyz": (request) => answerHealth(request, operation.readiness()),
     "GET /metrics": (request) => {
       const caller = callerOf(request, sessions.gate);
       if (!caller.allowsBelow("read", "")) {
-        const state = caller.ended ?? `${caller.subject} has the right read for no name`;
-        throw new Refusal({ code: "DENIED", message: `Cannot read metrics: ${state}` });
+        const state = caller.ended ?? `${caller.subject} needs read permission on at least one name`;
+        throw new Refusal({ code: "DENIED", message: `Cannot read metrics: ${state}.` });
       }
       const headers = { "content-type": EXPOSITION_TYPE, "cache-control": "no-store" };
       return { status: 200, headers, body: operation.metrics() };
@@ -358,7 +351,7 @@ function operationRoutes({ operation, sessions }: HttpParts): Routes {
   };
 }
 
-/** Answers `ok`, or with each check if one has a fault or the query is `verbose`. */
+/** Responds with `ok`, or lists every check if there is a failure, a warning or a `verbose` parameter. */
 function answerHealth({ path, query }: HttpRequest, checks: readonly Check[]): Answer {
   const isVerbose = new URLSearchParams(query).has("verbose");
   const isPerfect = checks.every(({ fault, warning }) => fault === undefined && warning === undefined);
@@ -370,8 +363,8 @@ function answerHealth({ path, query }: HttpRequest, checks: readonly Check[]): A
 }
 
 /**
- * What a browser lets the web page do: load its own files and send requests to its own daemon. No text
- * becomes markup or code, and no other page may frame it.
+ * Security headers for the web UI. The UI may only contact its own origin, cannot turn strings into markup or
+ * code, and cannot be framed.
  *
  * Source: Content Security Policy Level 3, Trusted Types (W3C).
  */
@@ -384,14 +377,11 @@ const PAGE_HEADERS = {
   "cross-origin-resource-policy": "same-origin",
   "referrer-policy": "no-referrer",
   "x-content-type-options": "nosniff",
-  // Cached, but validated for each request: another version of the daemon has another page.
+  // Revalidate on every request, because upgrading the daemon changes the assets.
   "cache-control": "no-cache",
 };
 
-/**
- * Returns the handlers for the OpenAPI document and the files of the web page. They reveal nothing about
- * locks.
- */
+/** Routes for static content: the OpenAPI document and the web UI's assets. */
 function documentRoutes(): Routes {
   const routes: Record<string, Handler> = {};
   const document = json(openApiDocument());
@@ -400,7 +390,7 @@ function documentRoutes(): Routes {
     const headers = { ...PAGE_HEADERS, etag: tag };
     routes[`GET ${path}`] = (request) => {
       const known = request.headers.get("if-none-match")?.split(",") ?? [];
-      // Compression on the way turns the tag into a weak one (RFC 9110 section 13.1.2).
+      // A compressing proxy turns the ETag into a weak one (RFC 9110 section 13.1.2).
       const isKnown = known.some((each) => ["*", tag].includes(each.trim().replace(/^W\//, "")));
       if (isKnown) return { status: 304, headers };
       return { status: 200, headers: { ...headers, "content-type": type }, body: text };

@@ -1,12 +1,12 @@
 /**
- * The claims of one daemon on a local directory: kernel locks on its lock files, which the kernel grants or
- * refuses at once.
+ * One daemon's claims on a local directory. A claim is a kernel lock on a lock file, which excludes other
+ * daemons. The kernel grants or refuses it immediately.
  *
- * **Waiting for other processes.** The kernel does not report a released lock. So a name for which requests
- * wait is tried again, soon at first and then at least every {@link RETRY_MS_MAX}. A try takes a microsecond.
+ * The kernel does not notify us when another process releases a lock, so a name with waiters is polled with
+ * exponential backoff, capped at {@link RETRY_MS_MAX}. Each attempt takes about a microsecond.
  *
- * **Turns** between daemons are in `WaitNotes` (`notes.ts`); the **graces** of dead daemons are in
- * `grace_marks.ts`.
+ * See `WaitNotes` in `notes.ts` for fairness between daemons, and `grace_marks.ts` for how locks stay
+ * protected after their daemon dies.
  *
  * @module
  */
@@ -67,35 +67,38 @@ import {
 } from "./record.ts";
 import { Tokens, type TokenSource } from "./tokens.ts";
 
-/** First retry of a name that other processes hold, in milliseconds. */
+/** Initial delay before retrying a name that another process holds. */
 export const RETRY_MS_MIN = 1;
-/** How often a lock file is opened again that was removed between opening and locking. */
+/** Maximum attempts to reopen a lock file that was deleted between opening and locking it. */
 const REOPEN_TRIES = 100;
 
-/** Number of claims that are released at once, of those that are {@link Claims.settle | one of many}. */
+/** Claims released per batch during a {@link Claims.settle | bulk release}. */
 const SETTLED_AT_ONCE = 256;
-/** Delay until the next of them, in milliseconds. */
 const SETTLED_EVERY_MS = 1;
 /**
- * How often a lock is tried without a pause that no other daemon can keep: one that waits for it has it only
- * until it has checked the grace mark. That takes microseconds, unless it is paused or reads a long journal.
+ * Attempts to reclaim a lock before starting to sleep between them. A competing daemon holds the kernel lock
+ * only until it has checked the grace mark, which takes microseconds unless it is paused or reading a long
+ * journal.
  */
 const RECLAIM_SPINS = 100;
-/** The same for a break on NFS, where that daemon has it for four round trips, and a try takes one. */
+/**
+ * Lock attempts for a break on NFS. A competing daemon holds the lock for four round trips, and an attempt
+ * takes one.
+ */
 const BREAK_TRIES = 10;
 /**
- * Longest wait for the locks of a session in all, in milliseconds: the kernel takes some time to close the
- * files of a daemon that had thousands of them.
+ * Maximum total wait to reclaim a session's locks. The kernel needs some time to close the files of a dead
+ * daemon that had thousands open.
  */
 const RECLAIM_MS_MAX = 500;
-/** Time without waits for daemons after one that was in vain, in milliseconds: they hold up all clients. */
+/**
+ * After a reclaim times out, later reclaims do not wait for this long, because waiting blocks all clients.
+ */
 const RECLAIM_PAUSE_MS = 10_000;
-/** Interval for wiping the marks of former daemons from files that are held, in milliseconds. */
+/** Interval for clearing dead daemons' grace marks from files that are still held. */
 export const FORMER_MARKS_INTERVAL_MS = 600_000;
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
-/**
- * How often it is checked whether other daemons wait for a lock whose holder wants to know, in milliseconds.
- */
+/** Interval for polling for waiters on other daemons, for holders that requested a yield notice. */
 const YIELD_LOOK_MS = 500;
 
 /** Options of {@link LocalClaims}. */
@@ -108,27 +111,32 @@ export interface LocalClaimsOptions {
   readonly clock: Clock;
   /** No other daemon uses the directory, and no kernel locks are taken. */
   readonly sole?: boolean;
-  /** Default: those of the daemons of one machine. */
+  /** Defaults to the timing for daemons on one host. */
   readonly turns?: Turns;
   /** Absent in a worker, where the main thread decides when to try again. */
   readonly timers?: Timers;
   readonly host?: Pick<ArbiterHost, "retry" | "holderOf" | "awaited">;
 }
 
-/** The part of a candidate that matters here. */
+/** The fields of a `Candidate` that a claim depends on. */
 type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
   readonly resource: { readonly name: string };
   readonly request?: { readonly wanted: { readonly yieldNotice?: boolean | undefined } };
-  /** The present mode of a lock that converts. */
+  /** For a conversion, the lock's current mode. */
   readonly from?: Mode;
-  /** It has waited for other names, so it is no newcomer at this one. */
+  /**
+   * The request has already waited for other names, so it need not defer to daemons waiting for this name.
+   */
   readonly competes?: boolean;
   readonly isTry?: boolean;
-  /** No other lock here needs the grace mark. Told on NFS, where no journal corrects a long one. */
+  /**
+   * No other local lock needs the grace mark, so the mark may be shortened. Set on NFS, where journals do not
+   * override a mark that is too long.
+   */
   readonly isOnly?: boolean;
 };
 
-/** A lock that may go on, with its fencing token. */
+/** A dead daemon's lock that is to be restored, with its fencing token. */
 export type ClaimedLock = Wanted & { readonly token: number; readonly valueOpen: boolean };
 
 /** The claims of one daemon on a local directory. */
@@ -145,27 +153,27 @@ export class LocalClaims implements Claims {
   readonly #isSole: boolean;
   readonly #isOnNfs: boolean;
   readonly #unnoted: LockFile[] = [];
-  /** Files whose grace mark must be wiped. */
+  /** Files whose grace mark must be cleared. */
   readonly #marked: LockFile[] = [];
   readonly #host: LocalClaimsOptions["host"];
   readonly #timers: Timers;
-  /** Files that other processes hold, with the time of the next try. */
+  /** Files locked by other processes, ordered by next retry time. */
   readonly #retries: Deadlines<LockFile>;
   readonly #notesTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#writeNotes(now) };
   readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#settleSome(now) };
-  /** Unused claims that are released in steps. */
+  /** Unused claims that are waiting to be released in batches. */
   readonly #unsettled: LockFile[] = [];
-  /** Files whose claim or grace mark is too strong, since a call has failed. */
+  /** Files whose claim or grace mark could not be downgraded because a system call failed. */
   readonly #tooStrong = new Set<LockFile>();
-  /** Files whose holders want to know when others wait. */
+  /** Files whose holders requested a yield notice. */
   readonly #yielding = new Set<LockFile>();
   readonly #yieldTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellYielding(now) };
   readonly #head = new Uint8Array(HEAD_BYTES);
-  /** How long {@link reclaim} has waited in the present turn, and the time of that turn. */
+  /** How long {@link reclaim} has slept in the current batch, which is identified by its timestamp. */
   readonly #reclaimed = { waitedMs: 0, now: -1 };
-  /** From when it waits for other daemons again: monotonic milliseconds. */
+  /** The monotonic time from which reclaims may wait for other daemons again. */
   #waitsFromMs = 0;
-  /** The files that {@link wipeEndedMarks} still has to read, and when it begins again. */
+  /** The files that {@link wipeEndedMarks} has yet to check, and when its next pass starts. */
   #unwiped: { readonly files: LockFile[]; readonly dueMs: number };
 
   constructor(options: LocalClaimsOptions) {
@@ -175,7 +183,7 @@ export class LocalClaims implements Claims {
     this.#timers = timers;
     this.#retries = new Deadlines(timers, (file, now) => {
       this.#host?.retry(file.name, now);
-      // Requests that still wait have registered for the next try.
+      // Any request that is still waiting has scheduled another retry by now.
       if (file.heapIndex === -1) this.endAwaiting(file.name);
     });
     this.#unwiped = { files: [], dueMs: clock.now() + FORMER_MARKS_INTERVAL_MS };
@@ -234,7 +242,7 @@ export class LocalClaims implements Claims {
       return token;
     } catch (error) {
       if (error instanceof LedgerBusyError) {
-        // Another daemon is in a transaction: treat that like a lock that it holds.
+        // Another daemon is in a ledger transaction. Retry as if that daemon held the lock.
         if (!covered) file.move(before);
         return wanted.isTry && error.isLasting
           ? { code: "STORE_UNAVAILABLE", message: error.message }
@@ -263,8 +271,9 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Opens a file without a lock here. The file of a dead daemon is then removed like any idle
-   * file, but not before the end of its grace; by a later sweep while a journal has its lock.
+   * Opens a file that no local lock uses, so that a dead daemon's file is removed like any other idle file.
+   * The file stays until its grace period expires. If a journal still lists its lock, a later sweep removes
+   * it.
    */
   sweep(fileName: string): void {
     const name = lockNameOf(fileName);
@@ -278,14 +287,14 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Whether a grant need not read the file: it has only tokens, and a grace mark of this daemon that is
-   * sufficient.
+   * Whether a grant can skip reading the file: there is no value block, and our existing grace mark covers
+   * the grant.
    */
   #isPlain({ marks }: LockFile, { origin }: FileRecord, wanted: { mode: Mode; graceMs: number }): boolean {
     return !hasValue(origin) && (wanted.graceMs === 0 || marks.suffices(wanted));
   }
 
-  /** Tells what is known of other runs of daemons. */
+  /** Sets the source of information about other daemon runs. */
   set runs(runs: Runs) {
     this.#marks.runs = runs;
   }
@@ -295,12 +304,12 @@ export class LocalClaims implements Claims {
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
     if (file.isUnsettled) this.#settle(file, "NL", now);
     const before = file.claim;
-    // A worker has opened it again already, since it reads the file first.
+    // An NFS worker reads the file first, and so has already reopened it.
     const unopened = this.#host && this.#files.reopenIfDeleted(file);
     if (unopened) return { code: "STORE_UNAVAILABLE", message: unopened.message };
     try {
       if (!this.#isUntaken(file, place, run)) return false;
-      // A request that came earlier may have left the file alone for the sake of this very lock.
+      // An earlier request may have started a backoff because of this lock's own grace mark.
       file.leaveUntilMs = 0;
       const isClaimed = union === "NL" || covers(before, union) || this.#claimSoon(file, union, now);
       if (isClaimed !== true) return isClaimed;
@@ -309,7 +318,7 @@ export class LocalClaims implements Claims {
         return false;
       }
       file.value = this.#valueFor(file, place);
-      // Last, since it may wipe the mark by which the lock could go on later.
+      // This comes last because it may clear the old mark, which a retry after a failure would need.
       this.#marks.take(file, this.#head, run, place);
     } catch (error) {
       if (!(error instanceof LockFileError)) throw error;
@@ -321,17 +330,17 @@ export class LocalClaims implements Claims {
     return true;
   }
 
-  /** See {@link GraceMarks.wipeFormer}. Not part of {@link reclaim}, which may still be taken back. */
+  /** See {@link GraceMarks.wipeFormer}. Separate from {@link reclaim}, which may still be rolled back. */
   wipeFormerMarks(name: string): void {
     const file = this.#files.get(name);
-    // Marks that cannot be read stay, and end with their graces.
+    // Unreadable marks are left to expire with their grace periods.
     if (!file || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) return;
     this.#marks.wipeFormer(file, this.#head);
   }
 
   /**
-   * Wipes the marks of ended runs from some files that are held. They may be held for months, and after
-   * a week it is forgotten that those marks count for nothing.
+   * Clears the marks of finished runs from a batch of held files. A lock may be held for months, but the
+   * tombstone that invalidates those marks is kept for only a week.
    */
   protected wipeEndedMarks(now: number): void {
     if (this.#unwiped.files.length === 0 && now >= this.#unwiped.dueMs) {
@@ -358,7 +367,10 @@ export class LocalClaims implements Claims {
     }
   }
 
-  /** Whether nobody was given a name since a dead daemon gave it: its token and grace mark are in place. */
+  /**
+   * Whether a dead daemon's token and grace mark are intact, which proves that no conflicting lock has been
+   * granted since.
+   */
   #isUntaken(file: LockFile, place: ClaimedLock, run: number): boolean {
     const head = this.#readHead(file);
     return this.#marks.covers(head, run, place.mode) && hasToken(file, head, place);
@@ -367,11 +379,11 @@ export class LocalClaims implements Claims {
   /** Reads the head of a file. Throws a LockFileError. */
   #readHead({ fd, path }: LockFile): Uint8Array {
     const bytes = this.#calls.read(fd, this.#head, 0);
-    if (bytes < 0) throw new LockFileError(`Cannot read ${path}: ${errnoText(-bytes)}`);
+    if (bytes < 0) throw new LockFileError(`Cannot read ${path}: ${errnoText(-bytes)}.`);
     return this.#head.fill(0, bytes);
   }
 
-  /** Claims a file for a lock whose grace mark stands. Returns false when another program has taken it. */
+  /** Claims a file for a lock whose grace mark is intact. Returns false if another program has locked it. */
   #claimSoon(file: LockFile, union: Exclude<Mode, "NL">, now: number): boolean | Fault {
     const reclaimed = this.#reclaimed;
     if (reclaimed.now !== now) Object.assign(reclaimed, { now, waitedMs: 0 });
@@ -380,7 +392,7 @@ export class LocalClaims implements Claims {
       const refused = this.#claim(file, union, now);
       if (!refused) return true;
       if (refused !== "outside") return { code: "STORE_UNAVAILABLE", message: refused.message };
-      // A worker does not wait: the main thread asks again.
+      // NFS workers never sleep. The main thread retries instead.
       if (!this.#host) break;
       if (tries < RECLAIM_SPINS) continue;
       const isForeign = this.#libc?.hasProcessLock(file.fd, type, start, length);
@@ -392,11 +404,15 @@ export class LocalClaims implements Claims {
       }
       Atomics.wait(SLEEPER, 0, 0, 1);
     }
-    // A daemon will respect the mark. Ending the lock would free the name while its holder still works.
-    return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path} now: another process has it` };
+    // Other daemons respect the mark, so let the client retry. Dropping the lock would free the name while
+    // its holder is still working.
+    return {
+      code: "STORE_UNAVAILABLE",
+      message: `Cannot lock ${file.path}: another process has it locked. Retry later.`,
+    };
   }
 
-  /** Has a new holder told of waits at other daemons, also of those that have begun already. */
+  /** Starts polling on behalf of a new holder for waiters on other daemons, including existing waiters. */
   #lookForWaiters(file: LockFile, mode: Mode, now: number): void {
     if (!this.#host || this.#isSole) return;
     this.#yielding.add(file);
@@ -430,7 +446,7 @@ export class LocalClaims implements Claims {
     this.#timers.set(this.#settleTask, this.#unsettled.length > 0 ? now + SETTLED_EVERY_MS : Infinity);
   }
 
-  /** Does all releases that were delayed. */
+  /** Completes all deferred releases. */
   protected settleAll(now: number): void {
     this.#settleSome(now, this.#unsettled.splice(0));
     this.#wipeMarks(this.#marked.splice(0));
@@ -443,8 +459,7 @@ export class LocalClaims implements Claims {
       this.#marks.wipeExpired(file, this.#head);
     }
     if (this.#isSole && union === "NL") {
-      // There is no other daemon that could take the mark for that of a dead one, so it is wiped later with
-      // many others.
+      // No other daemon could mistake the leftover mark for a dead daemon's, so clear it later in a batch.
       if (file.marks.number !== 0 && !file.isMarked) {
         file.isMarked = true;
         this.#marked.push(file);
@@ -458,7 +473,7 @@ export class LocalClaims implements Claims {
     if (this.#host && (file.claim !== union || file.marks.number < 0)) this.#tooStrong.add(file);
   }
 
-  /** Tries again to weaken the claims and grace marks for which that failed, while their files are open. */
+  /** Retries failed downgrades of claims and grace marks in files that are still open. */
   protected settleAgain(now: number): void {
     for (const file of [...this.#tooStrong]) {
       this.#tooStrong.delete(file);
@@ -470,14 +485,14 @@ export class LocalClaims implements Claims {
     }
   }
 
-  /** Tells holders that want to know it that another daemon waits for their lock ([P-53]). */
+  /** Sends yield notices to holders whose lock another daemon is waiting for [P-53]. */
   #tellYielding(now: number): void {
     for (const file of this.#yielding) {
       const isHeld = file.fd >= 0 && file.claim !== "NL";
       if (!isHeld) this.#yielding.delete(file);
       const bytes = isHeld ? this.#calls.read(file.fd, this.#head, 0) : -1;
       const mode = bytes < 0 ? undefined : this.#notes.awaited(file, this.#head.fill(0, bytes), now);
-      // The notes of several daemons take each other's place.
+      // Waiting daemons overwrite each other's notes, so accumulate the modes to avoid repeating a notice.
       if (mode !== undefined && covers(file.toldOf, mode)) continue;
       file.toldOf = mode === undefined ? "NL" : unionOf(MODE_BIT[file.toldOf] | MODE_BIT[mode]);
       this.#host?.awaited(file.name, file.toldOf, now);
@@ -485,14 +500,15 @@ export class LocalClaims implements Claims {
     this.#timers.set(this.#yieldTask, this.#yielding.size > 0 ? now + YIELD_LOOK_MS : Infinity);
   }
 
-  /** Has the holder of a name told again, soon, that another daemon waits for it. */
+  /** Makes the next poll repeat the yield notice for a name. */
   tellAgain(name: string): void {
     const file = this.#files.get(name);
     if (file) file.toldOf = "NL";
   }
 
   keptOut({ resource: { name }, mode, request }: Candidate): boolean {
-    // Others find out at once by a try. But thousands of these would each take and release many claims.
+    // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
+    // thousands of them would each take and release many claims.
     if (!request?.hasWaited || request.wanted.names.length === 1) return false;
     const file = this.#files.get(name);
     return file !== undefined && file.heapIndex !== -1 && coversAny(mode, file.refusedModes);
@@ -504,9 +520,9 @@ export class LocalClaims implements Claims {
 
   setValue({ value: text }: Pick<SetValue, "value">, name: string): Fault | undefined {
     const file = this.#files.get(name);
-    assert(file && covers(file.claim, "PW"), "a value is set under a claim that keeps other writers out");
+    assert(file && covers(file.claim, "PW"), "setting a value requires a PW or EX claim");
     try {
-      // In this order a refusal leaves the old value, or none.
+      // With this order, a failure leaves either the old value or no value.
       const record = this.#tokens.recordOf(file);
       this.#values.write(file, text);
       this.#tokens.markValue(file, "set", record);
@@ -520,7 +536,7 @@ export class LocalClaims implements Claims {
   closeValue(name: string, how: "released" | "died"): void {
     const file = this.#files.get(name);
     const isEmpty = file && this.#values.close(file, how);
-    // A claim that was lost meanwhile allows no change of the record: others may have newer tokens.
+    // If the claim was lost, the record must not be rewritten: other daemons may have issued newer tokens.
     if (!isEmpty || !covers(file.claim, "PW")) return;
     file.value = undefined;
     try {
@@ -546,10 +562,10 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Wipes all grace marks of a name, if they keep it for an EX lock with this token that no daemon holds.
-   * Returns whether they did. A shared lock cannot be told from the others under its mark.
+   * Clears all grace marks of a name if they protect an EX lock with this token that no daemon holds, and
+   * returns whether they did. Shared locks are not supported, because one mark covers all of them.
    *
-   * @param run The run whose journal has the lock, if there is one.
+   * @param run The run whose journal lists the lock, if any.
    */
   wipeMarksOf(
     { name, token }: Pick<Break, "name" | "token">,
@@ -568,17 +584,17 @@ export class LocalClaims implements Claims {
     try {
       const head = this.#readHead(file);
       const mark = this.#marks.strongest(file, head);
-      // After a restart a grant in NL makes the record anew.
+      // After a restart, an NL grant reinitializes the record, so the token cannot be compared.
       const last = readMode(head, 0);
       const isLast = last === "NL"
         ? mark?.run === run
         : last === "EX" && readNumber(head, 0, "T") === token + 1;
       if (!isLast || mark?.mode !== "EX") return false;
-      // Another run may be alive, and hold it.
+      // The mark may belong to a live daemon that holds the lock.
       if (refused && mark.run !== run) return false;
       if (!refused && this.#marks.wipeFormer(file, head)) return true;
-      const why = refused ? "others keep its file busy" : `${file.path} cannot be written`;
-      return { code: "STORE_UNAVAILABLE", message: `Cannot break ${name} now: ${why}` };
+      const why = refused ? "another process has its file locked" : `${file.path} cannot be written`;
+      return { code: "STORE_UNAVAILABLE", message: `Cannot break lock "${name}": ${why}. Retry later.` };
     } catch (error) {
       if (!(error instanceof LockFileError)) throw error;
       return { code: "STORE_UNAVAILABLE", message: error.message };
@@ -588,19 +604,19 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Whether, according to the kernel, this daemon holds the name in `mode`, and, according to the file,
-   * `token` is still valid.
+   * Verifies with the kernel that this daemon holds the name in `mode`, and with the file that `token` is
+   * still valid.
    */
   verdict(name: string, lock: KnownLock): Verdict {
     const file = this.#files.get(name);
     // A file with only NL locks is idle, and may have been closed.
     if (!file) return lock.mode === "NL";
-    // A sole daemon takes no kernel locks, and on NFS the read is the proof.
+    // With `--sole` there are no kernel locks. On NFS, a successful read proves that the lock is held.
     const verdict = this.#isSole || !this.#host
       ? covers(file.claim, lock.mode) && countsToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
-    return { code: "STORE_UNAVAILABLE", message: `Cannot verify a lock on ${name}: ${errnoText(-verdict)}` };
+    return { code: "STORE_UNAVAILABLE", message: `Cannot verify lock "${name}": ${errnoText(-verdict)}.` };
   }
 
   #noteSoon(now: number): void {
@@ -608,9 +624,9 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Writes the holder notes of files, for people at other daemons: once for each lock that is {@link
-   * NOTED_AFTER_MS} old. Most are released before. Also wipes the grace marks of released files, if that was
-   * delayed.
+   * Writes holder notes, so that other daemons can show who holds a lock. A note is written once, when the
+   * lock is {@link NOTED_AFTER_MS} old; most locks are released sooner. Also clears the deferred grace marks
+   * of released files.
    */
   #writeNotes(now: number): void {
     for (const file of this.#timers.takeSome(this.#unnoted)) {
@@ -628,7 +644,7 @@ export class LocalClaims implements Claims {
     this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
   }
 
-  /** Wipes the grace marks that {@link settle} has left. */
+  /** Clears the grace marks that {@link settle} deferred. */
   #wipeMarks(files: Iterable<LockFile>): void {
     for (const file of files) {
       file.isMarked = false;
@@ -649,8 +665,8 @@ export class LocalClaims implements Claims {
   }
 
   /**
-   * Records that a request of this daemon waits for a name that others hold: it competes with other waiting
-   * daemons, and leaves a wait note.
+   * Records that a local request is waiting for a name held by another process. This daemon writes a wait
+   * note and from then on competes with other waiting daemons.
    */
   beginAwaiting(name: string, mode: Mode, now: number): void {
     const file = this.#files.get(name);
@@ -678,41 +694,44 @@ export class LocalClaims implements Claims {
     return Boolean(this.#files.look(name, isIn));
   }
 
-  /** Returns what other processes hold now, or held when they died, until the end of their graces. */
+  /**
+   * Returns the locks that other processes hold on a name, including those of dead daemons within their grace
+   * period.
+   */
   outside(name: string): Outside {
     if (name.endsWith(OTHER_SLOTS)) return this.#outsideInSlots(name.slice(0, -OTHER_SLOTS.length));
     const seen = this.#files.look(name, (fd) => this.#outsideIn(fd, name));
     if (typeof seen !== "number") return seen ?? NOTHING_OUTSIDE;
-    return unknownOutside(name, `its file cannot be read, ${errnoText(-seen)}`);
+    return unknownOutside(name, `reading its file failed: ${errnoText(-seen)}`);
   }
 
-  /** Does the same for the first slot after slot 0 that others hold. */
+  /** Returns the first semaphore slot after slot 0 that another process holds. */
   #outsideInSlots(name: string): Outside {
     for (const slot of slotNames(name, SLOTS_MAX).slice(1)) {
       const seen = this.#files.look(slot, (fd) => this.#outsideIn(fd, slot));
       if (typeof seen === "number") {
-        return unknownOutside(name, `the file of a slot cannot be read, ${errnoText(-seen)}`);
+        return unknownOutside(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);
       }
       if (seen?.mode) return seen;
-      // Slots are tried in order, and on NFS no daemon removes a file: none follows a missing one.
+      // Slots are tried in order and NFS lock files are never removed, so the first missing file is the end.
       if (!seen && this.#isOnNfs) break;
     }
     return NOTHING_OUTSIDE;
   }
 
-  /** Does the same with the open file; a negative error number when that fails. */
+  /** Reads other processes' locks from an open file. Returns a negative errno on failure. */
   #outsideIn(fd: number, name: string): Outside | number {
     const bytes = this.#calls.read(fd, this.#head.fill(0), 0);
     if (bytes < 0) return bytes;
     const marked = this.#marks.strongest(this.#files.get(name) ?? { name }, this.#head);
     const locked = lockedByOthers(this.#calls, fd);
     if (typeof locked === "number") return locked;
-    // Its holder was at a dead daemon, and may come back.
+    // A mark stronger than the kernel lock belongs to a dead daemon, whose client may still resume.
     const kept = marked && MODES.indexOf(marked.mode) > MODES.indexOf(locked) ? marked : undefined;
     const mode = kept?.mode ?? locked;
     if (mode === "NL") return NOTHING_OUTSIDE;
     const party = readHolderNote(this.#calls, fd, this.#writer);
-    // The kernel is right: a note that contradicts it is of a holder that has released the lock.
+    // The kernel is authoritative. A note that contradicts it was left by an earlier holder.
     const isFitting = party &&
       (isBelow(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
     const holder = isFitting ? party : marked ? this.#marks.runs.holderOf?.(name, marked.run) : undefined;
@@ -720,14 +739,14 @@ export class LocalClaims implements Claims {
     return { mode, holder: holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder };
   }
 
-  /** Strengthens the claim on a file, and ensures that the file still has its name. */
+  /** Upgrades the claim on a file, and checks that the file has not been unlinked. */
   #claim(file: LockFile, union: Mode, now: number): "outside" | Fault | undefined {
     // From CW to PR or back: the remaining holders have CR at most.
     const isWeaker = !covers(union, file.claim) || !covers(union, file.marks.mode);
     if (isWeaker && !this.#marks.weaken(file, "CR")) {
       return {
         code: "STORE_UNAVAILABLE",
-        message: `Cannot write ${file.path}: its grace mark has to change`,
+        message: `Cannot write ${file.path}: updating its grace mark failed. Check the server's disk.`,
       };
     }
     for (let tries = REOPEN_TRIES; tries > 0; tries--) {
@@ -735,25 +754,28 @@ export class LocalClaims implements Claims {
       const result = file.move(union);
       if (result < 0) {
         if (lockRefused(-result)) return "outside";
-        return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}` };
+        return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
       if (!fresh) return undefined;
-      // No other daemon removes the files of a sole one, so it looks only once in each interval.
+      // With `--sole` no other daemon removes files, so one check per interval is enough.
       const hasLooked = this.#isSole &&
         Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
       if (hasLooked || this.#calls.links(file.fd) > 0) return undefined;
-      // The new file will not have a mark that was left standing.
+      // Reset our grace mark, which the replacement file will not contain.
       this.#marks.weaken(file, "NL");
       file.move("NL");
       const refusal = this.#files.reopen(file);
       if (refusal) return refusal;
     }
-    return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: it is removed again and again` };
+    return {
+      code: "STORE_UNAVAILABLE",
+      message: `Cannot lock ${file.path}: another process keeps deleting the file.`,
+    };
   }
 
   #fail(file: LockFile, before: Mode, message: string): Fault {
-    if (file.isNew) this.#files.cannotMake = "is there room?";
+    if (file.isNew) this.#files.cannotMake = "the disk may be full";
     if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
     return { code: "STORE_UNAVAILABLE", message };
   }
@@ -775,10 +797,7 @@ export interface LocalArbiterOptions {
    * excluded.
    */
   readonly sole?: boolean;
-  /**
-   * Called when other daemons have all slots for grace marks: the graces of sessions then end with this
-   * daemon.
-   */
+  /** Called if other daemons occupy all grace mark slots. Grace periods then do not outlast this daemon. */
   readonly onUnmarked?: (() => void) | undefined;
   /** See {@link Journals.onDropped}. */
   readonly onDropped?: ((locks: number) => void) | undefined;
@@ -788,22 +807,22 @@ export interface LocalArbiterOptions {
 export const TIDY_INTERVAL_MS = 1_000;
 /** Interval for writing holder notes, in milliseconds. */
 export const NOTE_INTERVAL_MS = 50;
-/** Age at which the holder of a lock is noted, in milliseconds. */
+/** How long a lock must be held before its holder note is written. */
 const NOTED_AFTER_MS = 100;
 /** How long a file stays open without a lock, in milliseconds. */
 export const IDLE_FILE_MS = 10_000;
-/** Interval for finding files of dead daemons in the directory, in milliseconds. */
+/** Interval for scanning the directory for files left by dead daemons. */
 export const SWEEP_INTERVAL_MS = 3_600_000;
-/** The same while the file system is full. */
+/** The sweep interval while the file system is full. */
 const FULL_SWEEP_INTERVAL_MS = 5_000;
-/** Number of these files that are checked in one turn: some milliseconds of work. */
+/** Files checked per batch, which takes a few milliseconds. */
 const SWEPT_AT_ONCE = 256;
 
-/** Number of idle files that are closed in one turn, and the delay until the next ones, in milliseconds. */
+/** Idle files closed per batch, and the delay between batches. */
 const CLOSED_AT_ONCE = 64;
 const CLOSED_EVERY_MS = 5;
 
-/** The arbiter for a directory on this machine: the kernel answers each call at once. */
+/** The arbiter for a local directory, where every system call completes immediately. */
 export class LocalArbiter extends LocalClaims implements Arbiter {
   readonly guarantee = "local";
   readonly #files: LockFiles;
@@ -816,7 +835,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   readonly #sweepStep: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#sweepSome(now) };
   /** When the last sweep began. */
   #sweptMs = 0;
-  /** The names of files that are checked next, and the rest of the directory. */
+  /** The next batch of file names to sweep, and an iterator over the rest of the directory. */
   #unswept: string[] = [];
   #unlisted: Generator<string, void> | undefined;
 
@@ -849,7 +868,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     return this.#ledger.usable;
   }
 
-  /** The slot of this daemon's grace marks; -1: it has none. */
+  /** This daemon's grace mark slot, or -1 if none was free. */
   get slot(): number {
     return this.#ledger.slot;
   }
@@ -857,10 +876,11 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   get trouble(): string | undefined {
     const count = this.#files.countForbidden();
     if (count > 0) {
-      return `lock files (${count}) are closed to this user, or their directory is: distrilock doctor says what to chown or chmod`;
+      return `Permission denied for ${count} lock file(s). Run "distrilock doctor" to see what to chown or chmod.`;
     }
     const { cannotMake } = this.#files;
-    return cannotMake && `the last new name was refused, as its file could not be written: ${cannotMake}`;
+    return cannotMake &&
+      `The last new lock was refused because its file could not be written: ${cannotMake}.`;
   }
 
   verify(name: string, lock: KnownLock, now: number, answer: (verdict: Verdict, now: number) => void): void {
@@ -886,7 +906,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     this.#options.timers.set(this.#sweepTask, now + SWEEP_INTERVAL_MS);
     const { libc, directory, keepFiles } = this.#options;
     if (this.#isSweeping || keepFiles) return;
-    // After an error, as without a free descriptor, the next sweep finds the files.
+    // If listing fails, for example with EMFILE, the next sweep picks up the files.
     this.#unlisted = libc.list(directory);
     this.#listSome();
     if (this.#isSweeping) this.#tidySoon();
@@ -917,7 +937,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     timers.set(this.#tidyTask, isNeeded ? now + TIDY_INTERVAL_MS : Infinity);
   }
 
-  /** Checks the files that were listed, in steps on a slow disk. Then lists those for the next second. */
+  /** Sweeps the listed files, in several time slices if the disk is slow, then lists the next batch. */
   #sweepSome(now: number): void {
     const { timers } = this.#options;
     for (const fileName of timers.takeSome(this.#unswept)) this.sweep(fileName);
@@ -947,83 +967,82 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
 /** The locks of other daemons and programs on a name. */
 export interface Outside {
-  /** The strongest mode, or null when they have none. */
+  /** The strongest mode held, or null if there is no lock. */
   readonly mode: Mode | null;
-  /** One of the holders, once its daemon has noted it. */
+  /** One of the holders, if its daemon has written a holder note. */
   readonly holder: Party | undefined;
-  /** Where files are read by workers: the value of the first name of a `look`. */
+  /** On NFS, the value block. Set only for the first name of a query. */
   readonly value?: ValueBlock | undefined;
-  /** Why they are not known. */
+  /** Set if the locks could not be read. */
   readonly fault?: Fault;
 }
 
-/** Returns the locks of others on a name that was asked about. */
+/** Returns other processes' locks on one of the queried names. */
 export type Outsiders = (name: string) => Outside;
 
 /** No other process holds the name. */
 export const NOTHING_OUTSIDE: Outside = { mode: null, holder: undefined };
 
-/** Returns what is known of a name whose file could not be looked at. */
+/** Returns the result for a name whose file could not be read. */
 export function unknownOutside(name: string, why: string): Outside {
-  const message = `Cannot tell who holds ${name}: ${why}`;
+  const message = `Cannot determine who holds lock "${name}": ${why}.`;
   return { ...NOTHING_OUTSIDE, fault: { code: "STORE_UNAVAILABLE", message } };
 }
 
-/** Whether a lock is held, or why that cannot be found out now. */
+/** Whether a lock is still held, or the fault that prevented the check. */
 export type Verdict = boolean | Fault;
 
-/** Called with those whose locks were broken, or with why that failed. */
+/** Receives the holders whose locks were broken, or a fault. */
 export type OnBroken = (left: readonly Party[] | Fault, now: number) => void;
 
-/** The owner of the lock table: it is told what happened to claims. */
+/** The callbacks through which an arbiter reports to the lock table. */
 export interface ArbiterHost {
-  /** The locks of others on the name may have changed. */
+  /** Other processes' locks on the name may have changed. */
   retry(name: string, now: number): void;
   /** The claim on the name was lost. */
   lose(name: string, now: number): void;
-  /** The answer to an admission that came `"later"`. */
+  /** Delivers the result of an admission that returned `"later"`. */
   admitted(candidate: Candidate, answer: Exclude<Admission, "later">, now: number): void;
-  /** Calls `tell` when no journal would contradict a grant to the request: within the call, or later. */
+  /** Calls back, possibly synchronously, once the journal no longer contradicts a grant to the request. */
   beforeTelling(request: LockRequest, tell: () => void): void;
-  /** The `"later"` answer to a value. */
+  /** Delivers the result of a value write that returned `"later"`. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
   /** Whether a session is still open. */
   hasSession(session: SessionId): boolean;
-  /** Returns a holder of the name here, for people at other daemons. */
+  /** Returns a local holder of the name, for the holder note. */
   holderOf(name: string): HolderNote | undefined;
-  /** Handles a request at another daemon that waits for a name in `mode`; NL: none does. */
+  /** Reports that a request on another daemon is waiting for the name in `mode`. NL means no waiter. */
   awaited(name: string, mode: Mode, now: number): void;
 }
 
 /**
- * Decides between this daemon and all others on the same directory: keeps the claims of the lock table, and
- * does the other work on the files. {@link LocalArbiter} is for one kernel and answers at once;
- * `nfs/nfs_claims.ts` has the one for NFS, which answers when its workers have. Answers come through
- * callbacks, within the call or later. Times are monotonic milliseconds.
+ * Arbitrates between the daemons that share a directory. It maintains the lock table's claims and does all
+ * other lock file I/O. {@link LocalArbiter} serves a single host synchronously, and `nfs/nfs_claims.ts`
+ * serves NFS through workers, so callbacks may run synchronously or later. Times are monotonic milliseconds.
  */
 export interface Arbiter extends Claims {
   /** What enforces exclusion. */
   readonly guarantee: Guarantee;
   /** See {@link Store.trouble}. */
   readonly trouble?: string | undefined;
-  /** Calls `answer` with whether the daemon still holds a lock in that mode, with that token. */
+  /** Checks that the daemon still holds the lock, with its mode and token. */
   verify(name: string, lock: Place, now: number, answer: (verdict: Verdict, now: number) => void): void;
   /**
-   * Ends the locks on a name with that token which daemons have left, and whose clients have not come back:
-   * these are told the reason when they do.
+   * Breaks dead daemons' locks with the given name and token. Their clients receive the reason when they
+   * resume.
    */
   break(command: Break, now: number, done: OnBroken): void;
-  /** See {@link LocalClaims.tellAgain}. Absent where nobody is told of waits at other daemons. */
+  /** See {@link LocalClaims.tellAgain}. Absent if yield notices do not work across daemons. */
   tellAgain?(name: string): void;
-  /** See {@link Store.knownValue}. Absent where files are read by workers. */
+  /** See {@link Store.knownValue}. Absent on NFS, where reads are asynchronous. */
   knownValue?(name: string): ValueBlock | undefined;
-  /** Reads the locks of others on these names, and calls `done` with them, at the latest after a second. */
+  /** Reads other processes' locks on the names, and calls `done` within one second. */
   look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void;
   /** See {@link Store.backlogOf}. */
   backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
-   * Returns how long the claims on these names, and all later grants, stay valid if the server is never heard
-   * from again, in milliseconds; Infinity if they end only with this kernel.
+   * Returns how long the claims on these names, and any later grants, stay valid if the NFS server stops
+   * responding now. Returns Infinity on a local directory.
    */
   validForMs(names: Iterable<string>, now: number): number;
   /**
@@ -1034,15 +1053,16 @@ export interface Arbiter extends Claims {
   /** Does all work that is due. */
   tick?(now: number): void;
   /**
-   * Asks for the claims of all locks of a session that is to be continued, and calls `done` when {@link
-   * reclaim} can answer; that returns the requests that did not go on. Absent if it always can.
+   * Acquires the claims for a session that is being restored, and calls `done` once {@link reclaim} can
+   * return synchronously. `done` returns the ids of the requests that were not restored. Absent on a local
+   * directory.
    */
   prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
   /** See {@link LocalClaims.wipeFormerMarks}. Absent where {@link prepare} does that. */
   wipeFormerMarks?(name: string): void;
   /**
-   * Releases all claims before {@link close}, and leaves the grace marks of held locks. Absent where a worker
-   * closes the journal, too.
+   * Releases all claims ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS, where a
+   * worker also closes the journal.
    */
   unlockAll?(): void;
   /** Releases all claims. Resolves when all descriptors are closed, or cannot be. */
@@ -1050,8 +1070,8 @@ export interface Arbiter extends Claims {
 }
 
 /**
- * The file calls of a daemon that has its directory to itself. There is no other daemon to exclude, so no
- * lock is taken. Files are still written, for the next daemon.
+ * File calls for `--sole`. Locking is a no-op because there is no other daemon to exclude. Files are still
+ * written for the next daemon to read.
  */
 function soleCalls(calls: FileCalls): FileCalls {
   return {
@@ -1075,11 +1095,11 @@ export interface KnownLock {
 }
 
 /**
- * Checks that this daemon still holds the name in `mode` with `token`; a negative error number when that
- * cannot be found out.
+ * Checks that this daemon still holds the name in `mode` with `token`, without taking any lock. Returns a
+ * negative errno if the check fails.
  *
- * The kernel is asked through a second descriptor of the file, for which our own lock is a foreign one
- * (fcntl_locking(2)). The token is compared with the file. Nothing is locked by this.
+ * The kernel is queried through a second descriptor, for which our own lock shows up as a conflict
+ * (fcntl_locking(2)). The token is compared with the file's record.
  */
 function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const isCounted = countsToken(calls, file, lock);
@@ -1089,13 +1109,13 @@ function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean
 
 /** Whether the token is still valid according to the file, which begins with `head`. */
 function hasToken(file: LockFile, head: Uint8Array, { mode, token }: KnownLock): boolean {
-  // It excludes nobody, so its file may be removed.
+  // An NL lock excludes nobody, so its file may have been removed.
   if (mode === "NL") return true;
-  // EX leaves the number above its own token. NL locks beside it may raise that after a restart.
+  // An EX grant stores its token plus one. Concurrent NL grants may raise the record after a restart.
   return (file.record?.number ?? readNumber(head, 0, "T")) >= (mode === "EX" ? token + 1 : token);
 }
 
-/** Does the same, and reads the file if needed; a negative error number when that fails. */
+/** Like {@link hasToken}, but reads the file if necessary. Returns a negative errno on failure. */
 function countsToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const line = new Uint8Array(LINE_BYTES);
   const bytes = lock.mode === "NL" || file.record ? 0 : calls.read(file.fd, line, 0);
@@ -1104,8 +1124,8 @@ function countsToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean
 
 function isLocked(calls: FileCalls, file: LockFile): boolean | number {
   const other = calls.open(file.path, "existing");
-  // There is another kind of file at the path, or none. Other errors, such as no free descriptor, say nothing
-  // about the lock.
+  // The lock is lost if the path is missing or has the wrong file type. Other errors, such as EMFILE, say
+  // nothing about the lock.
   if (other < 0) return ["gone", "bug"].includes(errnoClass(-other)) ? false : other;
   const [ours, named] = [emptyStatus(), emptyStatus()];
   const failed = Math.min(calls.status(file.fd, ours), calls.status(other, named), 0);
@@ -1116,19 +1136,19 @@ function isLocked(calls: FileCalls, file: LockFile): boolean | number {
   return sameFile(ours, named) && (type === LOCK_WRITE ? found === LOCK_WRITE : found !== LOCK_UNLOCK);
 }
 
-/** Longest time between two tries for a name that other daemons of this machine hold, in milliseconds. */
+/** Maximum delay between retries of a name that another local daemon holds. */
 export const RETRY_MS_MAX = 25;
 /** How long a daemon may keep using a claim while another one waits, in milliseconds. */
 export const TURN_MS = 20;
 /**
- * How long a daemon leaves a name to others after its turn: longer than any delay between two tries. In
- * milliseconds.
+ * How long a daemon backs off after its time slice. Longer than any retry delay, so that a waiting daemon
+ * gets the name.
  */
 export const LEAVE_MS = 2 * RETRY_MS_MAX;
-/** Age from which on a wait note is ignored, in milliseconds by the wall clock. */
+/** Wait notes older than this, by the wall clock, are ignored. */
 export const NOTE_FRESH_MS = 250;
 
-/** The turns of the daemons of one machine. */
+/** Fairness timing for daemons on one host. */
 export const LOCAL_TURNS: Turns = {
   turnMs: TURN_MS,
   leaveMs: LEAVE_MS,
@@ -1137,15 +1157,12 @@ export const LOCAL_TURNS: Turns = {
   noteAge: "by clock",
 };
 
-/** First retry of a name that daemons of other hosts hold, in milliseconds. */
+/** Initial delay before retrying a name on NFS. */
 export const NFS_RETRY_MS_MIN = 2;
-/** Longest time between two tries for such a name, in milliseconds: each is a call to the file server. */
+/** Maximum delay between retries on NFS, where each retry is a round trip. */
 export const NFS_RETRY_MS_MAX = 50;
 
-/**
- * The turns of daemons on several hosts. Their clocks differ, and each call takes a round trip to the file
- * server.
- */
+/** Fairness timing for NFS, where clocks differ between hosts and every call is a round trip. */
 export const NFS_TURNS: Turns = {
   turnMs: 50,
   leaveMs: 3 * NFS_RETRY_MS_MAX,

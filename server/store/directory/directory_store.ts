@@ -1,6 +1,6 @@
 /**
- * The store on a directory: the lock table decides between the sessions of this daemon, and claims on lock
- * files decide between daemons.
+ * The directory store. The lock table arbitrates between this daemon's sessions, and claims on lock files
+ * arbitrate between daemons.
  *
  * @module
  */
@@ -82,11 +82,14 @@ export interface DirectoryStoreOptions {
   readonly clock: Clock;
   readonly timers: Timers;
   readonly limits: LockTableLimits;
-  /** The name of this daemon in its notes for people at other daemons, e.g. `app3[4711]`. */
+  /** This daemon's name in holder notes, e.g. `app3[4711]`. */
   readonly daemon: string;
-  /** Logs the fault of a lock file at a resume, and returns what the client is told. Default: all of it. */
+  /**
+   * Logs a lock file fault during a resume and returns the version for the client. By default the client gets
+   * the full fault.
+   */
   readonly report?: (fault: Fault) => Fault;
-  /** Makes the arbiter, which keeps the claims. */
+  /** Creates the arbiter that manages the claims. */
   readonly arbiter: (host: ArbiterHost) => Arbiter;
 }
 
@@ -94,14 +97,14 @@ export interface DirectoryStoreOptions {
 export interface LocalStoreOptions
   extends Omit<DirectoryStoreOptions, "arbiter" | "limits">, LocalArbiterOptions {
   readonly limits: LocalArbiterOptions["limits"] & LockTableLimits;
-  /** Ends the daemon within the call, see {@link Journals.onOutdated}. */
+  /** Must terminate the daemon synchronously. See {@link Journals.onOutdated}. */
   readonly onBroken?: ((error: Error) => void) | undefined;
-  /** Keeps sessions with a grace for other daemons; absent: they end with this one. */
+  /** Enables the session journal. Without it, sessions do not survive this daemon. */
   readonly saving?:
     | Pick<SavedSessionsOptions, "log"> & {
-      /** Returns the milliseconds since the boot, which all daemons have in common. Default: the clock. */
+      /** Returns the time since boot, which all daemons share. Defaults to `clock`. */
       readonly bootMs?: () => number;
-      /** Names that boot. */
+      /** The kernel's boot id. */
       readonly boot?: string | undefined;
     }
     | undefined;
@@ -117,13 +120,13 @@ export class DirectoryStore extends LockTable implements Store {
   readonly #timers: Timers;
   readonly #arbiter: Arbiter;
   #closed: Promise<void> | undefined;
-  /** Absent where sessions end with their daemon. */
+  /** Undefined if journaling is disabled. */
   #saved: SavedSessions | undefined;
-  /** Sessions of dead daemons that are being continued, where that takes time. */
+  /** Dead daemons' sessions whose takeover is in progress. */
   readonly #continuing = new Set<SessionId>();
-  /** Those of them that have left their journals, and are not in the table yet. */
+  /** Sessions that have been removed from their old journal but are not in the lock table yet. */
   readonly #taken = new Set<TakenSession>();
-  /** For each lock, the time limit of its last renewal that had to wait for the journal. */
+  /** The timeout of each lock's latest renewal that had to wait for a journal write. */
   readonly #renewing = new WeakMap<LockRequest, Task>();
   readonly #reads = new WeakMap<SessionLocks, Reads>();
   readonly #report: DirectoryStoreOptions["report"];
@@ -143,7 +146,7 @@ export class DirectoryStore extends LockTable implements Store {
       awaited: (name, mode, now) => table.awaited(name, mode, now),
     });
     super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
-    // deno-lint-ignore no-this-alias -- the arbiter calls back, and not before it was made
+    // deno-lint-ignore no-this-alias -- the arbiter's callbacks only run after construction
     const table = this;
     this.#emit = effects;
     this.#report = report;
@@ -167,7 +170,7 @@ export class DirectoryStore extends LockTable implements Store {
     if (!saving || !arbiter || arbiter.slot < 0) return store;
     const run = Journals.newRun(calls, directory, arbiter.slot);
     const now = () => runningOf(clock).now();
-    // Else one of the two clocks might count as set, and the other one not.
+    // Derive wall time from the daemon's epoch, so that writer and reader agree on whether the clock stepped.
     const wallMs = () => epochMsOf(clock) + now();
     const common = { now: saving.bootMs ?? now, wallMs };
     const journals = new Journals(calls, directory, common, { run, slot: arbiter.slot, boot: saving.boot });
@@ -187,7 +190,7 @@ export class DirectoryStore extends LockTable implements Store {
     return store;
   }
 
-  /** Opens one on a file server, whose arbiter has the journals too. */
+  /** Opens a directory on NFS, where the arbiter also provides the journals. */
   static remote(
     options: Omit<DirectoryStoreOptions, "arbiter"> & Pick<LocalStoreOptions, "saving">,
     arbiter: (host: ArbiterHost) => Arbiter & { readonly journals: SessionJournals },
@@ -199,7 +202,7 @@ export class DirectoryStore extends LockTable implements Store {
     return store;
   }
 
-  /** Keeps the sessions with a grace in journals from now on, for the next daemon. */
+  /** Starts journaling sessions that have a grace period, so that another daemon can restore them. */
   #save(saving: Pick<SavedSessionsOptions, "log" | "journals">): void {
     const { sessions } = this;
     const requests = function* () {
@@ -237,16 +240,19 @@ export class DirectoryStore extends LockTable implements Store {
     super.endSession(id, now);
   }
 
-  /** On NFS a longer `ttl` waits for the journal: the next daemon would end the lock by the shorter one. */
+  /**
+   * On NFS, a renewal that raises the TTL waits for the journal. After a crash, the next daemon would
+   * otherwise apply the old TTL.
+   */
   override renew(command: Renew, now: number): void {
     const { session, request, lock, ttlMs = 0 } = command;
     const held = this.guarantee === "nfs" ? this.lockOf(command) : undefined;
     if (!this.#saved || !held || held.graceMs === 0 || ttlMs === 0) return super.renew(command, now);
     const isBehind = (this.#renewing.get(held)?.heapIndex ?? -1) !== -1;
     if (ttlMs <= held.ttlMs && !isBehind) return super.renew(command, now);
-    // It must not expire meanwhile.
+    // Restart the current TTL so that the lock does not expire during the write.
     this.startLife(held, now);
-    const message = `Cannot renew ${lock} for another ttl: the file server does not answer`;
+    const message = `Cannot change the TTL of lock ${lock}: the NFS server is not responding. Retry later.`;
     const run = () => this.#emit({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
     const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
     this.#renewing.set(held, refusal);
@@ -262,7 +268,7 @@ export class DirectoryStore extends LockTable implements Store {
     const { meant } = toBreak(this.resources, command);
     const refusal = refuseBreak(command, meant);
     if (refusal) return super.break(command, now, refusal);
-    // The break of a lock that is held here neither waits for the file server, nor fails with the journals.
+    // Breaking a locally held lock must not wait for the NFS server or fail because of a journal.
     const isHere = meant.length > 0;
     if (isHere && this.guarantee === "nfs") return super.break(command, now);
     this.#arbiter.break(command, now, (left, then) => {
@@ -285,12 +291,12 @@ export class DirectoryStore extends LockTable implements Store {
     },
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void {
-    // One that is still in the table was left to the next daemon.
+    // A session that is still in the table has been handed off to the next daemon.
     if (!this.#saved || this.sessions.has(id)) return done(undefined);
-    const message = "Cannot resume the session: an earlier request to do so is not answered yet";
+    const message = "Cannot resume the session: another resume is still in progress. Retry later.";
     const refuse = () => done({ code: "STORE_UNAVAILABLE", message });
     if (this.#continuing.has(id)) return refuse();
-    // Only a request with the secret keeps others out.
+    // Only an authenticated resume may block other attempts.
     let isFirst = false;
     const begin = (digest: string, subject: string) => {
       isFirst = !this.#continuing.has(id) && isProven(digest, subject);
@@ -321,8 +327,8 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   /**
-   * Opens a session of a dead daemon with what it held and waited for, and calls `done`. Returns false when
-   * it cannot go on now, as on a full disk: then nothing has changed.
+   * Restores a dead daemon's session with its locks and waits, and calls `done`. On a temporary failure, such
+   * as a full disk, rolls back and returns false.
    */
   #continue(
     id: SessionId,
@@ -340,7 +346,7 @@ export class DirectoryStore extends LockTable implements Store {
       const endsMs = before.endsMs === null ? Infinity : before.endsMs - this.#epochMs;
       if (place?.token === 0) { for (const name of wanted.names) waited.add(name); }
       else if (place && (why !== undefined || endsMs <= now)) {
-        // The journal has rounded both times.
+        // Allow 1 ms, because the journal rounds both timestamps.
         const isLast = endsMs >= before.sinceMs - this.#epochMs + (wanted.maxHoldMs ?? Infinity) - 1;
         const reason = why !== undefined ? "broken" : isLast ? "max-hold" : "expired";
         lost.push({
@@ -362,7 +368,7 @@ export class DirectoryStore extends LockTable implements Store {
         generations,
       }, now);
       if (typeof isContinued === "object") {
-        // Whoever has set a value has not died, and may still release it.
+        // The rollback must not invalidate value blocks: their writer is alive and may still release cleanly.
         for (const { place } of session.requests.values()) place.valueOpen = false;
         this.#saved?.end(id);
         super.endSession(id, now, { mayResume: true });
@@ -373,7 +379,7 @@ export class DirectoryStore extends LockTable implements Store {
       lost.push({ lock: request, name: withoutSlot(place.name), token: place.token, reason: "store" });
     }
     this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
-    // Over HTTP the daemon chooses the ids, so none is sent again.
+    // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
     if (!terms.countsTtl && !session.requests.has(highestId)) {
       session.highestId = highestId;
       this.#saved?.noteEnded(id, highestId);
@@ -384,7 +390,7 @@ export class DirectoryStore extends LockTable implements Store {
       }
     }
     done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
-    // After the answer, which says that they wait.
+    // Grant only after the resume response, which lists these requests as waiting.
     this.checkWaits(session, now);
     for (const name of waited) this.retry(name, now);
     return true;
@@ -476,7 +482,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   verify(command: LockCommand, now: number): void {
     const held = this.lockOf(command);
-    if (!held) return this.#notVerified(command, "the session holds no such lock");
+    if (!held) return this.#notVerified(command, "this session does not hold it");
     let open = held.places.length;
     let refusal: Fault | undefined;
     for (const place of held.places) {
@@ -536,7 +542,7 @@ export class DirectoryStore extends LockTable implements Store {
     this.#look(name, [...own, ...names], { session, now }, answer);
   }
 
-  /** Reads what other processes hold of a name, in any of its slots, and of further names. */
+  /** Reads other processes' locks on `name`, its semaphore slots, and `others`. */
   #look(
     name: string,
     others: readonly string[],
@@ -601,7 +607,7 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   drain(now: number, stays?: (session: SessionId) => boolean): void {
-    const message = "Cannot go on waiting: the daemon leaves service";
+    const message = "The server is shutting down. Retry, or use another server.";
     this.refuseWaiters({ code: "DRAINING", message }, now, stays);
   }
 
@@ -610,9 +616,9 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   close(): Promise<void> {
-    // A second close would close descriptors that belong to others by then.
+    // Closing twice could close descriptors that have been reused.
     if (this.#closed) return this.#closed;
-    // From the end of the journal on, other daemons continue the locks: they must not find them taken.
+    // Release the claims first: other daemons may start restoring the locks as soon as the journal is closed.
     this.commit();
     this.#arbiter.unlockAll?.();
     this.#saved?.close({ isTaking: this.#continuing.size > 0 });
@@ -620,11 +626,11 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   #notVerified({ session, request, lock }: LockCommand, fault: string): void {
-    const message = `Cannot verify that ${lock} is held: ${fault}`;
+    const message = `Cannot verify lock ${lock}: ${fault}.`;
     this.#emit({ type: "refused", session, request, code: "NOT_HELD", message });
   }
 
-  /** The wall clock at monotonic zero, to show times to people. */
+  /** The wall clock time at monotonic zero, for converting timestamps. */
   get #epochMs(): number {
     return epochMsOf(this.#clock);
   }
@@ -645,14 +651,14 @@ export class DirectoryStore extends LockTable implements Store {
 }
 
 /**
- * Returns why a name that no session here holds may only look free: by what others hold of it, and then of
- * the paths around it.
+ * Returns the fault, if any, that prevents us from reporting a name as free. The first element describes the
+ * name itself, and the rest its related paths.
  */
 function whyUnknown(outsides: readonly Outside[]): Fault | undefined {
   return outsides[0]?.mode ? undefined : outsides.find(({ fault }) => fault)?.fault;
 }
 
-/** Locks first, the strongest before others of the same name; then waits, as they arrived. */
+/** Sorts requests for restoring: held locks from strongest to weakest, then waits in arrival order. */
 function inOrder(requests: ReadonlyMap<number, SavedRequest>): [number, SavedRequest][] {
   const rank = ({ places: [first] }: SavedRequest) =>
     first?.token === 0 ? -1 : MODES.indexOf(first?.mode ?? "NL");

@@ -1,14 +1,16 @@
 /**
- * Grace marks. The client of a session with a grace relies on its lock for that long after it last heard from
- * its daemon. But the kernel releases the locks of a dead daemon at once. So the daemon leaves a mark in the
- * lock file while it holds it for such a session: one line (`record.ts`) in its own *slot*. A mark without a
- * claim tells others that its daemon died, and how long to wait.
+ * Grace marks protect locks after their daemon dies. A client relies on its lock for the grace period after
+ * it last heard from its daemon, but the kernel releases a dead daemon's locks immediately. So while a daemon
+ * holds a file for such a session, it keeps a mark in the file: one line (`record.ts`) in the daemon's own
+ * slot. A mark without a claim shows that its daemon has died, and how long to wait.
  *
- * A mark is never stronger than its claim: it is written after the claim is granted, and weakened before the
- * claim is. So a conflicting mark under a claim that was just granted is of a dead daemon: the new one waits
- * for its grace as for a holder. Only its owner writes a slot. The mark of a dead daemon is wiped or moved by
- * one that has the whole file, or that keeps the slot from others meanwhile.
- * `docs/internals/design/0020-grace-marks.md` gives the reasons.
+ * A mark is never stronger than its claim: it is written after the claim is granted, and downgraded before
+ * the claim is. A daemon that acquires a claim and finds a conflicting mark therefore knows that the mark's
+ * owner is dead, and waits out the grace period. Normally only its owner writes a slot. Another daemon may
+ * clear or move a dead daemon's mark while it holds the file exclusively, or has locked the slot in the
+ * ledger.
+ *
+ * See `docs/internals/design/0020-grace-marks.md` for the rationale.
  *
  * @module
  */
@@ -47,29 +49,32 @@ interface MarkedFile {
   move(mode: Mode): number;
 }
 
-/**
- * Interval in which a daemon that waits for a grace checks whether the mark is still there, in milliseconds.
- */
+/** Interval for checking whether a mark still exists while waiting out its grace period. */
 export const MARK_RETRY_MS = 250;
 
 const LETTER = "G";
 const ALL_SLOTS = Array.from({ length: MARK_SLOTS }, (_, slot) => slot);
-/** How many runs of daemons a mark can tell apart; its slot tells apart those that live together. */
+/** The number of distinct run numbers. Daemons that run concurrently also differ in their slots. */
 export const RUNS = 2 ** 14;
 /**
- * The marks of a run differ. Others may have waited out one that stayed when its claim was lost, and would
- * take the grace of an equal one for over.
+ * Each mark of a run has its own serial number. Other daemons may have waited out a mark left by a lost
+ * claim, and would treat an identical new mark as already expired.
  */
 const SERIALS = 2 ** 18;
-/** What stands beside the grace in the number of a mark. */
+/** The multiplier for the grace period in a mark's number. The lower bits hold the run and serial number. */
 const BESIDE = RUNS * SERIALS;
-/** A mark has its grace in milliseconds as 16 bits and an exponent, rounded up: exact up to 65 s. */
+/**
+ * The grace period is stored in ms as a 16-bit mantissa and an exponent. It is exact up to 65 s, then rounded
+ * up.
+ */
 const MANTISSAS = 2 ** 16;
-assert(encodeGrace(LIFE_MS_MAX) * BESIDE + BESIDE <= Number.MAX_SAFE_INTEGER, "every grace fits into a line");
+assert(
+  encodeGrace(LIFE_MS_MAX) * BESIDE + BESIDE <= Number.MAX_SAFE_INTEGER,
+  "every grace period fits in a mark",
+);
 
 /**
- * Returns a number for a run of a daemon, which is in its marks. `slotsAvoided`: not one that prefers one of
- * these slots ({@link slotOf}).
+ * Picks a random run number, if possible one whose preferred slot ({@link slotOf}) is not in `slotsAvoided`.
  */
 export function newRun(slotsAvoided: ReadonlySet<number> = new Set()): number {
   for (let tries = 0;; tries++) {
@@ -78,18 +83,18 @@ export function newRun(slotsAvoided: ReadonlySet<number> = new Set()): number {
   }
 }
 
-/** Returns the slot that a run prefers where its workers choose theirs separately. */
+/** Returns a run's preferred slot. On NFS, each worker acquires its slot independently. */
 export function slotOf(run: number): number {
   return run % MARK_SLOTS;
 }
 
-/** What clients still have of the locks on a name that a dead daemon held. */
+/** What the clients of a dead daemon still hold on a name. */
 export interface Left {
-  /** Excludes all that these locks exclude; NL if there is none. */
+  /** The union of the locks' modes, or NL if there are none. */
   readonly mode: Mode;
-  /** For how long at most, in milliseconds; Infinity if no longer than the mark says. */
+  /** The maximum remaining time, or Infinity if only the mark limits it. */
   readonly forMs: number;
-  /** For how long its daemon is known to be dead, in milliseconds. */
+  /** How long the daemon is known to have been dead. */
   readonly deadForMs: number;
 }
 
@@ -99,29 +104,29 @@ export const NOTHING_LEFT: Left = { mode: "NL", forMs: 0, deadForMs: 0 };
 export interface Breaking {
   readonly name: string;
   readonly token: number;
-  /** A slot of the name, not of the marks; undefined: any. */
+  /** A semaphore slot (not a grace mark slot), or undefined for any. */
   readonly slot: number | undefined;
   readonly why: string;
 }
 
-/** What is known of the daemons that left marks. */
+/** Information from the journals about daemon runs. A run is one lifetime of a daemon process. */
 export interface Runs {
-  /** Names this run of this daemon: a random number below {@link RUNS}. */
+  /** The current run's number: random, and below {@link RUNS}. */
   readonly run: number;
-  /** Writes down what has changed in this run. */
+  /** Flushes pending changes to this run's journal. */
   commit?(): void;
   /**
-   * Returns what is left of the locks on `name` of the run with marks in that slot, which has ended;
-   * undefined if only the mark says it. Absent where that is not known.
+   * Returns what a dead run's clients still hold on `name`, or undefined if the mark is the only evidence.
+   * Absent if journals are not consulted.
    */
   leftOn?(slot: number, run: number, name: string): Left | undefined;
-  /** Whether nothing is left of that run on any name. */
+  /** Whether all locks of the run have expired, on every name. */
   isOver?(slot: number, run: number): boolean;
-  /** Returns the slots of all runs that have a journal. Throws an error of the operating system. */
+  /** Returns the slots of all runs that have a journal. May throw an OS error. */
   slotsOfJournals?(): ReadonlySet<number>;
-  /** Returns a client that has a lock on `name` of a run that has ended. */
+  /** Returns a holder of `name` in a dead run. */
   holderOf?(name: string, run: number): Party | undefined;
-  /** Ends the locks of such daemons with that token, as `Journals.break`; returns who had them. */
+  /** Breaks dead daemons' locks and returns their holders. See `Journals.break`. */
   break?(
     breaking: Breaking,
     free: (place: { readonly name: string }) => boolean | Fault,
@@ -134,11 +139,11 @@ export type Slots = Pick<Ledger, "slot" | "whileFree">;
 /** A grant to be made. */
 interface Wanted {
   readonly mode: Mode;
-  /** The grace of its session, in milliseconds. */
+  /** The session's grace period. */
   readonly graceMs: number;
 }
 
-/** The marks of one daemon. */
+/** Writes this daemon's grace marks and evaluates those of other daemons. */
 export class GraceMarks {
   readonly #calls: FileCalls;
   readonly #clock: Clock;
@@ -147,18 +152,17 @@ export class GraceMarks {
   #serial = 0;
   runs: Runs = { run: newRun() };
 
-  /** `ledger` has the slot of this daemon. */
   constructor(calls: FileCalls, clock: Clock, ledger: Slots) {
     this.#calls = calls;
-    // A daemon may have died since this turn began, and its grace must not count from before that.
+    // Use the live clock: a daemon may have died since the batch started, and its grace period must not start
+    // earlier than its death.
     this.#clock = runningOf(clock);
     this.#ledger = ledger;
   }
 
   /**
-   * Whether the grace of a dead daemon blocks a grant under the present claim on the file; `head` was read
-   * under that claim. The file is then left alone for a while. Expired marks are wiped. Throws a
-   * LockFileError.
+   * Whether a dead daemon's grace period blocks a grant. If so, starts a backoff on the file. Also clears
+   * expired marks. `head` must have been read under the current claim. Throws a LockFileError.
    */
   keepOut(file: MarkedFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
     file.marks.forgetGone(head);
@@ -168,9 +172,9 @@ export class GraceMarks {
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       if (!mark) continue;
-      // In this daemon's own slot a compatible mark still counts, since it would be overwritten.
+      // In our own slot even a compatible mark blocks the grant, because we would overwrite it.
       const isOverwritten = graceMs > 0 && slot === this.#ledger.slot;
-      // Elsewhere it may be of a living daemon.
+      // In any other slot, a compatible mark may belong to a live daemon.
       if (compatible(mark.mode, mode) && !isOverwritten) continue;
       const untilMs = file.marks.untilMs(slot, mark, this.#clock.now());
       const { mode: left, deadForMs } = untilMs <= now ? NOTHING_LEFT : this.#left(slot, mark, file.name);
@@ -182,20 +186,19 @@ export class GraceMarks {
       waits = true;
       file.leftTo = left;
       file.leaveUntilMs = Math.min(untilMs, now + MARK_RETRY_MS);
-      // If the file were closed, the time of the first sight would be forgotten.
+      // Keep the file open, or we would forget when we first saw the mark.
       file.idleMs = Math.max(file.idleMs, untilMs);
     }
-    // By a mark that stays, its lock could go on after this grant as if it had never ended.
+    // A leftover mark would let its expired lock be restored after this grant.
     if (over.length > 0 && !this.#wipe(file, head, over)) {
-      throw new LockFileError(`Cannot write ${file.path}: an expired grace mark has to be wiped`);
+      throw new LockFileError(
+        `Cannot write ${file.path}: clearing an expired grace mark failed. Check the server's disk.`,
+      );
     }
     return waits;
   }
 
-  /**
-   * Leaves a mark for a grant that is about to be made, unless the present one is sufficient. Throws a
-   * LockFileError.
-   */
+  /** Writes a mark ahead of a grant, unless the existing mark covers it. Throws a LockFileError. */
   leave(file: MarkedFile, head: Uint8Array, { mode, graceMs }: Wanted): void {
     const { marks } = file;
     if (marks.number === 0) marks.slot = this.#ledger.slot;
@@ -208,39 +211,36 @@ export class GraceMarks {
     if (written !== LINE_BYTES) throw writeError(file.path, written);
   }
 
-  /**
-   * Wipes the marks of dead daemons that have expired while this one had the file, before it leaves it. Also
-   * those of locks that it continued.
-   */
+  /** Before a claim is released, clears dead daemons' marks that have expired or whose locks we took over. */
   wipeExpired(file: MarkedFile, head: Uint8Array<ArrayBuffer>): void {
     const isUntold = (slot: number, mark: Mark) => this.#isUntold(slot, mark, file.name);
     const now = this.#clock.now();
     const over = file.marks.over(head, now, isUntold);
     if (over.length > 0) this.#wipe(file, head, over);
-    // The file need not stay open for the grace of a mark that is gone.
+    // With no marks left, the file need not stay open to track a grace period.
     if (file.idleMs <= now || this.#calls.read(file.fd, head, 0) < 0) return;
     if (file.marks.over(head, Infinity).length === 0) file.idleMs = now;
   }
 
   /**
-   * Wipes the expired marks from an idle file. Otherwise their expiry would be forgotten with it: a client
-   * that tries once in a while would find them as if for the first time, again and again.
+   * Clears expired marks from an idle file. Closing the file forgets that they expired, so a client that
+   * tries only occasionally would otherwise restart the grace period every time.
    */
   wipeBeforeClosing(file: MarkedFile): void {
-    // Under a claim, so that a file server refuses a write that comes after the lease.
+    // Hold a claim, so that an NFS server rejects the write if our lease has expired.
     if (!file.marks.knowsDead || file.fd < 0 || file.move("CR") < 0) return;
     const head = new Uint8Array(HEAD_BYTES);
     const over = this.#calls.read(file.fd, head, 0) < 0 ? [] : file.marks.over(head, this.#clock.now());
     if (over.length > 0) this.#wipe(file, head, over);
-    // A lock that was held through several restarts leaves marks that this daemon has never counted.
+    // A lock held across several restarts leaves marks that this daemon has never tracked.
     if (!this.runs.leftOn || !hasLines(head) || file.move("EX") < 0) return;
     if (this.#calls.read(file.fd, head, 0) >= 0) this.sweep(file, head);
   }
 
   /**
-   * Wipes the marks that count for nothing from a file that no daemon uses, and begins to count the graces of
-   * the others. Not where a journal says that clients may come back: an HTTP lock goes on whenever its key is
-   * used, unless another client has asked for the name.
+   * Clears obsolete marks from a file that no daemon uses, and starts the grace period of marks without a
+   * journal. Marks whose locks are still journaled stay: an HTTP lock can be restored whenever its key is
+   * used, unless another client has requested the name.
    */
   sweep(file: MarkedFile, head: Uint8Array): void {
     const untold: number[] = [];
@@ -249,13 +249,13 @@ export class GraceMarks {
       if (!mark) continue;
       const left = this.runs.leftOn?.(slot, runOf(mark), file.name);
       if (left?.mode === "NL") untold.push(slot);
-      // If the file were closed, the time of the first sight would be forgotten.
+      // Keep the file open, or we would forget when we first saw the mark.
       if (!left) file.idleMs = Math.max(file.idleMs, file.marks.untilMs(slot, mark, this.#clock.now()));
     }
     if (untold.length > 0) this.#wipe(file, head, untold);
   }
 
-  /** Whether all marks in a file are of runs of which nothing is left. */
+  /** Whether all marks in a file belong to finished runs. */
   areOver(head: Uint8Array): boolean {
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = readMark(head, slot);
@@ -264,28 +264,31 @@ export class GraceMarks {
     return true;
   }
 
-  /** Leaves a mark of this daemon for a lock of a dead run that it continues. Throws a LockFileError. */
+  /** Writes our mark for a lock that we take over from a dead run. Throws a LockFileError. */
   take(file: MarkedFile, head: Uint8Array, run: number, wanted: Wanted): void {
     if (wanted.mode === "NL" || file.marks.suffices(wanted)) return;
     if (this.#wouldOverwrite(file, head, run) && !this.#moveAside(file, head, run)) {
-      throw new LockFileError(`Cannot write ${file.path}: the slot has the mark of a lock that is not over`);
+      throw new LockFileError(
+        `Cannot write ${file.path}: this server's grace mark slot still protects another lock. Retry later.`,
+      );
     }
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = readMark(head, slot);
-      // Its time is counted from now, for the day on which the lock is released.
+      // Start the old mark's grace period now, so that it can be cleared when the lock is released.
       if (mark && runOf(mark) === run) file.marks.untilMs(slot, mark, this.#clock.now());
       return mark && runOf(mark) === run;
     });
     this.leave(file, head, wanted);
-    // The other mark stays for further locks of its daemon. Without one it says nothing, see {@link Runs}.
+    // The old mark normally stays to protect the dead daemon's other locks, and its journal shows when there
+    // are none (see {@link Runs}). Without journal lookups, clear it now for EX, which has no co-holders.
     if (wanted.mode === "EX" && !this.runs.leftOn) {
       this.#wipe(file, head, slots.filter((slot) => slot !== file.marks.slot));
     }
   }
 
   /**
-   * Wipes the marks that no journal explains from the file of an EX lock that has gone on here, or is broken.
-   * No other lock is beside it, but they would count after its end. Returns false when a call failed.
+   * Clears marks without a journal from the file of an EX lock that was restored or broken. They cannot
+   * protect any other lock, but would block the name after this lock ends. Returns false on an I/O error.
    */
   wipeFormer(file: MarkedFile, head: Uint8Array): boolean {
     const slots = ALL_SLOTS.filter((slot) => {
@@ -294,14 +297,15 @@ export class GraceMarks {
       return this.runs.isOver?.(slot, runOf(mark)) || !this.runs.leftOn?.(slot, runOf(mark), file.name);
     });
     if (slots.length === 0) return true;
-    // From now on the lock can go on only by the journal of this run.
+    // Once the old marks are gone, the lock can be restored only from this run's journal.
     this.runs.commit?.();
     return this.#wipe(file, head, slots);
   }
 
   /**
-   * Whether a third daemon, which has ended, left a valid mark in this daemon's slot: then its journal, which
-   * would have kept the slot, could not be written or is long gone, or all slots have one.
+   * Whether our slot contains a valid mark of a dead run other than `run`. A journal normally reserves the
+   * slot, so this happens only if that journal was never written, has been deleted, or every slot has a
+   * journal.
    */
   #wouldOverwrite({ name, marks }: MarkedFile, head: Uint8Array, run: number): boolean {
     const { slot } = this.#ledger;
@@ -312,8 +316,8 @@ export class GraceMarks {
   }
 
   /**
-   * Copies the mark in this daemon's slot to another one, where it counts as well, if no journal explains it.
-   * Without an empty slot it replaces a mark that says no more, but not that of `run`. False: it cannot.
+   * Copies a mark that has no journal from our slot to another slot, where it is equally valid. If no slot is
+   * empty, it replaces a mark that it subsumes, but never a mark of `run`. Returns whether it succeeded.
    * Throws a LockFileError.
    */
   #moveAside({ fd, name, path }: MarkedFile, head: Uint8Array, run: number): boolean {
@@ -329,11 +333,11 @@ export class GraceMarks {
     });
     let written: number | undefined;
     for (const slot of [...empty, ...covered]) {
-      // There it would pass for the mark of an ended run that had the same number.
+      // In this slot, the tombstone of an earlier run with the same number would invalidate the mark.
       if (this.runs.isOver?.(slot, runOf(mark))) continue;
       this.#ledger.whileFree(slot, () => {
         if (this.#calls.read(fd, this.#line.fill(0), slotAt(slot)) < 0) return;
-        // Another daemon may have left its own there since.
+        // Another daemon may have written its mark since `head` was read.
         if (readNumber(this.#line, 0, LETTER) !== readNumber(head, slotAt(slot), LETTER)) return;
         writeLine(this.#line, 0, { letter: LETTER, ...mark, origin: "d" });
         written = this.#calls.write(fd, this.#line, slotAt(slot));
@@ -342,7 +346,7 @@ export class GraceMarks {
     }
     if (written === undefined) return false;
     if (written !== LINE_BYTES) throw writeError(path, written);
-    // On NFS a ledger that failed was opened again, perhaps with another slot.
+    // On NFS the ledger is reopened after an error, which may have changed our slot.
     return this.#ledger.slot === own;
   }
 
@@ -357,7 +361,7 @@ export class GraceMarks {
     }
   }
 
-  /** Wipes the marks of runs of which nothing is left from a file that is held. */
+  /** Clears the marks of finished runs from a held file. */
   wipeEnded(file: MarkedFile, head: Uint8Array): void {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
@@ -367,9 +371,9 @@ export class GraceMarks {
   }
 
   /**
-   * Whether the mark of a run covers a lock in `mode`: then no other daemon was given the name in a mode that
-   * conflicts with it since. In this daemon's own slot it would be overwritten: that is possible for EX,
-   * beside which there is no other lock.
+   * Whether a run's mark covers a lock in `mode`, which proves that no conflicting lock has been granted
+   * since. A mark in our own slot is about to be overwritten, so it qualifies only for EX, which has no
+   * co-holders to protect.
    */
   covers(head: Uint8Array, run: number, mode: Mode): boolean {
     if (mode === "NL") return true;
@@ -382,14 +386,14 @@ export class GraceMarks {
   }
 
   /**
-   * Weakens the mark of this daemon before the claim becomes `claim`. Returns false when the mark cannot be
-   * written, and the claim must therefore stay as it is. Otherwise others would take the mark for that of a
-   * dead daemon, and wait for it. With NL it is always true: others may then wait without need.
+   * Downgrades our mark before the claim is downgraded to `claim`. Returns false if the write fails. The
+   * claim must then stay unchanged, or other daemons would mistake the mark for a dead daemon's. Always
+   * returns true for NL, where a leftover mark only causes an unnecessary wait.
    */
   weaken(file: MarkedFile, claim: Mode): boolean {
     const { marks } = file;
     if (claim === "NL" ? marks.number === 0 : covers(claim, marks.mode)) return true;
-    // A lock that the journal has in a stronger mode than the mark could not go on after a death.
+    // Journal first: after a crash, a lock journaled in a stronger mode than its mark could not be restored.
     if (claim !== "NL") this.runs.commit?.();
     const isDone = this.#write(file, claim) === LINE_BYTES || claim === "NL";
     if (isDone) marks.mode = claim;
@@ -398,9 +402,8 @@ export class GraceMarks {
   }
 
   /**
-   * Returns the strongest mode that valid marks of others keep in a file, the run of that mark, and when it
-   * ends at the latest, in milliseconds since 1970; null when there is none. `marks` has what is known of
-   * them, if the file is open.
+   * Returns the strongest mode protected by other daemons' valid marks, with that mark's run and latest
+   * expiry in Unix milliseconds, or null if there is none. Pass `marks` if the file is in the cache.
    */
   strongest(
     { name, marks }: { readonly name: string; readonly marks?: FileMarks },
@@ -424,7 +427,7 @@ export class GraceMarks {
     return mode === "NL" ? null : { mode, run, untilWallMs };
   }
 
-  /** Whether no client has a lock of that mark: none was told of one, or its time is over. */
+  /** Whether a mark protects no lock, because the grant never reached a client or has expired. */
   #isUntold(slot: number, mark: Mark, name: string): boolean {
     return this.#left(slot, mark, name).mode === "NL";
   }
@@ -446,9 +449,9 @@ export class GraceMarks {
   }
 
   /**
-   * Wipes the marks of dead daemons in these slots; `head` has them. If other daemons have claims on the
-   * file, new owners of the slots may be writing there, so those are kept free meanwhile. Returns false
-   * when a read or write failed. `keepsClaim`: it does not try to have the whole file for that time.
+   * Clears the dead daemons' marks that `head` shows in these slots. Tries to claim the file exclusively,
+   * unless `keepsClaim` is set. Otherwise locks each slot in the ledger, since a new owner could be writing
+   * to it. Returns false on an I/O error.
    */
   #wipe(file: MarkedFile, head: Uint8Array, slots: readonly number[], { keepsClaim = false } = {}): boolean {
     const before = file.claim;
@@ -457,7 +460,7 @@ export class GraceMarks {
     const wipe = (slot: number) => {
       if (before !== "EX") {
         if (this.#calls.read(file.fd, this.#line.fill(0), slotAt(slot)) < 0) hasFailed = true;
-        // Another daemon may have left its own there since.
+        // Another daemon may have written its mark since `head` was read.
         if (readNumber(this.#line, 0, LETTER) !== readMark(head, slot)?.number) return;
       }
       if (this.#calls.write(file.fd, this.#line.fill(0), slotAt(slot)) < LINE_BYTES) hasFailed = true;
@@ -471,21 +474,23 @@ export class GraceMarks {
   }
 }
 
-/** `written`: too few bytes, or a negative errno. */
+/** `written` is a short byte count or a negative errno. */
 function writeError(path: string, written: number): LockFileError {
-  return new LockFileError(`Cannot write ${path}: ${written < 0 ? errnoText(-written) : "the disk is full"}`);
+  return new LockFileError(
+    `Cannot write ${path}: ${written < 0 ? errnoText(-written) : "the disk is full"}.`,
+  );
 }
 
 /** The content of a mark. */
 export interface Mark {
-  /** Grace and run, as in the line. */
+  /** The encoded grace period, run number and serial number. */
   readonly number: number;
   readonly mode: Mode;
 }
 
 /**
- * Parses the mark in a slot of a file's head. A line with a wrong check is no mark: it was never finished, so
- * its lock was never granted.
+ * Parses the mark in a slot. A line with a bad checksum is ignored: the write never completed, so the lock
+ * was never granted.
  */
 export function readMark(head: Uint8Array, slot: number): Mark | undefined {
   const at = slotAt(slot);
@@ -493,13 +498,13 @@ export function readMark(head: Uint8Array, slot: number): Mark | undefined {
   return number < 0 ? undefined : { number, mode: readMode(head, at) };
 }
 
-/** Whether any slot has content. Every acquire checks this, and mostly finds none. */
+/** Whether any slot is non-empty. This is the fast path of every acquire. */
 function hasLines(head: Uint8Array): boolean {
   for (let at = slotAt(0); at < HEAD_BYTES; at += LINE_BYTES) if (head[at] !== 0) return true;
   return false;
 }
 
-/** Whether any slot has a mark; with `run`, one of that run. */
+/** Whether the file has any mark, or any mark of `run` if given. */
 export function hasMarks(head: Uint8Array, run?: number): boolean {
   for (let slot = 0; slot < MARK_SLOTS; slot++) {
     const mark = readMark(head, slot);
@@ -508,7 +513,7 @@ export function hasMarks(head: Uint8Array, run?: number): boolean {
   return false;
 }
 
-/** Returns the grace of a mark, in milliseconds. */
+/** Returns a mark's grace period in milliseconds. */
 export function graceOf({ number }: Mark): number {
   const grace = Math.floor(number / BESIDE);
   return grace % MANTISSAS * 2 ** Math.floor(grace / MANTISSAS);
@@ -526,22 +531,23 @@ function runOf({ number }: Mark): number {
 
 /** The known marks in one open file. */
 export class FileMarks {
-  /** The slot of this daemon's current or last mark; -1: it has left none. */
+  /** The slot of our current or last mark, or -1 if we have written none. */
   slot = -1;
   /**
-   * The mode of its own mark: covers all holders with a grace, and never exceeds the claim. NL: no holder has
-   * one.
+   * The mode of our mark. It covers all holders with a grace period (NL if none) and never exceeds the claim.
    */
   mode: Mode = "NL";
   graceMs = 0;
-  /** The number of its own mark; 0 when there is none, -1 when the content of the slot is unknown. */
+  /**
+   * The number in our mark, 0 if there is no mark, or -1 if a failed write left the slot's content unknown.
+   */
   number = 0;
-  /** Marks of dead daemons by their slots, and until when each is valid: monotonic milliseconds. */
+  /** Dead daemons' marks by slot, each with its monotonic expiry time. */
   #dead: Map<number, Mark & { readonly untilMs: number }> | undefined;
 
   /**
-   * Returns until when the mark of a dead daemon is valid that is in a slot at `seenMs`, the present time:
-   * for its grace, counted from when it was first seen.
+   * Returns when a dead daemon's mark expires. If the mark is new to us, its grace period starts at `seenMs`,
+   * the current time.
    */
   untilMs(slot: number, mark: Mark, seenMs: number): number {
     const known = this.#known(slot, mark);
@@ -551,24 +557,26 @@ export class FileMarks {
     return untilMs;
   }
 
-  /** Forgets the marks that the file's head does not have any more: an equal one would be a new one. */
+  /**
+   * Forgets marks that are no longer in the file, so that an identical later mark gets a new grace period.
+   */
   forgetGone(head: Uint8Array): void {
     this.#dead?.forEach(({ number }, slot, dead) => {
       if (readMark(head, slot)?.number !== number) dead.delete(slot);
     });
   }
 
-  /** Whether the slot has this daemon's own mark. Without one the slot may have another owner by now. */
+  /** Whether the slot contains our mark. If we have no mark, our former slot may have a new owner. */
   isOwn(slot: number): boolean {
     return this.number !== 0 && slot === this.slot;
   }
 
-  /** Whether its own mark, if there is one, is sufficient for a grant. */
+  /** Whether our existing mark covers a grant. */
   suffices({ mode, graceMs }: { readonly mode: Mode; readonly graceMs: number }): boolean {
     return this.number > 0 && covers(this.mode, mode) && this.graceMs >= graceMs;
   }
 
-  /** Whether the file's head has any mark besides its own. */
+  /** Whether the file has any mark other than ours. */
   isBesideOthers(head: Uint8Array): boolean {
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       if (head[slotAt(slot)] !== 0 && !this.isOwn(slot)) return true;
@@ -581,7 +589,7 @@ export class FileMarks {
     return this.#dead !== undefined;
   }
 
-  /** Returns the slots in the file's head whose marks have expired, or are untold: see {@link Runs}. */
+  /** Returns the slots whose marks have expired or protect no lock. See {@link Runs}. */
   over(
     head: Uint8Array,
     now: number,
@@ -593,7 +601,10 @@ export class FileMarks {
     });
   }
 
-  /** Returns until when a mark is valid if its daemon is dead. Since that may be alive, nothing is noted. */
+  /**
+   * Returns when a mark would expire if its daemon were dead. Does not start the grace period, since the
+   * daemon may be alive.
+   */
   latestMs(slot: number, mark: Mark, now: number): number {
     return this.#known(slot, mark)?.untilMs ?? now + graceOf(mark);
   }

@@ -1,22 +1,21 @@
 /**
- * The journals of a directory: each daemon writes down its sessions with a grace, with what they hold and
- * wait for. When it has ended, however it did, another daemon continues a session from there when its client
- * asks.
+ * Session journals. Each daemon records its sessions that have a grace period, with their locks and waits.
+ * After the daemon exits or crashes, another daemon restores a session from the journal when its client
+ * resumes.
  *
- * The first line names the run of the daemon. Each other one is a JSON array of a session, a lock or null,
- * and the new value; without a value the session or lock has ended. Changes of many requests go into one
- * write, before their answers are sent, so a line that was cut off was never answered. Nothing is synced to
- * the disk: a journal survives its process, not a power failure.
+ * The first line is a header that identifies the run (one lifetime of a daemon process). Every other line is
+ * a JSON array of session id, lock id or null, and the new value. A line without a value is a tombstone.
+ * Changes are written in batches before the responses are sent, so a truncated line was never acknowledged.
+ * There is no fsync: a journal survives a process crash, but not a power failure.
  *
- * While there is no room, the lines of a journal are corrected in place, so what it has stays true. One that
- * lacks a lock says so: else it would say that no client was told of it. One that cannot be corrected is
- * deleted; if that fails too, a local daemon ends. The name of a journal has the slot of its daemon's grace
- * marks, which no other daemon takes while it is there.
+ * When the disk is full, existing lines are patched in place so that they stay accurate. If a new lock does
+ * not fit, the header flags the journal as incomplete; readers would otherwise conclude that the lock was
+ * never granted. A journal that cannot be patched is deleted, and if that fails too, a local daemon exits.
+ * The file name contains the daemon's grace mark slot, which reserves the slot while the file exists.
  *
- * Bytes locked in a journal: 0 by its daemon for as long as that lives, 1 by a daemon that continues a
- * session.
+ * The owner locks byte 0 for its lifetime. A daemon locks byte 1 while it takes over a session.
  *
- * `docs/internals/design/0027-restarts.md` gives the reasons.
+ * See `docs/internals/design/0027-restarts.md` for the rationale.
  *
  * @module
  */
@@ -46,55 +45,54 @@ import { tryFor } from "./ledger.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import { MARK_SLOTS } from "./record.ts";
 
-/** Size from which on a journal is written anew with what is still true, in bytes. */
+/** A journal is compacted when it exceeds this size. */
 const BYTES_MAX = 4 * 2 ** 20;
 /** How much of a journal is read or written at once, in bytes. */
 const PIECE_BYTES = 2 ** 20;
 const OWNER_BYTE = 0;
 const TAKER_BYTE = 1;
-/** How long to wait for another daemon that continues a session, in milliseconds: all clients wait, too. */
+/** Maximum wait for another daemon's takeover lock. Kept short because the wait blocks all clients. */
 const TAKING_MS = 20;
-/** The same to end the rest of a session that is continued here. */
+/** Maximum wait for the takeover lock when deleting duplicates of a session that we have restored. */
 const ENDING_MS_MAX = 2_000;
-/** How long that other daemon is then left alone, in milliseconds. */
+/** Backoff after a wait for the takeover lock has timed out. */
 const BUSY_MS = 1_000;
-/** How long a journal is kept at least once its daemon has ended, in milliseconds. */
+/** Minimum time that a journal is retained after its daemon has exited. */
 const KEPT_MS_MIN = 60_000;
 /**
- * How many journals stay for the `ttl` of a lock when their graces are over, and their size together in
- * bytes. Each takes a slot and a descriptor, and every daemon has its locks in memory.
+ * Limits on the number and total size of journals that are retained past their grace periods because a lock's
+ * TTL is still running. Each uses a slot, a descriptor, and memory in every daemon.
  */
 const OVERDUE_MAX = MARK_SLOTS / 2;
 const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
-/** Most heap for each name of a request and each character of its line, here or resumed, in bytes. */
+/**
+ * Upper bounds on a request's heap use, before or after a resume: per name, and per character of its line.
+ */
 const NAME_BYTES = 2_048;
 const CHARACTER_BYTES = 4;
-/** Up to which difference a wall clock was not set, but read at another moment, in milliseconds. */
+/** Wall clock differences below this are measurement noise, not a clock step. */
 const CLOCK_READ_MS = 10;
-/** The same for the clock of a file server, whose times of files go in steps. */
+/** The tolerance for an NFS server's clock, which is read from coarse file timestamps. */
 const SERVER_CLOCK_READ_MS = 50;
-/** Blanks after the first line on NFS, which leave room for `serverEpochMs` and `isClosed`. */
+/** Padding after the header on NFS, so that `serverEpochMs` and `isClosed` can be added in place. */
 const HEAD_ROOM = " ".repeat(48);
-/** Most characters of the end, the `ttl`, the token and the flag of a lock together. See {@link lineOf}. */
+/** Maximum combined length of `endsMs`, `ttlMs`, `token` and `valueOpen`. See {@link lineOf}. */
 const CHANGING_LENGTH_MAX = 13 + 11 + 16 + 5;
-/** How a journal ends that is not whole yet. */
+/** File name suffix of a journal that is still being built. */
 const NEW = ".new";
 const NAME = /^journal-(\d+)-(\d+)-[^.]+$/;
 /**
- * Where an empty file stays for each journal, and for how long, in milliseconds: the grace marks of its run
- * then count for nothing. A folder of its own, since that of the journals is read often.
+ * A deleted journal leaves an empty tombstone file, which invalidates the grace marks of its run. Tombstones
+ * have their own subdirectory because the journal directory is listed often.
  */
 export const ENDED = "ended";
 const ENDED_MS = 7 * 86_400_000;
-/** How often a number of a run is drawn that is not among them. */
+/** Maximum attempts to pick a run number that has no tombstone. */
 const TRIES_MAX = 100;
-/** How many of these files a daemon looks at when it starts. */
+/** Maximum number of tombstones checked for expiry at startup. */
 const ENDED_LOOKS_MAX = 1_000;
 
-/**
- * Returns the slots for grace marks of all daemons that have a journal in a directory, except those of the
- * run `own`.
- */
+/** Returns the grace mark slots reserved by the journals in a directory, ignoring the run `own`. */
 export function slotsOfJournals(directory: string, own?: number): ReadonlySet<number> {
   const names = [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)].map(({ name }) => NAME.exec(name));
   return new Set(names.flatMap((match) => match && Number(match[2]) !== own ? Number(match[1]) : []));
@@ -104,11 +102,11 @@ export function slotsOfJournals(directory: string, own?: number): ReadonlySet<nu
 export interface Asker {
   readonly id: string;
   readonly account: string;
-  /** Returns false when the answer is of no use any more. */
+  /** Returns false once the result is no longer needed. */
   readonly isWanted?: (() => boolean) | undefined;
 }
 
-/** A session with a grace, as a journal has it. Times are milliseconds since 1970. */
+/** A session's journal record. Timestamps are Unix milliseconds. */
 export interface SavedSession {
   readonly client?: ClientProfile | undefined;
   readonly graceMs: number;
@@ -116,98 +114,107 @@ export interface SavedSession {
   readonly subject?: string | undefined;
   readonly account?: string | undefined;
   readonly countsTtl?: boolean | undefined;
-  /** On NFS, until its locks are continued: the runs that had it before, whose grace marks keep them. */
+  /**
+   * On NFS, during a takeover: the runs that owned the session before, whose grace marks still protect its
+   * locks.
+   */
   readonly earlierRuns?: readonly number[];
   readonly sinceMs: number;
 }
 
-/** A lock or wait, as a journal has it. Times are milliseconds since 1970; null: never. */
+/** The journal record of a lock or wait. Timestamps are Unix milliseconds, and null means never. */
 export interface SavedRequest {
   readonly wanted: Omit<Acquire, "session" | "request">;
-  /** Its names in their order; a token of 0: it waits. */
+  /** One entry per name, in order. A token of 0 means that the request is waiting. */
   readonly places: Continued["places"];
   readonly arrival: number;
   readonly sinceMs: number;
-  /** When the wait is over, or the lock ends. */
+  /** When the wait times out or the lock expires. */
   readonly endsMs: number | null;
   readonly ttlMs: number | null;
-  /** The lock was broken since its daemon ended, for this reason. */
+  /** The reason, if the lock was broken after its daemon exited. */
   readonly brokenWhy?: string;
 }
 
 /** One change: of a session, or of one of its locks. */
 export type Entry = readonly [session: string, lock: number | null, value?: SavedSession | SavedRequest];
 
-/** A session that another daemon had. */
+/** A session taken over from a dead daemon. */
 export interface TakenSession {
-  /** The number in that daemon's grace marks. */
+  /** The run number in the dead daemon's grace marks. */
   readonly run: number;
   /** See {@link Continued.generations}. */
   readonly generations: number;
   readonly saved: SavedSession;
   readonly requests: ReadonlyMap<number, SavedRequest>;
-  /** The highest id of its acquires, including those that have ended; 0: none. */
+  /** The highest id of any acquire request, including finished requests, or 0. */
   readonly highestId: number;
   /** See {@link weightOf}; absent if it was not counted. */
   readonly weight?: number;
 }
 
-/** For each account, how many locks its sessions in the journals of dead daemons count for. */
+/** The lock quota that each account's sessions in dead daemons' journals use. */
 export type Weights = ReadonlyMap<string, number>;
 
-/** Returns the changes that write a session down. */
+/** Serializes a session as journal entries. */
 export function entriesOf(id: string, { saved, requests, highestId }: TakenSession): Entry[] {
   const entries = [...requests].map(([lock, request]): Entry => [id, lock, request]);
   if (!requests.has(highestId)) entries.unshift([id, highestId]);
   return [[id, null, saved], ...entries];
 }
 
-/** Names a run of a daemon, as its grace marks do. */
+/** The journal header. `run` and `slot` match the daemon's grace marks. */
 export interface Run {
   readonly run: number;
   readonly slot: number;
-  /** A lock that the journal lacks may have been told: it is written after the answers, or had no room. */
+  /**
+   * Granted locks may be missing, because the journal is written after the responses (NFS) or the disk was
+   * full.
+   */
   readonly isLate?: boolean;
-  /** Its daemon has closed it in order: though written late, it has all renewals. */
+  /** The daemon shut down cleanly, so the journal contains all renewals even if `isLate` is set. */
   readonly isClosed?: boolean;
-  /** The boot of the machine. Absent where hosts share a directory: they go by the file server's clock. */
+  /** The kernel's boot id. Absent on NFS, where hosts use the server's clock instead. */
   readonly boot?: string | undefined;
-  /** The wall clock at that boot by which the journal has its times, in milliseconds since 1970. */
+  /** The boot time, in Unix milliseconds, by the wall clock that the journal's timestamps use. */
   readonly epochMs?: number;
-  /** The clock of the file server at that boot; absent until it was read. */
+  /** The boot time by the NFS server's clock. Absent until that clock has been read. */
   readonly serverEpochMs?: number;
-  /** When it was first seen that this daemon has ended: milliseconds since the boot. */
+  /** When the daemon was first seen to be dead, in milliseconds since boot. */
   readonly deadMs?: number;
-  /** One more than that of each daemon that had ended when this one began. */
+  /** One more than the highest generation among the daemons that were dead when this run started. */
   readonly generation?: number;
 }
 
-/** What {@link SavedSessions} needs of the journals; on NFS a worker has them, which answers later. */
+/** The journal operations that {@link SavedSessions} uses. On NFS a worker performs them asynchronously. */
 export interface SessionJournals {
-  /** Whether it is time to {@link replace} the journal of this daemon, since most of it is out of date. */
+  /** Whether this daemon's journal is mostly obsolete and should be compacted with {@link replace}. */
   readonly isLong: boolean;
-  /** Where a worker writes, this gets the errors that would be thrown; `isFirst`: the last write worked. */
+  /**
+   * On NFS, receives the errors that would otherwise be thrown. `isFirst` means that the previous write
+   * succeeded.
+   */
   onFailed?: (error: Error, how: { readonly isFirst: boolean }) => void;
   /**
-   * Adds changes to it. Throws an Error when it cannot grow: then new locks may be missing until it is
-   * replaced, but all that it has is true.
+   * Appends changes, and throws if the journal cannot grow. Existing records then stay accurate, but new
+   * locks may be missing until the journal is replaced.
    */
   append(entries: readonly Entry[]): void;
-  /** Replaces its content, and creates it the first time. Throws an Error like {@link append}. */
+  /** Creates the journal or replaces its content. Throws like {@link append}. */
   replace(entries: readonly Entry[]): void;
   /**
-   * Begins the next journal with these entries. What is appended goes to both, until {@link finishNext} puts
-   * it in place; a failure, or a {@link replace}, gives it up. Both throw an Error when there is no room.
-   * Absent where a worker writes, which holds nobody up.
+   * Starts an incremental compaction with these entries. Appends go to both files until {@link finishNext}
+   * renames the new file into place. A failure or a {@link replace} aborts the compaction. Both methods throw
+   * if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
    */
   beginNext?(entries: readonly Entry[]): void;
   finishNext?(): void;
-  /** Where a worker writes: calls `done` when it has dealt with all changes so far. */
+  /** On NFS, calls `done` once the worker has processed all changes so far. */
   afterWrites?(done: () => void): void;
   /**
-   * Finds a session that a dead daemon had, and calls `proceed` with it if `isProven` accepts it; else with
-   * undefined, or with a fault when journals cannot be read now. The session is this daemon's from then on:
-   * no other one finds it, unless `proceed` returns false.
+   * Takes over a dead daemon's session. `proceed` receives the session if it exists and passes
+   * authentication, a fault if the journals are unreadable, and otherwise undefined. Unless `proceed` returns
+   * false, the session then belongs to this daemon and no other daemon can find it.
    */
   take(
     session: string,
@@ -216,40 +223,40 @@ export interface SessionJournals {
     asker?: Asker,
   ): void;
   /**
-   * Calls `done` with the locks of dead daemons to which clients may come back, within the call or a second:
-   * without them if the journals cannot be read by then.
+   * Lists the abandoned locks: those of dead daemons whose clients may still resume. Calls `done` within one
+   * second, with an empty list if the journals cannot be read in time.
    */
   left(done: (left: LeftNames) => void): void;
   /**
-   * Deletes the journals to which no client can come back. Calls `done` with what stays in memory, within the
-   * call or later.
+   * Deletes journals that no client can resume from. Calls `done`, possibly later, with the quota used by the
+   * rest.
    */
   tidy(done: (weights: Weights) => void): void;
-  /** Leaves the journal of this daemon to others; `isEmpty`: there is nothing in it for them. */
+  /** Closes this daemon's journal so that other daemons can take over, or deletes it if `isEmpty`. */
   close(isEmpty: boolean): void;
 }
 
-/** A journal of another daemon that has ended, as far as it was read. */
+/** The part of a dead daemon's journal that has been read so far. */
 interface DeadJournal {
   readonly path: string;
   readonly fd: number;
-  /** How much was read. */
+  /** The offset of the next read. */
   bytes: number;
   run: Run | undefined;
-  /** How far the wall clock is ahead of its writer's, in milliseconds: the times here include that. */
+  /** How far our wall clock is ahead of the writer's. Already applied to the timestamps in memory. */
   setMs: number;
   /** See {@link Run.deadMs}. */
   deadMs: number;
-  /** The longest grace of a session or lock that was ever in it, in milliseconds. */
+  /** The longest grace period of any session or lock that the journal ever contained. */
   graceMs: number;
-  /** Its locks by their names, without slots; undefined until that is needed. See {@link indexOf}. */
+  /** Locks by name, without the semaphore slot suffix. Built on demand by {@link indexOf}. */
   index: Map<string, IndexedName> | undefined;
-  /** Until when another daemon works on it, as far as is known. */
+  /** The takeover lock is assumed to be busy until this time. */
   busyMs: number;
   readonly sessions: Map<string, DeadSession>;
 }
 
-/** A session in that journal; see {@link TakenSession}. */
+/** A session in a dead daemon's journal. See {@link TakenSession}. */
 interface DeadSession {
   saved: SavedSession;
   readonly requests: Map<number, SavedRequest>;
@@ -258,8 +265,9 @@ interface DeadSession {
 }
 
 /**
- * Returns for how many locks of `locksMax` a session counts until it is resumed ([P-92]). Locks with short
- * texts count as a third: a client that died with its daemon needs room to take them anew.
+ * Returns how much of `locksMax` a session uses until it is resumed [P-92]. A lock with little metadata
+ * counts as about a third, so that a client that died with its daemon has enough quota to acquire its locks
+ * again.
  */
 function weightOf({ requests }: DeadSession): number {
   let weight = 0;
@@ -275,9 +283,9 @@ type IsProven = (saved: SavedSession, id: string) => boolean;
 type Proceed = (taken: ReadonlyMap<string, TakenSession>) => boolean;
 
 /**
- * Returns the journal from which a session is continued. Two have it if a daemon died while it took it over:
- * its own copy may not be whole. Or a Terraform job has sent its LOCK to two daemons, and waits at the second
- * for itself.
+ * Picks the journal with the most complete copy of a session. There are two copies if a daemon died during a
+ * takeover, in which case its own copy may be partial, or if a Terraform job sent its LOCK to two daemons and
+ * is waiting for itself on the second.
  */
 function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | undefined {
   const all = ({ sessions }: DeadJournal) => [...sessions.get(id)?.requests.values() ?? []];
@@ -288,7 +296,7 @@ function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | u
 
 type SavedPlace = SavedRequest["places"][number];
 
-/** A lock in a journal, with the ids of its session and its own. */
+/** A lock in a journal. `id` is the session id, and `lock` the request id. */
 interface SavedLock {
   readonly id: string;
   readonly lock: number;
@@ -299,20 +307,20 @@ interface SavedLock {
 /** The locks on a name and its slots. */
 interface IndexedName {
   readonly locks: Map<SavedPlace, SavedLock>;
-  /** What they hold, for each slot; undefined when that has to be found out anew. */
+  /** A cached summary per semaphore slot. Undefined when stale. */
   held: Map<string, HeldName> | undefined;
 }
 
-/** Until when a name is taken in each mode, and by least holds alone: in milliseconds since 1970. */
+/** When the locks on a name expire, per mode and for minimum holds alone, in Unix milliseconds. */
 interface HeldName {
-  /** Infinity: for as long as a client may come back. */
+  /** Infinity means for as long as the client may resume. */
   readonly modes: Map<Mode, number>;
   keptMs: number;
-  /** For how long after the death of their daemon its holders may come back, in milliseconds. */
+  /** How long after their daemon's death the holders may resume. */
   awaitedMs: number;
 }
 
-/** The journals of a directory: that of this daemon, and those of daemons that have ended. */
+/** Writes this daemon's journal and reads the journals of dead daemons. */
 export class Journals implements SessionJournals {
   readonly #calls: FileCalls;
   readonly #directory: string;
@@ -322,30 +330,40 @@ export class Journals implements SessionJournals {
   /** The first line of the journal. */
   #head: Run | undefined;
   #path: string;
-  /** Whether its file could be neither written nor deleted: the next daemon would trust it. */
+  /**
+   * Whether the journal could be neither updated nor deleted, so that the next daemon would trust stale data.
+   */
   isOutdated = false;
-  /** Called at that moment: nothing more may be answered, or written to other files. */
+  /**
+   * Called when the journal becomes outdated. The daemon must then send no more responses and write no other
+   * file.
+   */
   onOutdated: ((error: Error) => void) | undefined;
   #fd = -1;
   #bytes = 0;
   #bytesMax = BYTES_MAX;
   /** The journal that is being written to replace this one. */
   #next: { readonly fd: number; readonly head: Run; bytes: number } | undefined;
-  /** The lines of the journal, once there was no room for another. */
+  /** Line positions for patching in place. Set once an append has failed. */
   #lines: Lines | undefined;
   readonly #dead = new Map<string, DeadJournal>();
-  /** How many of them are worked on. None is closed meanwhile: another file would get its descriptor. */
+  /**
+   * Takeovers in progress. No journal is closed during a takeover, because its descriptor could be reused.
+   */
   #takings = 0;
   readonly #status = emptyStatus();
-  /** Whether the file of a name may still have a grace mark of a run. Not asked where that takes long. */
+  /**
+   * Whether a name's file may still contain a run's grace mark. Always true on NFS, where checking is slow.
+   */
   mayHaveMark: (name: string, run: number) => boolean = () => true;
-  /** Called with the number of locks whose `ttl` was not over when their journal had to be deleted. */
+  /** Called with the number of unexpired locks in a journal that had to be deleted. */
   onDropped: ((locks: number) => void) | undefined;
 
   /**
-   * Returns how much a new daemon should avoid each slot; 0: not at all. It avoids those of all journals. If
-   * these are all slots, only those of dead daemons whose journal has a session left: the marks of the others
-   * count for nothing. The later a daemon has ended, the sooner its clients come back.
+   * Returns a penalty for each grace mark slot, where 0 is best. A new daemon avoids slots that have a
+   * journal. If every slot has one, it avoids only those of dead daemons with remaining sessions, since the
+   * other marks are obsolete. The most recent death has the highest penalty, because its clients are the most
+   * likely to resume.
    */
   static slotsToAvoid(
     calls: FileCalls,
@@ -353,7 +371,7 @@ export class Journals implements SessionJournals {
     { clock, onDropped }: Partial<Pick<Journals, "onDropped">> & { readonly clock: Clock },
   ): (slot: number) => number {
     if (slotsOfJournals(directory).size < MARK_SLOTS) {
-      // Listed again while no other daemon can start: one may have come and gone by then.
+      // List again under the ledger's startup lock: another daemon may have started and exited by then.
       let slots: ReadonlySet<number> | undefined;
       return (slot) => Number((slots ??= slotsOfJournals(directory)).has(slot));
     }
@@ -361,7 +379,7 @@ export class Journals implements SessionJournals {
     journals.onDropped = onDropped;
     const all = journals.#all() ?? [];
     journals.close(false);
-    // A death that is not noted yet is the latest, also after a restart of the machine.
+    // A death that has not been recorded yet is the most recent, even after a reboot.
     const noted = ({ run }: DeadJournal) => run?.deadMs ?? Number.MAX_VALUE;
     const byDeath = all.filter(({ sessions }) => sessions.size > 0)
       .sort((one, other) => noted(one) - noted(other)).map(({ run }) => run?.slot);
@@ -369,8 +387,8 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Returns a number for a run of a daemon with that slot. Not one of an earlier run whose marks may still be
-   * there, and count for nothing: they would count for this one.
+   * Picks a run number for a daemon in the given slot. Numbers with a tombstone are skipped, because reusing
+   * one would revive the obsolete marks of the earlier run.
    */
   static newRun(calls: FileCalls, directory: string, slot: number): number {
     for (let tries = 1;; tries++) {
@@ -394,7 +412,7 @@ export class Journals implements SessionJournals {
     return `${this.#directory}/journal-${this.#run.slot}-${this.#run.run}-${crypto.randomUUID()}`;
   }
 
-  /** Whether this daemon has no journal, or the file server has forgotten its lock on it. */
+  /** Whether this daemon has no journal, or the NFS server has dropped our lock on it. */
   isLost(): boolean {
     return this.#fd < 0 || this.#calls.read(this.#fd, new Uint8Array(1), 0) < 0;
   }
@@ -404,12 +422,12 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Notes that the file server's clock showed `serverMs` at some moment since `sinceMs` (monotonic). Call it
-   * regularly: that clock may drift, or be set.
+   * Records that the NFS server's clock read `serverMs` at some point after the monotonic time `sinceMs`.
+   * Call this regularly, because the server's clock may drift or step.
    */
   noteServerClock(serverMs: number, sinceMs: number): void {
     const knownMs = this.#run.serverEpochMs ?? this.#epochMs;
-    // The nearest that is possible: so a slow answer changes nothing.
+    // Clamp the previous estimate to the possible range, so that a slow response does not move it.
     const nearestMs = Math.min(Math.max(knownMs, serverMs - this.#clock.now()), serverMs - sinceMs);
     const serverEpochMs = Math.abs(nearestMs - knownMs) < SERVER_CLOCK_READ_MS
       ? knownMs
@@ -418,7 +436,7 @@ export class Journals implements SessionJournals {
     if (this.#head?.serverEpochMs !== serverEpochMs) this.#changeHead({ serverEpochMs });
   }
 
-  /** Writes over the first line, if that is possible. */
+  /** Overwrites the header, on a best-effort basis. */
   #changeHead(change: Partial<Run>): void {
     if (this.#fd < 0 || !this.#head) return;
     const head = { ...this.#head, ...change };
@@ -428,7 +446,9 @@ export class Journals implements SessionJournals {
 
   append(entries: readonly Entry[]): void {
     try {
-      if (this.#lines) throw new Error("Cannot write the journal: it has to be replaced first");
+      if (this.#lines) {
+        throw new Error("Cannot write the journal: it must be rewritten after an earlier failure.");
+      }
       this.#bytes += write(this.#calls, this.#fd, this.#bytes, entries);
       const next = this.#next;
       if (next) next.bytes += write(this.#calls, next.fd, next.bytes, entries);
@@ -440,21 +460,22 @@ export class Journals implements SessionJournals {
   }
 
   replace(entries: readonly Entry[]): void {
-    // On NFS all marks count, so none of these files is made.
+    // NFS has no tombstones, because grace marks are always honoured there.
     if (this.#generation === 0 && !this.#run.isLate) this.#forgetEnded();
     this.#generation ||= 1 + Math.max(0, ...this.#all()?.map(({ run }) => run?.generation ?? 0) ?? []);
     if (this.#run.isLate && this.#head && this.isLost()) {
-      // Others may have taken it for that of a dead daemon, and remember that by its name.
+      // Other daemons may have cached this file name as a dead daemon's journal, so switch to a new name.
       this.#discard();
-      if (this.isOutdated) throw new Error(`Cannot delete ${this.#path}, which is out of date`);
+      if (this.isOutdated) throw new Error(`Cannot delete the outdated journal ${this.#path}.`);
       this.#path = this.#newPath();
     }
     try {
       this.beginNext(entries);
       this.finishNext();
     } catch (error) {
-      // From then on each change is noted at once; but a worker is told of some by this list alone, and the
-      // times change when the clock is set.
+      // After the first failure, appends keep the file patched. A full pass is still needed on NFS, where
+      // some changes reach the worker only through this list, and after a clock step, which moves all
+      // timestamps.
       const isNews = this.#run.isLate || this.#head?.epochMs !== this.#epochMs;
       if (!this.#lines || isNews) this.#correct(entries, { isAll: true });
       throw error;
@@ -462,8 +483,8 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Notes changes without more room than there is: over the lines that they replace, or in what is left at
-   * the end. `isAll`: nothing else is true any more.
+   * Applies changes on a full disk, by overwriting the lines that they supersede or using space left at the
+   * end. With `isAll`, records missing from `entries` are tombstoned.
    */
   #correct(entries: readonly Entry[], { isAll = false } = {}): void {
     if (this.#fd < 0) return;
@@ -474,18 +495,18 @@ export class Journals implements SessionJournals {
       if (isAll && this.#head) this.#head = { ...this.#head, epochMs: this.#epochMs };
       if (lacking.length > 0 && this.#head) this.#head = { ...this.#head, isLate: true };
       this.#put(0, `${JSON.stringify(this.#head)}\n`);
-      // What they were before is not true either.
+      // Tombstone the records whose update did not fit.
       for (const [id, lock] of lacking) this.#note([id, lock], lines);
     } catch (error) {
       const result = this.#discard();
       if (!this.isOutdated) return;
-      const state = `it can be neither written nor deleted (${errnoName(-result)})`;
+      const state = `can be neither written nor deleted (${errnoName(-result)})`;
       const reason = (error as Error).message;
-      this.onOutdated?.(new Error(`Cannot go on without ${this.#path}: ${state}; mend the disk. ${reason}`));
+      this.onOutdated?.(new Error(`Journal ${this.#path} ${state}. Repair the disk and restart. ${reason}`));
     }
   }
 
-  /** Deletes a journal that cannot be kept true. Returns the result of unlink(2). */
+  /** Deletes a journal that cannot be kept accurate. Returns the result of unlink(2). */
   #discard(): number {
     const result = this.#calls.unlink(this.#path);
     this.isOutdated = result < 0 && result !== -ERRNO.ENOENT;
@@ -493,7 +514,7 @@ export class Journals implements SessionJournals {
     return result;
   }
 
-  /** Notes one change. Returns whether there was room. */
+  /** Applies one change, in place if possible. Returns whether it fit. */
   #note(entry: Entry, lines: Lines): boolean {
     const [id, lock, value] = entry;
     const line = lines.get(id)?.get(lock);
@@ -506,7 +527,7 @@ export class Journals implements SessionJournals {
     }
     if (!value) return true;
     if (lock !== null && !lines.has(id)) return false;
-    // There may be bytes enough, and no inode for the journal that is to replace this one.
+    // Bound the growth when there are free blocks but no inode for a replacement journal.
     if (this.#bytes > 2 * this.#bytesMax) return false;
     const bytes = new TextEncoder().encode(lineOf(entry));
     const written = this.#calls.write(this.#fd, bytes, this.#bytes);
@@ -519,15 +540,15 @@ export class Journals implements SessionJournals {
     return true;
   }
 
-  /** Writes over a part of the journal, which takes no room. */
+  /** Overwrites part of the journal, which needs no new disk space. */
   #put(at: number, text: string): void {
     writePiece(this.#calls, this.#fd, at, text);
   }
 
-  /** Finds the lines of this journal, and wipes those that were not written whole. */
+  /** Indexes the lines of our journal, and blanks out a partially written tail. */
   #findLines(): Lines {
     const lines: Lines = new Map();
-    if (this.#calls.status(this.#fd, this.#status) < 0) throw new Error("Cannot read the journal");
+    if (this.#calls.status(this.#fd, this.#status) < 0) throw new Error("Cannot read the journal.");
     this.#put(this.#bytes, " ".repeat(Math.max(0, this.#status.size - this.#bytes)));
     const encoder = new TextEncoder();
     let at = 0;
@@ -538,7 +559,7 @@ export class Journals implements SessionJournals {
         at += length + 1;
       }
     });
-    if (!isRead) throw new Error("Cannot read the journal");
+    if (!isRead) throw new Error("Cannot read the journal.");
     return lines;
   }
 
@@ -565,14 +586,14 @@ export class Journals implements SessionJournals {
     this.#dropNext();
     const scratch = this.#path + NEW;
     const fd = this.#calls.open(scratch, "open-or-create" satisfies OpenMode);
-    if (fd < 0) throw new Error(`Cannot write ${scratch}: ${errnoName(-fd)}`);
-    // As long as any that may have to be written over it: with `true`, or after the clock was set.
+    if (fd < 0) throw new Error(`Cannot write ${scratch}: ${errnoName(-fd)}.`);
+    // Write every field, so that a later header with `isLate: true` or a new epoch fits in the same space.
     const [epochMs, generation] = [this.#epochMs, this.#generation];
     const head: Run = { ...this.#run, epochMs, generation, isLate: this.#run.isLate ?? false };
     const next = this.#next = { fd, head, bytes: 0 };
     try {
       const locked = this.#calls.tryLock(fd, LOCK_WRITE, OWNER_BYTE, 1);
-      if (locked < 0) throw new Error(`Cannot lock ${scratch}: ${errnoName(-locked)}`);
+      if (locked < 0) throw new Error(`Cannot lock ${scratch}: ${errnoName(-locked)}.`);
       next.bytes = write(
         this.#calls,
         fd,
@@ -588,7 +609,7 @@ export class Journals implements SessionJournals {
 
   finishNext(): void {
     const next = this.#next;
-    assert(next, "the next journal was begun");
+    assert(next, "a compaction is in progress");
     try {
       Deno.renameSync(this.#path + NEW, this.#path);
     } catch (error) {
@@ -612,8 +633,8 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Returns the journals of daemons that have ended, read to their ends; undefined if there may be others, as
-   * without a free descriptor.
+   * Reads all dead daemons' journals to the end. Returns undefined if some may be missing, for example after
+   * EMFILE.
    */
   #all(): DeadJournal[] | undefined {
     let names: ReadonlySet<string>;
@@ -637,7 +658,7 @@ export class Journals implements SessionJournals {
       else if (this.#living(journal.sessions.values()).next().done) this.#remove(journal);
       else {
         overdue.push(journal);
-        // Before the next one is read: all together may not fit into the memory.
+        // Enforce the limits before reading the next journal, since all of them may not fit in memory.
         this.#dropExcess(overdue);
       }
     }
@@ -646,7 +667,7 @@ export class Journals implements SessionJournals {
     return journals;
   }
 
-  /** Deletes the largest journals while they are too large together, and the oldest of too many. */
+  /** Enforces the limits on overdue journals: deletes the largest for size, and the oldest for count. */
   #dropExcess(overdue: DeadJournal[]): void {
     const isLarge = () => overdue.reduce((sum, { bytes }) => sum + bytes, 0) > OVERDUE_BYTES_MAX;
     while (isLarge() || overdue.length > OVERDUE_MAX) {
@@ -658,18 +679,19 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Deletes a journal. An empty file stays, so that the grace marks of its run do not count again. Returns
-   * whether there was room for that.
+   * Deletes a journal, leaving a tombstone so that its run's grace marks stay invalid. Returns false if the
+   * tombstone cannot be created.
    */
   #remove(journal: DeadJournal): boolean {
     const { run, path, graceMs } = journal;
-    // One that lacks a lock does not know the grace of that either. Without a grace there is no mark.
+    // An incomplete journal cannot prove that all marks have expired. Without a grace period there are no
+    // marks.
     if (run && !run.isLate && graceMs > 0) {
       const fd = this.#calls.open(this.#endedPath(run), "open-or-create");
       if (fd < 0) return false;
       this.#calls.close(fd);
     }
-    // Its daemon may have died while it wrote the next one.
+    // The daemon may have died during a compaction.
     for (const each of [path + NEW, path]) this.#calls.unlink(each);
     journal.sessions.clear();
     journal.index = undefined;
@@ -680,13 +702,14 @@ export class Journals implements SessionJournals {
     return `${this.#directory}/${ENDED}/${slot}-${run}`;
   }
 
-  /** Deletes what stays of old journals, and of an earlier run with the number of this one. */
+  /** Deletes old tombstones and temporary journals, and any tombstone with this run's number. */
   #forgetEnded(): void {
     this.#calls.unlink(this.#endedPath(this.#run));
     const directory = `${this.#directory}/${ENDED}`;
     try {
       Deno.mkdirSync(directory, { recursive: true });
-      // Only names of ours: while root works here, the directory's owner can link a folder to any other.
+      // Match only our own file names. If we run as root, the directory's owner could have replaced the
+      // subdirectory with a symlink to any other.
       const filesIn = (folder: string, ours: RegExp) =>
         [...Deno.readDirSync(folder)].flatMap(({ name }) => ours.test(name) ? [`${folder}/${name}`] : []);
       const left = [...filesIn(this.#directory, /^journal-.+\.new$/), ...filesIn(directory, /^\d+-\d+$/)];
@@ -696,13 +719,13 @@ export class Journals implements SessionJournals {
         if (isOld) this.#calls.unlink(path);
       }
     } catch {
-      // Another daemon does the same now, or the next one will.
+      // Another daemon is cleaning up concurrently, or the next daemon will.
     }
   }
 
   /**
-   * Notes when its daemon was seen dead, for those who look when this one has ended: otherwise each of them
-   * would count a grace anew. Hosts that share a directory have no such clock in common.
+   * Records when a journal's daemon was first seen dead, so that later daemons do not restart the grace
+   * period. Skipped on NFS, where hosts share no boot clock.
    */
   #noteDeath(journal: DeadJournal): void {
     const { run, deadMs } = journal;
@@ -710,14 +733,14 @@ export class Journals implements SessionJournals {
     this.#whileTaking(journal, (write) => write([{ ...run, deadMs }]));
   }
 
-  /** Opens a journal, if its daemon has ended. */
+  /** Opens a journal if its daemon is dead. */
   #open(name: string): DeadJournal | "unreadable" | undefined {
     const path = `${this.#directory}/${name}`;
     const fd = this.#calls.open(path, "existing");
-    // One that was deleted, or that belongs to another user, has nothing for this daemon.
+    // Skip journals that have been deleted or belong to another user.
     if (fd < 0) return ["ENOENT", "EACCES"].includes(errnoName(-fd)) ? undefined : "unreadable";
     const owner = this.#calls.conflicting(fd, LOCK_WRITE, OWNER_BYTE, 1);
-    // A living daemon may have replaced it just now.
+    // A live daemon may just have replaced the file, which also leaves it unlocked.
     const links = owner === LOCK_UNLOCK ? this.#calls.links(fd) : Math.min(owner, 0);
     if (links < 1) {
       this.#calls.close(fd);
@@ -738,12 +761,14 @@ export class Journals implements SessionJournals {
     return dead;
   }
 
-  /** Whether every client has given up, and no grace mark of that daemon can still count. */
+  /**
+   * Whether all clients must have stopped trying to resume, and all of the daemon's grace marks have expired.
+   */
   #isOverdue({ deadMs, graceMs }: DeadJournal): boolean {
     return this.#clock.now() >= deadMs + Math.max(2 * graceMs, KEPT_MS_MIN);
   }
 
-  /** Yields the locks of sessions that have a `ttl` which is not over. */
+  /** Yields the sessions' locks that have an unexpired TTL. */
   #living(sessions: Iterable<DeadSession>): IteratorObject<SavedRequest> {
     const wallMs = this.#clock.wallMs();
     const lives = ({ endsMs, places }: SavedRequest) =>
@@ -752,8 +777,7 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Returns what is left of the locks on `name` of a run of a daemon that has ended, and left a grace mark
-   * there; undefined if that is not known.
+   * Returns what a dead run's clients still hold on `name`, or undefined if no complete journal is available.
    */
   leftOn({ run, slot }: Run, name: string): Left | undefined {
     const isIts = (journal: DeadJournal) => journal.run?.run === run && journal.run.slot === slot;
@@ -764,7 +788,7 @@ export class Journals implements SessionJournals {
     return this.isOver({ run, slot }) ? NOTHING_LEFT : undefined;
   }
 
-  /** Whether the journal of a run was deleted, so that all its grace marks count for nothing. */
+  /** Whether a run has a tombstone, which invalidates all its grace marks. */
   isOver(run: Run): boolean {
     const fd = this.#calls.open(this.#endedPath(run), "existing");
     if (fd >= 0) this.#calls.close(fd);
@@ -779,8 +803,8 @@ export class Journals implements SessionJournals {
     const held = indexed && (indexed.held ??= heldIn(indexed)).get(name);
     const awaitedMs = Math.max(journal.deadMs + (held?.awaitedMs ?? 0) - now, (held?.keptMs ?? 0) - wallMs);
     for (const [mode, untilMs] of held?.modes ?? []) {
-      // No holder comes back after the longest grace. The mark may go then, and all of it at once: as long as
-      // it stands, a late client goes on.
+      // No holder is expected after the longest grace period. The whole mark must then be cleared at once,
+      // because a late client can resume for as long as the mark exists.
       if (untilMs === Infinity && awaitedMs < 0) return NOTHING_LEFT;
       if (untilMs <= wallMs) continue;
       modes |= MODE_BIT[mode];
@@ -789,7 +813,10 @@ export class Journals implements SessionJournals {
     return { mode: union(modes), forMs, deadForMs: now - journal.deadMs };
   }
 
-  /** Returns a client that has a lock on `name` of the run whose grace mark was just looked at. */
+  /**
+   * Returns a holder of `name` in a dead run. Checking the run's grace mark must already have loaded its
+   * journal.
+   */
   holderOf(name: string, run: number): Party | undefined {
     const isIts = (journal: DeadJournal) =>
       journal.run?.run === run && this.#leftIn(journal, name).mode !== "NL";
@@ -800,21 +827,21 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Ends the locks of dead daemons with this token on a name or its slots: these are free, and no daemon
-   * continues the locks. Returns who had them.
+   * Breaks dead daemons' locks with this token on a name or its semaphore slots, so that they cannot be
+   * restored. Returns their holders.
    *
-   * @param free Frees the files of a lock, before its end is written down. Returns false if they did not keep
-   * it, and then it is left out.
+   * @param free Frees a lock's files before the break is journaled. If it returns false, the files did not
+   * protect the lock, and the lock is skipped.
    */
   break(
     { name, token, slot, why }: Breaking,
     free: (place: SavedPlace, lock: SavedRequest, run: number | undefined) => boolean | Fault,
   ): Party[] | Fault {
     const refusal = (state: string): Fault => {
-      return { code: "STORE_UNAVAILABLE", message: `Cannot break ${name} now: ${state}` };
+      return { code: "STORE_UNAVAILABLE", message: `Cannot break lock "${name}": ${state}. Retry later.` };
     };
     const journals = this.#all();
-    if (!journals) return refusal("the journals of other daemons cannot be read");
+    if (!journals) return refusal("the session journals cannot be read");
     const broken: Party[] = [];
     let fault: Fault | undefined;
     for (const journal of journals) {
@@ -825,11 +852,13 @@ export class Journals implements SessionJournals {
           if (typeof freed === "object") fault = freed;
           if (freed !== true) continue;
           const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);
-          if (!write([[found.id, found.lock, entry]])) fault = refusal("there is no room to write it down");
+          if (!write([[found.id, found.lock, entry]])) {
+            fault = refusal("there is no disk space for the session journal");
+          }
           broken.push(partyAt(place, found));
         }
       });
-      if (!isRead) fault ??= refusal("a journal cannot be read, or another daemon writes it");
+      if (!isRead) fault ??= refusal("a session journal is unreadable or locked by another server");
     }
     return fault ?? distinct(broken);
   }
@@ -848,18 +877,21 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Does as {@link take} for many sessions, with the file calls of one. Calls `proceed` once for each journal
-   * that has some of them. Returns the faults of those that cannot be taken now.
+   * Batch version of {@link take} that needs no more system calls than a single session. Calls `proceed` once
+   * per journal with matches. Returns a fault for each session that cannot be taken now.
    */
   takeAll(ids: readonly string[], isProven: IsProven, proceed: Proceed): Map<string, Fault> {
     const journals = this.#all();
     const faults = new Map<string, Fault>();
     const refuse = (refused: readonly string[], why: string) => {
-      const fault: Fault = { code: "STORE_UNAVAILABLE", message: `Cannot resume the session: ${why}` };
+      const fault: Fault = {
+        code: "STORE_UNAVAILABLE",
+        message: `Cannot resume the session: ${why}. Retry later.`,
+      };
       for (const id of refused) faults.set(id, fault);
       return faults;
     };
-    if (!journals) return refuse(ids, "the journals of other daemons cannot be read now");
+    if (!journals) return refuse(ids, "the session journals cannot be read");
     for (const [journal, its] of Map.groupBy(ids, (id) => bestCopy(journals, id))) {
       const taken = journal ? this.#takeFrom(journal, its, isProven, proceed) : [];
       if (typeof taken === "string") {
@@ -876,7 +908,7 @@ export class Journals implements SessionJournals {
 
   left(done: (left: LeftNames) => void): void {
     const journals = this.#all() ?? [];
-    // A list shows a few of what may be hundreds of thousands: only those are looked at.
+    // Evaluate lazily: a page shows only a few of possibly hundreds of thousands of names.
     done({
       keys: () => journals.values().flatMap((journal) => indexOf(journal).keys()),
       has: (name) => !this.#awaitedOn(journals, name).next().done,
@@ -885,8 +917,8 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Leaves out, and forgets, the locks whose files were deleted: these are lost, and their names may be
-   * another's. Only as many files are read as a list shows holders.
+   * Drops locks whose files were deleted from the result and the index. They are lost, and their names may
+   * have new holders. Only the files of holders that a list displays are read.
    */
   #withMarks(locks: Iterable<AwaitedLock>): AwaitedLock[] {
     const marked = [];
@@ -899,7 +931,7 @@ export class Journals implements SessionJournals {
     return marked;
   }
 
-  /** Yields the locks on a name or its slots that are not over. */
+  /** Yields the unexpired locks on a name or its semaphore slots. */
   *#awaitedOn(journals: readonly DeadJournal[], name: string): Generator<AwaitedLock> {
     const [epochMs, wallMs] = [epochMsOf(this.#clock), this.#clock.wallMs()];
     for (const journal of journals) {
@@ -923,7 +955,7 @@ export class Journals implements SessionJournals {
       const isOverdue = this.#isOverdue(journal);
       for (const [id, session] of journal.sessions) {
         const { account = "" } = session.saved;
-        // The journal may stay for a year, for the `ttl` of another session.
+        // Free expired sessions now, since another session's TTL may keep the journal for a year.
         if (isOverdue && this.#living([session]).next().done) this.#readLines(journal, lineOf([id, null]));
         else weights.set(account, (weights.get(account) ?? 0) + (session.weight ??= weightOf(session)));
       }
@@ -931,7 +963,7 @@ export class Journals implements SessionJournals {
     done(weights);
   }
 
-  /** Returns the sessions that were taken, or why none can be now. */
+  /** Returns the ids of the sessions taken over, or the reason for failure. */
   #takeFrom(
     journal: DeadJournal,
     ids: readonly string[],
@@ -954,28 +986,30 @@ export class Journals implements SessionJournals {
       if (taken.size === 0) return;
       const entries = [...taken].flatMap(([id, session]) => entriesOf(id, session));
       const ends = [...taken.keys()].map((id): Entry => [id, null]);
-      // Else they might be in no journal afterwards, or in both.
+      // Preallocate in both files. A failed write could otherwise leave a session in neither journal, or in
+      // both.
       if (!this.#reserve(this.#fd, this.#bytes, entries) || !this.#reserve(journal.fd, size, ends)) {
-        result = "there is no room to write down its locks here";
+        result = "there is no disk space for the session journal";
       } else if (proceed(taken)) {
-        // If only this daemon knows of the ends, it still wipes the old grace marks at a release.
+        // If the tombstones cannot be written, apply them in memory so that a release still clears the old
+        // marks.
         if (!write(ends)) this.#readLines(journal, ends.map(lineOf).join(""));
         result = [...taken.keys()];
       }
     }, waitMs);
-    return isRead ? result : "another daemon continues others of its daemon, try again";
+    return isRead ? result : "its journal is unreadable or locked by another server";
   }
 
-  /** Makes room for changes at the end of a journal, which are not written yet. Returns whether there is. */
+  /** Preallocates space for entries at the end of a journal. Returns whether that succeeded. */
   #reserve(fd: number, end: number, entries: readonly Entry[]): boolean {
-    // Numbers may have more digits then. Without the end of a line nobody reads past these blanks.
+    // Double the size, since numbers may gain digits. Readers stop at the padding because it has no newline.
     const blanks = new Uint8Array(2 * new TextEncoder().encode(JSON.stringify(entries)).length).fill(0x20);
     return this.#calls.write(fd, blanks, end) === blanks.length;
   }
 
   /**
-   * Does work on a journal that only one daemon at a time may do: `write` adds entries, and returns whether
-   * there was room. Returns false when another daemon works on it for too long, or it cannot be read.
+   * Runs `work` under the journal's takeover lock. `write` appends entries and returns whether they fit.
+   * Returns false if the lock times out or the journal is unreadable.
    */
   #whileTaking(
     journal: DeadJournal,
@@ -993,7 +1027,7 @@ export class Journals implements SessionJournals {
       if (!this.#read(journal)) return false;
       let { size } = this.#status;
       work((entries) => {
-        // After an empty line, since the last one may not have been written whole.
+        // Start with a newline, in case the last line was truncated.
         const lines = new TextEncoder().encode(`\n${entries.map((one) => JSON.stringify(one)).join("\n")}\n`);
         const written = this.#calls.write(fd, lines, size);
         size += Math.max(0, written);
@@ -1006,7 +1040,10 @@ export class Journals implements SessionJournals {
     }
   }
 
-  /** Reads what was added since the last time. False after an error: the rest may undo what was read. */
+  /**
+   * Reads newly appended lines. Returns false on error, in which case unread lines may supersede the state in
+   * memory.
+   */
   #read(journal: DeadJournal): boolean {
     this.#followClock(journal);
     return this.#readPieces(journal.fd, journal.bytes, (text, end) => {
@@ -1015,7 +1052,10 @@ export class Journals implements SessionJournals {
     });
   }
 
-  /** Reads whole lines in pieces, since a journal may be too long for one string. False: an error. */
+  /**
+   * Reads complete lines in chunks, since a journal may exceed the maximum string length. Returns false on
+   * error.
+   */
   #readPieces(fd: number, from: number, use: (text: string, end: number) => void): boolean {
     if (this.#calls.status(fd, this.#status) < 0) return false;
     const { size } = this.#status;
@@ -1024,7 +1064,7 @@ export class Journals implements SessionJournals {
       if (this.#calls.read(fd, bytes, from) < bytes.length) return false;
       const end = bytes.lastIndexOf(0x0a) + 1;
       if (end === 0 && bytes.length < length) break;
-      // One line may be longer than a piece.
+      // A single line may be longer than a chunk.
       if (end === 0) length *= 2;
       from += end;
       use(new TextDecoder().decode(bytes.subarray(0, end)), from);
@@ -1033,8 +1073,8 @@ export class Journals implements SessionJournals {
   }
 
   /**
-   * Moves the times of a journal as far as the wall clock was set since it was written: they are counted by
-   * the time since the boot, and on NFS by the file server's clock. Else they count as they are.
+   * Shifts a journal's timestamps to compensate for wall clock steps since it was written. The reference is
+   * the boot clock, or the server's clock on NFS. Without a shared reference, timestamps are used unchanged.
    */
   #followClock(journal: DeadJournal): void {
     const { run, setMs, sessions } = journal;
@@ -1050,14 +1090,14 @@ export class Journals implements SessionJournals {
     }
   }
 
-  /** Takes over what some lines of a journal say. */
+  /** Replays journal lines into the state in memory. */
   #readLines(journal: DeadJournal, lines: string): void {
     for (const line of lines.split("\n")) {
       const entry = parse(line);
       if (entry && "run" in entry) {
         journal.run = entry;
         this.#followClock(journal);
-        // After a restart of the machine it looks as if less time had passed.
+        // After a reboot this underestimates the time since the death, which is safe.
         journal.deadMs = Math.min(journal.deadMs, entry.deadMs ?? Infinity);
       }
       if (!entry || "run" in entry) continue;
@@ -1096,7 +1136,7 @@ function renewedAt(requests: TakenSession["requests"], wallMs: number): TakenSes
   );
 }
 
-/** Returns how long after the host of one run that of another has booted; undefined: not known. */
+/** Returns how much later the host of `other` booted than the host of `one`, or undefined if unknown. */
 function msBetweenBoots(one: Run, other: Run): number | undefined {
   if (one.boot !== undefined && one.boot === other.boot) return 0;
   if (one.serverEpochMs === undefined || other.serverEpochMs === undefined) return undefined;
@@ -1109,30 +1149,37 @@ function moved<T extends SavedSession | SavedRequest>(saved: T, ms: number): T {
   return { ...saved, sinceMs: saved.sinceMs + ms, ...ends };
 }
 
-/** Where the last line about each session (null) and each of its locks is in a journal. */
+/**
+ * The position of each record's latest line, by session id and then lock id (null for the session itself).
+ */
 type Lines = Map<string, Map<number | null, Line>>;
 
-/** The place of a line, in bytes. */
+/** A line's offset and length in bytes. */
 interface Line {
   readonly at: number;
   readonly length: number;
 }
 
-/** Notes where an entry is. After the end of a session, and before its begin, none of its locks counts. */
+/**
+ * Records an entry's position. A session record or session tombstone discards that session's earlier locks.
+ */
 function placeLine(lines: Lines, [id, lock, value]: Entry, line: Line): void {
   if (lock !== null) lines.get(id)?.set(lock, line);
   else if (value) lines.set(id, new Map([[lock, line]]));
   else lines.delete(id);
 }
 
-/** Returns the ends of all sessions and locks that are not among the entries. */
+/** Returns tombstones for all sessions and locks that are missing from `entries`. */
 function endsIn(lines: Lines, entries: readonly Entry[]): Entry[] {
   const known = new Set(entries.map(([id, lock]) => `${id} ${lock}`));
   const all = [...lines].flatMap(([id, locks]) => [...locks.keys()].map((lock): Entry => [id, lock]));
   return all.filter(([id, lock]) => !known.has(`${id} ${lock}`));
 }
 
-/** Returns the index of a journal. Later lines change it: making it anew for each would stop the daemon. */
+/**
+ * Returns a journal's index. It is updated incrementally, because rebuilding it for each line would stall the
+ * daemon.
+ */
 function indexOf(journal: DeadJournal): Map<string, IndexedName> {
   if (journal.index) return journal.index;
   const index = new Map<string, IndexedName>();
@@ -1169,7 +1216,7 @@ function locksOn(journal: DeadJournal, name: string): IteratorObject<[SavedPlace
   return indexOf(journal).get(name)?.locks.entries() ?? [].values();
 }
 
-/** Describes a lock at one of its places. */
+/** Describes the holder of one of a lock's names. */
 function partyAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Party {
   const places = saved.places.map((each) => ({ ...each, resource: each }));
   const endsMs = saved.endsMs ?? Infinity;
@@ -1177,7 +1224,7 @@ function partyAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Pa
   return partyOf({ ...place, resource: place, request }, 0);
 }
 
-/** A lock at one of its places, and until when its client may come back, if it has one. */
+/** One name of an abandoned lock, and the deadline for its client to resume, if any. */
 interface AwaitedLock {
   readonly journal: DeadJournal;
   readonly place: SavedPlace;
@@ -1196,7 +1243,7 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   const held = new Map<string, HeldName>();
   for (const [{ name, mode }, { saved, session: { graceMs, countsTtl } }] of locks) {
     const { sinceMs, endsMs, ttlMs, wanted: { atLeastMs = 0 } } = saved;
-    // No client comes back to a session without a grace: it is there for its minimum holds alone.
+    // A session without a grace period cannot be resumed. It is journaled only for its minimum holds.
     const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
     const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0, awaitedMs: 0 }));
     known.awaitedMs = Math.max(known.awaitedMs, countsTtl ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs);
@@ -1206,7 +1253,7 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   return held;
 }
 
-/** Returns the line of an entry. Blanks leave room for all that a held lock can become on a full disk. */
+/** Formats an entry, padded so that any later update of a held lock fits in place on a full disk. */
 function lineOf(entry: Entry): string {
   const [text, [, , value]] = [JSON.stringify(entry), entry];
   if (!value || !("places" in value)) return `${text}\n`;
@@ -1236,10 +1283,10 @@ function writePiece(calls: FileCalls, fd: number, offset: number, text: string):
   const bytes = new TextEncoder().encode(text);
   const written = bytes.length === 0 ? 0 : calls.write(fd, bytes, offset);
   if (written === bytes.length) return written;
-  throw new Error(`Cannot write the journal: ${written < 0 ? errnoName(-written) : "the disk is full"}`);
+  throw new Error(`Cannot write the journal: ${written < 0 ? errnoName(-written) : "the disk is full"}.`);
 }
 
-/** Parses a line; undefined for one that was not written whole, or by another program. */
+/** Parses a line. Returns undefined if it is truncated or not in our format. */
 function parse(line: string): Entry | Run | undefined {
   try {
     const entry = JSON.parse(line);

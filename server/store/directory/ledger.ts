@@ -1,19 +1,24 @@
 /**
- * The ledger of a directory: one number, `top`, that no fencing token of any name has ever exceeded. A name
- * whose lock file has no record (new, deleted, overwritten) starts above it, so tokens survive the loss of
- * lock files.
+ * The ledger keeps fencing tokens increasing even if lock files are lost. It stores three numbers per
+ * directory:
  *
- * Two more numbers keep `top` safe when the page cache is lost. `limit` is written with fsync before `top`
- * may exceed it. The `floor` is where tokens begin after each start of the directory. A daemon that starts
- * while no other one is alive sets it to the limit, or to a number from the wall clock if greater. So a
- * directory that was wiped, or restored from an old copy, continues above its old tokens, unless these were
- * ahead of the clock: each such start skips up to {@link LIMIT_STEP}. A record below the floor is ignored.
+ * - `top` is an upper bound on all tokens ever issued. A name whose lock file has no record (new, deleted or
+ *   overwritten) starts above it.
+ * - `limit` is a durable upper bound on `top`. It is raised with fsync before `top` may pass it, so it
+ *   survives the loss of the page cache.
+ * - `floor` is where tokens begin after a cold start. Records below it are ignored. A daemon that starts
+ *   while no other is running sets it to `limit` or to a number derived from the wall clock, whichever is
+ *   greater.
  *
- * Bytes locked in `.distrilock/ledger`: 0 during each transaction, 1 while starting, 2 read-locked by every
- * living daemon, write-locked by one that has the directory to itself (`--sole`). From 16 on each daemon
- * locks one byte while it lives, which assigns its slot for grace marks (`grace_marks.ts`). Lines in it
- * (`record.ts`): `top` at 0, `floor` at 512, `limit` twice, at 1024 and 1536, written in turn so that a torn
- * write leaves the other.
+ * A directory that was wiped or restored from a backup therefore continues above its old tokens, unless they
+ * had run ahead of the clock. Each cold start skips up to {@link LIMIT_STEP} tokens.
+ *
+ * Locks on `.distrilock/ledger`: byte 0 during a transaction, and byte 1 during startup. Every running daemon
+ * read-locks byte 2, or write-locks it with `--sole`. Each daemon also locks one byte from 16 upwards, which
+ * assigns its grace mark slot (`grace_marks.ts`).
+ *
+ * Layout (see `record.ts`): `top` at offset 0, `floor` at 512, and `limit` at both 1024 and 1536. The two
+ * copies are written alternately, so that one survives a torn write.
  *
  * @module
  */
@@ -30,7 +35,7 @@ import {
 import { assert } from "../../runtime/assert.ts";
 import { LINE_BYTES, MARK_SLOTS, readNumber, writeLine } from "./record.ts";
 
-/** Number of tokens that a name gets at once when it has none left. */
+/** Number of tokens that one transaction reserves. */
 export const TOKENS_RESERVED = 64;
 /** How far the limit is raised above the top, each time with an fsync. */
 export const LIMIT_STEP = 2 ** 24;
@@ -38,23 +43,18 @@ export const LIMIT_STEP = 2 ** 24;
 export const TOKENS_PER_SECOND = 2 ** 16;
 /** 2026-01-01T00:00:00Z. */
 export const CLOCK_START_MS = 1_767_225_600_000;
-/**
- * Greatest number from which a token record may continue; far above all real tokens, and far enough below
- * 2^53 for further counting.
- */
+/** The highest valid token record. Far above any real token, with headroom below 2^53. */
 export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
-/**
- * Longest wait of a transaction for that of another daemon, in milliseconds: this daemon is blocked
- * meanwhile.
- */
+/** Maximum wait for another daemon's transaction. The wait blocks this daemon. */
 const TRANSACTION_MS_MAX = 20;
-/** After so many milliseconds that daemon counts as stopped, and is waited for only once in that time. */
-const LASTING_MS = 1_000;
 /**
- * Longest wait of a starting daemon for others that start, in milliseconds: each of them may need an fsync.
+ * A daemon whose transaction lasts this long is considered stalled. We then wait for it only once per such
+ * interval.
  */
+const LASTING_MS = 1_000;
+/** Maximum wait for other daemons that are starting, each of which may need an fsync. */
 const STARTING_MS_MAX = 5_000;
-/** How often a lock is tried without a pause: most other daemons have it for some microseconds. */
+/** Lock attempts before starting to sleep. The lock is usually held for only microseconds. */
 const SPINS = 100;
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 
@@ -71,21 +71,21 @@ export const LIMITS_AT = [1024, 1536] as const;
 export interface LedgerOptions {
   /** The wall clock, in milliseconds since 1970. */
   readonly wallMs: () => number;
-  /** True: no other daemon may use the directory while this one does. */
+  /** Prevents other daemons from using the directory. */
   readonly sole?: boolean | undefined;
-  /** The set of lock files, disjoint from those of other lanes, that the ledger is for; default 0. */
+  /** The NFS worker's index, by default 0. Each worker has its own lock files and grace mark slots. */
   readonly lane?: number;
-  /** The preferred slot for grace marks; absent or -1: any. */
+  /** The preferred grace mark slot. Absent or -1 means any. */
   readonly slot?: number;
-  /** Returns how much a slot is avoided: of the free ones, one with the least number is taken. */
+  /** Returns a slot's penalty. The free slot with the lowest penalty is chosen. */
   readonly avoidance?: (slot: number) => number;
-  /** Longest wait for the transaction of another, in milliseconds, unless the last one was in vain. */
+  /** Maximum wait for another daemon's transaction. Ignored if the previous wait timed out. */
   readonly patienceMs?: number;
 }
 
 /** The ledger of an open directory. Failures throw a LedgerError, unless a method says otherwise. */
 export class Ledger {
-  /** The slot for grace marks of this daemon while the ledger is open; -1 when others have them all. */
+  /** This daemon's grace mark slot while the ledger is open, or -1 if none was free. */
   readonly slot: number;
   readonly #calls: FileCalls;
   readonly #path: string;
@@ -96,18 +96,18 @@ export class Ledger {
   readonly #line = new Uint8Array(LINE_BYTES);
   #fd: number;
   #floor: number;
-  /** A value that `top` has reached: it may be greater by now. */
+  /** A lower bound on the current `top`. */
   #knownTop: number;
   /**
    * The greatest limit that this daemon itself has synced to disk. The value in the file is not enough: its
    * writer may have been killed, or have failed, between the write and the fsync.
    */
   #syncedLimit = -1;
-  /** A transaction could not be unlocked: all daemons of the directory wait for this one. */
+  /** The transaction lock could not be released, which blocks all other daemons. */
   #isStuck = false;
-  /** The last transaction has waited in vain: another daemon may have stopped within its own. */
+  /** Set if the last wait for the transaction lock timed out. Its holder may be stalled. */
   #busy: { readonly sinceMs: number; readonly isLasting: boolean } | undefined;
-  /** The path does not lead to this file any more, so others may have created another one. */
+  /** The file was moved or deleted, so other daemons may have created a new ledger. */
   #isGone = false;
 
   private constructor(
@@ -125,38 +125,40 @@ export class Ledger {
     this.#patienceMs = patienceMs;
     // After an error nothing is unlocked here: the caller closes the file.
     if (!tryFor(STARTING_MS_MAX, () => this.#tryLock(LOCK_WRITE, STARTING_BYTE))) {
-      throw new LedgerError(`Cannot lock ${path}: another daemon has been starting for too long`);
+      throw new LedgerError(`Cannot lock ${path}: timed out waiting for another daemon to finish starting.`);
     }
     const isAlone = this.#tryLock(LOCK_WRITE, ALIVE_BYTE);
     if (sole && !isAlone) {
       throw new SharingError(
-        `Cannot have ${path} alone (--sole): other daemons use the directory; stop them`,
+        `Cannot use --sole: other daemons are using ${path}. Stop them, or remove --sole.`,
       );
     }
     this.#floor = this.#knownTop = isAlone ? this.#begin() : this.#join();
     if (this.#floor < 0) {
-      throw new LedgerError(`Cannot use ${path}: its floor line is damaged and other daemons use it`);
-    }
-    // A sole daemon keeps a write lock on this byte while it lives; others only while they start.
-    if (!sole && !this.#tryLock(LOCK_READ, ALIVE_BYTE)) {
-      throw new SharingError(
-        `Cannot use ${path}: a daemon has the directory alone (--sole); stop it, or take another`,
+      throw new LedgerError(
+        `Cannot use ${path}: its token floor is corrupt. Stop all daemons that use the directory, then restart them.`,
       );
     }
-    // Chosen by the clock: a daemon that restarts soon would find its own old marks in its former slot, and
-    // would have to wait before it can write there.
+    // This fails only against a `--sole` daemon. Others write-lock the byte only while they start.
+    if (!sole && !this.#tryLock(LOCK_READ, ALIVE_BYTE)) {
+      throw new SharingError(
+        `Cannot use ${path}: another daemon is running with --sole. Stop it, or use a different directory.`,
+      );
+    }
+    // Vary the slot by the clock. A daemon that restarted into its previous slot would have to wait for its
+    // own old marks to expire.
     const first = slot < 0 ? Math.abs(Math.floor(wallMs())) : slot;
     const slots = Array.from({ length: MARK_SLOTS }, (_, tries) => (first + tries) % MARK_SLOTS);
     slots.sort((one, other) => avoidance(one) - avoidance(other));
     this.slot = slots.find((one) => this.#tryLock(LOCK_WRITE, this.#slotsAt + one)) ?? -1;
     this.#unlock();
-    if (this.#isStuck) throw new LedgerError(`Cannot unlock ${path}`);
+    if (this.#isStuck) throw new LedgerError(`Cannot unlock ${path}.`);
   }
 
   /** Opens the ledger at `path`, and creates it if it is missing. */
   static open(calls: FileCalls, path: string, options: LedgerOptions): Ledger {
     const fd = calls.open(path, "open-or-create");
-    if (fd < 0) throw new LedgerError(`Cannot open ${path}: ${errnoName(-fd)}`);
+    if (fd < 0) throw new LedgerError(`Cannot open ${path}: ${errnoName(-fd)}.`);
     try {
       return new Ledger(calls, path, { ...options, fd });
     } catch (error) {
@@ -165,30 +167,27 @@ export class Ledger {
     }
   }
 
-  /** Records below it are ignored. */
+  /** Token records below this number are ignored. */
   get floor(): number {
     return this.#floor;
   }
 
-  /**
-   * Whether transactions are possible as far as known: the file still has its name, and no earlier
-   * transaction is stuck.
-   */
+  /** Whether transactions are expected to work: the file is still linked and no transaction is stuck. */
   get usable(): boolean {
     return !this.#isStuck && !this.#isGone && this.#calls.links(this.#fd) > 0;
   }
 
-  /** Closes the file, and with it the lock that shows that this daemon lives. */
+  /** Closes the file, which releases this daemon's liveness lock and slot. */
   close(): void {
-    assert(this.#fd >= 0, "a ledger is closed once: its descriptor is somebody else's after that");
+    assert(this.#fd >= 0, "a ledger is closed only once");
     this.#calls.close(this.#fd);
     this.#fd = -1;
   }
 
   /**
-   * Calls `initialise` with a number that no token has reached, for a lock file without a record. Only one
-   * daemon at a time does this, so `initialise` checks again that the file still has none. At most {@link
-   * TOKENS_RESERVED} tokens may be taken from the number on.
+   * Reserves {@link TOKENS_RESERVED} new tokens for a lock file without a record, and passes their base to
+   * `initialise`. The callback runs under the transaction lock, and must check again that the file has no
+   * record.
    */
   reserve<T>(initialise: (base: number) => T): T {
     return this.#transaction((top) => {
@@ -204,8 +203,8 @@ export class Ledger {
   }
 
   /**
-   * Calls `work` if no other daemon has a slot for grace marks; none gets it meanwhile. Several daemons may
-   * wipe marks there at once. One that writes a mark has to be alone: `isAlone`.
+   * Runs `work` with a grace mark slot locked, or does nothing if another daemon owns the slot. A shared lock
+   * is enough to clear marks. Writing a mark needs an exclusive lock (`isAlone`).
    */
   whileFree(slot: number, work: () => void, { isAlone = false } = {}): void {
     const [isOwn, byte] = [slot === this.slot, this.#slotsAt + slot];
@@ -225,8 +224,8 @@ export class Ledger {
   }
 
   /**
-   * Checks whether the file still has its name, or others may have created another one. Returns whether other
-   * daemons are possible although this one should be the only one.
+   * Checks whether the ledger file was moved or deleted. Returns true if that breaks the exclusivity of
+   * `--sole`, since other daemons could now start with a new ledger.
    */
   look(): boolean {
     const isNamed = leadsTo(this.#calls, this.#path, this.#fd);
@@ -238,13 +237,13 @@ export class Ledger {
   }
 
   /**
-   * Continues with a file that was moved away, or whose file system was, and is back. Others may have granted
-   * tokens from another one meanwhile, so `floor` is set anew. Tried again at the next {@link look}.
+   * Recovers after the file or its file system has reappeared. Other daemons may have issued tokens from
+   * another ledger in the meantime, so the floor is reset. On failure, the next {@link look} retries.
    */
   #return(): void {
     try {
       if (!this.#tryLock(LOCK_WRITE, STARTING_BYTE) || !this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE)) return;
-      // The other ledger may have begun in the same second.
+      // Add a margin, since the other ledger may have been created within the same second.
       this.#floor = this.#knownTop = this.#begin(LIMIT_STEP);
       this.#isGone = false;
     } catch (error) {
@@ -255,20 +254,20 @@ export class Ledger {
   }
 
   /**
-   * Sets a new floor, above all tokens that a page cache lost, or that another copy granted. Returns it; it
-   * is at least `ahead` above the number from the clock.
+   * Sets and returns a new floor, above any token lost with the page cache or issued from another copy. It
+   * exceeds the clock-derived number by at least `ahead`.
    */
   #begin(ahead = 0): number {
     const old = Math.max(this.#read(TOP_AT), ...LIMITS_AT.map((at) => this.#read(at)));
     if (old < 0 && this.#calls.read(this.#fd, this.#line, 0) > 0) {
       throw new LedgerError(
-        `Cannot use ${this.#path}: no number in it can be read; delete it if that is meant`,
+        `Cannot use ${this.#path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
       );
     }
     const byClock = Math.floor((this.#wallMs() - CLOCK_START_MS) / 1000) * TOKENS_PER_SECOND;
     const floor = Math.max(old, byClock + ahead, 0);
     if (floor > TOKEN_MAX) {
-      throw new LedgerError(`Cannot use ${this.#path}: its tokens have run out at ${floor}`);
+      throw new LedgerError(`Cannot use ${this.#path}: fencing tokens are exhausted at ${floor}.`);
     }
     this.#writeLimit(floor + LIMIT_STEP);
     this.#write(TOP_AT, floor);
@@ -277,8 +276,8 @@ export class Ledger {
   }
 
   /**
-   * Joins the other daemons, and returns their floor. Syncs the limit to disk now: within the first
-   * transaction, others would have to wait for that.
+   * Returns the floor of the daemons that are already running. Syncs the limit now, because an fsync in the
+   * first transaction would block them.
    */
   #join(): number {
     this.#sync(Math.max(...LIMITS_AT.map((at) => this.#read(at))));
@@ -290,11 +289,15 @@ export class Ledger {
       this.#lockTransaction();
       if (this.#isGone || this.#calls.links(this.#fd) < 1) {
         throw new LedgerError(
-          `Cannot use ${this.#path}: it was deleted or moved while the daemon ran; restart all daemons of the directory`,
+          `Cannot use ${this.#path}: it was deleted or moved while in use. Restart all servers that use the directory.`,
         );
       }
       const top = this.#read(TOP_AT);
-      if (top < this.#floor) throw new LedgerError(`Cannot use ${this.#path}: its top line is damaged`);
+      if (top < this.#floor) {
+        throw new LedgerError(
+          `Cannot use ${this.#path}: its token counter is corrupt. Stop all servers that use the directory, then restart them.`,
+        );
+      }
       return change(top);
     } finally {
       this.#unlock();
@@ -306,7 +309,7 @@ export class Ledger {
     const busy = this.#busy;
     const now = this.#wallMs();
     const isNewSecond = !busy || Math.abs(now - busy.sinceMs) >= LASTING_MS;
-    // Each waiting name comes here again and again: together they would block this daemon all the time.
+    // Every waiting name retries through here. If each retry slept, the daemon would be blocked permanently.
     const waits = isNewSecond || !busy.isLasting;
     const waitMs = busy ? TRANSACTION_MS_MAX : this.#patienceMs ?? TRANSACTION_MS_MAX;
     if (waits ? tryFor(waitMs, lock) : lock()) return this.#busy = undefined;
@@ -316,7 +319,7 @@ export class Ledger {
 
   #raise(top: number): void {
     if (top > TOKEN_MAX + LIMIT_STEP) {
-      throw new LedgerError(`Cannot use ${this.#path}: its tokens have run out at ${top}`);
+      throw new LedgerError(`Cannot use ${this.#path}: fencing tokens are exhausted at ${top}.`);
     }
     if (top > this.#syncedLimit) {
       this.#writeLimit(Math.max(top + LIMIT_STEP, ...LIMITS_AT.map((at) => this.#read(at))));
@@ -334,14 +337,14 @@ export class Ledger {
 
   #sync(limit: number): void {
     const result = this.#calls.sync(this.#fd);
-    if (result < 0) throw new LedgerError(`Cannot sync ${this.#path}: ${errnoName(-result)}`);
+    if (result < 0) throw new LedgerError(`Cannot sync ${this.#path}: ${errnoName(-result)}.`);
     this.#syncedLimit = limit;
   }
 
   /** Reads the number of a line; returns -1 for an invalid one. */
   #read(offset: number): number {
     const bytes = this.#calls.read(this.#fd, this.#line, offset);
-    if (bytes < 0) throw new LedgerError(`Cannot read ${this.#path}: ${errnoName(-bytes)}`);
+    if (bytes < 0) throw new LedgerError(`Cannot read ${this.#path}: ${errnoName(-bytes)}.`);
     return bytes === LINE_BYTES ? readNumber(this.#line, 0, "L") : -1;
   }
 
@@ -350,7 +353,7 @@ export class Ledger {
     const bytes = this.#calls.write(this.#fd, this.#line, offset);
     if (bytes === LINE_BYTES) return;
     const fault = bytes < 0 ? errnoName(-bytes) : "the disk is full";
-    throw new LedgerError(`Cannot write ${this.#path}: ${fault}`);
+    throw new LedgerError(`Cannot write ${this.#path}: ${fault}.`);
   }
 
   /** Locks a byte, unless another daemon has locked it. Returns whether it did. */
@@ -358,23 +361,20 @@ export class Ledger {
     const result = this.#calls.tryLock(this.#fd, type, byte, 1);
     if (result >= 0) return true;
     if (lockRefused(-result)) return false;
-    throw new LedgerError(`Cannot lock ${this.#path}: ${errnoName(-result)}`);
+    throw new LedgerError(`Cannot lock ${this.#path}: ${errnoName(-result)}.`);
   }
 
-  /** Ends a transaction, or a start: their bytes are adjacent. */
+  /** Releases both the transaction lock and the startup lock, whose bytes are adjacent. */
   #unlock(): void {
     this.#isStuck = this.#calls.tryLock(this.#fd, LOCK_UNLOCK, TRANSACTION_BYTE, 2) < 0;
   }
 }
 
-/**
- * Calls `attempt` until it returns true, for `waitMs` milliseconds at most, and returns whether it did. This
- * daemon is blocked meanwhile.
- */
+/** Retries `attempt` for up to `waitMs`, blocking the thread. Returns whether it succeeded. */
 export function tryFor(waitMs: number, attempt: () => boolean): boolean {
   for (let tries = SPINS; tries > 0; tries--) if (attempt()) return true;
   for (let ms = 0; ms < waitMs; ms++) {
-    // Sleeps, so that the other daemon gets the processor if it needs that.
+    // Sleep so that the daemon holding the lock can get the CPU.
     Atomics.wait(SLEEPER, 0, 0, 1);
     if (attempt()) return true;
   }
@@ -382,9 +382,9 @@ export function tryFor(waitMs: number, attempt: () => boolean): boolean {
 }
 
 /**
- * Returns when the floor of the ledger at `path` was last set, by the clock of that time: milliseconds since
- * 1970, or later if more tokens were granted than time passed. A ledger far ahead of the wall clock was made
- * with another clock. Undefined when there is none, or none that can be read: opening it reports why.
+ * Estimates when the ledger's floor was last set, in Unix milliseconds. The estimate is late if tokens were
+ * issued faster than the clock rate. A result far in the future means that the ledger was written under a
+ * different clock. Returns undefined if the ledger is missing or unreadable; opening it reports the cause.
  */
 export function ledgerClockMs(calls: FileCalls, path: string): number | undefined {
   const fd = calls.open(path, "existing");
@@ -401,9 +401,8 @@ export function ledgerClockMs(calls: FileCalls, path: string): number | undefine
 }
 
 /**
- * Whether a path still leads to an open file; a negative error number when that cannot be found out. A
- * deleted file has no link left. A moved one looks unchanged to those that have it open, while others create
- * a new one.
+ * Whether a path still refers to an open file, or a negative errno. The link count is not enough: a moved
+ * file keeps its link, while other processes create a new file at the path.
  */
 function leadsTo(calls: FileCalls, path: string, fd: number): boolean | number {
   const other = calls.open(path, "existing");
@@ -424,7 +423,9 @@ export class LedgerBusyError extends Error {
   override readonly name = "LedgerBusyError";
 
   constructor(path: string, readonly isLasting: boolean) {
-    super(`Cannot get a token: another daemon keeps ${path} locked; it may be paused or cut off`);
+    super(
+      `Cannot issue a fencing token: another server has ${path} locked. It may be paused or disconnected.`,
+    );
   }
 }
 

@@ -1,13 +1,13 @@
 /**
- * The lock files that this daemon has open: a bounded cache of descriptors. A file stays open after its last
- * lock, since most names are used again. It is removed when it was idle for long, or when its descriptor is
- * needed.
+ * A bounded cache of open lock files. A file stays open after its last lock is released, because most names
+ * are reused. It is removed after a long idle time, or when its descriptor is needed.
  *
- * Removing lock files is a classic error of lock managers. A process that opened the file before can lock a
- * file that has no name any more, while the next process creates and locks a new one. Three rules prevent it.
- * A file is removed only under an EX claim. After getting a claim, a daemon checks that the file still has
- * its name, and starts over if not. A file that other programs may know (they created it), or that has a
- * value block or a grace mark, is never removed.
+ * Deleting lock files has a classic race: a process that opened the file earlier locks the unlinked inode,
+ * while another process creates and locks a new file. Three rules prevent this:
+ *
+ * - A file is removed only under an EX claim.
+ * - After acquiring a claim, a daemon checks that the file is still linked, and starts over if not.
+ * - A file is never removed if another program created it, or if it has a value block or a grace mark.
  *
  * @module
  */
@@ -35,23 +35,26 @@ import { type FileRecord, hasValue, HEAD_BYTES, readNumber, readOrigin } from ".
 export interface LockFilesOptions {
   readonly calls: FileCalls;
   readonly directory: string;
-  /** Most open lock files, except after a restart: those of the process, less the ones for other purposes. */
+  /**
+   * Maximum open lock files: the descriptor limit minus other uses. Locks restored after a restart may exceed
+   * it.
+   */
   readonly lockFilesMax: number;
-  /** Most idle ones among them. */
+  /** Maximum open lock files that are idle. */
   readonly idleFilesMax: number;
-  /** Idle files are closed but not removed; and all count as created by others. */
+  /** Close idle files without removing them, and treat all files as created by other programs. */
   readonly keepFiles: boolean;
   /** Called for each newly opened file. */
   readonly onOpen?: () => void;
-  /** Called when the file system has no room, and no idle file is left to make some. */
+  /** Called when the file system is full and there is no idle file left to remove. */
   readonly onFull?: () => void;
 }
 
-/** Most files that one eviction closes, so that a full cache is not searched for each new file. */
+/** Files closed per eviction. Batching avoids scanning a full cache for every new file. */
 const EVICTED_AT_ONCE = 32;
-/** How often a file is opened again that was removed between finding and opening it. */
+/** Maximum attempts to open a file that other processes keep creating and removing. */
 const OPEN_TRIES = 100;
-/** Number of files that are remembered because they cannot be opened. */
+/** Maximum number of inaccessible paths to track. */
 const FORBIDDEN_MAX = 100;
 
 /** The open lock files, by lock name. */
@@ -61,7 +64,7 @@ export class LockFiles {
   readonly #head = new Uint8Array(HEAD_BYTES);
   /** Files to be closed by {@link tidy}, the longest idle ones first. */
   #unneeded: { readonly file: LockFile; readonly idleMs: number }[] = [];
-  /** Why the last new file could not be created or written; undefined: it could. Has no lock's name. */
+  /** Why the last new file could not be created or written, if it failed. Never contains a lock name. */
   cannotMake: string | undefined;
   /** Called with each idle file that leaves the cache. */
   beforeClosing: (file: LockFile) => void = () => {};
@@ -87,12 +90,12 @@ export class LockFiles {
     return [...this.#files.values()];
   }
 
-  /** Opens the file of a name, and creates it if it is missing; or returns why that failed. */
+  /** Opens or creates the file for a name. */
   open(name: string, now: number): LockFile | Fault {
     const known = this.#files.get(name);
     if (known) return known.fd >= 0 ? known : this.reopen(known) ?? known;
     const { calls, lockFilesMax } = this.#options;
-    // The lock table refuses new names above the limit. Those from before a restart may exceed it.
+    // The lock table enforces the limit for new names, but restored locks may exceed it.
     if (this.#files.size >= lockFilesMax) this.#evict(EVICTED_AT_ONCE);
     const file = new LockFile(calls, name, this.#path(name), -1, false, now);
     const refusal = this.reopen(file);
@@ -103,8 +106,8 @@ export class LockFiles {
   }
 
   /**
-   * Opens an existing file without a lock here. It counts as idle since long ago, so that {@link tidy} closes
-   * it next, and removes it if allowed.
+   * Opens an existing file that is not in the cache. The file is marked as long idle, so that the next {@link
+   * tidy} closes it and, if allowed, removes it.
    */
   find(name: string): LockFile | undefined {
     const { calls, lockFilesMax } = this.#options;
@@ -118,15 +121,12 @@ export class LockFiles {
     return file;
   }
 
-  /**
-   * Removes the file of a name that is stored only as a hash, if it is unused. `isMarked` says whether a
-   * grace mark in it still counts.
-   */
+  /** Removes an unused file whose name is a hash. `isMarked` checks whether it has a valid grace mark. */
   removeHashed(fileName: string, isMarked: typeof hasMarks): void {
     if (!HASHED_NAME.test(fileName)) return;
     const { calls, directory } = this.#options;
     const path = `${directory}/${fileName}`;
-    // A daemon that has the directory to itself takes no kernel locks, which would show its own use.
+    // With `--sole` there is no kernel lock to reveal that we are using the file ourselves.
     if (this.#files.values().some((file) => file.path === path)) return;
     const fd = calls.open(path, "existing");
     const file = new LockFile(calls, fileName, path, fd, false, 0);
@@ -148,13 +148,13 @@ export class LockFiles {
   }
 
   /**
-   * Calls `look` with the file of a name, without creating or keeping it. Returns null when there is none,
-   * and a negative error number when it cannot be opened.
+   * Passes a descriptor of the name's file to the callback, without creating or caching the file. Returns
+   * null if the file does not exist, or a negative errno if it cannot be opened.
    */
   look<T>(name: string, look: (fd: number) => T): T | null | number {
     const known = this.#files.get(name);
     const { calls } = this.#options;
-    // An idle one may have been deleted.
+    // A cached idle file may have been deleted.
     if (known && calls.links(known.fd) > 0) return look(known.fd);
     const fd = calls.open(this.#path(name), "existing");
     if (fd < 0) return fd === -ERRNO.ENOENT ? null : fd;
@@ -173,7 +173,7 @@ export class LockFiles {
 
   /** Releases all claims, and returns their names. */
   giveUpAll(): string[] {
-    // With the remembered records of idle files, grants would continue without a check of the ledger.
+    // Drop the cached records, or grants would continue without checking the ledger.
     for (const file of this.#files.values()) file.record = undefined;
     return this.#giveUp(() => true);
   }
@@ -188,12 +188,12 @@ export class LockFiles {
     file.fd = -1;
   }
 
-  /** Opens a file without a claim again if it has lost its name: another one may have been made since. */
+  /** Reopens an unclaimed file that has been unlinked, since a new file may now exist at its path. */
   reopenIfDeleted(file: LockFile): Fault | undefined {
     return file.claim === "NL" && this.#options.calls.links(file.fd) < 1 ? this.reopen(file) : undefined;
   }
 
-  /** Opens the file at the path of `file` again: it is not open, or the open one has lost its name. */
+  /** Opens the file's path, replacing any previous descriptor. */
   reopen(file: LockFile): Fault | undefined {
     assert(file.claim === "NL", "only a file without a claim is opened again");
     const { calls, keepFiles } = this.#options;
@@ -207,23 +207,25 @@ export class LockFiles {
       if (fd >= 0) return this.#adopt(file, fd);
       if (this.#makeRoom(-fd, file)) continue;
       if (errnoClass(-fd) === "descriptors") {
-        const message = `Cannot open ${file.path}: no file descriptor is left (${errnoText(-fd)})`;
+        const message = `Cannot open ${file.path}: too many open files (${
+          errnoText(-fd)
+        }). Raise the server's file descriptor limit.`;
         return { code: "LIMIT", message };
       }
       if (fd === -ERRNO.EEXIST) continue;
       this.#note(file.path, -fd);
       if (file.created || (keepFiles && !this.#forbidden.has(file.path))) this.cannotMake = errnoText(-fd);
       const hint = fd === -ERRNO.ENOENT
-        ? "; if its directory was removed, restart the daemon"
+        ? " If the lock directory was removed, restart the server."
         : fd === -ERRNO.EACCES
-        ? "; distrilock doctor says what to chown or chmod"
+        ? ' Run "distrilock doctor" on the server to see what to chown or chmod.'
         : "";
-      return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}${hint}`);
+      return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}.${hint}`);
     }
-    return unavailable(`Cannot open ${file.path}: it is made and removed all the time`);
+    return unavailable(`Cannot open ${file.path}: another process keeps creating and deleting the file.`);
   }
 
-  /** Writes to a file, as {@link FileCalls.write}; if there is no space, the idle files make room. */
+  /** Like {@link FileCalls.write}, but removes idle files and retries if the disk is full. */
   write(file: LockFile, from: Uint8Array<ArrayBuffer>, offset: number): number {
     for (;;) {
       const written = this.#options.calls.write(file.fd, from, offset);
@@ -233,8 +235,8 @@ export class LockFiles {
   }
 
   /**
-   * Closes idle files, but not `needed`, if that frees what a failed call lacked: a descriptor, an inode or
-   * space. Returns whether to try again.
+   * Evicts idle files other than `needed` if a call failed for lack of descriptors, inodes or space. Returns
+   * whether to retry.
    */
   #makeRoom(errno: number, needed: LockFile): boolean {
     const kind = errnoClass(errno);
@@ -245,13 +247,13 @@ export class LockFiles {
   }
 
   /**
-   * Closes files that have been idle for more than `forMs`, and the longest idle ones above the limit: those
-   * that `take` takes from their queue, by default all. Returns whether more are to be closed.
+   * Closes files that have been idle for more than `forMs`, and the least recently used files above the idle
+   * limit. `take` selects the batch, by default everything. Returns whether more files remain.
    */
   tidy(now: number, forMs: number, take = <T>(queue: T[]): Iterable<T> => queue.splice(0)): boolean {
     if (this.#unneeded.length === 0) {
       const { idleFilesMax } = this.#options;
-      // One in which a grace is being counted stays open: the count would begin anew.
+      // Keep a file open while a grace period is running in it. Reopening would restart the period.
       const idle = [...this.#files.values()].filter((file) => file.idle && file.idleMs <= now).sort((a, b) =>
         b.idleMs - a.idleMs
       );
@@ -269,7 +271,7 @@ export class LockFiles {
 
   /** Closes all files; their locks end with the descriptors. */
   close(): void {
-    // First what others wait for.
+    // Release all claims first, since other processes may be waiting for them.
     for (const file of this.#files.values()) if (file.claim !== "NL") file.move("NL");
     for (const file of [...this.#files.values()]) this.#close(file);
   }
@@ -305,14 +307,14 @@ export class LockFiles {
       return undefined;
     }
     this.#options.calls.close(fd);
-    const fault = result < 0 ? errnoText(-result) : "it is no regular file";
-    return unavailable(`Cannot use ${file.path}: ${fault}`);
+    const fault = result < 0 ? errnoText(-result) : "it is not a regular file";
+    return unavailable(`Cannot use ${file.path}: ${fault}.`);
   }
 
-  /** Closes the first idle files that it finds, at most `most`, but not `needed`. Returns their number. */
+  /** Closes up to `limit` idle files other than `needed`, and returns how many. */
   #evict(most: number, needed?: LockFile): number {
     let closed = 0;
-    // Those in which a grace may be counted go only if there is no other.
+    // Files that may be tracking a grace period are evicted only as a last resort.
     for (const knowsDead of [false, true]) {
       for (const file of this.#files.values()) {
         if (closed === most) break;
@@ -332,11 +334,11 @@ export class LockFiles {
     if (file.fd < 0) return;
     if (!this.#options.keepFiles) this.#remove(file);
     this.#options.calls.close(file.fd);
-    // The file may still be listed for a holder note, and its descriptor may soon be another file.
+    // The file may still be queued for a holder note, which must not go to a reused descriptor.
     file.fd = -1;
   }
 
-  /** Removes a file if this daemon may, and no other one uses it. */
+  /** Unlinks a file if it is safe to remove and no other process has it locked. */
   #remove(file: LockFile, isMarked = hasMarks): void {
     const { calls } = this.#options;
     if (file.move("EX") < 0) return;
@@ -354,7 +356,7 @@ export class LockFiles {
     if (this.#options.calls.read(file.fd, head, 0) < 0 || isMarked(head)) return false;
     if (readNumber(head, 0, "T") >= 0) {
       const origin = readOrigin(head, 0);
-      // Another daemon that wrote the first record could not know that this one created the file.
+      // If another daemon wrote the first record, its origin field does not show that we created the file.
       return !hasValue(origin) && (file.created || origin === "d");
     }
     return file.created && head.every((byte) => byte === 0);
@@ -371,73 +373,67 @@ const CW_TRIES = 2;
 /**
  * One open lock file and this daemon's claim on it.
  *
- * A claim changes from any mode to any other without releasing what both exclude. First the bytes of the new
- * mode are locked (in one call, which succeeds or changes nothing). Then those that only the old mode needed
- * are unlocked.
+ * A claim converts between any two modes without a gap in exclusion. The new mode's bytes are locked first,
+ * in one atomic call. Then the bytes that only the old mode needed are unlocked.
  *
  * Sources: fcntl_locking(2), "Open file description locks".
  */
 export class LockFile implements Timed {
   /** The mode of this daemon's claim. */
   claim: Mode = "NL";
-  /** Since when it has been more than NL: monotonic milliseconds. */
+  /** The monotonic time at which the claim last rose above NL. */
   claimedMs = 0;
-  /** On NFS, when its name was last checked under a standing claim: monotonic milliseconds. */
+  /** On NFS, the monotonic time of the last check that the claimed file is still linked. */
   checkedMs = 0;
   /**
-   * When the claim last became NL or, if that is later, when the grace of a dead daemon ends: monotonic
-   * milliseconds.
+   * The monotonic time at which the claim became NL or a dead daemon's grace period expires, whichever is
+   * later.
    */
   idleMs: number;
-  /** Whether a request waits for a lock of other processes. */
+  /** Whether a local request is waiting for another process's lock. */
   awaiting = false;
   /** The set of modes that were refused since the last try was scheduled. */
   refusedModes = 0;
-  /** Whether it was empty when it was opened, and no lock was granted since. */
+  /** Whether the file was empty when opened and has had no grant since. */
   isNew = false;
   /**
-   * The mode for which another daemon waits, after this daemon's turn is over: the other gets the file when
-   * the present holders have released it. NL: none.
+   * The mode that another daemon is waiting for after our time slice has expired, or NL. That daemon gets the
+   * file once the current holders release it.
    */
   yieldsTo: Mode = "NL";
-  /** Until when that holds without another sight of its note: monotonic milliseconds. */
+  /** The monotonic time at which `yieldsTo` expires unless the wait note is seen again. */
   yieldsUntilMs = 0;
-  /**
-   * Until when this daemon leaves the file to one that waits for the mode `leftTo`: monotonic milliseconds.
-   */
+  /** Until this monotonic time, we take no claim that conflicts with `deferredTo`. */
   leaveUntilMs = 0;
   leftTo: Mode = "NL";
-  /** When the claim last became weaker without ending: monotonic milliseconds. */
+  /** The monotonic time of the last downgrade to a mode above NL. */
   weakenedMs = -Infinity;
-  /** The union of the waits at other daemons of which all holders were told. */
+  /** The union of the modes awaited on other daemons for which all holders have had a yield notice. */
   toldOf: Mode = "NL";
   /** The value block at the last grant. */
   value: ValueBlock | undefined = undefined;
-  /** When a lock was last granted or weakened (monotonic ms), and whether its holder must still be noted. */
+  /** The monotonic time of the last grant or downgrade, and whether a holder note is pending. */
   grantedMs = 0;
   unnoted = false;
   /** Whether the claim is unused, and still has to be released. */
   isUnsettled = false;
-  /** Whether the claim was released, and its grace mark still has to be wiped. */
+  /** Whether the claim was released, and its grace mark still has to be cleared. */
   isMarked = false;
-  /**
-   * The record as it would be if each grant were written. Only for a daemon that has the directory to itself,
-   * and a file without marks of others.
-   */
+  /** The cached token record. Used only with `--sole`, and only if the file has no marks of other daemons. */
   record: FileRecord | undefined = undefined;
-  /** The number in the file, which is ahead of `record`, and how far ahead the next one will be. */
+  /** The token number on disk, which runs ahead of `record`, and how far ahead the next write goes. */
   writtenNumber = 0;
   writeAhead = 1;
   /** Delay until the next try, in milliseconds. */
   backoffMs = 0;
-  /** The wall clock in this daemon's present wait note here, or 0. */
+  /** The wall clock timestamp of our current wait note, or 0. */
   noteMs = 0;
-  /** The last wait note of another daemon, and since when it was seen: monotonic milliseconds. */
+  /** The timestamp in another daemon's latest wait note, and the monotonic time at which we first saw it. */
   seenNote = -1;
   seenNoteMs = 0;
   /** The known grace marks in the file. */
   marks = new FileMarks();
-  /** When to try again, if it is in the deadlines of the claims. */
+  /** The time of the next retry, if one is scheduled. */
   dueMs = 0;
   heapIndex = -1;
   readonly #calls: FileCalls;
@@ -463,12 +459,12 @@ export class LockFile implements Timed {
     return claimRange(this.claim, this.#ownByte);
   }
 
-  /** Whether no session here needs it: it may be closed. */
+  /** Whether the file is unused and may be closed. */
   get idle(): boolean {
     return this.claim === "NL" && !this.awaiting && !this.isMarked;
   }
 
-  /** Changes the claim to `mode`. Returns 0, or a negative error number, and then the claim is unchanged. */
+  /** Converts the claim to `mode`. Returns 0, or a negative errno with the claim unchanged. */
   move(mode: Mode): number {
     const from = this.claim;
     if (mode === "NL") {
@@ -513,9 +509,9 @@ export class LockFile implements Timed {
 
 /** The byte that CR and PR read-lock. */
 export const GATE = 0;
-/** First byte of the field. */
+/** First byte of the field, the range that CW, PR and PW compete for. See {@link claimRange}. */
 export const FIELD = 1;
-/** Bytes in the field: enough that two random ones differ in practice. */
+/** Large enough that two randomly chosen bytes practically never collide. */
 export const FIELD_LENGTH = 2 ** 32;
 /** First byte after the field. */
 export const FIELD_END = FIELD + FIELD_LENGTH;
@@ -557,8 +553,8 @@ export function claimRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRang
 }
 
 /**
- * Returns the strongest mode that others hold on a file, according to the kernel; NL: none. A negative error
- * number when the kernel cannot tell.
+ * Queries the kernel for the strongest mode that other processes hold on a file. Returns NL if there is none,
+ * or a negative errno.
  */
 export function lockedByOthers(calls: FileCalls, fd: number): Mode | number {
   const any = calls.conflicting(fd, LOCK_WRITE, 0, LOCK_TO_END);
@@ -572,11 +568,10 @@ export function lockedByOthers(calls: FileCalls, fd: number): Mode | number {
   return "CR";
 }
 
-/** The queries that show a mode above CR, strongest first, and the type of lock that they then find. */
+/** The queries that detect each mode above CR, strongest first, with the conflict that each expects. */
 const PROBES = [
   { mode: "EX", type: LOCK_READ, start: GATE, length: 1, finds: LOCK_WRITE },
-  // PW locks the first byte of the field with all others. That a CW claim takes this very byte never happens
-  // in practice.
+  // PW locks the whole field, including its first byte, which a CW claim practically never picks.
   { mode: "PW", type: LOCK_READ, start: FIELD, length: 1, finds: LOCK_WRITE },
   { mode: "CW", type: LOCK_READ, start: FIELD, length: FIELD_LENGTH, finds: LOCK_WRITE },
   { mode: "PR", type: LOCK_WRITE, start: FIELD, length: FIELD_LENGTH, finds: LOCK_READ },
@@ -585,7 +580,7 @@ const PROBES = [
 /** Longest file name that Linux file systems take, in bytes (`NAME_MAX`, limits.h). */
 export const FILE_NAME_BYTES_MAX = 255;
 
-/** The directory for all files that are no lock files. */
+/** The subdirectory for everything other than lock files. */
 export const PRIVATE_DIRECTORY = ".distrilock";
 
 export const SUFFIX = ".lck";

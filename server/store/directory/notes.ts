@@ -2,10 +2,10 @@
  * The parts of a lock file besides tokens and grace marks: the value block, the holder note and the wait
  * notes.
  *
- * The holder note names the holder, for people at other daemons. It is written some time after the grant, so
- * that it delays none, and never wiped. It counts only while its token is that of the file's record, and
- * never for its own writer. (Of several holders, only the last one is noted. After its release a third daemon
- * may still see its note.)
+ * The holder note lets other daemons show who holds a lock. It is written some time after the grant, to keep
+ * it off the hot path, and is never cleared. Readers ignore their own notes, and notes whose token differs
+ * from the file's record. Only the last of several holders is recorded, and a third daemon may still see that
+ * note after the holder has released the lock.
  *
  * @module
  */
@@ -27,7 +27,7 @@ const HASHES = 2 ** 32;
 const STATES = ["V", "U", "I"] as const;
 type State = typeof STATES[number];
 
-/** The lock for which a value is read; `valueOpen`: it has set that value, before a restart. */
+/** The lock that reads a value. `valueOpen` means that this lock wrote the value before a restart. */
 export type ValueReader = { readonly mode: Mode; readonly valueOpen?: boolean };
 
 /**
@@ -40,13 +40,12 @@ export type ValueReader = { readonly mode: Mode; readonly valueOpen?: boolean };
  *   died
  * - `I`: its last writer died without releasing
  *
- * The number of the line contains the length and a hash of the text, so that a concurrent reader does not get
- * a mixture.
+ * The line's number encodes the text's length and hash, so that a concurrent reader can detect a torn write.
  */
 export class ValueBlocks {
   readonly #calls: FileCalls;
   readonly #block = new Uint8Array(LINE_BYTES + VALUE_BYTES_MAX);
-  /** The files whose value a holder here has set, who has not released it yet. */
+  /** Files whose value was set by a local holder that still holds the lock. */
   readonly #open = new WeakSet<LockFile>();
 
   constructor(calls: FileCalls) {
@@ -54,15 +53,15 @@ export class ValueBlocks {
   }
 
   /**
-   * Returns the value of a file that should have one; undefined when it is damaged. The first holder that
-   * keeps writers out marks the value of a dead one as invalid. `isWriting` tells the others whether there is
-   * a writer at another daemon. Throws a LockFileError.
+   * Reads a file's value, or returns undefined if it is corrupt. If the last writer died, the first reader
+   * whose mode excludes writers marks the value invalid. Weaker readers call `isWriting` to check for a live
+   * writer on another daemon. Throws a LockFileError.
    */
   read(file: LockFile, { mode, valueOpen }: ValueReader, isWriting: () => boolean): ValueBlock | undefined {
     const look = () => {
       const block = this.look(file.fd);
       if (typeof block !== "number") return block;
-      throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-block)}`);
+      throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-block)}.`);
     };
     const found = look();
     if (!found) return undefined;
@@ -70,7 +69,7 @@ export class ValueBlocks {
     if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
     if (covers("CR", mode)) {
       const valid = isWriting();
-      // Its writer may have released it meanwhile, or another one may have come.
+      // Read again: the writer may have released the lock, or a new writer acquired it, in the meantime.
       const again = look();
       if (!again || (again.state === "U" && again.number === number)) return { text, valid };
       return { text: again.text, valid: again.state !== "I" };
@@ -79,7 +78,7 @@ export class ValueBlocks {
     return { text, valid: false };
   }
 
-  /** Returns what is in a file, which needs no lock; or a negative error number. */
+  /** Reads the raw value block, which needs no lock. Returns a negative errno on failure. */
   look(fd: number): Readonly<{ text: string; state: State; number: number }> | undefined | number {
     const count = this.#calls.read(fd, this.#block.fill(0), VALUE_AT);
     if (count < 0) return count;
@@ -101,21 +100,24 @@ export class ValueBlocks {
     const written = this.#calls.write(file.fd, block, VALUE_AT);
     if (written === block.length) return void this.#open.add(file);
     throw new LockFileError(
-      `Cannot write ${file.path}: ${written < 0 ? errnoText(-written) : "the disk is full"}`,
+      `Cannot write ${file.path}: ${written < 0 ? errnoText(-written) : "the disk is full"}.`,
     );
   }
 
-  /** The writer of the value holds the lock after a restart, and has not released it yet. */
+  /** Records that the value's writer still holds the lock after a restart. */
   goesOn(file: LockFile): void {
     this.#open.add(file);
   }
 
-  /** Takes {@link goesOn} back, and leaves the value as it is: its writer may still go on later. */
+  /** Undoes {@link goesOn} without changing the value, since its writer may still resume later. */
   forgetWriter(file: LockFile): void {
     this.#open.delete(file);
   }
 
-  /** Closes the value: its writer has released the lock, or died. Returns whether it left an empty one. */
+  /**
+   * Finalizes the value after its writer has released the lock or died. Returns true for a release with an
+   * empty value.
+   */
   close(file: LockFile, how: "released" | "died"): boolean {
     this.#open.delete(file);
     this.#block.fill(0);
@@ -128,8 +130,7 @@ export class ValueBlocks {
   #writeLine(file: LockFile, letter: State, number: number): void {
     const line = new Uint8Array(LINE_BYTES);
     writeLine(line, 0, { letter, number, mode: "NL", origin: "d" });
-    // If the letter cannot be written, `U` stays, which the next reader takes for a death: so the value never
-    // counts as more valid than it is.
+    // A failed write is safe: the state stays `U`, so the next reader treats the value as invalid.
     this.#calls.write(file.fd, line, VALUE_AT);
   }
 }
@@ -138,13 +139,13 @@ export class ValueBlocks {
 export const NOTE_TEXT_AT = HEAD_BYTES;
 
 const NOTE_BYTES_MAX = VALUE_AT - NOTE_TEXT_AT;
-/** Characters of a daemon's name that fit beside the longest path and the owner of an agent's claim. */
+/** How much of a daemon's name fits in a note with the longest path and an agent's owner string. */
 const DAEMON_CUT_LENGTH = 8;
 
 /**
- * Writes the holder note, with the id of its writer. If it is too long, the labels are left out, then the
- * reason, then the client, then most of the daemon's name. The owner and the path stay: `guard` decides by
- * them. It has no `expires`, since no renewal writes it again.
+ * Writes the holder note, tagged with its writer's id. To make it fit, drops the labels, the reason, the
+ * client and most of the daemon's name, in that order. The owner and path always stay, because `guard`
+ * depends on them. `expires` is omitted because renewals do not rewrite the note.
  */
 export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote, writer?: string): void {
   const { expires: _expires, ...party } = holder;
@@ -163,10 +164,7 @@ export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote
   }
 }
 
-/**
- * Returns the holder according to the note of a file; undefined when no valid one exists, or `reader` wrote
- * it.
- */
+/** Returns the holder from a file's note, or undefined if the note is invalid or was written by `reader`. */
 export function readHolderNote(calls: FileCalls, fd: number, reader?: string): Party | undefined {
   const bytes = new Uint8Array(VALUE_AT);
   if (calls.read(fd, bytes, 0) < NOTE_TEXT_AT) return undefined;
@@ -176,14 +174,14 @@ export function readHolderNote(calls: FileCalls, fd: number, reader?: string): P
     return undefined;
   }
   const { writer: _writer, fileToken = note.token, ...party } = note;
-  // EX leaves the record one above its own token; CR runs beside grants that raise it.
+  // An EX grant stores its token plus one. Concurrent grants may move the record past a CR holder's token.
   const newest = readMode(bytes, 0) === "EX" ? number - 1 : number;
   return fileToken === newest ? party : undefined;
 }
 
-/** Who holds a file, for people at other daemons. */
+/** A holder as shown to other daemons. */
 export interface HolderNote extends Party {
-  /** The token that the file has of the lock; absent when it is that of the party. */
+  /** The lock's token in this file, if it differs from `token`. */
   readonly fileToken?: number;
 }
 
@@ -192,14 +190,14 @@ interface SignedParty extends HolderNote {
   readonly writer?: string;
 }
 
-/** Returns the note in the bytes of a lock file. Its holder may have left. */
+/** Parses the holder note from a lock file's content. The note may be stale. */
 export function parseHolderNote(bytes: Uint8Array): SignedParty | undefined {
   const text = new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT, VALUE_AT));
   const end = text.indexOf("\n");
   if (end < 0 || !text.startsWith("{")) return undefined;
   try {
     const party = JSON.parse(text.slice(0, end)) as SignedParty;
-    // Clients end a session when they get an invalid message.
+    // Validate the note before forwarding it, because clients close their session on an invalid message.
     return isParties([party]) ? party : undefined;
   } catch (error) {
     if (error instanceof SyntaxError) return undefined;
@@ -211,21 +209,24 @@ export function parseHolderNote(bytes: Uint8Array): SignedParty | undefined {
 const NOTE_AT = LINE_BYTES;
 
 /**
- * Makes the daemons of a directory take turns. The kernel grants a lock to the first caller, so a daemon with
- * many sessions could keep a name for ever. A waiting daemon leaves a *wait note* in the file, which others
- * read together with the token, at no cost. (1) A new request that finds a fresh conflicting note releases
- * the claim and waits, too. (2) A daemon that has had its claim for {@link Turns.turnMs} grants no more locks
- * that conflict with a fresh note. After its last holder it releases the claim, and leaves the file alone for
- * longer than any delay between two tries. (3) A waiting daemon does not join holders elsewhere that keep out
- * the writer of a fresh note. Notes only order the daemons; exclusion is the work of the kernel. So a note
- * that cannot be read counts as none. That of a dead daemon expires after {@link Turns.noteFreshMs}.
+ * Provides fairness between daemons. The kernel grants a lock to whoever calls first, so a busy daemon could
+ * keep a name forever. A waiting daemon therefore writes a *wait note* into the file, which other daemons get
+ * for free when they read the token.
+ *
+ * - A new request that finds a fresh conflicting note releases the claim and waits too.
+ * - A daemon that has held its claim for {@link Turns.turnMs} stops granting locks that conflict with a fresh
+ *   note. After its last holder leaves, it releases the claim and backs off for longer than any retry delay.
+ * - A waiting daemon does not join holders on other daemons that are blocking the writer of a fresh note.
+ *
+ * Notes affect only ordering, never exclusion, so an unreadable note is ignored. A dead daemon's note expires
+ * after {@link Turns.noteFreshMs}.
  */
 export class WaitNotes {
   readonly #calls: FileCalls;
   readonly #clock: Clock;
   readonly #turns: Turns;
   readonly #line = new Uint8Array(LINE_BYTES);
-  /** Files with notes that are aged by sight. */
+  /** Files with a note whose age counts from when we first saw it. */
   readonly #seen = new Set<LockFile>();
 
   constructor(calls: FileCalls, clock: Clock, turns: Turns) {
@@ -235,8 +236,9 @@ export class WaitNotes {
   }
 
   /**
-   * Whether a waiting daemon precedes a grant in `mode`; `lines` is the content of the file, `covered` says
-   * that the claim from `before` is enough for it. `from` is the mode of a lock that converts, else NL.
+   * Whether a grant in `mode` must defer to a waiting daemon. `lines` is the file's content, `covered` means
+   * that the previous claim (`before`) suffices, and `from` is the current mode for a conversion, otherwise
+   * NL.
    */
   goFirst(
     file: LockFile,
@@ -256,35 +258,39 @@ export class WaitNotes {
     if (this.#passes(file, from, awaited ?? "NL", now)) return false;
     if (covered && compatible(file.yieldsTo, from) && !compatible(file.yieldsTo, mode)) return true;
     if (awaited === undefined || compatible(awaited, mode)) return false;
-    // A daemon that waits itself competes with the other waiting ones, once they have had a chance.
+    // Once we have backed off, we compete with the other waiting daemons on equal terms.
     if (!covered && (competes || (file.awaiting && now >= file.leaveUntilMs))) {
-      // They have none while a third one is in their way. If this one is, too, they may wait for this grant.
+      // Keep deferring while a third daemon blocks them, unless our claim blocks them too: then their
+      // progress may depend on this grant.
       const held = compatible(awaited, before) ? lockedByOthers(this.#calls, file.fd) : "NL";
       if (typeof held !== "string" || compatible(awaited, held)) return false;
       this.#leaveTo(file, awaited, now);
       return true;
     }
     if (covered) [file.yieldsTo, file.yieldsUntilMs] = [awaited, now + this.#turns.noteFreshMs];
-    // By sight a note may be old: the daemon keeps trying meanwhile, and is granted as soon as it is gone.
+    // Without a shared clock the note may be stale, so keep retrying and succeed as soon as it is gone.
     else if (!file.awaiting) this.#leaveTo(file, this.#turns.noteAge === "by clock" ? awaited : "NL", now);
     return true;
   }
 
-  /** Whether the file is left to a wait that a claim of `union` would keep out. */
+  /** Whether we are backing off in favour of a waiter that a claim in `union` would block. */
   staysAway(file: LockFile, { from, union }: { from: Mode; union: Mode }, now: number): boolean {
     const { leaveUntilMs, leftTo } = file;
     return now < leaveUntilMs && !compatible(leftTo, union) && !this.#passes(file, from, leftTo, now);
   }
 
   /**
-   * Whether the conversion of a lock in `from` goes before a wait, since that waits for this very lock. Not
-   * just after the claim became weaker: a note tells of one wait only, and others may fit now.
+   * Whether a conversion from `from` may overtake a waiter, because the converting lock is what blocks that
+   * waiter. Not right after a downgrade: the note shows only one waiter, and others may now be compatible.
    */
   #passes(file: LockFile, from: Mode, awaited: Mode, now: number): boolean {
     return !compatible(awaited, from) && now >= file.weakenedMs + this.#turns.leaveMs;
   }
 
-  /** Stops yielding to a wait whose note is gone. Not at once: a third daemon may have written over it. */
+  /**
+   * Stops yielding once the waiter's note has been gone for a while. A third daemon may merely have
+   * overwritten it.
+   */
   #checkYielding(file: LockFile, awaited: Mode | undefined, now: number): void {
     if (covers(awaited ?? "NL", file.yieldsTo)) file.yieldsUntilMs = now + this.#turns.noteFreshMs;
     else if (now >= file.yieldsUntilMs) file.yieldsTo = "NL";
@@ -297,7 +303,7 @@ export class WaitNotes {
     return readMode(lines, NOTE_AT);
   }
 
-  /** Handles a claim that was weakened to `union`: if it is another daemon's turn, the file is left alone. */
+  /** Starts the backoff if a downgrade to `union` unblocks the daemon that we are yielding to. */
   yield(file: LockFile, union: Mode, now: number): void {
     if (union !== "NL") file.weakenedMs = now;
     if (file.yieldsTo === "NL" || !compatible(file.yieldsTo, union)) return;
@@ -319,14 +325,13 @@ export class WaitNotes {
     }
     if (file.yieldsTo !== "NL" || now < file.leaveUntilMs) return;
     const wallMs = this.#clock.wallMs();
-    // The difference counts in both directions: a clock that was set back must not keep the note from being
-    // renewed.
+    // Use the absolute difference, so that the note is still renewed after the clock steps backwards.
     if (Math.abs(wallMs - file.noteMs) < this.#turns.noteRenewMs) return;
     writeLine(this.#line, 0, { letter: "W", number: wallMs, mode, origin: "d" });
     if (this.#calls.write(file.fd, this.#line, NOTE_AT) === LINE_BYTES) file.noteMs = wallMs;
   }
 
-  /** Wipes the wait note of this daemon, if there is one. */
+  /** Clears the wait note of this daemon, if there is one. */
   wipe(file: LockFile): void {
     if (file.noteMs === 0) return;
     this.#line.fill(0);
@@ -335,8 +340,8 @@ export class WaitNotes {
   }
 
   /**
-   * Wipes the notes that were seen, and not renewed since. When their files have been closed, they would
-   * count anew, and keep each try away.
+   * Clears notes that have not been renewed. They would otherwise look fresh whenever the file is reopened,
+   * and make every try-lock fail.
    */
   wipeOld(now: number): void {
     for (const file of this.#seen) {
@@ -360,20 +365,19 @@ export class WaitNotes {
   }
 }
 
-/** The times by which the daemons of a directory take turns. */
+/** Timing parameters for fairness between daemons. */
 export interface Turns {
-  /** See `TURN_MS` in `claims.ts`. */
+  /** How long a daemon may keep using a claim while another daemon waits. */
   readonly turnMs: number;
-  /** See `LEAVE_MS` in `claims.ts`. */
+  /** How long a daemon backs off after its time slice. */
   readonly leaveMs: number;
-  /** See `NOTE_FRESH_MS` in `claims.ts`. */
+  /** Wait notes older than this are ignored. */
   readonly noteFreshMs: number;
   /** Age at which a daemon that still waits renews its note, in milliseconds. */
   readonly noteRenewMs: number;
   /**
-   * How the age of a note is measured. `by clock`: with the clock that the daemons of one machine share. `by
-   * sight`: since this daemon first saw it. A note then counts once, however old it is, and needs no common
-   * clock.
+   * How a note's age is measured. `by clock` uses its timestamp, which requires a shared clock. `by sight`
+   * counts from when we first saw the note, so even an old note is honoured once.
    */
   readonly noteAge: "by clock" | "by sight";
 }

@@ -1,5 +1,5 @@
 /**
- * Opens the store on a directory, in the variant for its file system: local, or NFSv4.
+ * Opens a directory store, choosing the local or NFSv4 implementation by file system.
  *
  * @module
  */
@@ -18,9 +18,9 @@ import { NfsClaims } from "./nfs/nfs_claims.ts";
 import { Registration } from "./nfs/roster.ts";
 import { MARK_SLOTS } from "./record.ts";
 
-/** Number of workers of a store on NFS, and so of concurrent calls to the file server. */
+/** Number of NFS workers, which bounds the concurrent calls to the server. */
 const LANES = 4;
-/** Number of silent heartbeats after which a client closes its connection. */
+/** Number of missed heartbeats after which a client disconnects. */
 const SILENT_HEARTBEATS = 4;
 
 /** Options of {@link openStore}. */
@@ -37,13 +37,13 @@ export interface OpenStoreOptions extends Omit<DirectoryStoreOptions, "arbiter">
   readonly saving?: LocalStoreOptions["saving"];
   readonly sole: boolean;
   readonly log: Log;
-  /** Called when the store has work to do: call its `tick` in a turn. */
+  /** Called when the store has pending work. The caller must then run `tick` in a batch. */
   readonly wake: () => void;
-  /** Called after an internal error in a part that runs separately, or when the disk has failed. */
+  /** Called on a fatal error: a worker has crashed or the disk has failed. */
   readonly onBroken: (error: unknown) => void;
 }
 
-/** Reads the NFS mount of a directory; undefined when it is on none. */
+/** Returns the properties of a directory's NFS mount, or undefined if it is not on NFS. */
 export function lookAtNfs(libc: Libc, directory: string): NfsFacts | undefined {
   const fd = libc.openForReading(`${directory}/.`);
   if (fd < 0) return undefined;
@@ -55,10 +55,9 @@ export function lookAtNfs(libc: Libc, directory: string): NfsFacts | undefined {
 }
 
 /**
- * Lowers the limits of clients on NFS. A client has lost its locks when it has not heard from its daemon for
- * the time that it guarantees them ([P-18] of `docs/internals/protocol.md`). By then it should be looking for another
- * daemon, and a longer grace would keep locks from others that their holder has given up. So heartbeats and
- * graces are limited to what that time allows.
+ * Caps the heartbeat interval and grace period to fit the NFS lease. A client considers its locks lost once
+ * its daemon has been silent for their guaranteed validity [P-18]. It should have started to fail over by
+ * then, and a longer grace period would only block names that their holder has already given up.
  */
 export function clientLimits(
   { heartbeatMs, graceMsMax }: Limits,
@@ -82,18 +81,18 @@ export function clientLimits(
  */
 export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions): DirectoryStore {
   if (facts?.leaseMs === undefined) {
-    const onUnmarked = () => options.log.warn("store.graces_unmarked", { daemonsMax: MARK_SLOTS });
+    const onUnmarked = () => options.log.warn("store.grace_slots_exhausted", { daemonsMax: MARK_SLOTS });
     return DirectoryStore.local({ ...options, onUnmarked });
   }
   if (options.sole) {
     throw new SharingError(
-      `Cannot have ${options.directory} alone (--sole): it is on NFS, whose server may give its locks away`,
+      `Cannot use --sole with ${options.directory}: exclusive access cannot be guaranteed on NFS. Remove --sole.`,
     );
   }
   checkWorkersAllowed();
   const { libc, limits, clock, daemon, onBroken, onCall } = options;
   const setup = {
-    // Resolves links: on NFS one at the end of the path would not be followed.
+    // Resolve symlinks now, because the workers do not follow one in the last path component.
     directory: Deno.realPathSync(options.directory),
     libc: libc.path,
     run: newRun(slotsOfJournals(options.directory)),
@@ -108,7 +107,11 @@ export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions
     host: facts.host,
     wallMs: () => clock.wallMs(),
     onTwin: (twin) =>
-      onBroken(new Error(`the file server takes this host for that of ${twin.daemon}, which it is not`)),
+      onBroken(
+        new Error(
+          `This host has the same NFS client identity as the host of ${twin.daemon}. Give each host a unique hostname.`,
+        ),
+      ),
   });
   const belief = beliefOf(facts.leaseMs);
   const nfs = { ...options, courier, belief, entry, bootMs: () => libc.bootMs() };

@@ -1,6 +1,6 @@
 /**
- * The format of the beginning of a lock file: lines of 32 bytes, each with a letter, a number, a mode, an
- * origin and a check.
+ * The lock file header format: 32-byte lines, each with a type letter, a number, a mode, an origin and a
+ * checksum.
  *
  * ```text
  * T0000001805234567 PR d 9f3c12ab   token record: highest token, mode of its grants, creator of the file
@@ -8,17 +8,17 @@
  * G0021474945794465 EX d 5e6f7a8b   64 slots for grace marks: grace, run and count in one number, mode
  * ```
  *
- * Record: `tokens.ts`; note: `notes.ts`; marks: `grace_marks.ts`. The ledger has lines in the same format.
+ * See `tokens.ts`, `notes.ts` and `grace_marks.ts` respectively. The ledger uses the same line format.
  *
- * The check is the hash FNV-1a (Fowler, Noll, Vo) of the characters before it. It distinguishes a line from
- * the text of another program, and from a line that is just being written.
+ * The checksum is the FNV-1a hash of the preceding characters. It detects torn writes and content written by
+ * other programs.
  *
  * @module
  */
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
 import { assert } from "../../runtime/assert.ts";
 
-/** Length of a line, in bytes with its line end. */
+/** Length of a line, including the newline. */
 export const LINE_BYTES = 32;
 /** Number of daemons of a directory that can leave grace marks. */
 export const MARK_SLOTS = 64;
@@ -79,8 +79,7 @@ export function readNumber(from: Uint8Array, offset: number, letter: string): nu
     if (from[offset + CHECK_AT + digit] !== HEX.charCodeAt((check >>> (28 - 4 * digit)) & 15)) return -1;
   }
   let number = 0;
-  // Here and above, the digit's value is computed first: a sum with a character code would be rounded near
-  // 2^53.
+  // Compute the digit before adding it: a sum that includes the character code would be rounded near 2^53.
   for (let at = offset + 1; at <= offset + DIGITS; at++) number = number * 10 + ((from[at] as number) - ZERO);
   return number;
 }
@@ -120,7 +119,7 @@ export class LockFileError extends Error {
 export interface TokenRecord {
   /** The highest assigned token. */
   readonly number: number;
-  /** The mode whose grants may share `number`, or NL: none may. */
+  /** The mode whose grants may share the token `number`, or NL if it cannot be shared. */
   readonly mode: Mode;
 }
 

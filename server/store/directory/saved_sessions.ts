@@ -1,6 +1,6 @@
 /**
- * Keeps the sessions with a grace of one daemon in its journal, and continues those of dead daemons when
- * their clients resume them: with the same locks, under the same fencing tokens, and with their waits.
+ * Journals this daemon's sessions that have a grace period. Also takes over a dead daemon's session when its
+ * client resumes, preserving its locks, fencing tokens and waits.
  *
  * @module
  */
@@ -25,7 +25,7 @@ import type {
   Weights,
 } from "./journal.ts";
 
-/** What saved sessions need. */
+/** Options of {@link SavedSessions}. */
 export interface SavedSessionsOptions {
   readonly journals: SessionJournals;
   readonly log: Log;
@@ -33,23 +33,25 @@ export interface SavedSessionsOptions {
   readonly timers: Timers;
   /** Lists all locks and waits of the daemon. */
   readonly requests: () => Iterable<LockRequest>;
-  /** Called at the start, and whenever the journals of dead daemons were looked at again. */
+  /** Receives the quota used by dead daemons' journals, at startup and after each rescan. */
   readonly onWeighed: (weights: Weights) => void;
 }
 
 /** Length of the secret of a directory, in bytes. */
 const SECRET_BYTES = 32;
-/** How often a journal that could not be written is tried again, in milliseconds. */
+/** Retry interval after a journal write has failed. */
 const REPAIR_INTERVAL_MS = 1_000;
-/** How often journals of dead daemons are looked for, while this one works or knows of some, in ms. */
+/**
+ * Interval for rescanning dead daemons' journals, while this daemon is active or any such sessions remain.
+ */
 const TIDY_INTERVAL_MS = 5_000;
-/** How many requests go into the next journal in one turn, and the delay until the next ones, in ms. */
+/** Requests copied per batch during compaction, and the delay between batches. */
 const COPIED_AT_ONCE = 256;
 const COPIED_EVERY_MS = 1;
 
 /**
- * Returns the secret that the daemons of a directory share, one after the other: the keys of HTTP locks are
- * made with it. Creates it the first time. Throws an error of the operating system, as when there is no room.
+ * Returns the secret from which HTTP lock keys are derived, creating it on first use. All daemons of a
+ * directory share it, so keys survive a restart. May throw an OS error, for example on a full disk.
  */
 export function secretOf(calls: FileCalls, directory: string): Uint8Array {
   const path = `${directory}/${PRIVATE_DIRECTORY}/secret`;
@@ -62,10 +64,10 @@ export function secretOf(calls: FileCalls, directory: string): Uint8Array {
   try {
     for (let at = 0; at < SECRET_BYTES;) at += checked(calls.write(fd, secret.subarray(at), at));
     checked(calls.sync(fd));
-    // Whole or not at all, and only one of two daemons that start.
+    // link(2) publishes the file atomically, and only one of two racing daemons succeeds.
     Deno.linkSync(scratch, path);
   } catch (error) {
-    // Some file systems have no hard links: then the secret is this daemon's alone.
+    // On a file system without hard links, the secret stays private to this daemon.
     const isKnown = error instanceof Deno.errors.AlreadyExists ||
       error instanceof Deno.errors.PermissionDenied;
     if (!isKnown) throw error;
@@ -79,7 +81,7 @@ export function secretOf(calls: FileCalls, directory: string): Uint8Array {
 function readSecret(calls: FileCalls, path: string): Uint8Array | undefined {
   try {
     const { isFile, size } = Deno.lstatSync(path);
-    // With a part of it keys could be guessed. A link could lead root to any file.
+    // A truncated secret would make keys guessable, and a symlink could make root read an arbitrary file.
     if (!isFile || size !== SECRET_BYTES) return void Deno.removeSync(path);
   } catch (error) {
     if (!(error instanceof Deno.errors.NotFound)) throw error;
@@ -96,40 +98,45 @@ function readSecret(calls: FileCalls, path: string): Uint8Array | undefined {
 function orThrow(result: number, action: string): number {
   if (result >= 0) return result;
   const code = errnoName(-result);
-  throw Object.assign(new Error(`Cannot ${action}: ${code}`), { code });
+  throw Object.assign(new Error(`Cannot ${action}: ${code}.`), { code });
 }
 
 /** A session of this daemon. */
 interface OwnSession {
   saved: SavedSession;
-  /** Whether the journal has it: from its first lock or wait on. */
+  /** Whether the session is in the journal. It is added with its first lock or wait. */
   isSaved: boolean;
-  /** The highest id of its acquires that have ended; 0: none. The next daemon refuses it, too ([P-25]). */
+  /**
+   * The highest id of a finished acquire, or 0. Journaled so that the next daemon also rejects a replay
+   * [P-25].
+   */
   endedId: number;
 }
 
-/** Returns the entries with which a session begins in a journal. */
+/** Returns the entries that open a session in a journal. */
 function beginningOf(id: SessionId, { saved, endedId }: OwnSession): Entry[] {
   return endedId === 0 ? [[id, null, saved]] : [[id, null, saved], [id, endedId]];
 }
 
-/** The sessions with a grace of one daemon. */
+/** Tracks changes to this daemon's sessions and writes them to its journal. */
 export class SavedSessions {
   readonly #options: SavedSessionsOptions;
   readonly #sessions = new Map<SessionId, OwnSession>();
   readonly #changed = new Set<LockRequest>();
   readonly #ended: SessionId[] = [];
-  /** The requests that the journal must not have now, and for how many calls of {@link beforeTelling}. */
+  /**
+   * Requests temporarily omitted from the journal, with their number of pending {@link beforeTelling} calls.
+   */
   readonly #withheld = new Map<LockRequest, number>();
-  /** Tries a journal again that could not be written; due at Infinity while it is whole. */
+  /** Rewrites the journal after a failed write. Due at Infinity while the journal is healthy. */
   readonly #repair: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.commit() };
-  /** The requests that the next journal still lacks; undefined while none is being written. */
+  /** Requests that the running compaction has yet to copy, or undefined if none is running. */
   #uncopied: LockRequest[] | undefined;
   readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copySome(now) };
   #tidyMs = 0;
   readonly #nextTidy: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#tidy() };
   #isClosed = false;
-  /** The wall clock at monotonic zero by which the journal has its times, in milliseconds since 1970. */
+  /** The wall clock time at monotonic zero that the journal's timestamps are based on. */
   #epochMs: number;
 
   constructor(options: SavedSessionsOptions) {
@@ -141,13 +148,13 @@ export class SavedSessions {
     this.#tidy();
   }
 
-  /** Says so while the journal cannot be written. */
+  /** A health warning while the journal cannot be written. */
   get trouble(): string | undefined {
     if (this.#repair.dueMs === Infinity) return undefined;
-    return "the journal cannot be written, so a restart would end new locks: see store.sessions_unsaved in the log";
+    return "The journal cannot be written, so new locks would not survive a restart. See store.journal_write_failed in the log.";
   }
 
-  /** Adds a session, if it has a grace. */
+  /** Tracks a session if it has a grace period. */
   open(
     id: SessionId,
     client: ClientProfile | undefined,
@@ -160,28 +167,30 @@ export class SavedSessions {
     this.#sessions.set(id, { saved, isSaved: false, endedId: 0 });
   }
 
-  /** Notes that an acquire of a session that was just opened has ended at an earlier daemon. */
+  /** Records the highest acquire id that a restored session finished on an earlier daemon. */
   noteEnded(id: SessionId, request: number): void {
     const session = this.#sessions.get(id);
     if (session) session.endedId = request;
   }
 
-  /** Removes a session that ends, with its locks except kept ones. */
+  /** Removes a session and its locks, except those retained for a minimum hold. */
   end(id: SessionId): void {
-    // A journal that could not be replaced may have it though it is not saved, and so may that of a worker.
+    // Despite `isSaved`, the session may be in the file after a failed replace, or if an NFS worker put it
+    // there.
     const mayBeThere = this.#sessions.get(id)?.isSaved || this.trouble || this.#options.journals.afterWrites;
     if (this.#sessions.delete(id) && mayBeThere) this.#ended.push(id);
   }
 
-  /** Notes that a request has changed. */
+  /** Marks a request for the next commit. */
   change(request: LockRequest): void {
     if (request.graceMs > 0) this.#changed.add(request);
   }
 
   /**
-   * Calls `tell` when a client may be told that a request has more than before. A journal that is written
-   * after the answers may lack a lock, whose grace mark then counts. But it must not have that lock as it
-   * was, nor its predecessor: the next daemon would continue that, and give the name away.
+   * Calls back once it is safe to confirm a grant, upgrade or longer TTL. On NFS the journal lags behind
+   * responses. A missing lock is safe, because its grace mark protects it. An outdated record of the lock or
+   * its predecessor is not: the next daemon would restore that record and could grant the name to someone
+   * else.
    */
   beforeTelling(request: LockRequest, tell: () => void): void {
     const { journals } = this.#options;
@@ -200,14 +209,16 @@ export class SavedSessions {
     });
   }
 
-  /** Writes down all changes. Failures are logged: then new locks end with this daemon. */
+  /**
+   * Writes all pending changes. A failure is logged, and means that new locks will not survive this daemon.
+   */
   commit(): void {
     const { clock, journals, timers } = this.#options;
     const now = clock.now();
-    // Not within this call: a session may be on its way out of a journal.
+    // Defer the cleanup, because this commit may be part of a takeover from one of those journals.
     if (now >= this.#tidyMs && !this.#isClosed) timers.set(this.#nextTidy, this.#tidyMs);
     const epochMs = epochMsOf(clock);
-    // The next daemon would end locks too early or too late by the times from before.
+    // After a clock step, the old timestamps would make the next daemon expire locks too early or too late.
     const isClockSet = epochMs !== this.#epochMs;
     for (const session of isClockSet ? this.#sessions.values() : []) {
       const { saved } = session;
@@ -221,7 +232,7 @@ export class SavedSessions {
     this.#changed.clear();
     this.#epochMs = epochMs;
     if (dueMs !== Infinity) {
-      // What the old journal has must stay true until then.
+      // Keep the old journal's records accurate until it can be replaced.
       this.#write(() => journals.append(entries), dueMs);
       if (now < dueMs && !isClockSet) return;
     }
@@ -237,7 +248,7 @@ export class SavedSessions {
 
   #tidy(): void {
     const { journals, timers, clock, onWeighed } = this.#options;
-    // One at a time: a file server may hang.
+    // Run one cleanup at a time, since the NFS server may hang.
     this.#tidyMs = Infinity;
     journals.tidy((weights) => {
       if (this.#isClosed) return;
@@ -248,8 +259,8 @@ export class SavedSessions {
   }
 
   /**
-   * Begins a journal with only what is still true. Its requests follow in steps, as if they had changed: all
-   * at once would hold up the daemon for seconds.
+   * Starts a compaction. Requests are copied in batches by marking them as changed, because copying all at
+   * once would block the daemon for seconds.
    */
   #beginNext(now: number): void {
     const { journals, requests, timers } = this.#options;
@@ -269,7 +280,7 @@ export class SavedSessions {
     this.#write(() => journals.finishNext?.());
   }
 
-  /** `repairMs`: when the journal has to be replaced, even if this works. */
+  /** `repairMs` is when the journal must be replaced even if this write succeeds. */
   #write(write: () => void, repairMs = Infinity): void {
     try {
       write();
@@ -285,27 +296,26 @@ export class SavedSessions {
   ): void {
     const { log, clock, timers } = this.#options;
     this.#uncopied = undefined;
-    if (isFirst) log.warn("store.sessions_unsaved", { error });
+    if (isFirst) log.warn("store.journal_write_failed", { error });
     timers.set(this.#repair, Math.min(repairMs, clock.now() + REPAIR_INTERVAL_MS));
   }
 
   /**
-   * Finds a session of a dead daemon, for which `isProven` accepts the digest and subject, and calls
-   * `proceed` with it, within the call or later; or with undefined, or a fault. If that returns false, the
-   * session stays where it is.
+   * Takes over a dead daemon's session after authenticating its digest and subject. See {@link
+   * SessionJournals.take}.
    */
   take(
     asker: Asker,
     isProven: (digest: string, subject: string) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
   ): void {
-    // One without a grace is there for its minimum holds alone.
+    // A session without a grace period is journaled only for its minimum holds, and cannot be resumed.
     const isIts = ({ graceMs, digest = "", subject = "" }: SavedSession) =>
       graceMs > 0 && isProven(digest, subject);
     const { journals } = this.#options;
     journals.take(asker.id, isIts, (taken) => {
       const goesOn = proceed(taken);
-      // Written down here before it is deleted there.
+      // Write the session to our journal before it is deleted from the old one.
       if (taken) this.commit();
       return goesOn;
     }, asker);
@@ -316,11 +326,14 @@ export class SavedSessions {
     this.#options.journals.left(done);
   }
 
-  /** Leaves the journal to the next daemon. `isTaking`: it may have a session that is not open yet. */
+  /**
+   * Hands the journal over to the next daemon. `isTaking` means that it may contain a session whose takeover
+   * is unfinished.
+   */
   close({ isTaking }: { readonly isTaking: boolean }): void {
     const { timers, journals } = this.#options;
     this.#isClosed = true;
-    // Nothing is told any more.
+    // No more responses will be sent, so withheld requests can be journaled as they are.
     for (const request of this.#withheld.keys()) this.change(request);
     this.#withheld.clear();
     if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
@@ -334,7 +347,7 @@ export class SavedSessions {
     const { session: { id, client, account }, state } = request;
     let session = this.#sessions.get(id);
     if (state === "ended" || request.isKept) {
-      // The end of a session is that of its locks.
+      // If the session has ended, its tombstone already covers its locks.
       if (session) {
         const isNews = request.isSaved || (session.isSaved && request.id > session.endedId);
         if (isNews) entries.push([id, request.id]);
@@ -358,7 +371,7 @@ export class SavedSessions {
     entries.push([id, request.id, savedRequest(request, epochMsOf(this.#options.clock))]);
   }
 
-  /** Notes a lock whose names alone stay taken under a session of its own, to which no client comes back. */
+  /** Journals a lock retained for its minimum hold, under a synthetic session that cannot be resumed. */
   #noteKept(request: LockRequest, entries: Entry[]): void {
     const id = `${request.session.id}.${request.id}`;
     if (request.state === "ended") return void entries.push([id, null]);
@@ -371,7 +384,7 @@ export class SavedSessions {
     entries.push([id, request.id, { wanted, ...saved }]);
   }
 
-  /** All that is true now. */
+  /** Returns a snapshot of the current state. */
   #all(): Entry[] {
     const entries: Entry[] = [];
     for (const session of this.#sessions.values()) session.isSaved = false;
@@ -382,7 +395,7 @@ export class SavedSessions {
 
 function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
   const { wanted: { session: _session, request: _request, ...wanted }, state, places } = request;
-  // The journal leaves room for whole numbers: the line of a renewal fits over the old one.
+  // Line padding assumes integers, so that a renewal fits over the old line.
   const wallMs = (ms: number) => ms === Infinity ? null : Math.round(epochMs + ms);
   const isHeld = state === "held";
   return {

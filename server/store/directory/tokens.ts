@@ -1,7 +1,7 @@
 /**
- * Fencing tokens in lock files: reads the record of a file whose claim was just given, and writes what
- * {@link nextToken} says. A record that is missing, damaged or below the floor of the ledger is made anew
- * inside a transaction of the ledger.
+ * Issues fencing tokens. After a claim is granted, the file's token record is read and updated according to
+ * {@link nextToken}. A record that is missing, corrupt or below the ledger's floor is reinitialized in a
+ * ledger transaction.
  *
  * @module
  */
@@ -23,13 +23,13 @@ import {
   writeLine,
 } from "./record.ts";
 
-/** The part of the ledger that provides numbers above all tokens. */
+/** The ledger operations that keep new tokens above all earlier ones. */
 export type TokenSource = Pick<Ledger, "floor" | "reserve" | "cover">;
 
-/** How often a damaged record is read again: it may just be being written. */
+/** Read attempts for a record that looks corrupt, since a concurrent write may be in progress. */
 const READ_TRIES = 3;
 
-/** Most tokens of a name that are written ahead. */
+/** Maximum number of tokens preallocated in a file with `--sole`. */
 const WRITE_AHEAD_MAX = 1024;
 
 /** Assigns the tokens of a directory. */
@@ -41,7 +41,7 @@ export class Tokens {
 
   readonly #isAlone: boolean;
 
-  /** `isAlone`: no other daemon uses the directory. */
+  /** `isAlone` means that no other daemon uses the directory (`--sole`). */
   constructor(
     calls: FileCalls,
     files: LockFiles,
@@ -58,8 +58,8 @@ export class Tokens {
    * the file, read under that claim. Throws a LockFileError, LedgerError or LedgerBusyError, and then no
    * token is used.
    *
-   * A daemon that has the directory to itself remembers the record, and writes ahead of it, so that most
-   * grants of a busy name write nothing. After a restart the unused numbers are skipped.
+   * With `--sole`, the record is cached and a higher number is written to disk, so most grants of a busy name
+   * need no write. A restart skips the unused numbers.
    */
   next(file: LockFile, mode: Mode, lines: Uint8Array): number {
     const record = file.record ?? this.#recordIn(file, lines);
@@ -69,7 +69,7 @@ export class Tokens {
       if (this.#isAlone) file.record = record;
       return token;
     }
-    // Another daemon that wrote the first record could not know that this one created the file.
+    // If another daemon wrote the first record, its origin field does not show that we created the file.
     const ours: Origin = hasValue(record.origin) ? "D" : "d";
     const next = { ...write, origin: file.created ? ours : record.origin };
     if (!this.#isAlone || write.number > file.writtenNumber) {
@@ -90,7 +90,8 @@ export class Tokens {
   }
 
   /**
-   * Whether tokens may continue from that number: not if it is from before the floor, or was never assigned.
+   * Whether tokens may continue from a number. It is stale if below the floor, and bogus if above the
+   * maximum.
    */
   #usable(number: number): boolean {
     return number >= this.#ledger.floor && number <= TOKEN_MAX;
@@ -99,13 +100,13 @@ export class Tokens {
   /** Returns the record of a file in which a lock is held. Throws a LockFileError. */
   recordOf(file: LockFile): FileRecord {
     const record = file.record ?? this.#read(file);
-    if (!record) throw new LockFileError(`Cannot read ${file.path}: its token record is gone`);
+    if (!record) throw new LockFileError(`Cannot read ${file.path}: its token record is missing or corrupt.`);
     return record;
   }
 
   /**
-   * Records that the file has a value block, or none any more, under a claim that excludes other writers.
-   * Throws a LockFileError.
+   * Records whether the file has a value block. Requires a claim that excludes other writers. Throws a
+   * LockFileError.
    */
   markValue(file: LockFile, how: "set" | "removed", record = this.recordOf(file)): void {
     const { origin: before } = record;
@@ -119,7 +120,7 @@ export class Tokens {
     };
     try {
       if (this.#isAlone || this.#usable(record.number)) return mark(record);
-      // It is from before a restart: a grant in CR or NL at another daemon may be making it anew.
+      // The record predates a restart, so a CR or NL grant on another daemon may be reinitializing it.
       this.#ledger.reserve(() => mark(this.recordOf(file)));
     } catch (error) {
       const isOfLedger = error instanceof LedgerError || error instanceof LedgerBusyError;
@@ -127,7 +128,7 @@ export class Tokens {
     }
   }
 
-  /** Creates the record of a file without one, after checking again that no other daemon has done so. */
+  /** Writes a file's first record, unless another daemon has done so in the meantime. */
   #initialise(file: LockFile, base: number): FileRecord {
     const found = this.#read(file);
     if (found && this.#usable(found.number)) return found;
@@ -140,7 +141,7 @@ export class Tokens {
   #read(file: LockFile): FileRecord | undefined {
     for (let tries = READ_TRIES; tries > 0; tries--) {
       const bytes = this.#calls.read(file.fd, this.#line, 0);
-      if (bytes < 0) throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-bytes)}`);
+      if (bytes < 0) throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-bytes)}.`);
       if (bytes === 0) return undefined;
       const number = readNumber(this.#line, 0, "T");
       if (bytes === LINE_BYTES && number >= 0) {
@@ -155,26 +156,25 @@ export class Tokens {
     const bytes = this.#files.write(file, this.#line, 0);
     if (bytes === LINE_BYTES) return;
     const fault = bytes < 0 ? errnoText(-bytes) : "the disk is full";
-    throw new LockFileError(`Cannot write ${file.path}: ${fault}`);
+    throw new LockFileError(`Cannot write ${file.path}: ${fault}.`);
   }
 }
 
 /**
- * Returns the token of a grant in `mode`, and the record to write before it; no record when it stays as it
- * is.
+ * Returns the token for a grant in `mode` and, if the record changes, the record to write before granting.
  *
- * Every daemon computes the token alone, without a further lock around reading and writing. The claim that it
- * has just got already excludes every daemon that could write another record:
+ * The read-modify-write needs no extra lock, because the claim already excludes every daemon that could write
+ * a different record:
  *
  * - EX: there are no other holders.
  * - PW: others hold CR at most, and CR never writes.
- * - PR, CW: others may hold the same mode, and read the same record. The first of them begins a *class*: it
- *   writes one more, and its mode. All that find their own mode as the class share that token; two that begin
- *   it at the same moment write the same bytes.
- * - CR, NL: they may run beside the others, so they write nothing and use the present number. For them EX
- *   leaves the record one above its own token, so that a later CR is above it without writing.
+ * - PR, CW: other daemons may hold the same mode and read the same record. The first increments the number
+ *   and stores its mode. Later grants that find their own mode share that token. Two daemons that race to be
+ *   first write identical bytes.
+ * - CR, NL: these can coexist with writers, so they use the current number without writing. EX stores its
+ *   token plus one, so that a later CR grant still gets a higher token.
  *
- * So tokens never decrease, and each grant has a greater one than every earlier grant that conflicts with it.
+ * Tokens therefore never decrease, and each grant's token exceeds that of every earlier conflicting grant.
  */
 export function nextToken(mode: Mode, record: TokenRecord): { token: number; write?: TokenRecord } {
   const { number } = record;

@@ -1,7 +1,7 @@
 /**
- * Examines a directory of locks: reads the type of its file system, tries the operations of the daemon there,
- * and judges the results. The daemon does so before it serves, `distrilock doctor` on demand. It needs no
- * more permissions than the daemon has; it reports what it cannot check.
+ * Health checks for a lock directory: identifies the file system and tests the operations that the daemon
+ * relies on. The daemon runs them at startup, and `distrilock doctor` on demand. They need no permissions
+ * beyond the daemon's, and report whatever could not be checked.
  *
  * Sources: fstatfs(2), fcntl_locking(2), nfs(5); Linux `include/uapi/linux/magic.h`; for FUSE
  * `fs/fuse/file.c`.
@@ -35,26 +35,26 @@ import { type Finding, findings, sentence } from "./finding.ts";
 import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
 import { judgeNfs, tryNfs } from "./nfs.ts";
 
-/** The calls of an examination. */
+/** The system calls that the checks use. */
 export type ExaminationCalls =
   & DirectCalls
   & KernelTextCalls
   & LimitCalls
   & Pick<Libc, "fileSystem" | "list">;
 
-/** Options of an examination. */
+/** Options of {@link examineDirectory}. */
 export interface ExaminationOptions {
   readonly calls: ExaminationCalls;
   readonly directory: string;
   readonly limits: Pick<Limits, "connectionsMax">;
-  /** The wall clock, in milliseconds since 1970. */
+  /** The current time in Unix milliseconds. */
   readonly wallMs: number;
   readonly rival: Rival;
 }
 
 /**
- * Tries from another process to take a lock that this process holds, and returns the result: refused, as it
- * must be; granted; an error; or undefined, when no other process could be started.
+ * Tries, from a second process, to lock a file that this process has locked. The expected result is
+ * "refused". "nothing" means that no second process was started.
  */
 export type Rival = (path: string) => RivalAnswer;
 
@@ -63,26 +63,25 @@ export type RivalAnswer =
   | { readonly told: "refused" | "granted" }
   | { readonly told: "error" | "nothing"; readonly text: string };
 
-/** Locks may not exclude in the directory that the daemon was about to serve. */
+/** The lock directory is unusable, or may not provide mutual exclusion. */
 export class UnfitDirectoryError extends Error {
-  override readonly name = "UnfitDirectoryError";
-  /** All results of the examination. */
+  override readonly name = "UnsupportedDirectoryError";
+  /** The results of all checks, including those that passed. */
   readonly findings: readonly Finding[];
 
   constructor(directory: string, found: readonly Finding[]) {
     const faults = found.filter(({ verdict }) => verdict === "fail");
-    // No flag helps where the directory cannot be opened or written.
+    // --force cannot help if the directory cannot be opened or written.
     const isClosed = faults.some(({ check }) => check === "directory" || check === "writing");
-    const force = isClosed ? [] : ["or take the risk with --force"];
-    super(`Cannot serve ${directory}: ${[...faults.map(sentence), ...force].join("; ")}`);
+    const force = isClosed ? "" : " To accept the risk and start anyway, pass --force.";
+    super(`Cannot serve ${directory}: ${faults.map(sentence).join("; ")}.${force}`);
     this.findings = found;
   }
 }
 
 /**
- * Examines a directory before a daemon serves it, without the second process, which would take as long as the
- * whole start. Logs all problems. Throws an {@link UnfitDirectoryError} when locks may not exclude there,
- * unless `force` is true.
+ * Runs the startup checks and logs any problems. Skips the two-process test, which would double the startup
+ * time. Throws an {@link UnfitDirectoryError} if a check fails, unless `force` is set.
  */
 export function admitDirectory(
   { log, force, ...options }: Omit<ExaminationOptions, "rival"> & {
@@ -90,19 +89,19 @@ export function admitDirectory(
     readonly force: boolean;
   },
 ): void {
-  const rival = () => ({ told: "nothing", text: "the daemon leaves that to distrilock doctor" }) as const;
+  const rival = (): RivalAnswer => ({ told: "nothing", text: "only distrilock doctor runs this check" });
   const found = examineDirectory({ ...options, rival });
   const isUnfit = found.some(({ verdict }) => verdict === "fail");
   if (isUnfit && !force) throw new UnfitDirectoryError(options.directory, found);
-  for (const { verdict, event = "directory.doubtful", ...finding } of found) {
+  for (const { verdict, event = "directory.check_warning", ...finding } of found) {
     if (verdict === "warn" || verdict === "fail") log.warn(event, { verdict, ...finding });
   }
 }
 
-/** Examines a directory; returns the findings in the order of the report. Leaves no files behind. */
+/** Checks a directory and returns the findings in report order. Leaves no files behind. */
 export function examineDirectory(options: ExaminationOptions): Finding[] {
   const { calls, directory, limits, wallMs, rival } = options;
-  // The dot makes the kernel follow a symbolic link to the directory, as with every path into it.
+  // The trailing dot makes the kernel follow a symlink to the directory, as it does for any path inside it.
   const fd = calls.openForReading(`${directory}/.`);
   if (fd < 0) return [cannotOpen(directory, -fd)];
   try {
@@ -110,7 +109,8 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
     if (link) return [link];
     const trialPath = `${directory}/${PRIVATE_DIRECTORY}-trial-${crypto.randomUUID()}`;
     const facts = nfsFacts(calls, fd);
-    // Done before any lock is tried: on a host that the server takes for another one, each call does harm.
+    // Check NFS before taking any lock. If the server confuses this host with another, every call can destroy
+    // the other host's locks.
     const onNfs = !facts ? [] : [
       ...judgeNfs(facts),
       ...tryNfs({
@@ -124,9 +124,10 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
     ];
     const isUnfit = onNfs.some(({ verdict }) => verdict === "fail");
     const tried = isUnfit ? [] : tryDirectory(calls, trialPath, rival);
-    // Advice on its files is for the owner that it has now, and would undo that on the directory.
+    // Skip the ownership checks for an unwritable directory. Their advice assumes the current owner, and
+    // would contradict the advice to change the owner.
     const isClosed = tried.some(({ check, verdict }) => check === "writing" && verdict === "fail");
-    // On NFS a plain open would leave this host a delegation of a file that others need.
+    // On NFS, a plain open would give this host a delegation on a file that other hosts need.
     const files = facts ? new DirectFiles(calls) : calls;
     const open = (path: string) => facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
     return [
@@ -143,8 +144,8 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
 }
 
 /**
- * Finds why a daemon could not open the ledger, by a dry run of its start. Only `distrilock doctor` needs
- * this: a daemon learns it from the real one.
+ * Checks with a dry run that a daemon could open the ledger. Only `distrilock doctor` needs this, because a
+ * daemon opens the ledger for real.
  */
 export function examineLedger(calls: ExaminationCalls, directory: string, wallMs: number): Finding[] {
   const fd = calls.openForReading(`${directory}/.`);
@@ -152,12 +153,12 @@ export function examineLedger(calls: ExaminationCalls, directory: string, wallMs
   const files = nfsFacts(calls, fd) ? new DirectFiles(calls) : calls;
   calls.close(fd);
   const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
-  // Without a lock, one run may read a new ledger both before and after its first write.
+  // The dry run takes no lock and can race with a new ledger's first write, so confirm a failure by retrying.
   const fault = findLedgerFault(files, path, wallMs) && findLedgerFault(files, path, wallMs);
   return fault ? [findings("ledger").fail(fault)] : [];
 }
 
-/** Opens a ledger with calls that create, lock and write nothing. Returns the reason if that fails. */
+/** Opens the ledger without creating, locking or writing anything. Returns the error message on failure. */
 function findLedgerFault(files: FileCalls, path: string, wallMs: number): string | undefined {
   const fd = files.open(path, "existing");
   if (fd === -ERRNO.ENOENT) return undefined;
@@ -171,7 +172,7 @@ function findLedgerFault(files: FileCalls, path: string, wallMs: number): string
     write: (_fd, bytes) => bytes.length,
     sync: () => 0,
     unlink: () => 0,
-    // Only daemons that have started, and share the directory, count: they have a read lock.
+    // Report a conflict only for read locks, which running daemons hold on a shared directory's ledger.
     tryLock: (_fd, type, start, length) =>
       type === LOCK_WRITE && files.conflicting(fd, type, start, length) === LOCK_READ ? -ERRNO.EAGAIN : 0,
   };
@@ -185,42 +186,45 @@ function findLedgerFault(files: FileCalls, path: string, wallMs: number): string
 }
 
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
-const GIVE = "give it to the user that the daemon runs as";
+const GIVE = "make the daemon's user its owner";
 const LET_IN =
   `${GIVE}: chown -R USER DIRECTORY/ && chmod u+rwx DIRECTORY; if a group shares it: usermod -aG GROUP USER`;
-const ANOTHER = "name a directory with --directory";
+const ANOTHER = "pass a valid directory to --directory";
 const ADVICE: { readonly [C in ErrnoClass]?: string } = {
   permission: LET_IN,
-  space: "make room: on the disk, in the quota, or among the inodes",
-  gone: "make the directory, and leave it where it is",
-  descriptors: "raise the limit of open files",
+  space: "free up disk space or inodes, or raise the disk quota",
+  gone: "create the directory, and do not move or delete it while it is in use",
+  descriptors: "raise the open file limit",
 };
 
 function adviceOn(errno: number): string {
-  return ADVICE[errnoClass(errno)] ?? "see what the kernel log says of the disk";
+  return ADVICE[errnoClass(errno)] ?? "check the kernel log for disk errors";
 }
 
 function cannotOpen(directory: string, errno: number): Finding {
   const advice: Record<number, string> = {
-    [ERRNO.ENOENT]: `make it: mkdir -p ${directory}`,
-    [ERRNO.EACCES]: `${LET_IN}; that user must be able to enter the folders above it, too`,
+    [ERRNO.ENOENT]: `create it: mkdir -p ${directory}`,
+    [ERRNO.EACCES]: `${LET_IN}; the user also needs execute permission on all parent directories`,
     [ERRNO.ENOTDIR]: ANOTHER,
     [ERRNO.ELOOP]: ANOTHER,
     [ERRNO.ENAMETOOLONG]: ANOTHER,
-    [ERRNO.ESTALE]: "mount it again: its server no longer knows it",
+    [ERRNO.ESTALE]: "remount it: the NFS file handle is stale",
   };
-  const why = errno === ERRNO.ENOTDIR ? "no directory" : errnoName(errno);
+  const why = errno === ERRNO.ENOTDIR ? "not a directory" : errnoName(errno);
   return findings("directory").fail(`cannot open ${directory}: ${why}`, advice[errno] ?? adviceOn(errno));
 }
 
-/** Finds a link in place of one of the daemon's folders: root would make and delete files where it leads. */
+/**
+ * Detects a symlink in place of a private subdirectory. A daemon running as root would create and delete
+ * files at its target.
+ */
 function findLink(directory: string): Finding | undefined {
   for (const folder of [PRIVATE_DIRECTORY, `${PRIVATE_DIRECTORY}/${ENDED}`]) {
     try {
       if (!Deno.lstatSync(`${directory}/${folder}`).isSymlink) continue;
-      return findings("directory").fail(`${folder} is a symbolic link`, "put a folder in its place");
+      return findings("directory").fail(`${folder} is a symbolic link`, "replace it with a real directory");
     } catch (error) {
-      // It is missing, or closed, which other checks find.
+      // Other checks report a missing or inaccessible directory.
       if (!isOfSystem(error)) throw error;
     }
   }
@@ -230,8 +234,8 @@ function findLink(directory: string): Finding | undefined {
 function judgeKernel(calls: ExaminationCalls, fd: number): Finding[] {
   const told = calls.fileSystem(fd);
   if (typeof told === "number") {
-    const text = `not looked at: fstatfs ended with ${errnoName(-told)}`;
-    return [findings("file system").warn(text, "make sure yourself that it is a local one")];
+    const text = `not checked: fstatfs failed with ${errnoName(-told)}`;
+    return [findings("file system").warn(text, "verify that the directory is on a local file system")];
   }
   const mount = mountOf(calls, fd);
   return [
@@ -241,27 +245,27 @@ function judgeKernel(calls: ExaminationCalls, fd: number): Finding[] {
   ];
 }
 
-/** The problems with locks on kinds of file systems; each is the second half of a sentence. */
+/** Why each class of file system is unsafe. Each text follows the file system's name in a finding. */
 const TROUBLES = {
   network:
-    "is a network file system: a lock that its server forgets is lost without a word, and then two processes hold it",
-  oldNfs: "is NFS without leases: what becomes of locks when a host is cut off or dies is not decided",
+    "is a network file system: its server can silently drop a lock, which two processes may then hold at once",
+  oldNfs: "is NFS without leases: lock behaviour is undefined when a host crashes or is partitioned",
   shared:
-    "is shared with another kernel, which need not know of the locks taken here: two processes may hold the same lock",
-  fuse: "is a FUSE file system: whether its locks exclude, and last, is up to the program behind it",
+    "is shared with another kernel that may not see this host's locks: two processes may hold the same lock",
+  fuse: "is a FUSE file system: whether its locks are reliable depends on the FUSE driver",
   cluster:
-    "is a cluster file system: whether locks of open file descriptions exclude between its hosts, and what becomes of them when a " +
-    "host is cut off, is not known",
-  kernel: "is made by the kernel and keeps no files",
-  unknown: "is none that this program knows",
+    "is a cluster file system: its open file description locks are not known to be safe across hosts " +
+    "or during a network partition",
+  kernel: "is a virtual file system that cannot store files",
+  unknown: "is not a recognized file system",
 } as const;
 
 type Judgement = "fine" | keyof typeof TROUBLES;
 
 /**
- * File systems by the magic number of fstatfs(2). Required are locks of open file descriptions that exclude
- * between all processes with access to the directory, that end with their process, and that never end
- * otherwise. A local file system of one kernel has them.
+ * File systems by fstatfs(2) magic number. We require open file description (OFD) locks that exclude every
+ * process with access to the directory, are released when their process exits, and are never lost otherwise.
+ * A local file system used by a single kernel provides that.
  */
 const BY_MAGIC: ReadonlyMap<number, readonly [name: string, judgement: Judgement]> = new Map([
   [0xef51, ["ext2", "fine"]],
@@ -297,15 +301,15 @@ const BY_MAGIC: ReadonlyMap<number, readonly [name: string, judgement: Judgement
   [0x62656572, ["sysfs", "kernel"]],
 ]);
 
-/** Types that differ in the mount table, but not in the magic number. */
+/** Types that share a magic number and can be told apart only in the mount table. */
 const BY_MOUNT_TYPE: ReadonlyMap<string | undefined, Judgement> = new Map([
   ["virtiofs", "shared"],
   ["nfs", "oldNfs"],
-  // Whether this one is fit depends on its options and its server: see `nfs.ts`.
+  // Whether NFSv4 is safe depends on the mount options and the server, which `nfs.ts` checks.
   ["nfs4", "fine"],
 ]);
 
-/** Judges a file system by its magic number and, if known, its type in the mount table. */
+/** Classifies a file system by its magic number and, if known, its type in the mount table. */
 export function judgeType(magic: number, mount: Mount | undefined): Finding {
   const { ok, warn, fail } = findings("file system");
   const [known, byMagic = "unknown"] = BY_MAGIC.get(magic) ?? [];
@@ -314,14 +318,13 @@ export function judgeType(magic: number, mount: Mount | undefined): Finding {
   const where = mount === undefined ? "" : ` (${mount.source} on ${mount.point})`;
   if (judgement === "fine") return ok(`${name}${where}`);
   const text = `${name}${where} ${TROUBLES[judgement]}`;
-  const advice =
-    "put the directory on a local disk of the machine whose processes share it, or on NFSv4 (vers=4.2,hard) for several";
+  const advice = "put the directory on a local disk, or on NFSv4 (vers=4.2,hard) to share it between hosts";
   return judgement === "unknown"
-    ? warn(text, `unless you know that its locks exclude, ${advice}`)
+    ? warn(text, `unless you know that its locks are reliable, ${advice}`)
     : fail(text, advice);
 }
 
-/** Options with which an fsync does not wait for the disk. */
+/** Mount options that let fsync return before the data is durable. */
 const LAX_OPTIONS = [
   "nobarrier",
   "barrier=0",
@@ -331,28 +334,26 @@ const LAX_OPTIONS = [
   "fsync_mode=nosync",
 ];
 
-/** Judges the mount options. */
+/** Checks that the mount is writable and honours fsync. */
 export function judgeMount(mount: Mount | undefined, readOnly: boolean): Finding {
   const { ok, skip, warn, fail } = findings("mount");
   if (readOnly || mount?.options.includes("ro")) {
-    return fail("mounted for reading only", `remount it: mount -o remount,rw ${mount?.point ?? "…"}`);
+    return fail("mounted read-only", `remount it: mount -o remount,rw ${mount?.point ?? "…"}`);
   }
-  if (mount === undefined) return skip("not looked at: /proc does not tell how it is mounted");
+  if (mount === undefined) return skip("not checked: the mount options are not available in /proc");
   const lax = LAX_OPTIONS.filter((option) => mount.options.includes(option)).join(", ");
   if (lax === "") return ok([...new Set(mount.options)].join(","));
-  const text = `mounted with ${lax}: what is synced may not be on the disk, and after a power failure an ` +
-    "old fencing token may be given again";
+  const text = `mounted with ${lax}: synced data may not reach the disk, so fencing tokens may be ` +
+    "reused after a power failure";
   return warn(text, `mount it without ${lax}`);
 }
 
-/**
- * Warns below this free space, in bytes: a lock file takes a block, and a new one a directory entry as well.
- */
+/** Warning threshold for free space. Each lock file needs a block and a directory entry. */
 const FREE_BYTES_LOW = 16 * 1024 * 1024;
-/** Warns below this number of free inodes: every name in use has a file. */
+/** Warning threshold for free inodes. Each name in use has a file. */
 const FREE_INODES_LOW = 1_000;
 
-/** Judges the free space. */
+/** Warns if disk space or inodes are running low. */
 export function judgeSpace(freeBytes: number, freeInodes: number): Finding {
   const { ok, warn } = findings("free space");
   const mebibytes = Math.floor(freeBytes / 1024 / 1024);
@@ -362,14 +363,14 @@ export function judgeSpace(freeBytes: number, freeInodes: number): Finding {
   if (low.length === 0) return ok(freeInodes === Infinity ? shown : `${shown} and ${inodes}`);
   return warn(
     `only ${low.join(" and ")}`,
-    "make room: without it new names are refused, while held locks stay",
+    "free up space: on a full disk, held locks are kept but new names cannot be locked",
   );
 }
 
-/** Warns if fewer than this share of the configured connections is possible. */
+/** Warn if the descriptor limit allows less than this fraction of `--connections-max`. */
 const ENOUGH = 0.9;
 
-/** Judges the number of files that the process may open, compared with the limits of the daemon. */
+/** Checks that the hard limit on open files is enough for the configured connections. */
 export function judgeDescriptors(hard: number, limits: Pick<Limits, "connectionsMax">): Finding {
   const { ok, warn, fail } = findings("open files");
   try {
@@ -382,49 +383,51 @@ export function judgeDescriptors(hard: number, limits: Pick<Limits, "connections
     return warn(text, advice);
   } catch (error) {
     if (!(error instanceof LimitsError)) throw error;
-    return fail(`${hard} are too few to serve anybody`, "raise the hard limit (LimitNOFILE=, ulimit -Hn)");
+    return fail(
+      `a limit of ${hard} is too low to serve any clients`,
+      "raise the hard limit (LimitNOFILE=, ulimit -Hn)",
+    );
   }
 }
 
 /**
- * Warns if the clock is behind the ledger by more than this, in milliseconds. Each start of a daemon puts the
- * ledger minutes ahead, so a small difference is normal.
+ * Warning threshold for a clock that is behind the ledger. Every daemon start advances the ledger by minutes,
+ * so a small difference is normal.
  */
 const CLOCK_BEHIND_MS = 24 * 3_600_000;
 
 /**
- * Judges the wall clock, compared with the time of the directory's ledger; undefined when there is none that
- * can be read.
+ * Checks the wall clock against the ledger's time. `ledgerMs` is undefined if there is no readable ledger.
  */
 export function judgeClock(wallMs: number, ledgerMs: number | undefined): Finding {
   const { ok, warn } = findings("clock");
-  const advice = "set the clock, and keep it set (chrony, systemd-timesyncd)";
+  const advice = "set the clock and keep it synchronized (chrony, systemd-timesyncd)";
   if (wallMs < CLOCK_START_MS) {
     // The time may be outside of the range of a Date.
     const shown = Number.isFinite(wallMs) ? new Date(wallMs).toISOString() : String(wallMs);
-    const text = `it says ${shown}, which is before this program was made: after the directory is wiped, ` +
-      "old fencing tokens would be given again";
+    const text = `the clock reads ${shown}, which is in the past: if the directory is wiped, ` +
+      "fencing tokens will be reused";
     return warn(text, advice);
   }
-  if (ledgerMs === undefined) return ok("set; no readable ledger to compare it with");
+  if (ledgerMs === undefined) return ok("plausible; no readable ledger to compare it with");
   if (ledgerMs - wallMs <= CLOCK_BEHIND_MS) return ok("not behind the ledger");
   const hours = Math.round((ledgerMs - wallMs) / 3_600_000);
-  const text = `${hours} hours behind the ledger of the directory: it was ahead once, ` +
-    "or daemons were started very often; tokens go on above the old ones all the same, unless the directory is wiped";
+  const text = `${hours} hours behind the ledger: the clock was once set ahead, ` +
+    "or daemons restarted very often; fencing tokens keep increasing unless the directory is wiped";
   return warn(text, advice);
 }
 
-/** Locks beyond 4 GiB, as the modes CW, PR and PW take them. */
+/** The modes CW, PR and PW lock byte ranges beyond 4 GiB, so the test does too. */
 const FAR = 2 ** 32;
-const MOVE = "put the directory on a file system whose locks exclude: a local disk";
+const MOVE = "put the directory on a file system with working locks, such as a local disk";
 
 /**
- * Tries the operations of the daemon on a file that only this trial uses: creates, writes, locks, unlocks and
- * removes it. A file system may not do what it promises.
+ * Creates, writes, locks, unlocks and removes a scratch file, because a file system may not behave as its
+ * type suggests.
  */
 export function tryDirectory(calls: FileCalls, path: string, rival: Rival): Finding[] {
   const first = calls.open(path, "create-new");
-  if (first < 0) return [judgeWriting({ verb: "make", errno: -first })];
+  if (first < 0) return [judgeWriting({ verb: "create", errno: -first })];
   try {
     const second = calls.open(path, "existing");
     if (second < 0) return [judgeWriting({ verb: "open", errno: -second })];
@@ -434,7 +437,7 @@ export function tryDirectory(calls: FileCalls, path: string, rival: Rival): Find
       return [
         tryWriting(calls, first),
         fault === undefined
-          ? ok("one descriptor's lock keeps another one out, until it lets go")
+          ? ok("a lock on one file descriptor blocks another until it is released")
           : fail(fault, MOVE),
         tryRival(calls, first, () => rival(path)),
       ];
@@ -461,22 +464,19 @@ function tryWriting(calls: FileCalls, fd: number): Finding {
   return judgeWriting(undefined);
 }
 
-/**
- * Judges whether files can be created, written, synced and removed there; `errno` is the error of the call
- * `verb`.
- */
+/** Reports the result of the write test. `failure` gives the operation that failed and its errno. */
 export function judgeWriting(
   failure: { readonly verb: string; readonly errno: number } | undefined,
 ): Finding {
   const { ok, warn, fail } = findings("writing");
-  if (!failure) return ok("files can be made, written, synced and removed");
+  if (!failure) return ok("files can be created, written, synced and removed");
   const { verb, errno } = failure;
-  // Names that have a file can be locked without room, and locks of before a restart go on.
+  // A full disk is only a warning: existing lock files still work, and locks still survive a restart.
   const judge = errnoClass(errno) === "space" ? warn : fail;
   return judge(`cannot ${verb} a file: ${errnoName(errno)}`, adviceOn(errno));
 }
 
-/** Tries two descriptors of one process, which these locks treat like two processes. */
+/** Tests mutual exclusion between two descriptors, which OFD locks treat like two processes. */
 function findLockFault(
   calls: FileCalls,
   { path, first, second }: { readonly path: string; readonly first: number; readonly second: number },
@@ -484,18 +484,18 @@ function findLockFault(
   const lock = (fd: number) => calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
   const mine = lock(first);
   if (mine < 0) return `cannot lock: ${errnoName(-mine)}`;
-  // Detects classic record locks: they would end when any descriptor of the file is closed.
+  // Detect classic POSIX record locks, which are released when any descriptor of the file is closed.
   const third = calls.open(path, "existing");
   if (third >= 0) calls.close(third);
   const theirs = calls.tryLock(second, LOCK_WRITE, FAR, 1);
-  if (theirs >= 0) return "two descriptors were given the same lock";
+  if (theirs >= 0) return "two descriptors were granted the same lock";
   if (!lockRefused(-theirs)) return `cannot lock: ${errnoName(-theirs)}`;
   const seen = calls.conflicting(second, LOCK_WRITE, FAR, 1);
-  if (seen !== LOCK_WRITE) return "a lock that is held is not told of";
+  if (seen !== LOCK_WRITE) return "F_OFD_GETLK does not report a held lock";
   const unlocked = calls.tryLock(first, LOCK_UNLOCK, 0, LOCK_TO_END);
   if (unlocked < 0) return `cannot unlock: ${errnoName(-unlocked)}`;
   const then = lock(second);
-  if (then < 0) return `a lock that was let go cannot be taken: ${errnoName(-then)}`;
+  if (then < 0) return `a released lock cannot be acquired again: ${errnoName(-then)}`;
   calls.tryLock(second, LOCK_UNLOCK, 0, LOCK_TO_END);
   return undefined;
 }
@@ -507,24 +507,25 @@ function tryRival(calls: FileCalls, fd: number, ask: () => RivalAnswer): Finding
   const answer = ask();
   switch (answer.told) {
     case "refused":
-      return ok("one process's lock keeps another one out");
+      return ok("a lock held by one process blocks another");
     case "granted":
-      return fail("two processes were given the same lock", MOVE);
+      return fail("two processes were granted the same lock", MOVE);
     case "error":
       return fail(`the other process cannot lock: ${answer.text}`, MOVE);
     case "nothing":
-      return skip(`not tried: ${answer.text}`);
+      return skip(`not checked: ${answer.text}`);
   }
 }
 
-/** Most files that are opened: the daemon waits for this examination. */
+/** Limits the number of files checked, because the checks delay startup. */
 const FILES_MAX = 1_000;
-/** What no daemon can start without. */
+/** The paths that a daemon must be able to open in order to start. */
 const NEEDED = ["./", ...["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`)];
 
 /**
- * Checks the owners of the directory and the files in it, and tries to open them. Root can open all files, so
- * for root it checks whether the owner of the directory could, or the group for which root has made it.
+ * Checks the ownership of the directory and its files, and tries to open them. Root can open anything, so the
+ * permission bits are also checked against the directory's owner, or its group if root created it for a
+ * group.
  */
 function tryOwners(calls: ExaminationCalls, directory: string, open: (path: string) => number): Finding[] {
   const own = Deno.statSync(directory);
@@ -533,7 +534,7 @@ function tryOwners(calls: ExaminationCalls, directory: string, open: (path: stri
   const [status, irregular] = [emptyStatus(), new Array<string>()];
   const closed = paths.filter((path) => {
     const fd = open(`${directory}/${path}`);
-    // EINVAL: a FIFO cannot be opened directly.
+    // Opening a FIFO with O_DIRECT fails with EINVAL.
     const isNoFile = fd >= 0
       ? calls.status(fd, status) >= 0 && !status.regular
       : -fd === ERRNO.EISDIR || -fd === ERRNO.ELOOP || -fd === ERRNO.EINVAL;
@@ -546,11 +547,13 @@ function tryOwners(calls: ExaminationCalls, directory: string, open: (path: stri
   const isOutsider = closed.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
   const found = judgeOwners(directory, own, { closed, isOutsider });
   if (irregular.length === 0) return found;
-  const text = `${irregular.length} are no regular files, as ${irregular[0]}: their names cannot be locked`;
+  const text = `not regular files, so their names cannot be locked: ${
+    irregular[0]
+  } (${irregular.length} in total)`;
   return [...found, findings("lock files").warn(text, "move them out of the directory")];
 }
 
-/** Lists the journals of sessions; none if their folder cannot be read, which is found by itself. */
+/** Lists the session journals. Returns none if their directory is unreadable, which another check reports. */
 function journalsIn(directory: string): string[] {
   try {
     return [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)]
@@ -562,8 +565,8 @@ function journalsIn(directory: string): string[] {
 }
 
 /**
- * Whether the owner of the directory can open the file, or its group if the directory is shared with that.
- * Without `asOwner`: whether any member of the group can.
+ * Whether the directory's owner, or the group that shares the directory, can open the file. With `asOwner:
+ * false`, whether every member of the group can.
  */
 function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {}): boolean {
   try {
@@ -574,15 +577,15 @@ function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {
   } catch (error) {
     // The file was removed meanwhile.
     if (error instanceof Deno.errors.NotFound) return asOwner;
-    // Its folder is closed.
+    // The parent directory is inaccessible.
     if (error instanceof Deno.errors.PermissionDenied) return false;
     throw error;
   }
 }
 
 /**
- * Judges whether other users have access, and whether a daemon of the directory's user, or group, can open
- * all files. `isOutsider`: this user cannot open a file that the group can.
+ * Reports whether other users have access, and whether a daemon running as the directory's user or group can
+ * open every file. `isOutsider` means that the current user cannot open a file that the group can.
  */
 function judgeOwners(
   directory: string,
@@ -593,23 +596,24 @@ function judgeOwners(
   const isForGroup = ((mode ?? 0) & 0o020) !== 0;
   const place = `'${directory.replaceAll("'", "'\\''")}'`;
   const isExposed = ((mode ?? 0) & 0o007) !== 0;
-  // The slash follows a link to the directory. `-H` would also give away what links in it lead to.
+  // The trailing slash follows a symlink to the directory. `chown -H` would also change the targets of
+  // symlinks inside it.
   const tree = `${place}/`;
   const close = `chmod -R o-rwx ${place}`;
-  // Where all may write, owner and group do not tell whom it is for. With the sticky bit it is as /tmp or
-  // /run/lock: a command for all its files would break other programs.
+  // A world-writable directory's owner and group do not reveal its intended user. With the sticky bit it is a
+  // shared directory such as /run/lock, where a recursive chown would break other programs.
   const forAll = ((mode ?? 0) & 0o002) === 0
     ? undefined
     : ((mode ?? 0) & 0o1000) === 0
     ? `${GIVE}: chown -R USER ${tree} && ${close}`
-    : `use a directory of its own: --directory ${place}/distrilock`;
+    : `use a dedicated directory: --directory ${place}/distrilock`;
   const exposed = access.warn(
-    "other users can enter or read it: they may see names and values of locks, and keep locks from all",
+    "other users can access the directory: they may read lock names and values, and block any lock",
     forAll ?? close,
   );
-  // The group of root would open much more than these files.
+  // Never suggest joining group 0, which grants access to far more than these files.
   const admit = gid
-    ? `add this user to group ${gid}, also if it owns the directory: usermod -aG ${gid} USER`
+    ? `add this user to group ${gid}, even if it owns the directory: usermod -aG ${gid} USER`
     : `chown -R ${uid || "USER"} ${tree}`;
   const give = isOutsider
     ? admit
@@ -618,13 +622,13 @@ function judgeOwners(
     : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree} && chmod -R u+rwX ${tree}`;
   const [first] = closed;
   const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
-    `files cannot be opened by whom the directory is for, as ${first} (${closed.length} in all): their owner or their mode is wrong`,
+    `the daemon's user or group cannot open some files, such as ${first} (${closed.length} in total): wrong owner or mode`,
     forAll ?? give,
   );
   return [
     isExposed
       ? { ...exposed, event: "directory.exposed" }
-      : access.ok(`for its user${isForGroup ? " and group" : ""} only`),
+      : access.ok(`restricted to its owner${isForGroup ? " and group" : ""}`),
     forbidden ? { ...forbidden, event: "directory.forbidden" } : owners.ok("all files can be opened"),
   ];
 }

@@ -1,8 +1,8 @@
 /**
- * Examines an etcd cluster: reads the status of each member, and creates a lease with a key.
+ * Health checks for an etcd cluster: reads each member's status, and writes a test key with a lease.
  *
- * Source: etcd's change logs: 3.4.31 and 3.5.13 (a deposed leader may not end leases), 3.4.38, 3.5.23 and
- * 3.6.5 (a renewal may not succeed for a lease that was revoked);
+ * Sources: etcd's change logs for 3.4.31 and 3.5.13 (stop a deposed leader from revoking leases), and for
+ * 3.4.38, 3.5.23 and 3.6.5 (stop the renewal of a revoked lease from succeeding);
  * https://etcd.io/docs/v3.5/op-guide/maintenance/ (space quota, compaction, defragmentation).
  *
  * @module
@@ -19,20 +19,20 @@ import {
 import type { GrpcCalls } from "../etcd/grpc_calls.ts";
 import { type Finding, findings } from "./finding.ts";
 
-/** If the trial is interrupted, its lease ends after this many seconds. */
+/** TTL of the test lease, which cleans up after an interrupted check. */
 const TRIAL_TTL_S = 10;
-/** Warns above this time for a write, which delays every lock, in milliseconds. */
+/** Warning threshold for the write test. Slow writes delay every lock operation. */
 const SLOW_MS = 500;
 /** etcd's default quota for the database, in bytes. */
 const QUOTA_BYTES = 2 ** 31;
-/** Warns above this share of the quota. */
+/** Warn when the database exceeds this fraction of the quota. */
 const QUOTA_SHARE = 0.8;
-/** Reports a mostly empty database from this size on, in bytes. */
+/** Fragmentation is reported only for databases above this size. */
 const HOLLOW_BYTES = 2 ** 28;
-/** The first patch release with reliable leases, by minor version of version 3. */
+/** For each 3.x minor version, the first patch release without known lease bugs. */
 const SOUND: Readonly<Record<number, number>> = { 4: 38, 5: 23, 6: 5 };
 
-/** Examines a cluster; `prefix` is that of all keys. */
+/** Checks a cluster. The test key is written under `prefix`. */
 export async function examineCluster(calls: GrpcCalls, prefix: string): Promise<Finding[]> {
   const [members, isFull] = await Promise.all([calls.status(), orFault(() => calls.isFull())]);
   const trial = await orFault(async () => {
@@ -47,8 +47,8 @@ export async function examineCluster(calls: GrpcCalls, prefix: string): Promise<
   });
   const found = judgeCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
   if (calls.isUserIgnored) {
-    const text = "etcd asks for no password, so --etcd-user protects nothing";
-    found.push(findings("user").warn(text, "give all daemons their user, then etcdctl auth enable"));
+    const text = "authentication is disabled in etcd, so --etcd-user has no effect";
+    found.push(findings("user").warn(text, "set --etcd-user on all daemons, then run etcdctl auth enable"));
   }
   return found;
 }
@@ -64,15 +64,15 @@ async function orFault<T>(work: () => Promise<T>): Promise<T | EtcdFault> {
 
 /** The state of a cluster. */
 export interface ClusterState {
-  /** The member behind each endpoint, or why it does not answer. */
+  /** The member status, or the error, for each endpoint. */
   readonly members: readonly EndpointStatus[];
-  /** Whether the alarm for a full database is raised; undefined: unknown. */
+  /** Whether the NOSPACE alarm is raised, or undefined if unknown. */
   readonly isFull: boolean | undefined;
-  /** The duration of the trial (a lease, a write and their end) in milliseconds; or why it failed. */
+  /** The duration of the write test (grant, put, delete, revoke) in milliseconds, or its error. */
   readonly trial: number | EtcdFault;
 }
 
-/** Judges the state of a cluster. Pure. */
+/** Turns the collected state into findings. No I/O. */
 export function judgeCluster({ members, isFull, trial }: ClusterState): Finding[] {
   const answering = members.filter((member) => "hasLeader" in member);
   const detailed = members.filter((member) => "version" in member);
@@ -81,7 +81,7 @@ export function judgeCluster({ members, isFull, trial }: ClusterState): Finding[
     ...detailed.map(judgeVersion),
     ...detailed.map(judgeSpace),
     ...detailed.filter(({ errors }) => errors.length > 0).map(({ endpoint, errors }) =>
-      findings("errors").warn(`${endpoint} says: ${errors.join(", ")}`)
+      findings("errors").warn(`${endpoint} reports: ${errors.join(", ")}`)
     ),
     ...skippedChecks(answering.filter((member) => !("version" in member))),
     judgeAlarm(isFull),
@@ -102,28 +102,29 @@ function judgeMembers(members: ClusterState["members"], answering: readonly Memb
   const silent = members.flatMap((member) =>
     "fault" in member ? [`${member.endpoint} (${member.fault.message})`] : []
   );
-  const text = `${answering.length} of ${members.length} endpoints answer`;
+  const text = `${answering.length} of ${members.length} endpoints respond`;
   if (answering.length === 0) {
-    // A member that refuses a certificate only closes the connection.
-    const advice = "are they up, is it http or https, and do --etcd-ca, --etcd-cert and --etcd-key fit?";
+    // A member that rejects a certificate just closes the connection, so the cause is unknown.
+    const advice =
+      "check that etcd is running, the URL scheme (http or https), and --etcd-ca, --etcd-cert and --etcd-key";
     return fail(`${text}: ${silent.join("; ")}`, advice);
   }
   if (!answering.some(({ hasLeader }) => hasLeader)) {
-    return fail(`${text}, and they have no leader`, "start a majority of the members");
+    return fail(`${text}, but the cluster has no leader`, "start a majority of the members");
   }
   const clusters = Map.groupBy(answering, ({ clusterId }) => clusterId);
   if (clusters.size > 1) {
     const parts = [...clusters.values()].map((members) => members.map(({ endpoint }) => endpoint).join(", "));
     return fail(
-      `endpoints are of different clusters: ${parts.join("; ")}`,
-      "name the members of one cluster: each would give the same locks away",
+      `the endpoints belong to different clusters: ${parts.join("; ")}`,
+      "list the members of only one cluster: separate clusters would grant the same locks",
     );
   }
-  if (silent.length > 0) return warn(`${text}, not ${silent.join("; ")}`);
+  if (silent.length > 0) return warn(`${text}; unreachable: ${silent.join("; ")}`);
   if (members.length > 1) return ok(text);
   return warn(
-    "one endpoint: when it fails nothing works",
-    "name all members in --etcd or --etcd-managed, and have three, so that one may fail",
+    "only one endpoint, which is a single point of failure",
+    "run three members, and list them all in --etcd or --etcd-managed",
   );
 }
 
@@ -131,11 +132,11 @@ function judgeVersion({ endpoint, version }: MemberStatus): Finding {
   const { ok, warn, fail } = findings("version");
   const [, major, minor, patch] = /^(\d+)\.(\d+)\.(\d+)/.exec(version)?.map(Number) ?? [];
   if (major === undefined || minor === undefined || patch === undefined) {
-    return warn(`${endpoint} has version ${JSON.stringify(version)}, which is unknown`);
+    return warn(`${endpoint} reports the unrecognized version ${JSON.stringify(version)}`);
   }
-  const text = `${endpoint} has ${version}`;
+  const text = `${endpoint} runs ${version}`;
   const advice = major === 3 && minor === 6 ? "use 3.6.5 or later" : "use 3.5.23 or later";
-  if (major < 3 || (major === 3 && minor < 4)) return fail(`${text}, which cannot do what is needed`, advice);
+  if (major < 3 || (major === 3 && minor < 4)) return fail(`${text}, which is not supported`, advice);
   if (major > 3 || patch >= (SOUND[minor] ?? 0)) return ok(text);
   return warn(`${text}, which has known lease bugs: renewing a revoked lease may succeed`, advice);
 }
@@ -143,24 +144,24 @@ function judgeVersion({ endpoint, version }: MemberStatus): Finding {
 function judgeSpace({ endpoint, dbBytes, dbBytesInUse }: MemberStatus): Finding {
   const { ok, warn } = findings("space");
   const inUse = megabytes(dbBytesInUse);
-  const text = `${endpoint} has ${megabytes(dbBytes)} MB on its disk, ${inUse} MB of it in use`;
+  const text = `${endpoint} has a ${megabytes(dbBytes)} MB database with ${inUse} MB in use`;
   if (dbBytes > QUOTA_SHARE * QUOTA_BYTES) {
     return warn(
-      `${text}, and by default ${megabytes(QUOTA_BYTES)} are allowed`,
+      `${text}; the default quota is ${megabytes(QUOTA_BYTES)} MB`,
       "compact (--auto-compaction-retention=1m), defragment, or raise --quota-backend-bytes",
     );
   }
   const isHollow = dbBytes > HOLLOW_BYTES && dbBytesInUse < dbBytes / 4;
-  return isHollow ? warn(text, "defragment it (etcdctl defrag), one member after the other") : ok(text);
+  return isHollow ? warn(text, "defragment one member at a time (etcdctl defrag)") : ok(text);
 }
 
 function judgeAlarm(isFull: boolean | undefined): Finding {
   const { ok, skip, fail } = findings("alarm");
-  if (isFull === undefined) return skip("the cluster did not say whether it is full");
-  if (!isFull) return ok("there is room");
+  if (isFull === undefined) return skip("not checked: the cluster's alarms could not be read");
+  if (!isFull) return ok("no NOSPACE alarm");
   return fail(
-    "the space is used up: locks can be released, none can be had",
-    "compact, defragment each member, then etcdctl alarm disarm",
+    "the database is full: locks can be released but not acquired",
+    "compact, defragment each member, then run etcdctl alarm disarm",
   );
 }
 
@@ -168,11 +169,11 @@ function judgeTrial(trial: number | EtcdFault): Finding {
   const { ok, warn, fail } = findings("trial");
   if (typeof trial !== "number") {
     const isDenied = trial.reason === "denied";
-    const advice = isDenied ? "give the user read and write rights below --etcd-prefix" : undefined;
-    return fail(`a lease with a key cannot be made: ${trial.message}`, advice);
+    const advice = isDenied ? "grant the user read and write permission on --etcd-prefix" : undefined;
+    return fail(`cannot write a test key with a lease: ${trial.message}`, advice);
   }
-  const text = `a lease, a write and their end took ${Math.round(trial)} ms`;
-  return trial > SLOW_MS ? warn(text, "look at the members' disks and network") : ok(text);
+  const text = `creating and deleting a lease and a key took ${Math.round(trial)} ms`;
+  return trial > SLOW_MS ? warn(text, "check the members' disk and network latency") : ok(text);
 }
 
 function megabytes(bytes: number): number {

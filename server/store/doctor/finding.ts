@@ -1,34 +1,34 @@
 /**
- * The results of an examination, and their format.
+ * The results of health checks, and their formatting.
  *
  * @module
  */
 
 /**
- * The verdict on one point:
+ * The outcome of one check:
  *
- * - `ok`: as it should be
- * - `skip`: it could not be checked, and the text says why
- * - `warn`: locks are safe, but there is another problem
- * - `fail`: locks may not exclude, or are impossible
+ * - `ok`: the check passed
+ * - `skip`: the check could not run, and the text says why
+ * - `warn`: locks are safe, but something needs attention
+ * - `fail`: locking does not work, or may not provide mutual exclusion
  */
 export type Verdict = "ok" | "skip" | "warn" | "fail";
 
-/** One point of an examination. */
+/** The result of one check. */
 export interface Finding {
   /** The subject of the check, in a word or two. */
   readonly check: string;
   readonly verdict: Verdict;
-  /** The result. */
+  /** What the check found. */
   readonly text: string;
-  /** The event in the log of a daemon; default: `directory.doubtful`. */
+  /** The event name in the daemon's log. Defaults to `directory.check_warning`. */
   readonly event?: string;
-  /** What to change; absent if nothing. */
+  /** How to fix the problem, if there is one. */
   readonly advice?: string;
 }
 
 /**
- * Makes findings for one check: one function for each verdict, which takes the text and the advice.
+ * Returns a constructor for each verdict of one check. Each takes the text and optional advice.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
@@ -62,7 +62,7 @@ export function sentence({ check, text, advice }: Finding): string {
   return `${check}: ${text}${advice === undefined ? "" : `; ${advice}`}`;
 }
 
-/** Formats findings for people, one per line, each with its advice on the next line. */
+/** Formats findings as a report with one line per finding, and any advice on the line below. */
 export function findingLines(found: readonly Finding[]): string {
   const width = Math.max(...found.map(({ check }) => check.length));
   return found.map(({ verdict, check, text, advice }) => {

@@ -1,8 +1,8 @@
 /**
- * Examines whether locks on an NFS mount are reliable: judges the properties of the mount, and makes a trial.
+ * Checks whether an NFS mount is safe for locking, from its settings and a live test.
  *
- * Sources: nfs(5), mount.nfs(8), exports(5), RFC 8881 § 8.3, and measurements in which each refused setting
- * granted one lock to two hosts, or kept one that had no holder.
+ * Sources: nfs(5), mount.nfs(8), exports(5), RFC 8881 § 8.3, and our own experiments. Every setting rejected
+ * here was seen to grant a lock to two hosts, or to leave a lock without a holder.
  *
  * @module
  */
@@ -19,16 +19,16 @@ import {
 } from "../directory/nfs/roster.ts";
 import { type Finding, findings } from "./finding.ts";
 
-/** Warns above this lease time, in milliseconds: the lock of a dead host is kept for as long. */
+/** Warning threshold for the NFS lease time, which is how long a dead host's locks stay held. */
 const LEASE_MS_LONG = 180_000;
-/** Warns above this difference to the clock of the server, in milliseconds. */
+/** Warning threshold for clock skew between this host and the NFS server. */
 const CLOCK_OFF_MS = 2_000;
 
 const REMOUNT = "mount it with vers=4.2,hard";
 const NAME_ADVICE =
-  "give each host a name of its own before it mounts, or a text of its own in /sys/fs/nfs/net/nfs_client/identifier (nfs.nfs4_unique_id=)";
+  "before mounting, give each host a unique host name, or a unique id in /sys/fs/nfs/net/nfs_client/identifier (nfs.nfs4_unique_id=)";
 
-/** Judges the properties of a mount. */
+/** Checks the settings of a mount. */
 export function judgeNfs(facts: NfsFacts): Finding[] {
   return [
     judgeVersion(facts),
@@ -44,8 +44,8 @@ function judgeVersion({ mount }: NfsFacts): Finding {
   const version = optionOf(mount, "vers") ?? "unknown";
   if (version === "4.1" || version === "4.2") return ok(version);
   const trouble = version.startsWith("4")
-    ? "has no sessions: what a host that was cut off sent before may still be carried out after"
-    : "has no lease: the locks of a host that died stay, and others are decided by each host alone";
+    ? "has no sessions: a request sent before a network partition may still be executed after it"
+    : "has no leases: a crashed host's locks are never released, and locks may be local to each host";
   return fail(`${version} ${trouble}`, REMOUNT);
 }
 
@@ -54,14 +54,14 @@ function judgeOptions({ mount }: NfsFacts): Finding {
   const soft = ["soft", "softerr"].find((option) => mount.options.includes(option));
   if (soft) {
     const text =
-      `${soft}: a call that gives up says nothing of whether the server did it, so a lock may be held that nobody knows of`;
+      `${soft}: a call that times out may still succeed on the server, leaving a lock with no known holder`;
     return fail(text, REMOUNT);
   }
   const local = optionOf(mount, "local_lock") ?? "none";
   if (local === "none" && !mount.options.includes("nolock")) return ok("hard, locks go to the server");
   const found = local === "none" ? "nolock" : `local_lock=${local}`;
   return fail(
-    `${found}: locks stay on this host, and every host has its own`,
+    `${found}: locks are local to this host and do not exclude other hosts`,
     `${REMOUNT}, without nolock and local_lock`,
   );
 }
@@ -70,27 +70,27 @@ function judgeLostLocks({ recoversLostLocks }: NfsFacts): Finding {
   const { ok, warn, fail } = findings("lost locks");
   const parameter = "/sys/module/nfs/parameters/recover_lost_locks";
   if (recoversLostLocks === undefined) {
-    return warn(`not looked at: ${parameter} cannot be read`, "make sure that it says N");
+    return warn(`not checked: ${parameter} cannot be read`, "verify that it is set to N");
   }
-  if (!recoversLostLocks) return ok("stay lost");
+  if (!recoversLostLocks) return ok("recover_lost_locks is off");
   return fail(
-    "the kernel takes lost locks again and tells nobody, though another host had them meanwhile",
-    `set it: echo N > ${parameter}, and options nfs recover_lost_locks=0 in /etc/modprobe.d`,
+    "the kernel silently reacquires lost locks, even if another host held them in between",
+    `run echo N > ${parameter}, and add "options nfs recover_lost_locks=0" to a file in /etc/modprobe.d`,
   );
 }
 
 function judgeLease({ leaseMs }: NfsFacts): Finding {
   const { ok, warn, fail } = findings("lease time");
-  if (leaseMs === undefined) return fail("not known: /proc/self/mountstats does not tell it", REMOUNT);
+  if (leaseMs === undefined) return fail("unknown: not listed in /proc/self/mountstats", REMOUNT);
   const text = `${leaseMs / 1000} s`;
   const where = "lease-time= and grace-time= under [nfsd] in /etc/nfs.conf";
   if (leaseMs < LEASE_MS_LEAST) {
-    return fail(`${text} leave no time to tell holders of a loss`, `raise it at the server: ${where}`);
+    return fail(`${text} is too short to notify holders of a lost lock`, `on the NFS server, raise ${where}`);
   }
   if (leaseMs <= LEASE_MS_LONG) return ok(text);
   return warn(
-    `${text}: so long others wait for the locks of a host that died`,
-    `lower ${where} at the server`,
+    `${text}: a crashed host's locks stay held for this long`,
+    `on the NFS server, lower ${where}`,
   );
 }
 
@@ -101,65 +101,63 @@ function judgeName({ host: { hostname, identifier } }: NfsFacts): Finding {
   if (!isCommon) return ok(hostname);
   const name = JSON.stringify(hostname);
   return fail(
-    `${name} is what other hosts are called too: the server takes them for this one, and frees its locks`,
+    `${name} is not unique: the NFS server treats hosts with the same name as one client, and drops their locks`,
     NAME_ADVICE,
   );
 }
 
-/** Judges a host in the roster that the server confuses with this one; undefined when there is none. */
+/** Reports `twin`, if given: another host in the roster with the same NFS client identity as this host. */
 export function judgeTwin(me: HostIdentity, twin: RosterText | undefined): Finding {
   const { ok, fail } = findings("other hosts");
-  if (!twin) return ok("none that the server would take for this one");
-  const text = `${twin.daemon} at ${twin.address} runs on another host that is called ${me.hostname} too: ` +
-    "the server takes the two for one, and each frees the locks of the other";
+  if (!twin) return ok("none has the same NFS client identity as this host");
+  const text = `${twin.daemon} at ${twin.address} runs on another host that is also named ${me.hostname}: ` +
+    "the NFS server treats both as one client, so each destroys the other's locks";
   return fail(text, NAME_ADVICE);
 }
 
-/** Judges the clock, compared with that of the server; `offMs` is how far this one is ahead. */
+/** Checks clock skew. `offsetMs` is how far this host is ahead of the NFS server. */
 export function judgeServerClock(offMs: number): Finding {
   const { ok, warn } = findings("server clock");
-  const text = `${Math.abs(Math.round(offMs))} ms ${offMs < 0 ? "ahead of" : "behind"} this one`;
+  const text = `${Math.abs(Math.round(offMs))} ms ${offMs < 0 ? "ahead of" : "behind"} this host`;
   if (Math.abs(offMs) <= CLOCK_OFF_MS) return ok(text);
   return warn(
     text,
-    "keep the clocks of all hosts set (chrony, systemd-timesyncd): `once` and shown times go by them",
+    "synchronize the clocks of all hosts (chrony, systemd-timesyncd): `once` and displayed times depend on them",
   );
 }
 
-/** Options of a trial. */
+/** Options of {@link tryNfs}. */
 export interface NfsTrialOptions {
   readonly calls: DirectCalls;
-  /** The path of the roster. */
   readonly rosterPath: string;
-  /** The path of a file that only this trial uses; it is removed. */
+  /** A scratch file, which the test creates and removes. */
   readonly trialPath: string;
   readonly facts: NfsFacts;
-  /** The wall clock, in milliseconds since 1970. */
+  /** Returns the current time in Unix milliseconds. */
   readonly wallMs: () => number;
   /** Waits for `ms` milliseconds. */
   readonly sleep: (ms: number) => void;
 }
 
 /**
- * Number of heartbeats for which a suspicious host is watched: it writes with each, but may have to take its
- * place again first.
+ * How many heartbeat intervals to watch a suspected duplicate host. A live daemon writes on every heartbeat,
+ * but may first have to reclaim its roster entry.
  */
 const DOUBT_BEATS = 2.5;
-/** Number of checks in each heartbeat. */
 const LOOKS_A_BEAT = 8;
-/** A host whose last entry is older than this by any clock is dead, in milliseconds. */
+/** A host whose last heartbeat is older than this is considered dead, even allowing for clock skew. */
 const LONG_AGO_MS = 300_000;
 
 interface RosterEntry {
   readonly text: string;
   readonly peer: RosterText;
-  /** Whether its lock is seen. */
+  /** Whether the daemon's roster lock is visible from this host. */
   readonly lives: boolean;
 }
 
 /**
- * Tries a mount: whether the locks of other daemons are seen, whether the server confuses another host with
- * this one, and what time the server has.
+ * Tests a mount: whether other daemons' locks are visible, whether another host has the same NFS client
+ * identity, and how far the server's clock is off.
  */
 export function tryNfs(options: NfsTrialOptions): Finding[] {
   const roster = new Roster(new DirectFiles(options.calls), options.rosterPath);
@@ -170,17 +168,17 @@ export function tryNfs(options: NfsTrialOptions): Finding[] {
     });
     const twin = findTwin(roster, entries, options);
     const found = judgeTwin(options.facts.host, twin);
-    // With every call of one of the two hosts the server forgets the locks of the other: make no more.
+    // Stop here: every call from either host makes the server drop the other host's locks.
     if (twin) return [found];
     const living = entries.filter(({ lives }) => lives).map(({ peer }) => peer.daemon);
     const { ok, skip } = findings("two daemons");
     const peers = living.length > 0
-      ? ok(`the locks of ${living.join(", ")} are seen from here`)
-      : skip("not tried: no other daemon uses the directory now");
+      ? ok(`the locks of ${living.join(", ")} are visible from this host`)
+      : skip("not checked: no other daemon is using the directory");
     return [found, peers, ...tryClock(options)];
   } catch (error) {
     if (!(error instanceof RosterError)) throw error;
-    const advice = "give the user that the daemon runs as the right to read and write there";
+    const advice = "give the daemon's user read and write permission on the roster file";
     return [findings("other hosts").fail(error.message, advice)];
   } finally {
     roster.close();
@@ -188,8 +186,8 @@ export function tryNfs(options: NfsTrialOptions): Finding[] {
 }
 
 /**
- * Finds a living daemon on a host that the server confuses with this one. Even without a visible lock it may
- * live, since the server may have released its lock. So it is watched until it writes.
+ * Finds a live daemon on another host with the same NFS client identity. The server may have dropped that
+ * daemon's lock because of the clash, so a recent entry without a lock is watched for heartbeats.
  */
 function findTwin(
   roster: Roster,

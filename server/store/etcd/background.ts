@@ -7,10 +7,10 @@
 import type { Clock } from "../../runtime/clock.ts";
 import { WORK_BUDGET_MS } from "../../runtime/deadlines.ts";
 
-/** How often the pause between two attempts is doubled at most. */
+/** Caps the exponential backoff. */
 const REST_DOUBLINGS_MAX = 5;
 
-/** The background tasks of one store. All of them can be awaited, and pauses end when the store closes. */
+/** Tracks a store's background tasks so that they can be awaited. Closing it interrupts all sleeps. */
 export class BackgroundWork {
   isClosed = false;
   readonly #restMs: number;
@@ -21,7 +21,7 @@ export class BackgroundWork {
   #computing = Promise.resolve();
   #computedMs = 0;
 
-  /** `restMs` is the first pause; `onBroken` is called with internal errors. */
+  /** `backoffMs` is the initial retry delay. The callback receives internal errors. */
   constructor(clock: Clock, restMs: number, onBroken: (error: unknown) => void) {
     this.#clock = clock;
     this.#restMs = restMs;
@@ -55,7 +55,7 @@ export class BackgroundWork {
     }));
   }
 
-  /** Waits before the next attempt, after `attempt` + 1 failed ones: longer each time. */
+  /** Sleeps with exponential backoff and jitter. `attempt` is the zero-based number of the failed attempt. */
   rest(attempt: number): Promise<void> {
     const mostMs = this.#restMs * 2 ** Math.min(attempt, REST_DOUBLINGS_MAX);
     return this.pause(mostMs * (0.5 + Math.random() / 2));
@@ -87,8 +87,9 @@ export class BackgroundWork {
 }
 
 /**
- * Returns a function that gives the result of a `call` that begins after it was called. One runs at a time,
- * and all who come meanwhile share the next: so no number of requests makes calls pile up.
+ * Coalesces concurrent invocations of `call`, so that calls cannot pile up. Only one call runs at a time, and
+ * callers that arrive during it share the next. Every caller thus gets the result of a call that started
+ * after it arrived.
  */
 export function batched<T>(call: () => Promise<T>): () => Promise<T> {
   let last: Promise<unknown> = Promise.resolve();
@@ -101,9 +102,8 @@ export function batched<T>(call: () => Promise<T>): () => Promise<T> {
 }
 
 /**
- * Maximum of concurrent calls. With very many at once, etcd answers each too late, and late calls are
- * repeated. This number keeps a cluster busy, and is low enough for a slow one to answer within the call
- * deadline.
+ * Maximum concurrent etcd calls. Without a limit, a burst makes every call time out and be retried. This
+ * value saturates a healthy cluster, yet lets a slow one respond within the call timeout.
  */
 export const CALLS_MAX = 128;
 /** Calls that one session may have in each shared queue or in flight, so that it cannot fill the queue. */
@@ -141,15 +141,15 @@ export class CallLimiter {
 }
 
 /**
- * A map that is emptied from its beginning, and never gets a deleted key again. A new iterator would pass all
- * deleted keys before it finds the first one.
+ * A map with fast access to its oldest key, for use as a queue. It reuses one iterator, because a new
+ * iterator would have to skip all deleted entries. A deleted key must never be inserted again.
  */
 export class OrderedMap<K, V> extends Map<K, V> {
   #keys: Iterator<K> | undefined;
   #first: K | undefined;
   #deleted = 0;
 
-  /** Its oldest key; it must have one. */
+  /** The oldest key. The map must not be empty. */
   get firstKey(): K {
     while (!this.has(this.#first as K) && this.size > 0) {
       this.#first = (this.#keys ??= this.keys()).next().value;
@@ -158,7 +158,8 @@ export class OrderedMap<K, V> extends Map<K, V> {
   }
 
   override delete(key: K): boolean {
-    // In V8 an iterator that stands still keeps every table that its map has had since.
+    // Drop the iterator periodically: in V8, an idle iterator retains every backing table that the map has
+    // had.
     if (++this.#deleted > this.size) [this.#keys, this.#deleted] = [undefined, 0];
     return super.delete(key);
   }

@@ -1,36 +1,38 @@
 /**
- * The part of etcd that the store needs. `grpc_calls.ts` talks to real members. Tests have a fake that loses
- * and delays answers, and ends leases on demand.
+ * The subset of the etcd API that the store uses. `grpc_calls.ts` implements it for a real cluster. Tests use
+ * a fake that can drop and delay responses, and expire leases on demand.
  *
- * Keys are strings in which each character is one byte; leases and revisions are JavaScript-safe integers. A
- * comparison with an `end` applies to every key in [key, end), and is true when there is none.
+ * Keys are strings with one byte per character. Lease ids and revisions are safe integers. A comparison with
+ * an `end` applies to every key in [key, end), and is true for an empty range.
  *
  * Source: etcd API reference, "Transaction" (https://etcd.io/docs/v3.4/learning/api/).
  *
  * @module
  */
 
-/** Why a call failed, as far as callers distinguish that. */
+/** The failure categories that callers handle differently. */
 export type FaultReason =
-  /** The database is full: puts are refused, deletes are not. The put that filled it was carried out. */
+  /**
+   * The database is full. Puts fail but deletes succeed. The put that exceeded the quota was still applied.
+   */
   | "no-space"
-  /** The lease does not exist any more. */
+  /** The lease has expired or was revoked. */
   | "lease-gone"
-  /** The requested revision is older than the history of etcd. */
+  /** The requested revision has been compacted. */
   | "compacted"
-  /** The password, the certificate or the rights were refused. */
+  /** etcd rejected the password or certificate, or the user lacks a permission. */
   | "denied"
-  /** The call itself is at fault, say too large. */
+  /** The request is invalid, for example too large. */
   | "invalid"
   /** Anything else, such as overload. */
   | "failed";
 
-/** A call that failed. */
+/** A failed etcd call. */
 export class EtcdFault extends Error {
   override readonly name = "EtcdFault";
   /**
-   * False when etcd refused the call: it did nothing, unless the reason is "no-space". True when the answer
-   * is lost: the call may have been carried out, or may still be.
+   * True if the response was lost, so the call may have been applied, or may be applied later. False if etcd
+   * rejected the call, which then had no effect unless the reason is "no-space".
    */
   readonly ambiguous: boolean;
   readonly reason: FaultReason;
@@ -48,13 +50,13 @@ export class EtcdFault extends Error {
     this.reason = reason;
   }
 
-  /** Whether it is handled like silence: the same call is tried again. */
+  /** Whether the same call should be retried, as after a timeout. */
   get isTransient(): boolean {
     return this.ambiguous || this.reason === "denied" || this.reason === "failed";
   }
 }
 
-/** Keys in their order, as of one revision. */
+/** One page of a range read, sorted by key. */
 export interface Page {
   readonly entries: readonly Entry[];
   readonly revision: number;
@@ -62,39 +64,39 @@ export interface Page {
   readonly more: boolean;
 }
 
-/** Selects the keys of a list. */
+/** The parameters of a range read. */
 export interface PageQuery {
   readonly key: string;
   readonly end: string;
-  /** As of that revision; absent: the newest one, as confirmed by a majority. */
+  /** The revision to read at. Defaults to a linearizable read of the latest revision. */
   readonly revision?: number;
   readonly limit: number;
 }
 
 /** A stream that renews leases. */
 export interface KeepAlives {
-  /** Renews one lease. Answers come in the order of these calls. */
+  /** Requests a lease renewal. Responses arrive in request order. */
   ask(lease: number): void;
   close(): void;
-  /** Closes the stream since it does not answer: another member is used from then on. */
+  /** Closes an unresponsive stream and fails over to another member. */
   giveUp(): void;
 }
 
-/** Handles the answers of a {@link KeepAlives} stream. */
+/** Receives the responses of a {@link KeepAlives} stream. */
 export interface KeepAliveListener {
-  /** Called when the lease has `ttlS` seconds, counted from when etcd was asked; 0: it has ended. */
+  /** Reports that the lease lasts `ttlS` seconds from the renewal request. 0 means that it was not found. */
   renewed(lease: number, ttlS: number): void;
-  /** Called when the stream has ended without being closed; once at most. */
+  /** Called at most once, if the stream terminates without being closed by the caller. */
   ended(fault: EtcdFault): void;
 }
 
-/** Handles changes of keys. */
+/** Receives the events of a watch. */
 export interface ChangeListener {
-  /** Called when the watch has begun: every change from the next revision on is reported. */
+  /** Called once the watch is established. Every change after `revision` will be delivered. */
   begun(revision: number): void;
-  /** Called with changes in their order; all of one revision come in one call. */
+  /** Delivers changes in order. A revision is never split across calls. */
   changed(changes: readonly Change[]): void;
-  /** Called when the stream has ended without being closed; once at most. */
+  /** Called at most once, if the stream terminates without being closed by the caller. */
   ended(fault: EtcdFault): void;
 }
 
@@ -122,29 +124,29 @@ export type EndpointStatus = MemberStatus | MemberHealth | {
 };
 
 /**
- * The calls of the store to etcd. Each ends within the call deadline, with an answer or an
- * {@link EtcdFault}.
+ * The store's etcd client. Every call resolves, or rejects with an {@link EtcdFault}, within the call
+ * timeout.
  */
 export interface EtcdCalls {
-  /** Carries out a transaction, and never sends it twice. */
+  /** Executes a transaction. Never retries, because transactions need not be idempotent. */
   transact(transaction: Transaction): Promise<Outcome>;
   list(query: PageQuery): Promise<Page>;
   /**
-   * Makes a lease with a unique id. It may exist already, when an earlier call was not answered: then its
-   * time is not extended.
+   * Creates a lease with a unique, caller-chosen id. If an earlier attempt whose response was lost has
+   * already created the lease, its TTL is not refreshed.
    */
-  grantLease(lease: number, ttlS: number): Promise<"made" | "there">;
-  /** Ends a lease and deletes all its keys; does nothing when it has ended. */
+  grantLease(lease: number, ttlS: number): Promise<"created" | "existed">;
+  /** Revokes a lease, which deletes its keys. Does nothing if the lease no longer exists. */
   revokeLease(lease: number): Promise<void>;
   keepAlive(listener: KeepAliveListener): KeepAlives;
-  /** Reports every change of the keys in [key, end), from revision `from` on (absent: from now on). */
+  /** Watches the keys in [key, end), starting at revision `from` or, by default, now. */
   watch(
     range: { readonly key: string; readonly end: string; readonly from?: number },
     listener: ChangeListener,
   ): Disposable;
-  /** Returns the status of the member behind each endpoint, or why it does not answer. */
+  /** Returns the member status, or the error, for each endpoint. */
   status(): Promise<readonly EndpointStatus[]>;
-  /** Whether the cluster has raised the alarm for a full database. */
+  /** Whether the cluster has raised the NOSPACE alarm. */
   isFull(): Promise<boolean>;
   /** Aborts all calls and streams. */
   close(): void;
@@ -153,9 +155,9 @@ export interface EtcdCalls {
 /** One condition of a transaction. */
 export interface Comparison {
   readonly key: string;
-  /** The end of a range of keys, not included; absent: `key` alone. */
+  /** The exclusive end of a key range. If absent, only `key` is compared. */
   readonly end?: string;
-  /** Compares the revision of the key's first put, or of its last. A missing key has 0. */
+  /** Selects the create revision or the mod revision. Both are 0 for a missing key. */
   readonly of: "created" | "modified";
   readonly is: "equal" | "not-equal";
   readonly revision: number;
@@ -168,19 +170,19 @@ export type Operation =
   | { readonly do: "get"; readonly key: string; readonly end?: string }
   | { readonly do: "try"; readonly txn: Transaction };
 
-/** A transaction: when all comparisons are true, `then` is done, else `otherwise`; all at one revision. */
+/** Atomically executes `then` if all comparisons hold, and `otherwise` if not. */
 export interface Transaction {
   readonly when: readonly Comparison[];
   readonly then: readonly Operation[];
   readonly otherwise: readonly Operation[];
 }
 
-/** Number of operations that etcd takes in one transaction, by default. */
+/** The default of etcd's `--max-txn-ops`. */
 export const OPERATIONS_MAX = 128;
 
 /**
- * Returns the number of operations of a transaction, as etcd counts them: the longest list, and that of the
- * largest transaction in it. Source: `checkTxnRequest` in etcd's server/etcdserver/api/v3rpc/key.go.
+ * Counts a transaction's operations as etcd does: the longest of its three lists, plus the count of its
+ * largest nested transaction. Source: `checkTxnRequest` in etcd's server/etcdserver/api/v3rpc/key.go.
  */
 export function operationsOf({ when, then, otherwise }: Transaction): number {
   const nested = [...then, ...otherwise].map((each) => each.do === "try" ? operationsOf(each.txn) : 0);
@@ -191,17 +193,17 @@ export function operationsOf({ when, then, otherwise }: Transaction): number {
 export interface Entry {
   readonly key: string;
   readonly value: string;
-  /** The revision of its first put. */
+  /** The create revision. */
   readonly created: number;
-  /** The revision of its last put. */
+  /** The mod revision: the revision of the latest put. */
   readonly modified: number;
-  /** Its lease; 0 = none. */
+  /** The lease id, or 0 if the key has no lease. */
   readonly lease: number;
 }
 
 /**
- * The answer to one operation: the entries of a get, the branch of a try; of the others, whether they changed
- * a key.
+ * The result of one operation: `entries` for a get, `branch` for a nested transaction, and `changed` for a
+ * put or delete.
  */
 export interface Answered {
   readonly entries: readonly Entry[];
@@ -209,44 +211,44 @@ export interface Answered {
   readonly branch?: Branch;
 }
 
-/** The branch that a transaction took, with the answers to its operations, in their order. */
+/** The branch that a transaction took, with one result per operation. */
 export interface Branch {
   readonly succeeded: boolean;
   readonly answers: readonly Answered[];
 }
 
-/** The answer to a whole transaction. */
+/** The response to a top-level transaction. */
 export interface Outcome extends Branch {
-  /** The revision of its changes, if it made any. */
+  /** The revision of the transaction's writes, if it made any. */
   readonly revision: number;
 }
 
-/** One change of one key. */
+/** A watch event. */
 export type Change =
   | { readonly put: Entry }
   | { readonly deleted: string; readonly revision: number };
 
-/** Whether a branch changed any key: if not, no watch ever reports its revision. */
+/** Whether a branch changed any key. If not, the watch will not deliver an event for its revision. */
 export function hasChanged({ answers }: Branch): boolean {
   return answers.some(({ changed = false, branch }) => changed || (branch && hasChanged(branch)));
 }
 
-/** Compares that the key, or all keys of the range, do not exist. */
+/** Condition: the key does not exist, or the range is empty. */
 export function absent(key: string, end?: string): Comparison {
   return { key, ...(end === undefined ? {} : { end }), of: "created", is: "equal", revision: 0 };
 }
 
-/** Compares that the key exists. */
+/** Condition: the key exists. */
 export function present(key: string): Comparison {
   return { key, of: "created", is: "not-equal", revision: 0 };
 }
 
-/** Compares that the key was created at that revision, and not deleted since. */
+/** Condition: the key was created at `revision` and has not been deleted since. */
 export function since(key: string, revision: number): Comparison {
   return { key, of: "created", is: "equal", revision };
 }
 
-/** Compares that the key was last put at that revision; 0: that it does not exist. */
+/** Condition: the key was last written at `revision`. Revision 0 means that the key does not exist. */
 export function unchanged(key: string, revision: number): Comparison {
   return { key, of: "modified", is: "equal", revision };
 }

@@ -1,22 +1,24 @@
 /**
- * The keys and values of the store in etcd. All keys have one prefix; those of a session end with its lease.
+ * The store's key layout and value formats in etcd. All keys share one prefix. A session's keys are attached
+ * to its lease, so etcd deletes them when the lease expires.
  *
  * | key | meaning |
  * |---|---|
- * | `s/SESSION` | a session; the revision of its last put is its *epoch* |
- * | `h/NAME\0M SESSION.REQUEST` | a lock in mode digit M; there is no space before SESSION |
+ * | `s/SESSION` | a session; the key's mod revision is the session's *epoch* |
+ * | `h/NAME\0M SESSION.REQUEST` | a held lock in mode digit M (the space is not part of the key) |
  * | `w/NAME\0M SESSION.REQUEST` | a waiting request |
  * | `c/NAME\0M SESSION.LOCK.EPOCH.N` | a waiting conversion of a lock to mode M |
- * | `c/NAME\04 *SLOTS.SESSION.REQUEST` | a lock or wait of a name with slots |
- * | `n/SESSION.REQUEST` | why a lock ended, when its holder did not release it |
- * | `b/` | the time of a daemon, or nothing; its revisions show a daemon how far its mirror has come |
- * | `v/NAME` | a value block; it has no lease |
+ * | `c/NAME\04 *SLOTS.SESSION.REQUEST` | the slot count used by a semaphore holder or waiter |
+ * | `n/SESSION.REQUEST` | a *loss note*: why a lock ended without being released |
+ * | `b/` | the *barrier*, written to synchronize a mirror; empty, or a daemon's clock reading |
+ * | `v/NAME` | a value block; not attached to a lease |
  *
- * The revision of the first put of a lock is its fencing token, unless its value has another one. That of a
- * wait is its place in the queue of all daemons.
+ * A lock key's create revision is the fencing token, unless the key's value overrides it. A wait key's create
+ * revision is the waiter's position in the cluster-wide queue.
  *
- * The digits are chosen such that the modes that conflict with a mode are one range. So one comparison proves
- * that no conflicting lock is held, and no daemon can grant a wrong lock, however stale its mirror is.
+ * Mode digits are ordered so that the modes conflicting with any given mode form a contiguous key range. A
+ * single range comparison therefore proves that no conflicting lock is held, and a daemon cannot grant a
+ * conflicting lock however stale its mirror is.
  *
  * @module
  */
@@ -28,22 +30,21 @@ import { modeAt, sortNames } from "../../lock/paths.ts";
 import { withoutSlot } from "../../lock/slots.ts";
 import { absent, type Comparison } from "./calls.ts";
 
-/** In this order each set of conflicting modes is a range. */
+/** In this order, the modes that conflict with any given mode are contiguous. */
 const ORDER: readonly Mode[] = ["NL", "CR", "CW", "PW", "EX", "PR"];
 
-/** The kinds of keys for a lock name: locks, waits, conversions. */
+/** The key sections of a lock name: held locks, waits and conversions. */
 export type Section = "h" | "w" | "c";
 
-/** The parts of a key. */
 export type KeyParts =
   | { readonly section: Section; readonly name: string; readonly mode: Mode; readonly id: string }
   | { readonly section: "s" | "n"; readonly id: string }
   | { readonly section: "v"; readonly name: string }
   | { readonly section: "b" };
 
-/** A request as its keys have it. */
+/** The fields of a request that determine its keys. */
 export interface NamedRequest extends Pick<Acquire, "names" | "mode" | "paths"> {
-  /** Names it in the cluster. */
+  /** The cluster-wide request id, from {@link requestId}. */
   readonly key: string;
 }
 
@@ -56,7 +57,7 @@ const BOUNDS: Readonly<Record<Mode, Bounds | undefined>> = Object.fromEntries(
   MODES.map((mode) => [mode, boundsOf(mode)]),
 ) as Record<Mode, Bounds | undefined>;
 
-/** Builds and parses the keys with one prefix. */
+/** Builds and parses the keys under one prefix. */
 export class Layout {
   readonly #prefix: string;
 
@@ -64,12 +65,12 @@ export class Layout {
     this.#prefix = prefix;
   }
 
-  /** The range of all keys: from `key` to before `end`. */
+  /** The half-open range [key, end) that covers every key of the store. */
   get all(): { readonly key: string; readonly end: string } {
     return { key: this.#prefix, end: after(this.#prefix) };
   }
 
-  /** A key without meaning: a watch reports its revisions after all earlier ones. */
+  /** The barrier key. Once a watch has delivered a write to this key, it has delivered all earlier writes. */
   get barrier(): string {
     return `${this.#prefix}b/`;
   }
@@ -96,17 +97,17 @@ export class Layout {
     return request.names.map((name) => this.request(section, name, modeAt(request, name), request.key));
   }
 
-  /** Returns the key that tells the number of slots of a request; none without slots. */
+  /** Returns the key that records a semaphore request's slot count, or no keys for an ordinary lock. */
   slotsKeys({ names: [name = ""], key }: Pick<NamedRequest, "names" | "key">): string[] {
     return key.startsWith("*") ? [this.request("c", withoutSlot(name), "EX", key)] : [];
   }
 
-  /** Returns all keys of a request that is held or waits. */
+  /** Returns all keys of a held or waiting request, including the slot count key. */
   allKeysOf(section: "h" | "w", request: NamedRequest): string[] {
     return [...this.keysOf(section, request), ...this.slotsKeys(request)];
   }
 
-  /** Compares that no request uses a name with another number of slots. */
+  /** Builds the conditions that no request uses `name` with a different slot count. */
   sameSlots(name: string, slots: number | undefined): Comparison[] {
     if (slots === undefined) {
       const key = this.request("c", name, "EX", "*");
@@ -125,7 +126,7 @@ export class Layout {
     return { key, end: after(key) };
   }
 
-  /** Returns the range of all keys for conversions of a lock. */
+  /** Returns the key ranges that can contain a waiting conversion of lock `id`. */
   conversions(name: string, id: string): { readonly key: string; readonly end: string }[] {
     const waits = MODES.filter((mode) => BOUNDS[mode] !== undefined);
     return waits.map((mode) => {
@@ -134,7 +135,7 @@ export class Layout {
     });
   }
 
-  /** Compares that no key of the section has a mode that conflicts with `mode`, except the keys `own`. */
+  /** Builds the conditions that no key in the section conflicts with `mode`, ignoring the keys in `own`. */
   free(section: Section, name: string, mode: Mode, own: readonly string[] = []): Comparison[] {
     const bounds = BOUNDS[mode];
     if (!bounds) return [];
@@ -149,7 +150,7 @@ export class Layout {
     return [...comparisons, absent(from, end)];
   }
 
-  /** Parses a key; undefined for a key of another program. */
+  /** Parses a key. Returns undefined if the key does not belong to this layout. */
   parse(key: string): KeyParts | undefined {
     if (!key.startsWith(this.#prefix)) return undefined;
     const section = key.slice(this.#prefix.length, this.#prefix.length + 2);
@@ -165,7 +166,7 @@ export class Layout {
   }
 }
 
-/** Returns the first string after all that begin with `prefix`. */
+/** Returns the exclusive end of the range of keys that start with `prefix`. */
 function after(prefix: string): string {
   const last = prefix.length - 1;
   return prefix.slice(0, last) + String.fromCharCode(prefix.charCodeAt(last) + 1);
@@ -178,103 +179,103 @@ function boundsOf(mode: Mode): Bounds | undefined {
   return { first: String(first), end: String(first + digits.length) };
 }
 
-/** The value of a session. All values are JSON. */
+/** The value of a session key. All values are stored as JSON. */
 export interface SessionValue {
-  /** The present run of its daemon. */
+  /** The run id of the daemon process that currently serves the session. */
   readonly run: string;
-  /** The name of that daemon, for people. */
+  /** The display name of that daemon. */
   readonly daemon: string;
   readonly client?: ClientProfile | undefined;
-  /** The `--etcd-lease` of the daemon that opened it: its lease lives for this and the grace. */
+  /** The `--etcd-lease` of the daemon that opened the session. The lease's TTL is `leaseMs + graceMs`. */
   readonly leaseMs: number;
   readonly graceMs: number;
-  /** SHA-256 of its secret, in hexadecimal digits; absent without a grace. */
+  /** Hex SHA-256 of the session secret. Absent if the session has no grace period. */
   readonly digest?: string | undefined;
-  /** The subject that owns it. */
+  /** The authenticated subject that owns the session. */
   readonly subject?: string | undefined;
-  /** The account that its waits count for, at every daemon. */
+  /** The account that every daemon charges for the session's waits. */
   readonly account?: string | undefined;
-  /** When it was opened, in milliseconds since 1970. */
+  /** When the session was opened, in Unix milliseconds. */
   readonly sinceMs: number;
-  /** The last attempt to resume it; absent: none. */
+  /** The number of the latest resume attempt, if any. */
   readonly attempt?: number | undefined;
-  /** Whether it has ended: its key stays for its kept locks. */
+  /** Set when the session has ended, but its key must stay until its locks' minimum holds expire. */
   readonly hasEnded?: boolean | undefined;
 }
 
 /**
- * A point in time by a clock of a host that is never set, for a daemon that takes over a session. Wall clocks
- * are for people only: those of two hosts may differ by minutes.
+ * A timestamp on a host's monotonic clock, from which a daemon that takes over a session computes ages. Wall
+ * clocks can differ by minutes between hosts, so they are used only for display.
  */
 export interface Stamp {
-  /** Identifies the host, and its last start. */
+  /** Identifies the clock by the host's boot id. */
   readonly clock: string;
   readonly atMs: number;
 }
 
 /**
- * A point in time, also in milliseconds since 1970: for people, where the clock of that host is not known.
+ * A monotonic timestamp plus Unix milliseconds, which are displayed if the host's clock offset is unknown.
  */
 export interface Moment extends Stamp {
   readonly sinceMs: number;
 }
 
-/** The time that a daemon reports. */
+/** A clock reading that a daemon publishes in the barrier key. */
 export interface TimeValue extends Stamp {
-  /** Whether other daemons are to report theirs. */
+  /** Whether the other daemons should respond with their own clock readings. */
   readonly asks: boolean;
 }
 
 /**
- * The value of a lock or a wait: the request, with its names sorted. The key of its first name has it; those
- * of the others are empty. Its moment is when the wait began, or the lock was granted.
+ * The value of a lock or wait key: the request, with its names sorted. Only the first name's key stores it;
+ * the other keys are empty. The timestamp is the start of the wait, or the time of the grant.
  */
 export interface RequestValue extends Moment, Omit<Acquire, "session" | "request" | "mode" | "waitMs"> {
-  /** After how long the lock ends by itself, counted from its moment; absent: never. */
+  /** Time from the timestamp until the lock expires. Absent if the lock never expires. */
   readonly lifeMs?: number | undefined;
-  /** For how long a lock with a `maxHoldMs` had been held when its daemon wrote this. */
+  /** How long the lock had been held when this value was written. Set only with `maxHoldMs`. */
   readonly heldMs?: number | undefined;
-  /** How long it waits, counted from its moment. */
+  /** The wait timeout, measured from the timestamp. */
   readonly waitMs?: number | undefined;
-  /** Its token, if that is not the revision at which its key was created. */
+  /** The fencing token, if it differs from the key's create revision. */
   readonly token?: number | undefined;
-  /** Its session has released it, though its names stay taken. */
+  /** Set when the session has released the lock, but the minimum hold keeps its names locked. */
   readonly isKept?: boolean | undefined;
 }
 
-/** The value of a conversion, which has been waiting since its moment. */
+/** The value of a conversion key. The timestamp is the start of the wait. */
 export interface ConversionValue extends Moment {
   readonly from: Mode;
   readonly lock: number;
-  /** The id of the convert. */
+  /** The id of the convert request. */
   readonly request: number;
-  /** How long it waits, counted from its moment. */
+  /** The wait timeout, measured from the timestamp. */
   readonly waitMs?: number | undefined;
 }
 
-/** Why a lock ended. */
+/** A loss note, which records why a lock ended without being released. */
 export interface NoteValue {
   readonly reason: LossReason;
-  /** The reason of a break. */
+  /** The reason given in the break request. */
   readonly why?: string;
   readonly name: string;
   readonly token: number;
-  /** Identifies the break. */
+  /** The unique id of the break, so that a retry can recognize its own note. */
   readonly by?: string;
-  /** Whether its holder had released it: then it is told of no loss. */
+  /** Set if the holder had already released the lock, and so must not be notified of a loss. */
   readonly isKept?: boolean;
 }
 
 /** The value block of a name. */
 export interface BlockValue {
   readonly text: string;
-  /** False when its writer died. */
+  /** False if the writer died without releasing its lock. */
   readonly valid: boolean;
-  /** The id of the request that set it and still holds its lock. */
+  /** The writer's request id. The block stays *open* until the writer releases its lock. */
   readonly open?: string;
 }
 
-/** Checks one field of a value. */
+/** Validates one field of a stored value. */
 type Check = (value: unknown) => boolean;
 
 const isText: Check = (value) => typeof value === "string";
@@ -297,13 +298,13 @@ function isObject(value: unknown): value is Readonly<Record<string, unknown>> {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
-/** Makes a check for objects with these fields. */
+/** Builds a type guard from per-field checks. */
 function withFields<T>(checks: Readonly<Record<keyof T, Check>>): (value: unknown) => value is T {
   const fields = Object.entries<Check>(checks);
   return (value): value is T => isObject(value) && fields.every(([field, check]) => check(value[field]));
 }
 
-/** Makes a parser for values with these fields; it returns undefined for a missing or invalid value. */
+/** Builds a JSON parser that returns undefined for a missing or invalid value. */
 function parserOf<T>(checks: Readonly<Record<keyof T, Check>>): (text: string | undefined) => T | undefined {
   const isValid = withFields<T>(checks);
   return (text) => {
@@ -384,23 +385,23 @@ export function requestValue(
   return { names: sortNames(wanted), paths, take, slots, owner, reason, labels, ...terms, ...more };
 }
 
-/** Returns the value of a waiting request for its grant, from which its times count. */
+/** Converts a wait's value into that of a lock granted at `moment`, when its TTL and maximum hold start. */
 export function grantedValue(value: RequestValue, moment: Moment): RequestValue {
   const lifeMs = Math.min(value.ttlMs ?? Infinity, value.maxHoldMs ?? Infinity);
   return { ...value, ...moment, waitMs: undefined, lifeMs: lifeMs === Infinity ? undefined : lifeMs };
 }
 
-/** Returns the id of a request, unique among all sessions. */
+/** Returns the cluster-wide id of a request. */
 export function requestId(session: string, request: number, slots?: number): string {
   return `${slots === undefined ? "" : slotsMark(slots)}${session}.${request}`;
 }
 
-/** Returns the beginning of the ids of all requests with that number of slots. */
+/** Returns the id prefix shared by all semaphore requests with this slot count. */
 function slotsMark(slots: number): string {
   return `*${slots}.`;
 }
 
-/** Splits the id of a request into its session and its number; for a conversion, into those of its lock. */
+/** Splits a cluster-wide id into session and request number. A conversion's id yields those of its lock. */
 export function splitId(id: string): { readonly session: SessionId; readonly request: number } {
   const [session = "", request = "0"] = id.replace(/^\*\d+\./, "").split(".");
   return { session: session as SessionId, request: Number(request) };

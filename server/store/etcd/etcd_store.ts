@@ -1,10 +1,10 @@
 /**
- * The store on an etcd cluster. Locks and waits are keys under the leases of their sessions. So any daemon
- * can serve any session, all daemons share one queue, and a majority of members decides.
- * `docs/internals/design/0017-etcd-store.md` gives the reasons.
+ * The etcd store. Locks and waits are keys attached to their session's lease, so any daemon can serve any
+ * session, all daemons share one queue, and every grant is decided by a quorum. See
+ * `docs/internals/design/0017-etcd-store.md` for the rationale.
  *
- * An uncontended lock takes one transaction, and so does its release. Each operation begins at the public
- * method with its name; they come in this order:
+ * An uncontended acquire takes one transaction, and so does a release. Each operation starts at the public
+ * method of the same name. The methods appear in this order:
  *
  * | task | methods |
  * |---|---|
@@ -12,8 +12,8 @@
  * | change locks | `convert`, `renew`, `setValue`, `verify` |
  * | sessions | `openSession`, `adoptSession`, `leaveSession`, `endSession` |
  * | read locks | `who`, `explain`, `list`, `watch` |
- * | follow the cluster | `#handle`, changes; `#promote`, waits that nothing blocks any more |
- * | run | `tick`, `drain`, `settled`, `close` |
+ * | react to the cluster | `#handleUpdate` for watch events, `#promote` for unblocked waiters |
+ * | lifecycle | `tick`, `drain`, `settled`, `close` |
  *
  * @module
  */
@@ -135,50 +135,55 @@ export interface EtcdStoreOptions extends EtcdSessionsOptions {
   /** The prefix of all keys. */
   readonly prefix: string;
   readonly limits: LockTableLimits & { readonly lossesPerSessionMax: number };
-  /** A clock of this host that is never set: its name, and its value at monotonic zero. */
+  /** The host's monotonic clock: its id, and its reading when this daemon's clock was zero. */
   readonly host: { readonly clock: string; readonly zeroMs: number };
   readonly emit: (effect: StoreEffect) => void;
   readonly onBroken: (error: unknown) => void;
 }
 
 /**
- * When etcd is silent, a request with `wait: 0` is answered within this time, and a waiting one this long
- * after its end: in ms.
+ * If etcd is unresponsive, a request gets its response at most this long after its wait timeout, even with
+ * `wait: 0`.
  */
 const TRY_ANSWER_MS = 900;
 /**
- * How long an answer is delayed until the mirror knows who blocked the request, or whether the writer of its
- * value lives, in milliseconds.
+ * How long a response may wait for the mirror to catch up, in order to name the blockers or to tell whether a
+ * value's writer still holds its lock.
  */
 const BLOCKER_MS = 200;
-/** Interval in which reads check whether the mirror follows the cluster again, in milliseconds. */
+/** How often reads and resumes poll for the watch to be restored. */
 const LOOK_MS = 50;
-/** How long a resume waits for that, in milliseconds: its client needs the time to ask another daemon. */
+/** How long a resume waits for the watch. Kept short, so that the client has time to try another daemon. */
 const FOLLOW_MS = 500;
-/** By how much two daemons may disagree on the end of a minimum hold, in milliseconds. */
+/** How far two daemons may disagree about when a minimum hold expires. */
 const HOLD_SLACK_MS = 1_000;
-/** Number of a session's notes that are kept in any case: a break reads its note after it was written. */
+/** Minimum loss notes retained per session, because a break reads its own note back. */
 const NOTES_MIN = 10;
-/** Number of keys that one transaction deletes at most. */
+/** Maximum keys deleted per transaction. */
 const DELETES_MAX = 60;
-/** Number of such transactions that one `releaseAll` sends at once: each keeps etcd busy for milliseconds. */
+/** Maximum concurrent transactions per `releaseAll`. Each occupies etcd for milliseconds. */
 const RELEASES_MAX = 4;
-/** Operations for promotions in a release: etcd takes 128 in one transaction. */
+/** Operations that a release may spend on promotions, out of etcd's limit of 128 per transaction. */
 const PROMOTION_OPERATIONS_MAX = 50;
 /**
- * Number of concurrent promotions. Thousands may be possible at once, and each is compared with all that were
- * done.
+ * Maximum concurrent promotions. Thousands of waiters can become grantable at once, and each promotion is
+ * checked against all that were granted before it.
  */
 const PROMOTIONS_MAX = 64;
 /**
- * Unanswered commands of all accounts, at which those who have many are held up. One account alone gets three
- * quarters: more than a session needs to renew all the locks at once that it may have by default.
+ * Total outstanding commands at which backpressure applies to the heaviest accounts. A single account can use
+ * three quarters, enough for a session to renew its default maximum of locks at once.
  */
 const UNANSWERED_MAX = 40_000;
-/** How long a command about a lock waits for its turn, in milliseconds: later tasks are kept until then. */
+/**
+ * How long a command on a lock may be queued behind the session's other calls. Bounds how long later tasks
+ * are retained.
+ */
 const TURN_MS_MAX = 60_000;
 
-/** The locks for which a break has sent a transaction, by their ids; `isDone`: it has succeeded. */
+/**
+ * The locks that a break has sent a transaction for, by cluster-wide id. `isDone` marks confirmed successes.
+ */
 type TriedBreaks = Map<string, { readonly party: Party; isDone: boolean }>;
 
 /** The store on an etcd cluster. */
@@ -194,9 +199,13 @@ export class EtcdStore implements Store {
   readonly #follower: Follower;
   readonly #sessions: EtcdSessions;
   readonly #order = new SendOrder();
-  /** Also has all waits of the cluster that end: see {@link EtcdStore.#deleteOverdue}. */
+  /**
+   * Local deadlines, plus every wait in the cluster that has a timeout: see {@link EtcdStore.#deleteOverdue}.
+   */
   readonly #deadlines: Heap<LocalRequest | LocalConversion | Reply | Waiter>;
-  /** Requests that have waited long for their turn. They are due, too, as soon as etcd is silent. */
+  /**
+   * Requests whose deadline was extended because etcd is busy. They expire as soon as etcd stops responding.
+   */
   readonly #undecided = new Set<LocalRequest | LocalConversion | Waiter>();
   /** Keeps the cleanup after a dead daemon from filling the shared queue ahead of renewals. */
   readonly #overdueCalls = new CallLimiter(SESSION_CALLS_MAX);
@@ -204,17 +213,17 @@ export class EtcdStore implements Store {
   #isYielding = false;
   /** Sessions whose waits are being searched for deadlocks. */
   readonly #searching = new Set<EtcdSession>();
-  /** Makes effects from the mirror's data; the last one is in `#said`. */
+  /** Builds effects from the mirror's data, and leaves the latest in `#lastEffect`. */
   readonly #answers: Answers;
   #said: Effect | undefined;
   /** Called when watches have missed events. */
   #onMissed: (() => void) | undefined;
   #lockCount = 0;
-  /** Numbers the breaks of this run. */
+  /** A counter for unique break ids. */
   #breaks = 0;
   readonly #awaitedRevisions = new Set<{ readonly revision: number; readonly resolve: () => void }>();
   readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
-  /** The names of the locks and waits of each account. */
+  /** Counts the names that each account holds or waits for. */
   readonly #used: Shares;
   readonly #probe = batched(() => this.#isCurrent());
   readonly #writeBarrier = batched(() => {
@@ -225,16 +234,16 @@ export class EtcdStore implements Store {
   #promotions = 0;
   /** Names with grantable waits that were skipped because {@link PROMOTIONS_MAX} was reached. */
   readonly #unpromoted = new Set<string>();
-  /** The clocks of hosts, by their names, with their values at monotonic zero of this daemon. */
+  /** For each known host clock, its reading when this daemon's clock was zero. */
   readonly #clocks = new Map<string, number>();
-  /** When this daemon heard of waits and grants as they happened: then no other clock is needed. */
+  /** The local start time of each wait or grant that was observed live. Its age needs no remote clock. */
   readonly #heardMs = new WeakMap<Waiter, number>();
 
   constructor(options: EtcdStoreOptions) {
     const { calls, prefix, times, host, run, log, wake, onBroken } = options;
     this.#options = options;
     this.#used = new Shares("locksMax", options.limits.locksMax ?? Infinity);
-    // Answers of etcd come outside of turns.
+    // etcd responses arrive outside batches, so a new deadline must wake the daemon.
     this.#deadlines = new Heap(wake);
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(runningOf(options.clock), times.restMs, onBroken);
@@ -255,10 +264,10 @@ export class EtcdStore implements Store {
       news: (news) => this.#handle(news),
       following: (isFollowing, fault) => {
         if (isFollowing) {
-          log.info("etcd.following", { revision: mirror.revision });
+          log.info("etcd.connected", { revision: mirror.revision });
           void work.run(this.#tellTime(true));
         } else {
-          log.warn("etcd.lost", { error: fault?.message });
+          log.warn("etcd.disconnected", { error: fault?.message });
           this.#sessions.noSpace = undefined;
         }
         wake();
@@ -272,7 +281,11 @@ export class EtcdStore implements Store {
   acquire(wanted: Acquire, now: number): void {
     const { session: id, request: number, mode, waitMs } = wanted;
     const session = this.#sessions.all.get(id);
-    if (!session) return this.#emit(refused(wanted, "SESSION_GONE", "Cannot lock: the session has ended"));
+    if (!session) {
+      return this.#emit(
+        refused(wanted, "SESSION_GONE", "Cannot lock: the session has ended. Open a new session."),
+      );
+    }
     this.#sessions.check(session, now);
     const found = session.requests.get(number);
     const known = found?.isReleasing ? undefined : found;
@@ -286,18 +299,19 @@ export class EtcdStore implements Store {
     if (refusal) return this.#emit(refused(wanted, refusal.code, refusal.message));
     if (known?.state === "held") {
       this.#emit(granted(known, this.#epochMs));
-      // Its client could do nothing with what it was told before it knew of the lock.
+      // Repeat the yield notices: the client ignored any that arrived before it knew of the lock.
       return this.#tellNewHolder(known);
     }
-    // It was refused before etcd has taken it back, and the answer was lost.
+    // If the request was refused and is still being withdrawn, the client missed the refusal, so resend it.
     if (known) return known.isAnswered && known.refusal ? this.#emit(known.refusal) : undefined;
 
     const request = new LocalRequest(session, wanted, now);
     this.#used.add(session.account, wanted.names.length);
     this.#setDue(request, now + Math.min(ANSWER_MS, waitMs + TRY_ANSWER_MS));
-    // Waits have limits of their own.
+    // Requests that may wait are bounded by the wait limits instead.
     if (waitMs === 0) this.#count(session, request);
-    // Requests that will wait are sent in the order of their arrival, even if they do not conflict.
+    // Requests that will wait are ordered as if exclusive, so that they queue in arrival order even if
+    // compatible.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
     const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
     const turn = this.#order.enter(sending);
@@ -307,9 +321,9 @@ export class EtcdStore implements Store {
     void this.#queue(request, async () => {
       request.sending = undefined;
       try {
-        // Thousands may have ended with their session.
+        // Return early: a session that ends can leave thousands of queued requests behind.
         if (request.state === "ended") return;
-        // A try takes no place in a queue, so later requests need not wait for its answer.
+        // A try-lock never joins the queue, so later requests need not wait for its response.
         if (waitMs === 0) this.#order.leave(sending);
         if (request.enough < request.places.length) await this.#askForAny(request);
         else await this.#ask(request, request.names);
@@ -319,24 +333,25 @@ export class EtcdStore implements Store {
     });
   }
 
-  /** Returns the names of a request at which nothing is in its way, as far as the mirror knows. */
+  /** Returns the request's names that are unblocked according to the mirror. */
   #freeNames({ names, wanted }: LocalRequest): string[] {
     return names.filter((name) => !this.#mirror.resources.get(name)?.blocks(modeAt(wanted, name)));
   }
 
   /**
-   * Requests any of several names: those that are free in the mirror. It is tried again when they were not
-   * free, but others are; and when the answer was lost, once the mirror shows that it was not carried out.
+   * Acquires any of several names, preferring those that are free in the mirror. Retries if the chosen names
+   * were taken but others are free. After a lost response, retries only once the mirror shows that the
+   * transaction was not applied.
    */
   async #askForAny(request: LocalRequest): Promise<void> {
     const { session, wanted, names, enough, key } = request;
     let revision = this.#sessions.writtenRevision;
-    while (request.state === "asking") {
-      // Also when its client was refused meanwhile: only the mirror shows what has to be taken back.
+    while (request.state === "pending") {
+      // Keep waiting even if the request has timed out, because only the mirror shows which keys to withdraw.
       while (!await this.reached(revision)) if (this.#work.isClosed || session.stage === "over") return;
       const known = this.#mirror.requests.get(key);
       if (known) return this.#waits(request, this.#mirror.waitOf(known)?.created ?? 0, revision);
-      // The transaction has only some of the names.
+      // The transaction covers only the chosen names, so check the others for semaphore use here.
       const slotted = wanted.slots ? undefined : refuseSlots(this.#mirror.resources, wanted, () => true);
       if (slotted) return this.#refuse(request, refused(wanted, slotted.code, slotted.message));
       const free = this.#freeNames(request);
@@ -349,9 +364,9 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Requests the names `taken`, which have the order of `names`, and waits for all others too when they are
-   * not free. Resolves to a revision if the request is to be sent again with other names once the mirror has
-   * reached it. `onlyWaits`: see {@link Transactions.acquire}.
+   * Tries to lock `taken`, an ordered subset of the request's names, and otherwise queues the request on all
+   * of its names. Resolves to a revision if the caller should choose names again once the mirror has reached
+   * it. For `enqueueOnly`, see {@link Transactions.acquire}.
    */
   async #ask(
     request: LocalRequest,
@@ -362,14 +377,15 @@ export class EtcdStore implements Store {
     const hasChoice = taken.length < names.length;
     let limit: Fault | undefined;
     let isTry = waitMs === 0;
-    // A client that had to wait for its session does not wait behind others again.
+    // A client that already queued to open its session does not go to the back of the queue again.
     const isNew = session.opened === undefined;
     let isUnsure = false;
     try {
       const build = (guard: Guard, isRepeated: boolean) => {
         // The request was withdrawn before it was sent.
         if (request.isLeaving && !isRepeated) return undefined;
-        // Another daemon may have granted it at other names.
+        // The lost attempt may have queued the request, and another daemon may have granted it different
+        // names.
         if (isRepeated && hasChoice) isUnsure = true;
         if (isUnsure) return undefined;
         if (!isTry && !isRepeated) {
@@ -392,7 +408,7 @@ export class EtcdStore implements Store {
       const queued = rest.find(({ branch }) => branch);
       const held = succeeded ? answers.at(-1)?.entries[0] : hold?.entries[0];
       if (succeeded || held) {
-        // In the order of the names. The mirror may not have heard of them yet.
+        // Use the value blocks from the response, one per name, because the mirror may be behind.
         const values = succeeded ? answers.slice(-1 - taken.length, -1) : rest;
         await this.#takePlaces(request, { taken, created: held?.created ?? revision, values });
         return void this.#holds(request, revision);
@@ -401,7 +417,7 @@ export class EtcdStore implements Store {
       if (waits !== undefined) return void this.#waits(request, waits, revision);
       if (!isTry && !queued) return await this.#ask(request, taken, { onlyWaits: true });
       if (hasChoice || !this.#blocked(request, "BUSY").blockedBy?.length) {
-        // The mirror never reaches a revision that another program has written.
+        // The revision may belong to a write outside our prefix, which the watch never delivers.
         if (!await this.reached(revision, BLOCKER_MS) && hasChoice) await this.#catchUp();
       }
       const others = refuseSlots(this.#mirror.resources, wanted, () => true);
@@ -409,26 +425,27 @@ export class EtcdStore implements Store {
       const isFree = hasChoice && !request.isLeaving && this.#freeNames(request).length >= taken.length;
       if (isFree) return this.#mirror.revision;
       if (limit) return void this.#refuse(request, refused(wanted, limit.code, limit.message));
-      // Others used a name with another number of slots, and no longer do.
+      // Queueing failed on a slot count mismatch that has since disappeared.
       if (!isTry) return await this.#ask(request, taken);
       this.#refuse(request, this.#blocked(request, "BUSY"));
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      // The transaction may have been carried out.
+      // The transaction may have been applied despite the error.
       if (error.ambiguous || error.reason === "no-space") this.#deleteKeys(request);
       this.#refuse(request, unavailable(wanted, `lock ${describeWish(request)}`, error));
     }
     return undefined;
   }
 
-  /** Gives a request the names `taken`, with their tokens, and the values that etcd has answered. */
+  /** Records the granted names on the request, with their tokens and the value blocks that etcd returned. */
   async #takePlaces(request: LocalRequest, { taken, created, values }: {
     readonly taken: readonly string[];
     readonly created: number;
     readonly values: Outcome["answers"];
   }): Promise<void> {
     const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
-    // Only the mirror knows whether a writer lives. Its values count then: the writer may have released.
+    // Only the mirror knows whether an open block's writer still holds its lock. Take the block from the
+    // mirror too, because the writer may have released since etcd responded.
     const mayLive = texts.some((text) => mayBeWritten(parseBlock(text), request));
     const isMirrored = mayLive && await this.reached(created, BLOCKER_MS);
     request.places = request.places.filter(({ name }) => taken.includes(name));
@@ -438,24 +455,24 @@ export class EtcdStore implements Store {
     });
   }
 
-  /** Handles the answer of etcd that a request got its locks at a revision. */
+  /** Handles etcd's confirmation that the request's lock keys exist at `revision`. */
   #holds(request: LocalRequest, revision: number): void {
     const { session, isLeaving, key } = request;
     const canHold = this.#sessions.canHold(session, this.#now);
     if (session.stage === "over") return;
-    // The lock is taken back by #withdraw.
+    // #withdraw will delete the lock keys.
     if (isLeaving) return void (request.state = "waiting");
     if (!canHold) {
-      // The lock is granted by #active.
+      // #onSessionActive delivers the grant once the lease has been renewed.
       request.state = "waiting";
       return this.#setDue(request, Math.max(request.waitEndsMs, request.arrivedMs + TRY_ANSWER_MS));
     }
     this.#grant(request);
-    // The lock was broken before the answer arrived.
+    // The watch was faster than the response, and shows that the lock has already been broken.
     if (this.#mirror.revision >= revision && !this.#mirror.requests.has(key)) this.#vanished(request);
   }
 
-  /** Handles the answer of etcd that a request waits. */
+  /** Handles etcd's confirmation that the request is queued. */
   #waits(request: LocalRequest, created: number, revision: number): void {
     request.state = "waiting";
     request.waitCreated = created;
@@ -465,12 +482,12 @@ export class EtcdStore implements Store {
     else this.#vanished(request);
   }
 
-  /** Grants a waiting request, if it has got its locks in etcd and its session is reliable. */
+  /** Delivers the grant for a waiting request, if its lock keys exist and its session's lease is valid. */
   #grantIfHeld(request: LocalRequest): void {
     const { session, state, isLeaving, key, waitCreated, place: { created } } = request;
     if (state !== "waiting" || isLeaving || !this.#sessions.canHold(session, this.#now)) return;
     const known = this.#mirror.requests.get(key);
-    // An older lock is that of an earlier copy of the request, and was broken.
+    // A lock older than the wait came from an earlier attempt of this request, and has been broken.
     if (known?.state === "held" && known.place.token > waitCreated) this.#copyPlaces(request, known);
     else if (waitCreated > 0) return;
     else if (this.#mirror.revision >= created) return this.#vanished(request);
@@ -501,28 +518,29 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Handles a request that the mirror does not have, although it has passed the revision of its answer. */
+  /** Handles a request that is missing from the mirror although the mirror has passed its create revision. */
   #vanished(request: LocalRequest): void {
     const note = this.#mirror.note(request.key);
     if (request.state === "held") return this.#lose(request, note?.reason ?? "store", note?.why);
-    const message = `Cannot lock ${request.place.name}: it was taken away before it could be told of`;
+    const message =
+      `Lock "${request.place.name}" was lost before the grant could be delivered. Retry the request.`;
     this.#refuse(request, refused(request.wanted, "CANCELLED", message));
   }
 
   /**
-   * Withdraws a request that waits or is being sent, and refuses it. If it has got its locks meanwhile, they
-   * are released, or granted if `grants`.
+   * Withdraws a pending or waiting request and responds with `refusal`. If etcd granted the request first,
+   * the grant is delivered when `acceptsGrant` is set, and released otherwise.
    */
   #withdraw(request: LocalRequest, refusal: Effect, { grants }: { readonly grants: boolean }): void {
     request.isLeaving = true;
     request.refusal = refusal;
     this.#answerSoon(request);
     void this.#queue(request, async () => {
-      if (request.state === "asking") return this.#refuse(request, refusal);
+      if (request.state === "pending") return this.#refuse(request, refusal);
       if (request.state !== "waiting") return;
       try {
         const created = await this.#deleteWait(request);
-        // The mirror has the tokens and values.
+        // Delivering the grant requires the tokens and values from the mirror.
         if (created && grants && await this.reached(created, TRY_ANSWER_MS) && !request.isAnswered) {
           request.isLeaving = false;
           this.#grantIfHeld(request);
@@ -539,7 +557,9 @@ export class EtcdStore implements Store {
     }, { isOrdered: request.mayHaveKeys });
   }
 
-  /** Deletes the wait of a request, if it has one. If that was granted, resolves to the revision of that. */
+  /**
+   * Deletes a request's wait keys, if any. If the wait was already granted, resolves to the grant's revision.
+   */
   async #deleteWait(request: LocalRequest): Promise<number | undefined> {
     const { session, waitCreated } = request;
     if (waitCreated === 0) return undefined;
@@ -550,14 +570,14 @@ export class EtcdStore implements Store {
     return outcome.answers.slice(1).flatMap(({ entries }) => entries)[0]?.created;
   }
 
-  /** Makes a refusal that names the parties that block a request. */
+  /** Builds a refusal that lists the holders and waiters blocking a request. */
   #blocked(request: LocalRequest, code: "BUSY" | "TIMEOUT"): Refused {
     const { session: { id, client }, wanted, names, key, arrivedMs } = request;
     let waiter = this.#mirror.requests.get(key);
-    // Nobody is in its way: it was granted, and the answer of etcd is late.
+    // Nothing blocks the request: etcd granted it, but the response is late.
     if (waiter?.state === "held") return tooLate(wanted, `lock ${describeWish(request)}`);
     if (waiter?.state !== "waiting") {
-      // Described as a new request, which is not added to the mirror.
+      // Describe the request with a temporary waiter that is not added to the mirror.
       const newcomer = waiter = new LockRequest(new SessionLocks(id, client), wanted, Infinity, arrivedMs);
       newcomer.places = names.map((name) => {
         const resource = this.#mirror.resources.get(name) ?? new Resource(name);
@@ -568,13 +588,13 @@ export class EtcdStore implements Store {
     return this.#said as Refused;
   }
 
-  /** Releases a lock. Answered when etcd has done so. */
+  /** Releases a lock, and responds once etcd has confirmed the release. */
   release(command: Release): void {
     const { session, request, lock: id, hasDied, isKept = false } = command;
     const known = this.#find(session, id);
     if (known?.state === "held") known.isGivenUp = true;
     this.#withLock(command, "release", async (lock, reply) => {
-      // The value stays marked as unfinished, since its writer is dead.
+      // Leave a dead writer's value block open, so that the next holder sees it as invalid.
       if (hasDied) lock.openValue = undefined;
       lock.isKept = isKept;
       if (!isKept) await this.#free(lock);
@@ -582,7 +602,7 @@ export class EtcdStore implements Store {
         const { openValue: text } = lock;
         const closed = text === undefined ? {} : { block: { text, valid: true } };
         await this.#rewrite(lock, () => ({ ...this.#present(lock), ...closed })).catch((error) => {
-          // A full database has no room for the note, which only another daemon would need.
+          // Tolerate a full database: only a daemon that takes the session over needs the `isKept` mark.
           if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
         });
       }
@@ -590,23 +610,23 @@ export class EtcdStore implements Store {
     }, { isOrdered: true, isVital: true });
   }
 
-  /** Releases all locks whose acquires have lower ids: a retry releases no later ones. */
+  /** Releases the locks with ids below `request`, so that a retry cannot release locks acquired later. */
   releaseAll(
     session: SessionId,
     request: number,
     _now = 0,
     { stays, released: kept = 0, hasDied = false }: Spared = {},
   ): void {
-    const reply = this.#owe({ session, request }, "release all");
+    const reply = this.#owe({ session, request }, "release all locks");
     const holder = this.#sessions.all.get(session);
     const held: LocalRequest[] = [];
-    // A client may send thousands of these, so none keeps anything for the locks that it does not release.
-    // No closure here may use `stays`: it would live as long as `release`.
+    // A client can pipeline thousands of these commands, so retain no memory for locks that are skipped. For
+    // the same reason, no closure here may capture the predicate, which would then live as long as `release`.
     let [earlier, noted]: (Promise<unknown> | undefined)[] = [];
     for (const lock of holder?.requests.values() ?? []) {
       if (lock.state !== "held" || (!hasDied && lock.id >= request)) continue;
       if (lock.isReleasedWithAll) earlier = lock.session.releasingAll;
-      // The notes that others are kept.
+      // Wait for pending minimum-hold writes.
       else if (stays?.(lock.id)) noted = lock.session.pending;
       else held.push(lock);
     }
@@ -644,8 +664,9 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Releases locks of one session after `last` and all earlier commands for them; resolves to how many were
-   * still held. One transaction releases those for which nobody waits and nothing has to be written.
+   * Releases a group of one session's locks, after `last` and all earlier commands on those locks. Locks with
+   * no waiter to promote and nothing to write share one transaction. Resolves to the number that were still
+   * held.
    */
   async #freeTogether(
     locks: readonly LocalRequest[],
@@ -684,7 +705,7 @@ export class EtcdStore implements Store {
     this.#end(lock);
   }
 
-  /** Ends a lock by itself. Its holder is told at once; the names are free when etcd has deleted the keys. */
+  /** Expires a lock. The holder is notified immediately; the names become free once etcd deletes the keys. */
   #expire(lock: LocalRequest, reason: LossReason): void {
     const { name, token } = lock.place;
     this.#lose(lock, reason);
@@ -692,14 +713,14 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Deletes the keys of a lock in its present mode, with its conversion, and grants waiting requests. A note
-   * says why, unless its holder releases it.
+   * Deletes a lock's keys and its waiting conversion, and promotes the waiters that this unblocks. `note`
+   * records the reason if the holder did not release the lock.
    */
   async #deleteLock(lock: LocalRequest, note?: NoteValue): Promise<void> {
     const { openValue, place, conversion, session } = lock;
     const block = openValue === undefined || note ? undefined : { text: openValue, valid: true };
     for (let attempt = 0, isFull = false;; attempt++) {
-      // The mirror may report a conversion meanwhile, which changes the mode.
+      // Remember the mode that was sent, because a conversion can change `lock.mode` during the call.
       let { mode } = lock;
       try {
         const outcome = await this.#sessions.decide(session, (guard) => {
@@ -716,7 +737,7 @@ export class EtcdStore implements Store {
         const alone = outcome?.answers[1]?.branch;
         if (!outcome || outcome.succeeded || alone?.succeeded) return;
         const converted = alone?.answers[0]?.entries[0];
-        // The lock was ended by others.
+        // Unless a conversion moved the lock to another key, someone else has already deleted it.
         if (!conversion || !converted || mode === conversion.mode) return;
         lock.mode = conversion.mode;
         place.created = converted.created;
@@ -730,7 +751,7 @@ export class EtcdStore implements Store {
 
   /** Cancels an acquire, whether it waits or is held, or a waiting conversion. */
   cancel(session: SessionId, request: number, target: number): void {
-    const reply = this.#owe({ session, request }, `cancel ${target}`);
+    const reply = this.#owe({ session, request }, `cancel request ${target}`);
     const cancel = async () => {
       const was = await this.#cancel(this.#sessions.all.get(session), target);
       this.#giveEnd(reply, { type: "cancelled", session, request, target, was });
@@ -741,28 +762,28 @@ export class EtcdStore implements Store {
   async #cancel(session: EtcdSession | undefined, target: number): Promise<"waiting" | "held" | "ended"> {
     if (!session) return "ended";
     const asked = { session: session.id, request: target };
-    // Those that have not begun are not carried out once they are answered.
+    // Responding is enough to cancel a queued convert, because its task then skips the work.
     const queued = [...session.queuedConverts.byId.get(target) ?? []];
     for (const reply of queued) {
-      this.#give(reply, refused(asked, "CANCELLED", `Cannot ${reply.what}: cancelled`));
+      this.#give(reply, refused(asked, "CANCELLED", `Cannot ${reply.what}: the request was cancelled.`));
     }
     const conversion = session.converting.get(target);
     if (conversion) {
-      const message = `Stopped converting ${conversion.lock.place.name}: cancelled`;
+      const message = `The conversion of "${conversion.lock.place.name}" was cancelled.`;
       const isBack = await this.#withdrawConversion(conversion, refused(asked, "CANCELLED", message));
       return isBack ? "waiting" : "ended";
     }
     if (queued.length > 0) return "waiting";
     const request = session.requests.get(target);
-    // An acquire that comes after its own cancel must not be granted either.
+    // Mark the id as used, so that an acquire that arrives after its own cancel is refused.
     if (!request) session.highestId = Math.max(session.highestId, target);
     if (!request) return "ended";
     request.isGivenUp = true;
     let was: "waiting" | "held" | "ended" = request.state === "held" ? "ended" : "waiting";
     if (was === "waiting") {
-      this.#withdraw(request, refused(asked, "CANCELLED", "Stopped waiting: cancelled"), { grants: false });
+      this.#withdraw(request, refused(asked, "CANCELLED", "The request was cancelled."), { grants: false });
     }
-    // Also for one that waits: if its time has ended as well, it may be found granted first.
+    // Needed for a waiting request too: a concurrent timeout may find it granted and deliver the grant.
     await this.#queue(request, async () => {
       if (request.state !== "held") return;
       was = "held";
@@ -771,12 +792,12 @@ export class EtcdStore implements Store {
     return was;
   }
 
-  /** Breaks the locks of a name that have a token, in sessions of any daemon. */
+  /** Breaks the locks on a name that match a token, whichever daemon serves their sessions. */
   break(command: Break): void {
     const { name, token, reason: why } = command;
     const by = `${this.#options.run}.${++this.#breaks}`;
     const note: NoteValue = { reason: "broken", why, name, token, by };
-    const reply = this.#owe(command, `break ${name}`);
+    const reply = this.#owe(command, `break lock "${name}"`);
     const tried: TriedBreaks = new Map();
     const isWanted = () => !reply.isGiven && !reply.asker?.isSilent && !this.#work.isClosed;
     const breakLocks = async () => {
@@ -794,7 +815,9 @@ export class EtcdStore implements Store {
     this.#countUntil(reply, this.#work.run(breakLocks()));
   }
 
-  /** Undefined: a lock has changed meanwhile, so the name has to be checked again. */
+  /**
+   * Makes one break attempt. Resolves to undefined if a lock changed concurrently and the caller must retry.
+   */
   async #break(command: Break, { note, tried, isWanted, caller }: {
     readonly note: NoteValue;
     readonly caller: EtcdSession | undefined;
@@ -823,22 +846,25 @@ export class EtcdStore implements Store {
       attempt.isDone = true;
     }
     if (meant.length > 0) await this.#catchUp();
-    // After a lost answer the note tells. It is gone when the holder's session has ended.
+    // After a lost response, the loss note shows whether this break succeeded. The note alone is not enough,
+    // because it disappears with the holder's session.
     const parties = [...tried].filter(([key, { isDone }]) => isDone || this.#mirror.note(key)?.by === note.by)
       .map(([, { party }]) => party);
     if (parties.length > 0) return { type: "broken", session, request, parties };
     const state = other ? `it is held with token ${other.token}` : "nobody holds it";
-    const message = `Cannot break ${breakText(command)}: ${state}`;
+    const message = `Cannot break ${breakText(command)}: ${state}.`;
     return refused(command, other ? "STALE_TOKEN" : "NOT_HELD", message);
   }
 
-  /** Brings the mirror to the present state of etcd: waits until it reports a new write. */
+  /**
+   * Brings the mirror up to date by writing the barrier key and waiting for the watch to deliver that write.
+   */
   async #catchUp(): Promise<void> {
     const { revision } = await this.#writeBarrier();
     await this.reached(revision);
   }
 
-  /** Converts a lock to another mode, or waits for that. It keeps the old mode until it has the new one. */
+  /** Converts a lock to another mode, waiting if necessary. The lock keeps its old mode in the meantime. */
   convert(command: Convert): void {
     const { request, lock: id, mode, waitMs } = command;
     const waitEndsMs = this.#now + waitMs;
@@ -851,12 +877,13 @@ export class EtcdStore implements Store {
     const isDone = known?.state === "held" && !known.isLeaving && known.mode === mode &&
       !known.session.unanswered.values().some((one) => "lock" in one && one.lock === id && !one.isGiven);
     if (isDone && !refusalFor(known)) {
-      // It may have been sent again, since its answer was lost: a cancel that follows finds it done.
-      return this.#giveConverted(known, this.#owe(command, `convert ${id}`));
+      // This may be a retry after a lost response. Respond synchronously, so that a following cancel cannot
+      // report the completed conversion as cancelled.
+      return this.#giveConverted(known, this.#owe(command, `convert lock ${id}`));
     }
     this.#withLock(command, "convert", async (lock, reply) => {
       const { session, conversion } = lock;
-      // A retry: one answer is for both.
+      // A retry of the conversion in progress shares the original's response.
       if (conversion?.request === request && conversion.mode === mode) return this.#close(reply);
       const refusal = refusalFor(lock);
       if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
@@ -890,7 +917,8 @@ export class EtcdStore implements Store {
     const isWeaker = covers(lock.mode, mode);
     const limit = waitMs === 0 ? undefined : this.#refuseWait(session, { names: [], count: 1, request });
     const isTry = waitMs === 0 || limit !== undefined || isWeaker;
-    // Of PR and CW neither is weaker: no answer is safe while a late copy may be carried out.
+    // Neither PR nor CW is weaker than the other, so no response is safe while a delayed attempt could still
+    // be applied.
     const needsRoom = !isWeaker && !covers(mode, lock.mode);
     const outcome = await this.#sessions.decide(session, (guard, isRepeated) => {
       // The task that ended the lock has also handled the conversion.
@@ -903,7 +931,7 @@ export class EtcdStore implements Store {
         isWeaker,
         mayPass: !mayCloseCircle(lock, isTry ? 0 : waitMs),
         value: this.#valueOf(lock, isWeaker ? place.token : undefined),
-        // A holder that may no longer write closes its value.
+        // Close the value block if the new mode does not allow writing.
         block: openValue !== undefined && !covers(mode, "PW") ? { text: openValue, valid: true } : undefined,
         waiting: isTry ? undefined : {
           from: lock.mode,
@@ -915,7 +943,7 @@ export class EtcdStore implements Store {
       });
     }, { fences: true, needsRoom });
     const block = outcome && !isWeaker ? await this.#blockFor(conversion, outcome) : undefined;
-    // A conversion that was refused meanwhile is taken back.
+    // If an upgrade was refused during the call, the caller rolls it back.
     if (!outcome || (reply.isGiven && !isWeaker)) return;
     const { succeeded, answers, revision } = outcome;
     const [, old, next, queued] = succeeded ? [] : answers;
@@ -932,24 +960,26 @@ export class EtcdStore implements Store {
     if (this.#mirror.revision >= revision) this.#finishIfConverted(lock);
   }
 
-  /** Answers a waiting conversion, if the lock has its new mode in the mirror. */
+  /** Completes a waiting conversion if the mirror shows the lock in the new mode. */
   #finishIfConverted({ conversion, key, state, place: own }: LocalRequest): void {
     const place = this.#mirror.requests.get(key)?.place;
     if (!conversion?.isWaiting || conversion.reply.isGiven) return;
     if (state !== "held" || place?.mode !== conversion.mode) return;
     const created = this.#mirror.known("h", place)?.created ?? place.token;
-    // Otherwise the mirror is behind, and shows a mode that the lock had before its present one.
+    // An older revision means that the mirror is behind, and shows an earlier period in the same mode.
     if (created > own.created) this.#finishConversion(conversion, created);
   }
 
-  /** Resolves to the value block that etcd has answered; undefined where the mirror knows better. */
+  /**
+   * Resolves to the value block from etcd's response, or to undefined if the mirror's copy should be used.
+   */
   async #blockFor(conversion: LocalConversion, { answers, revision }: Outcome): Promise<string | undefined> {
     const text = answers.at(-1)?.entries[0]?.value ?? "";
     const mayLive = mayBeWritten(parseBlock(text), conversion);
     return mayLive && await this.reached(revision, BLOCKER_MS) ? undefined : text;
   }
 
-  /** Without `block`, the mirror has the value block. */
+  /** Records a successful conversion and responds. `block` defaults to the mirror's value block. */
   #finishConversion(conversion: LocalConversion, created: number, { isWeaker, block }: {
     readonly isWeaker?: boolean;
     readonly block?: string | undefined;
@@ -970,7 +1000,7 @@ export class EtcdStore implements Store {
 
   #giveConverted(lock: LocalRequest, reply: Reply, mode = lock.mode): void {
     const { session, id, place, place: { token }, openValue: text } = lock;
-    // After a move only its own value is known, and this may repeat a conversion upward.
+    // This may be a retried upgrade after a takeover, when only the holder's own value is known.
     const value = place.value ?? (text === undefined ? undefined : { text, valid: true });
     const { request } = reply;
     this.#give(reply, { type: "converted", session: session.id, request, lock: id, mode, token, value });
@@ -984,8 +1014,8 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Ends a conversion with a refusal. Resolves to false when it had succeeded, or its lock had ended,
-   * instead; also when it is answered, for then it is being taken back already.
+   * Withdraws a conversion and responds with `refusal`. Resolves to false if the conversion succeeded first,
+   * the lock has ended, or a response was already sent, in which case a rollback is under way.
    */
   async #withdrawConversion(conversion: LocalConversion, refusal: Effect): Promise<boolean> {
     if (conversion.reply.isGiven) return false;
@@ -999,7 +1029,7 @@ export class EtcdStore implements Store {
     return isBack;
   }
 
-  /** Resolves to false when there was nothing to take back: it had succeeded, or its lock had ended. */
+  /** Removes a conversion from etcd. Resolves to false if it had already succeeded or the lock has ended. */
   async #takeConversionBack(conversion: LocalConversion, refusal?: Effect): Promise<boolean> {
     const { lock, mode, reply } = conversion;
     const isOver = () => lock.conversion !== conversion || lock.state === "ended";
@@ -1010,7 +1040,7 @@ export class EtcdStore implements Store {
       const outcome = await this.#sessions.decide(lock.session, (guard) => {
         return this.#transactions.withdrawConversion(guard, lock, conversion);
       });
-      // It may have succeeded before, which the mirror reports later.
+      // An earlier attempt may have been granted, which shows only once the mirror catches up.
       if (outcome?.succeeded) await this.reached(outcome.revision, 1_000);
       else if (outcome) {
         converted = outcome.answers[1]?.entries[0]?.created;
@@ -1018,7 +1048,7 @@ export class EtcdStore implements Store {
       }
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      // Only etcd knows which mode the lock has.
+      // Keep retrying, because the lock's mode is unknown until etcd responds.
       await this.#work.pause(TRY_ANSWER_MS);
       return this.#takeConversionBack(conversion, refusal);
     }
@@ -1031,13 +1061,13 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Gives a lock the weaker mode of a conversion, which its client was told of, while etcd has the stronger
-   * one. `converted`: the revision at which the lock got that, if the conversion was refused.
+   * Downgrades a lock in etcd to the weaker mode that was already reported to the client. `converted` is set
+   * if etcd applied an upgrade that the client saw refused, and is the revision of that upgrade.
    */
   async #lower(conversion: LocalConversion, converted: number | undefined): Promise<void> {
     const { lock, mode } = conversion;
     let lowering = conversion;
-    // A copy must not have a place among the deadlines.
+    // Remove the conversion from the heap first, so that the copy does not inherit its heap index.
     this.#setDue(conversion, Infinity);
     if (converted !== undefined) {
       lowering = lock.conversion = { ...conversion, mode: lock.mode, isWaiting: false };
@@ -1052,7 +1082,7 @@ export class EtcdStore implements Store {
         if (!(error instanceof EtcdFault)) throw error;
       }
     };
-    // Other commands have their turn between the attempts: a full etcd may refuse it for hours.
+    // Requeue each attempt so that other commands can run. A full database may reject the write for hours.
     const retry = async () => {
       for (let attempt = 0; isNeeded(); attempt++) {
         await this.#work.rest(attempt);
@@ -1063,21 +1093,21 @@ export class EtcdStore implements Store {
     void this.#work.run(retry());
   }
 
-  /** Makes a refusal that names the parties that block a conversion. */
+  /** Builds a refusal that lists the holders and waiters blocking a conversion. */
   #blockedConversion({ lock, mode, request, waitMs }: LocalConversion, code: "BUSY" | "TIMEOUT"): Refused {
     const known = this.#mirror.requests.get(lock.key);
     if (known?.state === "held") {
-      // A mirror that is behind has an earlier conversion, and may not know who blocks this one.
+      // A lagging mirror may show an earlier conversion, or none of the current blockers.
       const waiting = known.conversion?.id === request ? known.conversion : undefined;
       this.#answers.blocked(waiting ?? new Conversion(known.place, request, mode, waitMs, Infinity, 0), code);
       const refusal = this.#said as Refused;
       if (refusal.blockedBy?.length) return refusal;
     }
-    const message = `Cannot convert ${lock.place.name} to ${mode}: others were in the way`;
+    const message =
+      `Cannot convert "${lock.place.name}" to ${mode}: it was blocked by other holders or waiters.`;
     return refused({ session: lock.session.id, request }, code, message);
   }
 
-  /** Renews a lock. */
   renew(command: Renew): void {
     const { ttlMs } = command;
     this.#withLock(command, "renew", async (lock, reply) => {
@@ -1086,15 +1116,15 @@ export class EtcdStore implements Store {
       this.#startLife(lock);
       const isThere = await this.#rewrite(lock, () => this.#present(lock)).catch((error) => {
         if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
-        // A full database has no room for the new end, which others only show. But it needs a longer ttl: a
-        // daemon that takes the session over ends the lock by that.
+        // The stored expiry is only for display, so a full database need not fail the renewal. A longer TTL
+        // must be stored, however, because a daemon that takes the session over enforces the stored TTL.
         if (lock.ttlMs <= before) return this.#rewrite(lock, () => ({}));
         lock.ttlMs = before;
         this.#startLife(lock);
         throw error;
       });
       if (!isThere) return this.#give(reply, notHeld(command, reply.what));
-      // Its time counts from the answer [P-43].
+      // The TTL counts from the response [P-43].
       const now = this.#now;
       this.#startLife(lock, now);
       this.#give(reply, renewed(command, lock, { now, epochMs: this.#epochMs }));
@@ -1104,12 +1134,13 @@ export class EtcdStore implements Store {
   /** Stores a value for later holders. */
   setValue(command: SetValue): void {
     const { session, request, lock: id, value: text } = command;
-    this.#withLock(command, "set a value with", async (lock, reply) => {
+    this.#withLock(command, "set the value of", async (lock, reply) => {
       const refusal = refuseValue(lock, lock.mode);
       if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
       const block = { text, valid: true, open: lock.key };
       const isSet = await this.#rewrite(lock, () => ({ block })).catch(async (error) => {
-        // etcd refuses the write that fills it up, and carries it out.
+        // etcd reports an error for the write that exceeds its quota but still applies it, so read the value
+        // back.
         if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
         const read = { when: [], then: [get(this.#layout.value(lock.place.name))], otherwise: [] };
         const outcome = await this.#sessions.decide(lock.session, () => read);
@@ -1135,26 +1166,26 @@ export class EtcdStore implements Store {
         this.#lose(lock, "store");
         this.#deleteKeys(lock);
       }
-      const message = `Cannot verify that ${id} is held: etcd says that it is not`;
+      const message = `Cannot verify lock ${id}: it is no longer held in etcd.`;
       this.#give(reply, refused(command, "NOT_HELD", message));
     });
   }
 
-  /** Resolves to whether a lock is held, here and in etcd, and then writes the given values. */
+  /** Writes the given values if the lock is held. Resolves to whether it is held both locally and in etcd. */
   async #rewrite(
     lock: LocalRequest,
     written: () => { readonly value?: RequestValue; readonly block?: BlockValue },
   ): Promise<boolean> {
-    // A late copy would overwrite what is newer: a value block, a time to live, or that the lock is kept.
+    // Fence writes, because a delayed attempt could overwrite a newer value block, TTL or `isKept` mark.
     const fences = Object.keys(written()).length > 0;
     for (;;) {
       const { created } = lock.place;
       const outcome = await this.#sessions.decide(lock.session, (guard) => {
         return this.#transactions.rewrite(guard, lock, written());
       }, { fences });
-      // Its time may have ended before etcd answered.
+      // The lock may have expired while the call was in flight.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
-      // A conversion that waited may have been done since: then the lock has other keys.
+      // A waiting conversion may have been granted, which moves the lock to another key.
       if (lock.conversion?.reply.isGiven === false) await this.#catchUp();
       this.#finishIfConverted(lock);
       if (lock.conversion?.reply.isGiven) await this.#takeConversionBack(lock.conversion);
@@ -1162,13 +1193,13 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Returns the present value for a lock's keys. */
+  /** Returns the up-to-date value of a lock's key. */
   #present(lock: LocalRequest): { readonly value: RequestValue } {
     const { token, created } = lock.place;
     return { value: this.#valueOf(lock, token === created ? undefined : token) };
   }
 
-  /** Returns the value for a lock's keys; it has the token if that is not their revision. */
+  /** Builds the value of a lock's key. Pass `token` only if it differs from the key's create revision. */
   #valueOf(lock: LocalRequest, token: number | undefined): RequestValue {
     const { wanted, ttlMs, grantedMs, endsMs, isKept } = lock;
     return requestValue({ ...wanted, ttlMs: ttlMs === Infinity ? undefined : ttlMs }, {
@@ -1181,10 +1212,12 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Runs a command for a lock, after all earlier ones for it. `isOrdered`: later acquires of its names are
-   * sent after that. `waitMs`: how long it may wait. `isVital`: it is carried out even if it was refused
-   * before its turn. `needsMode`: the lock first gets the mode that its client was told of, see
-   * {@link EtcdStore.#lower}.
+   * Runs a command on a lock, after all earlier commands on that lock.
+   *
+   * - `isOrdered`: later acquires of the same names wait for this command.
+   * - `waitMs`: the command's wait timeout.
+   * - `runsAfterTimeout`: execute the command even if it timed out while queued.
+   * - `needsMode`: first complete any outstanding downgrade. See {@link EtcdStore.#lower}.
    */
   #withLock(
     command: LockCommand,
@@ -1193,8 +1226,9 @@ export class EtcdStore implements Store {
     { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false, needsMode = false } = {},
   ): void {
     const lock = this.#find(command.session, command.lock);
-    const what = `${verb} ${lock ? withoutSlot(lock.place.name) : command.lock}`;
-    // The session knows the terms of a lock from its grant on: an earlier command would ignore them [P-30].
+    const what = lock ? `${verb} lock "${withoutSlot(lock.place.name)}"` : `${verb} lock ${command.lock}`;
+    // The session layer learns of a minimum hold from the grant, so a command sent before the grant would
+    // bypass the hold [P-30].
     const isEarly = lock?.state !== "held" && (lock?.wanted.atLeastMs ?? lock?.wanted.everyMs) !== undefined;
     if (!lock || isEarly) return this.#emit(notHeld(command, what));
     const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
@@ -1209,7 +1243,8 @@ export class EtcdStore implements Store {
         const refusal = unavailable(command, what, error);
         const { conversion, mode } = lock;
         if (conversion?.reply !== reply) return this.#give(reply, refusal);
-        // An earlier copy may have been carried out, or still be: a client must not rely on a stronger mode.
+        // An earlier attempt may have been applied, or may be later. Report the downgrade as successful, so
+        // that the client stops relying on the stronger mode.
         if (error.ambiguous && covers(mode, conversion.mode)) {
           this.#giveConverted(lock, reply, conversion.mode);
         }
@@ -1219,7 +1254,7 @@ export class EtcdStore implements Store {
     this.#countUntil(reply, task);
   }
 
-  /** Runs a task after all earlier ones for a request. */
+  /** Runs a task after all earlier tasks of the same request. */
   #queue(
     request: LocalRequest,
     work: () => Promise<void>,
@@ -1233,7 +1268,7 @@ export class EtcdStore implements Store {
     return request.pending = this.#follow(request.session, whole);
   }
 
-  /** Records a running task of a session: its reads wait for that. */
+  /** Adds a task to `session.pending`, so that the session's later reads wait for it. */
   #follow(session: EtcdSession, work: Promise<void>): Promise<void> {
     const done = this.#work.run(work);
     session.pending = session.pending.then(() => done);
@@ -1244,7 +1279,7 @@ export class EtcdStore implements Store {
     return refuseWait(session, wait, { mirror: this.#mirror, limits: this.#options.limits });
   }
 
-  /** Returns a request of a session, after checking that the session is reliable. */
+  /** Looks up a request, first suspending its session if lease validity has run out. */
   #find(id: SessionId, request: number): LocalRequest | undefined {
     const session = this.#sessions.all.get(id);
     if (session) this.#sessions.check(session, this.#now);
@@ -1257,7 +1292,7 @@ export class EtcdStore implements Store {
     this.#answer(request, refusal);
   }
 
-  /** Answers an acquire, once. */
+  /** Sends the response to an acquire, at most once. */
   #answer(request: LocalRequest, effect: Effect): void {
     if (request.isAnswered) return;
     request.isAnswered = true;
@@ -1266,7 +1301,7 @@ export class EtcdStore implements Store {
     if (!request.session.isSilent) this.#emit(effect);
   }
 
-  /** Ends a lock that its holder did not release, and tells it. */
+  /** Ends a lock that was not released, and notifies the holder of the loss. */
   #lose(lock: LocalRequest, reason: LossReason, why?: string): void {
     const { session, id, place: { name, token } } = lock;
     this.#end(lock);
@@ -1281,7 +1316,7 @@ export class EtcdStore implements Store {
     this.#emit(why === undefined ? loss : { ...loss, why });
   }
 
-  /** Removes a request with its conversion; every end comes through here. Its keys are deleted elsewhere. */
+  /** Removes a request and its conversion from local state. Every request ends here. Does not delete keys. */
   #end(request: LocalRequest): void {
     const { state, session, id, wanted, place: { name }, conversion } = request;
     if (state === "ended") return;
@@ -1289,7 +1324,7 @@ export class EtcdStore implements Store {
     request.state = "ended";
     this.#setDue(request, Infinity);
     this.#settle(session, request);
-    // It counts for no limit from now on, so it must not stay behind others.
+    // The request no longer counts towards any limit, so leaving it queued would allow unbounded growth.
     if (request.sending) this.#order.leave(request.sending);
     session.refused.delete(request);
     if (session.requests.delete(id)) {
@@ -1300,7 +1335,7 @@ export class EtcdStore implements Store {
     session.converting.delete(conversion.request);
     this.#setDue(conversion, Infinity);
     conversion.isLeaving = true;
-    const message = `Cannot convert ${name}: lock ${id} has ended`;
+    const message = `Cannot convert "${name}": lock ${id} is no longer held.`;
     this.#give(conversion.reply, refused(conversion.reply, "NOT_HELD", message));
   }
 
@@ -1333,7 +1368,8 @@ export class EtcdStore implements Store {
     const { staleKeys } = session;
     for (const key of keys) staleKeys.add(key);
     if (staleKeys.size === 0) return;
-    // All at once: each call waits behind the others of the session, which make more keys stale.
+    // Send all batches concurrently. Each waits behind the session's other calls, which produce more stale
+    // keys, so sequential deletes could fall behind.
     session.clean ??= batched(() => {
       const [all, deletes] = [[...staleKeys], [] as Promise<void>[]];
       while (all.length > 0) deletes.push(this.#deleteStale(session, all.splice(-DELETES_MAX)));
@@ -1353,7 +1389,7 @@ export class EtcdStore implements Store {
         await this.#work.pause(TRY_ANSWER_MS);
       }
     }
-    // They are too many for this cluster.
+    // The batch exceeds this cluster's transaction limit, so split it.
     const half = Math.ceil(keys.length / 2);
     for (const part of [keys.slice(0, half), keys.slice(half)]) await this.#deleteStale(session, part);
   }
@@ -1367,7 +1403,7 @@ export class EtcdStore implements Store {
     this.#sessions.open(session, client, terms);
   }
 
-  /** Takes a session over from another daemon, and continues with its locks and waits in the mirror. */
+  /** Takes a session over from another daemon, and restores its locks and waits from the mirror. */
   adoptSession(
     id: SessionId,
     client: Resuming,
@@ -1390,18 +1426,18 @@ export class EtcdStore implements Store {
     const session = await this.#sessions.takeOver(id, client);
     if (!session || "code" in session) return session;
     if (!await this.reached(session.epoch)) return this.#sessions.cannotResume();
-    // A second resume may have been faster.
+    // A concurrent resume may have finished first.
     if (this.#sessions.all.has(id)) return this.#sessions.cannotResume();
     const known = this.#mirror.sessions.get(id);
     if (!known) return undefined;
-    // Another daemon has it by now, or it comes back here.
+    // The session was taken over again, by another daemon or by a later resume on this daemon.
     if (known.epoch !== session.epoch) return this.#sessions.cannotResume();
     for (const request of known.locks.requests.values()) this.#restore(session, request);
     const stage = await this.#sessions.admit(session);
     if (stage !== "active") {
       return stage === "over" && !session.isSilent ? undefined : this.#sessions.cannotResume();
     }
-    // The locks that it lost while no daemon had it, if that was recorded.
+    // Report the locks that were lost while no daemon served the session, from their loss notes.
     const lost: LostLock[] = [];
     for (const key of this.#mirror.notes.get(id) ?? []) {
       session.notes.push(this.#layout.note(key));
@@ -1424,10 +1460,10 @@ export class EtcdStore implements Store {
     const value = parseRequest(entry?.value);
     if (!entry || !value) return;
     const ageMs = this.#ageMs(value, known);
-    // After the age: a stall in between must not make the lock older.
+    // Read the clock after computing the age, so that a stall in between cannot make the lock look older.
     const now = this.#now;
     const waitMs = section === "w" ? Math.max(0, (value.waitMs ?? Infinity) - ageMs) : Infinity;
-    // A renewal may have changed its time to live.
+    // A renewal may have changed the TTL.
     const wanted = { ...known.wanted, ttlMs: value.ttlMs, waitMs };
     const request = new LocalRequest(session, wanted, now);
     session.restoredIds.add(request.id);
@@ -1443,14 +1479,14 @@ export class EtcdStore implements Store {
     request.isAnswered = true;
     this.#lockCount++;
     request.grantedMs = now - ageMs;
-    // Copies the values too: its client may not have been told of the grant.
+    // The client may have missed the grant, so restore the value blocks too.
     this.#copyPlaces(request, known);
-    // Its client could not renew it meanwhile, so its time starts again.
+    // Restart the TTL, because the client could not renew during the failover.
     this.#startLife(request);
     const block = this.#mirror.blockOf(request.place.name);
     if (block?.open === request.key) {
       request.openValue = block.text;
-      // The client has set this value itself, after its grant.
+      // The holder wrote this value itself, so it was not part of the grant.
       request.place.value = undefined;
     }
     if (known.conversion) this.#restoreConversion(request, known.conversion);
@@ -1461,14 +1497,14 @@ export class EtcdStore implements Store {
     const entry = this.#mirror.waitOf(known);
     const value = parseConversion(entry?.value);
     if (!entry || !value) return;
-    // Its session is not among those of this daemon yet.
+    // The session is not registered yet, so pass it explicitly.
     const { id, session } = lock;
-    const reply = this.#owe({ session: session.id, request }, `convert ${id} to ${mode}`, {
+    const reply = this.#owe({ session: session.id, request }, `convert lock ${id} to ${mode}`, {
       asker: session,
       lock: id,
       isConvert: true,
     });
-    // Answered when the wait is over: no deadline is needed.
+    // The conversion's wait timeout replaces the response deadline.
     this.#deadlines.remove(reply);
     this.#settle(session, reply);
     const waitMs = Math.max(0, (value.waitMs ?? Infinity) - this.#ageMs(value, known));
@@ -1478,7 +1514,7 @@ export class EtcdStore implements Store {
     this.#setDue(lock.conversion, waitEndsMs);
   }
 
-  /** Records a resume here, so that earlier ones at other daemons are refused. */
+  /** Records a local resume in etcd, so that other daemons reject earlier attempts. */
   resumed(id: SessionId, attempt: number, done: (fault: Fault | undefined) => void): void {
     const record = async () => {
       done(await this.#sessions.resumed(id, attempt));
@@ -1497,7 +1533,9 @@ export class EtcdStore implements Store {
     if (session) this.#sessions.check(session, now);
   }
 
-  /** Removes a session here, and leaves it in etcd for another daemon. Returns false when it has no grace. */
+  /**
+   * Stops serving a session but leaves it in etcd for another daemon. Returns false without a grace period.
+   */
   leaveSession(id: SessionId): boolean {
     const session = this.#sessions.all.get(id);
     if (!session || !this.#sessions.leave(session)) return false;
@@ -1515,9 +1553,9 @@ export class EtcdStore implements Store {
     if (!session) return;
     const keys = [...session.requests.values()].flatMap((request) => {
       const section = request.state === "held" ? "h" : "w";
-      return request.state === "asking" ? [] : this.#layout.allKeysOf(section, request);
+      return request.state === "pending" ? [] : this.#layout.allKeysOf(section, request);
     });
-    // The other keys end with the lease.
+    // Revoking the lease deletes the remaining keys.
     const ended = this.#sessions.end(session, keys.slice(0, DELETES_MAX));
     this.#endAll(session);
     return ended;
@@ -1528,14 +1566,16 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Handles a session that is no longer reliable. With a grace it is left: its client resumes it at a daemon
-   * with a connection to etcd. Without one its locks are lost, and its waiting requests keep their places.
+   * Handles a session whose lease validity has run out. A session with a grace period is handed off, so that
+   * the client can resume it on a daemon that can reach etcd. Any other session loses its locks, but its
+   * waiters stay queued.
    */
   #suspended(session: EtcdSession): void {
-    // Its client will not resume it.
+    // The client has already asked to end the session, and will not resume it.
     if (session.end) return session.end();
     if (session.terms.graceMs > 0) {
-      const message = "etcd did not answer in time; the session may go on at another daemon";
+      const message =
+        "This server could not renew the session's etcd lease in time. Resume the session on another server.";
       this.leaveSession(session.id);
       return this.#emit({ type: "session-gone", session: session.id, message, isResumable: true });
     }
@@ -1547,8 +1587,8 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Handles a session that is reliable again, or was taken over: applies what the cluster did for it
-   * meanwhile.
+   * Catches up on a session's grants, deadlocks and cleanup after its lease is valid again or after a
+   * takeover.
    */
   #active(session: EtcdSession): void {
     this.#deleteLater(session, []);
@@ -1561,20 +1601,21 @@ export class EtcdStore implements Store {
     for (const name of new Set(waits.flatMap(({ names }) => names))) this.#promoteAt(name);
   }
 
-  /** Handles a session whose lease has ended, or that another daemon has. */
+  /** Handles a session whose lease has expired or that another daemon has taken over. */
   #gone(session: EtcdSession, movedTo: string | undefined): void {
     const { log } = this.#options;
     const isMoved = movedTo !== undefined;
     const message = isMoved
-      ? `the session was resumed at ${movedTo}`
-      : "the session's lease is over: etcd could not be reached in time";
+      ? `The session was resumed on ${movedTo}.`
+      : "The session's lease expired because etcd could not be reached in time.";
     if (isMoved) log.info("etcd.session_moved", { session: session.id, to: movedTo });
     else log.warn("etcd.session_gone", { session: session.id, message });
     for (const request of [...session.requests.values()]) {
-      // At the other daemon it lives on, and gets its effects there.
+      // A session that moved keeps its locks on the other daemon.
       if (request.state === "held" && !isMoved) this.#lose(request, "store");
     }
-    // Waits are not refused: a client repeats them in its next session when it hears that this one has ended.
+    // Waiters get no refusal: on learning that the session has ended, the client retries them in a new
+    // session.
     this.#endAll(session);
     this.#emit({ type: "session-gone", session: session.id, message, isResumable: isMoved });
   }
@@ -1608,7 +1649,7 @@ export class EtcdStore implements Store {
     const request = this.#find(id, lock);
     if (request?.state !== "held" || request.isReleasing) return undefined;
     const held = heldLock(request, this.#epochMs);
-    // Others may share the lock before etcd has answered a convert to a weaker mode.
+    // Report a pending downgrade as done, because others may be granted the name before etcd responds.
     const next = request.conversion?.mode;
     return next && covers(held.mode, next) ? { ...held, mode: next } : held;
   }
@@ -1636,7 +1677,7 @@ export class EtcdStore implements Store {
       end();
     };
     const done = Promise.all([session.pending, backlog?.promise]);
-    // Nothing more is read from the session meanwhile.
+    // `backlogOf` returns this promise, which pauses reading from the client.
     session.deferred = this.#work.run(
       Promise.race([done, this.#work.pause(TRY_ANSWER_MS)]).then(() => {
         session.deferred = undefined;
@@ -1674,7 +1715,7 @@ export class EtcdStore implements Store {
   }
 
   who(session: SessionId, request: number, name: string): void {
-    this.#read({ session, request }, `look at ${name}`, () => {
+    this.#read({ session, request }, `inspect lock "${name}"`, () => {
       const state = nameState(this.#mirror.resources, name, WHO_PARTIES_MAX, this.#epochMs);
       const about = { most: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
@@ -1687,7 +1728,7 @@ export class EtcdStore implements Store {
   explain(session: SessionId, request: number, name: string): void {
     const { resources } = this.#mirror;
     const outside = () => ({ mode: null, holder: undefined });
-    this.#read({ session, request }, `explain ${name}`, () => {
+    this.#read({ session, request }, `explain lock "${name}"`, () => {
       const about = { resources, epochMs: this.#epochMs, namesMax: EXPLAIN_NAMES_MAX, outside };
       const names = explain(name, about);
       return { type: "explained", session, request, names };
@@ -1695,15 +1736,15 @@ export class EtcdStore implements Store {
   }
 
   list(session: SessionId, request: number, query: ListQuery): void {
-    this.#read({ session, request }, "list", () => {
+    this.#read({ session, request }, "list locks", () => {
       const page = listNames(this.#mirror.resources, query, this.#epochMs);
       return { type: "listed", session, request, ...page };
     });
   }
 
   /**
-   * Answers a read from the mirror, as soon as that has all writes of this daemon and of the session's
-   * earlier commands. The reads of a session are answered one after the other.
+   * Serves a read from the mirror, once the mirror reflects this daemon's writes and the session's earlier
+   * commands. A session's reads are served one at a time.
    */
   #read(asked: Command, what: string, describe: () => Effect): void {
     const reply = this.#owe(asked, what);
@@ -1715,7 +1756,8 @@ export class EtcdStore implements Store {
         if (!isOver()) this.#give(reply, describe());
       });
     };
-    // What was refused before etcd has accepted the session is not there: a full etcd takes no new sessions.
+    // A full etcd accepts no new sessions, so their tasks can block indefinitely. Requests that were refused
+    // before the session opened wrote nothing, and the read need not wait for them.
     const isUnknown = asker?.stage === "opening" &&
       [...asker.requests.values()].every(({ isAnswered }) => isAnswered);
     const earlier = isUnknown ? undefined : asker?.pending;
@@ -1726,16 +1768,15 @@ export class EtcdStore implements Store {
       this.#deadlines.remove(reply);
       if (!asker) return await answer();
       await (asker.reading = asker.reading.then(answer));
-      // Its client has left.
+      // No response was sent because the client has disconnected.
       if (!reply.isGiven) this.#close(reply);
     };
     this.#countUntil(reply, this.#work.run(read()));
   }
 
   /**
-   * Resolves to whether a member has answered a call, and the mirror has all writes of this daemon. The
-   * member that the mirror follows may hang: a call that it does not answer in time makes the mirror follow
-   * another one.
+   * Resolves to whether etcd is responding and the mirror reflects this daemon's writes. The read doubles as
+   * a probe: if the watched member has stalled, the timeout moves the watch to another member.
    */
   async #isCurrent(): Promise<boolean> {
     try {
@@ -1768,14 +1809,14 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Finds what a list of all keys shows no change for: requests that began and ended since the last event,
-   * and locks that were converted back to their mode.
+   * After a resync, finds the changes that comparing two listings cannot reveal: requests that both started
+   * and ended during the gap, and locks that were converted back to their previous mode.
    */
   #compareWithMirror(): void {
     for (const { requests } of this.#sessions.all.values()) {
       for (const request of [...requests.values()]) {
         const { state, isLeaving, waitCreated, place, key } = request;
-        if (state === "asking" || state === "ended" || isLeaving) continue;
+        if (state === "pending" || state === "ended" || isLeaving) continue;
         if (this.#mirror.revision < Math.max(waitCreated, place.created)) continue;
         if (this.#mirror.requests.has(key)) this.#finishIfConverted(request);
         else {
@@ -1786,15 +1827,16 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Handles a conversion whose wait is gone from etcd. */
+  /** Handles a conversion whose key was deleted without a grant. */
   #notConverted(known: Conversion): void {
     this.#deadlines.remove(known);
-    // What ended the lock comes next, and ends the conversion, too.
+    // The lock's "ended" event follows, and ends the conversion too.
     if (known.request.state === "ended") return;
     this.#answers.happened("gave-up", known.request);
     const conversion = this.#localOf(known.request)?.conversion;
     if (conversion?.request !== known.id || !conversion.isWaiting || conversion.isLeaving) return;
-    const message = `Cannot convert ${conversion.lock.place.name}: its wait was removed from etcd`;
+    const message =
+      `Cannot convert "${conversion.lock.place.name}": the waiting request was deleted from etcd.`;
     this.#endConversion(conversion, refused(conversion.reply, "CANCELLED", message));
   }
 
@@ -1819,7 +1861,8 @@ export class EtcdStore implements Store {
         return request && this.#grantIfHeld(request);
       }
       case "aged":
-        // Its holder counts from when its daemon told it of the grant; others may have heard of that sooner.
+        // The maximum hold counts from when the holder was sent the grant, which can be later than when this
+        // daemon observed it.
         if (this.#follower.isFollowing) this.#heardMs.set(event.request, this.#now - event.heldMs);
         else this.#heardMs.delete(event.request);
         return;
@@ -1840,7 +1883,7 @@ export class EtcdStore implements Store {
       }
       case "not-converted":
         return this.#notConverted(event.conversion);
-      case "circle":
+      case "deadlock":
         return this.#breakCircle(event.waiter, event.cycle);
       case "unsearched":
         return this.#searchLater(event.id);
@@ -1855,7 +1898,7 @@ export class EtcdStore implements Store {
         if (!session) return;
         const isLeft = [...session.requests.values()].some(({ key }) => this.#mirror.requests.has(key));
         this.#sessions.gone(session);
-        // Only its own key was deleted, by hand: the others would stay until its lease ends.
+        // If someone deleted only the session key, revoke the lease so that the other keys do not linger.
         return isLeft ? void this.#sessions.end(session, []) : undefined;
       }
       case "time":
@@ -1863,7 +1906,7 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Sets when a wait in the cluster is overdue: its daemon withdraws it before that, if it can. */
+  /** Schedules the cleanup of a wait, in case its own daemon fails to withdraw it after the timeout. */
   #expectEnd(known: Waiter): void {
     const leftMs = this.#waitLeftMs(known);
     if (leftMs !== Infinity) this.#setDue(known, this.#now + leftMs + ANSWER_MS);
@@ -1875,7 +1918,10 @@ export class EtcdStore implements Store {
     return value?.waitMs === undefined ? Infinity : Math.max(0, value.waitMs - this.#ageMs(value, known));
   }
 
-  /** Deletes a wait whose daemon should have done so, since it blocks others; again until it is gone. */
+  /**
+   * Deletes a timed-out wait that its daemon has not withdrawn, because it blocks others. Retries until it is
+   * gone.
+   */
   async #deleteOverdue(known: Waiter): Promise<void> {
     if (known.state !== "waiting" || this.#work.isClosed) return;
     const { id } = requestOf(known).session;
@@ -1903,13 +1949,13 @@ export class EtcdStore implements Store {
     this.#answers.happened("gave-up", known, isSessionGone ? "session" : undefined);
     const request = this.#localOf(known);
     if (request?.state !== "waiting" || request.isLeaving || isSessionGone) return;
-    const message = `Cannot lock ${request.place.name}: its wait was removed from etcd`;
+    const message = `Cannot lock "${request.place.name}": the waiting request was deleted from etcd.`;
     this.#refuse(request, refused(request.wanted, "CANCELLED", message));
     this.#deleteKeys(request);
   }
 
   #ended({ request, reason, why }: ClusterEvent & { readonly what: "ended" }): void {
-    // The session of a kept lock ends together with its minimum hold.
+    // A session that remained only for a minimum hold ends when the hold expires. Report that as a release.
     const { isKept, sinceMs, wanted: { atLeastMs = 0 } } = request;
     const isOver = isKept && this.#now + HOLD_SLACK_MS >= sinceMs + atLeastMs;
     if (reason === undefined || (isOver && reason === "session")) {
@@ -1920,7 +1966,7 @@ export class EtcdStore implements Store {
     // The end of a session is reported separately.
     if (!lock || lock.isLeaving || reason === "session") return;
     if (lock.state === "waiting") {
-      // It was granted and ended before this daemon heard of either.
+      // The lock was granted and then ended before this daemon could deliver the grant.
       this.#vanished(lock);
       return this.#deleteKeys(lock);
     }
@@ -1929,11 +1975,12 @@ export class EtcdStore implements Store {
     this.#lose(lock, reason ?? "store", why);
     // A break deletes all keys, but a manual delete may have left others.
     const hasOthers = reason === undefined && (conversion || slots !== undefined || names.length > 1);
-    // A repeated acquire has made them again, if its first copy was broken.
+    // A higher local token means that a retried acquire recreated the keys after its first attempt was
+    // broken.
     if (hasOthers || request.place.token < lock.place.token) this.#deleteKeys(lock);
   }
 
-  /** Deletes the oldest note of a session of this daemon when the one of this lock is one too many. */
+  /** Tracks a local session's new loss note, and deletes the oldest if there are too many. */
   #dropOldNote({ session: { id }, id: lock, wanted }: LockRequest): void {
     const session = this.#sessions.all.get(id);
     if (!session) return;
@@ -1942,7 +1989,7 @@ export class EtcdStore implements Store {
     if (session.notes.length > most) this.#deleteLater(session, session.notes.splice(0, 1));
   }
 
-  /** Begins the long searches for deadlocks that a session needs, within the work budget. */
+  /** Runs a session's deferred deadlock searches in the background, within the work budget. */
   #searchLater(id: SessionId): void {
     const session = this.#sessions.all.get(id);
     const next = () => {
@@ -1963,20 +2010,20 @@ export class EtcdStore implements Store {
     void this.#work.run(search());
   }
 
-  /** Withdraws a wait of this daemon that has caused a deadlock. */
+  /** Withdraws a deadlock victim, if this daemon serves its session. */
   #breakCircle(waiter: Waiter, cycle: Cycle): void {
     const request = this.#localOf(requestOf(waiter));
     if (!request) return;
     this.#answers.deadlocked(waiter, cycle);
     const refusal = this.#said as Refused;
-    // The mirror may be behind: the wait has ended then, and another one of the lock may have begun.
+    // If the mirror is behind, the victim may already have ended, and the lock may have a newer conversion.
     const { state, conversion } = request;
     if (waiter instanceof Conversion) {
       if (conversion?.request === waiter.id) void this.#withdrawConversion(conversion, refusal);
     } else if (state !== "held") this.#withdraw(request, refusal, { grants: true });
   }
 
-  /** Tells holders at this daemon that asked for it that others wait for their locks. */
+  /** Sends yield notices to the local holders that block `waiter` and have opted in. */
   #tellHolders(waiter: Place, mode: Place["mode"]): void {
     for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#tellHolder(holder, waiter);
   }
@@ -1987,14 +2034,14 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Tells a holder who waits for a lock that is new, or has a new mode. Called when its client is told of
-   * that, and when the mirror shows it: the later of the two counts.
+   * Sends yield notices for a newly granted or converted lock. Called both when the response is sent and when
+   * the mirror shows the change. Only the later call has an effect.
    */
   #tellNewHolder(lock: LocalRequest | undefined): void {
     if (!lock?.wanted.yieldNotice || lock.state !== "held") return;
     const { key, mode, place: { token, created } } = lock;
     const known = this.#mirror.requests.get(key);
-    // A weaker mode, which blocks nobody new, keeps the token of an earlier revision.
+    // A token that differs from the create revision indicates a downgrade, which blocks no new waiters.
     if (known?.place.token !== token || known.place.mode !== mode || token !== created) return;
     for (const pair of locksToYield([known])) this.#tellHolder(...pair);
   }
@@ -2005,27 +2052,27 @@ export class EtcdStore implements Store {
     this.#emit(this.#said as Effect);
   }
 
-  /** Returns the local request for one in the mirror; undefined when another daemon has its session. */
+  /** Returns the local counterpart of a mirrored request, or undefined if another daemon serves it. */
   #localOf({ session: { id }, id: request }: LockRequest): LocalRequest | undefined {
     return this.#find(id, request);
   }
 
-  /** Returns the waits that can be granted in the transaction that ends a lock. */
+  /** Returns the waiters that can be granted in the same transaction that releases `lock`. */
   #promotionsAfter(lock: LocalRequest): Promotion[] {
     const known = this.#mirror.requests.get(lock.key);
-    // The mirror is behind: the daemons of the waiting requests grant them.
+    // The mirror is behind, so leave the promotions to the waiters' own daemons.
     if (known?.state !== "held") return [];
     const found = new Map<Waiter, Promotion>();
     let operations = 0;
     for (const { resource, mode } of known.places) {
       if (!resource.queue?.size && resource.conversions.size === 0) continue;
-      // Nothing changes for those who wait: its mode stays held, also beside one that converts.
+      // At least two holders remain in this mode, so nobody is unblocked, even if one of them is converting.
       if (resource.countOf(mode) > 2 && !known.conversion) continue;
       for (const waiter of grantable(resource, known)) {
         const promotion = found.has(waiter) || this.#isOver(waiter)
           ? undefined
           : this.#mirror.promotionOf(waiter, known);
-        // Its client may have been told that its time is over, while its daemon cannot reach etcd.
+        // Skip expired waits. A partitioned daemon may already have reported the timeout to the client.
         if (!promotion || this.#waitLeftMs(waiter) === 0) continue;
         operations += promotion.names.length + promotion.value.names.length + 1;
         if (operations > PROMOTION_OPERATIONS_MAX) return [...found.values()];
@@ -2035,7 +2082,7 @@ export class EtcdStore implements Store {
     return [...found.values()];
   }
 
-  /** Grants waits of this daemon at a name that nothing blocks any more, and that no release can grant. */
+  /** Promotes this daemon's unblocked waiters on a name, where no release transaction has done so. */
   #promoteAt(name: string): void {
     const resource = this.#mirror.resources.get(name);
     if (!resource) return;
@@ -2052,9 +2099,9 @@ export class EtcdStore implements Store {
           const isDone = await this.#promote(promotion, session);
           this.#promoteSkipped();
           if (isDone) break;
-          // The change that blocked it will reach the mirror soon.
+          // Give the mirror time to receive the change that made the promotion fail.
           await this.#work.rest(attempt);
-          // One that takes any of several names may be first at another one by now.
+          // An any-of request may now be grantable on a different name.
           const isFirst = placesOf(waiter).some(({ resource }) =>
             grantable(resource).some((one) => one === waiter)
           );
@@ -2074,19 +2121,20 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Tries to grant a wait; resolves to whether it is settled. */
+  /** Tries to grant a wait. Resolves to false if the promotion should be retried. */
   async #promote(promotion: Promotion, session: EtcdSession): Promise<boolean> {
     this.#promotions++;
     try {
       const build = (guard: Guard) => {
         const { converts, key } = promotion;
         const lock = converts && session.requests.get(splitId(key).request);
-        // Renewals may follow each other faster than the mirror hears of them.
+        // Use the local lock value. With frequent renewals, the mirror's copy could be stale on every
+        // attempt.
         const present = lock && { ...this.#present(lock), converts: { ...converts, modified: undefined } };
         return this.#transactions.promote(guard, { ...promotion, ...present }, this.#moment);
       };
       const outcome = await this.#sessions.decide(session, build);
-      // Until the mirror has the change, the wait is still the first one there.
+      // Wait for the mirror, which would otherwise offer the same waiter for promotion again.
       if (outcome?.succeeded) await this.reached(outcome.revision);
       return outcome?.succeeded ?? true;
     } catch (error) {
@@ -2097,7 +2145,7 @@ export class EtcdStore implements Store {
     }
   }
 
-  /** Whether a wait in etcd is to be withdrawn: it caused a deadlock, or its client has given up. */
+  /** Whether a wait is about to be withdrawn, as a deadlock victim or after a cancel or timeout. */
   #isOver(waiter: Waiter): boolean {
     const { session, id } = requestOf(waiter);
     const request = this.#sessions.all.get(session.id)?.requests.get(id);
@@ -2105,14 +2153,14 @@ export class EtcdStore implements Store {
     return isLeaving || this.#mirror.victims.has(waiter);
   }
 
-  /** Whether the mirror follows the cluster, and etcd accepts the user: an open watch outlasts its rights. */
+  /** Whether the watch is up and etcd accepts our user. An open watch survives the loss of permissions. */
   get available(): boolean {
     return this.#follower.isFollowing && !this.#sessions.denied;
   }
 
   get trouble(): string | undefined {
     const { denied, noSpace } = this.#sessions;
-    return denied?.message ?? (noSpace && "etcd refused the last write, as its database is full");
+    return denied?.message ?? (noSpace && "etcd rejected the last write because its database is full");
   }
 
   get nextDueMs(): number {
@@ -2146,14 +2194,14 @@ export class EtcdStore implements Store {
     this.#options.wake();
   }
 
-  /** When etcd counts as silent, unless it answers before. */
+  /** The time at which etcd is considered unresponsive, unless a response arrives first. */
   get #silentMs(): number {
     return this.#sessions.answeredMs + TRY_ANSWER_MS;
   }
 
   /**
-   * Refuses a command, unless it is about a lock, and its session's calls wait for their turn while etcd
-   * answers. Else each of thousands of renewals would be refused just before it is done.
+   * Times out a command. A command on a lock gets an extension while etcd is responding and the session still
+   * has queued calls. Otherwise a burst of thousands of renewals would each fail just before completing.
    */
   #replyDue(reply: Reply, now: number): void {
     const { asker, lock, isConvert, what, arrivedMs } = reply;
@@ -2166,19 +2214,19 @@ export class EtcdStore implements Store {
     this.#deadlines.add(reply);
   }
 
-  /** Handles a request that was not granted in time, or that etcd has not answered. */
+  /** Handles an acquire's wait timeout or response deadline. */
   #waitDue(request: LocalRequest, now: number): void {
     const { state, wanted, waitEndsMs, isLeaving } = request;
     if (state === "waiting" && !isLeaving) {
-      // One that never waited in etcd has its lock there, and waits for the renewal of its lease.
+      // A request that was never queued already has its lock keys, and was waiting for a lease renewal.
       const refusal = request.waitCreated === 0
         ? unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.refusal)
         : this.#blocked(request, "TIMEOUT");
       return this.#withdraw(request, refusal, { grants: true });
     }
     if (!isLeaving && this.#awaitsTurn(request, wanted.waitMs, now)) return;
-    // If no other party blocks it, the reason is that etcd does not answer, or refuses its new session. A
-    // mirror that does not follow has holders that may be gone.
+    // Report TIMEOUT only if there are known blockers and the mirror is current. Otherwise the cause is that
+    // etcd is not responding or is rejecting the new session.
     const isOver = wanted.waitMs > 0 && now >= waitEndsMs && this.available;
     const timeout = isOver ? this.#blocked(request, "TIMEOUT") : undefined;
     const refusal = isLeaving && request.refusal
@@ -2198,18 +2246,18 @@ export class EtcdStore implements Store {
     if (!this.available) this.#sessions.giveUp(request.session, now);
   }
 
-  /** Handles a conversion that was not done in time, or that etcd has not decided. */
+  /** Handles a conversion's wait timeout or response deadline. */
   #conversionDue(conversion: LocalConversion, now: number): void {
     const { lock, mode, reply, waitMs, isWaiting, isLeaving, refusal } = conversion;
     if (isWaiting && !isLeaving) {
       return void this.#withdrawConversion(conversion, this.#blockedConversion(conversion, "TIMEOUT"));
     }
     if (!isLeaving && this.#awaitsTurn(conversion, waitMs, now)) return;
-    // In etcd the lock may have either mode. So its client is told of the weaker one, and the lock gets that
-    // when etcd answers. Of PR and CW neither is weaker: they have to wait for etcd.
+    // The lock may have either mode in etcd. Report the weaker mode, and apply it once etcd responds. Neither
+    // PR nor CW is weaker than the other, so a conversion between them must wait for etcd.
     if (covers(lock.mode, mode)) this.#giveConverted(lock, reply, mode);
     else if (covers(mode, lock.mode)) {
-      // One that waits has no refusal only while its lock is being released.
+      // A waiting conversion lacks a stored refusal only while its lock is being released.
       const own = () =>
         isWaiting
           ? this.#blockedConversion(conversion, "TIMEOUT")
@@ -2219,8 +2267,8 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Lets a request that etcd has not decided wait for its turn to be sent, even with `wait: 0`, while etcd
-   * answers others. Returns false when it is to be answered now.
+   * Extends a pending request's deadline, even with `wait: 0`, as long as etcd is responding to other calls.
+   * Returns false if the request must get its response now.
    */
   #awaitsTurn(request: LocalRequest | LocalConversion, waitMs: number, now: number): boolean {
     const endMs = request.waitEndsMs + (waitMs === 0 ? ANSWER_MS : TRY_ANSWER_MS);
@@ -2230,9 +2278,9 @@ export class EtcdStore implements Store {
     return true;
   }
 
-  /** Handles the end of a lock's time, or warns its holder. */
+  /** Expires a lock, or warns the holder that it is about to expire. */
   #lockDue(lock: LocalRequest, now: number): void {
-    // The session has already released it.
+    // A release is already in progress.
     if (lock.isLeaving) return;
     const { dueMs, endsMs, grantedMs, session, id, wanted: { maxHoldMs = Infinity } } = lock;
     if (dueMs >= endsMs && lock.isKept) {
@@ -2246,11 +2294,11 @@ export class EtcdStore implements Store {
   }
 
   /**
-   * Refuses all waits, except those of sessions with a grace, which keep their places and can be resumed
-   * elsewhere.
+   * Refuses all waiters, except in sessions with a grace period. Those stay queued, because the session can
+   * be resumed on another daemon.
    */
   drain(_now?: number, stays?: (session: SessionId) => boolean): void {
-    const message = "Cannot go on waiting: the daemon leaves service";
+    const message = "The server is shutting down. Retry, or use another server.";
     for (const session of this.#sessions.all.values()) {
       if (session.terms.graceMs > 0 || stays?.(session.id)) continue;
       for (const reply of queuedConvertsOf(session)) this.#give(reply, refused(reply, "DRAINING", message));
@@ -2288,9 +2336,7 @@ export class EtcdStore implements Store {
     return this.#sessions.writtenRevision;
   }
 
-  /**
-   * Waits until the mirror has reached a revision, for `ms` milliseconds at most; resolves to whether it has.
-   */
+  /** Waits up to `ms` for the mirror to reach a revision. Resolves to false on timeout. */
   async reached(revision: number, ms = ANSWER_MS): Promise<boolean> {
     if (this.#mirror.revision >= revision) return true;
     const { promise, resolve } = Promise.withResolvers<void>();
@@ -2306,7 +2352,7 @@ export class EtcdStore implements Store {
     this.#options.wake();
   }
 
-  /** Registers a command whose answer is due by a deadline, even when etcd is silent. */
+  /** Registers a command that must get a response by a deadline, even if etcd is unresponsive. */
   #owe(
     { session, request }: Command,
     what: string,
@@ -2317,22 +2363,34 @@ export class EtcdStore implements Store {
       isConvert = false,
     } = {},
   ): Reply {
-    const dueMs = this.#now + Math.min(ANSWER_MS, waitMs + TRY_ANSWER_MS);
-    const command = { session, request, asker, what, lock, isConvert, arrivedMs: this.#now };
-    const reply = { ...command, isGiven: false, dueMs, heapIndex: -1 };
+    const arrivedMs = this.#now;
+    const reply: Reply = {
+      session,
+      request,
+      asker,
+      what,
+      lock,
+      isConvert,
+      arrivedMs,
+      isGiven: false,
+      dueMs: arrivedMs + Math.min(ANSWER_MS, waitMs + TRY_ANSWER_MS),
+      heapIndex: -1,
+    };
     this.#deadlines.add(reply);
     this.#count(asker, reply);
     return reply;
   }
 
-  /** Answers a command, unless it was answered. */
+  /** Sends the response to a command, at most once. */
   #give(reply: Reply, effect: Effect): void {
     if (reply.isGiven) return;
     this.#close(reply);
     if (!reply.asker?.isSilent) this.#emit(effect);
   }
 
-  /** Answers a command that has ended locks. If it has timed out before, only metrics and traces are told. */
+  /**
+   * Responds to a command that released locks. After a timeout, emits the effect only for metrics and traces.
+   */
   #giveEnd(reply: Reply, effect: Extract<Effect, Command>): void {
     if (!reply.isGiven) this.#give(reply, effect);
     else if (!reply.asker?.isSilent) this.#emit({ ...effect, request: OWN_REQUEST });
@@ -2345,7 +2403,7 @@ export class EtcdStore implements Store {
     else this.#settle(reply.asker, reply);
   }
 
-  /** Lets a command count among the unanswered ones until its task has ended, too: that takes the memory. */
+  /** Keeps a command counted as outstanding until its task finishes, because the task is what uses memory. */
   #countUntil(reply: Reply, task: Promise<unknown>): void {
     reply.hasTask = true;
     void task.then(() => {
@@ -2360,7 +2418,7 @@ export class EtcdStore implements Store {
     removeFrom(session.queuedConverts.byLock, command.lock, command);
   }
 
-  /** Counts a command among the unanswered ones of its session. */
+  /** Counts a command as outstanding, for backpressure. */
   #count(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session) return;
     session.unanswered.add(command);
@@ -2370,7 +2428,7 @@ export class EtcdStore implements Store {
     addTo(session.queuedConverts.byLock, command.lock, command);
   }
 
-  /** Counts a command no longer: it is answered, or waits for others. */
+  /** Stops counting a command as outstanding, because it has a response or is now waiting for a lock. */
   #settle(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session?.unanswered.delete(command)) return;
     this.#unqueue(session, command);
@@ -2384,7 +2442,7 @@ export class EtcdStore implements Store {
     const session = this.#sessions.all.get(id);
     if (session?.deferred) return session.deferred;
     if (!session || session.unanswered.size === 0) return undefined;
-    // A session waits for its own answers only, never for those of others with the same account.
+    // Backpressure waits only for this session's responses, never for other sessions of the account.
     if (this.#unanswered.refusal(session.account)) session.backlog ??= Promise.withResolvers<void>();
     return session.backlog?.promise;
   }
@@ -2396,10 +2454,12 @@ export class EtcdStore implements Store {
     if (dueMs !== Infinity) this.#deadlines.add(request);
   }
 
-  /** Sets the deadline for the answer to a withdrawn request. An earlier one stays [I-17]. */
+  /**
+   * Sets the response deadline of a request being withdrawn, without extending an earlier deadline [I-17].
+   */
   #answerSoon(request: LocalRequest | LocalConversion): void {
     const now = this.#now;
-    // At the end of a wait no answer is due yet.
+    // The wait timeout does not count as a response deadline.
     const hasOne = request.dueMs > now && request.dueMs !== request.waitEndsMs;
     this.#setDue(request, Math.min(now + TRY_ANSWER_MS, hasOne ? request.dueMs : Infinity));
   }
@@ -2414,12 +2474,12 @@ export class EtcdStore implements Store {
     return this.#options.clock.now();
   }
 
-  /** The wall clock at monotonic zero, to show times to people. */
+  /** The wall clock at monotonic zero, for displaying times. */
   get #epochMs(): number {
     return epochMsOf(this.#options.clock);
   }
 
-  /** The present time, in the form for etcd. */
+  /** The current time, in the format stored in etcd. */
   get #moment(): Moment {
     return this.#momentAt(this.#now);
   }
@@ -2428,21 +2488,21 @@ export class EtcdStore implements Store {
     return { ...this.#stamp(ms), sinceMs: Math.round(this.#epochMs + ms) };
   }
 
-  /** Converts a point in time that a daemon has written down into monotonic time of this one. */
+  /** Converts a timestamp stored by any daemon to this daemon's monotonic clock. */
   #monotonic({ clock, atMs, sinceMs }: Moment): number {
     const zeroMs = this.#clocks.get(clock);
     return zeroMs === undefined ? sinceMs - this.#epochMs : atMs - zeroMs;
   }
 
-  /** Converts a point in monotonic time into the form for other daemons. */
+  /** Converts a local monotonic time to a timestamp that other daemons can interpret. */
   #stamp(ms: number): Stamp {
     const { clock, zeroMs } = this.#options.host;
     return { clock, atMs: Math.round(zeroMs + ms) };
   }
 
   /**
-   * Returns the age of a stamp, in milliseconds. It is 0 when no daemon of that host has reported its time
-   * since this one started, so that nothing ends early.
+   * Returns the age of a timestamp. If its host has not published a clock reading since this daemon started,
+   * returns 0 so that nothing expires early.
    */
   #ageMs({ clock, atMs }: Stamp, known: Waiter): number {
     const heardMs = this.#heardMs.get(known);
@@ -2451,7 +2511,7 @@ export class EtcdStore implements Store {
     return zeroMs === undefined ? 0 : Math.max(0, zeroMs + this.#now - atMs);
   }
 
-  /** Reports the time of this host to other daemons; `asks`: they report theirs. */
+  /** Publishes this host's clock reading. If `asks` is set, the other daemons respond with theirs. */
   async #tellTime(asks: boolean): Promise<void> {
     for (let attempt = 0; !this.#work.isClosed; attempt++) {
       const time: TimeValue = { ...this.#stamp(this.#now), asks };
@@ -2461,7 +2521,7 @@ export class EtcdStore implements Store {
         return;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        // A full database accepts no other values either.
+        // Give up if the database is full. No timestamps that need this reading can be written either.
         if (!error.isTransient) return;
         await this.#work.rest(attempt);
       }

@@ -1,9 +1,9 @@
 /**
- * Calls to etcd over gRPC. One member is used at a time, and the next one when it fails. Leaving a member
- * aborts all calls and streams to it. So a member that hangs is detected by the first call that it does not
- * answer. While a watch is open, there is always a next call.
+ * The etcd gRPC client. It uses one member at a time and fails over to the next, aborting all calls and
+ * streams to the failed member. A stalled member is detected by the first call that times out. While a watch
+ * is open, periodic probes ensure that there is such a call.
  *
- * Sources: etcd API reference (https://etcd.io/docs/v3.5/learning/api/), the codes of gRPC
+ * Sources: etcd API reference (https://etcd.io/docs/v3.5/learning/api/), gRPC status codes
  * (https://grpc.io/docs/guides/status-codes/).
  *
  * @module
@@ -59,7 +59,7 @@ import {
   type WatchResponse,
 } from "./gen/etcd_pb.ts";
 
-/** PEM texts; `cert` and `key` must be given together. */
+/** PEM-encoded credentials. `cert` and `key` must be given together. */
 export interface TlsTexts {
   readonly ca?: string | undefined;
   readonly cert?: string | undefined;
@@ -72,29 +72,29 @@ export interface ClusterOptions {
   readonly endpoints: readonly string[];
   /** Returns the credentials for a new connection. */
   readonly tls?: () => TlsTexts;
-  /** Sets TCP_NODELAY for the TLS connection with this local port: the runtime has no way to do that. */
+  /** Sets TCP_NODELAY on the TLS connection with this local port. Deno has no API for that. */
   readonly tune?: (port: number) => void;
   /** `password` is called for each login. */
   readonly user?: { readonly name: string; readonly password: () => string };
-  /** Time limit for one call, in milliseconds. */
+  /** Timeout of one call. */
   readonly callMs: number;
 }
 
-/** The calls of the store, to a real cluster. */
+/** Implements {@link EtcdCalls} against a real cluster. */
 export class GrpcCalls implements EtcdCalls {
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;
   readonly #callMs: number;
-  /** How many calls have begun. */
+  /** The number of calls started, used to detect idleness. */
   #calls = 0;
 
   /** `onReplaced` is called when the cluster was replaced by another one. */
   constructor(options: ClusterOptions, onReplaced: (fault: EtcdFault) => void = () => {}) {
-    assert(options.endpoints.length > 0, "a cluster has a member");
+    assert(options.endpoints.length > 0, "a cluster has at least one endpoint");
     this.#endpoints = new Endpoints(options);
     this.#callMs = options.callMs;
     this.#identity = new ClusterIdentity((fault) => {
-      // Aborts streams, too: their messages are about another cluster.
+      // Abort the streams too, because their events would come from the wrong cluster.
       this.#endpoints.cut();
       onReplaced(fault);
     });
@@ -119,17 +119,17 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
-  grantLease(id: number, ttlS: number): Promise<"made" | "there"> {
+  grantLease(id: number, ttlS: number): Promise<"created" | "existed"> {
     return this.#anywhere(async ({ lease }, options) => {
       try {
         await lease.leaseGrant({ ID: BigInt(id), TTL: BigInt(ttlS) }, options);
-        return "made";
+        return "created";
       } catch (error) {
-        // Ids are random, so an earlier attempt of this daemon has made it.
+        // Lease ids are random, so an existing lease must come from this daemon's earlier attempt.
         if (codeOf(error) !== Code.FailedPrecondition || !/lease already exists/.test(String(error))) {
           throw error;
         }
-        return "there";
+        return "existed";
       }
     });
   }
@@ -178,11 +178,11 @@ export class GrpcCalls implements EtcdCalls {
         const { created, canceled, compactRevision, cancelReason, header } = answer;
         const revision = Number(header?.revision ?? 0n);
         this.#identity.check(header);
-        // The member may be behind, or the cluster may have been reset: a watch of future changes would then
-        // be silent for long. A majority knows.
+        // Either the member is lagging, or the cluster was reset and a watch on a future revision would stay
+        // silent for a long time. A linearizable read detects the reset.
         if (created && revision < from - 1) await read();
         if (canceled && compactRevision > 0n) {
-          const message = `etcd has forgotten what was before revision ${compactRevision}`;
+          const message = `etcd has compacted its history up to revision ${compactRevision}`;
           throw new EtcdFault(message, { ambiguous: false, reason: "compacted" });
         }
         if (canceled) throw faultOfWatch(cancelReason);
@@ -194,7 +194,7 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   async status(): ReturnType<EtcdCalls["status"]> {
-    // Logs in at a member that answers. If none does, each tells why below.
+    // Log in through any reachable member. If there is none, each endpoint's error is reported below.
     await this.#anywhere(() => Promise.resolve()).catch(() => {});
     return await Promise.all(this.#endpoints.all.map(async (endpoint) => {
       const { url, maintenance } = endpoint;
@@ -245,7 +245,7 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
-  /** Whether a user is given, and etcd asked for none at the last login. */
+  /** Whether a user is configured but etcd had authentication disabled at the last login. */
   get isUserIgnored(): boolean {
     return this.#endpoints.isUserIgnored;
   }
@@ -255,28 +255,28 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   /**
-   * Makes a call whenever there was none for a while. A member whose disk hangs still answers pings and
-   * renews leases, but its watches are silent: grants and breaks would not be heard of.
+   * Runs `call` as a probe whenever the client is idle. A member with a stalled disk still responds to pings
+   * and renews leases, but delivers no watch events, so grants and breaks would go unnoticed.
    */
   #whileQuiet(call: () => Promise<unknown>): Disposable {
     let seen = this.#calls;
     const timer = setInterval(() => {
       const isQuiet = seen === this.#calls;
       seen = this.#calls;
-      // A member that fails is left, which the watch reports.
+      // A failed probe triggers failover, and the watch then reports the error.
       if (isQuiet) call().catch(() => {});
     }, this.#callMs / 2);
     return { [Symbol.dispose]: () => clearInterval(timer) };
   }
 
-  /** Asks the current member, once. */
+  /** Calls the current member, without retrying. */
   async #call<T>(ask: Ask<T>): Promise<T> {
     this.#calls++;
     this.#identity.check();
     return await this.#endpoints.askCurrent(ask);
   }
 
-  /** Asks one member after the other: for calls that may be carried out twice. */
+  /** Tries each member in turn. Only for idempotent calls. */
   async #anywhere<T>(ask: Ask<T>): Promise<T> {
     for (let left = this.#endpoints.all.length;; left--) {
       try {
@@ -288,9 +288,7 @@ export class GrpcCalls implements EtcdCalls {
     }
   }
 
-  /**
-   * Runs a stream until it ends, which is reported to the listener, or until the returned function is called.
-   */
+  /** Runs a stream and notifies the listener when it terminates. The returned function closes it silently. */
   #stream(
     endpoint: Endpoint,
     listener: { ended(fault: EtcdFault): void },
@@ -304,7 +302,7 @@ export class GrpcCalls implements EtcdCalls {
         await this.#endpoints.login();
         this.#identity.check();
         await run(signal);
-        throw new EtcdFault(`${endpoint.url} ended the stream`, { ambiguous: true, reason: "failed" });
+        throw new EtcdFault(`${endpoint.url} closed the stream`, { ambiguous: true, reason: "failed" });
       } catch (error) {
         if (signal.aborted) return;
         const fault = faultOf(error, endpoint.url);
@@ -325,7 +323,7 @@ export class GrpcCalls implements EtcdCalls {
 export interface ClusterMember {
   /** In hexadecimal, as in etcd's tools. */
   readonly id: string;
-  /** Empty until its first start. */
+  /** Empty until the member has started for the first time. */
   readonly name: string;
   readonly peerUrls: readonly string[];
 }
@@ -334,8 +332,8 @@ export interface ClusterMember {
 export type Membership = Pick<GrpcMembership, "list" | "add" | "remove">;
 
 /**
- * Reads and changes the members of a cluster. Every call ends within the call deadline, with an answer or an
- * {@link EtcdFault}. Source: https://etcd.io/docs/v3.5/op-guide/runtime-configuration/
+ * Reads and changes cluster membership. Every call resolves, or rejects with an {@link EtcdFault}, within the
+ * call timeout. Source: https://etcd.io/docs/v3.5/op-guide/runtime-configuration/
  */
 export class GrpcMembership implements Disposable {
   readonly #endpoints: Endpoints;
@@ -376,15 +374,15 @@ function memberOf({ ID, name, peerURLs }: Member): ClusterMember {
  */
 const PING_INTERVAL_MS = 6_000;
 /**
- * How long a connection stays open without a call or a stream, in milliseconds. Other members than the
- * current one are rarely asked. A new connection is then better than an old one that may be dead.
+ * Idle timeout of a connection. Members other than the current one are rarely called, and reconnecting is
+ * safer than reusing a connection that may have died.
  */
 const IDLE_MS = 100;
 
 type Endpoint = ReturnType<typeof endpointOf>;
 type Ask<T> = (endpoint: Endpoint, options: CallOptions) => Promise<T>;
 
-/** Makes the services of one member, and the connection to it. */
+/** Creates the connection and the service clients for one member. */
 function endpointOf(url: string, options: ClusterOptions, interceptors: Interceptor[]) {
   const createConnection = (place: URL) =>
     new DenoTlsStream(() => connectSecurely(place, options)).on("error", (error) => TLS_ERRORS.add(error));
@@ -408,7 +406,7 @@ function endpointOf(url: string, options: ClusterOptions, interceptors: Intercep
   };
 }
 
-/** Opens a connection to a member, with the present credentials. */
+/** Opens a TLS connection to a member with freshly loaded credentials. */
 async function connectSecurely(
   { hostname, port }: URL,
   { tls, tune }: ClusterOptions,
@@ -425,13 +423,13 @@ async function connectSecurely(
   return connection;
 }
 
-/** The members, with the current one, and the login. */
+/** Tracks the current member and the authentication token. */
 class Endpoints {
   readonly all: readonly Endpoint[];
   readonly #options: ClusterOptions;
   readonly #ended = new AbortController();
   #index = 0;
-  /** Empty if etcd asked for no users at the last login. */
+  /** Empty if etcd had authentication disabled at the last login. */
   #token: string | undefined;
   /** The password of the last login. */
   #password: string | undefined;
@@ -441,16 +439,16 @@ class Endpoints {
     this.#options = options;
     const interceptors: Interceptor[] = [(next) => (request) => {
       if (this.#token) request.header.set("token", this.#token);
-      // A member without a connection to its leader then ends the stream, instead of being silent.
+      // With this header, a member that loses its leader closes the stream instead of going silent.
       if (request.stream) request.header.set("hasleader", "true");
       return next(request);
     }];
-    // Added once for any number of clusters, since it is always the same function.
+    // Adding the same listener again is a no-op, so multiple clients register it only once.
     globalThis.addEventListener("error", ignoreLostConnections);
     this.all = options.endpoints.map((url) => endpointOf(url, options, interceptors));
   }
 
-  /** Aborted when the calls are closed. */
+  /** Aborted when the client is closed. */
   get signal(): AbortSignal {
     return this.#ended.signal;
   }
@@ -464,7 +462,7 @@ class Endpoints {
     return this.all[this.#index] as Endpoint;
   }
 
-  /** Asks the current member once. After an ambiguous failure, the next call goes to another member. */
+  /** Calls the current member once. After an ambiguous failure, the next call goes to another member. */
   async askCurrent<T>(ask: Ask<T>): Promise<T> {
     const endpoint = this.current;
     try {
@@ -476,7 +474,7 @@ class Endpoints {
     }
   }
 
-  /** Makes a call as a logged-in user; logs in again when the cluster has forgotten the login. */
+  /** Makes an authenticated call. If the token is no longer valid, logs in again and retries once. */
   async ask<T>(ask: (options: CallOptions) => Promise<T>): Promise<T> {
     const options = { timeoutMs: this.#options.callMs, signal: this.signal };
     await this.login();
@@ -484,7 +482,8 @@ class Endpoints {
     try {
       return await ask(options);
     } catch (error) {
-      // Without a login, etcd takes the name in a certificate for the user.
+      // Authentication may have been enabled since the last login. Without a token, etcd then treats the
+      // certificate's common name as the user, and denies permission.
       const isLoginWanted = isUserIgnored && codeOf(error) === Code.PermissionDenied;
       if (!isLoginWanted && !isStaleLogin(error)) throw error;
       await this.login(true);
@@ -492,21 +491,21 @@ class Endpoints {
     }
   }
 
-  /** Changes to the next member, unless that was done since `failed` was current. */
+  /** Fails over to the next member, unless another call has already moved on from `failed`. */
   leave(failed: Endpoint): void {
     if (failed !== this.current) return;
     this.#index = (this.#index + 1) % this.all.length;
     cut(failed);
   }
 
-  /** Logs in, if there is a user without a login; with `again` in any case. */
+  /** Logs in if a user is configured and there is no token yet. `force` discards the current token. */
   login(again = false): Promise<void> {
     const { user, callMs: timeoutMs } = this.#options;
     if (!user || (this.#token !== undefined && !again)) return Promise.resolve();
     const enter = async (password: string) => {
       const asked = this.current.auth.authenticate({ name: user.name, password }, { timeoutMs });
       this.#token = await asked.then(({ token }) => token, (error) => {
-        // Daemons must have their user before authentication is switched on.
+        // Not an error: daemons must be given their credentials before authentication is enabled.
         if (/authentication is not enabled/.test(String(error))) return "";
         throw error;
       });
@@ -520,14 +519,14 @@ class Endpoints {
       } catch (error) {
         const isRefused = codeOf(error) === Code.InvalidArgument;
         if (!isRefused || former === undefined || former === password) throw error;
-        // A new password is in its file before etcd has it.
+        // During a rotation, the password file is updated before etcd is.
         await enter(former);
       }
     };
     return this.#login ??= login().finally(() => this.#login = undefined);
   }
 
-  /** Aborts all calls and streams. The members can still be used. */
+  /** Aborts all calls and streams. Later calls reconnect. */
   cut(): void {
     this.all.forEach(cut);
   }
@@ -539,14 +538,14 @@ class Endpoints {
 }
 
 function cut({ connection }: Endpoint): void {
-  connection.abort(new ConnectError("the member is left", Code.Unavailable));
+  connection.abort(new ConnectError("the daemon closed its connection to this member", Code.Unavailable));
 }
 
 /**
- * Detects a cluster that was replaced by another one. A cluster that was restored from a snapshot, or created
- * anew at the old addresses, lacks the later grants. Its tokens begin below those that were granted, and
- * present locks are missing. It shows by another id, or by a majority at a lower revision than before; by
- * neither, if it kept its id and has already passed that revision.
+ * Detects that the cluster was restored from a snapshot or recreated at the same addresses. Such a cluster
+ * has lost current locks, and would issue tokens below those already granted. The signs are a different
+ * cluster id, or a linearizable response with a lower revision than before. A cluster that kept its id and
+ * has already passed the old revision goes undetected.
  */
 export class ClusterIdentity {
   /** The newest known revision. */
@@ -561,8 +560,8 @@ export class ClusterIdentity {
   }
 
   /**
-   * Throws an EtcdFault when the cluster is another one, and at every later call. `header` is that of an
-   * answer, `since` the newest revision before the question, if a majority has confirmed the answer.
+   * Checks a response header. Throws an EtcdFault if the cluster was replaced, and on every call after that.
+   * For a linearizable response, `since` is the latest revision known before the request was sent.
    */
   check(header?: Pick<ResponseHeader, "clusterId" | "revision">, since = 0): void {
     if (this.#fault) throw this.#fault;
@@ -571,21 +570,21 @@ export class ClusterIdentity {
     const revision = Number(header.revision);
     const id = this.#id ??= header.clusterId;
     const fault = header.clusterId !== id
-      ? `has id ${header.clusterId.toString(16)}, and had ${id.toString(16)}`
+      ? `id changed from ${id.toString(16)} to ${header.clusterId.toString(16)}`
       : revision < since
-      ? `is at revision ${revision}, and was at ${since}`
+      ? `revision went back from ${since} to ${revision}`
       : undefined;
     this.revision = Math.max(this.revision, revision);
     if (fault === undefined) return;
-    const message = `the cluster is not the one that it was: it ${fault}; ` +
-      "was it restored from a snapshot? Tokens may be lower than those that were given. Restart the daemons when that is dealt with";
+    const message = `the etcd cluster was replaced or restored from a snapshot: its ${fault}. ` +
+      "New fencing tokens may be lower than earlier ones. Restart the daemons once that is safe";
     this.#fault = new EtcdFault(message, { ambiguous: false, reason: "failed" });
     this.#onReplaced(this.#fault);
     throw this.#fault;
   }
 }
 
-/** The connection to one member, opened for its first call. */
+/** The connection to one member, opened lazily. */
 class Http2Sessions extends Http2SessionManager {
   readonly #known = new WeakSet<Http2Session>();
 
@@ -603,8 +602,9 @@ class Http2Sessions extends Http2SessionManager {
 }
 
 /**
- * Lets the library write the next message at once. It waits for each write, which takes a turn of the event
- * loop: a busy daemon would renew only some hundred leases a second. The stream reports errors as events.
+ * Acknowledges writes immediately. connect-node waits for each write, which takes an event loop iteration, so
+ * a busy daemon could renew only a few hundred leases per second. Write errors still surface as stream
+ * events.
  */
 function writeWithoutWaiting(stream: ClientHttp2Stream): void {
   const write = stream.write.bind(stream);
@@ -616,8 +616,8 @@ function writeWithoutWaiting(stream: ClientHttp2Stream): void {
 }
 
 /**
- * Delays the destruction of a connection until after its GOAWAY event (RFC 9113 section 6.8). A member sends
- * that when it stops regularly. The library then destroys an idle connection at once, while the runtime is
+ * Defers destroying a connection until its GOAWAY event (RFC 9113 section 6.8) has been handled. A member
+ * sends GOAWAY on graceful shutdown. connect-node then destroys an idle connection while Deno is still
  * reading from it, which often crashes the process (Deno 2.9.6).
  */
 export function deferDestroyOnGoaway(session: Http2Session): void {
@@ -628,13 +628,13 @@ export function deferDestroyOnGoaway(session: Http2Session): void {
   session.on("goaway", () => void (session.destroy = destroy));
 }
 
-/** The errors of connections with TLS. */
+/** Errors raised by our TLS connections, so that {@link ignoreLostConnections} can recognize them. */
 const TLS_ERRORS = new WeakSet<Error>();
 
 /**
- * Keeps the process alive when the runtime's sockets report an error on a closed connection. The HTTP/2
- * client has removed its listeners by then, so a failed write or a late TLS alert is an uncaught error. Such
- * an error without TLS is recognised by its stack alone: all its frames are of the runtime's sockets.
+ * Prevents a socket error on a closed connection from terminating the process. The HTTP/2 client has removed
+ * its listeners by then, so a failed write or late TLS alert is an uncaught error. Without TLS, such an error
+ * can only be recognized by a stack that lies entirely within Deno's socket internals.
  */
 function ignoreLostConnections(event: ErrorEvent): void {
   const { stack } = (event.error ?? {}) as { readonly stack?: string };
@@ -643,7 +643,7 @@ function ignoreLostConnections(event: ErrorEvent): void {
   if (isOfSockets || TLS_ERRORS.has(event.error)) event.preventDefault();
 }
 
-/** The codes after which a call was certainly not carried out. */
+/** Status codes that guarantee that the call was not applied. */
 const DEFINITE: ReadonlySet<Code> = new Set([
   Code.InvalidArgument,
   Code.NotFound,
@@ -656,34 +656,34 @@ const DEFINITE: ReadonlySet<Code> = new Set([
   Code.Unimplemented,
 ]);
 
-/** Returns the code of an error of a call; undefined for other errors. */
+/** Returns the gRPC status code, or undefined for a non-gRPC error. */
 function codeOf(error: unknown): Code | undefined {
   return error instanceof ConnectError ? error.code : undefined;
 }
 
 /**
- * Whether a call was refused because its login has expired, or is older than a change of users or rights. For
- * a watch, etcd 3.4 says only that it is not permitted.
+ * Whether a call failed because the auth token has expired, or predates a change to users or permissions. For
+ * a watch, etcd 3.4 reports only "permission denied".
  */
 function isStaleLogin(error: unknown): boolean {
   if (error instanceof EtcdFault) return error.reason === "denied";
   const code = codeOf(error);
-  // The maintenance calls of etcd 3.4 give no code.
+  // In etcd 3.4, maintenance calls report these errors with the code Unknown.
   return code === Code.Unauthenticated ||
     ((code === Code.InvalidArgument || code === Code.Unknown) &&
       /invalid auth token|auth store is old|user name is empty/.test(String(error)));
 }
 
-/** Makes the fault for a watch that etcd has ended. */
+/** Builds the fault for a watch that etcd cancelled. */
 function faultOfWatch(cancelReason: string): EtcdFault {
   const denied = /permission denied|invalid auth token|auth store is old|user name is empty/.test(
     cancelReason,
   );
-  const message = `etcd ended the watch: ${cancelReason}`;
+  const message = `etcd cancelled the watch: ${cancelReason}`;
   return new EtcdFault(message, { ambiguous: !denied, reason: denied ? "denied" : "failed" });
 }
 
-/** Makes the fault for an error of a member. */
+/** Converts a call's error to an {@link EtcdFault}. */
 function faultOf(error: unknown, endpoint: string): EtcdFault {
   if (error instanceof EtcdFault) return error;
   const { code, rawMessage } = ConnectError.from(error);
@@ -775,7 +775,7 @@ function entryOf({ key, value, createRevision, modRevision, lease }: KeyValue): 
   };
 }
 
-/** The messages of one side of a stream, until the transport has taken them. It can be iterated once. */
+/** Buffers a stream's outgoing messages until the transport consumes them. Can be iterated only once. */
 class AsyncQueue<T> implements AsyncIterable<T> {
   readonly #items: T[] = [];
   #wake = Promise.withResolvers<void>();
@@ -788,7 +788,7 @@ class AsyncQueue<T> implements AsyncIterable<T> {
     this.#wake.resolve();
   }
 
-  /** Ends the queue after its present items. */
+  /** Ends the iteration once the buffered items have been consumed. */
   end(): void {
     this.#isEnded = true;
     this.#wake.resolve();

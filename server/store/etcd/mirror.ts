@@ -1,13 +1,13 @@
 /**
- * All locks and waits of the cluster at one revision, in the data structures of the lock table: the same
- * resources, queues and sessions. They follow the decisions of etcd instead of deciding. So who, list,
- * explain and the search for deadlocks work as in the directory store, but for all daemons. Every daemon
- * applies the same revisions in the same order, so all come to the same results.
+ * A local replica of every lock and wait in the cluster. The mirror reuses the lock table's data structures
+ * (resources, queues and sessions), but only replays what etcd has decided. `who`, `list`, `explain` and
+ * deadlock detection therefore work as in the directory store, across all daemons. Every daemon applies the
+ * same revisions in the same order and reaches the same results.
  *
- * All changes of one transaction have the same revision. So a wait that disappears together with a new lock
- * was granted, and a lock that disappears together with one in another mode was converted.
+ * All changes of a transaction share a revision, which is how events are inferred. A wait key replaced by a
+ * lock key in one revision is a grant. A lock key replaced by one in another mode is a conversion.
  *
- * Invariant: the mirror has all keys of the store as of {@link Mirror.revision}.
+ * Invariant: the mirror contains every key of the store as of {@link Mirror.revision}.
  *
  * @module
  */
@@ -49,51 +49,51 @@ import {
 } from "./entries.ts";
 import type { Promotion } from "./transactions.ts";
 
-/** An event in the cluster. */
+/** An event inferred from key changes. */
 export type ClusterEvent =
   | { readonly what: "waiting" | "granted"; readonly request: LockRequest }
-  /** `conversion`: the wait for it, if there was one. */
+  /** `conversion` is set if the conversion had to wait. */
   | {
     readonly what: "converted";
     readonly request: LockRequest;
     readonly conversion: Conversion | undefined;
   }
-  /** The daemon of a lock has written for how long it counts it as held. */
+  /** The holder's daemon has recorded how long the lock has been held. */
   | { readonly what: "aged"; readonly request: LockRequest; readonly heldMs: number }
-  /** A wait ended without a grant; `session`: together with its session. */
+  /** A wait ended without a grant. `session` is true if its session ended too. */
   | { readonly what: "gave-up"; readonly request: LockRequest; readonly session: boolean }
   | {
     readonly what: "ended";
     readonly request: LockRequest;
-    /** Absent: its holder released it. */
+    /** Absent for a normal release. */
     readonly reason?: LossReason;
     readonly why?: string;
   }
   | { readonly what: "converting" | "not-converted"; readonly conversion: Conversion }
-  /** A deadlock: the last request that began to wait must be withdrawn. */
-  | { readonly what: "circle"; readonly waiter: Waiter; readonly cycle: Cycle }
-  /** A wait of this session has to be searched for a deadlock: see {@link Mirror.unsearched}. */
+  /** `waiter`, the newest wait in the cycle, must be withdrawn. */
+  | { readonly what: "deadlock"; readonly waiter: Waiter; readonly cycle: Cycle }
+  /** The session has a wait whose deadlock search was deferred. See {@link Mirror.unsearched}. */
   | { readonly what: "unsearched"; readonly id: SessionId }
   | { readonly what: "session"; readonly id: SessionId; readonly session: KnownSession }
   | { readonly what: "session-gone"; readonly id: SessionId }
   | { readonly what: "time"; readonly value: TimeValue };
 
-/** The changes that a mirror has applied. */
+/** The result of applying a batch of changes to the mirror. */
 export interface News {
   readonly events: readonly ClusterEvent[];
-  /** Names at which a wait may now be possible to grant. */
+  /** Names whose waiters may have become grantable. */
   readonly touched: ReadonlySet<string>;
-  /** Whether events before them are unknown. */
+  /** Whether events were missed before this update. */
   readonly hasGap?: boolean;
 }
 
-/** One existing key of the store. */
+/** An etcd entry with its parsed key. */
 export interface Known {
   readonly entry: Entry;
   readonly at: KeyParts;
 }
 
-/** The data of a session in the cluster. */
+/** A session of any daemon in the cluster. */
 export interface KnownSession {
   readonly locks: SessionLocks;
   readonly value: SessionValue;
@@ -102,12 +102,13 @@ export interface KnownSession {
   readonly ended: EndedIds;
 }
 
-/** Number of ids of ended requests that are remembered for each session: the last ones. */
+/** How many recently ended request ids are remembered per session. */
 const ENDED_IDS_MAX = 100;
 
 /**
- * The ids of a session's requests that were in etcd and have ended. A client that was not told of the end
- * repeats such a request, maybe at another daemon. A request that never reached etcd may have a lower id.
+ * The ids of a session's requests that reached etcd and have since ended. A client that missed the outcome
+ * retries such a request, possibly on another daemon. A high-water mark would not be enough, because a
+ * request with a lower id may never have reached etcd.
  */
 class EndedIds {
   readonly #ids = new Set<number>();
@@ -126,17 +127,17 @@ class EndedIds {
   }
 }
 
-/** The changes of one request at one revision. */
+/** The changes to one request's keys within one revision. */
 interface Fate {
-  /** Its new lock keys. */
+  /** Lock keys written. */
   readonly holds: Known[];
-  /** Its new wait keys. */
+  /** Wait keys written. */
   readonly waits: Known[];
   isHoldGone: boolean;
   isWaitGone: boolean;
 }
 
-/** One revision while it is being applied. */
+/** Working state while one revision is applied. */
 interface Step {
   readonly events: ClusterEvent[];
   readonly touched: Set<string>;
@@ -146,7 +147,7 @@ interface Step {
   readonly sessionsGone: SessionId[];
 }
 
-/** How many locks and waits are searched for a deadlock when a wait begins. */
+/** Maximum locks and waits visited by the inline deadlock search for a new wait. */
 const SEARCHED_AT_ONCE_MAX = 64;
 
 /** The state of the cluster at one revision. */
@@ -154,17 +155,20 @@ export class Mirror {
   readonly layout: Layout;
   /** All keys of the store. */
   readonly keys = new Map<string, Known>();
-  /** The ids in the cluster of the locks that have a {@link note}, by their sessions. */
+  /** For each session, the cluster-wide ids of the locks that have a loss {@link note}. */
   readonly notes = new Map<string, Set<string>>();
   readonly resources = new Map<string, Resource>();
   readonly sessions = new Map<SessionId, KnownSession>();
-  /** Locks and waits, by their ids in the cluster. */
+  /** Locks and waits by cluster-wide id. */
   readonly requests = new Map<string, LockRequest>();
-  /** Waits that caused a deadlock: their daemons withdraw them, and until then they block no others. */
+  /**
+   * Deadlock victims that their daemons have yet to withdraw. Deadlock searches no longer count them as
+   * waiting.
+   */
   readonly victims = new Set<Waiter>();
   /**
-   * Waits that need a long {@link search} for a deadlock, by their sessions. That is left to their own
-   * daemon, for when it has time: thousands may begin at once.
+   * For each session, the waits whose deadlock {@link search} was too long to run inline. Thousands can
+   * arrive at once, so only the session's own daemon searches them, in the background.
    */
   readonly unsearched = new Map<SessionId, Set<Waiter>>();
   revision = 0;
@@ -172,17 +176,17 @@ export class Mirror {
   readonly #monotonic: (moment: Moment) => number;
   /** Waiting conversions, by their keys. */
   readonly #conversions = new Map<string, Conversion>();
-  /** The same the other way round. */
+  /** The reverse index of `#conversions`. */
   readonly #keyOf = new Map<Waiter, string>();
 
-  /** `run` identifies the run of its daemon, and `monotonic` converts times to its clock. */
+  /** `run` is this daemon's run id. `monotonic` converts a stored timestamp to this daemon's clock. */
   constructor(layout: Layout, run: string, monotonic: (moment: Moment) => number) {
     this.layout = layout;
     this.#run = run;
     this.#monotonic = monotonic;
   }
 
-  /** Converts the times of all locks and waits again, since the clock of another host has become known. */
+  /** Recomputes the times of all locks and waits after learning another host's clock offset. */
   retime(): void {
     for (const { entry, at } of this.keys.values()) {
       const request = "id" in at ? this.requests.get(at.id) : undefined;
@@ -193,19 +197,19 @@ export class Mirror {
     }
   }
 
-  /** Returns the key of one place, and its content in etcd. */
+  /** Returns the etcd entry that backs a queue entry. */
   known(section: "h" | "w", { request, resource, mode }: Place): Entry | undefined {
     const id = requestId(request.session.id, request.id, request.wanted.slots);
     return this.keys.get(this.layout.request(section, resource.name, mode, id))?.entry;
   }
 
-  /** Returns the key of a wait; for several names, the first. */
+  /** Returns the etcd entry of a wait: that of the first name, if there are several. */
   waitOf(waiter: Waiter): Entry | undefined {
     if (!(waiter instanceof Conversion)) return this.known("w", waiter.place);
     return this.keys.get(this.#keyOf.get(waiter) ?? "")?.entry;
   }
 
-  /** Returns the data for the transaction that grants a wait, once `leaving` has ended. */
+  /** Returns the promotion that would grant `waiter` once `leaving` is released. */
   promotionOf(waiter: Waiter, leaving?: LockRequest): Promotion | undefined {
     const isConversion = waiter instanceof Conversion;
     const { place, session, id, wanted } = isConversion ? waiter.request : waiter;
@@ -231,7 +235,7 @@ export class Mirror {
     };
   }
 
-  /** Returns why a lock ended, if that was recorded. */
+  /** Returns a lock's loss note, if it has one. */
   note(id: string): NoteValue | undefined {
     return parseNote(this.keys.get(this.layout.note(id))?.entry.value);
   }
@@ -241,7 +245,10 @@ export class Mirror {
     return parseBlock(this.keys.get(this.layout.value(name))?.entry.value);
   }
 
-  /** Returns the value for a grant on a name; `text`: as etcd answered it. */
+  /**
+   * Returns the value block to deliver with a grant. `text`, a block read from etcd, overrides the mirror's
+   * copy.
+   */
   valueFor(
     name: string,
     { mode, key }: { readonly mode: Mode; readonly key: string },
@@ -260,9 +267,9 @@ export class Mirror {
   }
 
   /**
-   * Applies changes in the order of their revisions; those up to the mirror's revision are skipped. The
-   * mirror then has the revision of the last change. The revision in a message is not used: etcd reports that
-   * of the cluster, even to a watch that still lacks earlier changes.
+   * Applies changes in revision order, skipping those already applied, and advances to the revision of the
+   * last change. The revision in the watch response header cannot be used: it is the cluster's current
+   * revision, even while the watch is still catching up.
    */
   apply(changes: readonly Change[]): News {
     const news = { events: [], touched: new Set<string>() };
@@ -275,15 +282,15 @@ export class Mirror {
   }
 
   /**
-   * Updates the mirror to a full list at a revision, in one step. The events in between are unknown, but the
-   * result for each lock and wait is not.
+   * Resynchronizes the mirror from a full listing in one step. Intermediate events are lost, but the net
+   * change to each lock and wait is reported.
    */
   applyListing(entries: readonly Entry[], revision: number): News {
     const news = { events: [], touched: new Set<string>(), hasGap: this.revision > 0 };
     const listed = new Set(entries.map(({ key }) => key));
     const gone = [...this.keys.keys()].filter((key) => !listed.has(key));
     const changed = entries.filter(({ key, modified }) => this.keys.get(key)?.entry.modified !== modified)
-      // The time in that key has passed.
+      // The clock reading in the barrier key is stale.
       .filter(({ key }) => key !== this.layout.barrier)
       .toSorted((one, other) => one.created - other.created);
     this.#apply(
@@ -301,7 +308,7 @@ export class Mirror {
       else this.#deleteKey(change.deleted, step);
     }
     for (const key of step.conversionsGone) this.#endConversion(key, step);
-    // Ends are applied first, since they make room for new locks.
+    // Apply removals first, because new locks may conflict with the locks they replace.
     const begins = ([, { holds, waits }]: [string, Fate]) => Number(holds.length + waits.length > 0);
     const fates = [...step.fates].sort((one, other) => begins(one) - begins(other));
     const waits = step.conversions.map((known) => ({
@@ -313,7 +320,8 @@ export class Mirror {
       if (known) waits.push({ known, begin: () => this.#applyFate(id, fate, step) });
       else this.#applyFate(id, fate, step);
     }
-    // Also those of a list in the order in which they began: the last one of a circle is its victim.
+    // A listing spans many revisions. Add waits in creation order, because the newest wait in a cycle is the
+    // deadlock victim.
     waits.sort((one, other) => one.known.entry.created - other.known.entry.created);
     for (const { begin } of waits) begin();
     for (const id of step.sessionsGone) {
@@ -370,7 +378,7 @@ export class Mirror {
     return session;
   }
 
-  /** Of the four possible changes of a request, at most two happen together. */
+  /** Applies one request's key changes. At most two of the four kinds of change occur together. */
   #applyFate(id: string, { holds, waits, isHoldGone, isWaitGone }: Fate, step: Step): void {
     const { events } = step;
     const request = this.requests.get(id);
@@ -396,14 +404,15 @@ export class Mirror {
     }
   }
 
-  /** Adds a lock or wait; returns undefined when its keys belong to another program. */
+  /** Adds a lock or wait. Returns undefined if the keys do not belong to this store. */
   #begin(entries: readonly Known[], isHeld: boolean): LockRequest | undefined {
-    // The value is at the first name, and only there a path lock has the mode that was asked for.
+    // Only the first name's key has the value and, for a path lock, the requested mode.
     const first = entries.find(({ entry }) => entry.value !== "");
     const value = parseRequest(first?.entry.value);
     if (!first || !value) return undefined;
     const { at, entry: { created } } = first;
-    // Another prefix may begin with ours: the keys below it are for other names.
+    // Another deployment's prefix may start with ours. Its keys then parse to names that are not in the
+    // value.
     if (!("mode" in at) || !value.names.includes(at.name)) return undefined;
     const { id, mode } = at;
     const { session, request: number } = splitId(id);
@@ -430,14 +439,14 @@ export class Mirror {
     request.state = "held";
     if (request.enough < request.places.length) this.#chooseAmong(request, entries);
     for (const place of request.places) {
-      // A list may have a lock that was converted since its grant.
+      // After a listing, the lock may have been both granted and converted since it was last seen.
       if (at && "mode" in at && request.places.length === 1) place.mode = at.mode;
       place.resource.hold(place);
     }
     this.#refresh(request, entries);
   }
 
-  /** Leaves a lock that takes any of several names those that it has. */
+  /** Narrows an any-of request to the names that it was granted. */
   #chooseAmong(request: LockRequest, entries: readonly Known[]): void {
     const held = new Set(entries.map(({ at }) => "name" in at ? at.name : ""));
     const { places } = request;
@@ -447,7 +456,7 @@ export class Mirror {
     }
   }
 
-  /** Copies the current values of a lock's keys. Returns that of its first name. */
+  /** Updates a lock from its keys. Returns the value stored at its first name. */
   #refresh(request: LockRequest, entries: readonly Known[]): RequestValue | undefined {
     let first: RequestValue | undefined;
     for (const { entry, at } of entries) {
@@ -488,7 +497,7 @@ export class Mirror {
     this.sessions.get(session.id)?.ended.add(request.id);
     this.requests.delete(id);
     for (const { resource } of places) {
-      // All of its names are free now, or will be when its session has ended.
+      // Any key of the request that remains in etcd is deleted with the session at the latest.
       touched.add(resource.name);
       if (resource.empty) this.resources.delete(resource.name);
     }
@@ -522,7 +531,7 @@ export class Mirror {
     const conversion = this.#conversions.get(key);
     if (!conversion) return;
     const { session, id } = conversion.request;
-    // The change of the lock itself shows the result.
+    // The lock key was deleted in the same revision, so #applyDelta reports the outcome.
     if (fates.get(requestId(session.id, id))?.isHoldGone) return;
     this.#dropConversion(conversion);
     events.push({ what: "not-converted", conversion });
@@ -539,7 +548,7 @@ export class Mirror {
     this.#keyOf.delete(conversion);
   }
 
-  /** Marks a new wait as a victim if it closes a short cycle: for others it then no longer waits. */
+  /** Marks a new wait as a deadlock victim if it closes a short cycle. Longer searches are deferred. */
   #findCircle(waiter: Waiter, events: ClusterEvent[]): void {
     const cycle = findCycle(waiter, { most: SEARCHED_AT_ONCE_MAX });
     const { session } = requestOf(waiter);
@@ -549,18 +558,21 @@ export class Mirror {
     } else if (cycle) {
       this.victims.add(waiter);
       session.waitedEnough(waiter);
-      events.push({ what: "circle", waiter, cycle });
+      events.push({ what: "deadlock", waiter, cycle });
     }
   }
 
-  /** Returns the cycle of a wait that is {@link unsearched}. It marks no victim: all mirrors must agree. */
+  /**
+   * Runs the deferred deadlock search for an {@link unsearched} wait. Does not mark a victim, because only
+   * this daemon searches and all mirrors must stay identical.
+   */
   search(waiter: Waiter, isOver: (waiter: Waiter) => boolean): Cycle | undefined {
     removeFrom(this.unsearched, requestOf(waiter).session.id, waiter);
     return findCycle(waiter, { isOver });
   }
 }
 
-/** Whether a value is open and its writer may live: not beside a lock that excludes writers. */
+/** Whether a block is open and its writer could still hold its lock alongside a holder in `mode`. */
 export function mayBeWritten(block: BlockValue | undefined, { mode }: { readonly mode: Mode }): boolean {
   return block?.open !== undefined && compatible(mode, "PW");
 }
@@ -576,9 +588,9 @@ function revisionOf(change: Change): number {
 }
 
 /**
- * Returns the waits that can be granted at a name after `leaving` has ended: conversions first, then waiters
- * in the order of arrival, unless something before them conflicts. Waits that others block at another name
- * are left out. These are the rules of the directory store's queue.
+ * Yields the waiters on a name that are grantable once `leaving` is released, by the same rules as the
+ * directory store: conversions first, then requests in arrival order that conflict with nothing ahead of
+ * them. Requests that are blocked on another name are skipped.
  */
 export function* grantable(resource: Resource, leaving?: LockRequest): Generator<Waiter> {
   let held = heldModes(resource, leaving);
@@ -604,10 +616,10 @@ export function* grantable(resource: Resource, leaving?: LockRequest): Generator
   }
 }
 
-/** Places that were enough to block a wait for several names when it was looked at last. */
+/** Caches, for each multi-name waiter, entries that sufficed to block it at the last check. */
 const blockedAt = new WeakMap<LockRequest, readonly Place[]>();
 
-/** Whether enough places of a waiter are free. It is asked at each of its names, and after each change. */
+/** Whether enough of a waiter's names are free. Runs for each name after every change, hence the cache. */
 function hasEnough(request: LockRequest, leaving?: LockRequest): boolean {
   if (blockedAt.get(request)?.every((place) => !isFree(place, leaving))) return false;
   const spare = request.places.length - request.enough;
@@ -616,13 +628,13 @@ function hasEnough(request: LockRequest, leaving?: LockRequest): boolean {
   return blocked.length <= spare;
 }
 
-/** Whether nothing blocks a waiter at a name, once `leaving` has ended. */
+/** Whether a queue entry is unblocked once `leaving` is released. */
 function isFree({ resource, mode, request: { arrival } }: Place, leaving?: LockRequest): boolean {
   const modes = heldModes(resource, leaving) | resource.convertingModes;
   return (CONFLICTS[mode] & modes) === 0 && !resource.queue?.conflictsBefore(mode, arrival);
 }
 
-/** Returns the modes in which a name is held, without a request that ends and a place that is converted. */
+/** Returns the bit mask of modes held on a name, excluding the holders `leaving` and `converted`. */
 function heldModes(resource: Resource, leaving?: LockRequest, converted?: Place): number {
   const own = leaving?.places.find((place) => place.resource === resource);
   const [one, other] = [own?.mode, converted === own ? undefined : converted?.mode];
@@ -631,10 +643,10 @@ function heldModes(resource: Resource, leaving?: LockRequest, converted?: Place)
   return resource.heldModes & ~(gone(one) | gone(other));
 }
 
-/** Keys of one page of a list: at first, and after pages were not answered in time. One may have 5 KB. */
+/** Keys per page of a listing: initially, and the minimum after timeouts. An entry can be 5 KB. */
 const PAGE_KEYS = 1_000;
 const PAGE_KEYS_LEAST = 50;
-/** Pause before the next attempt, in milliseconds: at first, and at most. */
+/** Initial and maximum backoff before reopening the watch. */
 const RETRY_MS = 100;
 const RETRY_MS_MAX = 1_000;
 
@@ -642,16 +654,16 @@ const RETRY_MS_MAX = 1_000;
 export interface FollowerListener {
   /** Called when the mirror has changed. */
   news(news: News): void;
-  /** Called when the mirror begins or stops to follow the cluster. */
+  /** Called when the watch is established or lost. */
   following(isFollowing: boolean, fault?: EtcdFault): void;
   /** Called with an internal error. */
   broken(error: unknown): void;
 }
 
 /**
- * Keeps a mirror up to date, with a watch and a list. The watch begins first: etcd serves one that begins in
- * the past in rounds of 100 ms until it has caught up. An interrupted watch continues at its last revision;
- * if etcd has compacted that, all keys are listed again.
+ * Keeps a mirror up to date with a watch and an initial listing. The watch starts before the listing, because
+ * etcd serves a watch from a past revision in 100 ms rounds until it catches up. An interrupted watch resumes
+ * at the mirror's revision. If that revision has been compacted, all keys are listed again.
  */
 export class Follower {
   isFollowing = false;
@@ -662,9 +674,9 @@ export class Follower {
   #timer: ReturnType<typeof setTimeout> | undefined;
   #retryMs = RETRY_MS;
   #pageKeys = PAGE_KEYS;
-  /** Whether earlier changes are unknown: at first, and when etcd has compacted them. */
+  /** Set at startup and after a compaction, when the watch cannot supply the missing changes. */
   #mustList = true;
-  /** The changes during a list. */
+  /** Watch events received while a listing is in progress. */
   #early: Change[] | undefined;
   #isClosed = false;
 
@@ -677,7 +689,8 @@ export class Follower {
   start(): void {
     if (this.#isClosed) return;
     const { all } = this.#mirror.layout;
-    // Not from the next revision: if etcd 3.4 has compacted just that, it leaves out its deletes in silence.
+    // Resume at the last applied revision rather than the next. If etcd 3.4 has compacted at exactly the
+    // start revision, it silently omits that revision's deletes.
     const range = this.#mustList ? all : { ...all, from: this.#mirror.revision };
     this.#early = this.#mustList ? [] : undefined;
     const watch = this.#watch = this.#calls.watch(range, {

@@ -1,5 +1,5 @@
 /**
- * Opens the etcd store of a daemon from its configuration, and examines the cluster every hour.
+ * Opens the etcd store from the daemon's configuration, and runs hourly health checks on the cluster.
  *
  * @module
  */
@@ -24,17 +24,17 @@ export interface EtcdOpenOptions
   readonly effects: EtcdStoreOptions["emit"];
 }
 
-/** Length of the random name of a run: no two runs of any daemons share one. */
+/** Length of the random run id, which must be unique across all daemon processes. */
 const RUN_BYTES = 12;
-/** Pause before the second attempt of a request, in milliseconds. */
+/** Initial backoff between retries. */
 const REST_MS = 50;
-/** Delay of the first examination of the cluster, in milliseconds: the members may be starting as well. */
+/** The first health check is delayed because the etcd members may still be starting. */
 const FIRST_EXAMINATION_MS = 5_000;
 const EXAMINATION_INTERVAL_MS = 3_600_000;
 
 /**
- * Opens the store. It follows the cluster as soon as that is reachable. Everything that has to be closed
- * earlier is added to `resources`. Throws an error of the operating system when a file cannot be read.
+ * Opens the store, which connects in the background once the cluster is reachable. Anything that must be
+ * disposed before the store is added to `resources`. Throws an OS error if a file cannot be read.
  */
 export function openEtcdStore(
   config: Config,
@@ -50,8 +50,8 @@ export function openEtcdStore(
     const findings = await examineCluster(calls, prefix);
     if (isOver) return;
     for (const finding of findings) {
-      if (finding.verdict === "fail") log.error("etcd.unfit", { finding: sentence(finding) });
-      else if (finding.verdict === "warn") log.warn("etcd.doubtful", { finding: sentence(finding) });
+      if (finding.verdict === "fail") log.error("etcd.check_failed", { finding: sentence(finding) });
+      else if (finding.verdict === "warn") log.warn("etcd.check_warning", { finding: sentence(finding) });
     }
     timer = setTimeout(() => void examine(), EXAMINATION_INTERVAL_MS);
   };
@@ -60,23 +60,24 @@ export function openEtcdStore(
     isOver = true;
     clearTimeout(timer);
   });
-  // One clock for all daemons of this host, also for later ones. It stands while the host sleeps, as theirs.
+  // The kernel's monotonic clock is shared by all daemons on this host, across daemon restarts. Like their
+  // own clocks, it stops while the host is suspended.
   const boot = readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
   const host = { clock: boot ?? run, zeroMs: zeroMsOf(clock, () => libc.monotonicMs()) };
-  const times = { leaseMs, callMs, restMs: REST_MS };
+  const times: EtcdStoreOptions["times"] = { leaseMs, callMs, restMs: REST_MS };
   const events = { emit, wake, onBroken };
-  // An outage of etcd concerns all sessions at once.
+  // An etcd outage affects all sessions at once, so throttle the per-session log events.
   const counted = throttledLog(
     log,
     resources.use(new Throttle()),
-    (event) => event.startsWith("etcd.session_") || event === "etcd.refuses",
+    (event) => event.startsWith("etcd.session_") || event === "etcd.request_rejected",
   );
   return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log: counted, ...events });
 }
 
 /**
- * Opens calls to the configured cluster, and logs when that was replaced. Throws the errors of {@link
- * clusterOptions}.
+ * Creates a client for the configured cluster, which logs an error if the cluster is replaced. Throws the
+ * same errors as {@link clusterOptions}.
  */
 export function openCluster(
   config: Config,
@@ -84,13 +85,13 @@ export function openCluster(
   { log, ...more }: { readonly log?: Log } & Pick<ClusterOptions, "tune"> = {},
 ): GrpcCalls {
   return new GrpcCalls({ ...clusterOptions(config, callMs, log), ...more }, ({ message }) => {
-    log?.error("etcd.unfit", { finding: message });
+    log?.error("etcd.check_failed", { finding: message });
   });
 }
 
 /**
- * Reads the addresses and credentials of the configured cluster. Throws a {@link TlsFilesError}, or an error
- * of the operating system. The files are read again when their content is needed.
+ * Loads the configured endpoints and credentials. Credential files are reread on each use, so they can be
+ * rotated. Throws a {@link TlsFilesError} or an OS error.
  */
 export function clusterOptions(config: Config, callMs: number, log?: Log): ClusterOptions {
   const { etcd, etcdCa, etcdCert, etcdKey, etcdUser: name, etcdPasswordFile } = config;
@@ -101,8 +102,8 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
       // A pipe can be read only once.
       if (texts.has(path) && !Deno.statSync(path).isFile) return texts.get(path);
       const text = Deno.readTextFileSync(path).trimEnd();
-      // It is being written.
-      if (text === "") throw Object.assign(new Error("it is empty"), { code: "ENODATA" });
+      // An empty file is probably being rewritten.
+      if (text === "") throw Object.assign(new Error("the file is empty"), { code: "ENODATA" });
       texts.set(path, text);
       return text;
     });
@@ -118,8 +119,8 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
 }
 
 /**
- * Reads credentials, now and with each call of the returned function. That returns the former ones, and logs
- * why, when the present ones cannot be read or used: a renewal may be half done.
+ * Reads credentials now, and returns a function that reloads them. If a reload fails, as it can halfway
+ * through a rotation, the function logs a warning and returns the last valid credentials.
  */
 function renewable<T>(read: () => T, log: Log | undefined): () => T {
   let last = read();
@@ -130,36 +131,42 @@ function renewable<T>(read: () => T, log: Log | undefined): () => T {
       problem = undefined;
     } catch (error) {
       if (!(error instanceof Error)) throw error;
-      const finding = `the former credentials for etcd are used: ${error.message}`;
-      if (finding !== problem) log?.warn("etcd.doubtful", { finding });
+      const finding =
+        `Cannot reload the etcd credentials, so the previous ones stay in use. ${error.message}`;
+      if (finding !== problem) log?.warn("etcd.check_warning", { finding });
       problem = finding;
     }
     return last;
   };
 }
 
-/** Throws for invalid PEM texts, and for a certificate that does not fit its key or is for servers only. */
+/** Throws if the PEM data is invalid, or the certificate does not match its key or is server-only. */
 function checkTls({ ca, cert, key }: TlsTexts, paths: readonly string[]): void {
   if (paths.length === 0) return;
   const shown = cert !== undefined && key !== undefined ? { cert, key } : {};
   try {
-    // The runtime takes any other text for an empty list.
+    // Deno silently treats text without a certificate as an empty CA list.
     if (ca && !ca.includes("-----BEGIN CERTIFICATE-----")) {
-      throw new Error("the first has no certificate in PEM");
+      throw new Error("--etcd-ca contains no PEM certificate");
     }
     Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...shown }).close();
     if (cert !== undefined && !isForClients(cert)) {
-      throw new Error("the certificate is not for clients, want clientAuth in its extendedKeyUsage");
+      throw new Error(
+        "--etcd-cert is not a client certificate: its extendedKeyUsage must include clientAuth",
+      );
     }
   } catch (error) {
     throw error instanceof Error ? new TlsFilesError(paths, error) : error;
   }
 }
 
-/** Object identifiers in DER (RFC 5280 section 4.2.1.12). The runtime does not show this extension. */
+/** DER-encoded OIDs for extended key usage (RFC 5280 section 4.2.1.12), which Deno does not expose. */
 const KEY_USAGE = { extension: "0603551d25", any: "0604551d2500", clientAuth: "06082b06010505070302" };
 
-/** Whether a client may show the first certificate of a PEM text. Else etcd hangs up without a reason. */
+/**
+ * Whether the first certificate allows client authentication. If not, etcd disconnects without an error
+ * message.
+ */
 function isForClients(pem: string): boolean {
   const { raw } = new X509Certificate(pem.slice(pem.indexOf("-----BEGIN CERTIFICATE-----")));
   const has = (identifier: string) => raw.includes(identifier, 0, "hex");

@@ -1,18 +1,17 @@
 /**
- * This daemon's sessions and their requests, the reasons for refusing some at once, and the order in which
- * they are sent to etcd. `mirror.ts` has the locks and waits of the whole cluster.
+ * The state of this daemon's own sessions and requests, the responses built from that state, and the order in
+ * which requests are sent to etcd. Cluster-wide state is in `mirror.ts`.
  *
  * ```text
- *   ASKING ──▶ WAITING ──▶ HELD ──▶ ENDED
+ *   PENDING ─▶ WAITING ──▶ HELD ──▶ ENDED
  *     │  └──────────────────▲ │
  *     └──────────┴────────────┴───▶ ENDED
  * ```
  *
- * - ASKING: its transaction was not answered, or has to wait for others on the same names.
- * - WAITING: its waits are in etcd.
- * - HELD: its locks are in etcd, and its client was told.
- * - ENDED: its client was told, or need not be. Keys that may be left are among the stale keys of its
- *   session.
+ * - PENDING: the acquire transaction is in flight, or queued behind others on the same names.
+ * - WAITING: the wait keys exist in etcd.
+ * - HELD: the lock keys exist in etcd, and the grant has been sent to the client.
+ * - ENDED: the client has been notified if necessary. Any leftover keys are in the session's `staleKeys`.
  *
  * @module
  */
@@ -32,7 +31,7 @@ import type { EtcdFault } from "./calls.ts";
 import { requestId, type SessionValue } from "./entries.ts";
 import type { Mirror } from "./mirror.ts";
 
-/** Share of a lease that is not used: clocks may differ, and a holder is told late. */
+/** Fraction of the lease reserved for clock drift and for the delay in notifying a holder. */
 const MARGIN = 0.05;
 
 /** See the diagram in `sessions.ts`. */
@@ -41,69 +40,78 @@ export type SessionStage = "local" | "opening" | "active" | "suspended" | "over"
 /** One session of this daemon. */
 export class EtcdSession {
   stage: SessionStage = "local";
-  /** Whether its client gets no more effects from here: it has disconnected, or another daemon serves it. */
+  /** Suppresses effects, because the client has disconnected or moved to another daemon. */
   isSilent = false;
-  /** Resolves when it is no longer OPENING, or its end is recorded: see `EtcdSessions.revokeSecret`. */
+  /**
+   * Transactions wait for this promise while the session is OPENING, or `EtcdSessions.revokeSecret` is
+   * running.
+   */
   opened: Promise<void> | undefined;
   /** Resolves {@link opened} of a session that was taken over. */
   proven: (() => void) | undefined;
-  /** 0: it has none. */
+  /** The lease id, or 0 if there is no lease. */
   lease = 0;
-  /** Whether other daemons may resume it: not after its end, while some of its locks are kept. */
+  /** False once the session has ended and remains only for the minimum hold of its locks. */
   isResumable = true;
-  /** The last attempt to resume it; 0: none. */
+  /** The number of the latest resume attempt, or 0. */
   attempt = 0;
-  /** Tells etcd of that attempt; resolves to why that failed. */
+  /** Writes `attempt` to etcd. Resolves to a fault on failure. */
   record: (() => Promise<Fault | undefined>) | undefined;
   epoch = 0;
-  /** The last epoch of a transaction whose answer was lost, and that must not be carried out later. */
+  /** The latest epoch with a transaction whose response was lost, and which must be fenced off. */
   doubtfulEpoch = -1;
-  /** Until when no other session can get its present locks, or those granted while OPENING: monotonic ms. */
+  /**
+   * Monotonic time until which no other session can acquire this session's locks, including any granted while
+   * OPENING.
+   */
   validUntilMs = -Infinity;
-  /** Its acquires that have not ended. */
+  /** Pending, waiting and held acquires, by request id. */
   readonly requests = new Map<number, LocalRequest>();
-  /** The number of their names. */
+  /** The total number of names in `requests`. */
   names = 0;
-  /** Those of them that were refused. They stay until etcd has withdrawn them, and count for limits only. */
+  /** Requests that were refused but not yet withdrawn from etcd. They only count towards limits. */
   readonly refused = new Set<LocalRequest>();
-  /** The greatest id of its acquires. */
+  /** The highest acquire id seen. */
   highestId = 0;
-  /** The ids of the acquires that it has brought from another daemon. Lower ones may be new to etcd. */
+  /**
+   * Acquires taken over from another daemon. Separate from `highestId`, because lower ids may never have
+   * reached etcd.
+   */
   readonly restoredIds = new Set<number>();
   /** Keys to delete as soon as etcd is reachable. */
   readonly staleKeys = new Set<string>();
-  /** Deletes them. */
+  /** Deletes `staleKeys`. */
   clean: (() => Promise<void>) | undefined;
-  /** The keys of its notes, which say why locks ended. */
+  /** The keys of the session's loss notes, oldest first. */
   readonly notes: string[] = [];
-  /** Resolves when all its tasks so far are done. */
+  /** Resolves when all tasks started so far have finished. */
   pending: Promise<void> = Promise.resolve();
-  /** Set by `EtcdSessions.end`; resolves when etcd has ended it. */
+  /** Set by `EtcdSessions.end`. Resolves when the session has been removed from etcd. */
   ended: Promise<Fault | undefined> | undefined;
-  /** Resolves when all its reads are answered that etcd let through so far. */
+  /** Serializes the responses to reads that no longer wait for etcd. */
   reading: Promise<void> = Promise.resolve();
   /** Resolves when each `releaseAll` so far has released its locks. */
   releasingAll: Promise<void> = Promise.resolve();
-  /** Its commands that are neither answered nor wait for locks of others. */
+  /** Commands awaiting a response, excluding those that are waiting for a lock. */
   readonly unanswered = new Set<Reply | LocalRequest>();
-  /** The converts among them, by their ids and by their locks: earlier commands for these come first. */
+  /** Converts queued behind earlier commands on the same lock, indexed by request id and by lock id. */
   readonly queuedConverts = { byId: new Map<number, Set<Reply>>(), byLock: new Map<number, Set<Reply>>() };
-  /** The present conversions of its locks, by the ids of their converts. */
+  /** Conversions in progress, by the id of the convert request. */
   readonly converting = new Map<number, LocalConversion>();
-  /** Resolves when all its commands are answered; set while its client is held up. */
+  /** Set while backpressure applies to the client. Resolves when `unanswered` is empty. */
   backlog: PromiseWithResolvers<void> | undefined;
-  /** Resolves when its {@link end} waits no longer: no more is read before. */
+  /** Resolves when the deferred {@link end} runs. No client input is read until then. */
   deferred: Promise<void> | undefined;
-  /** Ends it as its client has asked; set while that waits for earlier commands. */
+  /** Set while the client's request to end the session waits for earlier commands. Ends the session. */
   end: (() => void) | undefined;
-  /** Those of its waits that are being granted. */
+  /** Waits with a promotion in progress. */
   readonly promoting = new Set<string>();
-  /** Counts its conversions within an epoch. */
+  /** A counter that makes conversion keys unique within an epoch. */
   conversions = 0;
   /** Acquires have their own limit, so that the session's renewals and releases do not wait behind them. */
   readonly acquireCalls = new CallLimiter(SESSION_CALLS_MAX);
   readonly otherCalls = new CallLimiter(SESSION_CALLS_MAX);
-  /** How many of those other calls have not been sent yet. */
+  /** The number of `otherCalls` not yet sent. */
   queuedCalls = 0;
 
   constructor(
@@ -112,24 +120,21 @@ export class EtcdSession {
     readonly terms: SessionTerms & Pick<SessionValue, "sinceMs" | "leaseMs">,
   ) {}
 
-  /** What its use of shared resources counts for. */
+  /** The account whose quotas the session uses. */
   get account(): string {
     return this.terms.account ?? this.id;
   }
 
-  /** Returns until when its lease is reliable, if that was alive at `sentMs`. */
+  /** Returns the end of lease validity, given that the lease was alive at `sentMs`. */
   reliedUntil(sentMs: number): number {
     return sentMs + this.terms.leaseMs * (1 - MARGIN);
   }
 
-  /**
-   * Returns the number of names for which it waits, as far as known; only for requests with lower ids than
-   * `before`.
-   */
+  /** Counts the names that requests with ids below `before` are waiting for, or may soon wait for. */
   waits(before: number): number {
     let count = 0;
     for (const { id, state, places, conversion } of this.requests.values()) {
-      if (id < before && (state === "waiting" || state === "asking")) count += places.length;
+      if (id < before && (state === "waiting" || state === "pending")) count += places.length;
       if (conversion && conversion.request < before) count++;
     }
     return count;
@@ -140,7 +145,7 @@ export class EtcdSession {
 export interface LocalPlace {
   readonly name: string;
   token: number;
-  /** The revision at which its key was created. */
+  /** The create revision of the lock key. */
   created: number;
   value: ValueBlock | undefined;
 }
@@ -148,42 +153,42 @@ export interface LocalPlace {
 /** One acquire of a session of this daemon. */
 export class LocalRequest implements Timed {
   /** See the diagram above. */
-  state: "asking" | "waiting" | "held" | "ended" = "asking";
+  state: "pending" | "waiting" | "held" | "ended" = "pending";
   mode: Mode;
-  /** Its names in their order; of one that takes any of several, once it is held, those that it has. */
+  /** The requested names, sorted. A granted any-of request keeps only the names that it holds. */
   places: readonly LocalPlace[];
-  /** Its id in the cluster. */
+  /** The cluster-wide request id. */
   readonly key: string;
-  /** When the wait ends, the holder is to be warned, or the lock ends: monotonic milliseconds. */
+  /** Monotonic time of the next deadline: the wait timeout, the expiry warning or the expiry. */
   dueMs = Infinity;
   heapIndex = -1;
   readonly arrivedMs: number;
   grantedMs = 0;
-  /** When the lock ends by itself: monotonic milliseconds. */
+  /** Monotonic time at which the lock expires. */
   endsMs = Infinity;
   ttlMs: number;
   #conversion: LocalConversion | undefined = undefined;
-  /** The value that its holder has set, while it may set another one. */
+  /** The value set by the holder, for as long as the holder can still overwrite it. */
   openValue: string | undefined = undefined;
-  /** Its place in the {@link SendOrder}, while it waits there. */
+  /** Set while the request is queued in the {@link SendOrder}. */
   sending: Sending | undefined = undefined;
-  /** Whether this daemon has sent it. */
+  /** Whether this daemon has sent the acquire transaction. */
   wasSent = false;
-  /** Whether the client was told the result of the acquire. */
+  /** Whether the response to the acquire has been sent. */
   isAnswered = false;
-  /** Whether its session has released it, though its names stay taken. */
+  /** Whether the lock was released, but stays in force until its minimum hold expires. */
   isKept = false;
-  /** Whether a release or a cancel has come for it, which may wait for its turn or for etcd. */
+  /** Whether a release or cancel has arrived. That command may still be queued or in flight. */
   isGivenUp = false;
-  /** Whether it is being released or withdrawn: changes in the cluster are then ignored. */
+  /** Set during a release or withdrawal, when cluster events for the request are ignored. */
   isLeaving = false;
-  /** Whether a `releaseAll` releases it. */
+  /** Whether a `releaseAll` in progress includes this lock. */
   isReleasedWithAll = false;
-  /** The answer if etcd does not say in time whether the request was withdrawn. */
+  /** The response to send if etcd does not confirm the withdrawal in time. */
   refusal: Effect | undefined = undefined;
-  /** The revision at which its waits were created. */
+  /** The create revision of the wait keys, or 0 if the request has not been queued in etcd. */
   waitCreated = 0;
-  /** Resolves when all commands for it are done. */
+  /** Resolves when all commands queued for this request have finished. */
   pending: Promise<void> = Promise.resolve();
 
   constructor(readonly session: EtcdSession, readonly wanted: Acquire, now: number) {
@@ -197,7 +202,7 @@ export class LocalRequest implements Timed {
     session.names += names.length;
   }
 
-  /** Whether its client waits for the answer to it, or to its conversion. */
+  /** Whether the client is waiting for a response to the acquire or to a conversion. */
   get isAwaited(): boolean {
     return !this.isAnswered || this.conversion?.reply.isGiven === false;
   }
@@ -206,7 +211,7 @@ export class LocalRequest implements Timed {
     return this.#conversion;
   }
 
-  /** Keeps the session's index of conversions, too. */
+  /** Also maintains the session's `converting` index. */
   set conversion(conversion: LocalConversion | undefined) {
     const { converting } = this.session;
     const before = this.#conversion;
@@ -219,17 +224,17 @@ export class LocalRequest implements Timed {
     return this.wanted.request;
   }
 
-  /** Whether it is a lock whose end is under way: others may have its names before etcd answers. */
+  /** Whether a release is in progress. Another session may acquire the names before etcd responds. */
   get isReleasing(): boolean {
     return this.state === "held" && (this.isGivenUp || this.isLeaving);
   }
 
-  /** Whether etcd may know it. If not, and it is withdrawn, it is in the way of no other. */
+  /** Whether the request may have reached etcd. If not, its withdrawal need not delay other requests. */
   get mayHaveKeys(): boolean {
-    return this.wasSent || this.state !== "asking";
+    return this.wasSent || this.state !== "pending";
   }
 
-  /** The mode that the client was told of; etcd may still have a stronger one. */
+  /** The mode last reported to the client. The key in etcd may still have a stronger mode. */
   get toldMode(): Mode {
     const { mode, conversion } = this;
     return conversion?.reply.isGiven && covers(mode, conversion.mode) ? conversion.mode : mode;
@@ -244,7 +249,7 @@ export class LocalRequest implements Timed {
     return this.wanted.paths;
   }
 
-  /** How many of its places are enough. */
+  /** How many of the names the request needs. */
   get enough(): number {
     return this.wanted.take ?? this.places.length;
   }
@@ -254,14 +259,14 @@ export class LocalRequest implements Timed {
     return this.places[0] as LocalPlace;
   }
 
-  /** When the wait ends, in monotonic milliseconds. */
+  /** Monotonic time at which the wait times out. */
   get waitEndsMs(): number {
     return this.arrivedMs + this.wanted.waitMs;
   }
 
   /**
-   * Sets when the lock ends, and when its holder is warned, for a grant or renewal now. It must be in no
-   * heap.
+   * Sets the expiry and warning times after a grant or renewal. The request must not be in a heap, because
+   * `dueMs` changes.
    */
   startLife(now: number): void {
     const { ttlMs, grantedMs, wanted: { maxHoldMs = Infinity } } = this;
@@ -272,66 +277,66 @@ export class LocalRequest implements Timed {
   }
 }
 
-/** An unanswered command. */
+/** Tracks a command until its response is sent. */
 export interface Reply extends Timed, Command {
-  /** The session at the time of the command: it may have left since, and returned. */
+  /** The session object that issued the command. Moving to another daemon and back creates a new object. */
   readonly asker: EtcdSession | undefined;
-  /** The command, as the end of "Cannot …". */
+  /** Describes the command for error messages, completing "Cannot …". */
   readonly what: string;
-  /** The lock that it is about. */
+  /** The id of the lock that the command applies to. */
   readonly lock: number | undefined;
   readonly isConvert: boolean;
   readonly arrivedMs: number;
   isGiven: boolean;
-  /** Whether its task has not ended. That of a refused command may wait behind others for long. */
+  /** Whether the command's task is unfinished. It can stay queued long after the command has timed out. */
   hasTask?: boolean;
 }
 
-/** The present conversion of a lock. */
+/** A conversion in progress. */
 export interface LocalConversion extends Timed {
   readonly lock: LocalRequest;
-  /** The id of the convert. */
+  /** The id of the convert request. */
   readonly request: number;
   readonly mode: Mode;
   readonly waitMs: number;
-  /** When the wait ends, in monotonic milliseconds. */
+  /** Monotonic time at which the wait times out. */
   readonly waitEndsMs: number;
   readonly reply: Reply;
-  /** The key of its wait. */
+  /** The conversion key in etcd. */
   readonly key: string;
-  /** Whether it is known to wait. */
+  /** Whether etcd has confirmed that the conversion is queued. */
   isWaiting: boolean;
-  /** Whether it is being withdrawn. */
+  /** Whether the conversion is being withdrawn. */
   isLeaving: boolean;
-  /** The answer if etcd does not say in time whether it was withdrawn. */
+  /** The response to send if etcd does not confirm the withdrawal in time. */
   refusal: Effect | undefined;
 }
 
-/** Makes the answer to a refused command. */
+/** Builds an error response. */
 export function refused({ session, request }: Command, code: ErrorCode, message: string): Refused {
   return { type: "refused", session, request, code, message };
 }
 
-/** Makes the answer to a command for a lock that is not held. */
+/** Builds the response to a command on a lock that the session does not hold. */
 export function notHeld(command: Command, what: string): Refused {
-  return refused(command, "NOT_HELD", `Cannot ${what}: the session holds no such lock`);
+  return refused(command, "NOT_HELD", `Cannot ${what}: this session does not hold it.`);
 }
 
-/** Makes the answer for a command that etcd did not decide. */
+/** Builds the response to a command that etcd rejected or did not respond to. */
 export function unavailable(command: Command, what: string, fault?: EtcdFault): Refused {
   const why = fault?.reason === "no-space"
     ? "etcd's database is full"
-    : fault?.message ?? "etcd does not answer";
-  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}`);
+    : fault?.message ?? "etcd is not responding";
+  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}.`);
 }
 
-/** The same while etcd answers others. */
+/** Builds the response to a command that timed out although etcd is responding to other calls. */
 export function tooLate(command: Command, what: string): Refused {
-  const why = "etcd has not decided in time; it is slow, or many requests came first";
-  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}`);
+  const why = "etcd is slow or overloaded. Retry later";
+  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}.`);
 }
 
-/** Makes the answer to a granted acquire. `epochMs` is the wall clock at monotonic zero. */
+/** Builds the response to a granted acquire. `epochMs` is the wall clock at monotonic zero. */
 export function granted(request: LocalRequest, epochMs: number): Granted {
   const { session, id, toldMode: mode, places, endsMs, wanted, grantedMs } = request;
   const expires = wallTime(endsMs, epochMs);
@@ -367,8 +372,8 @@ export function heldLock(request: LocalRequest, epochMs: number): HeldLock {
 }
 
 /**
- * Refuses to let a session wait for `count` more names, in the queues of `names`. Unanswered requests with
- * lower ids than `request` count as waiting.
+ * Returns a fault if waiting for `count` more names would exceed the session's wait limit, or the queue
+ * limits of `names`. Pending requests with ids below `request` count as waiting.
  */
 export function refuseWait(
   session: EtcdSession,
@@ -382,7 +387,7 @@ export function refuseWait(
     readonly limits: LockTableLimits;
   },
 ): Fault | undefined {
-  // Counted exactly only for sessions with that many requests.
+  // Counting takes linear time, so skip it for sessions that cannot be at the limit.
   const hasMany = session.names + session.requests.size >= limits.waitersPerSessionMax;
   const waiting = hasMany ? session.waits(request) : 0;
   const account = mirror.sessions.get(session.id)?.locks.account ?? session.account;
@@ -390,13 +395,13 @@ export function refuseWait(
     refuseQueues(names.flatMap((name) => mirror.resources.get(name) ?? []), account, limits);
 }
 
-/** A conversion with a shorter wait, in milliseconds, may not have the time to wait in etcd first. */
+/** A conversion with a shorter timeout may not have time to be queued in etcd and then promoted. */
 const CHECKED_WAIT_MS_MIN = 1_000;
 
 /**
- * Whether a conversion that passes waiting requests might close a circle with another wait of its owner. It
- * then has to wait in etcd first, since daemons search for circles when a wait begins. One with a short wait
- * is held back only by waits that the owner has now, not by those that may overtake it on the way.
+ * Whether a conversion that overtakes waiters could deadlock with another wait of the same owner. Such a
+ * conversion must be queued in etcd first, because deadlock detection runs only when a wait starts. With a
+ * short timeout, only the owner's existing waits are considered, not later ones that could reach etcd first.
  */
 export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
   const { session, wanted: { owner } } = lock;
@@ -406,45 +411,45 @@ export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
   });
 }
 
-/** Returns all converts of a session that are not answered. */
+/** Returns a session's converts that are awaiting a response. */
 export function convertsOf(session: EtcdSession | undefined): Reply[] {
   if (!session) return [];
   const begun = session.converting.values().map(({ reply }) => reply).filter(({ isGiven }) => !isGiven);
   return [...begun, ...queuedConvertsOf(session)];
 }
 
-/** Returns those of them that have not begun. */
+/** Returns a session's converts that have not started yet. */
 export function queuedConvertsOf({ queuedConverts }: EtcdSession): Reply[] {
   return [...queuedConverts.byId.values().flatMap((replies) => replies)];
 }
 
-/** A transaction for some names that was sent, or has to wait for others. */
+/** A transaction in the {@link SendOrder}, either in flight or queued. */
 export interface Sending {
   readonly names: readonly string[];
-  /** No transaction with a conflicting mode overtakes it. */
+  /** Later transactions whose mode conflicts with this mode must wait. */
   readonly mode: Mode;
-  /** Those of a path lock: at the directories above them it has an intention, which others share. */
+  /** The paths of a path lock. Their ancestor directories use intention modes, which can be shared. */
   readonly paths?: readonly string[] | undefined;
 }
 
-/** The transactions for one name in one mode, in their order. */
+/** The transactions for one name and mode, in arrival order. */
 interface Line {
-  /** All, each with its number. */
+  /** Maps each transaction to its sequence number. */
   readonly all: OrderedMap<Sending, number>;
-  /** Those that wait at this name, each with what to call when that is over. */
+  /** Wake-up callbacks of the transactions blocked on this name, by sequence number. */
   readonly waiting: OrderedMap<number, () => void>;
 }
 
 /**
- * The order in which this daemon sends requests for a name to etcd. An acquire is sent when no earlier one
- * that conflicts with it is unanswered: otherwise it could overtake that one in the queue of the cluster, or
- * a release. Only the first of each mode is looked at, since tens of thousands may wait.
+ * Orders this daemon's transactions per name. An acquire is sent only after all earlier conflicting
+ * transactions have completed. Otherwise it could reach etcd ahead of an earlier acquire or release. Tens of
+ * thousands may be queued, so only the oldest transaction of each mode is inspected.
  */
 export class SendOrder {
   readonly #queues = new Map<string, Map<Mode, Line>>();
   #count = 0;
 
-  /** Queues an acquire, and resolves when it may be sent; undefined: at once. */
+  /** Queues an acquire. Resolves when it may be sent, or returns undefined if it may be sent immediately. */
   enter(sending: Sending): Promise<void> | undefined {
     this.join(sending);
     const lines = sending.names.flatMap((name) => {
@@ -458,7 +463,7 @@ export class SendOrder {
     });
   }
 
-  /** Adds a transaction that does not wait itself, but for which later acquires have to wait. */
+  /** Registers a transaction that is sent immediately, but that later acquires must wait for. */
   join(sending: Sending): void {
     this.#count++;
     for (const name of sending.names) {
@@ -471,7 +476,7 @@ export class SendOrder {
     }
   }
 
-  /** Removes a transaction, and sends those that waited for it. If it waits itself, that is over, too. */
+  /** Removes a transaction and wakes those that it blocked. If it was still queued, it is woken too. */
   leave(sending: Sending): void {
     for (const name of sending.names) {
       const [queue, ownMode] = [this.#queues.get(name), modeAt(sending, name)];
@@ -493,7 +498,7 @@ export class SendOrder {
   }
 }
 
-/** Whether no transaction before that with this number conflicts with its mode. */
+/** Whether no transaction with a lower sequence number conflicts with `mode`. */
 function isFirst(queue: ReadonlyMap<Mode, Line>, mode: Mode, number: number): boolean {
   return queue.entries().every(([other, { all }]) =>
     compatible(mode, other) || all.get(all.firstKey)! >= number

@@ -1,9 +1,9 @@
 /**
- * The sessions of this daemon in etcd. Each has a lease and a key. The revision at which the key was last put
- * is the session's *epoch*, and every transaction for the session compares it.
+ * Manages this daemon's sessions in etcd. Each session has a lease and a key. The key's mod revision is the
+ * session's *epoch*, and every transaction of the session is conditional on it.
  *
- * Raising the epoch (the *fence*) has two effects. When a daemon takes a session over, the previous one is
- * locked out. And after a lost answer, late copies of that transaction are not carried out.
+ * Rewriting the key bumps the epoch, which is called *fencing*. Fencing locks out the previous daemon when a
+ * session is taken over, and prevents a transaction whose response was lost from being applied later.
  *
  * ```text
  *   LOCAL ──▶ OPENING ──▶ ACTIVE ◀──▶ SUSPENDED
@@ -11,12 +11,12 @@
  *     └──────────┴──────────┴─────────────┴──▶ OVER
  * ```
  *
- * - LOCAL: not in etcd: it has sent no command, and cannot be resumed elsewhere.
- * - OPENING: its lease and key are being created; or it was taken over, and its lease was not renewed yet.
- * - ACTIVE: `validUntilMs` is in the future: no other session can have got its locks.
- * - SUSPENDED: `validUntilMs` has passed. Its locks are lost, and its client was told. Its waits keep their
- *   places for the time of another lease, in case its own is still alive.
- * - OVER: it was ended, its lease is gone, or another daemon has it.
+ * - LOCAL: not in etcd yet. The session has sent no command and cannot be resumed on another daemon.
+ * - OPENING: the lease and key are being created, or the first renewal after a takeover is pending.
+ * - ACTIVE: `validUntilMs` is in the future, so no other session can have acquired this session's locks.
+ * - SUSPENDED: `validUntilMs` has passed, and the client has been notified that its locks are lost. Waiters
+ *   stay queued for one more lease period, in case the lease is still alive.
+ * - OVER: the session was ended, its lease expired, or another daemon took it over.
  *
  * @module
  */
@@ -44,64 +44,63 @@ import { type Layout, parseSession, type SessionValue } from "./entries.ts";
 import { EtcdSession, type SessionStage } from "./requests.ts";
 import type { Guard } from "./transactions.ts";
 
-/** Time limit for the answer to every command, even when etcd is silent, in milliseconds. */
+/** Every command gets a response within this time, even if etcd is unresponsive. */
 export const ANSWER_MS = 5_000;
-/** Upper limit of the random ids of leases: the greatest safe integer of JavaScript. */
+/** Lease ids are random, and must fit in a JavaScript number. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
 
 /** Options of {@link EtcdSessions}. */
 export interface EtcdSessionsOptions {
   readonly calls: EtcdCalls;
   readonly clock: Clock;
-  /** In milliseconds. */
   readonly times: {
-    /** How long a session is reliable after a renewal of its lease. */
+    /** How long a session stays valid after a lease renewal. */
     readonly leaseMs: number;
-    /** Deadline of one call to etcd. */
+    /** Timeout of one etcd call. */
     readonly callMs: number;
-    /** Pause before the second attempt; later ones are longer. */
+    /** Initial backoff between retries. */
     readonly restMs: number;
   };
-  /** Identifies this run of the daemon. */
+  /** The run id, unique to this daemon process. */
   readonly run: string;
-  /** Name of the daemon, for people. */
+  /** The daemon's display name. */
   readonly daemon: string;
   readonly log: Log;
-  /** Called when an effect was emitted outside of a turn. */
+  /** Called after an effect is emitted outside a batch, so that the daemon flushes it. */
   readonly wake: () => void;
 }
 
-/** Listens to changes of sessions. */
+/** Receives session state changes. */
 export interface SessionsListener {
-  /** Called when the locks of the session are lost: others may have got them. */
+  /** Called when lease validity has run out, so other sessions may have acquired the session's locks. */
   suspended(session: EtcdSession): void;
-  /** Called when it can hold locks again. */
+  /** Called when the session can hold locks again. */
   active(session: EtcdSession): void;
-  /** Called when it has ended without a command: its lease has ended, or the daemon `movedTo` has it. */
+  /** Called when the session's lease has expired, or the daemon `movedTo` has taken the session over. */
   gone(session: EtcdSession, movedTo: string | undefined): void;
 }
 
-/** A client that resumes a session of another daemon. */
+/** A client's request to resume a session that another daemon served. */
 export interface Resuming {
-  /** Rises with every attempt of the client. */
+  /** Increases with each of the client's resume attempts. */
   readonly attempt: number;
   readonly isProven: (digest: string, subject: string) => boolean;
   /**
-   * Returns false when the client has disconnected: a daemon that was suspended finds old requests in its
-   * sockets.
+   * Returns false once the client has disconnected. A daemon that was paused may read resume requests that
+   * their clients abandoned long ago.
    */
   readonly isWanted: () => boolean;
   /** See {@link SessionTerms}. */
   readonly account?: string;
 }
 
-/** Pause between the tries of a user whom etcd refuses, in milliseconds: each may cost it a password hash. */
+/** Retry interval while etcd denies access. It is long because each login costs etcd a password hash. */
 const DENIED_RETRY_MS = 1_000;
 
-/** The answer to a kick of a session that its client has resumed elsewhere. */
+/** The response to kicking a session that has been resumed on another daemon. */
 const IS_ELSEWHERE: Fault = {
   code: "SESSION_GONE",
-  message: "Cannot end the session: its client went on at another daemon",
+  message: "Cannot end the session: it was resumed on another server. Send the request there.",
 };
 
 /** The sessions of this daemon. */
@@ -109,16 +108,17 @@ export class EtcdSessions {
   readonly all = new Map<SessionId, EtcdSession>();
   /** The newest revision of this daemon's own writes. */
   writtenRevision = 0;
-  /** When etcd last carried out a transaction or made a lease, in monotonic milliseconds. */
+  /** Monotonic time of the last successful transaction or lease grant. */
   answeredMs = -Infinity;
-  /** Why the last write was refused, if etcd's database is full; forgotten when etcd is away. */
+  /** Set if the last write failed because the database is full. Cleared when the watch is lost. */
   noSpace: EtcdFault | undefined;
   /**
-   * Why etcd refuses this daemon's user, until it accepts a write again. Meanwhile the daemon acts as if it
-   * were cut off. It renews no lease, though etcd may allow that: keys that it cannot delete would stay.
+   * Set from when etcd denies this daemon's user until it accepts a write again. Meanwhile the daemon behaves
+   * as if partitioned. It stops renewing leases even if etcd would allow that, because renewals would
+   * preserve keys that the daemon cannot delete.
    */
   denied: EtcdFault | undefined;
-  /** Why the last call was refused, if that may pass by itself, as overload does. */
+  /** Set if etcd rejected the last call for a transient reason, such as overload. */
   #overload: EtcdFault | undefined;
   readonly #options: EtcdSessionsOptions;
   readonly #layout: Layout;
@@ -128,12 +128,12 @@ export class EtcdSessions {
   /** Keeps the resumes of a reconnect storm from filling the shared queue ahead of renewals. */
   readonly #resumes = new CallLimiter(CALLS_MAX / 4);
   readonly #leases: LeaseRenewal;
-  /** Those that have ended here, and not yet in etcd. */
+  /** Sessions that have ended locally but still exist in etcd. */
   readonly #ending = new Set<SessionId>();
   readonly #byLease = new Map<number, EtcdSession>();
-  /** While etcd refuses to open sessions: the one that tries again for all, which may be thousands. */
+  /** While etcd rejects new sessions, only this session retries, on behalf of possibly thousands. */
   #trying: EtcdSession | undefined;
-  /** When the next session may have to be suspended, or given up. */
+  /** The earliest time at which a session may need to be suspended or abandoned. */
   #checkDueMs = Infinity;
 
   constructor(
@@ -158,22 +158,25 @@ export class EtcdSessions {
     });
   }
 
-  /** When {@link tick} has something to do. */
+  /** The next time at which {@link tick} must run. */
   get nextDueMs(): number {
     return Math.min(this.denied ? Infinity : this.#leases.nextDueMs, this.#checkDueMs);
   }
 
-  /** Why calls are repeated although etcd answers them. */
+  /** The error that is causing retries although etcd is reachable. */
   get refusal(): EtcdFault | undefined {
     return this.denied ?? this.#overload;
   }
 
-  /** Makes the answer to a resume that etcd has refused, or left unanswered. */
-  cannotResume(why = this.refusal?.message ?? "etcd does not answer"): Fault {
-    return { code: "STORE_UNAVAILABLE", message: `Cannot resume the session: ${why}` };
+  /** Builds the fault for a resume that etcd rejected or did not respond to. */
+  cannotResume(why = this.refusal?.message ?? "etcd is not responding"): Fault {
+    return { code: "STORE_UNAVAILABLE", message: `Cannot resume the session: ${why}.` };
   }
 
-  /** Registers a session. It gets a lease at its first command, or at once if it has a grace. */
+  /**
+   * Registers a session. The lease is created on the first command, or immediately if there is a grace
+   * period.
+   */
   open(id: SessionId, client: ClientProfile | undefined, terms: SessionTerms): void {
     const { clock, times: { leaseMs } } = this.#options;
     const session = new EtcdSession(id, client, { ...terms, sinceMs: clock.wallMs(), leaseMs });
@@ -181,7 +184,7 @@ export class EtcdSessions {
     if (terms.graceMs > 0) this.begin(session);
   }
 
-  /** Creates the lease of a session, unless it has one. */
+  /** Creates the session's lease and key, unless that has already started. */
   begin(session: EtcdSession): void {
     if (session.stage !== "local") return;
     session.stage = "opening";
@@ -219,16 +222,16 @@ export class EtcdSessions {
         });
         this.#trying = undefined;
         session.epoch = outcome.succeeded ? outcome.revision : outcome.answers[0]?.entries[0]?.modified ?? 0;
-        // It may have ended meanwhile: #end waits for this.
+        // If the session ended during the calls, #end is waiting to clean up the lease and key.
         if (session.stage !== "opening") return;
-        // A lease that an unanswered attempt created has been running since then.
-        const aliveMs = was === "made" ? sentMs : firstMs;
+        // A lease that already existed may date from the first attempt, so count its validity from then.
+        const aliveMs = was === "created" ? sentMs : firstMs;
         this.#byLease.set(session.lease, session);
         this.#leases.add(session.lease, aliveMs, { leaseMs });
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        if (!error.isTransient && !this.#trying) log.error("etcd.refuses", { error: error.message });
+        if (!error.isTransient && !this.#trying) log.error("etcd.request_rejected", { error: error.message });
         if (!error.ambiguous && this.#trying?.stage !== "opening") this.#trying = session;
         this.#noteFault(error);
         await this.#work.rest(attempt);
@@ -237,8 +240,9 @@ export class EtcdSessions {
   }
 
   /**
-   * Ends a session: its lease is revoked, which deletes all its keys; `keys` are deleted at once. Resolves
-   * when that is done, or after some seconds to why it is not. It is tried until the lease has ended.
+   * Ends a session: deletes `keys` with the session key, then revokes the lease to delete the rest. Resolves
+   * when done, or to a fault after the response timeout. Retries continue in the background until the lease
+   * would have expired.
    */
   async end(session: EtcdSession, keys: readonly string[]): Promise<Fault | undefined> {
     const { stage } = session;
@@ -249,13 +253,14 @@ export class EtcdSessions {
     return await this.#inTime(session.ended);
   }
 
-  /** Resolves like `ending`, which goes on, or after some seconds to why the session has not ended yet. */
+  /** Waits for `ending`, or resolves to a fault after the response timeout while `ending` keeps running. */
   async #inTime(ending: Promise<Fault | undefined>): Promise<Fault | undefined> {
     const late = this.#work.pause(ANSWER_MS).then((): Fault => {
       const why = this.noSpace
-        ? "etcd's database is full; it ends when there is room, unless it is resumed first"
-        : this.refusal?.message ?? "etcd does not answer; its locks are free once it does";
-      return { code: "STORE_UNAVAILABLE", message: `Cannot end the session yet: ${why}` };
+        ? "etcd's database is full. The session will end once there is space, unless it is resumed first"
+        : this.refusal?.message ??
+          "etcd is not responding. The session's locks will be released once etcd recovers";
+      return { code: "STORE_UNAVAILABLE", message: `Cannot end the session yet: ${why}.` };
     });
     return await Promise.race([this.#work.run(ending), late]);
   }
@@ -263,7 +268,7 @@ export class EtcdSessions {
   async #end(session: EtcdSession, keys: readonly string[]): Promise<Fault | undefined> {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(session.id);
-    // If a lease is being created, it will exist in a moment.
+    // Wait for a lease grant in flight, so that the lease can be revoked.
     await session.opened;
     if (session.lease === 0) return undefined;
     const endsMs = clock.now() + session.terms.leaseMs + session.terms.graceMs;
@@ -279,12 +284,12 @@ export class EtcdSessions {
           await this.#limiter.run(() => calls.revokeLease(session.lease));
           return undefined;
         }
-        // It must not be ended here.
+        // Another daemon has taken the session over, so its lease must stay.
         if (parseSession(entry.value)?.run !== run) return IS_ELSEWHERE;
         session.epoch = entry.modified;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        // Too many for this cluster: they end with the lease.
+        // The deletes exceed this cluster's transaction limit. Revoking the lease removes the keys anyway.
         if (error.reason === "invalid") keys = [];
         await this.#work.rest(attempt);
       }
@@ -293,8 +298,8 @@ export class EtcdSessions {
   }
 
   /**
-   * Leaves a session to another daemon; it lives until its lease ends. Returns false when no daemon could
-   * resume it.
+   * Stops serving a session but leaves it in etcd, where another daemon can resume it until the lease
+   * expires. Returns false if the session is not resumable.
    */
   leave(session: EtcdSession): boolean {
     if (session.terms.graceMs === 0 || session.stage === "over") return false;
@@ -302,7 +307,7 @@ export class EtcdSessions {
     return true;
   }
 
-  /** Ends a session whose lease has ended, or that another daemon has; does nothing when it has ended. */
+  /** Drops a session whose lease has expired or that another daemon has taken over. Idempotent. */
   gone(session: EtcdSession, movedTo?: string): void {
     if (session.stage === "over") return;
     this.#forget(session);
@@ -320,13 +325,19 @@ export class EtcdSessions {
   }
 
   /**
-   * Carries out a transaction for a session, whose `otherwise` begins with a get of the session's key.
-   * `build` is called for each attempt, when that is sent; if it returns undefined, the transaction is given
-   * up. Late and double copies must be harmless, unless `fences`: then the epoch is raised before another
-   * attempt or, if a full database refuses that, before the next such transaction. Resolves to undefined when
-   * it was given up, or the session has ended. Throws an {@link EtcdFault} only when the database is full or
-   * the transaction invalid; an ambiguous one after an attempt that may have been carried out. With
-   * `needsRoom` it then waits for room instead. For `isNew`, see {@link CallLimiter}.
+   * Executes a session's transaction, retrying transient failures and stale epochs. The transaction's
+   * `otherwise` branch must start by reading the session key. `build` runs just before each attempt is sent,
+   * and can return undefined to abort. Resolves to undefined if aborted, or if the session has ended.
+   *
+   * - `fences`: after a lost response, bump the epoch before retrying. If a full database prevents that, the
+   *   epoch is bumped before the session's next fenced transaction. Without `fences`, delayed and duplicate
+   *   attempts must be harmless.
+   * - `isNew`: see {@link CallLimiter}.
+   * - `waitsForSpace`: if the database is full and an earlier attempt may have been applied, keep retrying
+   *   instead of throwing.
+   *
+   * Throws an {@link EtcdFault} only if the database is full or the transaction is invalid. The fault is
+   * ambiguous if an earlier attempt may have been applied.
    */
   async decide(
     session: EtcdSession,
@@ -367,7 +378,7 @@ export class EtcdSessions {
     }
   }
 
-  /** Whether a transaction failed for another reason than an old epoch. An old epoch is updated. */
+  /** Whether a failed transaction used the current epoch. If not, updates the epoch or drops the session. */
   #isCurrent(session: EtcdSession, epoch: number, { answers }: Outcome): boolean {
     if (session.stage === "over") return false;
     const entry = answers[0]?.entries[0];
@@ -375,7 +386,7 @@ export class EtcdSessions {
     const value = parseSession(entry?.value);
     if (!entry) this.gone(session);
     else if (session.epoch === epoch) {
-      // This daemon has raised it, and the answer was lost; or another daemon did.
+      // Either this daemon bumped the epoch and the response was lost, or another daemon took over.
       if (value?.run === this.#options.run) session.epoch = entry.modified;
       else this.gone(session, value?.daemon ?? "another daemon");
     }
@@ -383,9 +394,9 @@ export class EtcdSessions {
   }
 
   /**
-   * Raises the epoch, so that no earlier transaction of a session is carried out any more. Any epoch `above`
-   * is enough: if each of n requests needed a fence of its own, they would make each other fail n² times.
-   * `isFull`: only finds out whether the session has ended, since etcd refuses puts.
+   * Bumps the epoch, so that none of the session's earlier transactions can still be applied. Does nothing if
+   * the epoch already exceeds `above`: if n requests each fenced separately, they would cause each other n²
+   * retries. With `isFull`, when etcd rejects puts, only checks that the session is still ours.
    */
   async #fence(session: EtcdSession, { above = Infinity, isFull = false }): Promise<void> {
     const key = this.#layout.session(session.id);
@@ -396,7 +407,7 @@ export class EtcdSessions {
     if (outcome?.succeeded && !isFull) session.epoch = Math.max(session.epoch, outcome.revision);
   }
 
-  /** Carries out a transaction once, and records the revision of its writes. */
+  /** Executes a transaction without retrying, and records the revision of its writes. */
   transact(transaction: Transaction): Promise<Outcome> {
     return this.#limiter.run(() => this.#send(transaction));
   }
@@ -428,7 +439,8 @@ export class EtcdSessions {
       if (!this.denied) this.answeredMs = this.#options.clock.now();
       this.#overload = undefined;
       if (hasChanged(outcome)) this.writtenRevision = Math.max(this.writtenRevision, outcome.revision);
-      // A full database refuses every transaction that has a put, even if that would not be done.
+      // A full database rejects any transaction that contains a put, even in the branch not taken. Success
+      // therefore proves that there is space.
       if (transaction.then.some((operation) => operation.do === "put")) this.noSpace = undefined;
       return outcome;
     } catch (error) {
@@ -443,13 +455,14 @@ export class EtcdSessions {
     if (fault.reason === "denied") this.denied = fault;
     this.#overload = fault.reason === "failed" && !fault.ambiguous ? fault : undefined;
     const isNew = this.refusal === fault && fault.reason !== refusal?.reason;
-    if (isNew) this.#options.log.error("etcd.refuses", { error: fault.message });
+    if (isNew) this.#options.log.error("etcd.request_rejected", { error: fault.message });
     if (this.denied && !denied) void this.#work.run(this.#awaitRights());
   }
 
   /**
-   * Tries a read and a write that changes nothing until etcd accepts both: an unready daemon gets no
-   * requests. They are two calls, since a full etcd checks no rights of one that deletes.
+   * Probes with a read and a no-op delete until etcd permits both. A daemon that is not ready gets no
+   * requests, so it would not otherwise notice that access is restored. The probes are separate calls because
+   * a full etcd skips the permission check for a transaction that deletes.
    */
   async #awaitRights(): Promise<void> {
     const key = this.#layout.session("");
@@ -468,15 +481,16 @@ export class EtcdSessions {
   }
 
   /**
-   * Records in etcd that a session is resumed here, so that earlier attempts at other daemons are refused. If
-   * another daemon has the session, it is gone when this resolves.
+   * Records a local resume in etcd, so that other daemons reject earlier attempts. If another daemon has
+   * taken the session over, the session has been dropped here by the time this resolves.
    */
   async resumed(id: SessionId, attempt: number): Promise<Fault | undefined> {
     const session = this.all.get(id);
     if (!session) return undefined;
     session.attempt = Math.max(session.attempt, attempt);
     const record = async () => {
-      // The next put of the key has the attempt, too.
+      // If the database is full, just verify ownership. The next write of the session key records the
+      // attempt.
       for (const isFull of [false, true]) {
         try {
           return void await this.#fence(session, { isFull });
@@ -486,20 +500,20 @@ export class EtcdSessions {
       }
       return this.cannotResume();
     };
-    // Several at a time would make each other fail.
+    // Concurrent writes would invalidate each other's epoch.
     session.record ??= batched(() => this.#work.run(record()));
     const fault = await Promise.race([
       session.record(),
       this.#work.pause(ANSWER_MS).then(() => this.cannotResume()),
     ]);
-    // Of thousands that were recorded together only the last is answered with all locks of the session.
+    // Thousands of resumes can share one write. Only the latest gets the response that lists all locks.
     return fault ?? (attempt < session.attempt ? overtaken(attempt, session.attempt) : undefined);
   }
 
   /**
-   * Marks the key of a session as ended, and removes the digest of its secret, so that no daemon resumes it.
-   * Nothing else is done for the session before that. Resolves as {@link end} does, after the tasks that
-   * follow.
+   * Marks the session key as ended and removes the secret's digest, so that no daemon can resume the session.
+   * The session's other transactions wait for this write. Resolves like {@link end}, once the tasks queued
+   * behind the write have finished.
    */
   revokeSecret(session: EtcdSession): Promise<Fault | undefined> {
     session.isResumable = false;
@@ -507,14 +521,14 @@ export class EtcdSessions {
     session.opened = revoked.then(() => {}, () => {});
     return this.#inTime(revoked.then(async (fault) => {
       await session.pending;
-      // They are given up if it ends meanwhile.
+      // If the session ended in the meantime, those tasks were aborted, so wait for its removal instead.
       return fault ?? await session.ended;
     }));
   }
 
   async #revokeSecret(session: EtcdSession): Promise<Fault | undefined> {
     const key = this.#layout.session(session.id);
-    // Also after etcd was silent for so long that this daemon has left the session to others.
+    // Keep retrying even if a long etcd outage makes this daemon stop serving the session.
     for (let attempt = 0; !this.#work.isClosed; attempt++) {
       try {
         const outcome = await this.transact({
@@ -533,7 +547,8 @@ export class EtcdSessions {
         if (outcome.succeeded) return undefined;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        // Without a secret the mark only tells watchers why its locks end: they must not wait for room.
+        // Without a secret, the mark only tells watchers why the locks ended. That is not worth delaying
+        // their release until there is space.
         if (error.reason === "no-space" && session.terms.digest === undefined) return undefined;
         await this.#work.rest(attempt);
       }
@@ -541,7 +556,9 @@ export class EtcdSessions {
     return undefined;
   }
 
-  /** Takes over the key of a session of another daemon, if its client proves to have the secret. */
+  /**
+   * Takes over another daemon's session by rewriting its key, if the client proves that it has the secret.
+   */
   async takeOver(
     id: SessionId,
     client: Resuming,
@@ -569,7 +586,7 @@ export class EtcdSessions {
           then: [put(key, this.#textOf(session), found.lease)],
           otherwise: [],
         });
-        // The key was put by another daemon meanwhile, or by a lost attempt: check it again.
+        // Another daemon, or an attempt whose response was lost, rewrote the key. Read it again.
         if (!outcome.succeeded) continue;
         session.epoch = outcome.revision;
         return session;
@@ -586,8 +603,8 @@ export class EtcdSessions {
   }
 
   /**
-   * Begins to serve a session that was taken over, after renewing its lease, which may have been about to
-   * end. Resolves to ACTIVE, to OVER when it had ended, or to OPENING when etcd was silent.
+   * Starts serving a session after a takeover. Renews the lease first, because it may be about to expire.
+   * Resolves to ACTIVE on success, OVER if the session has ended, or OPENING if etcd did not respond.
    */
   async admit(session: EtcdSession): Promise<SessionStage> {
     const now = this.#options.clock.now();
@@ -607,19 +624,19 @@ export class EtcdSessions {
   }
 
   /**
-   * Returns for how long no other session can get its present or future locks before it is told of their
-   * loss: in ms.
+   * Returns how long the client can rely on its current and future locks: within this time, no other session
+   * can acquire them before the client is notified of the loss.
    */
   validForMs(session: EtcdSession, now: number): number {
     const untilMs = session.stage === "local" ? session.reliedUntil(now) : session.validUntilMs;
-    // A lease exceeds the time for which its daemon relies on it by the grace: within that, the session
-    // continues elsewhere.
+    // The lease's TTL exceeds `validUntilMs` by the grace period, during which the client can resume on
+    // another daemon.
     return untilMs + session.terms.graceMs - now;
   }
 
   /**
-   * Suspends a session whose lease was not renewed in time. Called before each effect for it: a timer may be
-   * late.
+   * Suspends a session whose lease was not renewed in time. Timers can fire late, so this check also runs
+   * before each of the session's effects.
    */
   check(session: EtcdSession, now: number): void {
     if (session.stage !== "active" || now < session.validUntilMs) return;
@@ -629,15 +646,17 @@ export class EtcdSessions {
     this.#listener.suspended(session);
   }
 
-  /** Returns whether a session can be granted locks now. If not, {@link SessionsListener.active} follows. */
+  /**
+   * Whether a session can be granted locks now. If not, {@link SessionsListener.active} signals when it can.
+   */
   canHold(session: EtcdSession, now: number): boolean {
     this.check(session, now);
     return session.stage === "active" && !this.#isLate(session, now);
   }
 
   /**
-   * Whether the renewal of a lease is so late that locks may be lost soon after their grant, as when etcd
-   * serves again after an outage, but has not renewed it yet.
+   * Whether so little lease validity remains that a new lock could be lost right after its grant. This
+   * happens when etcd has just recovered from an outage and has not renewed the lease yet.
    */
   #isLate(session: EtcdSession, now: number): boolean {
     return this.validForMs(session, now) < session.terms.leaseMs / TRIES;
@@ -658,8 +677,8 @@ export class EtcdSessions {
   }
 
   /**
-   * Ends a session if etcd has not confirmed it for a lease. Perhaps only this daemon is cut off: then its
-   * client can go on at another one.
+   * Ends a session that etcd has not confirmed for a whole lease period. If only this daemon is partitioned,
+   * the client can then fail over to another daemon.
    */
   giveUp(session: EtcdSession, now: number): void {
     const { stage, validUntilMs } = session;
@@ -702,19 +721,19 @@ export class EtcdSessions {
   }
 }
 
-/** Number of tries to renew a lease before it stops being reliable. */
+/** Renewals sent per lease validity period. */
 const TRIES = 3;
-/** Pause after a stream failed or a lease was not found, in milliseconds. */
+/** Backoff after the stream fails or a lease is not found. */
 const RETRY_MS = 200;
-/** Number of answered questions that are kept before they are removed. */
+/** Acknowledged renewals are removed from the queue in batches of this size. */
 const ANSWERED_MAX = 1_000;
-/** A stream that gives this many answers within the time for a call is busy, and does not hang. */
+/** A stream that delivers this many responses per call timeout is considered busy rather than stalled. */
 const PROGRESS_ANSWERS = 100;
 
 interface Renewal extends Timed {
   readonly lease: number;
   readonly intervalMs: number;
-  /** Whether a renewal was requested and not answered. */
+  /** Whether a renewal is awaiting its response. */
   isAsked: boolean;
 }
 
@@ -723,28 +742,25 @@ export interface LeaseRenewalOptions {
   readonly calls: Pick<EtcdCalls, "keepAlive">;
   readonly clock: Clock;
   readonly callMs: number;
-  /** Called when the lease was alive at `sentMs` or later: monotonic milliseconds. */
+  /** Reports that the lease was alive at or after the monotonic time `sentMs`. */
   readonly renewed: (lease: number, sentMs: number) => void;
-  /** Called when {@link LeaseRenewal.nextDueMs} comes nearer. */
+  /** Called when {@link LeaseRenewal.nextDueMs} moves earlier. */
   readonly wake: () => void;
 }
 
 /**
- * Renews the leases of all sessions over one stream. A lease counts from *before* its renewal was sent: etcd
- * begins to count later, so its lease ends later.
+ * Renews the leases of all sessions over one stream. Validity is measured from *before* a renewal is sent.
+ * etcd restarts the TTL later than that, so the lease always outlasts the validity that the daemon assumes.
  */
 export class LeaseRenewal {
   readonly #options: LeaseRenewalOptions;
   readonly #renewals = new Map<number, Renewal>();
   readonly #due: Heap<Renewal>;
   #stream: KeepAlives | undefined;
-  /**
-   * The renewals that were sent over the stream, in the order of their answers. Those before `#answered` are
-   * answered.
-   */
+  /** Renewals sent on the stream, in response order. The first `#acknowledged` have received a response. */
   #questions: { readonly renewal: Renewal; readonly sentMs: number }[] = [];
   #answered = 0;
-  /** The number of all answers, and when it last became a multiple of {@link PROGRESS_ANSWERS}. */
+  /** The total response count, and when it last reached a multiple of {@link PROGRESS_ANSWERS}. */
   readonly #progress = { answers: 0, atMs: -Infinity };
 
   constructor(options: LeaseRenewalOptions) {
@@ -752,16 +768,16 @@ export class LeaseRenewal {
     this.#due = new Heap(options.wake);
   }
 
-  /** When {@link tick} has something to do. */
+  /** The next time at which {@link tick} must run. */
   get nextDueMs(): number {
     return Math.min(this.#due.nextMs(), this.#hangsMs);
   }
 
-  /** Renews a lease from now on, within each `leaseMs`; it was alive at `sinceMs`. */
+  /** Starts renewing a lease that was alive at `sinceMs` and is valid for `leaseMs` after each renewal. */
   add(lease: number, sinceMs: number, { leaseMs }: { leaseMs: number }): void {
     const intervalMs = leaseMs / TRIES;
     const dueMs = sinceMs + intervalMs;
-    const renewal = { lease, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
+    const renewal: Renewal = { lease, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
     this.#renewals.set(lease, renewal);
     this.#due.add(renewal);
   }
@@ -782,7 +798,7 @@ export class LeaseRenewal {
   }
 
   tick(now: number): void {
-    if (now >= this.#hangsMs) this.#startOver(now, "hangs");
+    if (now >= this.#hangsMs) this.#startOver(now, "stalled");
     for (let renewal = this.#due.takeDue(now); renewal; renewal = this.#due.takeDue(now)) {
       this.#ask(renewal, now);
     }
@@ -822,25 +838,26 @@ export class LeaseRenewal {
       this.#answered = 0;
     }
     const now = this.#options.clock.now();
-    if (question?.renewal.lease !== lease) return this.#startOver(now, "hangs");
+    if (question?.renewal.lease !== lease) return this.#startOver(now, "stalled");
     if (++this.#progress.answers % PROGRESS_ANSWERS === 0) this.#progress.atMs = now;
     const renewal = this.#renewals.get(lease);
     if (!renewal) return;
     renewal.isAsked = false;
     if (ttlS > 0) return this.#options.renewed(lease, question.sentMs);
-    // Either the lease is over, and the watch tells so by the end of its keys; or this member has just become
-    // the leader, and does not know all leases yet (https://github.com/etcd-io/etcd/issues/13675).
+    // A TTL of 0 is not conclusive: a newly elected leader may not know all leases yet
+    // (https://github.com/etcd-io/etcd/issues/13675). If the lease really has expired, the watch reports the
+    // deletion of its keys.
     this.#schedule(renewal, now + RETRY_MS);
   }
 
-  /** Opens another stream, and repeats all unanswered renewals. */
-  #startOver(now: number, why: "hangs" | "ended"): void {
-    if (why === "hangs") this.#stream?.giveUp();
+  /** Discards the stream and reschedules the renewals that were in flight. */
+  #startOver(now: number, why: "stalled" | "ended"): void {
+    if (why === "stalled") this.#stream?.giveUp();
     this.#forgetStream();
     for (const renewal of this.#renewals.values()) {
       if (!renewal.isAsked) continue;
       renewal.isAsked = false;
-      this.#schedule(renewal, why === "hangs" ? now : now + RETRY_MS);
+      this.#schedule(renewal, why === "stalled" ? now : now + RETRY_MS);
     }
   }
 
@@ -850,7 +867,7 @@ export class LeaseRenewal {
     this.#answered = 0;
   }
 
-  /** When the stream must be closed because it does not answer. */
+  /** The time at which the stream is considered stalled, unless a response arrives first. */
   get #hangsMs(): number {
     const sentMs = this.#questions[this.#answered]?.sentMs ?? Infinity;
     return Math.max(sentMs, this.#progress.atMs) + this.#options.callMs;

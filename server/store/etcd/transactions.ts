@@ -1,8 +1,10 @@
 /**
- * Builds the transactions of the store. Each is guarded such that a late or double copy is harmless. One that
- * creates a key compares the session's epoch, which is raised before another attempt. One that deletes a key
- * compares the revision at which it was created. When a transaction with a {@link Guard} fails, its first
- * answer is the key of the session. Pure.
+ * Pure builders for the store's etcd transactions.
+ *
+ * A transaction whose response was lost may be applied late, or be retried and arrive twice, so every
+ * transaction is guarded. Creating a key requires the session's current epoch, which is bumped before a
+ * retry. Deleting a key requires the key's create revision. When a transaction with a {@link Guard} fails,
+ * its first result is the session key, from which the caller can detect a stale epoch.
  *
  * @module
  */
@@ -33,7 +35,7 @@ import {
   type RequestValue,
 } from "./entries.ts";
 
-/** The session of a transaction, as known to its daemon. */
+/** The session state that a transaction is conditional on. */
 export interface Guard {
   readonly session: string;
   readonly epoch: number;
@@ -42,22 +44,25 @@ export interface Guard {
 
 /** The keys of a lock or a wait. */
 export interface RequestKeys extends NamedRequest {
-  /** Its names, sorted, with the revisions at which their keys were created. */
+  /** The request's names, sorted, each with the create revision of its key. */
   readonly places: readonly { readonly name: string; readonly created: number }[];
 }
 
-/** A wait that can be granted, according to the mirror. */
+/** A waiter that the mirror shows to be grantable. Promoting it replaces its wait keys with lock keys. */
 export interface Promotion extends NamedRequest {
   readonly lease: number;
-  /** Its names are all for which it waits; `names` are those that it gets. */
+  /** `value.names` lists every requested name, whereas `names` lists only those being granted. */
   readonly value: RequestValue;
-  /** The revision at which the wait began. */
+  /** The create revision of the wait key. */
   readonly created: number;
-  /** For a conversion: the mode and revision of the lock, and the key of the wait. */
+  /** For a conversion: the lock's current mode and revisions, and the conversion key. */
   readonly converts?: {
     readonly from: Mode;
     readonly created: number;
-    /** The revision of `value`, which a renewal changes; undefined when that is the newest for certain. */
+    /**
+     * The mod revision of `value`, to detect a concurrent renewal. Undefined if `value` is known to be
+     * current.
+     */
     readonly modified: number | undefined;
     readonly key: string;
   };
@@ -72,11 +77,14 @@ export class Transactions {
   }
 
   /**
-   * Creates the lock on the names `taken` if nothing conflicting is held or waits there; else a wait for all
-   * names, unless it is a try, or others use a name with another number of slots. A repeated one
-   * (`isRepeated`) finds the wait of an earlier copy, or its lock with the values, and turns a wait that
-   * nothing blocks into the lock. One with too many names for both is only a try: `onlyWaits` then creates
-   * the wait.
+   * Locks the names in `taken` if they have no conflicting holder or waiter. Otherwise queues the request on
+   * all of its names, unless it is a try-lock or a name is in use with a different slot count.
+   *
+   * A retry (`isRetry`) also reads the wait or lock that an earlier attempt may have created, along with the
+   * value blocks, and turns such a wait into a lock if nothing blocks it.
+   *
+   * If locking and queueing together exceed etcd's operation limit, the transaction only tries to lock. The
+   * caller then queues the request with `enqueueOnly`.
    */
   acquire(guard: Guard, request: RequestKeys, options: {
     readonly taken: readonly string[];
@@ -97,7 +105,7 @@ export class Transactions {
     const sameSlots = (slots === undefined ? request.names : request.names.slice(0, 1))
       .flatMap((name) => this.#layout.sameSlots(name, slots));
     const slotsKeys = this.#layout.slotsKeys(request).map((key) => put(key, "", lease));
-    // Requests without slots are blocked by the keys of those with slots, below `c/`.
+    // Semaphore requests have keys under `c/`, which must block ordinary locks but not each other.
     const sections = slots === undefined ? ["h", "c", "w"] as const : ["h", "w"] as const;
     const queue: Transaction = {
       when: [own, absent(hold), absent(wait), ...sameSlots],
@@ -127,13 +135,15 @@ export class Transactions {
     ];
     if (isTry) return { when, then, otherwise };
     const queueing = [...otherwise, { do: "try", txn: queue } as const];
-    // The condition is never true.
+    // A contradictory condition forces the `otherwise` branch.
     if (onlyWaits) return { when: [absent(hold), present(hold)], then: [], otherwise: queueing };
     const both = { when, then, otherwise: queueing };
     return operationsOf(both) > OPERATIONS_MAX ? { when, then, otherwise } : both;
   }
 
-  /** Deletes a wait that was created at a revision; or returns the lock that it has become. */
+  /**
+   * Deletes the wait with create revision `created`. If it was already granted, reads the lock keys instead.
+   */
   withdraw(guard: Guard, request: RequestKeys, created: number): Transaction {
     const waits = this.#layout.allKeysOf("w", request);
     return {
@@ -147,14 +157,14 @@ export class Transactions {
   }
 
   /**
-   * Deletes a lock with its conversion, and grants waiting requests, if they still wait and nothing else
-   * blocks them; otherwise only deletes the lock. If the conversion has succeeded meanwhile, returns the lock
-   * in its new mode.
+   * Deletes a lock and its waiting conversion, and grants `promotions` in the same transaction. If any
+   * promotion is no longer waiting or is still blocked, only deletes the lock. If the conversion was granted
+   * concurrently, reads the lock key in the new mode instead.
    */
   release(guard: Guard, lock: RequestKeys, { promotions, block, note, conversion, moment }: {
     readonly promotions: readonly Promotion[];
     readonly block: BlockValue | undefined;
-    /** Why the lock ends, unless its holder releases it. */
+    /** The loss note. Undefined for a normal release. */
     readonly note: NoteValue | undefined;
     readonly conversion: { readonly key: string; readonly mode: Mode } | undefined;
     readonly moment: Moment;
@@ -173,7 +183,8 @@ export class Transactions {
       then: leave,
       otherwise: conversion ? [get(this.#layout.request("h", name, conversion.mode, lock.key))] : [],
     };
-    // Waits for the same name have the same ranges, and etcd would read each of them again.
+    // Waiters on the same name produce identical range comparisons. Deduplicate them, or etcd scans each
+    // range repeatedly.
     const free = promotions.flatMap((promotion) => this.#canGrant(promotion, holds));
     return {
       when: [...own, ...new Map(free.map((each) => [JSON.stringify(each), each])).values()],
@@ -182,7 +193,7 @@ export class Transactions {
     };
   }
 
-  /** Grants a wait that nothing blocks any more. */
+  /** Grants a waiter that is no longer blocked. */
   promote(guard: Guard, promotion: Promotion, moment: Moment): Transaction {
     return {
       when: [this.#guard(guard), ...this.#canGrant(promotion, [])],
@@ -192,19 +203,19 @@ export class Transactions {
   }
 
   /**
-   * Converts a lock to another mode; or queues the conversion with the value `waiting`, if there is one.
-   * Fails with the lock in its old mode, or in the new one that an earlier copy gave it. The last answer is
-   * the value block.
+   * Converts a lock to another mode. If blocked, queues the conversion when `waiting` is given. On failure,
+   * reads the lock key in both modes, because an earlier attempt may have converted it. The last result is
+   * always the value block.
    */
   convert(guard: Guard, lock: RequestKeys, { key, mode, value, isWeaker, mayPass, block, waiting }: {
-    /** The key of its wait. */
+    /** The conversion key, written if the conversion has to wait. */
     readonly key: string;
     readonly mode: Mode;
     /** The value of the lock in its new mode. */
     readonly value: RequestValue;
-    /** Whether the new mode conflicts with no more modes than the old one. */
+    /** Whether this is a downgrade, which introduces no new conflicts. */
     readonly isWeaker: boolean;
-    /** Whether it is done at once even if requests wait in modes that conflict with the new one. */
+    /** Whether the conversion may overtake waiters that conflict with the new mode. */
     readonly mayPass: boolean;
     readonly block: BlockValue | undefined;
     readonly waiting: ConversionValue | undefined;
@@ -223,7 +234,7 @@ export class Transactions {
     return {
       when: [...own, ...free],
       then: [
-        // An earlier copy may have left a wait, which others would grant once more.
+        // An earlier attempt may have left a conversion key, which another daemon would grant a second time.
         remove(key),
         remove(hold),
         put(next, JSON.stringify(value), guard.lease),
@@ -240,7 +251,7 @@ export class Transactions {
     };
   }
 
-  /** Deletes a waiting conversion; or returns the lock in its new mode, and the value block. */
+  /** Deletes a waiting conversion. If its key is gone, reads the lock in the new mode and the value block. */
   withdrawConversion(
     guard: Guard,
     lock: RequestKeys,
@@ -255,7 +266,7 @@ export class Transactions {
     };
   }
 
-  /** Checks that a lock is held, and then writes a new value for it, or the value block of its name. */
+  /** Verifies that a lock is held, and optionally updates the lock key's value and the name's value block. */
   rewrite(guard: Guard, lock: RequestKeys, { value, block }: {
     readonly value?: RequestValue;
     readonly block?: BlockValue;
@@ -274,7 +285,7 @@ export class Transactions {
     };
   }
 
-  /** Deletes a lock of any session, with its conversion, and records why. */
+  /** Deletes any session's lock and its waiting conversion, and writes a loss note. */
   break(lock: RequestKeys, lease: number, note: NoteValue): Transaction {
     const holds = this.#layout.keysOf("h", lock);
     const [place, ...more] = lock.places;
@@ -297,17 +308,20 @@ export class Transactions {
 
   #putBlock(name: string, block: BlockValue | undefined): Operation[] {
     const key = this.#layout.value(name);
-    // An empty value counts as none when its writer has released the lock.
+    // Once the writer has released its lock, an empty value is equivalent to no value.
     if (block?.text === "" && block.open === undefined) return [remove(key)];
     return block ? [put(key, JSON.stringify(block))] : [];
   }
 
-  /** Compares that a wait still exists, and that only the keys `leaving` block it. */
+  /**
+   * Builds the conditions that a wait still exists and is blocked by nothing except the keys in `leaving`.
+   */
   #canGrant(promotion: Promotion, leaving: readonly string[]): Comparison[] {
     const { names, mode, key, created, converts, value } = promotion;
     const [name = ""] = names;
     if (!converts) {
-      // Conversions go first. Names with slots have none, but other keys below `c/`.
+      // Waiting conversions have priority. Semaphores have no conversions: their `c/` keys record the slot
+      // count.
       const sections = value.slots === undefined ? ["h", "c"] as const : ["h"] as const;
       return [
         since(this.#layout.request("w", value.names[0] ?? "", mode, key), created),
@@ -342,7 +356,7 @@ export class Transactions {
   }
 }
 
-/** Creates the keys of a request. The first has its value, which would fill etcd if each name had a copy. */
+/** Writes a request's keys. Only the first stores the value, because a copy per name could fill etcd. */
 function putRequest(keys: readonly string[], value: RequestValue, lease: number): Operation[] {
   return keys.map((key, index) => put(key, index === 0 ? JSON.stringify(value) : "", lease));
 }

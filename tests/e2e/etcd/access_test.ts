@@ -1,6 +1,5 @@
 /**
- * Clusters that want to know who asks: client certificates, and users with passwords; and what the doctor
- * says of a cluster.
+ * etcd authentication with client certificates and passwords, and doctor's cluster checks.
  *
  * @module
  */
@@ -38,7 +37,7 @@ function openssl(directory: string, line: string): void {
   ok(success, new TextDecoder().decode(stderr));
 }
 
-/** An authority, and a certificate of it for 127.0.0.1 that a server and a client can use. */
+/** Creates a CA and a certificate for 127.0.0.1 that is valid for both servers and clients. */
 function makeCertificates(directory: string): void {
   const subject = (name: string) => `-subj /CN=${name}`;
   openssl(
@@ -54,11 +53,11 @@ function makeCertificates(directory: string): void {
     directory,
     "x509 -req -in request.pem -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out cert.pem -extfile extensions",
   );
-  // That of the daemon; etcd has the other one.
+  // The daemon uses this copy; etcd uses the original.
   Deno.copyFileSync(`${directory}/key.pem`, `${directory}/client.key`);
 }
 
-/** A cluster that shows its certificate and wants to see one; and the flags of a daemon for it. */
+/** Starts a cluster with mutual TLS, and returns it with the daemon flags needed to connect. */
 async function startSecured(path: string): Promise<{ cluster: EtcdCluster; flags: string[] }> {
   const [ca, cert, key] = [`${path}/ca.pem`, `${path}/cert.pem`, `${path}/key.pem`];
   const secured = ["--cert-file", cert, "--key-file", key, "--client-cert-auth", "--trusted-ca-file", ca];
@@ -77,7 +76,7 @@ async function restart({ members: [member] }: EtcdCluster, client: Client): Prom
   await (await eventually("locks are granted again", granted, 30_000)).release();
 }
 
-/** What etcd's JSON gateway answers to a question about users. */
+/** Calls an authentication endpoint of etcd's JSON gateway. */
 async function askAuth({ members }: EtcdCluster, what: string, body: object, token?: string) {
   const response = await fetch(`${members[0]!.url}/v3/auth/${what}`, {
     method: "POST",
@@ -90,7 +89,7 @@ async function askAuth({ members }: EtcdCluster, what: string, body: object, tok
 }
 
 /**
- * Has a cluster ask for users: `root`, `distrilock` who may use the prefix, and `other` who may do nothing.
+ * Enables authentication with the users `root`, `distrilock` (access to the prefix) and `other` (no access).
  */
 async function enableUsers(cluster: EtcdCluster): Promise<void> {
   const range = (key: string) => ({
@@ -109,7 +108,7 @@ async function enableUsers(cluster: EtcdCluster): Promise<void> {
   await askAuth(cluster, "enable", {});
 }
 
-/** Starts a daemon as one of those users; its password is in a file of `directory`. */
+/** Starts a daemon as an etcd user, with a password file in `directory`. */
 function startAs({ urls }: EtcdCluster, directory: string, user: string) {
   return startDaemonProcess(directory, ["--etcd", urls, ...userFlags(directory, user)]);
 }
@@ -126,7 +125,7 @@ function login({ members }: EtcdCluster, name: string): GrpcCalls {
 }
 
 Deno.test({
-  name: "a daemon shows etcd its certificate, and checks that of etcd",
+  name: "a daemon connects to etcd with mutual TLS",
   ignore: NO_ETCD !== undefined || NO_OPENSSL,
   async fn() {
     using directory = temporaryDirectory();
@@ -149,7 +148,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon whose certificate etcd refuses, so that its connections break, lives on and says so",
+  name: "a daemon survives and reports etcd rejecting its certificate",
   ignore: NO_ETCD !== undefined || NO_OPENSSL,
   async fn() {
     using directory = temporaryDirectory();
@@ -158,13 +157,13 @@ Deno.test({
     const { cluster, flags } = await startSecured(path);
     await using _cluster = cluster;
     await using daemon = await startDaemonProcess(path, flags.slice(0, 4));
-    const says = () => daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key fit/.test(`${finding}`));
+    const says = () => daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key$/.test(`${finding}`));
     await eventually("it names the flags", says, 30_000);
   },
 });
 
 Deno.test({
-  name: "a daemon does not start with a certificate for etcd that it cannot show, and says why",
+  name: "a daemon refuses to start with an unusable etcd client certificate, and reports why",
   ignore: NO_OPENSSL,
   async fn() {
     using directory = temporaryDirectory();
@@ -174,9 +173,9 @@ Deno.test({
     openssl(path, "pkey -in key.pem -aes128 -passout pass:word -out locked.key");
     for (
       const [cert, key, reason] of [
-        ["version1.pem", "key.pem", /want a certificate of version 3/],
-        ["cert.pem", "ca.key", /the key is not that of the certificate/],
-        ["cert.pem", "locked.key", /want a key in PEM without a passphrase/],
+        ["version1.pem", "key.pem", /an X\.509 v3 certificate is required/],
+        ["cert.pem", "ca.key", /the private key does not match the certificate/],
+        ["cert.pem", "locked.key", /the private key must be in PEM format, without a passphrase/],
       ] as const
     ) {
       const etcd = [
@@ -212,7 +211,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon shows etcd its renewed certificate, without a reload, and locks are kept",
+  name: "a daemon picks up a renewed etcd certificate without a reload and keeps its locks",
   ignore: NO_ETCD !== undefined || NO_OPENSSL,
   async fn() {
     using directory = temporaryDirectory();
@@ -223,14 +222,18 @@ Deno.test({
     await using daemon = await startDaemonProcess(path, flags);
     await using client = await connect(daemon.url, { grace: 30_000 });
     const lock = await client.acquire("x");
-    // Of another authority, so that etcd does not accept the former ones any more.
+    // Use a new CA, so that etcd rejects the old certificates.
     makeCertificates(path);
     await restart(cluster, client);
     equal(lock.signal.aborted, false);
-    // The next renewal is half done: the key does not fit the certificate yet.
+    // Simulate a half-finished renewal: the key does not match the certificate yet.
     openssl(path, "genrsa -out client.key 2048");
     await restart(cluster, client);
-    ok(daemon.log.some(({ finding }) => /^the former credentials for etcd are used: /.test(String(finding))));
+    ok(
+      daemon.log.some(({ finding }) =>
+        /^Cannot reload the etcd credentials, so the previous ones stay in use\. /.test(String(finding))
+      ),
+    );
     equal(lock.signal.aborted, false);
   },
 });
@@ -249,7 +252,7 @@ Deno.test({
     await using client = await connect(daemon.url, { grace: 30_000 });
     const lock = await client.acquire("x");
     Deno.writeTextFileSync(file, "changed\n");
-    // It forgets who has logged in, and does not know the new password yet.
+    // The restart invalidates etcd's auth tokens, and etcd does not have the new password yet.
     await restart(cluster, client);
     const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
     await askAuth(cluster, "user/changepw", { name: "distrilock", password: "changed" }, token);
@@ -259,8 +262,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "a daemon logs in to etcd with its user, and again when its token has run out; the doctor says what rights are missing",
+  name: "a daemon logs in to etcd again when its auth token expires, and doctor reports missing permissions",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--auth-token-ttl", "1"] });
@@ -269,7 +271,7 @@ Deno.test({
     equal((await calls.transact(WRITE)).succeeded, true);
     const idle = login(cluster, "distrilock");
     await idle.isFull();
-    // Longer than tokens live.
+    // Wait for the auth token to expire.
     await new Promise((resolve) => setTimeout(resolve, 2_500));
     equal(await idle.isFull().finally(() => idle.close()), false);
     equal((await calls.transact(WRITE)).succeeded, true);
@@ -286,12 +288,12 @@ Deno.test({
     const args = ["--etcd", cluster.urls, "--etcd-user", "other", "--etcd-password-file", file];
     const { text, exitCode } = await runDoctor(args, () => undefined);
     equal(exitCode, 1);
-    match(text, /fail\s+trial .*\n\s+→ give the user read and write rights below --etcd-prefix/);
+    match(text, /fail\s+trial .*\n\s+→ grant the user read and write permission on --etcd-prefix/);
   },
 });
 
 Deno.test({
-  name: "a daemon whose role or password is taken says why, and is not ready until that is undone",
+  name: "a daemon whose role or password is revoked reports why and is not ready until it is restored",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -330,7 +332,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-15] a refused daemon lets its sessions go: their locks move to another daemon, or are free",
+  name: "[I-15] when etcd rejects a daemon, its sessions' locks move to another daemon or are released",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -355,7 +357,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon that is first refused at a resume tells the client and its log why",
+  name: "a daemon first rejected during a resume reports why to the client and the log",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -363,7 +365,7 @@ Deno.test({
     await enableUsers(cluster);
     await using first = await startAs(cluster, directory.path, "distrilock");
     await using second = await startAs(cluster, directory.path, "distrilock");
-    await eventually("it follows etcd", () => second.log.some(({ event }) => event === "etcd.following"));
+    await eventually("it follows etcd", () => second.log.some(({ event }) => event === "etcd.connected"));
     await using peer = await connectRaw(first, "tcp", { hello: false });
     const { session, secret } = await peer.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
     ok((await peer.ask({ id: 2, op: "acquire", name: "x" })).ok);
@@ -375,7 +377,7 @@ Deno.test({
       match(`${error.code} ${error.message}`, /^STORE_UNAVAILABLE Cannot resume .*permission denied/);
       const line = await eventually(
         "it logs",
-        () => daemon.log.find(({ event }) => event === "etcd.refuses"),
+        () => daemon.log.find(({ event }) => event === "etcd.request_rejected"),
       );
       match(String(line.error), /permission denied/);
     }
@@ -426,14 +428,14 @@ Deno.test({
 });
 
 Deno.test({
-  name: "an idle daemon whose token has run out follows etcd again after its watch was cut",
+  name: "an idle daemon with an expired auth token restores its interrupted etcd watch",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--auth-token-ttl", "1"] });
     await enableUsers(cluster);
     const calls = login(cluster, "distrilock");
     await calls.transact(WRITE);
-    // Longer than tokens live.
+    // Wait for the auth token to expire.
     await new Promise((resolve) => setTimeout(resolve, 2_500));
     const following = Promise.withResolvers<void>();
     const follower = new Follower(
@@ -453,7 +455,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon logs in again when users of etcd were changed, and tokens tell of that",
+  name: "a daemon logs in again when a change to etcd's users makes its auth token stale",
   ignore: NO_ETCD !== undefined || NO_OPENSSL,
   async fn() {
     using directory = temporaryDirectory();
@@ -474,7 +476,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "doctor looks at a cluster: who answers, versions, room, a lease on trial",
+  name: "doctor checks a cluster's reachability, versions, free space and leases",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start();
@@ -490,7 +492,7 @@ Deno.test({
     };
     const whole = await examine();
     deepEqual([whole.of("members"), whole.of("alarm"), whole.exitCode], [["ok"], ["ok"], 0]);
-    // A busy machine is slow, of which it warns.
+    // On a busy machine this check may be a latency warning.
     equal(whole.of("trial").length, 1);
     await cluster.members[0]!.kill();
     const partial = await examine();
@@ -502,7 +504,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "doctor warns when a user is given, and etcd asks for none",
+  name: "doctor warns when a user is configured but etcd authentication is off",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -511,7 +513,7 @@ Deno.test({
     const warns = async (...flags: string[]) => {
       const { text, exitCode } = await runDoctor(["--etcd", cluster.urls, ...flags], () => undefined);
       equal(exitCode, 0, text);
-      return /warn\s+user\s+etcd asks for no password/.test(text);
+      return /warn\s+user\s+authentication is disabled in etcd/.test(text);
     };
     deepEqual([await warns(), await warns(...user)], [false, true]);
     await enableUsers(cluster);
@@ -544,7 +546,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "doctor with a user blames only the endpoint that is dead, also if that is the first",
+  name: "doctor with a user reports only the dead endpoint, even if it is listed first",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -562,7 +564,7 @@ Deno.test({
     await using other = await EtcdCluster.start({ members: 1 });
     const { text, exitCode } = await runDoctor(["--etcd", `${one.urls},${other.urls}`], () => undefined);
     equal(exitCode, 1);
-    match(text, /fail\s+members\s+endpoints are of different clusters/);
+    match(text, /fail\s+members\s+the endpoints belong to different clusters/);
   },
 });
 

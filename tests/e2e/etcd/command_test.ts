@@ -1,5 +1,5 @@
 /**
- * Commands under a lock of a cluster.
+ * The CLI against daemons on an etcd cluster.
  *
  * @module
  */
@@ -20,7 +20,7 @@ import { overTcp } from "../../support/hostile_input.ts";
 import { Relay } from "../../support/relay.ts";
 
 Deno.test({
-  name: "[P-18] a command without a grace is not ended while the cluster is well, however short its leases",
+  name: "[P-18] a command without a grace period keeps running on a healthy cluster, even with short leases",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -38,7 +38,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "commands that begin while etcd does not answer say so once, and get their locks when it does",
+  name: "commands started during an etcd outage report it once and get their locks afterwards",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -59,10 +59,10 @@ Deno.test({
     }, 30_000);
     // The metric is a total, so a command that started late may not have been refused yet.
     await eventually("three commands report the outage", () => {
-      return started.filter(({ errors }) => errors.includes("still trying\n")).length >= 3;
+      return started.filter(({ errors }) => errors.includes("Still trying.\n")).length >= 3;
     }, 30_000);
     const told = started.map(({ errors }) =>
-      errors.match(/etcd does not answer: still trying\n/g)?.length ?? 0
+      errors.match(/etcd is not responding\. Still trying\.\n/g)?.length ?? 0
     );
     deepEqual(told, [1, 1, 0, 1]);
     member!.signal("SIGCONT");
@@ -74,7 +74,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "renew and acquire know that a lock has ended while one daemon of the cluster is dead",
+  name: "renew and acquire detect an ended lock while one daemon is down",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -94,7 +94,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "lock suspects no daemon of its cluster",
+  name: "lock does not warn about daemons in the same cluster",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -111,8 +111,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[P-13] requests that are piped to nc are answered, though it closes its side before etcd has answered",
+  name: "[P-13] requests piped to nc get responses even if nc half-closes before etcd responds",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -141,14 +140,14 @@ Deno.test({
   },
 });
 
-Deno.test("a command that ends while its daemon is silent releases its lock at another one", async () => {
+Deno.test("a command that exits while its daemon is unresponsive releases at another daemon", async () => {
   const etcd = new FakeEtcd();
   await using home = await startOnEtcd({ etcd });
   await using other = await startOnEtcd({ etcd, run: "other" });
   await using client = await connect(other.url);
   using relay = await Relay.open(home.tcpPort);
   const servers = `distrilock://127.0.0.1:${relay.port},${other.url}`;
-  // With this grace a silence is noticed after 12 to 16 s.
+  // With this grace period, an unresponsive daemon is detected after 12 to 16 s.
   const words = ["lock", "job", "--grace", "36s", "--", "sh", "-c", "echo runs; cat"];
   await using command = startCommand(servers, words);
   await eventually("it runs", () => command.output === "runs\n");

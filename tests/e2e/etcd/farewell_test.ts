@@ -2,10 +2,10 @@ import { deepEqual } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
 const PROGRAM = fileURLToPath(new URL("../../support/farewell_program.ts", import.meta.url));
-/** The runtime survives what this is about in two of three cases. */
+/** The runtime crash occurs in only one of three attempts, so repeat the scenario. */
 const TIMES = 12;
 
-Deno.test("Http2Sessions outlives the farewell of a member on an idle connection", async () => {
+Deno.test("Http2Sessions survives a member's GOAWAY on an idle connection", async () => {
   const runs = await Promise.all(Array.from({ length: TIMES }, async () => {
     const args = ["run", "-A", "--no-check", "--quiet", PROGRAM];
     const { code, stderr } = await new Deno.Command(Deno.execPath(), {

@@ -9,7 +9,7 @@ import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually } from "../../support/eventually.ts";
 
 const LEASE = 0x1234_5678_9abc;
-/** More than etcd can answer within a call deadline when they come at once. */
+/** More concurrent calls than etcd can complete within the call deadline. */
 const MANY = 15_000;
 
 Deno.test({
@@ -43,8 +43,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "CallLimiter asks so many things at a time that each is answered before its deadline, however many come at once",
+  name: "CallLimiter bounds concurrency so that every call in a burst meets its deadline",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
@@ -58,11 +57,11 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-15] GrpcCalls that only watches leaves a member that answers nothing but pings",
+  name: "[I-15] a watch-only GrpcCalls fails over from a member that responds only to pings",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
-  // As one whose disk hangs.
+  // Simulate a member with a hung disk.
   const hanging = createServer().on("stream", (stream) => stream.on("error", () => {}));
   using _closing = { [Symbol.dispose]: () => hanging.close() };
   await new Promise<void>((resolve) => hanging.listen(0, "127.0.0.1", resolve));
@@ -77,7 +76,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "GrpcCalls renews many leases in each turn of a busy event loop",
+  name: "GrpcCalls renews many leases per iteration of a busy event loop",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
@@ -95,7 +94,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "GrpcCalls tells the changes of a range, and the end of a lease with its keys",
+  name: "GrpcCalls reports changes in a range, including keys deleted with their lease",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
@@ -108,8 +107,8 @@ Deno.test({
     ended: (fault) => reportError(fault),
   });
   await eventually("the watch begins", () => begun);
-  equal(await calls.grantLease(LEASE, 60), "made");
-  equal(await calls.grantLease(LEASE, 60), "there");
+  equal(await calls.grantLease(LEASE, 60), "created");
+  equal(await calls.grantLease(LEASE, 60), "existed");
   const { revision } = await calls.transact({
     when: [],
     then: [put("a/1", "one", LEASE), put("b", "no")],
@@ -136,7 +135,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "GrpcCalls goes to the next member when one is killed, and says when nobody knows",
+  name: "GrpcCalls fails over when a member is killed, and reports unknown outcomes",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start();
@@ -166,17 +165,17 @@ function disposable(calls: GrpcCalls): GrpcCalls & Disposable {
 }
 
 Deno.test({
-  name: "GrpcCalls keeps nothing of what a watch has told",
+  name: "GrpcCalls does not retain delivered watch events",
   ignore: NO_ETCD !== undefined,
 }, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
-  // In a process of its own, which can collect its garbage. 30 MB go through the watch.
+  // Use a subprocess that can force garbage collection. The watch delivers 30 MB.
   const program = `
     import { GrpcCalls } from "${import.meta.resolve("../../../server/store/etcd/grpc_calls.ts")}";
     const calls = new GrpcCalls({ endpoints: ["${cluster.urls}"], callMs: 20_000 });
     let heard;
     const next = () => new Promise((resolve) => heard = resolve);
-    calls.watch({ key: "a", end: "b" }, { begun: () => heard(), changed: () => heard(), ended: reportError });
+    calls.watch({ key: "a", end: "b" }, { started: () => heard(), changed: () => heard(), ended: reportError });
     await next();
     const used = () => (gc(), gc(), Deno.memoryUsage().heapUsed + Deno.memoryUsage().external);
     const before = used();

@@ -1,5 +1,5 @@
 /**
- * Daemons that cannot run their member of etcd: each says why, and ends with the code for it.
+ * A daemon that cannot run its managed etcd member reports why and exits with the matching code.
  *
  * @module
  */
@@ -14,45 +14,45 @@ import { ManagedHost, ManagedHosts } from "../../support/managed_hosts.ts";
 
 const LONG_MS = 30_000;
 const ignore = NO_ETCD !== undefined;
-/** Where nobody else listens: the port beside one that is taken has to be free. */
+/** An otherwise unused address, because the port next to the occupied one must be free. */
 const ADDRESS = "127.77.1.1";
 const PORTLESS = ["--address", "127.0.0.1:0", "--http-address", "off"];
 
-/** Starts a daemon, waits for its end, and answers with the code and what it told people at last. */
+/** Runs a daemon until it exits, and returns its exit code and final message. */
 async function fail(flags: readonly string[], environment: Readonly<Record<string, string>> = {}) {
   await using daemon = startCommand("", ["serve", ...PORTLESS, ...flags], { environment });
   const { code } = await within("the daemon ends", daemon.status, LONG_MS);
   return [code, daemon.errors.trimEnd().split("\n").at(-1)];
 }
 
-/** A program that is called etcd and says that it has a version. */
+/** Writes a fake etcd executable that reports `version`. */
 function writeEtcd(directory: string, version: string): string {
   const path = Deno.makeTempDirSync({ dir: directory });
   Deno.writeTextFileSync(`${path}/etcd`, `#!/bin/sh\necho "${version}"\n`, { mode: 0o755 });
   return path;
 }
 
-Deno.test("a daemon without a useful etcd says so, and ends with 69", async () => {
+Deno.test("a daemon without a usable etcd binary reports it and exits with 69", async () => {
   using place = temporaryDirectory();
   const flags = ["--etcd-managed", "127.0.0.1:1", "--bootstrap", "--etcd-data", `${place.path}/data`];
   deepEqual(await fail(flags, { PATH: place.path }), [
     69,
-    "distrilock: Cannot run etcd: it is not installed, want it in PATH (Debian: apt-get install etcd-server)",
+    "distrilock: Cannot run etcd: it was not found in PATH. Install it (on Debian: apt-get install etcd-server).",
   ]);
   const old = writeEtcd(place.path, "etcd Version: 3.3.11");
   deepEqual(await fail(flags, { PATH: `${old}:/usr/bin:/bin` }), [
     69,
-    "distrilock: Cannot run etcd: it has version 3.3.11, want 3.4 or later",
+    "distrilock: Cannot run etcd: found version 3.3.11. Install etcd 3.4 or later.",
   ]);
   const strange = writeEtcd(place.path, "hello");
   deepEqual(await fail(flags, { PATH: `${strange}:/usr/bin:/bin` }), [
     69,
-    "distrilock: Cannot run etcd: that program does not tell its version, want 3.4 or later",
+    "distrilock: Cannot run etcd: `etcd --version` printed no version. Install etcd 3.4 or later.",
   ]);
 });
 
 Deno.test({
-  name: "a daemon whose member cannot start says why, and ends with 69",
+  name: "a daemon whose member cannot start reports why and exits with 69",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -74,7 +74,7 @@ Deno.test({
       69,
       `distrilock: Cannot run etcd: there is no data in ${
         JSON.stringify(data)
-      }, want --bootstrap for a first start`,
+      }. Pass --bootstrap to create a new cluster.`,
     ]);
     const [envCode, envMessage] = await fail([...flags, "--bootstrap"], { ETCD_NAME: "x" });
     equal(envCode, 69);
@@ -83,7 +83,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon does not run a member that would let in the certificates of a bundle of authorities",
+  name: "a daemon refuses to run a member that would trust a whole CA bundle",
   ignore: ignore || !hasOpenssl(),
   async fn() {
     using place = temporaryDirectory();
@@ -92,12 +92,12 @@ Deno.test({
     const flags = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${place.path}/data`, "--bootstrap"];
     const [code, message] = await fail([...flags, "--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key]);
     equal(code, 69);
-    match(String(message), /--etcd-ca has 100 authorities, .* want one for this cluster alone/);
+    match(String(message), /--etcd-ca contains 100 CAs, .* Use a CA dedicated to this cluster/);
   },
 });
 
 Deno.test({
-  name: "a daemon does not start with a certificate for etcd that only servers may use",
+  name: "a daemon refuses to start with a server-only certificate for etcd",
   ignore: ignore || !hasOpenssl(),
   async fn() {
     using place = temporaryDirectory();
@@ -110,16 +110,16 @@ Deno.test({
     };
     const managed = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${place.path}/data`];
     for (const flags of [managed, ["--etcd", `https://${ADDRESS}:2379`]]) {
-      match(await failure("serverAuth", ...flags), /not for clients, want clientAuth/);
+      match(await failure("serverAuth", ...flags), /not a client certificate: .* must include clientAuth/);
     }
     for (const usage of ["serverAuth,clientAuth", "anyExtendedKeyUsage"]) {
-      match(await failure(usage, ...managed), /want --bootstrap/);
+      match(await failure(usage, ...managed), /Pass --bootstrap/);
     }
   },
 });
 
 Deno.test({
-  name: "a cluster of one host grows though the first start of the second fails; no web page can use it",
+  name: "a one-host cluster grows despite a failed first join, and is inaccessible to web pages",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -127,7 +127,7 @@ Deno.test({
     const [{ directory, self, tcpPort }, second] = cluster.hosts as [ManagedHost, ManagedHost];
     await using first = new ManagedHost(`${directory}-alone`, self, tcpPort, ["--etcd-managed", self]);
     await first.start("--bootstrap");
-    // etcd's JSON gateway would answer a page of any site.
+    // If enabled, etcd's JSON gateway would accept cross-site requests.
     const response = await fetch(`http://${first.self}/v3/kv/range`, {
       method: "POST",
       body: `{"key":"AA=="}`,
@@ -147,14 +147,15 @@ Deno.test({
 });
 
 Deno.test({
-  name: "daemons that were told of different hosts found nothing",
+  name: "daemons with different host lists do not bootstrap a cluster",
   ignore,
   async fn() {
     using place = temporaryDirectory();
     await using cluster = new ManagedHosts(place.path, 3);
     const [first, second, third] = cluster.hosts.map(({ self }) => self);
     const waiting = ["--bootstrap", "--etcd-self", first!, "--etcd-data", `${place.path}/one`];
-    // It does not know the second one: if it asked that in the moment of its life, it would refuse, too.
+    // This daemon's list omits the second daemon. Otherwise it might query the second one and refuse to start
+    // too.
     await using one = startCommand("", [
       "serve",
       ...PORTLESS,
@@ -168,7 +169,7 @@ Deno.test({
     equal(code, 69);
     match(
       String(message),
-      /^distrilock: Cannot found a cluster of .*: 127.0.0.1:\d+ was told of .*, want the same --etcd-managed on all hosts$/,
+      /^distrilock: Cannot bootstrap a cluster of .*: 127.0.0.1:\d+ is configured with .*\. Use the same --etcd-managed on all hosts\.$/,
     );
     one.kill("SIGTERM");
     equal((await within("it ends while it waits", one.status)).code, 0);
@@ -176,7 +177,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-1] a daemon whose disk is of another cluster, or of a member that was removed, does not serve",
+  name: "[I-1] a daemon refuses data from another cluster or a removed member",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -194,8 +195,11 @@ Deno.test({
     Deno.renameSync(`${place.path}/removed`, data);
     const [code, message] = await fail(flags);
     equal(code, 69);
-    // What etcd says depends on who of the others speaks to it first.
-    match(String(message), /^distrilock: Cannot run etcd: .*; if the data in ".*" is old, move it away/);
+    // etcd's error depends on which member contacts it first.
+    match(
+      String(message),
+      /^distrilock: Cannot run etcd: .*\. If the data in ".*" is outdated, move it away/,
+    );
 
     third!.loseDisk();
     const alone = ["serve", ...PORTLESS, "--etcd-managed", third!.self, "--etcd-data", data, "--bootstrap"];
@@ -203,14 +207,14 @@ Deno.test({
     while (!founder.errors.includes("daemon.ready")) await new Promise((resolve) => setTimeout(resolve, 20));
     await using rival = startCommand("", alone);
     equal((await within("a second daemon there ends", rival.status, LONG_MS)).code, 69);
-    ok(rival.errors.includes("another daemon does"), rival.errors);
+    ok(rival.errors.includes("another daemon is using"), rival.errors);
     founder.kill("SIGTERM");
     await within("it ends", founder.status, LONG_MS);
     const [foreignCode, foreignMessage] = await fail(flags);
     equal(foreignCode, 69);
     match(
       String(foreignMessage),
-      /is of cluster [0-9a-f]+, and 127.0.0.1:\d+ is in [0-9a-f]+; move it away/,
+      /belongs to cluster [0-9a-f]+, but 127.0.0.1:\d+ is in cluster [0-9a-f]+\. Move the data away/,
     );
   },
 });

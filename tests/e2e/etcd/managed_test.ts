@@ -1,6 +1,6 @@
 /**
- * Daemons that run the members of their cluster: a client with a grace holds its lock through all that
- * happens to daemons, members and disks.
+ * Daemons that manage their etcd members. A client with a grace period keeps its lock through daemon, member
+ * and disk failures.
  *
  * @module
  */
@@ -17,7 +17,7 @@ import { ManagedHosts } from "../../support/managed_hosts.ts";
 const LONG_MS = 30_000;
 const ignore = NO_ETCD !== undefined;
 
-/** A lock that is held through all of a test. */
+/** Holds a lock for the duration of a test. */
 class Keeper implements AsyncDisposable {
   readonly #client: Client;
   readonly #lock: Lock;
@@ -32,7 +32,7 @@ class Keeper implements AsyncDisposable {
     return new Keeper(client, await client.acquire("kept"));
   }
 
-  /** It still has its lock, as each of the daemons sees it. */
+  /** Asserts that every daemon still sees the lock as held. */
   async has(urls: string[]): Promise<void> {
     equal(this.#lock.signal.aborted, false);
     for (const url of urls) {
@@ -52,8 +52,7 @@ class Keeper implements AsyncDisposable {
 }
 
 Deno.test({
-  name:
-    "[I-18] daemons found a cluster together, and stop one after the other and all at once with their members",
+  name: "[I-18] daemons bootstrap a cluster and stop with their members, one by one or all at once",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -83,8 +82,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[I-1] daemons and members that are killed come back by themselves, and a lost disk comes back as a new member",
+  name: "[I-1] killed daemons and members recover, and a host with a lost disk rejoins as a new member",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -96,15 +94,15 @@ Deno.test({
     const orphan = first!.memberPid;
     first!.daemon.kill("SIGKILL");
     await first!.daemon.status;
-    // Its member has something to log now, and nobody reads that.
+    // This makes the orphaned member write log output that nobody reads.
     second!.killMember();
-    await second!.logged("etcd.ended");
+    await second!.logged("etcd.exited");
     await second!.logged("etcd.started", 2);
-    await second!.logged("etcd.following", 2);
+    await second!.logged("etcd.connected", 2);
     await keeper.has([second!.url, third!.url]);
 
     await first!.start();
-    const ended = first!.daemon.log.find(({ event }) => event === "etcd.orphan_ended");
+    const ended = first!.daemon.log.find(({ event }) => event === "etcd.orphan_stopped");
     equal(ended?.pid, orphan);
     await keeper.has(cluster.urls);
 
@@ -121,7 +119,7 @@ Deno.test({
     await third!.start("--bootstrap");
     deepEqual(third!.states, ["existing"], "a flag that was left behind founds no second cluster");
     await keeper.has(cluster.urls);
-    // The new member counts: one of the old ones may die now.
+    // The new member counts toward the quorum, so an old member can now stop.
     first!.daemon.kill("SIGTERM");
     await first!.daemon.status;
     await keeper.has([second!.url, third!.url]);
@@ -129,7 +127,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-1] a member without its disk founds nothing while the others are away, whatever its flags",
+  name: "[I-1] a member that lost its disk never bootstraps while the others are down, whatever its flags",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -149,7 +147,8 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-2] no cluster is founded beside a restored member; restored on all hosts, tokens go on",
+  name:
+    "[I-2] no cluster is bootstrapped beside a restored member, and tokens keep increasing after a full restore",
   ignore: NO_ETCDCTL !== undefined,
   async fn() {
     using place = temporaryDirectory();
@@ -187,7 +186,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a member that is lost while its daemon runs, with its disk, comes back as a new one",
+  name: "a member that dies and loses its data under a running daemon rejoins as a new member",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -206,7 +205,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a daemon whose disk fails goes on, and starts its member when it works again",
+  name: "a daemon survives a disk failure and starts its member once the disk recovers",
   ignore,
   async fn() {
     using place = temporaryDirectory();
@@ -215,10 +214,10 @@ Deno.test({
     await cluster.start("--bootstrap");
     const log = `${host!.directory}/data/etcd/member/wal`;
     Deno.renameSync(log, `${log}-kept`);
-    // A failure that the runtime has no class for, as with those of disks.
+    // Cause an error that has no Deno error class, like a real disk error.
     Deno.symlinkSync("x".repeat(300), log);
     host!.killMember();
-    await host!.logged("etcd.ended", 3);
+    await host!.logged("etcd.exited", 3);
     Deno.removeSync(log);
     Deno.renameSync(`${log}-kept`, log);
     await host!.logged("etcd.started", 2);
@@ -228,7 +227,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "daemons found a cluster that speaks TLS, and take a member in there",
+  name: "daemons bootstrap a TLS cluster and add a member",
   ignore: ignore || !hasOpenssl(),
   async fn() {
     using place = temporaryDirectory();

@@ -1,5 +1,5 @@
 /**
- * Clients that go on at another daemon of the cluster, with what they hold and wait for.
+ * Clients fail over to another daemon in the cluster and keep their locks and waits.
  *
  * @module
  */
@@ -16,8 +16,7 @@ import { RestPeer } from "../../support/rest_peer.ts";
 const FLAGS = ["--etcd-lease", "3s", "--heartbeat", "1s"];
 
 Deno.test({
-  name:
-    "[smoke:etcd] [P-15] a client whose daemon is killed goes on at another one, with its locks and waits",
+  name: "[smoke:etcd] [P-15] a client fails over with its locks and waits when its daemon is killed",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -31,7 +30,7 @@ Deno.test({
     const blocker = await other.acquire("wanted");
     const wanted = mover.acquire("wanted");
     const work = await other.acquire("work", { every: 60_000 });
-    // Granted while no daemon serves the session, and not due any more.
+    // This request is granted while no daemon serves the session, when the job is no longer due.
     const workAgain = rejects(mover.acquire("work", { every: 60_000 }), { code: "DONE" });
     await eventually("it waits", async () => (await other.who("work")).waitingCount === 1);
     let lost = false;
@@ -51,7 +50,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-18] a client whose daemon drains goes on at another one at once",
+  name: "[I-18] a client fails over immediately when its daemon drains",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -74,7 +73,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-18] a client that knows one daemon keeps its lock over a restart that waits for others",
+  name: "[I-18] a client with a single address keeps its lock across a restart that waits for other clients",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -96,7 +95,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-4] the locks of a client are free when its close, its kick or a release of all is confirmed",
+  name: "[I-4] a client's locks are free once close, kick or releaseAll is confirmed",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -106,7 +105,7 @@ Deno.test({
     for (let round = 0; round < 60; round++) {
       const client = await connect(daemon.url, { grace: 8_000 });
       await client.acquire("x");
-      // Its own name stays taken.
+      // Only this name stays locked, for its minimum hold.
       if (round % 2 === 0) await client.acquire(`kept${round}`, { atLeast: 100 });
       if (round % 3 === 0) await client.close();
       else if (round % 3 === 1) await other.administrator.kick(client.session, "it hangs");
@@ -118,8 +117,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[I-18] a lock with a longest time and a wait go on at another daemon, though that is in a container with clocks of its own",
+  name: "[I-18] a lock with a maximum hold and a wait fail over to a daemon in another time namespace",
   ignore: NO_ETCD !== undefined,
   async fn() {
     if (Deno.uid() !== 0) return console.log("not tried: only root can make a time namespace");
@@ -146,8 +144,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[P-16] a resume that was overtaken by one at the daemon that has the session does nothing at another one",
+  name: "[P-16] a stale resume at another daemon has no effect after a newer resume at the session's daemon",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -177,7 +174,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "what happens to many sessions at once is logged with a count",
+  name: "an event that affects many sessions is logged with a count",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -205,8 +202,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[L-7] [L-8] a client of the original distrilock is told that another daemon of the cluster gave a lock",
+  name: "[L-7] [L-8] a client of the original distrilock sees that another daemon granted a lock",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -231,7 +227,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[L-7] [L-8] [L-9] requests of the original distrilock that come together are carried out in turn",
+  name: "[L-7] [L-8] [L-9] pipelined requests of the original distrilock are executed in order",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -260,7 +256,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[T-14] [L-10] old clients whose locks are lost while etcd is away are disconnected",
+  name: "[T-14] [L-10] legacy clients that lose locks in an etcd outage are disconnected",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -283,7 +279,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[H-6] a daemon says which other one has an HTTP lock",
+  name: "[H-6] a daemon reports which other daemon owns an HTTP lock",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -300,7 +296,7 @@ Deno.test({
     });
     const answer = await second.ask(`POST /v1/locks/${lock}/renew`, { key });
     deepEqual([answer.status, answer.body.code], [400, "BAD_REQUEST"]);
-    match(answer.body.detail, /it is at the daemon lock1/);
+    match(answer.body.detail, /is held on server lock1/);
     equal((await first.ask(`DELETE /v1/locks/${lock}`, { key })).status, 200);
   },
 });

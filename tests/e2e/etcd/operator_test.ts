@@ -1,6 +1,6 @@
 /**
- * What operators do to a cluster under running daemons: replace a member, let it fill up and make room,
- * forget its history, go back to a snapshot.
+ * etcd maintenance under running daemons: member replacement, a full database, compaction and snapshot
+ * restore.
  *
  * @module
  */
@@ -28,8 +28,7 @@ const LONG_MS = 30_000;
 const FLAGS = ["--etcd-lease", "3s", withLimit("etcdCallMs", 1_000), "--heartbeat", "1s"];
 
 Deno.test({
-  name:
-    "[I-1] [I-2] [I-6] members that are replaced one after the other, the leader too, lose no lock and no request",
+  name: "[I-1] [I-2] [I-6] replacing each member in turn, including the leader, loses no lock or request",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -42,7 +41,7 @@ Deno.test({
     const leader = await cluster.leader();
     for (const gone of [leader, cluster.members.find((member) => member !== leader)!]) {
       await gone.kill();
-      // The others agree on a leader before they agree on anything else.
+      // The remaining members must elect a leader before they can commit anything.
       await cluster.leader();
       const member = await replaceMember(cluster, gone);
       await eventually("the new one serves", () => serves(member.url), LONG_MS);
@@ -65,7 +64,7 @@ Deno.test({
 
 Deno.test({
   name:
-    "[I-4] [I-15] a full database: locks are released and renewed, who wants one is told, and all goes on when there is room again",
+    "[I-4] [I-15] a full database allows releases and renewals, and refuses acquires until space is freed",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({
@@ -94,7 +93,7 @@ Deno.test({
       return error instanceof LockError && error.code === "STORE_UNAVAILABLE" && /full/.test(error.message);
     });
     await wanted.release();
-    // Longer than a lease: it is renewed all the same.
+    // Wait longer than a lease to show that it is still renewed.
     await pause(4_000);
     equal(kept.signal.aborted, false);
     deepEqual((await client.who("wanted")).held, [], "to be given on takes room");
@@ -109,8 +108,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[I-1] [I-15] a daemon whose watch was cut while etcd forgot its history lists all anew, and misses nothing",
+  name: "[I-1] [I-15] a daemon whose watch was down during a compaction relists and misses nothing",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -128,7 +126,7 @@ Deno.test({
       await eventually("it waits", async () => (await holder.who(name)).waiting.length === 1);
     }
     wire.cut();
-    // Handed over, and free without anybody who could hand it over, while its daemon hears nothing.
+    // While the daemon's watch is down, one lock is handed over and another is freed without a handover.
     await first.release();
     await second.release();
     for (let count = 0; count < 20; count++) await (await holder.acquire("other")).release();
@@ -139,10 +137,12 @@ Deno.test({
       await lock.release();
     }
     await eventually("nothing is left", async () => (await Array.fromAsync(holder.list())).length === 0);
-    const followed = cutOff.log.filter(({ event }) => event === "etcd.following").length;
+    const followed = cutOff.log.filter(({ event }) => event === "etcd.connected").length;
     ok(followed >= 2, "it found its way back");
     equal(
-      cutOff.log.some(({ event, error }) => event === "etcd.lost" && /has forgotten/.test(`${error}`)),
+      cutOff.log.some(({ event, error }) =>
+        event === "etcd.disconnected" && /has compacted/.test(`${error}`)
+      ),
       true,
     );
   },
@@ -151,8 +151,7 @@ Deno.test({
 for (const token of [undefined, "another"]) {
   const how = token === undefined ? "under its old name, so at lower revisions" : "under a new name";
   Deno.test({
-    name:
-      `[I-2] a daemon that lives through the restore of a snapshot, ${how}, grants nothing until it is started anew`,
+    name: `[I-2] a daemon running through a snapshot restore, ${how}, grants nothing until restarted`,
     ignore: NO_ETCD !== undefined || NO_ETCDCTL !== undefined,
     async fn() {
       await using cluster = await EtcdCluster.start({ members: 1 });
@@ -169,11 +168,11 @@ for (const token of [undefined, "another"]) {
       const before = await client.acquire("x");
       await restoreSnapshot(member!, file, token);
       await cluster.ready();
-      // It may have noticed first that the cluster was away.
-      const wrong = /not the one that it was.*restored from a snapshot/;
+      // The daemon may report the outage before it detects the restore.
+      const wrong = /cluster was replaced or restored from a snapshot/;
       const isFound = () => findings(daemon).some((finding) => wrong.test(finding));
       await eventually("it says what is wrong", isFound, LONG_MS);
-      // The cluster may have been away for longer than the lease of the session.
+      // The outage may have outlasted the session's lease.
       await rejects(refused(client), /STORE_UNAVAILABLE|SESSION_GONE/);
       await within("holders are told", told, LONG_MS);
       await using again = await start();
@@ -190,16 +189,16 @@ async function serves(url: string): Promise<boolean> {
     const response = await fetch(`${url}/health`, { signal: AbortSignal.timeout(500) });
     return (await response.json()).health === "true";
   } catch {
-    // Not yet there.
+    // The daemon is not ready yet.
     return false;
   }
 }
 
 function findings({ log }: DaemonProcess): string[] {
-  return log.filter(({ event }) => event === "etcd.unfit").map(({ finding }) => String(finding));
+  return log.filter(({ event }) => event === "etcd.check_failed").map(({ finding }) => String(finding));
 }
 
-/** Asks for a lock as long as that is granted. */
+/** Acquires a lock repeatedly until the request is refused. */
 async function refused(client: Client): Promise<void> {
   try {
     for (;;) await (await client.acquire("new")).release();

@@ -1,6 +1,6 @@
 /**
- * A cluster without a majority, and a daemon that is cut off from one: nothing is granted, holders are told
- * before their locks can be given away, and all goes on by itself afterwards.
+ * Loss of quorum, and a daemon partitioned from etcd. Nothing is granted, holders are notified before their
+ * locks can be granted again, and service recovers automatically.
  *
  * @module
  */
@@ -22,14 +22,14 @@ import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
 
-/** When a lock is lost. */
+/** Resolves to the time at which the lock is lost. */
 function loss(lock: Lock): Promise<number> {
   return new Promise((resolve) => lock.signal.addEventListener("abort", () => resolve(performance.now())));
 }
 
 Deno.test({
   name:
-    "[I-1] [I-17] without a majority nothing is granted, sessions without a grace lose their locks and are told, those with one keep them",
+    "[I-1] [I-17] without a quorum nothing is granted, and only sessions with a grace period keep their locks",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -42,7 +42,7 @@ Deno.test({
     const kept = await lasting.acquire("lasting");
     const told = loss(lost);
     const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
-    // When the test fails before.
+    // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await pause(300);
     const [one, two] = storm.cluster.members;
@@ -75,7 +75,7 @@ Deno.test({
 
 Deno.test({
   name:
-    "[I-1] [I-6] a daemon that is cut off from etcd loses the locks of sessions without a grace before others get them, and its clients with one go on elsewhere",
+    "[I-1] [I-6] on a partitioned daemon, sessions with a grace period fail over and others lose their locks before the next grant",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -88,7 +88,7 @@ Deno.test({
     const kept = await lasting.acquire("lasting");
     const told = loss(lost);
     const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
-    // When the test fails before.
+    // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await pause(300);
     const fromMs = performance.now();
@@ -97,7 +97,7 @@ Deno.test({
     const { lock, ms } = await within("the next one gets it", next, LONG_MS);
     ok(ms > lostMs, "nobody has it before its holder was told");
     ok(lock.token > lost.token);
-    // Its session is at another daemon by now, or is a moment later.
+    // The session has moved to another daemon, or is about to.
     await within("the other session goes on elsewhere", kept.release(), LONG_MS);
     equal(kept.signal.reason?.reason, undefined);
     for (const wire of storm.places[0]!.wires) wire.mend();
@@ -112,8 +112,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[P-106] [I-15] a daemon that is cut off from etcd keeps no client from another one, neither waiters nor new ones",
+  name: "[P-106] [I-15] waiters and new clients fail over from a daemon that is partitioned from etcd",
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -123,7 +122,7 @@ Deno.test({
     await using waiter = await connect(servers);
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");
-    // When the test fails before.
+    // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
     for (const wire of storm.places[0]!.wires) wire.cut();
@@ -138,8 +137,7 @@ Deno.test({
 });
 
 Deno.test({
-  name:
-    "[I-15] a client without a grace waits on when its session has ended with its lease, as after a long outage",
+  name: "[I-15] a client without a grace period keeps waiting after its session's lease expires",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -150,7 +148,7 @@ Deno.test({
     await using waiter = await connect(daemon.url);
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");
-    // When the test fails before.
+    // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     const waits = { key: btoa("distrilock/w/"), range_end: btoa("distrilock/w0") };
     const wait = () => askGateway(member!, "kv/range", waits).then(({ kvs }) => kvs?.[0]);
@@ -166,7 +164,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[H-9] HTTP locks that are released while etcd does not answer leave nothing behind",
+  name: "[H-9] HTTP locks released during an etcd outage leak nothing",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -195,7 +193,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[P-47] a kick that etcd does not confirm is answered so, and done when etcd is back",
+  name: "[P-47] a kick during an etcd outage is reported as unconfirmed and completes afterwards",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -226,7 +224,7 @@ Deno.test({
   },
 });
 
-Deno.test("[P-12] a bye that waits for etcd is answered, also when the time for a hello ends meanwhile", async () => {
+Deno.test("[P-12] a bye waiting for etcd gets a response even after the hello timeout", async () => {
   const etcd = new FakeEtcd();
   await using daemon = await startOnEtcd({ etcd, flags: [withLimit("helloTimeoutMs", 2_000)] });
   await using peer = await connectRaw(daemon, "tcp");

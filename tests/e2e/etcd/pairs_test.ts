@@ -1,6 +1,6 @@
 /**
- * Every two faults at once: some pairs by chance, or all of them (`deno task pairs`, some twelve minutes),
- * with a table of what was measured.
+ * Injects pairs of simultaneous faults and prints a table of measurements. Runs a random sample by default;
+ * `deno task pairs` runs all pairs in about twelve minutes.
  *
  * @module
  */
@@ -24,7 +24,7 @@ const SAMPLE = 8;
 
 Deno.test({
   name:
-    "[I-1] [I-2] [I-4] [I-6] [I-12] [I-14] [I-15] [I-16] no two faults at once, of leader, follower, majority, daemon and client, make two conflicting locks, or lose a lock of a client that lives",
+    "[I-1] [I-2] [I-4] [I-6] [I-12] [I-14] [I-15] [I-16] no pair of leader, follower, quorum, daemon or client faults causes conflicting grants or loses a live client's lock",
   ignore: NO_ETCD !== undefined,
   async fn() {
     const seed = Number(Deno.env.get("PAIRS_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);

@@ -1,5 +1,5 @@
 /**
- * Members that cannot reach each other, while their clients reach all of them.
+ * Partitions between etcd members, each of which stays reachable by the daemons.
  *
  * @module
  */
@@ -15,7 +15,7 @@ import { withLimit } from "../../support/limits.ts";
 const LEASE_MS = 3_000;
 const LONG_MS = 30_000;
 
-/** Takes and releases one lock again and again; what it saw. */
+/** Repeatedly acquires and releases a lock, and records the results. */
 async function play(client: Client, history: History, isOver: () => boolean): Promise<void> {
   while (!isOver()) {
     try {
@@ -42,12 +42,12 @@ async function play(client: Client, history: History, isOver: () => boolean): Pr
   }
 }
 
-/** Cuts the leader off from the other members for a while, in which they go on without it. */
+/** Temporarily isolates the leader while the other members continue without it. */
 async function cutLeader(network: EtcdNetwork, history: History): Promise<void> {
   const leader = await network.leader();
   const fromMs = performance.now();
   leader.peers("cut");
-  // What is granted later than that did not come from the old leader.
+  // A grant after this time cannot have come from the old leader.
   const isServed = () => history.holds.some((hold) => hold.fromMs > fromMs + 1_000);
   await Promise.all([pause(3_000), eventually("the others grant locks meanwhile", isServed)]);
   leader.peers("mend");
@@ -61,7 +61,7 @@ async function cutLeader(network: EtcdNetwork, history: History): Promise<void> 
 
 Deno.test({
   name:
-    "[I-1] [I-2] [I-6] a leader that is cut off from the other members grants nothing, and no lock is lost; all members cut off from each other grant nothing, and go on afterwards",
+    "[I-1] [I-2] [I-6] an isolated leader grants nothing and loses no lock; a fully partitioned cluster grants nothing and recovers",
   ignore: NO_NETWORK !== undefined,
   async fn() {
     await using network = await EtcdNetwork.start();

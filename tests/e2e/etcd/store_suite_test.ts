@@ -8,7 +8,7 @@ import { playOnStores } from "../../support/store_scenario.ts";
 import { EtcdStage } from "../../support/store_stage.ts";
 
 Deno.test({
-  name: "EtcdStore on a real cluster of three members does what every store does",
+  name: "EtcdStore passes the store suite on a real three-member cluster",
   ignore: NO_ETCD !== undefined,
   async fn(test) {
     await using cluster = await EtcdCluster.start();
@@ -27,7 +27,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-16] EtcdStore grants waiters of three daemons first in, first out",
+  name: "[I-16] EtcdStore grants waiters at three daemons in FIFO order",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start();
@@ -41,7 +41,7 @@ Deno.test({
       await playOnStores(stage, `${waiter} 1 ${modes[index % modes.length]} ->`);
     }
     const order: string[] = [];
-    // Whoever is granted lets go at once, so each comes to its turn.
+    // Each holder releases immediately, so every waiter is eventually granted.
     stage.effects = [];
     stage.home("h").release({ session: "h" as SessionId, request: 2, lock: 1 }, 0);
     while (order.length < waiters.length) {
@@ -52,8 +52,7 @@ Deno.test({
       order.push(...granted.sort((one, other) => waiters.indexOf(one) - waiters.indexOf(other)));
       for (const session of granted) stage.home(session).release({ session, request: 2, lock: 1 }, 0);
     }
-    // Readers that pass nobody whom they conflict with may be granted together with others, never before an
-    // earlier one in conflict.
+    // Compatible readers may be granted together, but never before an earlier conflicting waiter.
     const place = (waiter: string) => order.indexOf(waiter);
     for (const [later, name] of waiters.entries()) {
       for (const [earlier, other] of waiters.slice(0, later).entries()) {

@@ -1,4 +1,4 @@
-// Everything at once on three daemons and three members, and what must be true of it.
+// Stress test with fault injection on three daemons and three etcd members.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import { ClusterStorm, GRACE_MS } from "../../support/cluster_storm.ts";
@@ -13,9 +13,9 @@ const RELAYS = 3;
 const PATIENCE_MS = 120_000;
 /** How long a fault lasts: longer than a call to etcd, shorter than leases. */
 const FAULT_MS = 2_000;
-/** What is left to find together again after it. */
+/** Recovery time after each fault. */
 const REST_MS = 1_500;
-/** How long nothing is broken in the end. */
+/** Length of the final fault-free period. */
 const CALM_MS = 3_000;
 
 type Fault = (storm: ClusterStorm) => Promise<void>;
@@ -83,7 +83,7 @@ const SURVIVED: Readonly<Record<string, Fault>> = {
 
 Deno.test({
   name:
-    "[I-1] [I-2] [I-4] [I-6] [I-8] [I-15] [I-16] [I-18] three daemons on three members: no fault of one makes two conflicting locks, loses a lock or a request",
+    "[I-1] [I-2] [I-4] [I-6] [I-8] [I-15] [I-16] [I-18] no single fault among three daemons and three members causes conflicting grants or loses a lock or request",
   ignore: NO_ETCD !== undefined,
   async fn() {
     const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
@@ -98,7 +98,7 @@ Deno.test({
       ...Array.from({ length: CLIENTS }, (_, index) => storm.play(index)),
       ...Array.from({ length: RELAYS }, (_, index) => storm.relay(index)),
     ]);
-    // When the test fails before.
+    // Avoid an unhandled rejection if the test fails early.
     for (const ended of [seeing, playing]) ended.catch(() => {});
     // Some locks are held all the time.
     const keepers = await Promise.all(
@@ -112,7 +112,7 @@ Deno.test({
       await players.trouble(async () => {
         await within(what, fault(storm), PATIENCE_MS);
         await pause(REST_MS);
-        // On a busy machine a fault may take longer than it lasts.
+        // On a busy machine, recovery may take longer than scheduled.
         await eventually(`locks after ${what}`, () => history.holds.length > before, PATIENCE_MS);
       });
       const toMs = performance.now();

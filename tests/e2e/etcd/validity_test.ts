@@ -1,6 +1,5 @@
 /**
- * A client whose daemon says nothing any more: it cannot tell whether that still renews the lease of its
- * session.
+ * A client cannot know whether an unresponsive daemon is still renewing the session's lease.
  *
  * @module
  */
@@ -14,12 +13,12 @@ const LEASE_MS = 3_000;
 
 Deno.test({
   name:
-    "[P-18] [I-1] [I-12] a client without a grace whose daemon stands still has lost its locks before others get them",
+    "[P-18] [I-1] [I-12] when its daemon stalls, a client without a grace period reports its locks lost before the next grant",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
     using directory = temporaryDirectory();
-    // Without heartbeats nothing else tells the client.
+    // Disable heartbeats, so that only lease validity can reveal the loss.
     const flags = ["--etcd", cluster.urls, "--etcd-lease", `${LEASE_MS}ms`, "--heartbeat", "0ms"];
     await using one = await startDaemonProcess(directory.path, flags);
     await using two = await startDaemonProcess(directory.path, flags);

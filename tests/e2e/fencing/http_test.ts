@@ -6,10 +6,10 @@ import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts"
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { FENCING_CASES } from "../../support/fencing/fencing_cases.ts";
 
-/** The name of the lock is the path; who only reads needs none. */
+/** Uses the path as the lock name. Reads need no lock. */
 const nameOf = ({ method, url }: Request) => method === "GET" ? undefined : new URL(url).pathname.slice(1);
 
-/** Serves a handler behind the check, with the tokens in a database. */
+/** Serves a handler behind the fencing check, storing tokens in a database. */
 function serve(handler: Handler, path = ":memory:"): AsyncDisposable & { readonly url: string } {
   const database = new DatabaseSync(path);
   const fence = new SqliteFence(database);
@@ -24,7 +24,7 @@ function serve(handler: Handler, path = ":memory:"): AsyncDisposable & { readonl
   };
 }
 
-/** What a write is answered. */
+/** Sends a write and returns the result. */
 async function put(url: string, body: string, token?: string): Promise<{ status: number; code?: string }> {
   const headers: HeadersInit = token === undefined ? {} : { "Fencing-Token": token };
   const response = await fetch(url, { method: "PUT", body, headers });
@@ -41,7 +41,7 @@ for (const { title, run } of FENCING_CASES) {
       }
       const text = await request.text();
       value = undefined;
-      // A handler that others could come between, if they were let in.
+      // Yield mid-write, so that concurrent requests would interleave unless they are serialized.
       await new Promise((resolve) => setTimeout(resolve, 0));
       value = text;
       return new Response("written");
@@ -61,7 +61,7 @@ for (const { title, run } of FENCING_CASES) {
   });
 }
 
-Deno.test("[I-3] fenced lets a newer holder in when the handler of an old one has ended, and no old one after that", async () => {
+Deno.test("[I-3] fenced admits a newer holder after the old handler finishes, then rejects the old holder", async () => {
   const order: string[] = [];
   using database = new DatabaseSync(":memory:");
   const fence = new SqliteFence(database);
@@ -88,7 +88,7 @@ Deno.test("[I-3] fenced lets a newer holder in when the handler of an old one ha
   deepEqual(order, ["old in", "old out", "new in", "new out"]);
 });
 
-Deno.test("fenced lets only so many requests of a name wait, and none of another name for them", async () => {
+Deno.test("fenced limits the queue per name and does not block other names", async () => {
   const mayEnd = Promise.withResolvers<void>();
   const handler = fenced(async ({ url }) => {
     if (url.endsWith("/a")) await mayEnd.promise;
@@ -104,7 +104,7 @@ Deno.test("fenced lets only so many requests of a name wait, and none of another
   equal((await send("a")).status, 200);
 });
 
-Deno.test("fenced refuses writes without a token, or with one that is none", async () => {
+Deno.test("fenced rejects writes with a missing or malformed token", async () => {
   await using server = serve(() => new Response("written"));
   deepEqual(await put(server.url, "x"), { status: 428, code: "BAD_REQUEST" });
   for (const token of ["", "x", "1.5", "-1", "1e3", "9007199254740992", "0x10"]) {
@@ -114,7 +114,7 @@ Deno.test("fenced refuses writes without a token, or with one that is none", asy
   deepEqual(await put(server.url, "x", "9007199254740990"), { status: 412, code: "STALE_TOKEN" });
 });
 
-Deno.test("[I-3] fenced goes on after a handler that failed, and after a restart of the server", async () => {
+Deno.test("[I-3] fenced keeps working after a handler error and a server restart", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/tokens.db`;
   {

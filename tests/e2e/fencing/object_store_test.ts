@@ -4,7 +4,7 @@ import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts"
 import { FENCING_CASES } from "../../support/fencing/fencing_cases.ts";
 import { ObjectServer } from "../../support/fencing/object_server.ts";
 
-/** What an object is. */
+/** Returns an object's content, if it exists. */
 async function read(url: string): Promise<string | undefined> {
   const response = await fetch(url);
   const text = await response.text();
@@ -26,7 +26,7 @@ for (const { title, run } of FENCING_CASES) {
 
 for (const isNew of [true, false]) {
   const state = isNew ? "is not there" : "is there";
-  Deno.test(`[I-3] fencedPut of an object that ${state} is refused when a newer one came between look and write`, async () => {
+  Deno.test(`[I-3] fencedPut of an object that ${state} fails if a newer holder writes between its read and write`, async () => {
     await using server = new ObjectServer();
     const url = server.url("reports/today");
     if (!isNew) await fencedPut(url, { body: "before", token: 1 });
@@ -41,7 +41,7 @@ for (const isNew of [true, false]) {
   });
 }
 
-Deno.test("[I-3] fencedPut is done when an older one came between look and write", async () => {
+Deno.test("[I-3] fencedPut succeeds if an older holder writes between its read and write", async () => {
   await using server = new ObjectServer();
   const url = server.url("reports/today");
   let isFirst = true;
@@ -56,13 +56,13 @@ Deno.test("[I-3] fencedPut is done when an older one came between look and write
   equal(found.headers.get(TOKEN_HEADER), "2");
 });
 
-Deno.test("fencedPut gives up when the store does, or when others write all the time", async () => {
+Deno.test("fencedPut fails on a store error or persistent contention", async () => {
   const answering = (head: number, put: number) => ({ method }: Request) =>
     Promise.resolve(new Response(null, { status: method === "HEAD" ? head : put, headers: { etag: '"1"' } }));
   const put = (fetch: (request: Request) => Promise<Response>) =>
     fencedPut("http://store.example/a", { body: "x", token: 1, fetch });
-  await rejects(put(answering(403, 200)), /the store answered 403/);
-  await rejects(put(answering(200, 500)), /the store answered 500/);
-  await rejects(put(answering(404, 412)), /others wrote in between, 20 times/);
+  await rejects(put(answering(403, 200)), /the store returned HTTP 403/);
+  await rejects(put(answering(200, 500)), /the store returned HTTP 500/);
+  await rejects(put(answering(404, 412)), /gave up after 20 conflicts/);
   await put(answering(404, 201));
 });

@@ -1,5 +1,5 @@
-// What M. Kleppmann tells in "How to do distributed locking" (2016): a holder is paused between its look at
-// the lock and its write.
+// The scenario from M. Kleppmann, "How to do distributed locking" (2016): a holder is paused between checking
+// its lock and writing.
 import { equal, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { SqliteFence } from "../../../examples/fencing/sqlite.ts";
@@ -11,7 +11,7 @@ import { openValue, readValue } from "../../support/fencing/sqlite_value.ts";
 const PROGRAM = fileURLToPath(new URL("../../support/fencing/late_writer.ts", import.meta.url));
 const TTL_MS = 1_000;
 
-/** What becomes of the value when the late writer writes in that way. */
+/** Runs the scenario with or without fencing, and returns the outcome of the late write. */
 async function play(way: "fenced" | "unguarded"): Promise<{ said: string; value: string | undefined }> {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(`${directory.path}/locks`);
@@ -29,7 +29,7 @@ async function play(way: "fenced" | "unguarded"): Promise<{ said: string; value:
       try {
         child.kill("SIGKILL");
       } catch (error) {
-        // It has ended already.
+        // The process has already exited.
         if (!(error instanceof TypeError)) throw error;
       }
       await child.status;
@@ -56,13 +56,13 @@ async function play(way: "fenced" | "unguarded"): Promise<{ said: string; value:
   return { said: text, value: readValue(database) };
 }
 
-Deno.test("[I-3] a holder that was paused writes too late: a resource without fencing takes it", async () => {
+Deno.test("[I-3] an unfenced resource accepts a paused holder's late write", async () => {
   const { said, value } = await play("unguarded");
   equal(said, "written\nlost\n");
   equal(value, "late");
 });
 
-Deno.test("[I-3] a holder that was paused writes too late: a resource with fencing refuses it", async () => {
+Deno.test("[I-3] a fenced resource rejects a paused holder's late write", async () => {
   const { said, value } = await play("fenced");
   equal(said, "refused\nlost\n");
   equal(value, "next");

@@ -12,13 +12,13 @@ const FENCE = Deno.readTextFileSync(new URL("../../../examples/fencing/fence.sql
 const SETTING = "CREATE TABLE setting (name text PRIMARY KEY, value text NOT NULL, token bigint NOT NULL)";
 const name = "invoice/42";
 
-/** A step of the test: it has a database of its own, with the tables of the examples. */
+/** A test step with its own database, containing the example tables. */
 interface Step {
   readonly title: string;
   run(database: PostgresDatabase, sql: Sql): Promise<void>;
 }
 
-/** The ways to write that are shown to users. */
+/** The documented ways to fence a write. */
 const WAYS: Readonly<Record<string, (sql: Sql) => GuardedValue>> = {
   fencedUpsert: (sql) => ({
     write: (value, token) => fencedUpsert(sql, { name, token }, value),
@@ -27,7 +27,7 @@ const WAYS: Readonly<Record<string, (sql: Sql) => GuardedValue>> = {
   fencedTransaction: (sql) => ({
     write: (value, token) =>
       fencedTransaction(sql, { name, token }, async (sql) => {
-        // Two statements: others could come between, if the fence did not hold them back.
+        // Use two statements, so that other writers would interleave without the fence.
         await sql`DELETE FROM invoice`;
         await sql`INSERT INTO invoice (total) VALUES (${value})`;
       }),

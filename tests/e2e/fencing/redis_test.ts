@@ -23,7 +23,7 @@ for (const { title, run } of FENCING_CASES) {
 }
 
 Deno.test({
-  ...needing(REDIS_SERVER, "[I-3] fencedSet keeps the token as it was given", "redis-server"),
+  ...needing(REDIS_SERVER, "[I-3] fencedSet stores the token unchanged", "redis-server"),
   async fn() {
     using directory = temporaryDirectory();
     await using server = await startRedis(directory.path);

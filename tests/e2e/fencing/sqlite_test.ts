@@ -8,7 +8,7 @@ import type { SqliteWrite, SqliteWritten } from "../../support/fencing/sqlite_wr
 
 const WRITER = new URL("../../support/fencing/sqlite_writer.ts", import.meta.url);
 
-/** A thread of its own that writes. */
+/** Writes from a separate thread. */
 class Writer implements Disposable {
   readonly #worker = new Worker(WRITER, { type: "module" });
 
@@ -43,7 +43,7 @@ for (const { title, run } of FENCING_CASES) {
   });
 }
 
-Deno.test("[I-3] SqliteFence.transaction keeps everybody out from its look at the token until it has ended", () => {
+Deno.test("[I-3] SqliteFence.transaction excludes other writers from the token check until it finishes", () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/invoices.db`;
   using stack = new DisposableStack();
@@ -63,7 +63,7 @@ Deno.test("[I-3] SqliteFence.transaction keeps everybody out from its look at th
   equal(readValue(one!), "new");
 });
 
-Deno.test("[I-3] SqliteFence.transaction that fails gives its own error, and leaves the fence as it was", () => {
+Deno.test("[I-3] a failed SqliteFence.transaction rethrows its error and leaves the fence unchanged", () => {
   const database = openValue(":memory:");
   const fence = new SqliteFence(database);
   const failing = () => {

@@ -1,3 +1,3 @@
 import { testInGuest } from "./guests.ts";
 
-testInGuest("hosts that are cut off", { programs: ["cuts.ts"] });
+testInGuest("partitioned hosts", { programs: ["cuts.ts"] });

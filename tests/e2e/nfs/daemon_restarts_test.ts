@@ -1,6 +1,6 @@
 import { testInGuest } from "./guests.ts";
 
-testInGuest("daemons that are restarted, and others that continue their locks", {
+testInGuest("daemon restarts and lock takeover by another daemon", {
   programs: ["daemon_restarts.ts"],
   settings: { GUEST_LEASE: "90" },
 });

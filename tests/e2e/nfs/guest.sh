@@ -1,16 +1,16 @@
 #!/bin/bash
-# guest.sh CMD…   Runs CMD in a throw-away User Mode Linux guest that has a kernel NFSv4 server and two kernel NFS clients of it, as if
-# on two hosts; exits as CMD does. No root, no virtualisation and no kernel module of this machine is needed, and nothing of this machine is changed.
+# guest.sh CMD…   Runs CMD in a disposable User Mode Linux guest with a kernel NFSv4 server and two NFS clients that act as
+# separate hosts, and exits with CMD's status. Needs no root, virtualisation or kernel modules, and does not modify the host.
 #
-# The root of the guest is that of this machine, read-only, under an overlay in memory. CMD finds in its environment
+# The guest mounts the host's root read-only under an in-memory overlay. CMD gets these environment variables:
 #   NFS_A NFS_B        the export as host A and host B mount it: two network namespaces, two host names, two clients of the server
 #   NFS_SRV            the exported directory itself
-# and on its path
+# and these commands:
 #   on-a CMD, on-b CMD               run CMD with the network and the host name of that host
 #   nfs-cut a|b, nfs-heal a|b        take the link of a host down, or up
-#   nfs-server start|stop            the server; its grace time is its lease time
-#   nfs-mount a|b [OPTIONS [NAME]]   mount the export anew, by these options, as a host of that name
-# Settings: GUEST_LEASE=10 (seconds; the least that Linux takes)  GUEST_DELAY= (netem, each way, as in 500us)  GUEST_V3= (1: NFSv3 too)
+#   nfs-server start|stop            control the server; its grace period equals its lease time
+#   nfs-mount a|b [OPTIONS [NAME]]   remount the export with these options and this host name
+# Settings: GUEST_LEASE=10 (seconds; the Linux minimum)  GUEST_DELAY= (one-way netem delay, e.g. 500us)  GUEST_V3= (1: NFSv3 too)
 #   GUEST_TIMEOUT=300 (seconds)  GUEST_LOG=FILE (kernel log)
 # Debian packages: user-mode-linux nfs-kernel-server iproute2 e2fsprogs faketime; gcc as well where the processor has AMX.
 set -u
@@ -31,7 +31,7 @@ if [ "${1-}" != --first ] && [ "${1-}" != --second ]; then # ---- this machine
     preload=LD_PRELOAD=$work/xstate.so
   fi
   log=${GUEST_LOG:-$work/kernel.log}
-  # The guest is a session, and a nice value counts between sessions only in their autogroups (sched(7)).
+  # The guest runs in its own session, so its nice value must be set on its autogroup (sched(7)).
   start='echo $$ >"$0"; nice 2>/dev/null >/proc/self/autogroup; exec env "$@"'
   # The pipe keeps the guest from making our caller's descriptors non-blocking.
   (
@@ -56,7 +56,7 @@ export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/r
 off() { sync -f /guest/io 2>/dev/null; echo o >/proc/sysrq-trigger; sleep 9; }
 die() { echo "guest.sh (in the guest): no $*"; off; }
 
-# Modules with all that they need; there is no kmod for a kernel that is not the machine's.
+# Load modules and their dependencies manually, because kmod is unavailable for the guest kernel.
 load() {
   perl -e '
     my $base = shift; my (%needs, %path, %done);

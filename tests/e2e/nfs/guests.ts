@@ -1,7 +1,6 @@
 /**
- * Boots a guest that has a kernel NFSv4 server and two hosts, and runs programs of `guest/` in it; each test
- * there is a step here. A guest has nothing in common with another, so two may run at a time:
- * `deno task nfs`.
+ * Boots a guest with a kernel NFSv4 server and two hosts, runs test files from `guest/` in it, and reports
+ * each of their tests as a step. Guests are isolated, so `deno task nfs` can run two at a time.
  *
  * @module
  */
@@ -10,14 +9,14 @@ import { fileURLToPath } from "node:url";
 
 const GUEST = fileURLToPath(new URL("./guest.sh", import.meta.url));
 
-/** What runs in a guest. */
+/** Configuration of a guest run. */
 export interface Guest {
-  /** The programs of `guest/`. */
+  /** Test files in `guest/`. */
   readonly programs: readonly string[];
   readonly settings?: Readonly<Record<string, string>>;
 }
 
-/** What a guest needs, with the Debian package that has it. */
+/** Prerequisites, each with the Debian package that provides it. */
 const NEEDS: Readonly<Record<string, string>> = {
   "linux.uml": "user-mode-linux",
   "rpc.nfsd": "nfs-kernel-server",
@@ -48,7 +47,7 @@ function missing(): string | undefined {
 
 const MISSING = missing();
 
-/** A test that is played in a guest; skipped aloud where none can be booted. */
+/** Registers a test that runs in a guest. It is skipped with a message if no guest can boot. */
 export function testInGuest(what: string, guest: Guest): void {
   if (MISSING) console.log(`skipped: NFS: ${what}, since ${MISSING}`);
   Deno.test({ name: `NFS: ${what}`, ignore: MISSING !== undefined, fn: (test) => play(guest, test) });
@@ -59,8 +58,8 @@ async function play({ programs, settings = {} }: Guest, test: Deno.TestContext):
   const paths = programs.map((program) => fileURLToPath(new URL(`./guest/${program}`, import.meta.url)));
   const { code, stdout, stderr } = await new Deno.Command(GUEST, {
     args: [Deno.execPath(), "test", "-A", "--no-check", ...paths],
-    // V8 shrinks the heaps of idle threads, first after 8 s. On the one slow processor of a guest that can
-    // silence a daemon for longer than its clients wait.
+    // V8 shrinks the heaps of idle threads, starting after 8 s. On the guest's single slow CPU, that can
+    // stall a daemon beyond its clients' timeout.
     env: { ...settings, NO_COLOR: "1", DENO_NO_UPDATE_CHECK: "1", DENO_V8_FLAGS: "--no-memory-reducer" },
     stdin: "null",
     stdout: "piped",
@@ -68,13 +67,13 @@ async function play({ programs, settings = {} }: Guest, test: Deno.TestContext):
   }).output();
   const text = new TextDecoder().decode(stdout);
   const lines = text.split(/[\r\n]+/);
-  // What the tests measured, for people.
+  // Print the tests' measurements.
   for (const line of lines) {
     if (/\d ms|\d s$|requests,/.test(line) && !line.startsWith("#")) console.log(line);
   }
   const results = lines.flatMap((line) => {
     const [, words = "", result] = /^(.*) \.\.\. (ok|FAILED|cancelled) \(/.exec(line) ?? [];
-    // The name stands there twice when the test was running for long.
+    // Deno prints the name twice for a long-running test.
     return result === undefined
       ? []
       : [{ name: words.split(" ...").at(-1) ?? words, passed: result === "ok" }];
@@ -83,6 +82,6 @@ async function play({ programs, settings = {} }: Guest, test: Deno.TestContext):
   for (const { name, passed } of results) {
     await test.step(name, () => equal(passed, true, text.slice(-8_000)));
   }
-  // A test that hangs, or a guest that ends, has no result of its own.
+  // A hung test or a crashed guest prints no result line.
   equal(code, 0, `${text.slice(-8_000)}${new TextDecoder().decode(stderr)}`);
 }

@@ -1,10 +1,10 @@
 import { testInGuest } from "./guests.ts";
 
-testInGuest("hosts that are cut off, and clients with them", { programs: ["validity.ts"] });
+testInGuest("partitioned hosts with disconnected clients", { programs: ["validity.ts"] });
 
-// On a busy machine a restart takes up to 10 s, and for the host a cut lasts up to 3.5 s longer than asked
-// for. Locks are sure to outlast 5.5 s with a lease of 10 s, and 12 s with this one.
-testInGuest("short cuts, and restarts of the server", {
+// On a busy machine a restart takes up to 10 s, and a partition lasts up to 3.5 s longer than requested.
+// Locks are guaranteed to survive 5.5 s with a 10 s lease, and 12 s with the lease set here.
+testInGuest("short partitions and file server restarts", {
   programs: ["outages.ts"],
   settings: { GUEST_LEASE: "20" },
 });

@@ -1,3 +1,3 @@
 import { testInGuest } from "./guests.ts";
 
-testInGuest("mounts that are refused", { programs: ["refusals.ts"], settings: { GUEST_V3: "1" } });
+testInGuest("unsupported mounts", { programs: ["refusals.ts"], settings: { GUEST_V3: "1" } });

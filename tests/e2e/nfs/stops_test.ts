@@ -1,5 +1,5 @@
 import { testInGuest } from "./guests.ts";
 
-testInGuest("daemons and clients that stop or die, and a full disk", {
+testInGuest("paused or killed daemons and clients, and a full disk", {
   programs: ["stops.ts", "full_disk.ts"],
 });

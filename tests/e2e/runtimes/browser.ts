@@ -1,12 +1,12 @@
 /**
- * Chromium, without a window and with a new profile.
+ * Launches headless Chromium with a fresh profile.
  *
  * @module
  */
 import { type Browser, type BrowserContext, chromium } from "playwright-core";
 import { eventually } from "../../support/eventually.ts";
 
-/** Nothing but the pages of the test: no sandbox where tests run as root, no calls home. */
+/** Disables background network traffic, and the sandbox, which does not work as root. */
 const ARGUMENTS = [
   "--headless",
   "--no-sandbox",
@@ -17,7 +17,7 @@ const ARGUMENTS = [
   "--disable-component-update",
   "--disable-sync",
 ];
-/** What the driver adds when it starts a browser itself, as far as pages notice it. */
+/** The flags of Playwright's own launcher that affect page behaviour. */
 const UNHURRIED = [
   "--disable-background-timer-throttling",
   "--disable-backgrounding-occluded-windows",
@@ -29,7 +29,7 @@ const UNHURRIED = [
   "--password-store=basic",
   "--use-mock-keychain",
 ];
-/** Longest time until a browser listens, in milliseconds. */
+/** Browser startup timeout, in milliseconds. */
 const START_MS = 30_000;
 const PATHS = ["/usr/bin/chromium", "/usr/bin/chromium-browser", "/usr/bin/google-chrome"];
 
@@ -46,11 +46,11 @@ export function findChromium(): string | undefined {
 }
 
 /**
- * Starts a browser, closed at the end. Its profile is the driver's to make and to remove: processes of the
- * browser go on writing into it for a moment after the browser itself has ended.
+ * Launches a browser that closes on disposal. Playwright creates and removes the profile, because child
+ * processes keep writing to it briefly after the browser exits.
  */
 export async function openBrowser(executablePath: string): Promise<BrowserContext & AsyncDisposable> {
-  // Users have this cache.
+  // Enable the back/forward cache, as in users' browsers.
   const ignoreDefaultArgs = ["--disable-back-forward-cache"];
   return await openContext(await chromium.launch({ executablePath, args: ARGUMENTS, ignoreDefaultArgs }));
 }
@@ -59,8 +59,8 @@ async function openContext(browser: Browser): Promise<BrowserContext & AsyncDisp
   return Object.assign(await browser.newContext(), {
     async [Symbol.asyncDispose]() {
       await browser.close();
-      // The driver then deletes a file without waiting for that, which a test would count as left open. This
-      // waits in the same line.
+      // Playwright deletes a file without awaiting it, which the sanitizer would report as a leak. Queue an
+      // operation behind that deletion and wait for it.
       await Deno.remove(`${import.meta.filename}.none`).catch(() => {});
     },
   });
@@ -68,16 +68,16 @@ async function openContext(browser: Browser): Promise<BrowserContext & AsyncDisp
 
 /** One browser for several tests. */
 export interface SharedBrowser extends AsyncDisposable {
-  /** A new profile in it, which is gone at the end. */
+  /** Opens a fresh browser context, which is removed on disposal. */
   open(): Promise<BrowserContext & AsyncDisposable>;
 }
 
-/** Ends the browser when the standard input ends, so also with a test run that is killed. */
+/** Kills the browser when stdin closes, so that it does not outlive a killed test run. */
 const GUARD = `"$@" & read -r _; kill $!; wait`;
 
 /**
- * Starts a browser for several tests. Each connects to it anew and leaves nothing open, as the sanitizers
- * want.
+ * Launches a browser shared by several tests. Each test uses its own connection, to satisfy the leak
+ * sanitizers.
  */
 export async function shareBrowser(executablePath: string): Promise<SharedBrowser> {
   const profile = Deno.makeTempDirSync({ prefix: "distrilock-browser-" });
@@ -99,7 +99,7 @@ export async function shareBrowser(executablePath: string): Promise<SharedBrowse
   }, START_MS);
   return {
     async open() {
-      // The driver removes a directory of its own without waiting for that; the profile goes at the end.
+      // Playwright removes a temporary directory without awaiting it. The profile is removed on disposal.
       return await openContext(
         await chromium.connectOverCDP(`http://127.0.0.1:${port}`, { artifactsDir: profile }),
       );
@@ -107,7 +107,7 @@ export async function shareBrowser(executablePath: string): Promise<SharedBrowse
     async [Symbol.asyncDispose]() {
       await guard.stdin.close();
       await guard.status;
-      // Its processes write into the profile for a moment after the browser has ended.
+      // Child processes keep writing to the profile briefly after the browser exits.
       await eventually("the profile is gone", () => {
         try {
           Deno.removeSync(profile, { recursive: true });

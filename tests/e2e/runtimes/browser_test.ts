@@ -1,5 +1,5 @@
 /**
- * The packed client in browsers: what bundlers make of it, and how it does in Chromium.
+ * The packed client in browsers: bundling, and behaviour in Chromium.
  *
  * @module
  */
@@ -37,7 +37,7 @@ Deno.test.afterAll(async () => {
   await project?.[Symbol.asyncDispose]();
 });
 
-Deno.test("what a page loads for the client is as small as the README says", async () => {
+Deno.test("the browser bundle is within its documented size", async () => {
   const [, said] = /at most (\d+) KB, compressed/.exec(await Deno.readTextFile(README)) ?? [];
   const text = bundle({ entryPoints: [`${project!.path}/app.js`], minify: true });
   const bytes = gzipSync(text, { level: 9 }).length;
@@ -45,13 +45,13 @@ Deno.test("what a page loads for the client is as small as the README says", asy
   ok(bytes <= Number(said) * 1_000, `the bundle has ${bytes} bytes, and the README says ${said} KB`);
 });
 
-Deno.test("the client is bundled for browsers with default options, and has nothing of Node in it", () => {
+Deno.test("the client bundles for browsers with default options and no Node dependencies", () => {
   const text = bundle({ entryPoints: [`${project!.path}/app.js`] });
   checkForBrowsers(text);
   ok(text.includes("Cannot connect to"), "it is the client");
 });
 
-Deno.test("deno bundle makes a bundle of the client for browsers, too", async () => {
+Deno.test("deno bundle can bundle the client for browsers", async () => {
   const { path } = project!;
   const how = ["bundle", "--quiet", "--platform", "browser", "app.js", "--output", "bundle.js"];
   await runProgram(Deno.execPath(), how, { cwd: path });
@@ -60,7 +60,7 @@ Deno.test("deno bundle makes a bundle of the client for browsers, too", async ()
   ok(text.includes("Cannot connect to"), "it is the client");
 });
 
-Deno.test("the client is loaded when something of it is used, and only then", () => {
+Deno.test("the client is included in a bundle only if it is used", () => {
   const { path } = project!;
   const stdin = { contents: `import { LockError } from "@distrilock/client";`, resolveDir: path };
   equal(bundle({ stdin, minify: true, format: "esm" }), "");
@@ -81,7 +81,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a tab that is closed gives its lock to the other at once",
+  name: "closing a tab passes its lock to another tab immediately",
   ignore,
   async fn() {
     await using host = await openHost(scripts);
@@ -98,7 +98,7 @@ Deno.test({
     await using observer = await connect(host.setting("tcp").url);
     const waiting = async () => (await observer.who("tab")).waiting[0]?.client?.name === "other";
     await eventually("the other tab waits", waiting);
-    // Long before a heartbeat would find out.
+    // The handover must happen long before a heartbeat timeout.
     await one.close();
     ok(await within("the lock goes to the other tab", second) > first);
     equal((await observer.who("tab")).held[0]?.client?.name, "other");
@@ -106,7 +106,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[H-4] a page's wait over HTTP is not begun anew by the browser when its time is over",
+  name: "[H-4] the browser does not retry an HTTP wait that has timed out",
   ignore,
   async fn() {
     await using host = await openHost(scripts);
@@ -132,7 +132,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a handshake that is never answered keeps a page neither from its daemon nor from its lock",
+  name: "a hanging handshake does not stop a page from reaching its daemon or keeping its lock",
   ignore,
   async fn() {
     await using host = await openHost(scripts);
@@ -150,7 +150,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "connect says in a browser that there is no TCP",
+  name: "connect reports that browsers do not support TCP",
   ignore,
   async fn() {
     await using host = await openHost(scripts);
@@ -162,12 +162,12 @@ Deno.test({
     );
     match(
       said,
-      /^Cannot connect to distrilock:\/\/127\.0\.0\.1:13123: .* a browser has no TCP, use ws:\/\/ or wss:\/\/$/,
+      /^Cannot connect to distrilock:\/\/127\.0\.0\.1:13123: Browsers cannot open TCP .* Use a ws:\/\/ or wss:\/\/ address\.$/,
     );
   },
 });
 
-/** Nothing of Node, and none of the words of the command line or of the daemon. */
+/** Asserts that a bundle contains no Node, CLI or daemon code. */
 function checkForBrowsers(text: string): void {
   for (const word of ["node:", "Usage: distrilock", "child_process", "fcntl", "Deno."]) {
     ok(!text.includes(word), `there is ${word} in the bundle`);

@@ -1,6 +1,6 @@
 /**
- * Bundles a program that uses the client, with the bundlers that most people have, for Node and for browsers,
- * and runs what is for Node. It stands in the project of its user, and is run by Node there:
+ * Bundles a program that uses the client with popular bundlers, for Node and for browsers, and runs the Node
+ * bundles. Run this script with Node inside the consumer project:
  *
  * ```sh
  * node bundlers.mjs distrilock://127.0.0.1:13123     # prints the token that each bundle got
@@ -11,7 +11,7 @@
 import { createRequire } from "node:module";
 import process from "node:process";
 
-// By variables, so that only this project has to have them.
+// Import through variables, so that only the consumer project needs these packages.
 const [esbuild, vite, vite7, { default: webpack }] = await Promise.all(
   ["esbuild", "vite", "vite7", "webpack"].map((name) => import(name)),
 );
@@ -19,7 +19,7 @@ const here = import.meta.dirname ?? process.cwd();
 const require = createRequire(import.meta.url);
 const entry = "./program.js";
 
-/** With webpack, all at once. */
+/** Builds all webpack bundles in one run. */
 async function withWebpack() {
   const common = { context: here, mode: "production", entry, optimization: { minimize: false } };
   const asModule = { module: true, library: { type: "module" }, chunkFormat: "module" };
@@ -46,7 +46,7 @@ async function withWebpack() {
   }
 }
 
-/** With esbuild, which has to be told of the worker. */
+/** Bundles with esbuild, which needs the worker as an explicit entry point. */
 async function withEsbuild() {
   // The project has a worker.js of its own, which the client must not run.
   const entryPoints = { main: entry, worker: entry, distrilock_worker: "@distrilock/client/worker" };
@@ -72,7 +72,7 @@ async function withEsbuild() {
   }
 }
 
-/** With Vite, which has to be told of the worker when it bundles packages for Node. */
+/** Bundles with Vite, which needs the worker configured when it bundles packages for Node. */
 async function withVite() {
   const customLogger = vite.createLogger("warn");
   customLogger.warn = customLogger.warnOnce = (text) => {
@@ -116,7 +116,7 @@ for (
 ) {
   if (path.endsWith(".cjs")) require(`./out/${path}`);
   else await import(`./out/${path}`);
-  // What the program makes of itself, so that every kind of bundle is asked in the same way.
+  // The program registers a global, so that every bundle format is called the same way.
   tokens[path] = await globalThis.work(url, workers[path]);
 }
 console.log(JSON.stringify(tokens));

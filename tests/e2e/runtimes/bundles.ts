@@ -1,5 +1,5 @@
 /**
- * What bundlers make of the client and of the suite, with esbuild.
+ * Bundles the client and the suite with esbuild.
  *
  * @module
  */
@@ -8,14 +8,16 @@ import { type BuildOptions, buildSync } from "esbuild";
 
 const SUITE = fileURLToPath(new URL("./suite/", import.meta.url));
 
-/** Bundles, and gives the text. Throws with what esbuild says, warnings too. */
+/** Returns the bundled code. Throws on any esbuild error or warning. */
 export function bundle(options: BuildOptions): string {
   const { outputFiles, warnings } = buildSync({ logLevel: "silent", ...options, bundle: true, write: false });
   if (warnings.length > 0) throw new Error(warnings.map(({ text }) => text).join("\n"));
   return outputFiles.map(({ text }) => text).join("\n");
 }
 
-/** The suite as one file for processes, which finds the client in the packages of its project. */
+/**
+ * Bundles the suite for Node, Bun and Deno. The client is resolved from the project's packages at run time.
+ */
 export function suiteForProcesses(): string {
   const target = "node20";
   const packages = "external";
@@ -28,7 +30,7 @@ export function suiteForProcesses(): string {
   });
 }
 
-/** The program of the pilot of a project. */
+/** Bundles the project's renewal worker for browsers. */
 export function pilotForBrowsers(project: string): string {
   return bundle({
     entryPoints: ["@distrilock/client/worker"],
@@ -38,12 +40,12 @@ export function pilotForBrowsers(project: string): string {
   });
 }
 
-/** The suite and the client of a project as one file for browsers. */
+/** Bundles the suite and the project's client into one file for browsers. */
 export function suiteForBrowsers(project: string): string {
   return bundle({
     entryPoints: [`${SUITE}browser_main.ts`],
     format: "iife",
-    // As if the suite stood in the project.
+    // Resolve imports as if the suite were inside the project.
     nodePaths: [`${project}/node_modules`],
   });
 }

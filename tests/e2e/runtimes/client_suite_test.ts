@@ -1,6 +1,5 @@
 /**
- * The suite of the client on every runtime, over every transport: on Deno from the sources, everywhere from
- * the packed tarball.
+ * Runs the client suite on every runtime and transport from the packed tarball, and on Deno also from source.
  *
  * @module
  */
@@ -27,11 +26,11 @@ import type { TransportName } from "./suite/stage.ts";
 import { type Outcome, runWireless, WIRELESS_NAMES } from "./suite/suite.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
-/** A program with the words before those of the suite. */
+/** An executable and the arguments that precede the suite's own. */
 type Runtime = readonly [string, ...string[]];
 
 const SOURCES_MAIN = fileURLToPath(new URL("./suite/process_main.ts", import.meta.url));
-/** Longest time that a whole run may take before it counts as hanging, in milliseconds. */
+/** Timeout for a whole run, in milliseconds. */
 const RUN_MS_MAX = 60_000;
 
 const { node24, bun, packages } = await openToolbox();
@@ -68,7 +67,7 @@ for (const transport of ["tcp", "websocket"] as const) {
   });
 }
 
-Deno.test("client: the suite passes in the process of the daemon", async () => {
+Deno.test("client: the suite passes with an embedded daemon", async () => {
   using directory = temporaryDirectory();
   await using running = await startDaemon(directory.path);
   const dial = () =>
@@ -88,7 +87,7 @@ for (const [name, words, transport, module] of RUNS) {
 }
 
 Deno.test({
-  name: "a program can have the renewal worker whatever flags Node has, also as a text for -e",
+  name: "the renewal worker starts regardless of Node's flags, including -e",
   ignore: node20 === undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -105,7 +104,7 @@ Deno.test({
   },
 });
 
-Deno.test("a program that was shipped without the renewal worker is told what to do", async () => {
+Deno.test("a missing renewal worker gives an actionable error", async () => {
   const { path } = project!;
   await runProgram("cp", ["-rL", "node_modules/@distrilock/client", "shipped"], { cwd: path });
   await Deno.remove(`${path}/shipped/worker/distrilock_worker.js`);
@@ -113,7 +112,7 @@ Deno.test("a program that was shipped without the renewal worker is told what to
     await shipped.connect("distrilock://127.0.0.1:9", { liveness: "process" })
       .catch(({ message }) => console.log(message));`;
   for (const run of onEveryRuntime("shipped", text)) {
-    match(await run(), /say in the option worker where it is/);
+    match(await run(), /Set the worker option to its path or URL/);
   }
 });
 
@@ -130,7 +129,7 @@ function onEveryRuntime(name: string, text: string, env: Record<string, string> 
   });
 }
 
-/** Ends without closing its client, once a lock was granted for which it had to wait. */
+/** Script that waits for a lock, then finishes without closing its client. */
 const LEAVING = `
 const [url, ca] = process.argv.slice(2);
 const client = await connect(url, { name: "leaving", unref: true, ...(ca && { ca }) });
@@ -140,7 +139,7 @@ console.log(lock.held);`;
 const openssl = hasOpenssl();
 
 for (const tls of [false, true]) {
-  const name = "a process whose client has unref waits for its answers, and ends without closing it";
+  const name = "a process with an unref client waits for pending responses, then exits without closing it";
   Deno.test({ name: tls ? `${name}, over TLS` : name, ignore: tls && !openssl }, async () => {
     using files = temporaryDirectory();
     const made = tls ? makeCertificates(files.path, "right") : undefined;
@@ -168,7 +167,7 @@ for (const url of urls) {
 
 Deno.test({
   name:
-    "a client tells a server with a forged certificate, or that of another host, nothing, whatever NODE_TLS_REJECT_UNAUTHORIZED says",
+    "a client sends nothing to a server with a forged or mismatched certificate, regardless of NODE_TLS_REJECT_UNAUTHORIZED",
   ignore: !openssl,
   async fn() {
     using files = temporaryDirectory();
@@ -201,7 +200,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "a client on a Bun that takes any host's certificate for an IP address wants a host name",
+  name: "a client requires a host name on Bun versions that accept any certificate for an IP address",
   ignore: !openssl || !bun,
   async fn() {
     await using daemon = await startTlsDaemon();
@@ -217,7 +216,7 @@ Deno.test({
   },
 });
 
-/** Connects with the authority as bytes, with a byte order mark, and with an empty text. */
+/** Script that passes the CA as bytes, with a byte order mark, and as an empty string. */
 const TRUSTING = `
 import { Buffer } from "node:buffer";
 const [url, text] = process.argv.slice(2);
@@ -225,14 +224,20 @@ for (const ca of [Buffer.from(text), "\\ufeff" + text, ""]) {
   console.log(await connect(url, { ca }).then((client) => client.close(), ({ message }) => message) ?? "ok");
 }`;
 
-Deno.test({ name: "every runtime takes the same as ca, and no empty text", ignore: !openssl }, async () => {
-  await using daemon = await startTlsDaemon();
-  for (const run of onEveryRuntime("trusting", TRUSTING)) {
-    match(await run(daemon.url, daemon.ca), /^ok\nok\nCannot connect to .* has no certificate in PEM\n$/);
-  }
-});
+Deno.test(
+  { name: "every runtime accepts the same ca formats and rejects an empty string", ignore: !openssl },
+  async () => {
+    await using daemon = await startTlsDaemon();
+    for (const run of onEveryRuntime("trusting", TRUSTING)) {
+      match(
+        await run(daemon.url, daemon.ca),
+        /^ok\nok\nCannot connect to .* contains no PEM certificate\.\n$/,
+      );
+    }
+  },
+);
 
-Deno.test("a process ends when it has given up a server that does not answer its TLS handshake", async () => {
+Deno.test("a process can exit after a TLS handshake times out", async () => {
   // The kernel accepts the connections.
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const program =
@@ -243,7 +248,7 @@ Deno.test("a process ends when it has given up a server that does not answer its
 });
 
 Deno.test({
-  name: "connect says on Node 20 how to have a WebSocket",
+  name: "connect explains how to provide a WebSocket on Node 20",
   ignore: node20 === undefined,
   async fn() {
     const program = `import { connect } from "@distrilock/client";
@@ -253,12 +258,12 @@ Deno.test({
     });
     match(
       output,
-      /^ConnectionError Cannot connect to ws:.* has no WebSocket, .* Node 22, or the option webSocket\n$/,
+      /^ConnectionError Cannot connect to ws:.* has no WebSocket\. .* Node 22 or later, or the webSocket option\.\n$/,
     );
   },
 });
 
-/** Runs the suite in a process to its own end. */
+/** Runs the suite in a subprocess, which must exit by itself. */
 async function play(
   [program, ...words]: Runtime,
   main: string,

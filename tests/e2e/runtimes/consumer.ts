@@ -1,5 +1,5 @@
 /**
- * A program of somebody who uses the client, with all of its types. It is compiled, never run.
+ * A sample consumer that uses all of the client's types. It is compiled but never run.
  *
  * @module
  */
@@ -73,7 +73,7 @@ import {
   type WebSocketMaker,
 } from "@distrilock/client";
 
-/** Each type once, so that none of them is an `any` that nobody notices. */
+/** References every type, so that none can silently become `any`. */
 export interface Everything {
   readonly asking: AcquireOptions & TryOptions & ConvertOptions & BreakOptions & ListOptions & WatchOptions;
   readonly connecting: ConnectOptions & LockListeners & ClientProfile;
@@ -103,7 +103,7 @@ export interface Everything {
   readonly words: ErrorCode | EventName | Guarantee | LossReason | Mode | ModeName;
 }
 
-/** What a program does all day. */
+/** Exercises the locking API. */
 export async function work(signal: AbortSignal): Promise<number> {
   await using client: Client = await connect(new URL("ws://127.0.0.1:13124"), { name: "consumer", signal });
   const token = await client.request("invoice/42", { mode: "exclusive", wait: 30_000 }, (lock) => lock.token);
@@ -124,7 +124,7 @@ export async function work(signal: AbortSignal): Promise<number> {
   return token;
 }
 
-/** What a candidate does, and who looks for the leader. */
+/** Exercises leader election and observation. */
 export async function schedule(client: Client, signal: AbortSignal): Promise<string | undefined> {
   await client.lead("scheduler", { value: "http://10.0.0.7:8080", signal }, ({ token, lock }) => {
     lock.assertHeld();
@@ -135,14 +135,14 @@ export async function schedule(client: Client, signal: AbortSignal): Promise<str
   return undefined;
 }
 
-/** What a program of the web does. */
+/** Exercises the Web Locks API. */
 export async function workOnTheWeb(client: Client): Promise<number> {
   const locks = new WebLocks(client, { stealMs: STEAL_MS });
   await locks.request("invoice/42", { ifAvailable: true }, (lock) => lock?.token ?? 0);
   return await locks.request("invoice/42", (lock) => lock.token);
 }
 
-/** What went wrong. */
+/** Exercises the error types. */
 export function explain(error: unknown): ErrorCode | LossReason | undefined {
   if (error instanceof LockLostError) return error.reason;
   if (error instanceof LockTimeoutError || error instanceof ConnectionError) return error.code;

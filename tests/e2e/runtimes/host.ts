@@ -1,16 +1,16 @@
 /**
- * The host of a run of the suite: a daemon, a port that says nothing, and a small web server that has a page
- * for browsers, and that gives a case what it wants: wires to the daemon that can be cut, and more daemons on
- * the same directory.
+ * The environment for a suite run: a daemon, a port that never responds, and a control server. The control
+ * server serves the browser page, and lets test cases create relays (`wires`) that can be disconnected and
+ * extra daemons on the same directory.
  *
  * ```text
  * GET    /                              the page
- * GET    /pilot.js                      the program of a pilot
+ * GET    /pilot.js                      the renewal worker's script
  * POST   /wires?transport=tcp           {"id":1,"url":"distrilock://127.0.0.1:40123"}
- * POST   /wires/1/cut                   cuts the connections that are on it now
- * DELETE /wires/1                       cuts it for good
+ * POST   /wires/1/cut                   drops the relay's current connections
+ * DELETE /wires/1                       stops the relay
  * POST   /daemons?transport=websocket   {"id":2,"url":"ws://127.0.0.1:40321/v1/ws"}
- * DELETE /daemons/2                     ends it
+ * DELETE /daemons/2                     stops the daemon
  * ```
  *
  * @module
@@ -20,23 +20,23 @@ import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from 
 import { Relay } from "../../support/relay.ts";
 import type { Setting, TransportName } from "./suite/stage.ts";
 
-/** A host, closed at the end. */
+/** A running test environment, closed on disposal. */
 export interface Host extends AsyncDisposable {
-  /** Where the page for browsers is. */
+  /** URL of the browser test page. */
   readonly pageUrl: string;
-  /** The setting for clients of that transport. */
+  /** Returns the suite configuration for a transport. */
   setting(transport: TransportName): Setting;
 }
 
-/** What a host has for browsers. */
+/** Scripts served to browsers. */
 export interface Scripts {
-  /** What its page runs. */
+  /** The page's script. */
   readonly page: string;
-  /** The program of a pilot. */
+  /** The renewal worker's script. */
   readonly pilot: string;
 }
 
-/** Opens a host. */
+/** Starts the test environment. */
 export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Promise<Host> {
   await using stack = new AsyncDisposableStack();
   const directory = stack.use(temporaryDirectory());
@@ -62,11 +62,11 @@ export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Prom
   };
 }
 
-/** What cases asked for. */
+/** The relays and daemons created by test cases. */
 class Props implements AsyncDisposable {
-  /** With what daemons are started. */
+  /** Flags for new daemons. */
   flags: readonly string[] = [];
-  /** Where wires lead to. */
+  /** The daemon that relays forward to. */
   daemon: Place | undefined;
   readonly #directory: string;
   readonly #wires = new Map<number, Relay>();
@@ -77,7 +77,7 @@ class Props implements AsyncDisposable {
     this.#directory = directory;
   }
 
-  /** Does what a request says; undefined when it says nothing that is known. */
+  /** Handles a control request. Returns undefined for an unknown route. */
   async answer(method: string, { pathname, searchParams }: URL): Promise<Response | undefined> {
     const [, kind, id, verb] = pathname.split("/");
     const transport = searchParams.get("transport") === "tcp" ? "tcp" : "websocket";
@@ -127,7 +127,7 @@ function urlOf({ url, webSocketUrl }: Place, transport: TransportName): string {
   return transport === "tcp" ? url : webSocketUrl;
 }
 
-/** A page that shares memory with its workers has to be kept apart from others. */
+/** A page needs cross-origin isolation to share memory with its workers. */
 const ISOLATED = {
   "cross-origin-opener-policy": "same-origin",
   "cross-origin-embedder-policy": "require-corp",
@@ -145,12 +145,12 @@ function servePage(props: Props, { page, pilot }: Scripts): Deno.HttpServer<Deno
   });
 }
 
-/** A port where connections are taken, and nothing is said. */
+/** Opens a port that accepts connections and never responds. */
 function openMutePort(): Promise<{ readonly port: number } & Disposable> {
   const sockets = new Set<Socket>();
   const server: Server = createServer((socket) => {
     sockets.add(socket);
-    // What becomes of a connection that was given up is not looked at.
+    // Ignore errors on abandoned connections.
     socket.on("error", () => {}).on("close", () => sockets.delete(socket)).resume();
   });
   const dispose = () => {

@@ -1,5 +1,5 @@
 /**
- * The npm package as those find it who install it.
+ * The npm package, as installed in a consumer project.
  *
  * @module
  */
@@ -12,15 +12,15 @@ import { openToolbox, type ProgramOptions, runProgram } from "./toolbox.ts";
 const CLIENT = new URL("../../../client/", import.meta.url);
 const CONSUMER = new URL("./consumer.ts", import.meta.url);
 
-/** Modules that do something when they are loaded. */
+/** Modules with side effects on import. */
 const PROGRAMS = /^(?:cli\/distrilock|worker\/(?:browser\/)?distrilock_worker)\.js$/;
 
 const NODE = { lib: ["es2022"], types: ["node"] } as const;
 const BROWSER = { lib: ["es2022", "dom"], types: [] } as const;
 
-/** All ways to resolve a package that a compiler has, with and without what Node and browsers have. */
+/** Every module resolution mode of each compiler, with and without the Node and DOM types. */
 const COMPILATIONS = {
-  // The oldest that knows `await using`.
+  // The oldest version that supports `await using`.
   typescript52: [
     { module: "commonjs", moduleResolution: "node10", ...BROWSER },
     { module: "es2022", moduleResolution: "node10", ...NODE },
@@ -28,7 +28,7 @@ const COMPILATIONS = {
     { module: "nodenext", moduleResolution: "nodenext", ...BROWSER },
     { module: "esnext", moduleResolution: "bundler", ...BROWSER },
   ],
-  // node10 is gone there.
+  // TypeScript 7 no longer supports node10 resolution.
   typescript7: [
     { module: "node16", moduleResolution: "node16", ...BROWSER },
     { module: "nodenext", moduleResolution: "nodenext", ...NODE },
@@ -37,7 +37,7 @@ const COMPILATIONS = {
   ],
 } as const;
 
-/** What the project has beside the client. */
+/** Packages installed alongside the client. */
 const TOOLS = [
   "@arethetypeswrong",
   "@types",
@@ -63,7 +63,7 @@ Deno.test.afterAll(async () => {
   await project?.[Symbol.asyncDispose]();
 });
 
-Deno.test("the package has its modules with their types, a README and a licence, and nothing else", async () => {
+Deno.test("the package contains only its modules, types, README and licence", async () => {
   const listed = await runProgram("tar", ["tzf", project!.tarball], { cwd: "." });
   const files = listed.trim().split("\n").map((path) => path.replace(/^package\//, ""));
   const [documents, modules] = [files.filter((path) => !isModule(path)), files.filter(isModule)];
@@ -75,7 +75,7 @@ Deno.test("the package has its modules with their types, a README and a licence,
   }
 });
 
-Deno.test("the package's manifest says what npm and bundlers have to know", async () => {
+Deno.test("package.json has the fields that npm and bundlers need", async () => {
   const manifest = JSON.parse(await readInstalled("package.json"));
   const { version } = JSON.parse(await Deno.readTextFile(new URL("deno.json", CLIENT)));
   equal(manifest.version, version);
@@ -93,7 +93,7 @@ Deno.test("the package's manifest says what npm and bundlers have to know", asyn
   deepEqual(Object.keys(manifest.exports).toSorted(), [".", "./package.json", "./worker"]);
 });
 
-Deno.test("no file of the package names the place where it was built", async () => {
+Deno.test("no packaged file contains the build path", async () => {
   const { pathname } = new URL("../", CLIENT);
   for (const path of await installedFiles()) {
     const text = await readInstalled(path);
@@ -101,7 +101,7 @@ Deno.test("no file of the package names the place where it was built", async () 
   }
 });
 
-Deno.test("the package's README leads to nothing that is not there", async () => {
+Deno.test("the package's README has no broken links", async () => {
   const text = await readInstalled("README.md");
   ok(!text.includes("`docs/"), "it names no document of the project");
   const links = [...text.matchAll(/\]\(([^)]*)\)/g)].map(([, link]) => link);
@@ -115,7 +115,7 @@ Deno.test("every module of the package can be loaded by Node", async () => {
   await runProgram("node", ["load.mjs"], { cwd: project!.path });
 });
 
-Deno.test("[smoke:npm] the example of the package's README runs word for word", async () => {
+Deno.test("[smoke:npm] the example in the package's README runs unmodified", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const [, example = ""] = /^```ts.*\n([^]*?)^```/m.exec(await readInstalled("README.md")) ?? [];
@@ -130,7 +130,7 @@ Deno.test("[smoke:npm] the example of the package's README runs word for word", 
   ok(Number(asked.token) > 0, "it was guarded by a token");
 });
 
-Deno.test("Deno checks a program against the package when that is installed as its README says", async () => {
+Deno.test("Deno type-checks a program against the package, installed as the README describes", async () => {
   using directory = temporaryDirectory();
   const [, install = ""] = /`npm (install [^`]*\.\/package)`/.exec(await readInstalled("README.md")) ?? [];
   const options = { cwd: directory.path };
@@ -163,7 +163,7 @@ Deno.test("npx distrilock runs the commands of the client", async () => {
 });
 
 for (const [compiler, ways] of Object.entries(COMPILATIONS)) {
-  Deno.test(`programs compile strictly against the package's types in all ways of ${compiler}`, async () => {
+  Deno.test(`the package's types compile strictly in every resolution mode of ${compiler}`, async () => {
     await compile(compiler, ways);
   });
 }
@@ -176,7 +176,7 @@ Deno.test("publint and attw find nothing wrong with the package", async () => {
   );
 });
 
-Deno.test("require gives the client also where Node cannot require a module", async () => {
+Deno.test("require loads the client even where Node cannot require ES modules", async () => {
   const { path } = project!;
   await using daemon = await openDaemon();
   await Deno.writeTextFile(`${path}/required.cjs`, REQUIRED);
@@ -193,7 +193,7 @@ Deno.test("locks can be disposed of where Symbol.asyncDispose is missing, as und
   deepEqual(JSON.parse(output), { error: "mine", held: false });
 });
 
-Deno.test("the types compile for a target as old as es2017, without those of Node", async () => {
+Deno.test("the types compile for es2017 without Node's types", async () => {
   const { path } = project!;
   await Deno.writeTextFile(`${path}/old.ts`, OLD);
   const compilerOptions = { target: "es2017", moduleResolution: "node10", types: [], noEmit: true };
@@ -211,7 +211,7 @@ Deno.test("jest, ts-jest and vitest run programs that take locks", async () => {
   await runQuietly(["node_modules/vitest/vitest.mjs", "run", "--globals", "vitest.test"], { cwd: path, env });
 });
 
-Deno.test("webpack, esbuild and Vite make bundles that take locks through a worker, and warn of nothing", async () => {
+Deno.test("webpack, esbuild and Vite bundle without warnings, and the bundles lock through a worker", async () => {
   const { path } = project!;
   await using files = serveFiles(`${path}/out`);
   const origin = `http://127.0.0.1:${files.addr.port}`;
@@ -262,7 +262,7 @@ function serveFiles(directory: string): Deno.HttpServer<Deno.NetAddr> {
   });
 }
 
-/** Runs a program of Node; a warning is an error. Gives its output. */
+/** Runs Node and returns its output. A warning fails the test. */
 async function runQuietly(args: readonly string[], options: ProgramOptions): Promise<string> {
   const { success, stdout, stderr } = await new Deno.Command("node", {
     args: [...args],
@@ -275,8 +275,8 @@ async function runQuietly(args: readonly string[], options: ProgramOptions): Pro
 }
 
 /**
- * Compiles the consumer, and where a module may wait also the README's example; with the types of Node what
- * hands over a class of `ws`, too. All ways are one run of the compiler.
+ * Compiles the consumer in all configurations with one compiler run. Includes the README example where
+ * top-level await is available, and the `ws` example where Node's types are.
  */
 async function compile(
   compiler: string,
@@ -315,18 +315,18 @@ import { WebSocket } from "ws";
 export const client = await connect("ws://127.0.0.1:13124", { webSocket: WebSocket });
 `;
 
-/** Prints what those find who judge packages. */
+/** Script that prints the findings of publint and attw. */
 const JUDGE = `
 import { readFileSync } from "node:fs";
 import { checkPackage, createPackageFromTarballData } from "@arethetypeswrong/core";
 import { publint } from "publint";
 
 const { messages } = await publint({ pkgDir: "node_modules/@distrilock/client", strict: true, pack: false });
-// It would have the condition "browser" in a field "imports", whose names Deno cannot resolve in the sources.
+// publint suggests a "browser" condition under "imports", but Deno cannot resolve those names in the sources.
 const found = messages.filter(({ code }) => code !== "USE_EXPORTS_OR_IMPORTS_BROWSER");
 const tarball = createPackageFromTarballData(new Uint8Array(readFileSync(process.argv[2])));
 const { problems } = await checkPackage(tarball);
-// The program of a thread is an ES module only: nobody requires it.
+// The worker script is ESM-only by design and is never loaded from CommonJS.
 const isMeant = ({ entrypoint, kind }) => entrypoint === "./worker" && kind === "CJSResolvesToESM";
 console.log(JSON.stringify([...found, ...problems.filter((problem) => !isMeant(problem))]));
 `;
@@ -336,7 +336,7 @@ export { connect } from "@distrilock/client";
 export * from "@distrilock/client/worker";
 `;
 
-/** Takes a lock, is refused another one, and meets the errors of the other copy. */
+/** Script that acquires a lock, is refused a second, and checks errors across the CommonJS and ESM copies. */
 const REQUIRED = `
 const { connect, LockError } = require("@distrilock/client");
 
@@ -380,7 +380,7 @@ test("a lock is taken, and another one refused", async () => {
 `;
 const IMPORT = `import { connect, LockError } from "@distrilock/client";`;
 
-/** Tests of a user of the client, with the settings of who runs them. */
+/** Sample consumer tests and their test runner configurations. */
 const RUNNERS = {
   "jest.test.cjs": `const { connect, LockError } = require("@distrilock/client");${TEST}`,
   "jest_typed.ts": `${IMPORT}
@@ -397,7 +397,7 @@ declare const expect: (value: unknown) => { rejects: { toBeInstanceOf(type: unkn
   }),
 };
 
-/** What is bundled. */
+/** The program to bundle. */
 const BUNDLED = `
 import { connect } from "@distrilock/client";
 
@@ -409,7 +409,7 @@ globalThis.work = async (url, worker) => {
 };
 `;
 
-/** What stands for the world of the example: the port of the test's daemon, and the site that is asked. */
+/** Returns stubs for the README example: the test daemon's port and the site that the example fetches. */
 function standIn(port: number): string {
   return `
 import net from "node:net";

@@ -1,23 +1,21 @@
 /**
- * A project of somebody who uses the client: an empty directory, into which npm installed the packed tarball,
- * and nothing else.
+ * A consumer project: an empty directory with only the packed tarball installed.
  *
  * @module
  */
 import { packClient } from "../../../tools/pack.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
-/** A project, removed at the end. */
+/** A temporary project, removed on disposal. */
 export interface Project extends AsyncDisposable {
   readonly path: string;
   readonly tarball: string;
-  /** Where npm and others find a home without settings and caches. */
+  /** An empty home directory, so that tools find no settings or caches. */
   readonly home: string;
 }
 
 /**
- * Packs the client, and installs it. Nothing is fetched: the package needs no other. `tools` are packages of
- * the toolbox that the project has, too.
+ * Packs and installs the client offline, since it has no dependencies. `tools` lists toolbox packages to add.
  */
 export async function installedProject(tools: readonly string[] = []): Promise<Project> {
   const scratch = await Deno.makeTempDir({ prefix: "distrilock-project-" });

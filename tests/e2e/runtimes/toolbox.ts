@@ -1,6 +1,6 @@
 /**
- * Runtimes and compilers of others, at exact versions, from the npm registry: `toolbox/package.json` names
- * them, and its lock file has their hashes. They are fetched once into `dist/`, for all tests and all runs.
+ * Third-party runtimes and compilers from npm, pinned by `toolbox/package.json` and its lock file. They are
+ * installed once into `dist/` and shared by all test runs.
  *
  * @module
  */
@@ -11,24 +11,24 @@ const SOURCE = `${ROOT}tests/e2e/runtimes/toolbox`;
 const ARCHITECTURE = Deno.build.arch === "aarch64" ? "arm64" : "x64";
 const BUN_ARCHITECTURE = Deno.build.arch === "aarch64" ? "aarch64" : "x64";
 
-/** What is in the toolbox: paths. */
+/** Paths of the installed tools. */
 export interface Toolbox {
   /** The directory of its packages. */
   readonly packages: string;
-  /** The programs; undefined where there is none for this machine. */
+  /** Runtime executables; undefined if unavailable on this platform. */
   readonly node24: string | undefined;
   readonly bun: string | undefined;
   /** A release of Deno, and a program that was compiled with it; undefined where there is none. */
   readonly compiler: { readonly deno: string; readonly compiled: string } | undefined;
 }
 
-/** Opens the toolbox, which is filled when it is not yet. Throws with what npm says when it cannot be. */
+/** Opens the toolbox, installing it if necessary. Throws with npm's output on failure. */
 export async function openToolbox(): Promise<Toolbox> {
   const lock = await Deno.readTextFile(`${SOURCE}/package-lock.json`);
   const directory = `${ROOT}dist/toolbox/${await digest(lock)}`;
   await Deno.mkdir(directory, { recursive: true });
   using guard = await Deno.open(`${directory}/.lock`, { create: true, write: true });
-  // Several test files run at once, and all of them want it.
+  // Serialize installation, because test files run concurrently.
   await guard.lock(true);
   if (!isThere(`${directory}/.filled`)) await fill(directory);
   const packages = `${directory}/node_modules`;
@@ -42,7 +42,7 @@ export async function openToolbox(): Promise<Toolbox> {
   };
 }
 
-/** Runs a program to its end; throws with all that it said when it fails. Gives its output. */
+/** Runs a program and returns its stdout. Throws with its full output on failure. */
 export async function runProgram(
   program: string,
   args: readonly string[],
@@ -61,9 +61,9 @@ export async function runProgram(
 /** Where and how a program runs. */
 export interface ProgramOptions {
   readonly cwd: string;
-  /** Variables beside those of this process. */
+  /** Additional environment variables. */
   readonly env?: Readonly<Record<string, string>>;
-  /** Ends the program. */
+  /** Kills the program when aborted. */
   readonly signal?: AbortSignal;
 }
 
@@ -71,7 +71,7 @@ async function fill(directory: string): Promise<void> {
   for (const name of ["package.json", "package-lock.json"]) {
     await Deno.copyFile(`${SOURCE}/${name}`, `${directory}/${name}`);
   }
-  // Nothing in it needs an install script: the programs are in the packages.
+  // No install scripts are needed, because the packages contain the executables.
   await runProgram("npm", ["ci", "--ignore-scripts", "--no-audit", "--no-fund"], { cwd: directory });
   await Deno.writeTextFile(`${directory}/.filled`, "");
 }

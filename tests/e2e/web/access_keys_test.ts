@@ -1,4 +1,4 @@
-// The web page of a daemon that wants access keys: what each may see and do, and where an access key is kept.
+// The web UI with access keys: what each subject can see and do, and where the key is stored.
 import { equal, ok } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
 import { openBrowser } from "../runtimes/browser.ts";
@@ -14,8 +14,7 @@ const RULES = {
 };
 
 Deno.test({
-  name:
-    "web page: asks for an access key, shows what it may see, does what it may do, and keeps it no longer than wished",
+  name: "web UI: prompts for an access key, respects its permissions and stores it only as long as requested",
   ignore: chromium === undefined,
   async fn() {
     using directory = temporaryDirectory();
@@ -42,24 +41,24 @@ Deno.test({
     ok(await seen.page.isVisible("#access-key-dialog"));
     await use("nobody");
     await seen.shows("#state", "No access");
-    await seen.shows("#access-key-why", "Cannot");
+    await seen.shows("#access-key-why", "Authentication");
     equal(await seen.count("#lock-rows > tr"), 0);
 
     await use("reader");
     await seen.live();
     await seen.shows("#locks-count", /^1$/);
     await seen.shows("#lock-rows", "invoice/42");
-    await seen.shows("#sessions-empty", /Not shown\. .*lacks the right admin/);
+    await seen.shows("#sessions-empty", /Not shown\. .*lacks the admin permission/);
     await seen.page.click("#lock-rows button");
     await seen.page.click("#name-body button");
     await seen.page.fill("#break-name", "invoice/42");
     await seen.page.fill("#break-reason", "may not");
     await seen.page.click("#break-submit");
-    await seen.shows("#break-error", "lacks the right break for invoice/42");
+    await seen.shows("#break-error", /"invoice\/42": \S+ lacks the break permission for this name/);
     ok(!lock.signal.aborted);
     await seen.page.keyboard.press("Escape");
     await seen.page.keyboard.press("Escape");
-    // A page that is loaded anew shows the lock that its address names.
+    // After a reload, the UI shows the lock named in the URL.
     await seen.page.waitForFunction("location.hash === ''");
     await seen.page.reload();
     await seen.shows("#state", "No access");

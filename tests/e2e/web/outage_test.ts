@@ -1,4 +1,4 @@
-// What the web page shows while its daemon is away, and when it is back.
+// The web UI during and after a daemon outage.
 import { equal } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
 import { openBrowser } from "../runtimes/browser.ts";
@@ -11,7 +11,7 @@ import { withLimit } from "../../support/limits.ts";
 const ignore = chromium === undefined;
 
 Deno.test({
-  name: "web page: says that it is not live while the daemon is away, and is right again when it is back",
+  name: "web UI: shows that it is not live during an outage, and recovers afterwards",
   ignore,
   async fn() {
     using directory = temporaryDirectory();
@@ -28,9 +28,9 @@ Deno.test({
       await first.status;
     }
     await seen.shows("#state", "Not live");
-    await seen.shows("#stale", /This is what was known at \d\d:\d\d:\d\d, \d+ s ago/);
+    await seen.shows("#stale", /Last updated at \d\d:\d\d:\d\d, \d+ s ago/);
     await seen.shows("#lock-rows", "before");
-    // Ages stand still: nobody knows whether it is still held.
+    // Ages freeze, because the lock may no longer be held.
     const age = await seen.text("#lock-rows > tr");
     await seen.shows("#stale", /, ([3-9]|\d\d) s ago/);
     equal(await seen.text("#lock-rows > tr"), age);
@@ -51,7 +51,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "web page: says that the daemon leaves service, and keeps what it knew",
+  name: "web UI: reports a drain and keeps its last known state",
   ignore,
   async fn() {
     using directory = temporaryDirectory();
@@ -63,14 +63,14 @@ Deno.test({
     await seen.live();
     await new RestPeer(daemon).ask("POST /v1/drain", { body: {} });
     await seen.shows("#state", "Not live");
-    await seen.shows("#draining", "leaves service");
+    await seen.shows("#draining", "shutting down");
     await seen.shows("#lock-rows", "held");
     await seen.check();
   },
 });
 
 Deno.test({
-  name: "web page: is no session while the browser keeps it for the way back, and is live again then",
+  name: "web UI: closes its session in the back/forward cache and reconnects when restored",
   ignore,
   async fn() {
     using directory = temporaryDirectory();

@@ -1,4 +1,4 @@
-// The web page in a real browser, against a real daemon with real locks.
+// The web UI in a real browser, against a real daemon.
 import { deepEqual, equal, fail, ok } from "node:assert/strict";
 import { type Client, connect } from "../../../mod.ts";
 import { shareBrowser, type SharedBrowser } from "../runtimes/browser.ts";
@@ -14,7 +14,7 @@ import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 import { chromium, Visit, type VisitOptions } from "./visit.ts";
 
-/** What a client may say of itself, and what must stay text. */
+/** An XSS payload in client metadata, which must be rendered as text. */
 const HOSTILE = `<img src=x onerror="violations.push('ran')"><script>violations.push('ran')</script>`;
 const ROWS = "#lock-rows > tr";
 
@@ -53,7 +53,7 @@ async function openStage(): Promise<Stage> {
 
 function test(name: string, fn: (stage: Stage) => Promise<void>): void {
   Deno.test({
-    name: `web page: ${name}`,
+    name: `web UI: ${name}`,
     ignore: chromium === undefined,
     async fn() {
       await using stage = await openStage();
@@ -62,7 +62,7 @@ function test(name: string, fn: (stage: Stage) => Promise<void>): void {
   });
 }
 
-test("[smoke:web] without locks it gives a command that takes one, and shows that lock and its end without a reload", async ({ client, visit }) => {
+test("[smoke:web] the empty state suggests a command, whose lock appears and disappears without a reload", async ({ client, visit }) => {
   const seen = await visit();
   await seen.live();
   await seen.shows("#trouble", "Nothing is locked");
@@ -78,10 +78,10 @@ test("[smoke:web] without locks it gives a command that takes one, and shows tha
     .output();
   ok(success, command);
   await seen.shows(ROWS, /^my-first-lock .*trying it out \d+ s$/);
-  await seen.shows("#trouble", "All is well 1 lock held, nobody waits.");
+  await seen.shows("#trouble", "No stuck requests 1 lock held, no waiters.");
   const lock = await client.acquire("invoice/42", { reason: "rebill", labels: { team: "billing" } });
   await seen.shows(ROWS, /^invoice\/42 billing-1 app3, pid 4711 rebill \d+ s$/);
-  await seen.shows("#feed-rows", "app3 billing-1 was granted invoice/42");
+  await seen.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
   await seen.shows("#numbers [data-field=held]", "2");
   await lock.release();
   await seen.shows("#locks-count", /^1$/);
@@ -89,7 +89,7 @@ test("[smoke:web] without locks it gives a command that takes one, and shows tha
   await seen.check();
 });
 
-test("of a chain of waits it names at the top who blocks everybody, since when, why, and where it is", async ({ daemon, client, visit }) => {
+test("shows a wait chain's root blocker at the top, with its age, reason and host", async ({ daemon, client, visit }) => {
   await using deploy = await connect(daemon.url, { name: "deploy" });
   await using report = await connect(daemon.url, { name: "report-7" });
   const a = await client.acquire("database", { reason: "new index", labels: { contact: "anna" } });
@@ -103,14 +103,14 @@ test("of a chain of waits it names at the top who blocks everybody, since when, 
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
   await seen.shows(
     "#trouble-list dl",
-    /^holds database since [\d:]+, \d+ s ago why new index where app3, pid 4711 contact anna$/,
+    /^holds database since [\d:]+, \d+ s ago reason new index host app3, pid 4711 contact anna$/,
   );
   await seen.shows(
     "#trouble-list ol",
     /^\d+ s deploy at 127.0.0.1 waits for database \d+ s report-7 at 127.0.0.1 behind deploy at 127.0.0.1 waits for web$/,
   );
   equal(await seen.page.title(), `2 stuck · ${await seen.text("#daemon")}`);
-  // Names with waiters stand first, whatever they are called.
+  // Names with waiters sort first.
   await seen.shows(`${ROWS}:nth-child(1)`, /^database .* 1 for \d+ s$/);
   await seen.shows(`${ROWS}:nth-child(2)`, /^web deploy shared .* 1 for \d+ s$/);
   await a.release();
@@ -119,22 +119,22 @@ test("of a chain of waits it names at the top who blocks everybody, since when, 
   await seen.check();
 });
 
-test("labels replace no facts of a blocker", async ({ daemon, client, visit }) => {
+test("labels cannot override a blocker's details", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url);
   await client.acquire("a", {
     reason: "real",
     atLeast: 60_000,
-    labels: { until: "x", where: "y", why: "z" },
+    labels: { until: "x", host: "y", reason: "z" },
   });
   other.acquire("a").catch(whateverItIs);
   const seen = await visit();
   await seen.shows(
     "#trouble-list dl",
-    /until at least .* why real where app3, pid 4711 until x where y why z$/,
+    /until at least .* reason real host app3, pid 4711 until x host y reason z$/,
   );
 });
 
-test("who waits for a name that nobody holds is behind a request for several names", async ({ daemon, client, visit }) => {
+test("shows a waiter for a free name as blocked by a multi-name request", async ({ daemon, client, visit }) => {
   await using both = await connect(daemon.url, { name: "both" });
   await using last = await connect(daemon.url, { name: "last" });
   await client.acquire("nightly");
@@ -151,23 +151,23 @@ test("who waits for a name that nobody holds is behind a request for several nam
   equal(await seen.count("#trouble-list h2"), 1);
 });
 
-test("of a holder whose client is gone it tells when the lock ends", async ({ daemon, client, visit }) => {
+test("shows when a disconnected holder's lock expires", async ({ daemon, client, visit }) => {
   const { peer } = await graceful(() => connectRaw(daemon, "tcp", { hello: false }), 600_000);
   await peer.ask({ id: 2, op: "acquire", name: "nightly" });
   client.acquire("nightly").catch(whateverItIs);
   const seen = await visit({ width: 1_100, hash: "#lock=nightly" });
-  await seen.shows("#name-body", "Ends when its client goes");
+  await seen.shows("#name-body", "Expires when the session closes");
   peer.end();
-  await seen.shows("#name-body", /Ends in 9 min \d+ s, as its client is not connected/);
-  await seen.shows("#trouble-list dl", /ends in 9 min, as its client is not connected/);
-  await seen.shows("#session-rows", /detached, ends in 9 min/);
+  await seen.shows("#name-body", /Expires in 9 min \d+ s, because the client is disconnected/);
+  await seen.shows("#trouble-list dl", /expires in 9 min, because the client is disconnected/);
+  await seen.shows("#session-rows", /detached, expires in 9 min/);
   const isCut =
     "[...document.querySelectorAll('#session-rows .state')].some((e) => e.scrollWidth > e.clientWidth)";
   equal(await seen.page.evaluate(isCut), false);
   await seen.check();
 });
 
-test("those who wait for each other are told as a circle", async ({ daemon, client, visit }) => {
+test("shows mutual waits as a cycle", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7" });
   await client.acquire("a");
   await other.acquire("b");
@@ -175,11 +175,11 @@ test("those who wait for each other are told as a circle", async ({ daemon, clie
   const seen = await visit();
   await seen.shows(
     "#trouble-list",
-    /^(billing-1 at app3 and report-7 at 127.0.0.1|report-7 at 127.0.0.1 and billing-1 at app3) wait for each other Each holds/,
+    /^(billing-1 at app3 and report-7 at 127.0.0.1|report-7 at 127.0.0.1 and billing-1 at app3) are deadlocked Each holds/,
   );
 });
 
-test("of slots it tells that there are too few", async ({ daemon, client, visit }) => {
+test("shows that a semaphore has too few free slots", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url);
   for (let slot = 0; slot < 2; slot++) await client.acquire("build", { slots: 2 });
   await other.acquire("a");
@@ -188,10 +188,10 @@ test("of slots it tells that there are too few", async ({ daemon, client, visit 
   third.acquire("a").catch(whateverItIs);
   const seen = await visit();
   await seen.shows("#trouble-list", /waits for a/);
-  await seen.shows("#trouble-list h2", /^build has 2 slots, and 1 request too many$/);
+  await seen.shows("#trouble-list h2", /^build has 2 slots, with 1 request waiting$/);
 });
 
-test("who keeps out a path lock or a conversion is named", async ({ daemon, directory, client, visit }) => {
+test("names the blocker of a path lock or conversion", async ({ daemon, directory, client, visit }) => {
   await using other = await startDaemon(directory);
   await using far = await connect(other.url, { name: "far-away" });
   await using near = await connect(daemon.url, { name: "near" });
@@ -200,17 +200,17 @@ test("who keeps out a path lock or a conversion is named", async ({ daemon, dire
   await near.acquire("x", { mode: "PR" });
   const lock = await client.acquire("x", { mode: "PR" });
   const seen = await visit();
-  await seen.shows("#trouble-title", /^All is well$/);
+  await seen.shows("#trouble-title", /^No stuck requests$/);
   for (const path of ["docs/a", "site"]) client.acquire(path, { tree: true }).catch(whateverItIs);
   lock.convert("EX").catch(whateverItIs);
-  await seen.shows("body", /waits for a conversion of x/);
+  await seen.shows("body", /is waiting for a conversion of x/);
   await seen.shows(
     "#trouble-list",
     /^near .* blocks 2 requests holds x ?site\/a .*far-away .* holds docs since/,
   );
 });
 
-test("a conversion is found also if lists do not show its holder", async ({ daemon, client, visit }) => {
+test("finds a conversion even if lists omit its holder", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url);
   for (let count = 0; count < 5; count++) await client.acquire("x", { mode: "PR" });
   (await other.acquire("x", { mode: "PR" })).convert("EX").catch(whateverItIs);
@@ -218,7 +218,7 @@ test("a conversion is found also if lists do not show its holder", async ({ daem
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 1 request$/);
 });
 
-test("a wait for any of several names is no deadlock while one holder works", async ({ daemon, client, visit }) => {
+test("a wait for any of several names is not a deadlock while one holder can proceed", async ({ daemon, client, visit }) => {
   await using a = await connect(daemon.url);
   await using b = await connect(daemon.url);
   await Promise.all([a.acquire("p1"), client.acquire("p2"), b.acquire("job")]);
@@ -228,7 +228,7 @@ test("a wait for any of several names is no deadlock while one holder works", as
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
 });
 
-test("a holder that only another daemon knows is named", async ({ client, directory, visit }) => {
+test("names a holder at another daemon", async ({ client, directory, visit }) => {
   await using other = await startDaemon(directory);
   await using far = await connect(other.url, { name: "far-away" });
   await far.acquire("a", { reason: "elsewhere" });
@@ -238,7 +238,7 @@ test("a holder that only another daemon knows is named", async ({ client, direct
   await eventually("nobody else is blamed", async () => await seen.count("#trouble-list h2") === 1);
 });
 
-test("columns sort, by keyboard too", async ({ daemon, client, visit }) => {
+test("columns sort by mouse and keyboard", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "a-client" });
   await client.acquire("a");
   await other.acquire("b");
@@ -258,7 +258,7 @@ test("columns sort, by keyboard too", async ({ daemon, client, visit }) => {
   await seen.check();
 });
 
-test("a page that is opened has the last minutes at once, and is no client", async ({ client, daemon, visit }) => {
+test("loads recent statistics immediately and does not count as a client", async ({ client, daemon, visit }) => {
   const lock = await client.acquire("a");
   for (let step = 0; step < 100; step++) daemon.history.sample();
   await lock.release();
@@ -275,13 +275,13 @@ test("a page that is opened has the last minutes at once, and is no client", asy
   equal(isCut, false, "its name and host are whole");
 });
 
-test("[H-46] an address shows a lock or a search, and the page puts both into its address", async ({ daemon, client, visit }) => {
+test("[H-46] the selected lock and the search are read from and written to the URL", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7", host: "db9" });
   await client.acquire("invoice/42", { reason: "Rebill all of May" });
   await other.acquire("report");
   const seen = await visit({ hash: "#lock=invoice/42" });
   await seen.shows("#name-body", "Rebill all of May");
-  await seen.shows("#name-body", "Ends when its client goes");
+  await seen.shows("#name-body", "Expires when the session closes");
   await seen.page.keyboard.press("Escape");
   await eventually("the address is plain", () => !seen.page.url().includes("invoice"));
   for (const search of ["voice", "db9", "REPORT-7", "all may"]) {
@@ -299,15 +299,15 @@ test("[H-46] an address shows a lock or a search, and the page puts both into it
   await seen.check();
 });
 
-test("a name shows the path locks above it and below it", async ({ client, visit }) => {
+test("a name shows path locks on its ancestors and descendants", async ({ client, visit }) => {
   await client.acquire("shop/src", { tree: true, reason: "New schema" });
   const seen = await visit({ hash: "#lock=shop/src/db" });
-  await seen.shows("#name-body", "Nobody holds it.");
+  await seen.shows("#name-body", "No holders.");
   await seen.shows("#name-body", /shop\/src\b.*New schema/s);
   await seen.check();
 });
 
-test("five thousand locks come by pages, and a search finds one", async ({ client, visit }) => {
+test("5,000 locks are paginated and searchable", async ({ client, visit }) => {
   const count = 5_000;
   for (let index = 0; index < count; index += 250) {
     await Promise.all(
@@ -325,7 +325,7 @@ test("five thousand locks come by pages, and a search finds one", async ({ clien
   await seen.shows("#locks-count", "5,000");
   const liveMs = performance.now() - startMs;
   equal(await seen.count(ROWS), 25);
-  await seen.page.getByRole("navigation", { name: "Pages of locks" }).getByText("Next").click();
+  await seen.page.getByRole("navigation", { name: "Lock pagination" }).getByText("Next").click();
   await seen.shows(ROWS, "job/00025");
   const searchMs = performance.now();
   await seen.page.fill("#search", "job/049");
@@ -338,13 +338,13 @@ test("five thousand locks come by pages, and a search finds one", async ({ clien
     } ms, ${heapMiB.toFixed(1)} MiB of heap`,
   );
   await seen.page.fill("#search", "nothing/");
-  await seen.shows("#locks-empty", "No lock, client, host or reason has “nothing/” in it.");
+  await seen.shows("#locks-empty", "No lock, client, host or reason matches “nothing/”.");
   await seen.check();
 });
 
-test("a search in the address finds a name beyond those that the page loads", async ({ client, visit }) => {
+test("a search in the URL finds a name beyond those initially loaded", async ({ client, visit }) => {
   await client.acquire("zebra");
-  // Lists without a prefix do not get as far as that name.
+  // Unfiltered lists stop before they reach this name.
   const before = `{
     const real = fetch;
     globalThis.fetch = async (url, options) =>
@@ -357,7 +357,7 @@ test("a search in the address finds a name beyond those that the page loads", as
   await seen.check();
 });
 
-test("breaks a lock with the keyboard alone, once its name was typed and a reason given", async ({ client, visit }) => {
+test("breaks a lock by keyboard after its name and a reason are entered", async ({ client, visit }) => {
   const lock = await client.acquire("invoice/42", { reason: "rebill" });
   const seen = await visit();
   await seen.live();
@@ -369,14 +369,14 @@ test("breaks a lock with the keyboard alone, once its name was typed and a reaso
   await keyboard.press("Enter");
   await keyboard.type("invoice/4");
   await keyboard.press("Enter");
-  await seen.shows("#break-error", "That is not the name of the lock");
+  await seen.shows("#break-error", "The name does not match.");
   await keyboard.type("2");
   await keyboard.press("Enter");
-  await seen.shows("#break-error", "Say why");
+  await seen.shows("#break-error", "Enter a reason");
   ok(!lock.signal.aborted);
   await keyboard.type("host is gone");
   await keyboard.press("Enter");
-  await seen.shows("#name-outcome", "Broke 1 lock of invoice/42, held by billing-1");
+  await seen.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-1");
   await eventually("the holder knows", () => lock.signal.aborted);
   await seen.shows("#trouble", "Nothing is locked");
   await keyboard.press("Escape");
@@ -387,7 +387,7 @@ test("breaks a lock with the keyboard alone, once its name was typed and a reaso
   await seen.check();
 });
 
-test("the focus goes from within a panel to the table when its row is gone", async ({ client, visit }) => {
+test("focus moves from a panel to the table when its row disappears", async ({ client, visit }) => {
   const seen = await visit();
   await seen.live();
   for (let round = 0; round < 3; round++) {
@@ -403,7 +403,7 @@ test("the focus goes from within a panel to the table when its row is gone", asy
   }
 });
 
-test("a break does not hit whoever holds the lock by then", async ({ client, visit }) => {
+test("a break does not affect a later holder", async ({ client, visit }) => {
   const first = await client.acquire("invoice/42");
   const seen = await visit();
   await seen.page.click(`${ROWS} button`);
@@ -413,12 +413,12 @@ test("a break does not hit whoever holds the lock by then", async ({ client, vis
   await seen.page.fill("#break-name", "invoice/42");
   await seen.page.fill("#break-reason", "late");
   await seen.page.click("#break-submit");
-  await seen.shows("#break-error", "Nothing was broken: the lock has another holder by now.");
+  await seen.shows("#break-error", "The lock was not broken: it has a new holder.");
   ok(!second.signal.aborted);
   ok(await second.verify());
 });
 
-test("[P-104] a break does not hit another slot with the same token", async ({ client, visit }) => {
+test("[P-104] a break does not affect another slot with the same token", async ({ client, visit }) => {
   const take = () => client.acquire("api", { slots: 2 });
   let first = await take();
   const second = await take();
@@ -432,11 +432,11 @@ test("[P-104] a break does not hit another slot with the same token", async ({ c
   await seen.page.fill("#break-name", "api");
   await seen.page.fill("#break-reason", "stuck");
   await seen.page.click("#break-submit");
-  await seen.shows("#name-outcome", "Broke 1 lock of api");
+  await seen.shows("#name-outcome", "Broke 1 lock on api");
   deepEqual([await first.verify(), await second.verify()], [false, true]);
 });
 
-test("breaks a lock whose daemon has ended", async ({ client, directory, visit }) => {
+test("breaks a lock whose daemon has exited", async ({ client, directory, visit }) => {
   const gone = await startDaemonProcess(directory);
   const holder = await connect(gone.url, { name: "billing-2", grace: 60_000, reconnect: false });
   await holder.acquire("invoice/42");
@@ -449,11 +449,11 @@ test("breaks a lock whose daemon has ended", async ({ client, directory, visit }
   await seen.page.fill("#break-name", "invoice/42");
   await seen.page.fill("#break-reason", "burnt down");
   await seen.page.click("#break-submit");
-  await seen.shows("#name-outcome", "Broke 1 lock of invoice/42, held by billing-2");
+  await seen.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-2");
   ok(await client.tryAcquire("invoice/42"));
 });
 
-test("a lock whose daemon has ended goes when it is released at a third daemon", async ({ directory, visit }) => {
+test("a lock whose daemon has exited disappears when released at a third daemon", async ({ directory, visit }) => {
   await using third = await startDaemonProcess(directory);
   await using gone = await startDaemonProcess(directory);
   const take = (name: string) => new RestPeer(gone).acquire({ name, ttl: 600_000 });
@@ -468,14 +468,14 @@ test("a lock whose daemon has ended goes when it is released at a third daemon",
   await seen.shows(ROWS, /^kept/);
 });
 
-test("it does not say that all is well while the store is away", async ({ client, directory, visit }) => {
+test("does not show a healthy status while the store is unavailable", async ({ client, directory, visit }) => {
   await client.acquire("job");
   const seen = await visit();
-  await seen.shows("#trouble", "All is well");
+  await seen.shows("#trouble", "No stuck requests");
   const ledger = `${directory}/.distrilock/ledger`;
   Deno.renameSync(ledger, `${ledger}-away`);
-  await seen.shows("#state", "No store");
-  await seen.shows("body", "The store does not answer");
+  await seen.shows("#state", "Store down");
+  await seen.shows("body", "The store is unavailable");
   equal(await seen.page.isVisible("#well"), false);
   Deno.renameSync(`${ledger}-away`, ledger);
   await seen.live();
@@ -483,7 +483,7 @@ test("it does not say that all is well while the store is away", async ({ client
   await seen.check();
 });
 
-test("what clients say stays text", async ({ daemon, visit }) => {
+test("renders client input as text", async ({ daemon, visit }) => {
   await using client = await connect(daemon.url, { name: HOSTILE, host: HOSTILE });
   await using waiter = await connect(daemon.url, { name: HOSTILE });
   const wish = { reason: HOSTILE, labels: { "<b>": "<script>" }, owner: "<i>" };
@@ -506,21 +506,21 @@ test("what clients say stays text", async ({ daemon, visit }) => {
   await seen.check();
 });
 
-test("what is told of a lock follows its renewal, and ages are by the daemon's clock", async ({ client, visit }) => {
+test("lock details follow renewals, and ages use the daemon's clock", async ({ client, visit }) => {
   const lock = await client.acquire("a", { ttl: 60_000 });
   const seen = await visit({ before: "{ const now = Date.now; Date.now = () => now() + 3_600_000; }" });
   await seen.shows(ROWS, /^a billing-1 app3, pid 4711 \d+ s$/);
   client.acquire("a").catch(whateverItIs);
-  await seen.shows("#trouble-list dl", /ends in (\d\d s|1 min), unless renewed/);
+  await seen.shows("#trouble-list dl", /expires in (\d\d s|1 min), unless renewed/);
   await lock.renew(600_000);
-  await seen.shows("#trouble-list dl", /ends in (9|10) min, unless renewed/);
+  await seen.shows("#trouble-list dl", /expires in (9|10) min, unless renewed/);
   await seen.page.click(`${ROWS} button`);
-  await seen.shows("#name-body", /Ends in (9 min \d+ s|10 min), unless renewed/);
+  await seen.shows("#name-body", /Expires in (9 min \d+ s|10 min), unless renewed/);
   await seen.check();
 });
 
 for (const colorScheme of ["light", "dark"] as const) {
-  test(`keeps nobody out, ${colorScheme}`, async ({ daemon, client, visit }) => {
+  test(`passes accessibility checks, ${colorScheme}`, async ({ daemon, client, visit }) => {
     await using other = await connect(daemon.url, { name: "report-7" });
     await client.acquire("invoice/42", { reason: "rebill", ttl: 300_000 });
     other.acquire("invoice/42", { mode: "PR" }).catch(whateverItIs);
@@ -538,7 +538,7 @@ for (const colorScheme of ["light", "dark"] as const) {
   });
 }
 
-test("fits a phone", async ({ daemon, client, visit }) => {
+test("fits a phone screen", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7" });
   await client.acquire("a".repeat(200), { reason: "w".repeat(250), ttl: 300_000 });
   other.acquire("a".repeat(200)).catch(whateverItIs);
@@ -559,10 +559,10 @@ test("fits a phone", async ({ daemon, client, visit }) => {
   await seen.checkAccess();
 });
 
-/** A wait that is there to be seen ends with its client; how does not matter. */
+/** Ignores the outcome of a wait that exists only to be displayed. */
 function whateverItIs(): void {}
 
-/** Goes on with Tab until an element with that text has the focus; each that had it must be visible. */
+/** Presses Tab until the element with `text` has focus, asserting that each focused element is visible. */
 async function tabTo({ page }: Visit, text: string): Promise<void> {
   const passed: string[] = [];
   for (let step = 0; step < 30; step++) {
@@ -578,3 +578,17 @@ async function tabTo({ page }: Visit, text: string): Promise<void> {
   }
   fail(`the focus never came to ${text}, but to ${passed.join(", ")}`);
 }
+
+Deno.test("on load, the web UI shows earlier grants and session states, and no empty Reason column", {
+  ignore: !chromium,
+}, async () => {
+  await using stage = await openStage();
+  await stage.client.acquire("invoice/42");
+  const seen = await stage.visit();
+  await seen.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
+  await seen.shows("#session-rows", "connected");
+  equal(await seen.page.locator("th.reason").isVisible(), false);
+  await stage.client.acquire("invoice/43", { reason: "rebill" });
+  await seen.shows("#lock-rows", "rebill");
+  equal(await seen.page.locator("th.reason").isVisible(), true);
+});

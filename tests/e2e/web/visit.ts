@@ -1,5 +1,5 @@
 /**
- * Looks at the web page of a daemon in a real browser, and keeps what the browser complained about.
+ * Opens a daemon's web UI in a real browser and collects browser errors.
  *
  * @module
  */
@@ -9,26 +9,26 @@ import type { BrowserContext, Page } from "playwright-core";
 import { findChromium } from "../runtimes/browser.ts";
 import { eventually } from "../../support/eventually.ts";
 
-/** A browser on two busy cores needs its time; a failure still means "never". */
+/** Generous timeout, because a browser on a busy machine is slow. */
 export const PAGE_MS = 30_000;
 const LOADS_MAX = 3;
 
-/** How the page is looked at. */
+/** Options for opening the web UI. */
 export interface VisitOptions {
   readonly width?: number;
   readonly height?: number;
   readonly colorScheme?: "light" | "dark";
-  /** What stands behind the `#` of the address. */
+  /** The URL fragment. */
   readonly hash?: string;
   /** Runs in the page before its own scripts. */
   readonly before?: string;
 }
 
-/** Path of Chromium; said aloud where there is none. */
+/** Path of Chromium. A message is printed if it is missing. */
 export const chromium = findChromium();
 if (chromium === undefined) console.warn("skipped: the web page in Chromium, which is not here");
 
-/** Keeps what the page's policy forbade where a test can find it. */
+/** Script that records content security policy violations. */
 const WATCH_POLICY = `
   globalThis.violations = [];
   addEventListener("securitypolicyviolation", ({ violatedDirective, blockedURI, sample }) => {
@@ -36,7 +36,7 @@ const WATCH_POLICY = `
   });
 `;
 
-/** The page of one daemon in one tab. */
+/** A browser tab with a daemon's web UI. */
 export class Visit {
   readonly page: Page;
   readonly #complaints: string[] = [];
@@ -46,15 +46,15 @@ export class Visit {
     page.setDefaultTimeout(PAGE_MS);
     page.on("pageerror", ({ message }) => this.#complaints.push(message));
     page.on("console", (message) => {
-      // A daemon that is away, or refuses, is told by the browser as an error of the network, and is no fault
-      // of the page.
+      // The browser logs an unavailable daemon or a refused request as a network error, which is not a UI
+      // bug.
       const isNetwork = /^Failed to load resource/.test(message.text());
       if (message.type() === "error" && !isNetwork) this.#complaints.push(message.text());
     });
     const isFile = (url: string) => !/^\/(?:v1\/|readyz$)/.test(new URL(url).pathname);
     page.on("requestfailed", (request) => {
       const { errorText } = request.failure() ?? {};
-      // What was still on its way when the test loaded the page anew.
+      // Ignore requests aborted by a reload.
       if (errorText === "net::ERR_ABORTED") return;
       if (isFile(request.url())) this.#complaints.push(`${request.url()} ${errorText}`);
     });
@@ -65,7 +65,7 @@ export class Visit {
     });
   }
 
-  /** Opens the page, and waits until it has drawn itself. */
+  /** Opens the web UI and waits for it to render. */
   static async open(
     context: BrowserContext,
     httpPort: number,
@@ -81,10 +81,7 @@ export class Visit {
     return visit;
   }
 
-  /**
-   * Chromium gives up what is on its way when an interface of the machine comes or goes; that is no fault of
-   * the page.
-   */
+  /** Loads the URL, retrying because Chromium aborts requests whenever a network interface changes. */
   async #load(url: string): Promise<void> {
     for (let attempt = 0; attempt < LOADS_MAX; attempt++) {
       this.#complaints.length = 0;
@@ -93,12 +90,12 @@ export class Visit {
     }
   }
 
-  /** The text of an element, as it is seen. */
+  /** Returns an element's visible text. */
   async text(selector: string): Promise<string> {
     return (await this.page.locator(selector).first().innerText()).replaceAll(/\s+/g, " ").trim();
   }
 
-  /** Waits until an element shows that text, or one that fits. */
+  /** Waits until an element's text matches. */
   async shows(selector: string, wanted: string | RegExp): Promise<void> {
     let seen = "nothing";
     try {
@@ -115,23 +112,23 @@ export class Visit {
     }
   }
 
-  /** Waits until the page says that it is live. */
+  /** Waits until the UI shows that it is live. */
   async live(): Promise<void> {
     await this.shows("#state", "Live");
   }
 
-  /** How many elements there are. */
+  /** Counts the elements that match `selector`. */
   async count(selector: string): Promise<number> {
     return await this.page.locator(selector).count();
   }
 
-  /** Fails when the page's policy was hurt, or a script failed. */
+  /** Fails on any content security policy violation or script error. */
   async check(): Promise<void> {
     equal((await this.page.evaluate<string[]>("violations")).join("\n"), "");
     equal(this.#complaints.join("\n"), "");
   }
 
-  /** Fails when axe finds something that keeps people out. */
+  /** Fails if axe finds an accessibility violation. */
   async checkAccess(): Promise<void> {
     await this.page.evaluate(axe.source);
     const tags = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"];

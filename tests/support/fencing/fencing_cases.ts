@@ -1,35 +1,33 @@
 /**
- * What every guarded resource must do, whatever it is made of.
+ * The test suite that every fenced resource must pass.
  *
  * @module
  */
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 
-/** One way to a guarded value: a connection of its own. */
+/** One connection to a fenced value. */
 export interface GuardedValue {
-  /** Throws a StaleTokenError. */
+  /** Throws StaleTokenError if the token is stale. */
   write(value: string, token: number): Promise<void>;
   read(): Promise<string | undefined>;
 }
 
-/** Opens another way to the same value. */
+/** Opens another connection to the same value. */
 export type OpenGuarded = () => Promise<GuardedValue>;
 
-/** A case. */
 export interface FencingCase {
   readonly title: string;
   run(open: OpenGuarded): Promise<void>;
 }
 
-/** Large enough that a number of 32 bits would not do. */
+/** Too large for 32 bits. */
 const TOKEN = 1_805_234_567_890;
 const WRITERS = 8;
 
-/** The cases. */
 export const FENCING_CASES: readonly FencingCase[] = [
   {
-    title: "a newer token passes, an equal one too, an old one is refused and changes nothing",
+    title: "accepts higher and equal tokens, and rejects a stale token without writing",
     async run(open) {
       const [old, next] = [await open(), await open()];
       await old.write("first", TOKEN);
@@ -45,7 +43,7 @@ export const FENCING_CASES: readonly FencingCase[] = [
     },
   },
   {
-    title: "of writers at the same time, none passes after a newer one",
+    title: "no concurrent write succeeds after one with a higher token",
     async run(open) {
       const writers = await Promise.all(Array.from({ length: WRITERS }, open));
       for (let round = 0; round < 10; round++) {
@@ -69,7 +67,7 @@ export const FENCING_CASES: readonly FencingCase[] = [
     },
   },
   {
-    title: "who looks on never sees an older token after a newer one",
+    title: "a reader never sees the token decrease",
     async run(open) {
       const writers = await Promise.all(Array.from({ length: WRITERS }, open));
       const onlooker = await open();
@@ -83,7 +81,7 @@ export const FENCING_CASES: readonly FencingCase[] = [
       const seen: number[] = [];
       while (!isDone) {
         seen.push(Number(await onlooker.read() ?? 0));
-        // Where reading is synchronous the writers would never be heard otherwise.
+        // Yield, or synchronous reads would starve the writers.
         await new Promise((resolve) => setTimeout(resolve, 0));
       }
       await done;

@@ -1,7 +1,6 @@
 /**
- * A program that does what many do: takes a lock, looks whether it holds it, and writes. Between the look and
- * the write it stands still until a line comes, as a program does in a long collection of garbage, or whose
- * machine was suspended: it hears nothing meanwhile. `late_writer.ts URL FILE TTL fenced|unguarded`.
+ * Acquires a lock, checks that it is held, and writes. Between the check and the write, blocks on stdin to
+ * simulate a long GC pause or a suspended machine: `late_writer.ts URL FILE TTL fenced|unguarded`.
  *
  * @module
  */
@@ -28,7 +27,7 @@ try {
   if (!(error instanceof StaleTokenError)) throw error;
   console.log("refused");
 }
-// Only now does the program come to hear what happened.
+// The client could not learn of the loss while it was blocked.
 console.log(lock.held ? "still held" : "lost");
 database.close();
 await client.close();

@@ -1,5 +1,5 @@
 /**
- * A small server of objects with conditional writes, as S3 has them.
+ * A minimal object store with S3-style conditional writes.
  *
  * @module
  */
@@ -10,7 +10,7 @@ interface StoredObject {
   readonly metadata: readonly (readonly [string, string])[];
 }
 
-/** The objects of a test, by path. */
+/** Stores objects in memory by path. */
 export class ObjectServer implements AsyncDisposable {
   readonly #objects = new Map<string, StoredObject>();
   readonly #server = Deno.serve(
@@ -18,10 +18,9 @@ export class ObjectServer implements AsyncDisposable {
     (request) => this.#serve(request),
   );
   #writes = 0;
-  /** Called before each write is looked at: a test may let others write first. */
+  /** Runs before each write's condition is checked, so a test can inject a concurrent write. */
   beforePut: (request: Request) => Promise<void> = () => Promise.resolve();
 
-  /** Where an object is. */
   url(path: string): string {
     return `http://127.0.0.1:${this.#server.addr.port}/${path}`;
   }

@@ -1,5 +1,5 @@
 /**
- * A PostgreSQL server of a test's own. It listens on a socket in its directory, so no port can be taken.
+ * A private PostgreSQL server. Listens on a Unix socket to avoid port conflicts.
  *
  * @module
  */
@@ -7,26 +7,25 @@ import postgres, { type Sql } from "postgres";
 import { findProgram, startServer } from "./program.ts";
 
 const FOLDERS = [19, 18, 17, 16, 15, 14, 13].map((version) => `/usr/lib/postgresql/${version}/bin`);
-/** Anybody but root, as whom the server refuses to run. */
+/** PostgreSQL refuses to run as root. */
 const NOBODY = 65_534;
 
-/** Where the server is (Debian package `postgresql`), or undefined. */
+/** The server binary (Debian package `postgresql`), if installed. */
 export const POSTGRES = findProgram("postgres", FOLDERS);
 
 /** A running server. */
 export interface PostgresServer extends AsyncDisposable {
   readonly pid: number;
-  /** Makes another database, empty. */
+  /** Creates an empty database. */
   create(): Promise<PostgresDatabase>;
 }
 
-/** A database of its own. */
 export interface PostgresDatabase {
-  /** Another connection; ended with the server. */
+  /** Opens a connection, which closes with the server. */
   connect(): Sql;
 }
 
-/** Makes a database in a directory, and serves it; `more` settings win over the usual ones. */
+/** Initializes and starts a server in a directory. `more` overrides the default settings. */
 export async function startPostgres(
   directory: string,
   more: readonly string[] = [],

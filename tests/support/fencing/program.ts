@@ -1,20 +1,18 @@
 /**
- * Servers of other projects, as processes of their own, for tests that write to the real thing.
+ * Runs third-party servers as subprocesses for integration tests.
  *
  * @module
  */
 import { BOUND } from "../tools.ts";
 import { within } from "../eventually.ts";
 
-/** Where a program is, or undefined when it is not installed. */
+/** Returns a program's path, or undefined if it is not installed. */
 export function findProgram(name: string, folders: readonly string[] = []): string | undefined {
   const path = Deno.env.get("PATH")?.split(":") ?? [];
   return [...folders, ...path].map((folder) => `${folder}/${name}`).find(isFile);
 }
 
-/**
- * The title of a test that needs a program, which says aloud that it is missing; and whether to ignore it.
- */
+/** Returns test options that skip the test, and say so in its title, if a program is missing. */
 export function needing(
   program: string | undefined,
   title: string,
@@ -26,17 +24,13 @@ export function needing(
   return { name, ignore: program === undefined };
 }
 
-/** A server that runs. */
 export interface ServerProcess extends AsyncDisposable {
   readonly pid: number;
-  /** What it printed until it was ready. */
+  /** The startup output. */
   readonly said: string;
 }
 
-/**
- * Starts a server, and waits until a line that it prints matches. Disposing of it ends it, by its process id,
- * with `signal`.
- */
+/** Starts a server and waits for a matching output line. Disposal sends `signal`. */
 export async function startServer(
   program: string,
   args: readonly string[],
@@ -62,13 +56,13 @@ export async function startServer(
       if (ready.test(said.join(""))) heard.resolve();
     }
   })).then(() => heard.reject(new Error(`${program} ended before it was ready: ${said.join("")}`)));
-  // Only counts when it comes before the line.
+  // A rejection only matters before the server is ready.
   heard.promise.catch(() => {});
   const end = async () => {
     try {
       child.kill(signal);
     } catch (error) {
-      // It has ended already.
+      // The process has already exited.
       if (!(error instanceof TypeError)) throw error;
     }
     await child.status;

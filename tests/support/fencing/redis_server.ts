@@ -1,22 +1,22 @@
 /**
- * A Redis server of a test's own. It listens on a socket in its directory, so no port can be taken.
+ * A private Redis server. Listens on a Unix socket to avoid port conflicts.
  *
  * @module
  */
 import { createClient } from "@redis/client";
 import { findProgram, startServer } from "./program.ts";
 
-/** Where the server is (Debian package `redis-server`), or undefined. */
+/** The server binary (Debian package `redis-server`), if installed. */
 export const REDIS_SERVER = findProgram("redis-server") ?? findProgram("valkey-server");
 
 /** A running server. */
 export interface RedisServer extends AsyncDisposable {
   readonly pid: number;
-  /** Another connection; ended with the server. */
+  /** Opens a connection, which closes with the server. */
   connect(): Promise<ReturnType<typeof createClient>>;
 }
 
-/** Starts a server in a directory; `flags` win over the usual ones. */
+/** Starts a server in a directory. `flags` override the defaults. */
 export async function startRedis(directory: string, flags: readonly string[] = []): Promise<RedisServer> {
   await using stack = new AsyncDisposableStack();
   const path = `${directory}/redis.sock`;

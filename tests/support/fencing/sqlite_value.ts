@@ -5,7 +5,7 @@
  */
 import { DatabaseSync } from "node:sqlite";
 
-/** Opens it. Waits for other connections, `busyMs` at most. */
+/** Opens the database with a busy timeout of `busyMs`. */
 export function openValue(path: string, busyMs: number = 10_000): DatabaseSync {
   const database = new DatabaseSync(path);
   database.exec(`PRAGMA busy_timeout = ${busyMs}`);
@@ -13,7 +13,6 @@ export function openValue(path: string, busyMs: number = 10_000): DatabaseSync {
   return database;
 }
 
-/** The value in it. */
 export function readValue(database: DatabaseSync): string | undefined {
   return database.prepare("SELECT total FROM invoice").get()?.total as string | undefined;
 }

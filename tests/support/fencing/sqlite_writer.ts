@@ -1,6 +1,5 @@
 /**
- * A worker with a connection of its own to a SQLite file: it is told `{ value, token }`, and answers whether
- * it wrote.
+ * A worker with its own SQLite connection. Receives `{ value, token }` and reports whether it wrote.
  *
  * @module
  */
@@ -8,14 +7,14 @@ import { SqliteFence } from "../../../examples/fencing/sqlite.ts";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 import { openValue } from "./sqlite_value.ts";
 
-/** What a writer is told. */
+/** A request to the worker. */
 export interface SqliteWrite {
   readonly path: string;
   readonly value: string;
   readonly token: number;
 }
 
-/** What it answers. */
+/** The worker's response. */
 export type SqliteWritten = "written" | "stale" | string;
 
 const scope = globalThis as unknown as {
@@ -27,7 +26,7 @@ scope.onmessage = ({ data: { path, value, token } }) => {
   const database = openValue(path);
   try {
     new SqliteFence(database).transaction({ name: "invoice/42", token }, () => {
-      // Two statements: others could come between, if the transaction did not keep them out.
+      // Use two statements, so that a missing transaction would let other writers interleave.
       database.exec("DELETE FROM invoice");
       database.prepare("INSERT INTO invoice (total) VALUES (?)").run(value);
     });

@@ -1,5 +1,5 @@
 /**
- * Cases of the Web Locks API: what may be said in a request, and what its promise tells.
+ * Web Locks tests for argument validation and return values.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { errorOf, type Granted, type LockCase, never, rejectsDom, rejectsType } 
 const { signal } = new AbortController();
 const nothing = () => {};
 
-/** What each request is refused for, before anything is asked. */
+/** Arguments that are rejected before any request is sent. */
 const NOT_SUPPORTED: readonly (readonly [string, object])[] = [
   ["steal and ifAvailable exclude each other", { steal: true, ifAvailable: true }],
   ["shared locks are not stolen", { mode: "shared", steal: true }],
@@ -19,7 +19,6 @@ const NOT_SUPPORTED: readonly (readonly [string, object])[] = [
   ["members are converted to booleans", { steal: 1, ifAvailable: "no" }],
 ];
 
-/** The cases. */
 export const ARGUMENT_CASES: readonly LockCase[] = [
   ...NOT_SUPPORTED.map(([title, options]): LockCase => ({
     title,
@@ -42,7 +41,7 @@ export const ARGUMENT_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "options must be an object, or not be there",
+    title: "options must be an object or omitted",
     async run(locks, name) {
       for (const options of [123, "abc", true]) {
         await rejectsType(locks.request(name, options, never), `${options}`);
@@ -70,14 +69,14 @@ export const ARGUMENT_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "wrong types are told before wrong wishes",
+    title: "type errors take precedence over unsupported options",
     async run(locks) {
       await rejectsType(locks.request("-foo", { mode: "foo" }, never), "mode");
       await rejectsType(locks.request("-foo", { steal: true, ifAvailable: true }, 123), "callback");
     },
   },
   {
-    title: "the promise gives what the callback gives",
+    title: "the promise resolves to the callback's result",
     async run(locks, name) {
       const promise = locks.request(name, () => 123);
       equal(Promise.resolve(promise), promise);
@@ -112,7 +111,7 @@ export const ARGUMENT_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "what is thrown is not called, even if it has a then",
+    title: "a thrown thenable is not invoked",
     async run(locks, name) {
       let isCalled = false;
       const thrown = { then: () => isCalled = true };
@@ -122,7 +121,7 @@ export const ARGUMENT_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "names are kept whatever they are, and are told apart by their code units",
+    title: "arbitrary names are preserved and compared by code unit",
     async run(locks, name) {
       const names = [
         "",

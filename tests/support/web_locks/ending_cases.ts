@@ -26,7 +26,7 @@ const SIGNAL_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "signal: one that was aborted before ends the request with its reason",
+    title: "signal: an already aborted signal rejects with its reason",
     async run(locks, name) {
       const signal = AbortSignal.abort();
       await rejectsDom("AbortError", locks.request(name, { signal }, never));
@@ -99,7 +99,7 @@ const STEAL_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "steal: the holder's request is rejected with AbortError, though its callback goes on",
+    title: "steal: the holder's request rejects with AbortError while its callback continues",
     async run(locks, name) {
       const holder = await hold(locks, name);
       equal(await locks.request(name, { steal: true }, () => "mine"), "mine");
@@ -109,7 +109,7 @@ const STEAL_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "steal: an error of a callback that was stolen from is told to nobody",
+    title: "steal: an error from the previous holder's callback is ignored",
     async run(locks, name) {
       const holder = await hold(locks, name);
       await locks.request(name, { steal: true }, () => {});
@@ -130,7 +130,7 @@ const STEAL_CASES: readonly LockCase[] = [
     },
   },
   ...["exclusive", "shared"].map((mode): LockCase => ({
-    title: `steal: it goes before those that wait for a ${mode} lock, who get theirs later`,
+    title: `steal: overtakes ${mode} waiters, which are granted later`,
     async run(locks, name) {
       const order: string[] = [];
       const holder = await hold(locks, name, { mode });
@@ -146,7 +146,7 @@ const STEAL_CASES: readonly LockCase[] = [
     },
   })),
   {
-    title: "steal: requests that are made after it come after it",
+    title: "steal: later requests queue behind the steal",
     async run(locks, name) {
       const order: string[] = [];
       const { signal } = new AbortController();
@@ -172,7 +172,7 @@ const STEAL_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "steal: of many at the same time, each has it, or had it stolen",
+    title: "steal: each concurrent steal is either granted or stolen from",
     async run(locks, name) {
       const results = await Promise.allSettled(
         [1, 2, 3, 4].map((which) => locks.request(name, { steal: true }, () => which)),
@@ -186,5 +186,4 @@ const STEAL_CASES: readonly LockCase[] = [
   },
 ];
 
-/** The cases. */
 export const ENDING_CASES: readonly LockCase[] = [...SIGNAL_CASES, ...STEAL_CASES];

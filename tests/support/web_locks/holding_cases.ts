@@ -1,6 +1,5 @@
 /**
- * Cases of the Web Locks API: how long a lock is held, which go together, in which order they are granted,
- * and what ifAvailable tells.
+ * Web Locks tests for lock lifetime, mode compatibility, grant order and `ifAvailable`.
  *
  * @module
  */
@@ -19,7 +18,7 @@ import {
 const isGranted = (lock: Granted | null) => lock !== null;
 const five = [1, 2, 3, 4, 5];
 
-/** Modes of what is held, of what is tried, and whether that is granted. */
+/** Held mode, requested mode, and whether the request is granted. */
 const TRIES: readonly (readonly [string, string, boolean])[] = [
   ["exclusive", "exclusive", false],
   ["exclusive", "shared", false],
@@ -27,7 +26,6 @@ const TRIES: readonly (readonly [string, string, boolean])[] = [
   ["shared", "shared", true],
 ];
 
-/** The cases. */
 export const HOLDING_CASES: readonly LockCase[] = [
   ...TRIES.map(([held, mode, granted]): LockCase => ({
     title: `ifAvailable: ${mode} while ${held} is held ${granted ? "is granted" : "gives null"}`,
@@ -40,7 +38,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
     },
   })),
   {
-    title: "ifAvailable: another name is not in the way, nor is a lock that was released",
+    title: "ifAvailable: other names and released locks do not block",
     async run(locks, name) {
       await locks.request(name, async () => {
         await locks.request(`${name}/other`, () => {});
@@ -49,7 +47,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "ifAvailable: what the callback does with null is told as ever",
+    title: "ifAvailable: the callback's outcome is propagated when it receives null",
     async run(locks, name) {
       const holder = await hold(locks, name);
       const thrown = { name: "test" };
@@ -101,7 +99,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "what waits for one name does not keep another one back",
+    title: "a waiter on one name does not block other names",
     async run(locks, name) {
       const granted: string[] = [];
       let inner: Promise<unknown> | undefined;
@@ -175,7 +173,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
   },
 ];
 
-/** Fails unless the requests that wait have those modes. */
+/** Asserts the modes of the pending requests. */
 async function waits(locks: Locks, name: string, modes: readonly string[]): Promise<void> {
   const { pending }: { readonly pending: readonly Entry[] } = await locks.query();
   ok(pending.length >= modes.length);

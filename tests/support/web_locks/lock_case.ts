@@ -1,13 +1,12 @@
 /**
- * What the cases of the Web Locks API are made of. They are run against the runtime's own `navigator.locks`,
- * which shows that they are right, and against ours. They follow what the public web-platform-tests of the
- * API look at (directory `web-locks` there).
+ * Helpers for the Web Locks tests, which follow `web-locks` in web-platform-tests. The tests run against our
+ * implementation, and against Deno's `navigator.locks` to validate the tests themselves.
  *
  * @module
  */
 import { equal, fail, ok } from "node:assert/strict";
 
-/** What a callback is given. */
+/** The lock passed to a callback. */
 export interface Granted {
   readonly name: string;
   readonly mode: string;
@@ -18,16 +17,16 @@ export interface Entry extends Granted {
   readonly clientId: string;
 }
 
-/** A lock manager, as a program without types sees it. */
+/** A loosely typed lock manager, so tests can pass invalid arguments. */
 export interface Locks {
   request(...args: readonly unknown[]): Promise<unknown>;
   query(): Promise<{ readonly held: readonly Entry[]; readonly pending: readonly Entry[] }>;
 }
 
-/** One case. `name` is a lock name that nobody else uses. */
+/** A test case. `name` is a lock name unique to the case. */
 export interface LockCase {
   readonly title: string;
-  /** What Deno's own manager does instead, against the specification. */
+  /** How Deno's implementation deviates from the specification, if it does. */
   readonly runtimeInstead?: string;
   run(locks: Locks, name: string): Promise<void>;
 }
@@ -38,9 +37,9 @@ export interface ClientsCase {
   run(locks: readonly [Locks, Locks, Locks], name: string): Promise<void>;
 }
 
-/** A lock that is held until it is let go. */
+/** A lock that is held until the test releases it. */
 export interface Held {
-  /** What the request came to. */
+  /** The promise returned by `request()`. */
   readonly result: Promise<unknown>;
   letGo(value?: unknown): void;
 }
@@ -53,7 +52,7 @@ export async function hold(locks: Locks, name: string, options: object = {}): Pr
     granted.resolve();
     return end.promise;
   });
-  // Whoever looks at it hears of it.
+  // The error surfaces when the test awaits `result`.
   result.catch(() => {});
   await Promise.race([granted.promise, result.then(() => fail("it ended before it was granted"))]);
   return { result, letGo: end.resolve };

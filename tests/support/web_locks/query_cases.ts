@@ -1,5 +1,5 @@
 /**
- * Cases of the Web Locks API: what query() tells, of one client and of several.
+ * Web Locks tests for `query()`, with one client and with several.
  *
  * @module
  */
@@ -18,7 +18,7 @@ import {
 /** The cases of one client. */
 export const QUERY_CASES: readonly LockCase[] = [
   {
-    title: "query: two arrays, empty when there is nothing to tell",
+    title: "query: returns two empty arrays when there are no locks",
     async run(locks, name) {
       const { held, pending } = await locks.query();
       ok(Array.isArray(held) && Array.isArray(pending));
@@ -54,7 +54,7 @@ export const QUERY_CASES: readonly LockCase[] = [
     },
   },
   {
-    title: "query: shared locks and requests are told each",
+    title: "query: lists each shared lock and request separately",
     async run(locks, name) {
       const readers = await Promise.all([1, 2, 3, 4, 5, 6].map(() => hold(locks, name, { mode: "shared" })));
       equal(modesOf((await locks.query()).held, name).join(" "), readers.map(() => "shared").join(" "));
@@ -115,7 +115,7 @@ export const CLIENTS_CASES: readonly ClientsCase[] = [
     },
   },
   {
-    title: "query: requests are told in the order in which they were made",
+    title: "query: lists pending requests in request order",
     async run(locks, name) {
       const ids: string[] = [];
       for (const manager of locks) {

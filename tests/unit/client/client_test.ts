@@ -1,5 +1,5 @@
 /**
- * The client against a scripted server: waits, answers, aborts and the end of the connection.
+ * Tests the client against a scripted server: waits, responses, aborts and disconnects.
  *
  * @module
  */
@@ -11,7 +11,7 @@ import { grantedLock, openClient, openLock, settle, stateOf } from "./scripted_s
 
 const party = { session: "s2", request: 2, mode: "EX", since: 1, token: 7 } as const;
 
-Deno.test("Client.acquire sends what was asked for and gives the lock that was granted", async () => {
+Deno.test("Client.acquire sends its options and returns the granted lock", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a/b", { mode: "shared", wait: 5, reason: "why" });
   const request = server.take("acquire");
@@ -35,7 +35,7 @@ Deno.test("Client.acquire sends what was asked for and gives the lock that was g
   ]);
 });
 
-Deno.test("Client asks for nothing with options that it would ignore, as other libraries have them", async () => {
+Deno.test("Client rejects options that it would otherwise ignore", async () => {
   const { client, server, lock } = await openLock();
   const withAny = (odd: never) => [
     client.acquire("a", odd),
@@ -59,24 +59,24 @@ Deno.test("Client asks for nothing with options that it would ignore, as other l
   }
   for (
     const [odd, message] of [
-      [() => {}, /a function as options/],
-      [200, /a number as options/],
-      [null, /a null as options/],
-      ["a/", /a string as options/],
-      [new AbortController().signal, /options that inherit/],
-      [new Paths(), /options that inherit tree/],
-      [Object.create({ tree: true }), /options that inherit tree/],
+      [() => {}, /Options must be an object, got function/],
+      [200, /Options must be an object, got number/],
+      [null, /Options must be an object, got null/],
+      ["a/", /Options must be an object, got string/],
+      [new AbortController().signal, /is inherited/],
+      [new Paths(), /"tree" is inherited/],
+      [Object.create({ tree: true }), /"tree" is inherited/],
     ] as [never, RegExp][]
   ) await allRefuse([...withAny(odd), ...withFew(odd)], message);
-  await allRefuse(withFew({ timeout: 200 } as never), /the option timeout: want one of/);
-  await allRefuse(withAny({ every: "1h", onExpiring: "log" } as never), /Cannot call onExpiring/);
+  await allRefuse(withFew({ timeout: 200 } as never), /option "timeout"\. Expected one of/);
+  await allRefuse(withAny({ every: "1h", onExpiring: "log" } as never), /"onExpiring" must be a function/);
   for (const name of ["id", "op"]) {
-    await allRefuse(withAny({ every: "1h", [name]: 7 } as never), /no such option/);
+    await allRefuse(withAny({ every: "1h", [name]: 7 } as never), /Unknown option/);
   }
   const withBody = [client.acquire, client.tryAcquire].map((call) =>
     Reflect.apply(call, client, ["a", {}, () => {}])
   );
-  await allRefuse(withBody, /or request\(name, options, body\)/);
+  await allRefuse(withBody, /use request\(name, options, body\)/);
   class Fields {
     tree = true;
   }
@@ -97,7 +97,7 @@ Deno.test("Client.watch takes a controller as its options", async () => {
   equal((await next).done, true);
 });
 
-Deno.test("Client counts with the options that it has sent, also when the caller changes them later", async () => {
+Deno.test("Client ignores changes to options after the call", async () => {
   const { client, server } = await openClient();
   const options = { ttl: 1_000 };
   const acquiring = client.acquire("a", options);
@@ -106,7 +106,7 @@ Deno.test("Client counts with the options that it has sent, also when the caller
   ok((await acquiring).remaining() <= 1_000);
 });
 
-Deno.test("Client refuses a generator as a body, which would run after the release, and marks nothing done", async () => {
+Deno.test("Client rejects a generator body and does not mark the job as done", async () => {
   const { client, server } = await openClient();
   for (const body of [function* () {}, async function* () {}] as (() => unknown)[]) {
     for (
@@ -126,15 +126,15 @@ Deno.test("Client refuses a generator as a body, which would run after the relea
   }
 });
 
-Deno.test("Client.once refuses a text without a unit: it may mean seconds or milliseconds", async () => {
+Deno.test("Client.once rejects a duration string without a unit", async () => {
   const { client } = await openClient();
   await rejects(client.once("a", { every: "3600000" }, () => {}), {
     name: "TypeError",
-    message: "Cannot do work every 3600000: want a time like 30m, 24h, 7d",
+    message: "Invalid every: expected a duration such as 30m, 24h or 7d, got 3600000.",
   });
 });
 
-Deno.test("[P-8] Client takes answers in any order", async () => {
+Deno.test("[P-8] Client accepts responses in any order", async () => {
   const { client, server } = await openClient();
   const waits = [client.acquire("a"), client.acquire("b"), client.acquire("c")];
   const [a, b, c] = [server.take("acquire"), server.take("acquire"), server.take("acquire")];
@@ -148,24 +148,24 @@ Deno.test("[P-8] Client takes answers in any order", async () => {
   deepEqual([second.reason.code, second.reason.blockedBy], ["BUSY", [party]]);
 });
 
-Deno.test("Client.acquire is rejected with LockTimeoutError when the server says TIMEOUT", async () => {
+Deno.test("Client.acquire maps TIMEOUT to LockTimeoutError", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a", { wait: 1 });
   server.refuse(server.take("acquire").id, "TIMEOUT", { blockedBy: [party] });
   await rejects(acquiring, (error) => error instanceof LockTimeoutError && error.blockedBy.length === 1);
 });
 
-Deno.test("Client.acquire refuses a bad request itself, and sends nothing", async () => {
+Deno.test("Client.acquire rejects an invalid request without sending it", async () => {
   const { client, server } = await openClient();
   for (const [name, options] of [["../a", {}], ["a", { wait: NaN }], ["a", { reason: "\n" }]] as const) {
     await rejects(client.acquire(name, options), { name: "LockError", code: "BAD_REQUEST" });
   }
   await rejects(client.acquire("a", { wait: 5n as never }), { name: "LockError", code: "BAD_REQUEST" });
-  await rejects(client.acquire(42 as never), { code: "BAD_REQUEST", message: /42 .* not a text/ });
+  await rejects(client.acquire(42 as never), { code: "BAD_REQUEST", message: /42 .* not a string/ });
   equal(server.received.length, 0);
 });
 
-Deno.test("Client.tryAcquire gives null for BUSY and nothing else", async () => {
+Deno.test("Client.tryAcquire returns null only for BUSY", async () => {
   const { client, server } = await openClient();
   const busy = client.tryAcquire("a");
   const request = server.take("acquire");
@@ -183,7 +183,7 @@ Deno.test("Client.acquire with an aborted signal sends nothing", async () => {
   equal(server.received.length, 0);
 });
 
-Deno.test("Client.acquire cancels on abort and waits for both answers", async () => {
+Deno.test("Client.acquire cancels on abort and awaits both responses", async () => {
   const { client, server } = await openClient();
   const controller = new AbortController();
   const acquiring = client.acquire("a", { signal: controller.signal });
@@ -198,7 +198,7 @@ Deno.test("Client.acquire cancels on abort and waits for both answers", async ()
   await rejects(acquiring, { message: "enough" });
 });
 
-Deno.test("Client.acquire gives no lock when the grant overtakes the abort", async () => {
+Deno.test("Client.acquire rejects when a grant races the abort", async () => {
   const { client, server } = await openClient();
   const controller = new AbortController();
   const acquiring = client.acquire("a", { signal: controller.signal });
@@ -230,7 +230,7 @@ Deno.test("Client.acquire releases a granted lock whose cancel was refused", asy
   await rejects(acquiring, { message: "enough" });
 });
 
-Deno.test("Client.acquire leaves a granted lock alone when its signal aborts later", async () => {
+Deno.test("Client.acquire ignores an abort after the grant", async () => {
   const { client, server } = await openClient();
   const controller = new AbortController();
   const acquiring = client.acquire("a", { signal: controller.signal });
@@ -252,7 +252,7 @@ Deno.test("Client rejects an aborted wait at once when the connection ends", asy
   await rejects(acquiring, { message: "enough" });
 });
 
-Deno.test("Client rejects all that waits when the connection ends, and what comes later", async () => {
+Deno.test("Client rejects pending and later requests after a disconnect", async () => {
   const { client, server } = await openClient();
   const cause = new Error("cable");
   const waits = [client.acquire("a"), client.who("a"), client.list().next()];
@@ -264,7 +264,7 @@ Deno.test("Client rejects all that waits when the connection ends, and what come
   equal((await client.closed)?.cause, cause);
 });
 
-Deno.test("Client ends on a frame that no server of the protocol sends", async () => {
+Deno.test("Client closes on an invalid frame", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
   server.say("HTTP/1.1 400 Bad Request");
@@ -272,7 +272,7 @@ Deno.test("Client ends on a frame that no server of the protocol sends", async (
   ok(server.isClosed);
 });
 
-Deno.test("Client ends on an answer that does not fit the request", async () => {
+Deno.test("Client closes on a malformed response", async () => {
   const { client, server } = await openClient();
   const asking = client.who("a");
   server.say({ id: server.take("who").id, ok: true, lock: 2 });
@@ -280,14 +280,14 @@ Deno.test("Client ends on an answer that does not fit the request", async () => 
   ok(server.isClosed);
 });
 
-Deno.test("Client ends with the code of an error that answers no request", async () => {
+Deno.test("Client closes with the code of a connection-level error", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
   server.refuse(null, "LIMIT");
   await rejects(acquiring, { name: "ConnectionError", code: "LIMIT" });
 });
 
-Deno.test("[P-9] Client ignores unknown pushes, unknown fields and answers to nothing", async () => {
+Deno.test("[P-9] Client ignores unknown pushes, fields and response ids", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
   const { id } = server.take("acquire");
@@ -302,7 +302,7 @@ Deno.test("[P-9] Client ignores unknown pushes, unknown fields and answers to no
   equal((await acquiring).token, 1);
 });
 
-Deno.test("[P-17] Client answers a ping of the server", async () => {
+Deno.test("[P-17] Client replies to a server ping", async () => {
   const { server } = await openClient();
   server.say({ push: "ping" });
   const { id } = server.take("ping");
@@ -325,7 +325,7 @@ Deno.test("Client.close is idempotent, ends the locks and resolves closed to nul
   equal(lock.signal.reason.reason, "session");
 });
 
-Deno.test("Client.request releases after the body and gives its result", async () => {
+Deno.test("Client.request releases the lock and returns the body's result", async () => {
   const { client, server } = await openClient();
   const requesting = client.request("a", (lock) => Promise.resolve(lock.token * 2));
   server.grant(server.take("acquire"), 21);
@@ -336,7 +336,7 @@ Deno.test("Client.request releases after the body and gives its result", async (
   equal(await requesting, 42);
 });
 
-Deno.test("Client.request is rejected with the body's error, whatever the release meets", async () => {
+Deno.test("Client.request rejects with the body's error even if the release fails", async () => {
   const { client, server } = await openClient();
   for (const code of ["NOT_HELD", "INTERNAL"] as const) {
     const requesting = client.request("a", { wait: 0 }, () => {
@@ -355,7 +355,7 @@ Deno.test("Client.request is rejected with the body's error, whatever the releas
   await rejects(requesting, { message: "body" });
 });
 
-Deno.test("Client.request tells that the lock was lost under a body that succeeded", async () => {
+Deno.test("Client.request reports a loss even if the body succeeded", async () => {
   const { client, server } = await openClient();
   const requesting = client.request("a", ({ id, name, token }) => {
     server.say({ push: "lost", lock: id, name, token, reason: "store" });
@@ -365,7 +365,7 @@ Deno.test("Client.request tells that the lock was lost under a body that succeed
   equal(server.received.length, 0);
 });
 
-Deno.test("Client.request tells of the loss that has aborted its body, as functions of Node report it", async () => {
+Deno.test("Client.request replaces a Node AbortError with the loss that caused it", async () => {
   const { client, server } = await openClient();
   const sleeping = client.request("a", (lock) => sleep(1_000_000, undefined, { signal: lock.signal }));
   server.grant(server.take("acquire"));
@@ -374,7 +374,7 @@ Deno.test("Client.request tells of the loss that has aborted its body, as functi
   await rejects(sleeping, LockLostError);
 });
 
-Deno.test("Client.list follows next to the end", async () => {
+Deno.test("Client.list fetches all pages", async () => {
   const { client, server } = await openClient();
   const names: string[] = [];
   const listing = (async () => {
@@ -393,7 +393,7 @@ Deno.test("Client.list follows next to the end", async () => {
 });
 
 /**
- * Whether Vue wraps an object in a proxy, behind which private members fail.
+ * Whether Vue would wrap the object in a proxy, which breaks private fields.
  *
  * Source: `getTargetType` of `@vue/reactivity` 3.5, `src/reactive.ts`.
  */
@@ -402,7 +402,7 @@ function isWrappedByVue(value: object): boolean {
   return ["Object", "Array", "Map", "Set", "WeakMap", "WeakSet"].includes(kind);
 }
 
-Deno.test("A lock that a program has frozen is renewed, converted and released", async () => {
+Deno.test("A frozen lock can be renewed, converted and released", async () => {
   const opened = await openClient();
   const lock = Object.freeze(await grantedLock(opened, "a"));
   const converting = lock.convert("PR");
@@ -414,7 +414,7 @@ Deno.test("A lock that a program has frozen is renewed, converted and released",
   await rejects(lock.release(), LockLostError);
 });
 
-Deno.test("What a client gives is not wrapped by frameworks that make state reactive", async () => {
+Deno.test("Reactive frameworks do not proxy client objects", async () => {
   const opened = await openClient();
   const { client } = opened;
   const things = {
@@ -432,7 +432,7 @@ Deno.test("What a client gives is not wrapped by frameworks that make state reac
   await client.close();
 });
 
-Deno.test("Lock.release tells of a loss with the caller in the stack", async () => {
+Deno.test("Lock.release reports a loss with the caller's stack", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
   await settle();
@@ -443,7 +443,7 @@ Deno.test("Lock.release tells of a loss with the caller in the stack", async () 
   await rejects(caller(), (error) => error instanceof LockLostError && / caller /.test(error.stack!));
 });
 
-Deno.test("Lock.convert tells of a loss meanwhile with the caller in the stack", async () => {
+Deno.test("Lock.convert reports a concurrent loss with the caller's stack", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
   await settle();
@@ -458,7 +458,7 @@ Deno.test("Lock.convert tells of a loss meanwhile with the caller in the stack",
 });
 
 for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]) {
-  Deno.test(`Client.request tells of a loss with the caller in the stack (${ending})`, async () => {
+  Deno.test(`Client.request reports a loss with the caller's stack (${ending})`, async () => {
     const { client, server } = await openClient();
     async function caller(): Promise<void> {
       await client.request("a", async (lock) => {
@@ -478,9 +478,9 @@ for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]
   });
 }
 
-// A term of `lead` aborts with NOT_HELD, and a group of tasks with the error of the first that failed.
+// An abort reason can be a LockError: NOT_HELD from a leadership term, or the first error in a task group.
 for (const code of ["BUSY", "DONE", "NOT_HELD"] as const) {
-  Deno.test(`Client rejects with the reason of an abort, and does not take ${code} for the server's answer`, async () => {
+  Deno.test(`Client does not mistake an abort reason with code ${code} for a response`, async () => {
     const { client, server } = await openClient();
     const reason = new LockError({ code, message: "another's", done: { at: 1, by: "another" } });
     const controller = new AbortController();

@@ -1,13 +1,13 @@
 import { equal, ok } from "node:assert/strict";
 import { countingSleep, RUNTIME_CLOCK } from "../../../client/clock.ts";
 
-/** Two clocks that a test sets, and what is made of them. */
+/** Manual monotonic and wall clocks, and the client clock derived from them. */
 class Clocks {
   monotonicMs = 5_000;
   wallMs = 1_700_000_000_000;
   readonly now = countingSleep(() => this.monotonicMs, () => this.wallMs);
 
-  /** How much time goes by for the client while the clocks move on. */
+  /** Advances both clocks and returns the time that elapsed on the client clock. */
   pass(monotonicMs: number, wallMs: number): number {
     const before = this.now();
     this.monotonicMs += monotonicMs;
@@ -16,7 +16,7 @@ class Clocks {
   }
 }
 
-Deno.test("countingSleep counts the time that the monotonic clock missed, but for 100 ms", () => {
+Deno.test("The client clock counts suspended time, minus 100 ms", () => {
   const clocks = new Clocks();
   equal(clocks.pass(1_000, 1_000), 1_000);
   equal(clocks.pass(5, 600_005), 599_905);
@@ -24,21 +24,21 @@ Deno.test("countingSleep counts the time that the monotonic clock missed, but fo
   equal(clocks.pass(0, 20_000), 20_000, "what is left of the 100 ms is not given twice");
 });
 
-Deno.test("countingSleep never makes time go slower than the monotonic clock, however the wall clock is set", () => {
+Deno.test("The client clock never runs slower than the monotonic clock", () => {
   const clocks = new Clocks();
   equal(clocks.pass(1_000, -3_600_000), 1_000);
   equal(clocks.pass(1_000, 0), 1_000);
   equal(clocks.pass(0, 60_000), 59_900, "a sleep after the wall clock was set back");
 });
 
-Deno.test("countingSleep does not take the noise of two clocks for sleep", () => {
+Deno.test("The client clock does not mistake jitter for a suspend", () => {
   const clocks = new Clocks();
   for (let round = 0; round < 1_000; round++) {
     equal(clocks.pass(10, round % 2 === 0 ? 60 : -40), 10);
   }
 });
 
-Deno.test("RUNTIME_CLOCK.after calls nothing too soon, even if the timers of the runtime are early", async () => {
+Deno.test("RUNTIME_CLOCK.after never fires early, even if setTimeout does", async () => {
   const { setTimeout } = globalThis;
   globalThis.setTimeout = ((run: () => void, ms: number) => setTimeout(run, ms / 2)) as typeof setTimeout;
   try {
@@ -50,7 +50,7 @@ Deno.test("RUNTIME_CLOCK.after calls nothing too soon, even if the timers of the
   }
 });
 
-Deno.test("countingSleep counts a stall between any two of its readings once", () => {
+Deno.test("The client clock counts a stall between readings only once", () => {
   for (let at = 3; at < 9; at++) {
     let [ms, count] = [0, 0];
     const read = () => ms += ++count === at ? 5_000 : 0;

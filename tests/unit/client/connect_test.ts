@@ -1,5 +1,5 @@
 /**
- * Addresses, and connections that do not come about.
+ * Tests address parsing and failed connection attempts.
  *
  * @module
  */
@@ -24,7 +24,7 @@ Deno.test("parseAddress fills in ports and paths", () => {
   ) equal(parseAddress(text).href, href);
 });
 
-Deno.test("parseAddress refuses what is no address of a daemon", () => {
+Deno.test("parseAddress rejects invalid addresses", () => {
   for (
     const text of [
       "",
@@ -40,50 +40,53 @@ Deno.test("parseAddress refuses what is no address of a daemon", () => {
       "distrilock://me:secret@app3",
       "ws://app3#here",
     ]
-  ) throws(() => parseAddress(text), { name: "TypeError", message: /^Cannot connect to / }, text);
+  ) throws(() => parseAddress(text), { name: "TypeError", message: /^Invalid server address / }, text);
 });
 
-Deno.test("connect says that it has no address when a variable is not set", async () => {
-  // In JavaScript no type stops `connect(process.env.DISTRILOCK_SERVER)`.
+Deno.test("connect reports a missing address", async () => {
+  // Plain JavaScript allows `connect(process.env.DISTRILOCK_SERVER)` with the variable unset.
   await rejects(connect(undefined as unknown as string), {
     name: "RangeError",
-    message: "Cannot connect: want distrilock://host:13123",
+    message: "A server address is required, such as distrilock://host:13123.",
   });
 });
 
-Deno.test("connect refuses a time that is a text, as from a variable, and options that are none", async () => {
+Deno.test("connect rejects string durations and non-object options", async () => {
   const address = "distrilock://127.0.0.1:1";
   for (const option of ["connectTimeoutMs", "grace"]) {
     await rejects(connect(address, { [option]: "1500" }), {
       name: "RangeError",
-      message: /"1500" ms: not a number/,
+      message: /expected a number .* ms, got "1500"/,
     });
   }
-  await rejects(connect(address, 150 as never), { name: "TypeError", message: /a number as options/ });
-});
-
-Deno.test("connect refuses an option that it does not know", async () => {
-  await rejects(connect("distrilock://127.0.0.1:1", { graceMs: 10_000, connectTimeoutMs: 150 } as object), {
+  await rejects(connect(address, 150 as never), {
     name: "TypeError",
-    message: "Cannot connect with graceMs: there is no such option",
+    message: /Options must be an object, got number/,
   });
 });
 
-Deno.test("connect takes several addresses in one text, as DISTRILOCK_SERVER has them", async () => {
+Deno.test("connect rejects an unknown option", async () => {
+  await rejects(connect("distrilock://127.0.0.1:1", { graceMs: 10_000, connectTimeoutMs: 150 } as object), {
+    name: "TypeError",
+    message: 'Unknown option "graceMs".',
+  });
+});
+
+Deno.test("connect accepts a comma-separated address list", async () => {
   await rejects(
     connect("distrilock://127.0.0.1:1, distrilock://127.0.0.1:2", { connectTimeoutMs: 150 }),
-    /^ConnectionError: Cannot connect to distrilock:\/\/127.0.0.1:1: .*; Cannot connect to distrilock:\/\/127.0.0.1:2: /,
+    /^ConnectionError: Cannot connect to distrilock:\/\/127.0.0.1:1: .*\. Cannot connect to distrilock:\/\/127.0.0.1:2: /,
   );
 });
 
-Deno.test("connect takes an address with a comma in it as one", async () => {
+Deno.test("connect does not split an address that contains a comma", async () => {
   await rejects(
     connect(new URL("ws://127.0.0.1:1/v1/ws?a=1,2"), { connectTimeoutMs: 150 }),
-    /^ConnectionError: Cannot connect to ws:\/\/127.0.0.1:1\/v1\/ws: [^;]*$/,
+    /^ConnectionError: Cannot connect to ws:\/\/127.0.0.1:1\/v1\/ws: (?!.*Cannot connect)[^;]*$/,
   );
 });
 
-Deno.test("connect is rejected with ConnectionError when nobody listens", async () => {
+Deno.test("connect rejects with ConnectionError on a closed port", async () => {
   const { port } = await listen(() => {}, (server) => Promise.resolve(server));
   for (const scheme of ["distrilock", "ws"]) {
     await rejects(connect(`${scheme}://127.0.0.1:${port}`, { connectTimeoutMs: 150 }), (error) => {
@@ -95,21 +98,21 @@ Deno.test("connect is rejected with ConnectionError when nobody listens", async 
   }
 });
 
-Deno.test("connect is rejected when the other end is no server of the protocol", async () => {
+Deno.test("connect rejects if the peer uses another protocol", async () => {
   const babble = (socket: Socket) => socket.resume().end("SSH-2.0-OpenSSH_9.6\r\n");
   await listen(babble, async ({ port }) => {
     await rejects(connect(`distrilock://127.0.0.1:${port}`), ConnectionError);
   });
 });
 
-Deno.test("connect ends within its timeout when the other end is silent", async () => {
+Deno.test("connect times out on an unresponsive peer", async () => {
   const swallow = (socket: Socket) => socket.resume();
   await listen(swallow, async ({ port }) => {
     await rejects(
       connect(`distrilock://127.0.0.1:${port}`, { connectTimeoutMs: 20 }),
-      /no answer within 20 ms/,
+      /no response within 20 ms/,
     );
-    await rejects(connect(`ws://127.0.0.1:${port}`, { connectTimeoutMs: 20 }), /no answer within 20 ms/);
+    await rejects(connect(`ws://127.0.0.1:${port}`, { connectTimeoutMs: 20 }), /no response within 20 ms/);
   });
 });
 
@@ -126,7 +129,7 @@ Deno.test("connect is rejected with the reason of its signal", async () => {
   });
 });
 
-Deno.test("connect refuses a timeout that is no time", async () => {
+Deno.test("connect rejects an invalid timeout", async () => {
   for (const connectTimeoutMs of [0, -1, NaN, Infinity]) {
     await rejects(connect("distrilock://127.0.0.1:1", { connectTimeoutMs }), RangeError);
   }
@@ -138,7 +141,7 @@ async function listen<T>(
   body: (server: { readonly port: number }) => Promise<T>,
 ): Promise<T> {
   const server: Server = createServer((socket) => {
-    // What becomes of a connection that the client gave up is not looked at.
+    // Ignore errors on connections that the client has abandoned.
     socket.on("error", () => {});
     onSocket(socket);
   });

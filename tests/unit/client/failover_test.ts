@@ -1,6 +1,5 @@
 /**
- * A client among several servers, scripted: where it goes when one fails or leaves service, what goes with
- * it, and what is lost.
+ * Tests failover between scripted servers: server selection, retried requests and lost locks.
  *
  * @module
  */
@@ -28,7 +27,7 @@ function openAmong(): Promise<Opened> {
   return openClient({ reconnect: true }, URLS);
 }
 
-/** Collects what a client tells of its connections, as one word each. */
+/** Collects the client's status events. */
 function listen({ client }: Opened): StatusEvent[] {
   const events: StatusEvent[] = [];
   void (async () => {
@@ -43,7 +42,7 @@ function words(events: readonly StatusEvent[]): string[] {
   );
 }
 
-Deno.test("connect goes to the first server that answers, and tells all that failed when none does", async () => {
+Deno.test("connect uses the first reachable server, or reports every failure", async () => {
   const network = new ScriptedNetwork();
   const parts = { dial: network.dial, clock: new HandClock(), random: () => 1 };
   network.faults.set("one", new Error("no route"));
@@ -71,7 +70,7 @@ Deno.test("connect divides its time among the servers", async () => {
   const clock = new HandClock();
   const options = { connectTimeoutMs: 3_000 };
   const opening = connectWith(URLS, options, { dial: network.dial, clock, random: () => 1 });
-  const outcome = rejects(opening, /no answer within 1000 ms/);
+  const outcome = rejects(opening, /no response within 1000 ms/);
   await settle();
   await clock.advance(2_500);
   deepEqual(network.tried, URLS.map((url) => new URL(url).hostname));
@@ -79,7 +78,7 @@ Deno.test("connect divides its time among the servers", async () => {
   await outcome;
 });
 
-Deno.test("connect reaches the first of two servers though each access key takes longer than its share of the time", async () => {
+Deno.test("connect reaches the first server despite a slow access key callback", async () => {
   const network = new ScriptedNetwork();
   const clock = new HandClock();
   const accessKey = () => new Promise<string>((resolve) => clock.after(6_000, () => resolve("key")));
@@ -96,11 +95,11 @@ Deno.test("connect reaches the first of two servers though each access key takes
   equal(clock.alarms, 0);
 });
 
-Deno.test("Client comes back though an answer comes so late that its session is over at once", async () => {
+Deno.test("Client reconnects after a hello response so late that the session has expired", async () => {
   const opened = await openClient({ reconnect: true, grace: 3_000, connectTimeoutMs: 4_000 });
   const { client, network, server, clock } = opened;
   server.cut();
-  // The grace ends, and two hellos for a new session wait until the server goes on.
+  // The grace period expires, and two hellos for a new session queue up at the stalled server.
   const hellos = () => network.dialled.map(({ server }) => server).filter(({ isClosed }) => !isClosed);
   await clock.advance(3_000);
   while (hellos().length < 2) await clock.advance(500);
@@ -117,7 +116,7 @@ Deno.test("Client comes back though an answer comes so late that its session is 
   equal(clock.alarms, 0);
 });
 
-Deno.test("Client whose connection ends loses its locks, says so, and opens a session at the next server that answers", async () => {
+Deno.test("Client reports lost locks and fails over after a disconnect", async () => {
   const opened = await openAmong();
   const { client, network, server } = opened;
   const events = listen(opened);
@@ -138,7 +137,7 @@ Deno.test("Client whose connection ends loses its locks, says so, and opens a se
   deepEqual(words(events), ["disconnected one", "connected two", "closed"]);
 });
 
-Deno.test("Client.acquire that waits when its session ends waits on in the next one, for what is left of its time", async () => {
+Deno.test("Client.acquire continues in the next session with its remaining wait", async () => {
   const opened = await openAmong();
   const [waiting, endless] = [opened.client.acquire("a", { wait: 5_000 }), opened.client.acquire("b")];
   await opened.clock.advance(1_000);
@@ -158,7 +157,7 @@ Deno.test("Client.acquire that waits when its session ends waits on in the next 
   await opened.client.close();
 });
 
-Deno.test("Client.acquire whose session an outage has ended waits on while the store is still away", async () => {
+Deno.test("Client.acquire keeps waiting through a store outage after failover", async () => {
   const opened = await openAmong();
   const waiting = opened.client.acquire("a");
   opened.server.take("acquire");
@@ -172,13 +171,13 @@ Deno.test("Client.acquire whose session an outage has ended waits on while the s
   }
   server.grant(server.take("acquire"));
   equal((await waiting).held, true);
-  // What did not wait before is refused.
+  // A new request is rejected instead of retried.
   const refused = rejects(opened.client.acquire("b"), { code: "STORE_UNAVAILABLE" });
   server.refuse(server.take("acquire").id, "STORE_UNAVAILABLE");
   await refused;
 });
 
-Deno.test("[I-17] Client.acquire that waits on while the store is away tries last at the end of its wait", async () => {
+Deno.test("[I-17] Client.acquire makes a final attempt at its deadline during a store outage", async () => {
   const opened = await openAmong();
   const endMs = opened.clock.now() + 5_000;
   const waiting = opened.client.acquire("a", { wait: 5_000 }).catch(({ code }) => code);
@@ -197,7 +196,7 @@ Deno.test("[I-17] Client.acquire that waits on while the store is away tries las
   equal(await waiting, "TIMEOUT");
 });
 
-Deno.test("[P-106] connect goes to the first server that reaches its store, and stays at one that does not if none does", async () => {
+Deno.test("[P-106] connect prefers a server with an available store, but falls back to any", async () => {
   for (const [away, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const) {
     const [network, clock] = [new ScriptedNetwork(), new HandClock()];
     const opening = connectWith(URLS, {}, { dial: network.dial, clock, random: () => 1 });
@@ -214,7 +213,7 @@ Deno.test("[P-106] connect goes to the first server that reaches its store, and 
 });
 
 for (const connectTimeoutMs of [2_000, 10_000]) {
-  Deno.test(`Client does not blame a server when the program is busy for all its patience (${connectTimeoutMs} ms)`, async () => {
+  Deno.test(`Client does not time out because its event loop was blocked (${connectTimeoutMs} ms)`, async () => {
     const [network, clock] = [new ScriptedNetwork(), new HandClock()];
     const welcomeLate = async () => {
       await settle();
@@ -264,7 +263,7 @@ Deno.test("Client with unref keeps the process alive while the program waits for
   await client.close();
 });
 
-Deno.test("Client with unref lets its process end when the program waits for nothing, though no server answers", async () => {
+Deno.test("An idle client with unref lets the process exit during an outage", async () => {
   const opened = await openClient({ grace: 600_000 });
   const { client, clock, network } = opened;
   await grantedLock(opened, "a", { ttl: 9_000 });
@@ -280,7 +279,7 @@ Deno.test("Client with unref lets its process end when the program waits for not
   await client.close();
 });
 
-Deno.test("Client with a long grace goes on at the next server when its own says nothing for 5 s", async () => {
+Deno.test("Client with a long grace period tries the next server after 5 s", async () => {
   const opened = await openClient({ grace: 600_000 }, URLS);
   await grantedLock(opened, "a");
   await opened.clock.advance(BACKOFF_MS_MAX);
@@ -291,7 +290,7 @@ Deno.test("Client with a long grace goes on at the next server when its own says
   await opened.client.close();
 });
 
-Deno.test("Client asks again in the order in which it was asked, however each of them waited", async () => {
+Deno.test("Client retries requests in call order", async () => {
   const opened = await openAmong();
   const signal = new AbortController().signal;
   const options = [{}, { wait: 5_000 }, { signal }, { wait: 5_000, signal }];
@@ -307,7 +306,7 @@ Deno.test("Client asks again in the order in which it was asked, however each of
   await opened.client.close();
 });
 
-Deno.test("Client.acquire whose wait runs out between two sessions is told TIMEOUT", async () => {
+Deno.test("Client.acquire reports TIMEOUT if its wait expires between sessions", async () => {
   const opened = await openAmong();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
   const waiting = opened.client.acquire("a", { wait: 3_000 });
@@ -319,7 +318,7 @@ Deno.test("Client.acquire whose wait runs out between two sessions is told TIMEO
   await opened.client.close();
 });
 
-Deno.test("Client.acquire waits for a server as long as connectTimeoutMs, then tells why there is none", async () => {
+Deno.test("Client.acquire reports the connection error after connectTimeoutMs", async () => {
   const opened = await openAmong();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error(`no ${host}`));
   opened.server.cut();
@@ -352,7 +351,7 @@ Deno.test("[I-17] Client.tryAcquire ends within two seconds when no server answe
   await opened.client.close();
 });
 
-Deno.test("Client tries all servers with growing delays, and tells of each round", async () => {
+Deno.test("Client retries all servers with backoff and reports each round", async () => {
   const opened = await openAmong();
   const events = listen(opened);
   await opened.clock.advance(BACKOFF_MS_MAX);
@@ -366,7 +365,7 @@ Deno.test("Client tries all servers with growing delays, and tells of each round
   await opened.client.close();
 });
 
-Deno.test("Client does not hammer a server that ends each session at once", async () => {
+Deno.test("Client backs off from a server that ends every session immediately", async () => {
   const opened = await openClient({ reconnect: true });
   const { network, clock } = opened;
   for (let round = 0; round < 8; round++) {
@@ -380,7 +379,7 @@ Deno.test("Client does not hammer a server that ends each session at once", asyn
   await opened.client.close();
 });
 
-Deno.test("Client whose server does not speak its protocol any more ends, with the reason", async () => {
+Deno.test("Client closes when the server no longer supports its protocol", async () => {
   const opened = await openClient({ reconnect: true });
   const code = "UNSUPPORTED";
   const waiting = opened.client.acquire("a");
@@ -394,7 +393,7 @@ Deno.test("Client whose server does not speak its protocol any more ends, with t
   equal(opened.clock.alarms, 0);
 });
 
-/** What a server, or something before it, says to a hello, by the code that it comes to. */
+/** Hello responses from a server or proxy, keyed by the resulting error code. */
 const ANSWERS: Readonly<Record<string, (server: ScriptedServer) => void>> = {
   UNAUTHENTICATED: (server) => server.refuse(server.take("hello").id, "UNAUTHENTICATED"),
   DENIED: (server) => server.refuse(server.take("hello").id, "DENIED"),
@@ -406,7 +405,7 @@ const ANSWERS: Readonly<Record<string, (server: ScriptedServer) => void>> = {
   UNSUPPORTED: (server) => server.say("HTTP/1.1 400 Bad Request"),
 };
 
-Deno.test("connect tries again when a proxy says that the server is away", async () => {
+Deno.test("connect retries after a proxy reports an outage", async () => {
   for (const line of ["HTTP/1.1 502 Bad Gateway\r", "HTTP/1.0 503 Service Unavailable", "HTTP/1.1 504"]) {
     const network = new ScriptedNetwork();
     const clock = new HandClock();
@@ -421,7 +420,7 @@ Deno.test("connect tries again when a proxy says that the server is away", async
   }
 });
 
-Deno.test("Client that was let in before tries again whatever it is told, and says what that is", async () => {
+Deno.test("A previously connected client reports rejections and keeps retrying", async () => {
   for (const [code, answer] of Object.entries(ANSWERS)) {
     const opened = await openClient({ reconnect: true });
     const events = listen(opened);
@@ -437,7 +436,7 @@ Deno.test("Client that was let in before tries again whatever it is told, and sa
   }
 });
 
-Deno.test("connect tries again what passes, until its time is over, and nothing that does not", async () => {
+Deno.test("connect retries only transient errors, until its timeout", async () => {
   for (const [code, answer] of Object.entries(ANSWERS)) {
     const network = new ScriptedNetwork();
     const clock = new HandClock();
@@ -458,7 +457,7 @@ Deno.test("connect tries again what passes, until its time is over, and nothing 
   }
 });
 
-Deno.test("connect tells what a server refused, though others are down and the last attempts are cut short", async () => {
+Deno.test("connect reports a rejection in preference to timeouts", async () => {
   const urls = ["distrilock://one", "distrilock://two", "distrilock://three", "distrilock://four"];
   for (
     const [count, connectTimeoutMs, code] of [
@@ -509,14 +508,14 @@ Deno.test("connect and requests that find no server are rejected with the caller
   await checkStack(() => searching.client.acquire("a"), () => searching.client.close());
 });
 
-Deno.test("connect takes an access key that was read without an encoding", async () => {
+Deno.test("connect accepts an access key as a Buffer", async () => {
   const opened = await openClient({ reconnect: true, accessKey: Buffer.from("key\n") as never });
   opened.server.cut();
   await opened.clock.advance(200);
   equal(opened.network.server.take("hello").accessKey, "key");
 });
 
-Deno.test("connect asks the function that gives its access key before each hello, and trims what it gives", async () => {
+Deno.test("connect calls the access key callback before each hello and trims the result", async () => {
   const keys = ["old\n", Buffer.from("older\n") as never, "new"];
   const opened = await openClient(
     { reconnect: true, accessKey: () => Promise.resolve(keys.shift()) },
@@ -538,7 +537,7 @@ Deno.test("connect asks the function that gives its access key before each hello
   await opened.client.close();
 });
 
-Deno.test("connect takes an access key that cannot be had for one more failure, and waits for none longer than its time", async () => {
+Deno.test("connect retries a failing access key callback and times out on a hanging one", async () => {
   const network = new ScriptedNetwork();
   const clock = new HandClock();
   const parts = { dial: network.dial, clock, random: () => 1 };
@@ -553,7 +552,7 @@ Deno.test("connect takes an access key that cannot be had for one more failure, 
   equal(clock.alarms, 0);
 });
 
-Deno.test("Client keeps its lock when the function for its access key fails with a code of the protocol", async () => {
+Deno.test("Client keeps its lock if the access key callback throws a protocol error code", async () => {
   const errors: Error[] = [];
   const accessKey = () => errors.length > 0 ? Promise.reject(errors.pop()) : "key";
   const opened = await openClient({ grace: 10_000, accessKey });
@@ -565,7 +564,7 @@ Deno.test("Client keeps its lock when the function for its access key fails with
   ok(opened.network.server.take("hello").resume);
 });
 
-Deno.test("connect rejects with the very reason of its signal, also when that is a ConnectionError", async () => {
+Deno.test("connect rejects with signal.reason itself, even if it is a ConnectionError", async () => {
   const controller = new AbortController();
   const { signal } = controller;
   const parts = { dial: new ScriptedNetwork().dial, clock: new HandClock(), random: () => 1 };
@@ -575,7 +574,7 @@ Deno.test("connect rejects with the very reason of its signal, also when that is
   await rejects(opening, (error) => error === signal.reason);
 });
 
-Deno.test("connect tries its only server again when a connection is never answered", async () => {
+Deno.test("connect retries a single server after a connection hangs", async () => {
   const network = new ScriptedNetwork();
   const clock = new HandClock();
   const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
@@ -587,7 +586,7 @@ Deno.test("connect tries its only server again when a connection is never answer
   await (await opening).close();
 });
 
-Deno.test("Client goes on after its access key could not be had once, whatever the function threw", async () => {
+Deno.test("Client recovers from any value thrown by the access key callback", async () => {
   for (const thrown of [new Error("vault sealed"), "vault sealed", { status: 503 }, undefined]) {
     let asked = 0;
     const accessKey = () => ++asked === 2 ? Promise.reject(thrown) : Promise.resolve("key");
@@ -601,7 +600,7 @@ Deno.test("Client goes on after its access key could not be had once, whatever t
   }
 });
 
-Deno.test("[P-51] Client moves on when its server leaves service: locks stay, waits and new requests go elsewhere", async () => {
+Deno.test("[P-51] Client keeps its locks on a draining server and sends requests elsewhere", async () => {
   const opened = await openAmong();
   const { client, network, server } = opened;
   const events = listen(opened);
@@ -635,7 +634,7 @@ Deno.test("[P-51] Client moves on when its server leaves service: locks stay, wa
   ]);
 });
 
-Deno.test("[P-51] Client of one server waits until that is back in service", async () => {
+Deno.test("[P-51] Client with a single server waits for it to restart after a drain", async () => {
   const opened = await openClient({ reconnect: true });
   const { client, network, server, clock } = opened;
   const waiting = client.acquire("a");
@@ -653,7 +652,7 @@ Deno.test("[P-51] Client of one server waits until that is back in service", asy
   await client.close();
 });
 
-Deno.test("Client without reconnect is refused DRAINING, and ends with its session", async () => {
+Deno.test("Client without reconnect reports DRAINING and closes with its session", async () => {
   const { client, network, server } = await openClient({ reconnect: false }, URLS);
   const waiting = client.acquire("a");
   server.say({ push: "draining", closesIn: 30_000 });
@@ -664,7 +663,7 @@ Deno.test("Client without reconnect is refused DRAINING, and ends with its sessi
   equal(network.tried.length, 1);
 });
 
-Deno.test("Client.close ends everything, at whatever moment of a hello it comes", async () => {
+Deno.test("Client.close cleans up at any point in the handshake", async () => {
   for (let turns = 0; turns < 12; turns++) {
     const opened = await openClient({ reconnect: true });
     opened.server.cut();
@@ -681,7 +680,7 @@ Deno.test("Client.close ends everything, at whatever moment of a hello it comes"
   }
 });
 
-Deno.test("Client.watch goes on in the next session, and says that events are missing there", async () => {
+Deno.test("Client.watch continues in the next session with a resync event", async () => {
   const opened = await openAmong();
   const watch = opened.client.watch("a/");
   const begun = opened.server.take("watch");
@@ -701,14 +700,14 @@ Deno.test("Client.watch goes on in the next session, and says that events are mi
   await settle();
   server.say({ id: server.take("cancel").id, ok: true, request: again.id, was: "watching" });
   await ended;
-  // One that was left is not begun again.
+  // A closed watch is not restarted.
   server.cut();
   await arrive(opened, "s3");
   equal(opened.network.server.received.length, 0);
   await opened.client.close();
 });
 
-Deno.test("Client.watch that the next server refuses ends with the refusal", async () => {
+Deno.test("Client.watch fails if the next server rejects it", async () => {
   const opened = await openAmong();
   const watch = opened.client.watch("");
   opened.server.say({ id: opened.server.take("watch").id, ok: true });
@@ -720,7 +719,7 @@ Deno.test("Client.watch that the next server refuses ends with the refusal", asy
   await opened.client.close();
 });
 
-Deno.test("Client asks again elsewhere what only reads, and nothing that changes something", async () => {
+Deno.test("Client retries only read-only requests on another server", async () => {
   const opened = await openAmong();
   const asking = opened.client.who("a");
   const breaking = opened.client.break("a", { token: 7, reason: "gone" });
@@ -752,7 +751,7 @@ Deno.test("Client.close ends at once while no server answers", async () => {
   deepEqual(await opened.client.status().next(), { value: { type: "closed", error: null }, done: false });
 });
 
-Deno.test("Client.releaseAll gives all locks back with one request", async () => {
+Deno.test("Client.releaseAll releases all locks with one request", async () => {
   const opened = await openClient();
   const locks = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
   const releasing = opened.client.releaseAll();
@@ -765,7 +764,7 @@ Deno.test("Client.releaseAll gives all locks back with one request", async () =>
   equal(opened.server.received.length, 0);
 });
 
-Deno.test("[I-12] Client.releaseAll ends its locks before the answer, and may be called again after a failure", async () => {
+Deno.test("[I-12] Client.releaseAll marks locks as released immediately and can be retried", async () => {
   const opened = await openClient();
   const { client, server } = opened;
   const lock = await grantedLock(opened, "a");
@@ -780,7 +779,7 @@ Deno.test("[I-12] Client.releaseAll ends its locks before the answer, and may be
   equal(server.received.length, 0);
 });
 
-Deno.test("[I-1] [I-12] [P-45] Client.releaseAll frees no lock under its holder: what is granted before its answer goes on waiting", async () => {
+Deno.test("[I-1] [I-12] [P-45] Client.releaseAll requeues a request that is granted concurrently", async () => {
   const opened = await openClient();
   const { client, server } = opened;
   const early = client.acquire("a");
@@ -808,7 +807,7 @@ Deno.test("[I-1] [I-12] [P-45] Client.releaseAll frees no lock under its holder:
   deepEqual([(await pending).id, (await pending).held], [again.id, true]);
 });
 
-Deno.test("Client.query gives what is held and what waits, with all parties of a crowded name", async () => {
+Deno.test("Client.query returns all holders and waiters of a contended name", async () => {
   const { client, server } = await openClient();
   const querying = client.query("a");
   const party = (request: number) => ({ session: "s2", request, mode: "PR", since: 1 }) as const;
@@ -824,7 +823,7 @@ Deno.test("Client.query gives what is held and what waits, with all parties of a
   deepEqual(pending.map(({ name, request }) => [name, request]), [["a2", 3]]);
 });
 
-Deno.test("Client gives every request its own reason and labels where it has none", async () => {
+Deno.test("Client applies its default reason and labels", async () => {
   const { client, server } = await openClient({ reason: "nightly", labels: { team: "billing" } });
   const asked = [client.acquire("a"), client.acquire("b", { reason: "rebill", labels: {} })];
   const [first, second] = [server.take("acquire"), server.take("acquire")];

@@ -1,5 +1,5 @@
 /**
- * A clock that a test winds by hand.
+ * A fake clock for client tests.
  *
  * @module
  */
@@ -10,18 +10,18 @@ interface Alarm {
   readonly run: () => void;
 }
 
-/** Time goes on when the test says so. */
+/** A clock that advances only when the test advances it. */
 export class HandClock implements Clock {
   readonly #alarms = new Set<Alarm>();
   #nowMs = 0;
   #holds = 0;
 
-  /** How many alarms are set. */
+  /** The number of pending timers. */
   get alarms(): number {
     return this.#alarms.size;
   }
 
-  /** Whether the process stays alive with `unref`, when nothing else keeps it. */
+  /** Whether a `hold` would keep the process alive despite `unref`. */
   get isHeld(): boolean {
     return this.#holds > 0;
   }
@@ -41,7 +41,7 @@ export class HandClock implements Clock {
     return () => this.#alarms.delete(alarm);
   }
 
-  /** Lets so many milliseconds go by, with all that is due in them, in order. */
+  /** Advances time and runs due timers in order. */
   async advance(ms: number): Promise<void> {
     const endMs = this.#nowMs + ms;
     for (;;) {
@@ -55,7 +55,7 @@ export class HandClock implements Clock {
     this.#nowMs = endMs;
   }
 
-  /** Lets time go by while the program is too busy for its alarms. */
+  /** Advances time without running timers, to simulate a blocked event loop. */
   stall(ms: number): void {
     this.#nowMs += ms;
   }

@@ -1,6 +1,6 @@
 /**
- * Locks that end by themselves: what the client does by its own clock. Lives of 30 s are cut short by 1.5 s:
- * 2 % for the clocks, and 3 % to stop.
+ * Tests client-side lock expiry. A 30 s lease has a 1.5 s safety margin: 2% for clock drift and 3% for the
+ * holder to stop.
  *
  * @module
  */
@@ -13,7 +13,7 @@ import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
 const EXPIRES = 1_763_724_630_123;
 
-Deno.test("[P-43] Lock with a ttl is renewed whenever a third of it has gone by", async () => {
+Deno.test("[P-43] Lock is renewed after each third of its TTL", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(9_999);
   equal(server.received.length, 0);
@@ -30,7 +30,7 @@ Deno.test("[P-43] Lock with a ttl is renewed whenever a third of it has gone by"
   server.take("renew");
 });
 
-Deno.test("Lock.signal aborts a margin before the end when no renewal is answered", async () => {
+Deno.test("Lock.signal aborts before expiry if renewals get no response", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(28_499);
   server.take("renew");
@@ -47,7 +47,7 @@ Deno.test("Lock.signal aborts a margin before the end when no renewal is answere
   await rejects(lock.convert("PR"), reason);
 });
 
-Deno.test("Lock life counts from when its renewal was sent, however late the answer is", async () => {
+Deno.test("Lock TTL counts from when the renewal was sent", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(10_000);
   const { id } = server.take("renew");
@@ -57,7 +57,7 @@ Deno.test("Lock life counts from when its renewal was sent, however late the ans
   equal(lock.remaining(), 20_500);
 });
 
-Deno.test("Lock.held notices its end before a late timer does", async () => {
+Deno.test("Lock.held detects expiry before a delayed timer fires", async () => {
   const { clock, lock } = await openLock("a", { ttl: 30_000 });
   clock.stall(60_000);
   equal(lock.remaining(), 0);
@@ -65,7 +65,7 @@ Deno.test("Lock.held notices its end before a late timer does", async () => {
   ok(lock.signal.aborted);
 });
 
-Deno.test("Lock lives on when the answer to its renewal was late only on this side", async () => {
+Deno.test("Lock survives a renewal response that the client reads late", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(20_000);
   const { id } = server.take("renew");
@@ -76,7 +76,7 @@ Deno.test("Lock lives on when the answer to its renewal was late only on this si
   equal(lock.remaining(), 9_500);
 });
 
-Deno.test("Lock is renewed again when a renewal was refused for a time", async () => {
+Deno.test("Lock retries a renewal after a transient error", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(10_000);
   server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
@@ -87,7 +87,7 @@ Deno.test("Lock is renewed again when a renewal was refused for a time", async (
   equal((lock.signal.reason.cause as { code: string }).code, "STORE_UNAVAILABLE");
 });
 
-Deno.test("[P-43] Lock is lost when its renewal says that it is not held", async () => {
+Deno.test("[P-43] Lock is lost if a renewal returns NOT_HELD", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(10_000);
   server.refuse(server.take("renew").id, "NOT_HELD");
@@ -96,7 +96,7 @@ Deno.test("[P-43] Lock is lost when its renewal says that it is not held", async
   equal(clock.alarms, 0);
 });
 
-Deno.test("Lock with renew: false is renewed by its holder alone", async () => {
+Deno.test("Lock with renew: false is renewed only manually", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, renew: false });
   await clock.advance(15_000);
   equal(server.received.length, 0);
@@ -111,14 +111,14 @@ Deno.test("Lock with renew: false is renewed by its holder alone", async () => {
   equal(server.received.length, 0);
 });
 
-Deno.test("Lock.renew with a shorter life counts before it is answered", async () => {
+Deno.test("Lock.renew applies a shorter TTL before the response", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, renew: false });
   await clock.advance(1_000);
   const renewing = lock.renew(1_000);
   equal(lock.remaining(), 950);
   server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
   await rejects(renewing, { code: "STORE_UNAVAILABLE" });
-  // It may have been carried out all the same.
+  // The renewal may still have taken effect.
   equal(lock.remaining(), 950);
   const bad = lock.renew(-5);
   ok(lock.held);
@@ -130,7 +130,7 @@ Deno.test("Lock.renew with a shorter life counts before it is answered", async (
   ok(lock.signal.aborted);
 });
 
-Deno.test("[P-43] [I-12] Lock is renewed by the shorter life when the store did not answer a change", async () => {
+Deno.test("[P-43] [I-12] Lock uses the shorter TTL after STORE_UNAVAILABLE", async () => {
   for (const [ttl, asked] of [[30_000, 3_000], [undefined, 3_000], [3_000, 30_000]] as const) {
     const { server, clock, lock } = await openLock("a", ttl === undefined ? {} : { ttl });
     const renewing = lock.renew(asked);
@@ -143,7 +143,7 @@ Deno.test("[P-43] [I-12] Lock is renewed by the shorter life when the store did 
   }
 });
 
-Deno.test("[P-35] Lock with a maxHold is lost a margin before it, renewed or not", async () => {
+Deno.test("[P-35] Lock expires shortly before maxHold despite renewals", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, maxHold: 40_000 });
   for (let third = 1; third <= 3; third++) {
     await clock.advance(10_000);
@@ -156,14 +156,14 @@ Deno.test("[P-35] Lock with a maxHold is lost a margin before it, renewed or not
   equal(lock.signal.reason.reason, "max-hold");
 });
 
-Deno.test("Lock without a life never ends by itself and sets no timer", async () => {
+Deno.test("Lock without ttl or maxHold never expires and sets no timer", async () => {
   const { clock, lock } = await openLock();
   equal(lock.remaining(), Infinity);
   equal(lock.expires, undefined);
   equal(clock.alarms, 0);
 });
 
-Deno.test("onExpiring is called once, when a third is left and nothing was heard of a renewal", async () => {
+Deno.test("onExpiring fires once when a third of the TTL remains", async () => {
   const warned: Lock[] = [];
   const onExpiring = (lock: Lock) => warned.push(lock);
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, onExpiring });
@@ -176,14 +176,14 @@ Deno.test("onExpiring is called once, when a third is left and nothing was heard
   equal(warned.length, 1);
   server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
   await settle();
-  // Sent 20 s ago, it is due again at once.
+  // The renewal was sent 20 s ago, so the next is due immediately.
   await clock.advance(0);
   server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
   await clock.advance(19_999);
   equal(warned.length, 1);
 });
 
-Deno.test("[P-52] onExpiring is called when the server says so first", async () => {
+Deno.test("[P-52] onExpiring fires on an expiring push", async () => {
   let warnings = 0;
   const onExpiring = () => warnings++;
   const { server, clock, lock } = await openLock("a", { maxHold: 30_000, onExpiring });
@@ -196,7 +196,7 @@ Deno.test("[P-52] onExpiring is called when the server says so first", async () 
   equal(warnings, 1);
 });
 
-Deno.test("Client.acquire renews a grant that was long in coming before it hands it out", async () => {
+Deno.test("Client.acquire renews a late grant before returning it", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { ttl: 3_000 });
   const request = server.take("acquire");
@@ -212,7 +212,7 @@ Deno.test("Client.acquire renews a grant that was long in coming before it hands
   equal(lock.expires, EXPIRES + 500);
 });
 
-Deno.test("[P-43] Client.acquire counts a maxHold whose grant was long in coming from what the server says is left", async () => {
+Deno.test("[P-43] Client.acquire takes the remaining maxHold of a late grant from the server", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { maxHold: 10_000 });
   const request = server.take("acquire");
@@ -223,7 +223,7 @@ Deno.test("[P-43] Client.acquire counts a maxHold whose grant was long in coming
   equal(ttl, undefined);
   await clock.advance(100);
   server.say({ id, ok: true, lock: request.id, expires: EXPIRES, expiresIn: 4_000 });
-  // Of 10 s the margins are 500 ms; the 100 ms of the answer's way may have been on either side of it.
+  // The margin for 10 s is 500 ms, and the server may have measured at either end of the 100 ms round trip.
   equal((await acquiring).remaining(), 3_400);
 });
 
@@ -239,7 +239,7 @@ Deno.test("Client.acquire rounds times up to whole milliseconds", async () => {
   ok(lock.remaining() < 100);
 });
 
-Deno.test("[P-35] a wait is not taken from maxHold", async () => {
+Deno.test("[P-35] waiting does not shorten maxHold", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { maxHold: 30_000 });
   const request = server.take("acquire");
@@ -256,7 +256,7 @@ Deno.test("[P-35] a wait is not taken from maxHold", async () => {
   equal((await acquiring).remaining(), 28_500);
 });
 
-Deno.test("[P-35] a slow renewal is not taken from maxHold", async () => {
+Deno.test("[P-35] a slow renewal does not shorten maxHold", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 27_000, maxHold: 30_000 });
   await clock.advance(17_000);
   server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 13_000 });
@@ -264,7 +264,7 @@ Deno.test("[P-35] a slow renewal is not taken from maxHold", async () => {
   equal(lock.remaining(), 11_500);
 });
 
-Deno.test("[P-35] a slow renewal is not taken from the maxHold of a lock that has waited", async () => {
+Deno.test("[P-35] a slow renewal does not shorten maxHold after a wait", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { ttl: 30_000, maxHold: 30_000 });
   const request = server.take("acquire");
@@ -281,7 +281,7 @@ Deno.test("[P-35] a slow renewal is not taken from the maxHold of a lock that ha
   equal((await acquiring).remaining(), 6_500);
 });
 
-Deno.test("[P-43] Lock believes a renewal that says that less of its maxHold is left than it has counted", async () => {
+Deno.test("[P-43] Lock adopts a shorter remaining maxHold from a renewal response", async () => {
   const { server, lock } = await openLock("a", { maxHold: 30_000 });
   const renewing = lock.renew();
   server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 4_000 });
@@ -289,7 +289,7 @@ Deno.test("[P-43] Lock believes a renewal that says that less of its maxHold is 
   equal(lock.remaining(), 2_500);
 });
 
-Deno.test("Client.acquire is rejected when the grant ran out on its way", async () => {
+Deno.test("Client.acquire rejects if the grant expired in transit", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { ttl: 3_000 });
   const request = server.take("acquire");
@@ -302,7 +302,7 @@ Deno.test("Client.acquire is rejected when the grant ran out on its way", async 
   equal(clock.alarms, 0);
 });
 
-Deno.test("Client.acquire renews a late grant again while the store is slow, as long as that lives", async () => {
+Deno.test("Client.acquire retries confirming a late grant until it expires", async () => {
   for (const isBack of [true, false]) {
     const { client, server, clock } = await openClient();
     const acquiring = client.acquire("a", { ttl: 3_000, renew: false });
@@ -321,7 +321,7 @@ Deno.test("Client.acquire renews a late grant again while the store is slow, as 
   }
 });
 
-Deno.test("Client.acquire gives back a late grant when it is aborted before that was renewed", async () => {
+Deno.test("Client.acquire releases a late grant if aborted before confirmation", async () => {
   const { client, server, clock } = await openClient();
   const controller = new AbortController();
   const acquiring = client.acquire("a", { ttl: 3_000, signal: controller.signal });
@@ -340,7 +340,7 @@ Deno.test("Client.acquire gives back a late grant when it is aborted before that
   equal(clock.alarms, 0);
 });
 
-Deno.test("Lock.release after a loss by our own clock frees the lock at the server, and tells the loss", async () => {
+Deno.test("Lock.release after local expiry releases on the server and reports the loss", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, renew: false });
   await clock.advance(28_500);
   const releasing = lock.release();
@@ -352,7 +352,7 @@ Deno.test("Lock.release after a loss by our own clock frees the lock at the serv
   equal(server.received.length, 0);
 });
 
-Deno.test("Lock.release after the server told the loss asks for nothing", async () => {
+Deno.test("Lock.release sends nothing after a lost push", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, renew: false });
   await clock.advance(28_500);
   server.lose(lock, "expired");
@@ -383,7 +383,7 @@ Deno.test("Lock leaves no timer behind, however it ends", async () => {
   equal(closed.clock.alarms, 0);
 });
 
-Deno.test("Lock with a ttl ends at the server, too, when its release could not be done", async () => {
+Deno.test("Lock is left to expire after a failed release", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   const releasing = lock.release();
   server.refuse(server.take("release").id, "INTERNAL");
@@ -392,7 +392,7 @@ Deno.test("Lock with a ttl ends at the server, too, when its release could not b
   equal(server.received.length, 0, "nothing renews it");
 });
 
-Deno.test("[I-12] Lock counts a shorter life from when it was asked for, whatever is answered meanwhile", async () => {
+Deno.test("[I-12] Lock counts a shorter TTL from its request, despite other responses", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 60_000 });
   await clock.advance(20_000);
   const automatic = server.take("renew");
@@ -406,7 +406,7 @@ Deno.test("[I-12] Lock counts a shorter life from when it was asked for, whateve
   await rejects(Promise.race([shorter, lock.renew()]), LockLostError);
 });
 
-Deno.test("Lease that the worker renews has time left after a stall while that is asked", () => {
+Deno.test("A worker-renewed lease survives a stall inside remainingMs", () => {
   const clock = new HandClock();
   const confirmedMs = () => [clock.now(), clock.stall(60_000)][0]!;
   const calls = { renew: async () => {}, warn() {}, lose() {}, confirmedMs };

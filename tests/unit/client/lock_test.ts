@@ -1,5 +1,5 @@
 /**
- * A lock in the hands of its holder, against a scripted server: release, loss, disposal, conversion, values.
+ * Tests `Lock` against a scripted server: release, loss, disposal, conversion and values.
  *
  * @module
  */
@@ -10,7 +10,7 @@ import type { Lock } from "../../../client/lock.ts";
 import type { Party } from "../../../client/protocol/messages.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
-Deno.test("Lock.release makes one request, however often it is called", async () => {
+Deno.test("Lock.release is idempotent and sends one request", async () => {
   const { server, lock } = await openLock();
   const releases = [lock.release(), lock.release(), lock[Symbol.asyncDispose]()];
   const release = server.take("release");
@@ -32,7 +32,7 @@ Deno.test("Lock.release succeeds when the lock is not held any more", async () =
   await releasing;
 });
 
-Deno.test("Lock.release tells of a loss when a connection without a grace ends before the answer", async () => {
+Deno.test("Lock.release reports a loss on a disconnect without a grace period", async () => {
   const { server, lock } = await openLock();
   const releasing = lock.release();
   server.cut();
@@ -40,7 +40,7 @@ Deno.test("Lock.release tells of a loss when a connection without a grace ends b
   ok(lock.signal.aborted);
 });
 
-Deno.test("Lock.release succeeds when the client is closed before the answer, or the connection ends after it", async () => {
+Deno.test("Lock.release succeeds on a close before the response or a disconnect after it", async () => {
   const { client, lock } = await openLock();
   const releasing = lock.release();
   await client.close();
@@ -54,7 +54,7 @@ Deno.test("Lock.release succeeds when the client is closed before the answer, or
   equal(other.lock.signal.aborted, false);
 });
 
-Deno.test("[I-12] Lock is not held after a release that the server could not do, which may be called again", async () => {
+Deno.test("[I-12] Lock is not held after a failed release, which can be retried", async () => {
   const { server, lock } = await openLock();
   const releasing = lock.release();
   server.refuse(server.take("release").id, "STORE_UNAVAILABLE");
@@ -80,7 +80,7 @@ Deno.test("Lock.signal aborts when a lost push comes", async () => {
   equal(reason.reason, "broken");
 });
 
-Deno.test("Lock.signal aborts when the lost push comes in the same breath as the grant", async () => {
+Deno.test("Lock.signal aborts if the lost push arrives together with the grant", async () => {
   const { client, server } = await openLock();
   const acquiring = client.acquire("b");
   const request = server.take("acquire");
@@ -102,7 +102,7 @@ Deno.test("Lock.release is rejected with LockLostError after a loss, and disposa
 
 for (const reason of ["broken", "store", "expired", "max-hold"] as const) {
   const isLost = reason === "broken" || reason === "store";
-  Deno.test(`Lock.release that finds its lock ${reason} ${isLost ? "tells of the loss" : "succeeds: it came in time"}`, async () => {
+  Deno.test(`Lock.release racing a loss (${reason}) ${isLost ? "reports the loss" : "succeeds"}`, async () => {
     const { server, lock } = await openLock();
     const releasing = lock.release();
     const release = server.take("release");
@@ -114,7 +114,7 @@ for (const reason of ["broken", "store", "expired", "max-hold"] as const) {
   });
 }
 
-Deno.test("Lock disposal never throws over the body's error", async () => {
+Deno.test("Lock disposal never masks the body's error", async () => {
   const { server, lock } = await openLock();
   const work = async () => {
     await using _lock = lock;
@@ -127,7 +127,7 @@ Deno.test("Lock disposal never throws over the body's error", async () => {
   await rejects(working, { message: "body" });
 });
 
-Deno.test("Lock.release that nobody awaits is no unhandled rejection", async () => {
+Deno.test("An unawaited Lock.release causes no unhandled rejection", async () => {
   const { server, lock } = await openLock();
   const seen: unknown[] = [];
   const onUnhandled = (event: PromiseRejectionEvent) => {
@@ -138,7 +138,7 @@ Deno.test("Lock.release that nobody awaits is no unhandled rejection", async () 
   try {
     server.cut();
     void lock.release();
-    // Unhandled rejections are told in a turn of their own.
+    // Unhandled rejections are reported in a later event loop iteration.
     await new Promise((resolve) => setTimeout(resolve, 0));
     equal(seen.length, 0);
   } finally {
@@ -146,7 +146,7 @@ Deno.test("Lock.release that nobody awaits is no unhandled rejection", async () 
   }
 });
 
-Deno.test("Lock.toJSON says in a log what somebody wants to know of it", async () => {
+Deno.test("Lock.toJSON returns the fields for logging", async () => {
   const { server, lock } = await openLock();
   const { name, mode, token, guarantee } = lock;
   const said = () => JSON.parse(JSON.stringify({ lock })).lock;
@@ -163,14 +163,14 @@ Deno.test("Lock shows its name, mode and token on a console, and whether it is h
   equal(Deno.inspect(lock), shown);
   equal(inspect(lock), shown.replaceAll('"', "'"));
   equal(Deno.inspect([lock]), `[ ${shown} ]`);
-  // As chai 4 and vitest 3 call it.
+  // Chai 4 and Vitest 3 omit the `inspect` argument.
   const custom = Reflect.get(lock, inspect.custom) as (depth: number, options: object) => string;
   match(custom.call(lock, 2, {}), /^Lock \{"name":"a","mode":"EX","token":\d+,"held":true\}$/);
 });
 
 const party: Party = { session: "s2", request: 2, mode: "PR", since: 1, owner: "job" };
 
-Deno.test("[P-38] Lock.convert changes mode and token when it is done", async () => {
+Deno.test("[P-38] Lock.convert updates the mode and token", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const converting = lock.convert("exclusive", { wait: 5 });
   const { id, ...wish } = server.take("convert");
@@ -182,7 +182,7 @@ Deno.test("[P-38] Lock.convert changes mode and token when it is done", async ()
   deepEqual([lock.token, lock.tokens.get("a")], [999, 999]);
 });
 
-Deno.test("[P-38] Lock.convert leaves the old mode when it is refused", async () => {
+Deno.test("[P-38] Lock.convert keeps the old mode if rejected", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const { token } = lock;
   const late = lock.convert("EX", { wait: 5 });
@@ -199,7 +199,7 @@ Deno.test("[P-38] Lock.convert leaves the old mode when it is refused", async ()
   deepEqual([lock.held, lock.mode, lock.token], [true, "PR", token]);
 });
 
-Deno.test("Lock.convert cancels on abort, and is rejected when the old mode is certain", async () => {
+Deno.test("Lock.convert rejects on abort once the cancel is confirmed", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const controller = new AbortController();
   const converting = lock.convert("EX", { signal: controller.signal });
@@ -215,7 +215,7 @@ Deno.test("Lock.convert cancels on abort, and is rejected when the old mode is c
   deepEqual([lock.held, lock.mode], [true, "PR"]);
 });
 
-Deno.test("Lock.convert that was done before the abort stays done", async () => {
+Deno.test("Lock.convert succeeds if it completed before the abort", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const controller = new AbortController();
   const converting = lock.convert("EX", { signal: controller.signal });
@@ -235,7 +235,7 @@ Deno.test("Lock.convert with an aborted signal sends nothing", async () => {
   equal(server.received.length, 0);
 });
 
-Deno.test("Lock.convert that was granted tells of a loss that came before its caller went on", async () => {
+Deno.test("Lock.convert reports a loss that immediately follows the grant", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const converting = lock.convert("EX");
   server.say({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
@@ -243,7 +243,7 @@ Deno.test("Lock.convert that was granted tells of a loss that came before its ca
   await rejects(converting, LockLostError);
 });
 
-Deno.test("Lock.convert tells that the lock was lost", async () => {
+Deno.test("Lock.convert reports a lost lock", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const converting = lock.convert("EX");
   const { id } = server.take("convert");
@@ -252,7 +252,7 @@ Deno.test("Lock.convert tells that the lock was lost", async () => {
   await rejects(converting, (error) => error instanceof LockLostError && error.reason === "broken");
 });
 
-Deno.test("What is asked about a lock ends with LockLostError when its connection ends before the answer", async () => {
+Deno.test("Pending lock operations reject with LockLostError on a disconnect", async () => {
   const { server, lock } = await openLock();
   const asked = [lock.renew(), lock.setValue("x"), lock.markDone(), lock.convert("PR")];
   const verified = lock.verify();
@@ -263,7 +263,7 @@ Deno.test("What is asked about a lock ends with LockLostError when its connectio
   equal(await verified, false);
 });
 
-Deno.test("Lock.assertHeld and its kin refuse a lock that was released", async () => {
+Deno.test("Lock methods reject a released lock", async () => {
   const { server, lock } = await openLock();
   lock.assertHeld();
   const releasing = lock.release();
@@ -276,7 +276,7 @@ Deno.test("Lock.assertHeld and its kin refuse a lock that was released", async (
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-32] Client.acquire of several names gives one lock with a token for each", async () => {
+Deno.test("[P-32] Client.acquire returns one lock with a token per name", async () => {
   const { client, server } = await openClient();
   const acquiring = client.tryAcquire(["b", "a"], { mode: "PW" });
   const request = server.take("acquire");
@@ -291,7 +291,7 @@ Deno.test("[P-32] Client.acquire of several names gives one lock with a token fo
   await rejects(client.acquire(["a", "a"]), { code: "BAD_REQUEST" });
 });
 
-Deno.test("Client.acquire sends owner, labels, lives and the wish for yield notices", async () => {
+Deno.test("Client.acquire sends owner, labels, durations and yield", async () => {
   const { client, server } = await openClient();
   const labels = { team: "billing" };
   void client.acquire("a", { owner: "o", labels, ttl: 1_000, maxHold: 2_000, onYield: () => {} });
@@ -301,7 +301,7 @@ Deno.test("Client.acquire sends owner, labels, lives and the wish for yield noti
   equal(server.take("acquire").yield, undefined);
 });
 
-Deno.test("[P-33] Client.owner gives a view whose requests share an owner", async () => {
+Deno.test("[P-33] Client.owner returns a view whose requests share an owner", async () => {
   const { client, server } = await openClient();
   const job = client.owner("job-7");
   void job.acquire("a");
@@ -314,7 +314,7 @@ Deno.test("[P-33] Client.owner gives a view whose requests share an owner", asyn
   await rejects(client.owner("").acquire("a"), { code: "BAD_REQUEST" });
 });
 
-Deno.test("[P-44] Client.break gives those whose locks it ended", async () => {
+Deno.test("[P-44] Client.break returns the affected holders", async () => {
   const { client, server } = await openClient();
   const breaking = client.break("a", { token: 7, reason: "host is gone" });
   const { id, ...request } = server.take("break");
@@ -327,7 +327,7 @@ Deno.test("[P-44] Client.break gives those whose locks it ended", async () => {
   await rejects(client.break("a", { token: 7, reason: "" }), { code: "BAD_REQUEST" });
 });
 
-Deno.test("[P-44] Client.break goes on while more locks may have the token, but not for later ones", async () => {
+Deno.test("[P-44] Client.break continues in batches but stops at newer locks", async () => {
   const { client, server } = await openClient({}, undefined, { now: 5_000 });
   const breaking = client.break("a", { token: 7, reason: "too many" });
   for (let answers = 0; answers < 2; answers++) {
@@ -342,7 +342,7 @@ Deno.test("[P-44] Client.break goes on while more locks may have the token, but 
   equal(await stateOf(again), "fulfilled");
 });
 
-Deno.test("[P-47] Administrator.kick sends nothing that the server would refuse, or hang up on", async () => {
+Deno.test("[P-47] Administrator.kick validates its request before sending", async () => {
   const { client: { administrator }, server } = await openClient();
   for (const reason of ["", "x".repeat(100_000)]) {
     await rejects(administrator.kick("s2", reason), { code: "BAD_REQUEST" });
@@ -350,7 +350,7 @@ Deno.test("[P-47] Administrator.kick sends nothing that the server would refuse,
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-53] onYield hears who waits, also in the same breath as the grant", async () => {
+Deno.test("[P-53] onYield receives the waiter, even if the notice arrives with the grant", async () => {
   const { client, server, clock } = await openClient();
   const heard: unknown[] = [];
   const onYield = (lock: Lock, by: Party) => heard.push([lock.id, by]);
@@ -367,7 +367,7 @@ Deno.test("[P-53] onYield hears who waits, also in the same breath as the grant"
   equal(heard.length, 1);
 });
 
-Deno.test("[P-53] onYield cannot give a late grant away before its caller has it", async () => {
+Deno.test("[P-53] onYield is deferred until acquire returns a late grant", async () => {
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { ttl: 3_000, onYield: (lock) => void lock.release() });
   const request = server.take("acquire");
@@ -382,7 +382,7 @@ Deno.test("[P-53] onYield cannot give a late grant away before its caller has it
   equal(server.take("release").lock, request.id);
 });
 
-Deno.test("[P-59] Lock.value is what an earlier holder left, of each name", async () => {
+Deno.test("[P-59] Lock.values contains the stored value of each name", async () => {
   const { server, client } = await openClient();
   const asked = client.acquire(["a", "b"]);
   const { id } = server.take("acquire");
@@ -394,7 +394,7 @@ Deno.test("[P-59] Lock.value is what an earlier holder left, of each name", asyn
   deepEqual([...lock.values], [["b", value]]);
 });
 
-Deno.test("[P-59] Lock.setValue leaves a text, and refuses when the lock is gone", async () => {
+Deno.test("[P-59] Lock.setValue stores a string, and rejects if the lock is gone", async () => {
   const { server, lock } = await openLock("a");
   const setting = lock.setValue("page 7");
   const { id, ...wish } = server.take("set");
@@ -405,7 +405,7 @@ Deno.test("[P-59] Lock.setValue leaves a text, and refuses when the lock is gone
   await rejects(lock.setValue("page 8"), LockLostError);
 });
 
-Deno.test("[P-101] Client.once records its work again when the store does not answer at first", async () => {
+Deno.test("[P-101] Client.once retries recording completion while the store is unavailable", async () => {
   const { client, clock, server } = await openClient();
   const working = client.once("nightly", { every: "20h" }, () => "report");
   server.grant(server.take("acquire"), 9);
@@ -422,7 +422,7 @@ Deno.test("[P-101] Client.once records its work again when the store does not an
   deepEqual(await working, { ran: true, result: "report" });
 });
 
-Deno.test("[P-58] Lock.verify is true when the server says so, false when it does not hold the lock", async () => {
+Deno.test("[P-58] Lock.verify returns whether the server holds the lock", async () => {
   const { server, lock } = await openLock("a");
   const asking = lock.verify();
   const { id, ...wish } = server.take("verify");
@@ -436,7 +436,7 @@ Deno.test("[P-58] Lock.verify is true when the server says so, false when it doe
   equal(await lock.verify(), false);
 });
 
-Deno.test("Lock.verify does not take a server in trouble for a loss", async () => {
+Deno.test("Lock.verify does not treat a server error as a loss", async () => {
   const { server, clock, lock } = await openLock("a");
   const asking = lock.verify();
   await clock.advance(30_000);
@@ -446,7 +446,7 @@ Deno.test("Lock.verify does not take a server in trouble for a loss", async () =
 });
 
 for (const isHeld of [true, false]) {
-  Deno.test(`Lock.verify waits for a slow store, and then says ${isHeld}`, async () => {
+  Deno.test(`Lock.verify waits for a slow store and returns ${isHeld}`, async () => {
     const { server, clock, lock } = await openLock("a");
     const asking = lock.verify();
     server.refuse(server.take("verify").id, "STORE_UNAVAILABLE");

@@ -1,13 +1,12 @@
-import { equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import fc from "fast-check";
-import { checkRequest } from "../../../client/protocol/codec.ts";
+import { checkRequest, decodeServerMessage } from "../../../client/protocol/codec.ts";
 import { lockNameFault, lockNameOf, textOf } from "../../../client/protocol/names.ts";
 import { OPERATIONS, type Row } from "../../../client/protocol/operations.ts";
 
 /**
- * Texts that are likely to meet the rules: code units of all kinds, among them many dots, slashes, tildes and
- * hex digits.
+ * Arbitrary strings, biased towards characters that affect escaping: dots, slashes, tildes and hex digits.
  */
 const text = fc.array(
   fc.oneof(
@@ -17,20 +16,20 @@ const text = fc.array(
   { maxLength: 30 },
 ).map((units) => units.join(""));
 
-Deno.test("lockNameOf gives a lock name for any text, and textOf gives the text back", () => {
+Deno.test("Escaping round-trips any string through a valid lock name", () => {
   fc.assert(fc.property(text, (name) => {
     equal(lockNameFault(lockNameOf(name)), undefined);
     equal(textOf(lockNameOf(name)), name);
   }));
 });
 
-Deno.test("lockNameOf leaves lock names without an escape as they are", () => {
+Deno.test("Escaping leaves plain lock names unchanged", () => {
   fc.assert(fc.property(text, (name) => {
     if (lockNameFault(name) === undefined && !/~(u|..)|^~$/.test(name)) equal(lockNameOf(name), name);
   }));
 });
 
-Deno.test("textOf gives nothing for a lock name that is not of any text", () => {
+Deno.test("Unescaping returns undefined for a non-canonical name", () => {
   for (const name of ["~", "~61", "~u0020", "~7eb", "~2e.a", "a~2e"]) {
     equal(textOf(name), name === "~" ? "" : undefined, name);
   }
@@ -40,7 +39,7 @@ Deno.test("textOf gives nothing for a lock name that is not of any text", () => 
   }));
 });
 
-Deno.test("lockNameOf escapes a ~ only where it would be read as an escape", () => {
+Deno.test("A tilde is escaped only where it would start an escape sequence", () => {
   const named = {
     "a~1": "a~1",
     "~~": "~~",
@@ -52,7 +51,7 @@ Deno.test("lockNameOf escapes a ~ only where it would be read as an escape", () 
   for (const [name, lockName] of Object.entries(named)) equal(lockNameOf(name), lockName);
 });
 
-Deno.test("lockNameOf writes segments of dots and a slash in front so that they are none", () => {
+Deno.test("Dot segments and a leading slash are escaped", () => {
   const named = {
     "/a": "~2fa",
     "//": "~2f/",
@@ -67,7 +66,7 @@ Deno.test("lockNameOf writes segments of dots and a slash in front so that they 
   for (const [name, lockName] of Object.entries(named)) equal(lockNameOf(name), lockName);
 });
 
-Deno.test("docs/internals/protocol.md has every operation of the table, with its fields and its right", () => {
+Deno.test("docs/internals/protocol.md lists every operation with its fields and permission", () => {
   const page = readFileSync(new URL("../../../docs/internals/protocol.md", import.meta.url), "utf8");
   for (const [op, { fields, defaults = {}, answer, right }] of Object.entries<Row>(OPERATIONS)) {
     const asked = Object.entries(fields).map(([name, word]) => {
@@ -82,22 +81,34 @@ Deno.test("docs/internals/protocol.md has every operation of the table, with its
   }
 });
 
-Deno.test("checkRequest has a check for every field of the table", () => {
+Deno.test("checkRequest validates every field in the schema", () => {
   for (const [op, { fields }] of Object.entries<Row>(OPERATIONS)) {
     for (const name of Object.keys(fields)) {
-      // No field may be a list of lists.
+      // A nested array is invalid for every field type.
       const told = checkRequest({ id: 1, op, version: 1, [name]: [[]] });
-      ok("fault" in told && !told.message.includes(`field ${name}: no such`), JSON.stringify(told));
+      ok("fault" in told && !told.message.includes(`field "${name}": no such`), JSON.stringify(told));
     }
   }
 });
 
-Deno.test("[P-9] checkRequest refuses unknown fields of objects within a request", () => {
+Deno.test("[P-9] checkRequest rejects unknown fields in nested objects", () => {
   for (const field of ["id", "op", "toString", "colour"]) {
     const told = checkRequest({ id: 1, op: "hello", version: 1, client: { name: "a", [field]: 1 } });
     match(
       "fault" in told ? told.message : "",
-      new RegExp(`^Cannot read field client.${field}: no such field$`),
+      new RegExp(`^Invalid field "client.${field}": no such field\\.$`),
     );
   }
+});
+
+Deno.test("[P-15] [P-16] decodeServerMessage keeps valid resume error fields and drops malformed ones", () => {
+  const response = (fields: object) => ({
+    id: 1,
+    ok: false,
+    error: { code: "BAD_REQUEST", message: "", ...fields },
+  });
+  const decode = (fields: object) => decodeServerMessage(JSON.stringify(response(fields)));
+  const valid = { sessionUnknown: true, lastResumeId: 9 };
+  deepEqual(decode(valid), response(valid));
+  deepEqual(decode({ sessionUnknown: "yes", lastResumeId: "9" }), response({}));
 });

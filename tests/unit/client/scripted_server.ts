@@ -1,5 +1,5 @@
 /**
- * The other end of a transport, played by a test: nothing happens unless the test says so.
+ * An in-memory fake server whose responses are scripted by the test.
  *
  * @module
  */
@@ -20,22 +20,22 @@ import type { Dial } from "../../../client/address.ts";
 import type { OpenTransport, Transport, TransportEvents } from "../../../client/transport/transport.ts";
 import { HandClock } from "./hand_clock.ts";
 
-/** A transport whose server is a test. */
+/** A transport that records requests and lets the test send responses. */
 export class ScriptedServer implements Transport {
-  /** Requests that came and were not taken yet. */
+  /** Received requests that the test has not consumed yet. */
   readonly received: CheckedRequest[] = [];
   readonly open: OpenTransport = (events) => {
     this.#events = events;
     return Promise.resolve(this);
   };
-  /** The channel stays open until {@link cut}, though the client closes it. */
+  /** Keeps the transport open until {@link cut}, even if the client closes it. */
   lingers = false;
-  /** Ends the channel after a bye, as a daemon does. */
+  /** Closes the transport after a `bye`, like a real daemon. */
   hangsUp = true;
   #events: TransportEvents | undefined;
   #isClosed = false;
 
-  /** True when either side ended the channel. */
+  /** True once either side has closed the transport. */
   get isClosed(): boolean {
     return this.#isClosed;
   }
@@ -51,7 +51,7 @@ export class ScriptedServer implements Transport {
     if (!this.lingers) this.cut();
   }
 
-  /** Ends the channel. */
+  /** Simulates a disconnect. */
   cut(cause?: Error): void {
     if (this.#isClosed) return;
     this.#isClosed = true;
@@ -63,14 +63,14 @@ export class ScriptedServer implements Transport {
     this.#events!.onMessage(typeof message === "string" ? message : encodeMessage(message));
   }
 
-  /** Takes the oldest request that came, which must be of that operation. */
+  /** Removes and returns the oldest request, asserting its operation. */
   take<O extends CheckedRequest["op"]>(op: O): Extract<CheckedRequest, { op: O }> {
     const request = this.received.shift();
     equal(request?.op, op);
     return request as Extract<CheckedRequest, { op: O }>;
   }
 
-  /** Grants an acquire; of several names each gets a token one higher than the one before. */
+  /** Grants an acquire. Multiple names get consecutive tokens. */
   grant(
     { id, names, mode }: Extract<CheckedRequest, { op: "acquire" }>,
     token = 100 + id,
@@ -90,17 +90,17 @@ export class ScriptedServer implements Transport {
     });
   }
 
-  /** Says that a lock is gone. */
+  /** Sends a `lost` push. */
   lose({ id, name, token }: Lock, reason: LossReason): void {
     this.say({ push: "lost", lock: id, name, token, reason });
   }
 
-  /** Refuses a request. */
+  /** Sends an error response. */
   refuse(id: number | null, code: ErrorCode, more: Partial<ErrorBody> = {}): void {
     this.say({ id, ok: false, error: { code, message: `Cannot do it: ${code}`, ...more } });
   }
 
-  /** Answers the hello; with a grace, if one was asked for. */
+  /** Accepts the hello, granting any requested grace period. */
   welcome(more: Partial<HelloAnswer> = {}): void {
     const { id, grace, resume } = this.take("hello");
     this.say({
@@ -117,13 +117,13 @@ export class ScriptedServer implements Transport {
   }
 }
 
-/** All servers that a client knows, played by a test: each connection is a server of its own. */
+/** A fake network that creates a {@link ScriptedServer} for each connection. */
 export class ScriptedNetwork {
   /** The connections that were opened, in order, with the addresses. */
   readonly dialled: { readonly address: string; readonly server: ScriptedServer }[] = [];
-  /** What dialling an address fails with; undefined or absent = it is answered. */
+  /** Dial errors by address. Addresses without an error connect successfully. */
   readonly faults = new Map<string, Error>();
-  /** The addresses that were tried, also in vain. */
+  /** Every dialled address, including failed attempts. */
   readonly tried: string[] = [];
 
   /** Opens connections. */
@@ -142,10 +142,7 @@ export class ScriptedNetwork {
   }
 }
 
-/**
- * A client that is connected to a scripted server, with a clock that stands still. It does not reconnect
- * unless that is said.
- */
+/** Connects a client to a scripted server with a manual clock. Reconnecting is off by default. */
 export async function openClient(
   options: ConnectOptions = {},
   urls = ["distrilock://one"],
@@ -161,13 +158,13 @@ export async function openClient(
   return { client, server: network.server, clock, network };
 }
 
-/** A lock that the server granted. */
+/** Opens a client and acquires a lock. */
 export async function openLock(name = "a", options: AcquireOptions = {}): Promise<Opened & { lock: Lock }> {
   const opened = await openClient();
   return { ...opened, lock: await grantedLock(opened, name, options) };
 }
 
-/** One more lock that the server granted. */
+/** Acquires a lock with an existing client. */
 export async function grantedLock(
   { client, network }: Pick<Opened, "client" | "network">,
   name: string,
@@ -179,7 +176,7 @@ export async function grantedLock(
   return await acquiring;
 }
 
-/** What {@link openClient} gives. */
+/** The result of {@link openClient}. */
 export interface Opened {
   readonly client: Client;
   /** The server of the first connection. */
@@ -188,7 +185,7 @@ export interface Opened {
   readonly clock: HandClock;
 }
 
-/** Lets the client come to the next server that is dialled. */
+/** Accepts the client's next connection as a new session. */
 export async function arrive({ network, clock }: Opened, session = "s2"): Promise<void> {
   const before = network.dialled.length;
   for (let round = 0; round < 100 && network.dialled.length === before; round++) await clock.advance(100);
@@ -196,7 +193,7 @@ export async function arrive({ network, clock }: Opened, session = "s2"): Promis
   await settle();
 }
 
-/** Lets the client come back over a new connection, to a server that holds those locks. */
+/** Accepts the client's resume and reports the given locks as held. */
 export async function resumeWith(
   { network, clock }: Opened,
   more: Partial<HelloAnswer> = {},
@@ -210,7 +207,7 @@ export async function resumeWith(
   await settle();
 }
 
-/** How a promise stands after all that is due now has happened. */
+/** Returns the state of a promise after pending callbacks have run. */
 export async function stateOf(promise: Promise<unknown>): Promise<"pending" | "fulfilled" | "rejected"> {
   let state: "pending" | "fulfilled" | "rejected" = "pending";
   promise.then(() => state = "fulfilled", () => state = "rejected");
@@ -218,7 +215,7 @@ export async function stateOf(promise: Promise<unknown>): Promise<"pending" | "f
   return state;
 }
 
-/** Lets all that is due now happen. */
+/** Waits for pending callbacks to run. */
 export async function settle(): Promise<void> {
   for (let turn = 0; turn < 50; turn++) await Promise.resolve();
 }

@@ -1,11 +1,10 @@
 /**
- * Sessions against scripted servers: how they begin, what a grace keeps while there is no connection, and for
- * how long a server is believed. A word of 30 s is cut short by 1.5 s: 2 % for the clocks, and 3 % to stop.
+ * Tests sessions against scripted servers: the handshake, resuming within the grace period, and lease
+ * validity. A 30 s lease has a 1.5 s safety margin: 2% for clock drift and 3% for the holder to stop.
  *
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { SESSION_UNKNOWN } from "../../../client/protocol/codes.ts";
 import type { Clock } from "../../../client/clock.ts";
 import { connectWith } from "../../../client/connect.ts";
 import { Connection } from "../../../client/connection.ts";
@@ -53,7 +52,7 @@ Deno.test("Session.open closes the transport when the hello is refused", async (
   ok(server.isClosed);
 });
 
-Deno.test("Session.open closes a transport that heard the last word while it was opened", async () => {
+Deno.test("Session.open closes a transport that received a fatal error while opening", async () => {
   const server = new ScriptedServer();
   const opening = Session.open(
     async (events) => {
@@ -68,7 +67,7 @@ Deno.test("Session.open closes a transport that heard the last word while it was
   ok(server.isClosed);
 });
 
-Deno.test("connect ends within its time, at whatever moment after its opening a connection ends", async () => {
+Deno.test("connect meets its timeout whenever the connection drops", async () => {
   for (let turns = 0; turns < 30; turns++) {
     const clock = new HandClock();
     const dial = () =>
@@ -120,23 +119,23 @@ class Beats implements Clock {
   }
 }
 
-Deno.test("[P-17] Connection asks a silent server once, and gives it up after three silent beats", () => {
+Deno.test("[P-17] Connection pings once and fails after three missed heartbeats", () => {
   const beats = new Beats();
-  // The first beat ends a time in which the answer to the hello was heard.
+  // The first interval is not silent, because it includes the hello response.
   beats.beat(1);
   deepEqual(beats.said, []);
   beats.beat(1);
   deepEqual(beats.said, ["ask"]);
   beats.beat(1);
   deepEqual(beats.said, ["ask"]);
-  const givenUp = "nothing was heard of the server for 300 ms";
+  const givenUp = "no response from the server for 300 ms.";
   beats.beat(1);
   deepEqual(beats.said, ["ask", givenUp]);
   beats.beat(9);
   deepEqual(beats.said, ["ask", givenUp]);
 });
 
-Deno.test("[P-17] Connection counts anew whenever something is heard, and not after it was closed", () => {
+Deno.test("[P-17] Connection resets the missed heartbeat count on traffic and stops on close", () => {
   const beats = new Beats();
   beats.beat(3);
   beats.connection.onMessage('{"push":"ping"}');
@@ -148,9 +147,9 @@ Deno.test("[P-17] Connection counts anew whenever something is heard, and not af
 });
 
 const GRACE_MS = 10_000;
-/** 2 % for the clocks, and 3 % to stop. */
+/** The safety margin is 2% for clock drift and 3% for the holder to stop. */
 const SURE_MS = 9_500;
-/** What dialling a host fails with on which nobody listens. */
+/** The dial error for a closed port. */
 const REFUSED = Object.assign(new Error("connect ECONNREFUSED"), { code: "ECONNREFUSED" });
 
 function openGraceful(): Promise<Opened> {
@@ -161,7 +160,7 @@ function heldBy({ id, name, mode, token }: Lock): HeldLock {
   return { lock: id, name, mode, token };
 }
 
-Deno.test("[P-15] Client asks for its grace, and keeps a lock through a lost connection", async () => {
+Deno.test("[P-15] Client with a grace period keeps its lock through a disconnect", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.server.cut();
@@ -176,14 +175,14 @@ Deno.test("[P-15] Client asks for its grace, and keeps a lock through a lost con
   equal(await stateOf(opened.client.closed), "pending");
 });
 
-Deno.test("[P-15] Client sends again what was not answered, in its order and under its ids", async () => {
+Deno.test("[P-15] Client resends pending requests in order with their original ids", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   const waiting = opened.client.acquire("b");
   const renewing = lock.renew(5_000);
   const before = [opened.server.take("acquire"), opened.server.take("renew")];
   opened.server.cut();
-  // Asked for while there is no connection.
+  // This request is made while disconnected.
   const later = opened.client.acquire("c");
   await resumeWith(opened, { locks: [heldBy(lock)] });
   const { server } = opened.network;
@@ -197,7 +196,7 @@ Deno.test("[P-15] Client sends again what was not answered, in its order and und
   await Promise.all([waiting, renewing, later]);
 });
 
-Deno.test("[I-17] [P-101] Client counts the times of a request from its call, however late it is sent", async () => {
+Deno.test("[I-17] [P-101] Client measures request durations from the call, even if sending is delayed", async () => {
   const opened = await openGraceful();
   await grantedLock(opened, "a");
   opened.server.cut();
@@ -213,7 +212,7 @@ Deno.test("[I-17] [P-101] Client counts the times of a request from its call, ho
   await Promise.all(asked);
 });
 
-Deno.test("[I-17] Client ends a wait in time that has lived through a resume, while other requests are answered", async () => {
+Deno.test("[I-17] A resumed wait times out on schedule despite other responses", async () => {
   const opened = await openGraceful();
   const { client, clock, network } = opened;
   const waiting = client.acquire("a", { wait: 1_000 });
@@ -230,7 +229,7 @@ Deno.test("[I-17] Client ends a wait in time that has lived through a resume, wh
   await outcome;
 });
 
-Deno.test("[P-42] [I-1] Client does not send a convert, renew or set again that would undo a later one", async () => {
+Deno.test("[P-42] [I-1] Client does not resend a superseded convert, renew or set", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a", { ttl: 30_000 });
   const earlier = [lock.convert("PW"), lock.renew(1_000), lock.setValue("old")]
@@ -249,7 +248,7 @@ Deno.test("[P-42] [I-1] Client does not send a convert, renew or set again that 
   deepEqual([lock.mode, lock.remaining() > 1_000], ["EX", true]);
 });
 
-Deno.test("[P-38] [P-59] Client takes the token of converts that came back to the mode, and sets no value again", async () => {
+Deno.test("[P-38] [P-59] Client adopts the token after converting back to the same mode, and does not resend the value", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   const earlier = [lock.setValue("old"), lock.convert("NL")].map((each) =>
@@ -265,7 +264,7 @@ Deno.test("[P-38] [P-59] Client takes the token of converts that came back to th
   await last;
 });
 
-Deno.test("[I-1] Client keeps the mode of a convert whose answer was lost, also after a later one was refused", async () => {
+Deno.test("[I-1] Client keeps the mode of an unacknowledged convert after a later convert is rejected", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a", { mode: "PR" });
   const [first, second] = [lock.convert("EX"), rejects(lock.convert("PW"), { code: "BAD_REQUEST" })];
@@ -281,7 +280,7 @@ Deno.test("[I-1] Client keeps the mode of a convert whose answer was lost, also 
   equal(lock.mode, "EX");
 });
 
-Deno.test("[P-45] Client keeps a grant from its caller while any releaseAll that ends it is unanswered", async () => {
+Deno.test("[P-45] Client withholds a grant while a releaseAll that covers it is pending", async () => {
   const opened = await openGraceful();
   const { client, server } = opened;
   await grantedLock(opened, "other");
@@ -304,7 +303,7 @@ Deno.test("[P-45] Client keeps a grant from its caller while any releaseAll that
   equal((await acquiring).id, again.id);
 });
 
-Deno.test("Client tells a try that its server is unreachable, also while the grace lasts", async () => {
+Deno.test("Client.tryAcquire reports UNREACHABLE during the grace period", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", REFUSED);
@@ -316,7 +315,7 @@ Deno.test("Client tells a try that its server is unreachable, also while the gra
   ok(lock.held);
 });
 
-Deno.test("Client whose session waits for its server gives up all but requests for locks after connectTimeoutMs", async () => {
+Deno.test("A detached client fails non-lock requests after connectTimeoutMs", async () => {
   const opened = await openClient({ grace: GRACE_MS, connectTimeoutMs: 2_000 });
   const { client, clock, network } = opened;
   await grantedLock(opened, "a");
@@ -340,7 +339,7 @@ Deno.test("Client whose session waits for its server gives up all but requests f
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-15] [I-4] Client cancels what its resumed session holds or waits for though it was refused, and nothing that it waits for", async () => {
+Deno.test("[P-15] [I-4] Client cancels only abandoned requests after a resume", async () => {
   const opened = await openGraceful();
   const ids: number[] = [];
   for (const name of ["a", "b"]) {
@@ -365,14 +364,14 @@ Deno.test("[P-15] [I-4] Client cancels what its resumed session holds or waits f
     equal(cancel.request, request);
     server.say({ id: cancel.id, ok: true, request, was: "held" });
   }
-  // The answer to the other one will come without that.
+  // The other request gets its response without being resent.
   deepEqual(server.take("acquire"), asked[0]);
   for (const request of asked) server.grant(request);
   for (const each of acquiring) ok((await each).held);
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-15] [I-1] Client does not begin a conversion anew that is refused while it resumes its session", async () => {
+Deno.test("[P-15] [I-1] Client does not restart a conversion that is rejected during a resume", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   const outcome = rejects(lock.convert("PR", { wait: 100 }), { code: "TIMEOUT" });
@@ -384,7 +383,7 @@ Deno.test("[P-15] [I-1] Client does not begin a conversion anew that is refused 
   equal(opened.network.server.received.length, 0);
 });
 
-Deno.test("[P-15] Client converts a lock again whose convert the cluster has not heard of", async () => {
+Deno.test("[P-15] Client repeats a conversion that the cluster did not store", async () => {
   const opened = await openGraceful();
   const locks = [await grantedLock(opened, "a"), await grantedLock(opened, "b")] as const;
   const [first, second] = locks.map((lock) => lock.convert("PR"));
@@ -403,7 +402,7 @@ Deno.test("[P-15] Client converts a lock again whose convert the cluster has not
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-15] Client loses what a resumed session does not hold any more, with the reason", async () => {
+Deno.test("[P-15] Client reports locks missing after a resume as lost, with the reason", async () => {
   const opened = await openGraceful();
   const [expired, gone, kept] = [
     await grantedLock(opened, "a"),
@@ -420,13 +419,13 @@ Deno.test("[P-15] Client loses what a resumed session does not hold any more, wi
   ok(kept.held);
 });
 
-Deno.test("[I-12] Lock.signal aborts a margin before the grace can be over at the server, counted from the last sign of life", async () => {
+Deno.test("[I-12] Lock.signal aborts before the grace period expires, counted from the last heartbeat", async () => {
   const opened = await openGraceful();
   const { clock, server, network } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", new Error("no route"));
   await clock.advance(GRACE_MS / 9);
-  // The server is asked when it has been silent for a beat; this answer is the last that comes.
+  // The client pings after one silent interval. This is the last response that it receives.
   await clock.advance(GRACE_MS / 9);
   const ping = server.take("ping");
   await clock.advance(500);
@@ -441,11 +440,11 @@ Deno.test("[I-12] Lock.signal aborts a margin before the grace can be over at th
   equal(lock.held, false);
   ok(lock.signal.reason instanceof LockLostError);
   equal(lock.signal.reason.reason, "session");
-  match((lock.signal.reason.cause as Error).message, / 10000 ms$/);
-  match(lock.signal.reason.message, /nothing was heard of the server for 10000 ms$/);
+  match((lock.signal.reason.cause as Error).message, / 10000 ms\.$/);
+  match(lock.signal.reason.message, /no response from the server for 10000 ms\.$/);
 });
 
-Deno.test("[P-10] Client.now follows the clock of its server, which may be set", async () => {
+Deno.test("[P-10] Client.now follows changes to the server's clock", async () => {
   const { client, clock, server } = await openClient({ grace: GRACE_MS }, undefined, { now: 1_000_000 });
   equal(client.now(), 1_000_000);
   await clock.advance(GRACE_MS / 4);
@@ -455,7 +454,7 @@ Deno.test("[P-10] Client.now follows the clock of its server, which may be set",
   equal(client.now(), 5_000);
 });
 
-Deno.test("[I-12] Lock.held sees the end of the grace before a late timer does", async () => {
+Deno.test("[I-12] Lock.held detects the end of the grace period before a delayed timer fires", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.clock.stall(SURE_MS);
@@ -463,7 +462,7 @@ Deno.test("[I-12] Lock.held sees the end of the grace before a late timer does",
   ok(lock.signal.aborted);
 });
 
-Deno.test("Lock.remaining does not shrink when an old sign of life is answered after a resume", async () => {
+Deno.test("Lock.remaining does not shrink when an old ping completes after a resume", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   await opened.clock.advance(GRACE_MS / 9 + GRACE_MS / 9);
@@ -477,7 +476,7 @@ Deno.test("Lock.remaining does not shrink when an old sign of life is answered a
   equal(lock.remaining(), left);
 });
 
-Deno.test("Client asks for a sign of life whenever a third of its grace has gone by, and lives on by each", async () => {
+Deno.test("Client extends its session by pinging after each third of the grace period", async () => {
   const opened = await openGraceful();
   const { clock, server } = opened;
   const lock = await grantedLock(opened, "a");
@@ -490,7 +489,7 @@ Deno.test("Client asks for a sign of life whenever a third of its grace has gone
 });
 
 slowTest(
-  "[P-17] Client that asks for thousands of locks at once sends its heartbeats and renewals before the rest, and all in order",
+  "[P-17] Client prioritizes heartbeats and renewals over a backlog, and preserves order",
   async () => {
     const opened = await openClient({ grace: 10_000 });
     const { client, server, clock } = opened;
@@ -502,7 +501,7 @@ slowTest(
     ok(sent.length < 1_000, `${sent.length} at once`);
     const pings = sent.filter(({ op }) => op === "ping");
     equal(pings.length, 1);
-    // A third of the grace has gone by.
+    // A third of the grace period has elapsed.
     await clock.advance(3_400);
     const heartbeats = server.received.splice(0);
     ok(heartbeats.length > 0);
@@ -510,7 +509,7 @@ slowTest(
     for (const { id } of [...pings, ...heartbeats]) server.say({ id, ok: true });
     await settle();
     equal(server.received[0]!.op, "renew");
-    // What the server has not answered is sent again, and the rest after it.
+    // Unanswered requests are resent first, followed by the queued requests.
     server.cut();
     await resumeWith(opened, {
       locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] as HeldLock[],
@@ -528,7 +527,7 @@ slowTest(
   },
 );
 
-Deno.test("Lock that is lost since its session was refused, as with an access key that was removed, says so", async () => {
+Deno.test("A lost lock reports why the resume was rejected", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.server.cut();
@@ -541,7 +540,7 @@ Deno.test("Lock that is lost since its session was refused, as with an access ke
   await opened.client.close();
 });
 
-slowTest("[P-17] Client with thousands of requests that are not sent yet ends like any other", async () => {
+slowTest("[P-17] Client closes normally with thousands of queued requests", async () => {
   for (const end of ["close", "silence"]) {
     const { client, server, clock } = await openClient({ grace: 10_000 });
     const asked = Promise.allSettled(
@@ -557,7 +556,7 @@ slowTest("[P-17] Client with thousands of requests that are not sent yet ends li
   }
 });
 
-Deno.test("Client takes a silent server for gone early enough to go on within the grace", async () => {
+Deno.test("Client detects a dead server in time to resume within the grace period", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   const isDialled = () => opened.network.dialled.length === 2;
@@ -576,7 +575,7 @@ Deno.test("Client takes a silent server for gone early enough to go on within th
   ok(opened.server.isClosed);
 });
 
-Deno.test("Client tries the other daemons of a cluster before one that it has left for its silence", async () => {
+Deno.test("Client tries an unresponsive cluster daemon last", async () => {
   const cases = [["quorum", true, "two"], ["quorum", false, "one"], ["local", true, "one"]] as const;
   for (const [guarantee, isSilent, next] of cases) {
     const opened = await openClient({ grace: GRACE_MS }, ["distrilock://one", "distrilock://two"], {
@@ -590,7 +589,7 @@ Deno.test("Client tries the other daemons of a cluster before one that it has le
   }
 });
 
-Deno.test("onExpiring warns when a third of the grace is left and nothing was heard", async () => {
+Deno.test("onExpiring fires when a third of the grace period remains", async () => {
   const opened = await openGraceful();
   let warned = 0;
   await grantedLock(opened, "a", { onExpiring: () => warned++ });
@@ -602,7 +601,7 @@ Deno.test("onExpiring warns when a third of the grace is left and nothing was he
   equal(warned, 1);
 });
 
-Deno.test("Client that comes back releases what it could not release before", async () => {
+Deno.test("Client retries a failed release after a resume", async () => {
   const opened = await openClient({ grace: 10_000 });
   const { server, network } = opened;
   const lock = await grantedLock(opened, "a");
@@ -615,7 +614,7 @@ Deno.test("Client that comes back releases what it could not release before", as
   equal(network.server.received.length, 0);
 });
 
-Deno.test("Client.request tells of a break during an outage in which its body ended", async () => {
+Deno.test("Client.request reports a break if its body finished during the outage", async () => {
   const opened = await openClient({ grace: 10_000 });
   const requesting = opened.client.request("a", () => opened.server.cut());
   const refused = rejects(requesting, (error) => error instanceof LockLostError && error.reason === "broken");
@@ -627,7 +626,7 @@ Deno.test("Client.request tells of a break during an outage in which its body en
   await refused;
 });
 
-Deno.test("Client.request tells of a kick during an outage in which its body ended", async () => {
+Deno.test("Client.request reports a kick if its body finished during the outage", async () => {
   const opened = await openClient({ grace: 10_000 });
   const refused = rejects(opened.client.request("a", () => opened.server.cut()), LockLostError);
   opened.server.grant(opened.server.take("acquire"));
@@ -637,7 +636,7 @@ Deno.test("Client.request tells of a kick during an outage in which its body end
   await refused;
 });
 
-Deno.test("Lock.release succeeds when its answer was lost with a daemon whose heir does not know the lock, or the session", async () => {
+Deno.test("Lock.release succeeds if its response is lost and the next daemon knows neither lock nor session", async () => {
   for (const isKnown of [true, false]) {
     const opened = await openClient({ grace: 10_000 });
     const lock = await grantedLock(opened, "a");
@@ -656,7 +655,7 @@ Deno.test("Lock.release succeeds when its answer was lost with a daemon whose he
   }
 });
 
-Deno.test("Client.request succeeds when its body ended in time, and no server was heard of until the grace was over", async () => {
+Deno.test("Client.request succeeds if its body finished before the grace period expired", async () => {
   const opened = await openClient({ grace: 10_000 });
   const requesting = opened.client.request("a", () => {
     opened.network.faults.set("one", new Error("no route"));
@@ -668,7 +667,7 @@ Deno.test("Client.request succeeds when its body ended in time, and no server wa
   equal(await requesting, "done");
 });
 
-Deno.test("Client gives a session up at once when its server does not know it", async () => {
+Deno.test("Client ends a session immediately if its server does not know it", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.server.cut();
@@ -680,7 +679,7 @@ Deno.test("Client gives a session up at once when its server does not know it", 
   equal(opened.clock.alarms, 0);
 });
 
-Deno.test("[P-15] Client tries until its grace is over when nobody listens, since that may be a proxy that is started anew", async () => {
+Deno.test("[P-15] Client retries refused connections for the whole grace period", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", REFUSED);
@@ -700,7 +699,7 @@ Deno.test("[P-15] Client tries until its grace is over when nobody listens, sinc
   equal(opened.clock.alarms, 0);
 });
 
-Deno.test("Client leaves a session that holds nothing for another server when its own cannot be reached", async () => {
+Deno.test("Client abandons an idle session if its server is unreachable", async () => {
   const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO);
   opened.network.faults.set("one", REFUSED);
   opened.server.cut();
@@ -712,7 +711,7 @@ Deno.test("Client leaves a session that holds nothing for another server when it
   await opened.client.close();
 });
 
-Deno.test("Client leaves a session that holds nothing for another server when its own says nothing", async () => {
+Deno.test("Client abandons an idle session if its server is unresponsive", async () => {
   const opened = await openClient({ grace: 600_000, reconnect: true }, TWO, { heartbeatMs: 1_000 });
   for (let seconds = 0; seconds < 20 && opened.network.dialled.at(-1)?.address === "one"; seconds++) {
     await opened.clock.advance(1_000);
@@ -724,7 +723,7 @@ Deno.test("Client leaves a session that holds nothing for another server when it
   await opened.client.close();
 });
 
-Deno.test("Client tries its server again and again within the grace", async () => {
+Deno.test("Client retries its server throughout the grace period", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", new Error("no route"));
@@ -746,7 +745,7 @@ Deno.test("Client tries its server again and again within the grace", async () =
   ok(lock.held);
 });
 
-Deno.test("Client keeps a lock with a short ttl through a row of connections that end at once", async () => {
+Deno.test("Client keeps a short-TTL lock through repeated disconnects", async () => {
   const opened = await openClient({ grace: 600_000 });
   const { clock, network } = opened;
   const lock = await grantedLock(opened, "a", { ttl: 7_000 });
@@ -761,7 +760,7 @@ Deno.test("Client keeps a lock with a short ttl through a row of connections tha
 
 const TWO = ["distrilock://one", "distrilock://two"];
 
-Deno.test("Client resumes its session though each access key takes longer than a server may be silent", async () => {
+Deno.test("Client resumes despite a slow access key callback", async () => {
   let keyMs = 0;
   const accessKey = () =>
     new Promise<string>((resolve) =>
@@ -781,7 +780,7 @@ Deno.test("Client resumes its session though each access key takes longer than a
   equal(opened.clock.alarms, 0);
 });
 
-Deno.test("Client resumes its session in a cluster that takes longer for that than its first attempt waits", async () => {
+Deno.test("Client resumes in a cluster that is slower than the first attempt's timeout", async () => {
   const more = { guarantee: "quorum", grace: 10_000 } as const;
   const opened = await openClient({ grace: 10_000 }, [...TWO, "distrilock://three"], more);
   const { client, network, clock } = opened;
@@ -799,7 +798,7 @@ Deno.test("Client resumes its session in a cluster that takes longer for that th
   await client.close();
 });
 
-Deno.test("Client goes on with its session at another server when that lives in a cluster", async () => {
+Deno.test("Client resumes on another daemon of a cluster", async () => {
   const opened = await openClient({ grace: GRACE_MS }, TWO, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
@@ -821,7 +820,7 @@ Deno.test("Client goes on with its session at another server when that lives in 
 });
 
 for (const isBack of [true, false]) {
-  Deno.test(`[P-15] Client waits for a daemon that may yet record its first request (it is back: ${isBack})`, async () => {
+  Deno.test(`[P-15] Client waits for a daemon that may still store its first request (recovers: ${isBack})`, async () => {
     const opened = await openClient({ grace: 60_000, reconnect: true }, TWO, { guarantee: "quorum" });
     const { client, network, clock, server } = opened;
     const acquiring = client.acquire("a");
@@ -853,7 +852,7 @@ for (const isBack of [true, false]) {
   });
 }
 
-Deno.test("[P-15] Client resumes a session of a cluster that seems to have nothing, and cancels what that still has", async () => {
+Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover requests", async () => {
   const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
   const refused = rejects(client.acquire("a", { wait: 100 }), LockTimeoutError);
@@ -871,7 +870,7 @@ Deno.test("[P-15] Client resumes a session of a cluster that seems to have nothi
   await client.close();
 });
 
-Deno.test("Client believes its own daemon that a session is gone, as after a kick, though another one has not answered", async () => {
+Deno.test("Client trusts a definite SESSION_GONE from its home daemon", async () => {
   const opened = await openClient({ grace: GRACE_MS }, TWO);
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
@@ -891,7 +890,7 @@ Deno.test("Client believes its own daemon that a session is gone, as after a kic
 });
 
 for (const other of ["has it", "has it not", "hangs up"]) {
-  Deno.test(`[I-18] Client asks a slow daemon again when its own does not know the session: that ${other}`, async () => {
+  Deno.test(`[I-18] Client retries a slow daemon after sessionUnknown from home: the slow daemon ${other}`, async () => {
     const opened = await openClient({ grace: GRACE_MS }, TWO);
     const { client, network, clock, server } = opened;
     const lock = await grantedLock(opened, "a");
@@ -902,7 +901,7 @@ for (const other of ["has it", "has it not", "hangs up"]) {
     };
     const unknownAt = async (address: string) => {
       const asked = await next(address);
-      asked.refuse(asked.take("hello").id, "SESSION_GONE", { message: SESSION_UNKNOWN });
+      asked.refuse(asked.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
       await settle();
     };
     network.faults.set("one", REFUSED);
@@ -940,7 +939,7 @@ for (const isPaused of [true, false]) {
       equal(network.dialled.at(-1)?.address, address);
       asked = network.server;
       if (answer === "resumed") asked.welcome({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
-      else if (answer) asked.refuse(asked.take("hello").id, "SESSION_GONE", { message: SESSION_UNKNOWN });
+      else if (answer) asked.refuse(asked.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
       network.faults.clear();
       await settle();
     };
@@ -956,7 +955,7 @@ for (const isPaused of [true, false]) {
   });
 }
 
-Deno.test("Client takes a grace of 0 for none, as the command line does", async () => {
+Deno.test("Client treats grace: 0 as no grace period", async () => {
   const opened = await openClient({ grace: 0 });
   const lock = await grantedLock(opened, "a");
   opened.server.cut();
@@ -965,7 +964,7 @@ Deno.test("Client takes a grace of 0 for none, as the command line does", async 
   await opened.client.close();
 });
 
-Deno.test("a lock that is granted while its session's renewal is late has the whole grace before it", async () => {
+Deno.test("A lock granted while the session's renewal is overdue gets the full grace period", async () => {
   const { client, clock, server } = await openClient({ grace: GRACE_MS }, TWO);
   const acquiring = client.acquire("a");
   const { id } = server.take("acquire");
@@ -982,7 +981,7 @@ Deno.test("a lock that is granted while its session's renewal is late has the wh
 });
 
 for (const guarantee of ["nfs", "local"] as const) {
-  Deno.test(`Client looks for its session at the other daemons of a directory, too (${guarantee})`, async () => {
+  Deno.test(`Client tries to resume on other daemons of a directory (${guarantee})`, async () => {
     const opened = await openClient({ grace: GRACE_MS }, TWO, { guarantee });
     const { client, network, clock, server } = opened;
     network.faults.set("one", new Error("no route"));
@@ -994,7 +993,7 @@ for (const guarantee of ["nfs", "local"] as const) {
   });
 }
 
-Deno.test("[I-5] [P-25] Client sends again what was not answered before anybody hears of a loss", async () => {
+Deno.test("[I-5] [P-25] Client resends pending requests before reporting losses", async () => {
   const opened = await openGraceful();
   const lost = await grantedLock(opened, "a");
   const waiting = opened.client.acquire("b");
@@ -1018,7 +1017,7 @@ for (
     { options: { every: 60_000 }, leftMs: undefined, code: "DONE", outcome: "DONE" },
   ] as const
 ) {
-  Deno.test(`[P-25] Client asks again for a lock whose request ended while it was away: ${outcome}`, async () => {
+  Deno.test(`[P-25] Client retries an acquire that ended while disconnected: ${outcome}`, async () => {
     const opened = await openGraceful();
     const acquiring = opened.client.acquire("a", options).then(() => "granted", ({ code }) => code);
     const first = opened.server.take("acquire");
@@ -1036,7 +1035,7 @@ for (
   });
 }
 
-Deno.test("[I-17] Client.acquire does not ask again for a lock whose wait ran out while it was away", async () => {
+Deno.test("[I-17] Client.acquire does not retry if its wait expired while disconnected", async () => {
   const opened = await openGraceful();
   const acquiring = opened.client.acquire("a", { wait: 500 }).catch(({ code }) => code);
   opened.server.take("acquire");
@@ -1050,7 +1049,7 @@ Deno.test("[I-17] Client.acquire does not ask again for a lock whose wait ran ou
   equal(await acquiring, "TIMEOUT");
 });
 
-Deno.test("Client.acquire refuses a wait that is no time, also when it first needs a new session", async () => {
+Deno.test("Client.acquire rejects an invalid wait even without a session", async () => {
   for (const wait of [-1, "5000" as unknown as number]) {
     const opened = await openClient({ reconnect: true });
     opened.server.cut();
@@ -1062,7 +1061,7 @@ Deno.test("Client.acquire refuses a wait that is no time, also when it first nee
   }
 });
 
-Deno.test("Client.close says bye, so that a session with a grace ends at once", async () => {
+Deno.test("Client.close sends bye to skip the grace period", async () => {
   const opened = await openGraceful();
   await grantedLock(opened, "a");
   const closing = opened.client.close();
@@ -1071,7 +1070,7 @@ Deno.test("Client.close says bye, so that a session with a grace ends at once", 
   equal(opened.clock.alarms, 0);
 });
 
-Deno.test("[I-17] Client.acquire ends its wait in time though each connection breaks as soon as it has asked", async () => {
+Deno.test("[I-17] Client.acquire times out on schedule despite repeated disconnects", async () => {
   const { client, clock, network } = await openGraceful();
   const acquiring = client.acquire("a", { wait: 1_000 });
   acquiring.catch(() => {});
@@ -1089,7 +1088,7 @@ Deno.test("[I-17] Client.acquire ends its wait in time though each connection br
 
 for (const closes of [false, true]) {
   const when = closes ? "when the program closes it" : "a second later, when its holders have stopped";
-  Deno.test(`[I-12] Client that stood still for longer than its grace says bye ${when}`, async () => {
+  Deno.test(`[I-12] Client that stalled past its grace period sends bye ${when}`, async () => {
     const opened = await openClient({ grace: 2_000 });
     const { client, clock, server } = opened;
     const { signal } = await grantedLock(opened, "a");
@@ -1106,7 +1105,7 @@ for (const closes of [false, true]) {
   });
 }
 
-Deno.test("Client.close waits until the server has hung up, since the locks are free then, or for a second", async () => {
+Deno.test("Client.close waits up to a second for the server to disconnect", async () => {
   for (const options of [{}, { grace: 10_000 }]) {
     for (const isSilent of [false, true]) {
       const { client, clock, server } = await openClient(options);
@@ -1122,7 +1121,7 @@ Deno.test("Client.close waits until the server has hung up, since the locks are 
   }
 });
 
-Deno.test("Client.close ends while its session is being resumed", async () => {
+Deno.test("Client.close completes during a resume", async () => {
   const opened = await openGraceful();
   opened.network.faults.set("one", new Error("no route"));
   opened.server.cut();
@@ -1132,7 +1131,7 @@ Deno.test("Client.close ends while its session is being resumed", async () => {
   equal(await opened.client.closed, null);
 });
 
-Deno.test("Client.acquire that is aborted while there is no connection is rejected at once, and withdrawn later", async () => {
+Deno.test("Client.acquire aborted while disconnected rejects immediately and cancels later", async () => {
   const opened = await openGraceful();
   const controller = new AbortController();
   const acquiring = opened.client.acquire("a", { signal: controller.signal });
@@ -1150,7 +1149,7 @@ Deno.test("Client.acquire that is aborted while there is no connection is reject
   equal(server.received.length, 0);
 });
 
-Deno.test("[I-4] what was aborted before it reached the server is not sent after a resume", async () => {
+Deno.test("[I-4] A request aborted before reaching the server is not sent after a resume", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "c", { mode: "PR" });
   const controller = new AbortController();
@@ -1168,7 +1167,7 @@ Deno.test("[I-4] what was aborted before it reached the server is not sent after
   deepEqual([lock.held, lock.mode], [true, "PR"]);
 });
 
-Deno.test("[I-4] what is aborted while it waits its turn to be repeated is not sent", async () => {
+Deno.test("[I-4] A request aborted while queued for resending is not sent", async () => {
   const opened = await openGraceful();
   const controller = new AbortController();
   const { signal } = controller;
@@ -1190,7 +1189,7 @@ Deno.test("[I-4] what is aborted while it waits its turn to be repeated is not s
   await rejected;
 });
 
-Deno.test("[I-17] Client.acquire ends when its wait is over and there is no connection to hear of it", async () => {
+Deno.test("[I-17] Client.acquire times out while disconnected", async () => {
   const opened = await openGraceful();
   const acquiring = opened.client.acquire("a", { wait: 2_000 });
   opened.network.faults.set("one", new Error("no route"));
@@ -1201,14 +1200,14 @@ Deno.test("[I-17] Client.acquire ends when its wait is over and there is no conn
   await rejects(acquiring, LockTimeoutError);
 });
 
-Deno.test("[P-54] a lock whose session was kicked is lost with the words of the administrator", async () => {
+Deno.test("[P-54] A lock lost to a kick reports the administrator's reason", async () => {
   const opened = await openClient();
   const lock = await grantedLock(opened, "a");
   opened.server.say({ push: "closing", reason: "kicked: hangs since noon" });
-  equal(lock.signal.reason.message, "Cannot keep a: its session ended: kicked: hangs since noon");
+  equal(lock.signal.reason.message, 'Lock "a" was lost: its session ended: kicked: hangs since noon.');
 });
 
-Deno.test("[P-47] a lock whose session was kicked while its client was away is lost with those words, too", async () => {
+Deno.test("[P-47] A lock lost to a kick while disconnected reports the administrator's reason", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.server.cut();
@@ -1216,10 +1215,10 @@ Deno.test("[P-47] a lock whose session was kicked while its client was away is l
   const message = "Cannot resume the session: kicked: hangs since noon";
   opened.network.server.refuse(opened.network.server.take("hello").id, "SESSION_GONE", { message });
   await settle();
-  equal(lock.signal.reason.message, `Cannot keep a: its session ended: ${message}`);
+  equal(lock.signal.reason.message, `Lock "a" was lost: its session ended: ${message}.`);
 });
 
-Deno.test("[P-16] Client whose session was resumed by somebody else ends it", async () => {
+Deno.test("[P-16] Client ends a session that another connection has resumed", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.server.say({ push: "closing", reason: "the session was resumed by another connection" });
@@ -1228,7 +1227,7 @@ Deno.test("[P-16] Client whose session was resumed by somebody else ends it", as
   equal(opened.network.tried.length, 1);
 });
 
-Deno.test("[I-17] Lock.convert ends like an acquire while there is no connection: by its wait, and by its signal", async () => {
+Deno.test("[I-17] Lock.convert honours wait and signal while disconnected", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", new Error("no route"));
@@ -1245,7 +1244,7 @@ Deno.test("[I-17] Lock.convert ends like an acquire while there is no connection
   equal(lock.mode, "EX");
 });
 
-Deno.test("[I-17] Client.acquire ends when its wait is over and a server that is connected says nothing", async () => {
+Deno.test("[I-17] Client.acquire times out on a connected but unresponsive server", async () => {
   const opened = await openClient();
   const caller = async () => await opened.client.acquire("a", { wait: 1_000 });
   const acquiring = caller();
@@ -1254,7 +1253,7 @@ Deno.test("[I-17] Client.acquire ends when its wait is over and a server that is
   equal(await stateOf(acquiring), "pending");
   await opened.clock.advance(1);
   await rejects(acquiring, (error) => error instanceof LockTimeoutError && / caller /.test(error.stack!));
-  // What comes of it later is given back.
+  // A later grant is released.
   opened.server.grant(request);
   const cancel = opened.server.take("cancel");
   equal(cancel.request, request.id);
@@ -1263,7 +1262,7 @@ Deno.test("[I-17] Client.acquire ends when its wait is over and a server that is
   equal(opened.server.received.length, 0);
 });
 
-Deno.test("[I-17] Client.tryAcquire hears the answer when its process was busy, or the server reads others first", async () => {
+Deno.test("[I-17] Client.tryAcquire gets its response despite a blocked event loop or a backlog", async () => {
   const opened = await openClient();
   const [first, second] = [opened.client.tryAcquire("a"), opened.client.tryAcquire("b")];
   opened.clock.stall(3_000);
@@ -1275,7 +1274,7 @@ Deno.test("[I-17] Client.tryAcquire hears the answer when its process was busy, 
   ok(await second);
 });
 
-Deno.test("[I-17] waits end in time though the server answers later requests", async () => {
+Deno.test("[I-17] Waits time out on schedule despite responses to later requests", async () => {
   const opened = await openClient();
   const { client, server, clock } = opened;
   const lock = await grantedLock(opened, "a", { mode: "PR" });
@@ -1293,7 +1292,7 @@ Deno.test("[I-17] waits end in time though the server answers later requests", a
   for (const wait of waits) equal(await stateOf(wait), "rejected");
 });
 
-Deno.test("[I-17] waits end in time though the server answers an earlier request at the last moment", async () => {
+Deno.test("[I-17] Waits time out on schedule despite a last-moment response to an earlier request", async () => {
   const opened = await openClient();
   const { client, server, clock } = opened;
   const lock = await grantedLock(opened, "a", { mode: "PR" });
@@ -1317,13 +1316,13 @@ function openVouched(grace?: number): Promise<Opened> {
   return openClient(grace === undefined ? {} : { grace }, ["distrilock://one"], { validFor: VALID_MS });
 }
 
-/** Answers a ping. */
+/** Responds to a ping with `validFor`. */
 async function vouch({ network: { server } }: Opened, validFor: number): Promise<void> {
   server.say({ id: server.take("ping").id, ok: true, validFor });
   await settle();
 }
 
-/** A client whose lock has lapsed, and was given back, and whose pings are not answered. */
+/** Returns a client with unanswered pings, whose lock lost its validity and was released. */
 async function lapsed(): Promise<Opened> {
   const opened = await openVouched();
   const lock = await grantedLock(opened, "a");
@@ -1337,7 +1336,7 @@ async function lapsed(): Promise<Opened> {
   return opened;
 }
 
-Deno.test("[P-42] Lock has the mode and token of a conversion whose answer was lost, though its repetition is refused", async () => {
+Deno.test("[P-42] Lock adopts the mode and token of an unacknowledged conversion whose resend is rejected", async () => {
   const opened = await openClient({ grace: 10_000 });
   const lock = await grantedLock(opened, "a");
   const controller = new AbortController();
@@ -1354,7 +1353,7 @@ Deno.test("[P-42] Lock has the mode and token of a conversion whose answer was l
   deepEqual([lock.mode, lock.token], ["NL", 700]);
 });
 
-Deno.test("Lock.release succeeds when the store that vouched for the lock loses it meanwhile", async () => {
+Deno.test("Lock.release succeeds if the store loses a still-valid lock concurrently", async () => {
   const opened = await openVouched();
   const lock = await grantedLock(opened, "a");
   const releasing = lock.release();
@@ -1365,7 +1364,7 @@ Deno.test("Lock.release succeeds when the store that vouched for the lock loses 
   equal(lock.signal.aborted, false);
 });
 
-Deno.test("[I-17] an abort ends a wait soon, also when a server that is connected says nothing", async () => {
+Deno.test("[I-17] An abort ends a wait promptly on an unresponsive server", async () => {
   const opened = await openClient();
   const { client, server, clock } = opened;
   const lock = await grantedLock(opened, "a", { mode: "PR" });
@@ -1383,14 +1382,14 @@ Deno.test("[I-17] an abort ends a wait soon, also when a server that is connecte
   await rejects(waits[0]!, { message: "enough" });
   await rejects(waits[1]!, { message: "enough" });
   await waits[2];
-  // The conversion was done before its cancel arrived: the lock shows it.
+  // The conversion completed before the cancel arrived, so the lock has the new mode.
   server.take("acquire");
   server.say({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
   deepEqual([lock.held, lock.mode, lock.token], [true, "EX", 999]);
 });
 
 for (const [waitMs, abortMs] of [[0, 500], [1_000, 500], [1_000, 2_500]] as const) {
-  Deno.test(`[I-17] an abort after ${abortMs} ms makes no wait of ${waitMs} ms longer, though its cancel is not answered`, async () => {
+  Deno.test(`[I-17] An unconfirmed abort at ${abortMs} ms does not extend a ${waitMs} ms wait`, async () => {
     const opened = await openClient();
     const { client, server, clock } = opened;
     const lock = await grantedLock(opened, "a", { mode: "PR" });
@@ -1417,7 +1416,7 @@ for (const [waitMs, abortMs] of [[0, 500], [1_000, 500], [1_000, 2_500]] as cons
   });
 }
 
-Deno.test("[P-18] Lock.signal aborts a margin before the server's word is over, when nothing comes from there", async () => {
+Deno.test("[P-18] Lock.signal aborts shortly before validity expires", async () => {
   const opened = await openVouched();
   const { client, server, clock } = opened;
   const lock = await grantedLock(opened, "a");
@@ -1431,7 +1430,7 @@ Deno.test("[P-18] Lock.signal aborts a margin before the server's word is over, 
   const { reason } = lock.signal;
   ok(reason instanceof LockLostError);
   deepEqual([reason.reason, lock.held, lock.remaining()], ["store", false, 0]);
-  // The server may come back and go on to think that it is held: whoever lost it need not give it back.
+  // The server may recover and still consider the lock held, so the client releases it automatically.
   server.take("ping");
   await clock.advance(STOP_MS - 1);
   equal(server.received.length, 0, "its holder has time to stop");
@@ -1442,7 +1441,7 @@ Deno.test("[P-18] Lock.signal aborts a margin before the server's word is over, 
   equal(server.received.length, 0, "and does so once");
   server.say({ id, ok: true, lock: lock.id });
   await rejects(releasing, reason);
-  // The session goes on, and keeps its place in the queue.
+  // The session survives and keeps its queue position.
   equal(await stateOf(waiting), "pending");
   equal(await stateOf(client.closed), "pending");
   server.cut();
@@ -1451,7 +1450,7 @@ Deno.test("[P-18] Lock.signal aborts a margin before the server's word is over, 
   equal(clock.alarms, 0);
 });
 
-Deno.test("[P-18] Lock is believed in for as long as pings are answered, which are sent at every third of the time", async () => {
+Deno.test("[P-18] Lock stays valid through pings sent after each third of validFor", async () => {
   const opened = await openVouched();
   const lock = await grantedLock(opened, "a");
   for (let third = 0; third < 20; third++) {
@@ -1464,14 +1463,14 @@ Deno.test("[P-18] Lock is believed in for as long as pings are answered, which a
   equal(opened.clock.alarms, 0);
 });
 
-Deno.test("[P-18] Lock is believed in no longer than the server vouches for, counted from when it was asked", async () => {
+Deno.test("[P-18] Lock validity counts from when the ping was sent", async () => {
   const opened = await openVouched();
   const { clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   await clock.advance(10_000);
   const { id } = server.take("ping");
   await clock.advance(2_000);
-  // The margin is that of 30 s.
+  // The safety margin is still based on 30 s.
   server.say({ id, ok: true, validFor: 25_000 });
   await settle();
   equal(lock.remaining(), 10_000 + 25_000 - 1_500 - 12_000);
@@ -1481,7 +1480,7 @@ Deno.test("[P-18] Lock is believed in no longer than the server vouches for, cou
   equal((lock.signal.reason as LockLostError).reason, "store");
 });
 
-Deno.test("Session asks more often when the server vouches for less, and not without end", async () => {
+Deno.test("Session pings more often as validFor shrinks, up to a limit", async () => {
   const opened = await openVouched();
   const { clock, server } = opened;
   const lock = await grantedLock(opened, "a");
@@ -1491,7 +1490,7 @@ Deno.test("Session asks more often when the server vouches for less, and not wit
     for (const { op, id } of server.received.splice(0)) {
       if (op !== "ping") continue;
       pings++;
-      // Its store is away, so that its word ends when it did before.
+      // The store is unavailable, so the server does not extend the validity.
       server.say({ id, ok: true, validFor: Math.max(0, VALID_MS - clock.now()) });
     }
   }
@@ -1499,20 +1498,20 @@ Deno.test("Session asks more often when the server vouches for less, and not wit
   ok(pings > 4 && pings < 12, `${pings} pings`);
 });
 
-Deno.test("Lock is kept when the store of its server was away for a moment", async () => {
+Deno.test("Lock survives a brief store outage", async () => {
   const opened = await openVouched();
   const { clock } = opened;
   const lock = await grantedLock(opened, "a");
   await clock.advance(10_000);
   await vouch(opened, 21_000);
   equal(lock.remaining(), 19_500);
-  // Before the usual third.
+  // The ping comes earlier than the usual third of the lease.
   await clock.advance(7_000);
   await vouch(opened, VALID_MS);
   equal(lock.remaining(), SURELY_VALID_MS);
 });
 
-Deno.test("Lock.held notices that the server's word is over before a late timer does", async () => {
+Deno.test("Lock.held detects expired validity before a delayed timer fires", async () => {
   const opened = await openVouched();
   const [one, other] = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
   opened.clock.stall(VALID_MS);
@@ -1520,7 +1519,7 @@ Deno.test("Lock.held notices that the server's word is over before a late timer 
   ok(one.signal.aborted && other.signal.aborted);
 });
 
-Deno.test("[P-18] Client.acquire has the server vouch anew for what is granted after its word was over", async () => {
+Deno.test("[P-18] Client.acquire confirms a grant that arrives after validity expired", async () => {
   const opened = await lapsed();
   const { client, network: { server } } = opened;
   const acquiring = client.acquire("a");
@@ -1534,12 +1533,12 @@ Deno.test("[P-18] Client.acquire has the server vouch anew for what is granted a
   const lock = await acquiring;
   ok(lock.held);
   equal(lock.remaining(), SURELY_VALID_MS);
-  // And it is watched over as any other.
+  // The new lock's validity is tracked as usual.
   await opened.clock.advance(SURELY_VALID_MS);
   ok(lock.signal.aborted);
 });
 
-Deno.test("[P-18] Client.acquire is rejected when the server does not vouch for what it grants", async () => {
+Deno.test("[P-18] Client.acquire rejects if the server does not confirm validity", async () => {
   const opened = await lapsed();
   const { client, network: { server } } = opened;
   const acquiring = client.acquire("a");
@@ -1554,7 +1553,7 @@ Deno.test("[P-18] Client.acquire is rejected when the server does not vouch for 
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-18] a resumed session counts from its hello, and one that comes too late has lost its locks", async () => {
+Deno.test("[P-18] A resume extends validity from its hello, unless the locks have already expired", async () => {
   const opened = await openVouched(3_600_000);
   const { clock, network } = opened;
   const lock = await grantedLock(opened, "a");
@@ -1571,7 +1570,7 @@ Deno.test("[P-18] a resumed session counts from its hello, and one that comes to
   equal((lock.signal.reason as LockLostError).reason, "store");
 });
 
-Deno.test("[P-25] Session that finds out when it is resumed that nobody vouched sends what waits first: ids rise", async () => {
+Deno.test("[P-25] Session keeps ids increasing when a resume reveals expired validity", async () => {
   const opened = await openVouched(3_600_000);
   const { client, clock, network } = opened;
   const lock = await grantedLock(opened, "a");
@@ -1580,7 +1579,7 @@ Deno.test("[P-25] Session that finds out when it is resumed that nobody vouched 
   for (const one of asked) one.catch(() => {});
   network.server.cut();
   await clock.advance(100);
-  // The program leaves no time for timers.
+  // The event loop is blocked, so no timers run.
   clock.stall(VALID_MS);
   const held = [{ lock: lock.id, name: "a", mode: lock.mode, token: lock.token }];
   network.server.welcome({
@@ -1601,7 +1600,7 @@ Deno.test("[P-25] Session that finds out when it is resumed that nobody vouched 
   await Promise.allSettled(asked);
 });
 
-Deno.test("Client ignores the word of a server that gave none in its hello", async () => {
+Deno.test("Client ignores validFor in pings if the hello had none", async () => {
   const opened = await openClient();
   const lock = await grantedLock(opened, "a");
   opened.server.say({ push: "ping" });
@@ -1610,7 +1609,7 @@ Deno.test("Client ignores the word of a server that gave none in its hello", asy
   equal(opened.clock.alarms, 0);
 });
 
-Deno.test("Session that ends with a late grant under way leaves no timer behind", async () => {
+Deno.test("Session leaves no timer if it ends while confirming a late grant", async () => {
   const { client, server, clock } = await openVouched();
   const acquiring = client.acquire("a", { ttl: 1_000 });
   const request = server.take("acquire");
@@ -1622,7 +1621,7 @@ Deno.test("Session that ends with a late grant under way leaves no timer behind"
 });
 
 for (const moment of ["with the grant", "before the renewal is answered", "between two renewals"]) {
-  Deno.test(`Client.acquire asks again in the next session when its own ends ${moment}`, async () => {
+  Deno.test(`Client.acquire retries in the next session if its session ends ${moment}`, async () => {
     const opened = await openClient({ reconnect: true });
     const { client, server, clock, network } = opened;
     const acquiring = client.acquire("a", { ttl: 30_000 });
@@ -1641,7 +1640,7 @@ for (const moment of ["with the grant", "before the renewal is answered", "betwe
 }
 
 for (const [reason, code] of [["store", "STORE_UNAVAILABLE"], ["broken", "NOT_HELD"]] as const) {
-  Deno.test(`Client.acquire ends with ${code} when its grant is lost on the way: ${reason}`, async () => {
+  Deno.test(`Client.acquire rejects with ${code} if the lock is lost before delivery: ${reason}`, async () => {
     const { client, server, clock } = await openClient();
     const acquiring = client.acquire("a", { ttl: 30_000 });
     const request = server.take("acquire");
@@ -1681,7 +1680,7 @@ for (
   });
 }
 
-/** Every way to ask a lock whether it is held, each of a lock of its own kind. */
+/** Every way to check whether a lock is held. */
 const ASKING: Readonly<Record<string, (lock: Lock) => boolean>> = {
   held: (lock) => lock.held,
   remaining: (lock) => lock.remaining() > 0,
@@ -1704,7 +1703,7 @@ function isQuiet(check: () => void): boolean {
 for (const guarantee of ["local", "nfs", "quorum"] as const) {
   for (const grace of [undefined, 30_000]) {
     const kind = `${guarantee}, ${grace === undefined ? "without" : "with"} a grace`;
-    Deno.test(`[I-12] [P-95] Lock is not held by any way to ask, once nothing was heard for three heartbeats or the grace, however late its timers are (${kind})`, async () => {
+    Deno.test(`[I-12] [P-95] Every held check detects session expiry despite delayed timers (${kind})`, async () => {
       for (const [way, isHeld] of Object.entries(ASKING)) {
         const lifeMs = grace ?? 3 * 15_000;
         const more = guarantee === "local" ? {} : { validFor: 57_500 };
@@ -1724,7 +1723,7 @@ for (const guarantee of ["local", "nfs", "quorum"] as const) {
   }
 }
 
-Deno.test("[P-15] Client cancels a lost lock that a resume lists before it asks for its name again", async () => {
+Deno.test("[P-15] Client cancels a lost lock listed by a resume before requesting the name again", async () => {
   const opened = await openGraceful();
   const lock = await grantedLock(opened, "a", { owner: "me" });
   opened.server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "expired" });
@@ -1736,7 +1735,7 @@ Deno.test("[P-15] Client cancels a lost lock that a resume lists before it asks 
   equal(server.take("cancel").request, lock.id);
 });
 
-Deno.test("[P-56] Watch throws when it is refused after a resume, and ends", async () => {
+Deno.test("[P-56] Watch fails if it is rejected after a resume", async () => {
   const opened = await openGraceful();
   const watch = opened.client.watch("a");
   opened.server.say({ id: opened.server.take("watch").id, ok: true });

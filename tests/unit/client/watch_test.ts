@@ -1,5 +1,5 @@
 /**
- * Watches, explanations and the status of a client, against a scripted server.
+ * Tests `watch`, `explain` and `status` against a scripted server.
  *
  * @module
  */
@@ -21,7 +21,7 @@ function say(server: ScriptedServer, watch: number, seq: number, name: string): 
   server.say({ push: "event", watch, seq, event: "granted", name, party });
 }
 
-Deno.test("Client.watch gives the events of its watch in their order", async () => {
+Deno.test("Client.watch yields its events in order", async () => {
   const { client, server } = await openClient();
   const watch = client.watch("a/");
   const request = server.take("watch");
@@ -80,7 +80,7 @@ Deno.test("Client.watch is cancelled by leaving its loop, by its signal, or by i
   }
 });
 
-Deno.test("Client.watch that is left before its answer is cancelled after it", async () => {
+Deno.test("Client.watch closed before the response is cancelled afterwards", async () => {
   const { client, server } = await openClient();
   const watch = client.watch("");
   const { id } = server.take("watch");
@@ -93,7 +93,7 @@ Deno.test("Client.watch that is left before its answer is cancelled after it", a
   await left;
 });
 
-Deno.test("Client.watch and Client.leader end at once while the server is away, which is told later", async () => {
+Deno.test("Client.watch and Client.leader close immediately while disconnected and cancel later", async () => {
   const opened = await openClient({ grace: 10_000 });
   const { client, server } = opened;
   const controller = new AbortController();
@@ -124,7 +124,7 @@ Deno.test("Client.watch and Client.leader end at once while the server is away, 
   await client.close();
 });
 
-Deno.test("Client.leader tells nothing while the store is away, and goes on when it is back", async () => {
+Deno.test("Client.leader pauses during a store outage and then continues", async () => {
   const { client, server } = await openClient();
   const next = client.leader("c").next();
   server.say({ id: server.take("watch").id, ok: true });
@@ -139,7 +139,7 @@ Deno.test("Client.leader tells nothing while the store is away, and goes on when
   await client.close();
 });
 
-Deno.test("Client.watch tells a refusal, and the end of the session, after what came before", async () => {
+Deno.test("Client.watch delivers buffered events before an error", async () => {
   const refused = await openClient();
   const none = refused.client.watch("");
   refused.server.refuse(refused.server.take("watch").id, "LIMIT");
@@ -163,7 +163,7 @@ Deno.test("Client.watch tells a refusal, and the end of the session, after what 
   await rejects(cut.client.watch("").ready, ConnectionError);
 });
 
-Deno.test("Client.watch keeps so many events for a slow consumer, and says where it kept no more", async () => {
+Deno.test("Client.watch bounds its buffer and reports overflow with a resync", async () => {
   const { client, server } = await openClient();
   const watch = client.watch("");
   const { id } = server.take("watch");
@@ -179,7 +179,7 @@ Deno.test("Client.watch keeps so many events for a slow consumer, and says where
   equal(((await watch.next()).value as NameEvent).name, "again");
 });
 
-Deno.test("Client.explain gives the names that the server told", async () => {
+Deno.test("Client.explain returns the names from the server", async () => {
   const { client, server } = await openClient();
   const explaining = client.explain("a");
   const request = server.take("explain");
@@ -209,7 +209,7 @@ Deno.test("StatusStream keeps the newest events for a consumer that is slow", as
   equal(value?.type === "connected" && value.session, "s10");
 });
 
-Deno.test("StatusStream ends when it is left, and after the client was closed", async () => {
+Deno.test("StatusStream ends when the consumer stops or the client closes", async () => {
   const board = new StatusBoard();
   const [left, stays] = [board.open(), board.open()];
   for await (const _event of (board.tell(connected("s1")), left)) break;
@@ -221,7 +221,7 @@ Deno.test("StatusStream ends when it is left, and after the client was closed", 
   deepEqual((await board.open().next()).value, { type: "closed", error: null });
 });
 
-Deno.test("Client.status tells of a lock that was disposed of and could not be released", async () => {
+Deno.test("Client.status reports a failed release on disposal", async () => {
   const { client, server, lock } = await openLock("a");
   const status = client.status();
   const disposing = lock[Symbol.asyncDispose]();
@@ -235,7 +235,7 @@ Deno.test("Client.status tells of a lock that was disposed of and could not be r
   );
 });
 
-Deno.test("Client.status shows no more of an address than where the server is", async () => {
+Deno.test("Client.status omits secrets from server addresses", async () => {
   const opened = await openClient({ reconnect: true }, ["wss://locks.example/v1/ws?key=hush"]);
   const status = opened.client.status();
   opened.server.cut();

@@ -1,4 +1,4 @@
-// What WebLocks does at moments that a server cannot be brought to.
+// Tests WebLocks in races that cannot be reproduced with a real server.
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import type { Client } from "../../../client/client.ts";
 import { LockLostError } from "../../../client/errors.ts";
@@ -6,7 +6,7 @@ import type { Lock } from "../../../client/lock.ts";
 import { WebLocks } from "../../../client/web_locks.ts";
 import { openClient, settle, stateOf } from "./scripted_server.ts";
 
-/** A lock that says when it was released, of a client that grants it at once. */
+/** Creates WebLocks on a fake client that grants immediately and records releases. */
 function scripted(signal: AbortSignal): { readonly locks: WebLocks; readonly happened: string[] } {
   const happened: string[] = [];
   const release = () => {
@@ -18,7 +18,7 @@ function scripted(signal: AbortSignal): { readonly locks: WebLocks; readonly hap
   return { locks: new WebLocks(client), happened };
 }
 
-Deno.test("WebLocks.request gives back what was granted when an abort came before its callback was called", async () => {
+Deno.test("WebLocks.request releases the lock if aborted before the callback", async () => {
   const { locks, happened } = scripted(new AbortController().signal);
   const controller = new AbortController();
   const request = locks.request("a", { signal: controller.signal }, () => happened.push("called"));
@@ -27,7 +27,7 @@ Deno.test("WebLocks.request gives back what was granted when an abort came befor
   deepEqual(happened, ["released"]);
 });
 
-Deno.test("WebLocks.request does not call its callback under a lock that is lost already", async () => {
+Deno.test("WebLocks.request skips the callback if the lock is already lost", async () => {
   const lost = new LockLostError({ name: "a", token: 1 }, "broken");
   const { locks, happened } = scripted(AbortSignal.abort(lost));
   const request = locks.request("a", () => happened.push("called"));
@@ -35,7 +35,7 @@ Deno.test("WebLocks.request does not call its callback under a lock that is lost
   deepEqual(happened, ["released"]);
 });
 
-Deno.test("WebLocks.request tells nobody of the end of a callback whose lock was lost, and calls it no sooner over", async () => {
+Deno.test("WebLocks.request lets the callback finish after a loss and ignores its outcome", async () => {
   const loss = new AbortController();
   const { locks, happened } = scripted(loss.signal);
   const end = Promise.withResolvers<void>();
@@ -54,7 +54,7 @@ Deno.test("WebLocks.request tells nobody of the end of a callback whose lock was
 });
 
 for (const unanswered of ["acquire", "who", "break"]) {
-  Deno.test(`[I-17] a steal ends in time though its ${unanswered} is not answered, and breaks nothing later`, async () => {
+  Deno.test(`[I-17] A steal times out on an unanswered ${unanswered} and breaks nothing afterwards`, async () => {
     const { client, server, clock } = await openClient();
     const stealing = new WebLocks(client, { stealMs: 1_000 }).request("a", { steal: true }, () => {});
     const outcome = rejects(stealing, { name: "LockTimeoutError" });
@@ -84,7 +84,7 @@ for (const unanswered of ["acquire", "who", "break"]) {
   });
 }
 
-Deno.test("[P-86] requests behind a steal are sent when it has ended, unless aborted or out of time", async () => {
+Deno.test("[P-86] Requests deferred by a steal are sent afterwards, unless aborted or expired", async () => {
   const { client, server, clock } = await openClient();
   const locks = new WebLocks(client, { stealMs: 0 });
   const steal = () => rejects(locks.request("a", { steal: true }, () => {}), { code: "UNREACHABLE" });

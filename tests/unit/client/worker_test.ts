@@ -1,6 +1,6 @@
 /**
- * A client and its renewal worker, with a thread between them that a test plays: messages go on when it says
- * so, and each side has its own clock.
+ * Tests a client and its renewal worker in one thread. The test controls message delivery, and each side has
+ * its own clock.
  *
  * @module
  */
@@ -17,7 +17,7 @@ import { HandClock } from "./hand_clock.ts";
 import { grantedLock, ScriptedNetwork, settle } from "./scripted_server.ts";
 import { slowTest } from "../../support/short_run.ts";
 
-/** Both sides. The client hears nothing of its worker while it is stalled. */
+/** A client and its worker. A stalled client receives no worker messages. */
 class Stage {
   readonly network = new ScriptedNetwork();
   readonly clock = new HandClock();
@@ -27,11 +27,11 @@ class Stage {
   #toClient!: (report: Report) => void;
   #toWorker!: (order: Order) => void;
   isStalled = false;
-  /** What the server vouches for, in answers to pings. */
+  /** The `validFor` value in ping responses. */
   validFor: number | undefined;
 
   constructor() {
-    // Started long before the client, or after it: the two clocks have nothing in common.
+    // The worker's clock has a different origin from the client's.
     this.workerClock.stall(1_000_000);
     this.connections = new WorkerConnections({
       post: (order) => queueMicrotask(() => this.#toWorker(structuredClone(order))),
@@ -60,7 +60,7 @@ class Stage {
     return await opening;
   }
 
-  /** Lets time go by on both sides; the server answers all that renews. */
+  /** Advances both clocks while the server responds to all renewals. */
   async fly(ms: number): Promise<void> {
     for (let elapsed = 0; elapsed < ms; elapsed += 100) {
       await this.workerClock.advance(100);
@@ -85,20 +85,20 @@ class Stage {
     this.#toClient(this.#late.shift()!);
   }
 
-  /** The client has time again. */
+  /** Ends the client's stall. */
   wake(): void {
     this.isStalled = false;
     for (const report of this.#late.splice(0)) this.#toClient(report);
   }
 }
 
-Deno.test("A lock and a session that a worker renews live through a stalled client", async () => {
+Deno.test("The worker keeps a lock and session alive while the client stalls", async () => {
   const stage = new Stage();
   const client = await stage.connect({ grace: 2_000 });
   const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 1_000 });
   stage.isStalled = true;
   await stage.fly(5_000);
-  // Before anything else runs: what is confirmed is seen at once.
+  // Confirmations are visible synchronously, before any message is delivered.
   ok(lock.held);
   ok(lock.remaining() > 500, `${lock.remaining()}`);
   stage.wake();
@@ -124,7 +124,7 @@ Deno.test("A client whose timers run ahead of its worker's messages keeps its co
 });
 
 for (const [ttl, next] of [[1_000, 1_000], [1_000, 2_000], [40_000, 1_000]] as const) {
-  Deno.test(`A client that stalls before it hears of a new ttl keeps its lock, for that ttl: ${ttl} to ${next}`, async () => {
+  Deno.test(`A client that stalls during a TTL change keeps its lock: ${ttl} to ${next}`, async () => {
     const stage = new Stage();
     const client = await stage.connect();
     const lock = await grantedLock({ client, network: stage.network }, "a", { ttl });
@@ -138,7 +138,7 @@ for (const [ttl, next] of [[1_000, 1_000], [1_000, 2_000], [40_000, 1_000]] as c
   });
 }
 
-Deno.test("A lock that is granted to a stalled client is kept, also when its wait has lived through a resume", async () => {
+Deno.test("The worker renews a lock granted to a stalled client, even after a resume", async () => {
   const stage = new Stage();
   const client = await stage.connect({ grace: 10_000, reconnect: true });
   const acquiring = client.acquire("a", { ttl: 1_000 });
@@ -183,7 +183,7 @@ for (const renew of [true, false]) {
   });
 }
 
-Deno.test("[P-18] A lock that the server vouches for lives through a stalled client, and no longer than the server said", async () => {
+Deno.test("[P-18] The worker extends validity for a stalled client only as far as the server allows", async () => {
   const stage = new Stage();
   stage.validFor = 1_000;
   const client = await stage.connect({}, { validFor: 1_000 });
@@ -192,7 +192,7 @@ Deno.test("[P-18] A lock that the server vouches for lives through a stalled cli
   await stage.fly(5_000);
   ok(lock.held);
   ok(lock.remaining() > 500, `${lock.remaining()}`);
-  // The store of the server is away: with each ping it vouches for less.
+  // The store is unavailable, so `validFor` shrinks with each ping.
   for (stage.validFor = 900; stage.validFor > 0; stage.validFor -= 100) await stage.fly(100);
   await stage.fly(100);
   equal(lock.held, false);
@@ -200,7 +200,7 @@ Deno.test("[P-18] A lock that the server vouches for lives through a stalled cli
 });
 
 for (const [what, welcome] of [["grace", { grace: 1_000 }], ["guarantee", { validFor: 1_000 }]] as const) {
-  Deno.test(`[P-18] [I-12] A worker prolongs no ${what} of a stalled client that has not heard of a loss`, async () => {
+  Deno.test(`[P-18] [I-12] The worker does not extend the ${what} while a loss is unacknowledged`, async () => {
     const stage = new Stage();
     stage.validFor = "validFor" in welcome ? welcome.validFor : undefined;
     const client = await stage.connect("grace" in welcome ? welcome : {}, welcome);
@@ -245,11 +245,11 @@ Deno.test("A worker's confirmation counts from when its renewal was sent, by the
   stage.clock.stall(700);
   await stage.workerClock.advance(700);
   stage.answer();
-  // Renewed at 250: 1,000 ms from there, less 50 ms of margins, less the 450 ms since.
+  // Renewed at 250 ms: the 1,000 ms TTL, minus the 50 ms margin, minus 450 ms elapsed.
   equal(lock.remaining(), 500);
 });
 
-Deno.test("A worker's confirmations count in full again after a sleep that the client has noticed", async () => {
+Deno.test("Worker confirmations count in full after the client detects a suspend", async () => {
   const stage = new Stage();
   const client = await stage.connect();
   const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 10_000 });
@@ -261,7 +261,7 @@ Deno.test("A worker's confirmations count in full again after a sleep that the c
   ok(lock.remaining() > 7_000, `${lock.remaining()}`);
 });
 
-Deno.test("[I-12] A renewal that the worker sent before a sleep, and is answered after it, is as old as that", async () => {
+Deno.test("[I-12] A worker renewal that spans a suspend counts from before the suspend", async () => {
   const stage = new Stage();
   const client = await stage.connect();
   const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 10_000 });
@@ -277,7 +277,7 @@ Deno.test("[I-12] A renewal that the worker sent before a sleep, and is answered
 });
 
 slowTest(
-  "A lock that was released is not renewed any more, and its place in the shared memory serves another one",
+  "Releasing a lock stops its renewals and frees its shared-memory slot",
   async () => {
     const stage = new Stage();
     const client = await stage.connect();
@@ -296,7 +296,7 @@ slowTest(
   },
 );
 
-Deno.test("A connection that its worker cannot open, or loses, is told with its code", async () => {
+Deno.test("Worker connection errors keep their code", async () => {
   const stage = new Stage();
   const refused = Object.assign(new Error("connect ECONNREFUSED"), { code: "ECONNREFUSED" });
   stage.network.faults.set("one", refused);
@@ -316,7 +316,7 @@ Deno.test("A connection that its worker cannot open, or loses, is told with its 
   equal((await client.closed)?.message.includes("cable"), true);
 });
 
-Deno.test("WorkerConnections.fail ends what is open and what is being opened", async () => {
+Deno.test("WorkerConnections.fail closes open and opening connections", async () => {
   const stage = new Stage();
   const client = await stage.connect();
   const { signal } = new AbortController();
@@ -330,7 +330,7 @@ Deno.test("WorkerConnections.fail ends what is open and what is being opened", a
   ok((await client.closed)?.message.includes("no such module"));
 });
 
-Deno.test("A client whose worker is gone ends, and says why", async () => {
+Deno.test("Client closes with the cause if its worker fails", async () => {
   const stage = new Stage();
   const client = await stage.connect({ reconnect: true });
   stage.connections.fail(new LockError({ code: "UNSUPPORTED", message: "out of memory" }));
@@ -341,23 +341,23 @@ Deno.test("A client whose worker is gone ends, and says why", async () => {
   equal(stage.clock.alarms, 0);
 });
 
-Deno.test("connect ends within its time when the worker says nothing", async () => {
+Deno.test("connect times out on an unresponsive worker", async () => {
   const clock = new HandClock();
   const connections = new WorkerConnections({ post() {}, listen() {} }, clock);
   const dial = (address: URL, signal: AbortSignal) => Promise.resolve(connections.opener(address, signal));
   const opening = connectWith("distrilock://one", { connectTimeoutMs: 3_000 }, { dial, clock });
-  const outcome = rejects(opening, /no answer within 3000 ms/);
+  const outcome = rejects(opening, /no response within 3000 ms/);
   await settle();
   await clock.advance(3_000);
   await outcome;
 });
 
-Deno.test("A lock that is lost by the client's own clock is not renewed by its worker any more", async () => {
+Deno.test("The worker stops renewing a lock that expired on the client", async () => {
   const stage = new Stage();
   const client = await stage.connect();
   const { network } = stage;
   const lock = await grantedLock({ client, network }, "a", { ttl: 1_000 });
-  // The worker's clock stands still: nothing is renewed, and the client's time runs out.
+  // The worker's clock is stopped, so nothing is renewed and the client's lease expires.
   await stage.clock.advance(1_000);
   equal(lock.held, false);
   network.server.received.splice(0);
@@ -366,11 +366,11 @@ Deno.test("A lock that is lost by the client's own clock is not renewed by its w
   equal(network.server.received.length, 0);
 });
 
-Deno.test("A client whose worker ends without an error is told so, whatever it waits for", async () => {
+Deno.test("Client reports a worker that exits without an error", async () => {
   const url = new URL(`data:text/javascript,${encodeURIComponent("setTimeout(() => {}, 1)")}`);
-  // Nothing is opened there: the worker does not listen.
+  // The address is never dialled, because this worker ignores commands.
   const opening = connectWith("distrilock://127.0.0.1:9", { liveness: "process", worker: url }, {});
-  await rejects(opening, { code: "UNSUPPORTED", message: /the worker ended with code 0/ });
+  await rejects(opening, { code: "UNSUPPORTED", message: /the worker exited with code 0/ });
 });
 
 interface Request {
@@ -391,7 +391,7 @@ function setUp() {
   return { clock, sent, confirmed, renewals };
 }
 
-Deno.test("Renewals renews whenever a quarter of a life has gone by and the last answer came, and confirms with when that was sent", async () => {
+Deno.test("Renewals renews every quarter TTL, one request at a time, and confirms the send time", async () => {
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);
   renewals.keep("session", 7_200);
@@ -412,7 +412,7 @@ Deno.test("[P-35] [I-12] Renewals confirms a lock for no longer than its maxHold
   deepEqual(confirmed, [[7, 500]]);
 });
 
-Deno.test("Renewals confirms nothing that was refused, is answered twice, or is not kept any more", async () => {
+Deno.test("Renewals ignores rejected, duplicate and dropped renewals", async () => {
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);
   await clock.advance(2_000);
@@ -428,7 +428,7 @@ Deno.test("Renewals confirms nothing that was refused, is answered twice, or is 
   deepEqual([confirmed.length, sent.length, clock.alarms], [1, 3, 0]);
 });
 
-Deno.test("[P-17] Renewals answers the server's ping itself, and leaves all else to the client", () => {
+Deno.test("[P-17] Renewals replies to server pings and forwards other frames", () => {
   const { sent, renewals } = setUp();
   equal(renewals.take('{"push":"ping"}'), true);
   deepEqual(sent.map(({ op }) => op), ["ping"]);
@@ -443,7 +443,7 @@ Deno.test("[P-17] Renewals answers the server's ping itself, and leaves all else
   ) equal(renewals.take(frame), false, frame);
 });
 
-Deno.test("Renewals.end stops all of them", async () => {
+Deno.test("Renewals.end stops all renewals", async () => {
   const { clock, sent, renewals } = setUp();
   for (const lock of [1, 2, 3]) renewals.keep(lock, 1_000);
   renewals.end();
@@ -451,7 +451,7 @@ Deno.test("Renewals.end stops all of them", async () => {
   deepEqual([sent.length, clock.alarms], [0, 0]);
 });
 
-Deno.test("[P-18] Renewals confirms the server's word as sent earlier, when it is good for less than at first", async () => {
+Deno.test("[P-18] Renewals backdates a confirmation when validFor shrinks", async () => {
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep("validity", 8_000);
   await clock.advance(6_000);
@@ -464,7 +464,7 @@ Deno.test("[P-18] Renewals confirms the server's word as sent earlier, when it i
   deepEqual(confirmed.at(-1), ["validity", -2_000], "nothing was said");
 });
 
-Deno.test("[P-18] Renewals asks again after a quarter of the time for which the server has vouched last", async () => {
+Deno.test("[P-18] Renewals pings again after a quarter of the latest validFor", async () => {
   const { clock, sent, renewals } = setUp();
   renewals.keep("validity", 8_000);
   await clock.advance(2_000);

@@ -1,5 +1,5 @@
 /**
- * The table of error numbers and their classes, complete and against this system.
+ * Checks that the errno table is complete and matches this system.
  *
  * @module
  */
@@ -14,7 +14,7 @@ import {
 import { constants } from "node:os";
 import { deepEqual, equal } from "node:assert/strict";
 
-/** Every error number once, under what the callers decide by. */
+/** Every errno, grouped by its expected class. */
 const EXPECTED: Record<ErrnoClass, (keyof typeof ERRNO)[]> = {
   busy: ["EAGAIN", "EBUSY", "EEXIST"],
   interrupted: ["EINTR"],
@@ -27,12 +27,12 @@ const EXPECTED: Record<ErrnoClass, (keyof typeof ERRNO)[]> = {
   bug: ["EBADF", "EISDIR", "EINVAL", "EDEADLK", "ENAMETOOLONG", "ELOOP", "EOVERFLOW"],
 };
 
-Deno.test("ERRNO has the numbers of this system", () => {
+Deno.test("ERRNO matches this system's values", () => {
   const system = constants.errno as Record<string, number>;
   for (const [name, number] of Object.entries(ERRNO)) equal(number, system[name], name);
 });
 
-Deno.test("errnoClass puts every error number of the table into one class", () => {
+Deno.test("errnoClass assigns each known errno to one class", () => {
   const seen: string[] = [];
   for (const [kind, names] of Object.entries(EXPECTED)) {
     for (const name of names) {
@@ -43,12 +43,12 @@ Deno.test("errnoClass puts every error number of the table into one class", () =
   deepEqual(seen.toSorted(), Object.keys(ERRNO).toSorted());
 });
 
-Deno.test("errnoClass believes nothing after an error number that it does not know", () => {
+Deno.test("errnoClass treats an unknown errno as an I/O error", () => {
   equal(errnoClass(999), "io");
   equal(errnoClass(0), "io");
 });
 
-Deno.test("errnoName names what the table has and shows the number of the rest", () => {
+Deno.test("errnoName returns the name, or the number if unknown", () => {
   for (const [name, number] of Object.entries(ERRNO)) equal(errnoName(number), name);
   equal(errnoName(999), "errno 999");
 });
@@ -58,13 +58,13 @@ Deno.test("lockRefused is true for EAGAIN and EACCES only", () => {
   deepEqual(refused, ["EAGAIN", "EACCES"]);
 });
 
-Deno.test("isToRepeat repeats what a signal ended, and once what cannot be", () => {
+Deno.test("shouldRetry always retries EINTR, and a stray errno once", () => {
   equal(isToRepeat(-ERRNO.EINTR, true), true);
   equal(isToRepeat(-ERRNO.EINTR, false), true);
   equal(isToRepeat(-ERRNO.ENOENT, true), true);
   equal(isToRepeat(-ERRNO.ENOENT, false), false);
   equal(isToRepeat(-ERRNO.EAGAIN, true), false);
-  // Of open(2).
+  // The stray errno for open(2).
   equal(isToRepeat(-ERRNO.EAGAIN, true, ERRNO.EAGAIN), true);
   equal(isToRepeat(-ERRNO.EAGAIN, false, ERRNO.EAGAIN), false);
   equal(isToRepeat(-ERRNO.ENOENT, true, ERRNO.EAGAIN), false);

@@ -1,5 +1,5 @@
 /**
- * The faulty file calls themselves: a sweep is worth what they are.
+ * Tests the fault injector that the fault sweeps depend on.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { ERRNO } from "../../../ffi/errno.ts";
 import { FaultyFiles } from "../../support/faulty_files.ts";
 import { Scratch } from "./scratch.ts";
 
-/** Every call once, in order, on one file. */
+/** Makes each kind of call once on one file. */
 function everyCall(files: FileCalls, path: string): number[] {
   const fd = files.open(path, "open-or-create");
   const byte = new Uint8Array(1);
@@ -41,7 +41,7 @@ const KINDS = [
   "close",
 ] as const;
 
-Deno.test("FaultyFiles passes every call on, counts and notes it", () => {
+Deno.test("FaultyFiles forwards, counts and logs every call", () => {
   using scratch = new Scratch();
   const files = new FaultyFiles(scratch.libc);
   deepEqual(everyCall(files, scratch.path("a")), HEALTHY);
@@ -65,7 +65,7 @@ Deno.test("FaultyFiles makes any one call fail, by number and by kind", () => {
   });
 });
 
-Deno.test("FaultyFiles fails once, some times, or from then on, until it is healed", () => {
+Deno.test("FaultyFiles fails once, several times, or until healed", () => {
   using scratch = new Scratch();
   const files = new FaultyFiles(scratch.libc);
   const fd = files.open(scratch.path("a"), "open-or-create");
@@ -84,7 +84,7 @@ Deno.test("FaultyFiles fails once, some times, or from then on, until it is heal
   equal(files.close(fd), 0);
 });
 
-Deno.test("FaultyFiles leaves the world alone by default and changes it when only the answer is lost", () => {
+Deno.test("FaultyFiles skips a failed call by default, and can also execute it", () => {
   using scratch = new Scratch();
   const files = new FaultyFiles(scratch.libc);
   const exists = () => [...Deno.readDirSync(scratch.directory)].length === 1;

@@ -1,5 +1,5 @@
 /**
- * The C library: finding and opening it, real files, limits, and what the kernel tells of itself.
+ * The C library bindings: loading, file I/O, resource limits and `/proc`.
  *
  * @module
  */
@@ -27,7 +27,7 @@ import { constants } from "node:fs";
 
 const CHILD = new URL("./scoped_child.ts", import.meta.url);
 
-/** Runs the child with permissions and no way to ask for more. */
+/** Runs the child with the given permissions and prompts disabled. */
 async function runChild(
   permissions: string[],
   args: string[],
@@ -42,12 +42,12 @@ async function runChild(
   return { code, stdout: decode(stdout), stderr: decode(stderr) };
 }
 
-Deno.test("Libc.open finds the library of this system by itself", () => {
+Deno.test("Libc.open finds the system library", () => {
   using libc = Libc.open();
   ok(libcCandidates(platform().arch).includes(libc.path));
 });
 
-Deno.test("Libc.open takes the path that it is given and no other", () => {
+Deno.test("Libc.open does not fall back from an explicit path", () => {
   using found = Libc.open();
   using given = Libc.open(found.path);
   equal(given.path, found.path);
@@ -58,14 +58,14 @@ Deno.test("Libc.open takes the path that it is given and no other", () => {
     match(error.tried[0]?.state ?? "", /No such file/);
     equal(
       error.message,
-      "Cannot open the C library: tried /nonexistent/libc.so, " +
-        "start with --allow-ffi=PATH for the one of this system, as in --allow-ffi=/nonexistent/libc.so",
+      "Cannot open the C library: tried /nonexistent/libc.so. " +
+        "Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=/nonexistent/libc.so.",
     );
     return true;
   });
 });
 
-Deno.test("Libc.open refuses a file that is no library", () => {
+Deno.test("Libc.open rejects a file that is not a library", () => {
   const path = Deno.makeTempFileSync({ prefix: "distrilock-ffi-" });
   try {
     throws(() => Libc.open(path), LibcUnavailableError);
@@ -74,7 +74,7 @@ Deno.test("Libc.open refuses a file that is no library", () => {
   }
 });
 
-Deno.test("Libc opens, locks and writes with nothing but its own path and the directory allowed", async () => {
+Deno.test("Libc needs permissions only for the library and the directory", async () => {
   using libc = Libc.open();
   const directory = Deno.makeTempDirSync({ prefix: "distrilock-ffi-" });
   try {
@@ -96,29 +96,26 @@ Deno.test("Libc opens, locks and writes with nothing but its own path and the di
   }
 });
 
-Deno.test("Libc.open says in one sentence which flag it needs when nothing is allowed", async () => {
+Deno.test("Libc.open names the flag for a missing permission", async () => {
   const candidates = libcCandidates(platform().arch);
   const { code, stdout, stderr } = await runChild([], ["/nonexistent"]);
   equal(code, 3);
   equal(stdout, "");
   equal(
     stderr.trim(),
-    `LibcUnavailableError: Cannot open the C library: no permission for ${candidates.join(", ")}, ` +
-      `start with --allow-ffi=PATH for the one of this system, as in --allow-ffi=${candidates[0]}`,
+    `LibcUnavailableError: Cannot open the C library: no permission for ${candidates.join(", ")}. ` +
+      `Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=${candidates[0]}.`,
   );
 });
 
 // Opening, reading, writing and describing real files.
 
-/**
- * What makedev(3) makes of the two numbers of a device: the lower 8 bits of the minor one, the major one, the
- * rest of the minor one.
- */
+/** Encodes a device number like makedev(3): the minor's low 8 bits, the major, then the rest of the minor. */
 function combinedDevice(major: number, minor: number): number {
   return ((minor & 0xff) | ((major & 0xfff) << 8) | ((minor & ~0xff) << 12)) >>> 0;
 }
 
-/** The flags of open(2) with which a descriptor is open, as the kernel tells them. */
+/** Returns a descriptor's open(2) flags, as reported by the kernel. */
 function descriptorFlags(fd: number): number {
   const flags = /^flags:\s*([0-7]+)$/m.exec(Deno.readTextFileSync(`/proc/self/fdinfo/${fd}`))?.[1];
   return Number.parseInt(flags ?? "", 8);
@@ -126,7 +123,7 @@ function descriptorFlags(fd: number): number {
 
 const text = (content: string) => new TextEncoder().encode(content);
 
-Deno.test("open makes or insists as its mode says", () => {
+Deno.test("open creates or requires the file according to its mode", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   equal(libc.open(scratch.path("a"), "existing"), -ERRNO.ENOENT);
@@ -137,14 +134,14 @@ Deno.test("open makes or insists as its mode says", () => {
   scratch.open("b", "open-or-create");
 });
 
-Deno.test("open leaves old content alone", () => {
+Deno.test("open does not truncate", () => {
   using scratch = new Scratch();
   Deno.writeTextFileSync(scratch.path("old"), "anything");
   scratch.open("old");
   equal(Deno.readTextFileSync(scratch.path("old")), "anything");
 });
 
-Deno.test("open makes files for the owner of the directory, and for its group where that may make some", () => {
+Deno.test("new files get the directory's owner, and its group if it is group-writable", () => {
   using scratch = new Scratch();
   const modeOf = (name: string) => (Deno.statSync(scratch.path(name)).mode ?? 0) & 0o7777;
   for (const [directory, file] of [[0o755, 0o600], [0o777, 0o660], [0o2770, 0o660]] as const) {
@@ -155,7 +152,7 @@ Deno.test("open makes files for the owner of the directory, and for its group wh
   }
 });
 
-Deno.test("open answers what the world says", () => {
+Deno.test("open returns the system's errno", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   Deno.symlinkSync("/etc/passwd", scratch.path("link"));
@@ -170,7 +167,7 @@ Deno.test("open answers what the world says", () => {
   throws(() => libc.open("/tmp/a\0b", "existing"), AssertionError);
 });
 
-Deno.test("open and unlink answer ENAMETOOLONG for a path that does not fit, and take the longest that does", () => {
+Deno.test("open and unlink accept the longest path and return ENAMETOOLONG beyond it", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const padded = (bytes: number, end: string) =>
@@ -186,7 +183,7 @@ Deno.test("open and unlink answer ENAMETOOLONG for a path that does not fit, and
   equal(libc.unlink(padded(4095, "a")), 0);
 });
 
-Deno.test("open takes names beyond ASCII and forgets the longer path before", () => {
+Deno.test("open accepts non-ASCII names, and a short path after a longer one", () => {
   using scratch = new Scratch();
   scratch.open("long-name-of-a-file");
   scratch.open("ß→𝕏");
@@ -198,7 +195,7 @@ Deno.test("open takes names beyond ASCII and forgets the longer path before", ()
   ]);
 });
 
-Deno.test("open neither hangs on a planted pipe nor takes it for a regular file", () => {
+Deno.test("open does not block on a FIFO or report it as a regular file", () => {
   using scratch = new Scratch();
   execFileSync("mkfifo", [scratch.path("pipe")]);
   const fd = scratch.open("pipe", "existing");
@@ -209,13 +206,13 @@ Deno.test("open neither hangs on a planted pipe nor takes it for a regular file"
   const nonBlocking = 0o4000;
   equal(descriptorFlags(fd) & nonBlocking, nonBlocking);
   scratch.close(fd);
-  // Without that flag this would wait for somebody to open the other end.
+  // Without O_NONBLOCK this would block until the other end is opened.
   const reader = scratch.libc.openForReading(scratch.path("pipe"));
   ok(reader >= 0, `${reader}`);
   equal(scratch.libc.close(reader), 0);
 });
 
-Deno.test("open gives descriptors that a child process does not inherit", () => {
+Deno.test("child processes do not inherit descriptors", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a.lck");
   const inherited = execFileSync("ls", ["-l", "/proc/self/fd"], { encoding: "utf8" });
@@ -225,12 +222,12 @@ Deno.test("open gives descriptors that a child process does not inherit", () => 
   equal(descriptorFlags(fd) & closeOnExec, closeOnExec);
 });
 
-Deno.test("close answers EBADF for what is not open", () => {
+Deno.test("close returns EBADF for an invalid descriptor", () => {
   using libc = Libc.open();
   equal(libc.close(-1), -ERRNO.EBADF);
 });
 
-Deno.test("read and write move bytes at offsets, of a part of a buffer too", () => {
+Deno.test("read and write support offsets and subarrays", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const fd = scratch.open("a");
@@ -248,7 +245,7 @@ Deno.test("read and write move bytes at offsets, of a part of a buffer too", () 
   equal(libc.sync(fd), 0);
 });
 
-Deno.test("write and read reach offsets beyond 2^32, where status agrees about the size", () => {
+Deno.test("read, write and status support offsets beyond 2^32", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const fd = scratch.open("sparse");
@@ -264,7 +261,7 @@ Deno.test("write and read reach offsets beyond 2^32, where status agrees about t
   equal(status.size, far + 3);
 });
 
-Deno.test("read and write assert that offsets are safe integers from 0", () => {
+Deno.test("read and write assert that offsets are non-negative safe integers", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a");
   for (const wrong of [-1, 0.5, 2 ** 53]) {
@@ -273,7 +270,7 @@ Deno.test("read and write assert that offsets are safe integers from 0", () => {
   }
 });
 
-Deno.test("read, write, sync, status and links answer the error number of the call", () => {
+Deno.test("read, write, sync, status and links return the errno", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const byte = new Uint8Array(1);
@@ -286,7 +283,7 @@ Deno.test("read, write, sync, status and links answer the error number of the ca
   equal(libc.links(-1), -ERRNO.EBADF);
 });
 
-Deno.test("status tells what Deno tells", () => {
+Deno.test("status agrees with Deno's stat", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a");
   equal(scratch.libc.write(fd, text("four"), 0), 4);
@@ -301,7 +298,7 @@ Deno.test("status tells what Deno tells", () => {
   equal(status.inodeHigh * 2 ** 32 + status.inodeLow, expected.ino);
 });
 
-Deno.test("status tells the device that holds the file, not the one that the file is", () => {
+Deno.test("status reports st_dev, not st_rdev", () => {
   using libc = Libc.open();
   for (const path of ["/dev/null", "/proc/version", "/etc/passwd"]) {
     const fd = libc.openForReading(path);
@@ -314,7 +311,7 @@ Deno.test("status tells the device that holds the file, not the one that the fil
   }
 });
 
-Deno.test("sameFile tells files apart by all four numbers", () => {
+Deno.test("sameFile compares all inode and device fields", () => {
   using scratch = new Scratch();
   const [first, again, other] = [emptyStatus(), emptyStatus(), emptyStatus()];
   equal(scratch.libc.status(scratch.open("a"), first), 0);
@@ -336,7 +333,7 @@ Deno.test("links goes to 0 when the file is unlinked, while its lock is still he
   equal(libc.unlink(scratch.path("a")), 0);
   equal(libc.links(fd), 0);
   equal(libc.unlink(scratch.path("a")), -ERRNO.ENOENT);
-  // The race that unlinking makes: a new file of the same name is another file, and its lock is free.
+  // The unlink race: a new file with the same name is a different inode, and is not locked.
   const successor = scratch.open("a");
   equal(libc.tryLock(successor, LOCK_WRITE, 0, LOCK_TO_END), 0);
   const [old, fresh] = [emptyStatus(), emptyStatus()];
@@ -346,9 +343,9 @@ Deno.test("links goes to 0 when the file is unlinked, while its lock is still he
   notEqual(fresh.links, old.links);
 });
 
-// The clock that all threads share, files past the cache, and when a file was changed.
+// The boot clock, direct I/O and modification times.
 
-Deno.test("Libc.bootMs is the time since the machine was started, and goes on", () => {
+Deno.test("Libc.bootMs returns the time since boot and advances", () => {
   using libc = Libc.open();
   const [uptime = ""] = Deno.readTextFileSync("/proc/uptime").split(" ");
   const first = libc.bootMs();
@@ -359,7 +356,7 @@ Deno.test("Libc.bootMs is the time since the machine was started, and goes on", 
   ok(passed >= 2.9, `${passed} ms`);
 });
 
-Deno.test("Libc.openDirect opens past the cache, or says that the file system cannot", () => {
+Deno.test("Libc.openDirect sets O_DIRECT, or fails if the file system lacks it", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   equal(libc.openDirect(`${directory.path}/none`, "existing"), -ERRNO.ENOENT);
@@ -370,7 +367,7 @@ Deno.test("Libc.openDirect opens past the cache, or says that the file system ca
   equal(libc.close(fd), 0);
 });
 
-Deno.test("Libc.changedMs tells when a file was written", () => {
+Deno.test("Libc.changedMs returns the modification time", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const fd = libc.open(`${directory.path}/file`, "create-new");
@@ -381,9 +378,9 @@ Deno.test("Libc.changedMs tells when a file was written", () => {
   equal(libc.changedMs(1_000_000), -ERRNO.EBADF);
 });
 
-// What the kernel tells of a file system, compared with what stat(1) prints of it.
+// File system properties, compared with the output of stat(1).
 
-Deno.test("Libc.fileSystem tells type, room and flags as stat does", () => {
+Deno.test("Libc.fileSystem agrees with stat on type, free space and flags", () => {
   using scratch = new Scratch();
   for (const path of [scratch.directory, "/proc", "/dev/shm"]) {
     const { success, stdout } = new Deno.Command("stat", { args: ["-f", "-c", "%t %S %b %c", path] })
@@ -405,12 +402,12 @@ Deno.test("Libc.fileSystem tells type, room and flags as stat does", () => {
   }
 });
 
-Deno.test("Libc.fileSystem answers the error number of a bad descriptor", () => {
+Deno.test("Libc.fileSystem returns the errno for an invalid descriptor", () => {
   using scratch = new Scratch();
   equal(scratch.libc.fileSystem(-1), -ERRNO.EBADF);
 });
 
-Deno.test("readStatfs reads the words of the structure", () => {
+Deno.test("readStatfs parses struct statfs", () => {
   const words = new BigUint64Array(32);
   for (const [at, value] of [[0, 0x1_6969n], [4, 3n], [5, 9n], [6, 7n], [9, 4_096n], [10, 0x421n]] as const) {
     words[at] = value;
@@ -422,9 +419,9 @@ Deno.test("readStatfs reads the words of the structure", () => {
   deepEqual([freeInodes, readOnly], [Infinity, false]);
 });
 
-// Reading what the kernel tells, from the kernel and from a fake that fails.
+// Reading `/proc`, from the real kernel and from a failing fake.
 
-/** A file whose bytes are asked for in pieces of a size that the kernel chooses. */
+/** A fake file that returns short reads. */
 function fakeFile(content: Uint8Array, pieceBytes: number, failAt = Infinity) {
   const state = { closed: 0 };
   const calls: KernelTextCalls = {
@@ -444,20 +441,20 @@ function fakeFile(content: Uint8Array, pieceBytes: number, failAt = Infinity) {
   return { calls, state };
 }
 
-Deno.test("readKernelText reads what the kernel tells", () => {
+Deno.test("readKernelText reads a file in /proc", () => {
   using libc = Libc.open();
   match(readKernelText(libc, "/proc/sys/kernel/random/boot_id") ?? "", /^[0-9a-f-]{36}\n$/);
   match(readKernelText(libc, "/proc/self/mountinfo") ?? "", / \/ /);
 });
 
-Deno.test("readKernelText is undefined for what is missing or not readable as a file", () => {
+Deno.test("readKernelText returns undefined for a missing or unreadable file", () => {
   using libc = Libc.open();
   equal(readKernelText(libc, "/proc/no-such-thing"), undefined);
   equal(readKernelText(libc, "/proc/self"), undefined, "a link");
   equal(readKernelText(libc, "/proc/sys"), undefined, "a directory");
 });
 
-Deno.test("readKernelText reads a file longer than one piece, characters cut in two whole", () => {
+Deno.test("readKernelText decodes characters that span chunks", () => {
   using scratch = new Scratch();
   const content = "aß→𝕏".repeat(20_000);
   Deno.writeTextFileSync(scratch.path("long"), content);
@@ -467,7 +464,7 @@ Deno.test("readKernelText reads a file longer than one piece, characters cut in 
   equal(state.closed, 1);
 });
 
-Deno.test("readKernelText is undefined, and closes the file, when a read fails or the file does not end", () => {
+Deno.test("readKernelText closes the file and returns undefined on a read error or endless file", () => {
   const failing = fakeFile(new Uint8Array(100), 10, 50);
   equal(readKernelText(failing.calls, "any"), undefined);
   equal(failing.state.closed, 1);
@@ -476,12 +473,12 @@ Deno.test("readKernelText is undefined, and closes the file, when a read fails o
   equal(endless.state.closed, 1);
 });
 
-// The limit on descriptors, in the kernel and in a fake that refuses.
+// The descriptor limit, with the real kernel and with a fake.
 
 const UNLIMITED = 2n ** 64n - 1n;
 const RLIMIT_NOFILE = 7;
 
-/** A kernel that keeps one limit, or refuses to change it. */
+/** A fake that stores one resource limit, and can refuse to change it. */
 function fakeLimits(
   soft: bigint,
   hard: bigint,
@@ -505,7 +502,7 @@ function fakeLimits(
   };
 }
 
-Deno.test("descriptorLimit tells what the kernel holds this process to", () => {
+Deno.test("descriptorLimit returns the process's limit", () => {
   using libc = Libc.open();
   const line = Deno.readTextFileSync("/proc/self/limits").split("\n").find((line) =>
     line.startsWith("Max open files")
@@ -516,11 +513,11 @@ Deno.test("descriptorLimit tells what the kernel holds this process to", () => {
   deepEqual(descriptorLimit(libc), { soft, hard });
 });
 
-Deno.test("descriptorLimit says Infinity for no limit", () => {
+Deno.test("descriptorLimit returns Infinity if unlimited", () => {
   deepEqual(descriptorLimit(fakeLimits(1024n, UNLIMITED)), { soft: 1024, hard: Infinity });
 });
 
-Deno.test("raiseDescriptorLimit raises soft to hard in the kernel", () => {
+Deno.test("raiseDescriptorLimit raises the soft limit to the hard limit", () => {
   using libc = Libc.open();
   const before = new BigUint64Array(2);
   equal(libc.readLimit(RLIMIT_NOFILE, before), 0);
@@ -536,7 +533,7 @@ Deno.test("raiseDescriptorLimit raises soft to hard in the kernel", () => {
   }
 });
 
-Deno.test("raiseDescriptorLimit keeps the hard limit and does not ask when there is nothing to raise", () => {
+Deno.test("raiseDescriptorLimit keeps the hard limit and skips an unnecessary call", () => {
   const limits = fakeLimits(1024n, 4096n);
   equal(raiseDescriptorLimit(limits), 4096);
   deepEqual(limits.limit, [4096n, 4096n]);
@@ -545,13 +542,13 @@ Deno.test("raiseDescriptorLimit keeps the hard limit and does not ask when there
   equal(raiseDescriptorLimit(fakeLimits(1024n, UNLIMITED)), Infinity);
 });
 
-Deno.test("raiseDescriptorLimit goes on with the old limit when the kernel refuses", () => {
+Deno.test("raiseDescriptorLimit returns the old limit if the kernel refuses", () => {
   const limits = fakeLimits(1024n, 4096n, "refuses");
   equal(raiseDescriptorLimit(limits), 1024);
   equal(limits.writes, 1);
 });
 
-Deno.test("Libc answers the error number of a limit that cannot be set", () => {
+Deno.test("Libc returns the errno if a limit cannot be set", () => {
   using libc = Libc.open();
   equal(libc.readLimit(9999, new BigUint64Array(2)), -ERRNO.EINVAL);
   equal(libc.writeLimit(RLIMIT_NOFILE, BigUint64Array.of(2n, 1n)), -ERRNO.EINVAL);
@@ -559,16 +556,16 @@ Deno.test("Libc answers the error number of a limit that cannot be set", () => {
   ok(descriptorLimit(libc).soft > 0);
 });
 
-// The bits of both architectures, and the refusal of every other.
+// Per-architecture constants, and unsupported platforms.
 
-Deno.test("platform has the bits of this system", () => {
+Deno.test("platform matches this system's open flags", () => {
   const { openDirect, openNoFollow } = platform();
   const { O_DIRECT, O_NOFOLLOW } = constants;
   equal(openNoFollow, O_NOFOLLOW);
   if (O_DIRECT !== undefined) equal(openDirect, O_DIRECT);
 });
 
-Deno.test("platform has the bits of linux x86_64 and aarch64", () => {
+Deno.test("platform has the open flags for Linux x86_64 and aarch64", () => {
   deepEqual(platform("linux", "x86_64"), {
     arch: "x86_64",
     openDirect: 0x4000,
@@ -581,7 +578,7 @@ Deno.test("platform has the bits of linux x86_64 and aarch64", () => {
   });
 });
 
-Deno.test("platform refuses every other system in one sentence", () => {
+Deno.test("platform rejects other systems with a clear error", () => {
   for (
     const [os, arch] of [["darwin", "aarch64"], ["windows", "x86_64"], ["linux", "riscv64"], [
       "freebsd",
@@ -593,14 +590,14 @@ Deno.test("platform refuses every other system in one sentence", () => {
       deepEqual(error.found, { os, arch });
       equal(
         error.message,
-        `Cannot lock files on ${os} ${arch}: the directory store runs on linux x86_64 and linux aarch64`,
+        `Cannot lock files on ${os} ${arch}: the directory store requires Linux on x86_64 or aarch64.`,
       );
       return true;
     });
   }
 });
 
-Deno.test("libcCandidates are full paths, each once, of glibc and of musl", () => {
+Deno.test("libcCandidates lists unique absolute paths for glibc and musl", () => {
   for (const arch of ["x86_64", "aarch64"] as const) {
     const candidates = libcCandidates(arch);
     equal(new Set(candidates).size, candidates.length);
@@ -610,9 +607,8 @@ Deno.test("libcCandidates are full paths, each once, of glibc and of musl", () =
   }
 });
 
-// What the kernel does too seldom to wait for: calls that a signal interrupts, and a file system that does
-// not tell how many names a file has. A library of a few lines of C stands before the real one and plays
-// them.
+// A small C shim in front of the real library simulates rare conditions: EINTR, and a file system that does
+// not report link counts.
 
 const COMPILER = spawnSync("cc", ["--version"]).status === 0 ? "cc" : undefined;
 if (COMPILER === undefined) {
@@ -636,7 +632,7 @@ int statx(int fd, const char *path, int flags, unsigned mask, unsigned *out) { m
 `;
 
 Deno.test({
-  name: "Libc makes an interrupted call again, but never a close, and believes no status that was not given",
+  name: "Libc retries every call but close on EINTR, and rejects an incomplete statx result",
   ignore: COMPILER === undefined,
   fn: () => {
     const directory = Deno.makeTempDirSync({ prefix: "distrilock-ffi-" });

@@ -1,5 +1,5 @@
 /**
- * A worker that tries a write lock on the file whose path it is sent, and answers with what came of it.
+ * A worker that receives a path, tries to write-lock the file, and posts the result.
  *
  * @module
  */

@@ -1,5 +1,5 @@
 /**
- * Locks of open file descriptions, against the kernel itself.
+ * Open file description locks, tested against the real kernel.
  *
  * @module
  */
@@ -15,7 +15,7 @@ import { Scratch } from "./scratch.ts";
 
 const REFUSED = -ERRNO.EAGAIN;
 
-Deno.test("tryLock decides every pair of lock types between two descriptors of one process", () => {
+Deno.test("tryLock arbitrates every pair of lock types between two descriptors in one process", () => {
   const expected: [LockType, LockType, number][] = [
     [LOCK_READ, LOCK_READ, 0],
     [LOCK_READ, LOCK_WRITE, REFUSED],
@@ -34,8 +34,8 @@ Deno.test("tryLock decides every pair of lock types between two descriptors of o
 });
 
 Deno.test("tryLock keeps a lock when another descriptor of the file is closed", () => {
-  // fcntl_locking(2), "Record locks": a classic lock goes when the process closes *any* descriptor of the
-  // file. These must not.
+  // A classic record lock is released when the process closes *any* descriptor of the file
+  // (fcntl_locking(2)). OFD locks must not be.
   using scratch = new Scratch();
   const holder = scratch.open("a.lck");
   equal(scratch.libc.tryLock(holder, LOCK_WRITE, 0, LOCK_TO_END), 0);
@@ -44,7 +44,7 @@ Deno.test("tryLock keeps a lock when another descriptor of the file is closed", 
   equal(scratch.libc.tryLock(other, LOCK_WRITE, 0, LOCK_TO_END), REFUSED);
 });
 
-Deno.test("close lets the locks of its own descriptor go", () => {
+Deno.test("close releases the descriptor's locks", () => {
   using scratch = new Scratch();
   const holder = scratch.open("a.lck");
   const other = scratch.open("a.lck");
@@ -53,8 +53,8 @@ Deno.test("close lets the locks of its own descriptor go", () => {
   equal(scratch.libc.tryLock(other, LOCK_WRITE, 0, LOCK_TO_END), 0);
 });
 
-Deno.test("close lets the locks of its own descriptor go while another program has a copy of it", async () => {
-  // As one has that another thread is just starting, until it executes.
+Deno.test("close releases the locks even if another process has a duplicate descriptor", async () => {
+  // A child process has such a duplicate between fork and exec.
   using scratch = new Scratch();
   const holder = scratch.open("a.lck");
   const other = scratch.open("a.lck");
@@ -99,7 +99,7 @@ Deno.test("tryLock converts read to write to read in place", () => {
   equal(libc.tryLock(b, LOCK_WRITE, 0, LOCK_TO_END), REFUSED);
 });
 
-Deno.test("tryLock covers exactly the bytes from start to before start + length, beyond 2^32 too", () => {
+Deno.test("tryLock covers exactly [start, start + length), also beyond 2^32", () => {
   const far = 2 ** 32 + 7;
   const farther = 2 ** 52 + 3;
   for (
@@ -120,7 +120,7 @@ Deno.test("tryLock covers exactly the bytes from start to before start + length,
   }
 });
 
-Deno.test("tryLock lets a part of a range go", () => {
+Deno.test("tryLock can unlock part of a range", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const a = scratch.open("a.lck");
@@ -132,13 +132,13 @@ Deno.test("tryLock lets a part of a range go", () => {
   equal(libc.tryLock(b, LOCK_WRITE, 2 ** 53 - 1, 1), REFUSED);
 });
 
-Deno.test("tryLock answers EBADF for a descriptor that is not open", () => {
+Deno.test("tryLock returns EBADF for an invalid descriptor", () => {
   using libc = Libc.open();
   equal(libc.tryLock(-1, LOCK_READ, 0, LOCK_TO_END), -ERRNO.EBADF);
   equal(libc.conflicting(-1, LOCK_READ, 0, LOCK_TO_END), -ERRNO.EBADF);
 });
 
-Deno.test("tryLock asserts that offsets are safe integers from 0", () => {
+Deno.test("tryLock asserts that offsets are non-negative safe integers", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a.lck");
   for (const wrong of [-1, 0.5, 2 ** 53, NaN]) {
@@ -147,7 +147,7 @@ Deno.test("tryLock asserts that offsets are safe integers from 0", () => {
   }
 });
 
-Deno.test("conflicting tells the type of the lock that stands in the way", () => {
+Deno.test("conflicting returns the type of the conflicting lock", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const a = scratch.open("a.lck");
@@ -181,11 +181,11 @@ Deno.test("tryLock excludes a thread of the same process that has its own C libr
   }
 });
 
-Deno.test("tryLock locks from any start for any length, as another descriptor sees it", () => {
+Deno.test("another descriptor sees the exact locked range, for any start and length", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const [a, b] = [scratch.open("a.lck"), scratch.open("a.lck")];
-  // The byte behind the lock is a safe integer, too.
+  // The offset just past the lock must be a safe integer too.
   const [start, length] = [fc.nat(2 ** 52), fc.integer({ min: 1, max: 2 ** 52 - 1 })];
   fc.assert(fc.property(fc.constantFrom(LOCK_READ, LOCK_WRITE), start, length, (type, start, length) => {
     equal(libc.tryLock(a, type, start, length), 0);

@@ -1,7 +1,6 @@
 /**
- * Locks and writes a file in the directory given, and tells on standard output what every call answered. Run
- * by the tests with exactly the permissions that a daemon needs; ends with 3 when the C library cannot be
- * opened.
+ * Locks and writes a file in the given directory, and prints each call's result. Tests run it with exactly
+ * the permissions that a daemon needs. Exits with 3 if the C library cannot be loaded.
  *
  * @module
  */

@@ -1,5 +1,5 @@
 /**
- * The C library and a directory of its own for one test; both are gone at the end of the scope.
+ * A disposable test fixture with the C library and a temporary directory.
  *
  * @module
  */
@@ -21,7 +21,7 @@ export class Scratch implements Disposable {
     return `${this.directory}/${name}`;
   }
 
-  /** Opens a file of the directory, which must work. */
+  /** Opens a file in the directory, and asserts success. */
   open(name: string, mode: OpenMode = "open-or-create"): number {
     const fd = this.libc.open(this.path(name), mode);
     ok(fd >= 0, `open ${name}: ${fd}`);

@@ -1,5 +1,5 @@
 /**
- * The configuration: each option from each of its sources, what is refused, and what is warned of.
+ * Daemon configuration: option sources and precedence, validation errors and security warnings.
  *
  * @module
  */
@@ -9,15 +9,14 @@ import { completeLimits, DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/run
 import { type Config, listeningWarnings, managedCluster, readConfig } from "../../../server/config/config.ts";
 import { configOptions } from "../../../server/config/options.ts";
 
-/** Where the configuration of a test comes from. */
 interface Sources {
   readonly argv?: readonly string[];
   readonly env?: Readonly<Record<string, string>>;
-  /** What `--config` reads; given as such, or as the object that it is the JSON of. */
+  /** The content of the `--config` file: a raw string, or a value to serialize as JSON. */
   readonly file?: unknown;
 }
 
-/** Reads the configuration from these sources alone. */
+/** Reads the configuration without touching the real environment or file system. */
 function read({ argv = [], env = {}, file }: Sources): Config {
   const args = file === undefined ? argv : ["--config", "daemon.json", ...argv];
   return readConfig(args, (name) => env[name], (path) => {
@@ -59,7 +58,7 @@ const DEFAULTS: Config = {
   limits: DEFAULT_LIMITS,
 };
 
-Deno.test("readConfig takes times as the commands of the client do", () => {
+Deno.test("readConfig accepts the same duration syntax as client commands", () => {
   for (
     const [text, ms] of [["30", 30_000], ["30s", 30_000], ["1.5m", 90_000], ["500ms", 500], [
       "2h",
@@ -71,14 +70,11 @@ Deno.test("readConfig takes times as the commands of the client do", () => {
   equal(read({ file: { drainTimeout: 30 } }).limits.drainTimeoutMs, 30_000);
 });
 
-Deno.test("readConfig gives the documented defaults, and reads no file then", () => {
+Deno.test("readConfig returns the documented defaults without reading a file", () => {
   deepEqual(read({}), DEFAULTS);
 });
 
-/**
- * Each option once, as the flag, as the environment variable and as the key of the file, with what it
- * changes.
- */
+/** Each option as a flag, an environment variable and a config key, with its expected effect. */
 const EACH: readonly [
   flag: string,
   text: string,
@@ -187,30 +183,30 @@ Deno.test("readConfig reads every option from its flag, its variable and its key
   }
 });
 
-Deno.test("readConfig knows a flag for every limit", () => {
+Deno.test("every configurable limit has a flag", () => {
   const changed = EACH.flatMap(([, , , , , { limits = DEFAULT_LIMITS }]) =>
     LIMIT_NAMES.filter((limit) => limits[limit] !== DEFAULT_LIMITS[limit])
   );
   deepEqual(changed.toSorted(), LIMIT_NAMES.toSorted());
 });
 
-Deno.test("readConfig takes the flag before the environment before the file", () => {
+Deno.test("flags override the environment, which overrides the config file", () => {
   const file = { serverName: "file", directory: "file", logLevel: "warn" };
   const env = { DISTRILOCK_SERVER_NAME: "env", DISTRILOCK_DIRECTORY: "env" };
   const { serverName, directory, logLevel } = read({ argv: ["--server-name", "flag"], env, file });
   deepEqual({ serverName, directory, logLevel }, { serverName: "flag", directory: "env", logLevel: "warn" });
 });
 
-Deno.test("readConfig lets a switch be turned off again, and the last of equal flags win", () => {
+Deno.test("a boolean flag can be set to false, and the last repeated flag wins", () => {
   equal(read({ argv: ["--insecure=false"], env: { DISTRILOCK_INSECURE: "true" } }).insecure, false);
   equal(read({ argv: ["--directory", "a", "--directory", "b"] }).directory, "b");
 });
 
-Deno.test("readConfig takes an empty variable for an absent one", () => {
+Deno.test("readConfig treats an empty variable as unset", () => {
   deepEqual(read({ env: { DISTRILOCK_ADDRESS: "", DISTRILOCK_INSECURE: "" } }), DEFAULTS);
 });
 
-Deno.test("readConfig finds the file by DISTRILOCK_CONFIG too", () => {
+Deno.test("DISTRILOCK_CONFIG selects the config file", () => {
   const config = readConfig(
     [],
     (name) => name === "DISTRILOCK_CONFIG" ? "/etc/d.json" : undefined,
@@ -231,7 +227,7 @@ const ADDRESSES: readonly [text: string, host: string, port: number][] = [
   ["lock-1.example_x.org:1", "lock-1.example_x.org", 1],
 ];
 
-Deno.test("readConfig reads addresses of all kinds", async (t) => {
+Deno.test("readConfig parses IPv4, IPv6 and host name addresses", async (t) => {
   for (const [text, host, port] of ADDRESSES) {
     await t.step(
       text,
@@ -240,19 +236,19 @@ Deno.test("readConfig reads addresses of all kinds", async (t) => {
   }
 });
 
-Deno.test("readConfig lets both interfaces ask for any free port", () => {
+Deno.test("both listeners can use port 0", () => {
   const { address, httpAddress } = read({ argv: ["--address=127.0.0.1:0", "--http-address=127.0.0.1:0"] });
   deepEqual([address?.port, httpAddress?.port], [0, 0]);
 });
 
-Deno.test("readConfig reads a list as an array of the file, and from several flags", () => {
+Deno.test("readConfig accepts a list as a JSON array or as repeated flags", () => {
   const etcd = ["http://a:1", "http://b:1"];
   deepEqual(read({ file: { etcd } }).etcd, etcd);
   deepEqual(read({ argv: etcd.flatMap((url) => ["--etcd", url]) }).etcd, etcd);
   deepEqual(read({ file: { allowOrigin: [] } }).allowOrigin, []);
 });
 
-Deno.test("readConfig joins the origins of repeated flags; of other flags the last counts", () => {
+Deno.test("repeated --allow-origin flags accumulate while scalar flags override", () => {
   const argv = [
     "--allow-origin",
     "https://a.example",
@@ -264,19 +260,19 @@ Deno.test("readConfig joins the origins of repeated flags; of other flags the la
   deepEqual([allowOrigin, logLevel], [["https://a.example", "null"], "error"]);
 });
 
-Deno.test("readConfig reads the files of TLS", () => {
+Deno.test("readConfig reads the TLS certificate and key paths", () => {
   const { tlsCert, tlsKey } = read({ argv: ["--tls-cert", "c.pem"], env: { DISTRILOCK_TLS_KEY: "k.pem" } });
   deepEqual([tlsCert, tlsKey], ["c.pem", "k.pem"]);
 });
 
-Deno.test("listeningWarnings says what strangers could do on the network, and nothing about loopback", () => {
+Deno.test("listeningWarnings reports missing authentication and TLS, except on loopback", () => {
   const beyond = ["--address", "10.0.0.1:1"];
   const tls = ["--tls-cert", "c", "--tls-key", "k"];
   const said = (...argv: string[]) => listeningWarnings(read({ argv })).join();
-  match(said(...beyond, "--insecure"), /anybody who reaches it can lock/);
-  match(said(...beyond, "--access-keys", "t"), /can be read on the network/);
+  match(said(...beyond, "--insecure"), /anyone who can reach the server can acquire locks/);
+  match(said(...beyond, "--access-keys", "t"), /is not encrypted/);
   equal(said(...beyond, "--access-keys", "t", ...tls), "");
-  match(said(...beyond, "--insecure", ...tls), /anybody/);
+  match(said(...beyond, "--insecure", ...tls), /Authentication is disabled/);
   equal(said("--access-keys", "t"), "");
   equal(said("--insecure"), "");
 });
@@ -294,14 +290,14 @@ Deno.test("configOptions has every flag, with its default", () => {
 
 type Refused = readonly [name: string, sources: Sources, message: string];
 
-const WRONG_ADDRESS = "want HOST:PORT, [IPV6]:PORT or off";
-const WRONG_COUNT = "want an integer from 1 to 2147483647";
-const WRONG_DURATION = "want a time like 30, 500ms, 30s, 5m or 2h, from 0ms to 2147483647ms";
+const WRONG_ADDRESS = "expected HOST:PORT, [IPV6]:PORT or off.";
+const WRONG_COUNT = "expected an integer from 1 to 2147483647.";
+const WRONG_DURATION = "expected a duration such as 30, 500ms, 30s, 5m or 2h, from 0ms to 2147483647ms.";
 
-const WRONG_URLS = "want http://HOST:PORT or https://HOST:PORT, several separated by commas and all alike";
-const WRONG_PREFIX = "want 1 to 100 of A–Z a–z 0–9 . _ - /, with / at the end";
-const WANTS_KEY = "Cannot use --etcd-cert alone: want --etcd-cert and --etcd-key";
-const WANTS_PASSWORD = "Cannot use --etcd-user alone: want --etcd-user and --etcd-password-file";
+const WRONG_URLS = "expected comma-separated URLs, either all http://HOST:PORT or all https://HOST:PORT.";
+const WRONG_PREFIX = "expected 1 to 100 characters from A–Z a–z 0–9 . _ - /, ending with a slash.";
+const WANTS_KEY = "Option --etcd-cert requires --etcd-key.";
+const WANTS_PASSWORD = "Option --etcd-user requires --etcd-password-file.";
 
 const WRONG_ADDRESSES = [
   "13123",
@@ -327,7 +323,7 @@ const WRONG_ADDRESSES = [
 const COUNTS = ["0", "-1", "1.5", "1e3", "many", "", " 7", "2147483648", "0x10", "9".repeat(400)];
 const DURATIONS = ["s", "-1s", "1,5s", "1 s", "1S", "25d", "1w", ""];
 
-/** What is refused, with the whole message. */
+/** Invalid configurations and their exact error messages. */
 const REFUSED: readonly Refused[] = [
   ...refused("--etcd", [
     "h:2379",
@@ -344,13 +340,13 @@ const REFUSED: readonly Refused[] = [
     [
       `${option[0]} with etcd`,
       { argv: [...option, "--etcd", "http://h"] },
-      `Cannot use ${option[0]} with --etcd: it is for a directory`,
+      `Cannot use ${option[0]} with --etcd: it applies only to the directory store.`,
     ] as const
   ),
   [
     "certificate without etcd",
     { argv: ["--etcd-cert", "c", "--etcd-key", "k"] },
-    "Cannot use --etcd-cert without --etcd",
+    "Option --etcd-cert requires --etcd.",
   ],
   ...refused("--address", WRONG_ADDRESSES, WRONG_ADDRESS),
   ...refused("--connections-max", COUNTS, WRONG_COUNT),
@@ -358,116 +354,117 @@ const REFUSED: readonly Refused[] = [
   [
     "level",
     { argv: ["--log-level", "loud"] },
-    'Cannot use --log-level "loud": want one of debug, info, warn, error',
+    'Invalid value "loud" for --log-level: expected one of debug, info, warn, error.',
   ],
-  ["empty path", { argv: ["--directory="] }, 'Cannot use --directory "": want a path'],
-  ["path with NUL", { argv: ["--libc", "a\0"] }, 'Cannot use --libc "a\\u0000": want a path'],
+  ["empty path", { argv: ["--directory="] }, 'Invalid value "" for --directory: expected a path.'],
+  ["path with NUL", { argv: ["--libc", "a\0"] }, 'Invalid value "a\\u0000" for --libc: expected a path.'],
   [
     "name with line end",
     { argv: ["--server-name", "a\n"] },
-    'Cannot use --server-name "a\\n": want 1 to 256 bytes without control characters',
+    'Invalid value "a\\n" for --server-name: expected 1 to 256 bytes without control characters.',
   ],
   [
     "name of 257 bytes",
     { argv: ["--server-name", `a${"ö".repeat(128)}`] },
-    `Cannot use --server-name "a${"ö".repeat(128)}": want 1 to 256 bytes without control characters`,
+    `Invalid value "a${
+      "ö".repeat(128)
+    }" for --server-name: expected 1 to 256 bytes without control characters.`,
   ],
   [
     "class with capitals",
     { argv: ["--metric-classes", "a=B"] },
-    'Cannot use --metric-classes "a=B": want PREFIX=CLASS,… with no prefix twice and at most 50 classes, of a-z, 0-9, - and _',
+    'Invalid value "a=B" for --metric-classes: expected PREFIX=CLASS,… with unique prefixes and at most 50 classes, named with a-z, 0-9, - and _.',
   ],
-  ["switch", { argv: ["--insecure=yes"] }, 'Cannot use --insecure "yes": want one of true, false'],
-  ["no value at the end", { argv: ["--address"] }, "Cannot use --address without a value: want HOST:PORT"],
+  ["switch", { argv: ["--insecure=yes"] }, 'Invalid --insecure "yes": expected one of true, false.'],
+  ["no value at the end", { argv: ["--address"] }, "Option --address requires a value (HOST:PORT)."],
   [
     "no value before a flag",
     { argv: ["--directory", "--insecure"] },
-    "Cannot use --directory without a value: want PATH",
+    "Option --directory requires a value (PATH).",
   ],
-  ["no value of --config", { argv: ["--config"] }, "Cannot use --config without a value: want PATH"],
+  ["no value for --config", { argv: ["--config"] }, "Option --config requires a value (PATH)."],
   [
     "unknown flag",
     { argv: ["--adress", "off"] },
-    "Cannot use --adress: serve has no such option; did you mean --address?",
+    'Unknown option --adress for "serve". Did you mean --address?',
   ],
   [
     "camelCase flag",
     { argv: ["--keepFiles"] },
-    "Cannot use --keepFiles: serve has no such option; did you mean --keep-files?",
+    'Unknown option --keepFiles for "serve". Did you mean --keep-files?',
   ],
-  ["short flag", { argv: ["-v"] }, "Cannot use -v: serve has no such option"],
+  ["short flag", { argv: ["-v"] }, 'Unknown option -v for "serve".'],
   [
-    "option of another command, in front of it",
+    "client option before the command name",
     { argv: ["--server", "distrilock://a", "ls"] },
-    "Cannot use --server: serve has no such option; " +
-    "want the command in front of it, as in distrilock ls --server …",
+    'Unknown option --server for "serve". Use it after the command name, as in "distrilock ls --server URL".',
   ],
   [
     "inherited flag",
     { argv: ["--constructor"] },
-    "Cannot use --constructor: serve has no such option",
+    'Unknown option --constructor for "serve".',
   ],
-  ["positional", { argv: ["off"] }, 'Cannot use "off": serve takes options only'],
-  ["terminator", { argv: ["--"] }, "Cannot use --: serve runs no command"],
+  ["positional", { argv: ["off"] }, 'Invalid argument "off": serve takes options only.'],
+  ["terminator", { argv: ["--"] }, 'Unexpected --: "serve" does not run a command.'],
   [
     "variable",
     { env: { DISTRILOCK_CONNECTIONS_MAX: "x" } },
-    `Cannot use DISTRILOCK_CONNECTIONS_MAX "x": ${WRONG_COUNT}`,
+    `Invalid value "x" for DISTRILOCK_CONNECTIONS_MAX: ${WRONG_COUNT}`,
   ],
   [
     "unknown key",
     { file: { keep_files: true } },
-    'Cannot use "keep_files" in the file "daemon.json" of --config: no such key',
+    'Unknown key "keep_files" in config file "daemon.json".',
   ],
   [
     "config in the file",
     { file: { config: "x" } },
-    'Cannot use "config" in the file "daemon.json" of --config: no such key',
+    'Unknown key "config" in config file "daemon.json".',
   ],
   [
     "inherited key",
     { file: '{"__proto__": 1}' },
-    'Cannot use "__proto__" in the file "daemon.json" of --config: no such key',
+    'Unknown key "__proto__" in config file "daemon.json".',
   ],
   [
     "count as a string",
     { file: { connectionsMax: "7" } },
-    `Cannot use "connectionsMax" in the file "daemon.json" of --config "7": ${WRONG_COUNT}`,
+    `Invalid value "7" for "connectionsMax" in config file "daemon.json": ${WRONG_COUNT}`,
   ],
   [
     "null in the file",
     { file: { insecure: null } },
-    'Cannot use "insecure" in the file "daemon.json" of --config null: want true or false',
+    'Invalid value null for "insecure" in config file "daemon.json": expected true or false.',
   ],
   [
-    "array for what is no list",
+    "array for a scalar option",
     { file: { directory: ["a"] } },
-    'Cannot use "directory" in the file "daemon.json" of --config ["a"]: want a path',
+    'Invalid value ["a"] for "directory" in config file "daemon.json": expected a path.',
   ],
   [
-    "array of other things",
+    "array of non-strings",
     { file: { allowOrigin: [1] } },
-    'Cannot use "allowOrigin" in the file "daemon.json" of --config [1]: want origins like https://app.example or http://localhost:8080, with commas between them',
+    'Invalid value [1] for "allowOrigin" in config file "daemon.json": expected comma-separated origins such as https://app.example or http://localhost:8080.',
   ],
-  ["list as file", { file: [] }, 'Cannot use the file "daemon.json" of --config: want one JSON object'],
+  ["top-level array", { file: [] }, 'Invalid config file "daemon.json": expected a JSON object.'],
   [
     "limits that contradict each other",
     { argv: ["--queue-length-max", "5"] },
-    "Cannot set --queue-length-max to 5: want at least --waiters-per-session-max, which is 10000",
+    "Cannot set --queue-length-max to 5: it must be at least --waiters-per-session-max (10000).",
   ],
   [
     "both addresses off",
     { argv: ["--address", "off", "--http-address", "off"] },
-    "Cannot listen: --address and --http-address are both off, want at least one",
+    "Both --address and --http-address are off. Enable at least one.",
   ],
   [
     "one port twice",
     { argv: ["--http-address", "127.0.0.1:13123"] },
-    "Cannot listen on --http-address: want another port than --address, which is 13123",
+    "Both --address and --http-address use port 13123. Choose different ports.",
   ],
 ];
 
-Deno.test("readConfig refuses what it cannot use, and says what it wants", async (t) => {
+Deno.test("readConfig rejects invalid values and states the expected format", async (t) => {
   for (const [name, sources, message] of REFUSED) {
     await t.step(name, () => {
       throws(() => read(sources), (error) => {
@@ -479,20 +476,20 @@ Deno.test("readConfig refuses what it cannot use, and says what it wants", async
   }
 });
 
-Deno.test("readConfig names the file that cannot be read, with the cause", () => {
+Deno.test("readConfig reports an unreadable config file with its cause", () => {
   const missing = new Error("No such file");
   const readMissing = () => {
     throw missing;
   };
   throws(() => readConfig(["--config", "/a"], () => undefined, readMissing), {
     name: "UsageError",
-    message: 'Cannot read the file "/a" of --config: No such file',
+    message: 'Cannot read config file "/a": No such file.',
     cause: missing,
   });
-  throws(() => read({ file: "{" }), /^UsageError: Cannot read the file "daemon.json" of --config: .*JSON/);
+  throws(() => read({ file: "{" }), /^UsageError: Cannot read config file "daemon.json": .*JSON/);
 });
 
-Deno.test("readConfig refuses to listen beyond loopback, unless told to", async (t) => {
+Deno.test("a non-loopback address requires --access-keys or --insecure", async (t) => {
   const beyond = [
     "0.0.0.0:1",
     "[::]:1",
@@ -509,7 +506,7 @@ Deno.test("readConfig refuses to listen beyond loopback, unless told to", async 
           match(
             error.message,
             new RegExp(
-              `^Cannot listen on ${flag} ".*anybody who reaches it could lock; want .* or --insecure$`,
+              `^Refusing to listen on ${flag} ".*without authentication\\. Use .* or --insecure\\.$`,
             ),
           );
           return true;
@@ -524,11 +521,11 @@ Deno.test("readConfig refuses to listen beyond loopback, unless told to", async 
   }
 });
 
-Deno.test("readConfig refuses half of TLS, and origins that no browser sends", async (t) => {
-  const wanted = "want origins like https://app.example or http://localhost:8080, with commas between them";
+Deno.test("readConfig rejects incomplete TLS options and malformed origins", async (t) => {
+  const wanted = "expected comma-separated origins such as https://app.example or http://localhost:8080.";
   const cases: [string[], string][] = [
-    [["--tls-cert", "c.pem"], "Cannot use --tls-cert alone: want --tls-cert and --tls-key"],
-    [["--tls-key", "k.pem"], "Cannot use --tls-key alone: want --tls-cert and --tls-key"],
+    [["--tls-cert", "c.pem"], "Option --tls-cert requires --tls-key."],
+    [["--tls-key", "k.pem"], "Option --tls-key requires --tls-cert."],
     ...[
       "app.example",
       "https://app.example/",
@@ -541,7 +538,7 @@ Deno.test("readConfig refuses half of TLS, and origins that no browser sends", a
       "https://a.example,",
     ].map((origin): [string[], string] => [
       ["--allow-origin", origin],
-      `Cannot use --allow-origin ${JSON.stringify(origin)}: ${wanted}`,
+      `Invalid value ${JSON.stringify(origin)} for --allow-origin: ${wanted}`,
     ]),
   ];
   for (const [argv, message] of cases) {
@@ -549,14 +546,14 @@ Deno.test("readConfig refuses half of TLS, and origins that no browser sends", a
   }
 });
 
-/** Every text, given to the flag. */
+/** Builds one test case per invalid value of `flag`. */
 function refused(flag: string, texts: readonly string[], want: string): Refused[] {
   return texts.map((text) => {
     const shown = JSON.stringify(text);
     return [
       `${flag} ${shown.slice(0, 20)}`,
       { argv: [`${flag}=${text}`] },
-      `Cannot use ${flag} ${shown}: ${want}`,
+      `Invalid value ${shown} for ${flag}: ${want}`,
     ];
   });
 }
@@ -565,7 +562,7 @@ const HOSTS = ["--etcd-managed", "10.0.0.1,10.0.0.2,10.0.0.3"];
 const SELF = ["--etcd-self", "10.0.0.2"];
 const TLS = ["--etcd-ca", "ca.pem", "--etcd-cert", "cert.pem", "--etcd-key", "key.pem"];
 
-Deno.test("readConfig of a managed cluster has its members as --etcd would, ours first", () => {
+Deno.test("--etcd-managed yields etcd endpoints with the local member first", () => {
   const config = read({ argv: [...HOSTS, ...SELF, "--insecure"] });
   deepEqual(config.etcd, ["http://10.0.0.2:2379", "http://10.0.0.1:2379", "http://10.0.0.3:2379"]);
   deepEqual(managedCluster(config), {
@@ -577,7 +574,7 @@ Deno.test("readConfig of a managed cluster has its members as --etcd would, ours
   });
 });
 
-Deno.test("readConfig of a managed cluster with certificates speaks TLS everywhere", () => {
+Deno.test("a managed cluster with certificates uses TLS", () => {
   const config = read({ argv: [...HOSTS, ...SELF, ...TLS, "--bootstrap", "--etcd-data", "/d"] });
   deepEqual(config.etcd?.[0], "https://10.0.0.2:2379");
   const { tls, directory, bootstrap } = managedCluster(config) ?? {};
@@ -588,7 +585,7 @@ Deno.test("readConfig of a managed cluster with certificates speaks TLS everywhe
   });
 });
 
-Deno.test("readConfig takes hosts in all their forms; one alone is ours", () => {
+Deno.test("--etcd-managed accepts every host format, and a single host needs no --etcd-self", () => {
   const members = (text: string) => read({ argv: ["--etcd-managed", text, "--insecure"] }).etcd;
   deepEqual(members("127.0.0.1"), ["http://127.0.0.1:2379"]);
   deepEqual(members("db1.example:7000"), ["http://db1.example:7000"]);
@@ -596,42 +593,40 @@ Deno.test("readConfig takes hosts in all their forms; one alone is ours", () => 
   deepEqual(members("[fe80::1]:7000"), ["http://[fe80::1]:7000"]);
 });
 
-const ONE_OF = "want one of 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
-const ALONE = "Cannot use --etcd-ca or --etcd-cert alone: members want --etcd-ca, --etcd-cert and --etcd-key";
+const ONE_OF = "expected one of 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379.";
+const ALONE = "TLS for managed etcd requires all of --etcd-ca, --etcd-cert and --etcd-key.";
 
 const NO_MEMBERS: readonly (readonly [argv: readonly string[], message: string])[] = [
   ...["", "a b", "10.0.0.1,", "10.0.0.1,10.0.0.1:2379", "10.0.0.1:0", "10.0.0.1:65535", "http://a"].map(
     (text) =>
       [
         [`--etcd-managed=${text}`],
-        `Cannot use --etcd-managed ${
-          JSON.stringify(text)
-        }: want HOST or HOST:PORT, several separated by commas and none twice`,
+        `Invalid value "${text}" for --etcd-managed: expected a comma-separated list of distinct HOST or HOST:PORT entries.`,
       ] as const,
   ),
   [
     HOSTS,
-    "Cannot use --etcd-managed without --etcd-self: want which of 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 this host is",
+    "Option --etcd-managed requires --etcd-self to identify this host among 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379.",
   ],
-  [[...HOSTS, "--etcd-self", "10.0.0.4"], `Cannot use --etcd-self "10.0.0.4:2379": ${ONE_OF}`],
-  [[...HOSTS, ...SELF, "--etcd", "http://a:1"], "Cannot use --etcd and --etcd-managed: want one of both"],
-  [SELF, "Cannot use --etcd-self without --etcd-managed"],
-  [["--bootstrap"], "Cannot use --bootstrap without --etcd-managed"],
-  [["--etcd-data", "d"], "Cannot use --etcd-data without --etcd-managed"],
+  [[...HOSTS, "--etcd-self", "10.0.0.4"], `Invalid --etcd-self "10.0.0.4:2379": ${ONE_OF}`],
+  [[...HOSTS, ...SELF, "--etcd", "http://a:1"], "Cannot combine --etcd with --etcd-managed."],
+  [SELF, "Option --etcd-self requires --etcd-managed."],
+  [["--bootstrap"], "Option --bootstrap requires --etcd-managed."],
+  [["--etcd-data", "d"], "Option --etcd-data requires --etcd-managed."],
   [[...HOSTS, ...SELF, "--etcd-ca", "ca.pem"], ALONE],
   [[...HOSTS, ...SELF, ...TLS.slice(2)], ALONE],
   [
     [...HOSTS, ...SELF],
-    'Cannot run a member of etcd on "10.0.0.2": anybody who reaches it could lock; want --etcd-ca, --etcd-cert and --etcd-key, or --insecure',
+    'Refusing to expose etcd on "10.0.0.2" without authentication. Pass --etcd-ca, --etcd-cert and --etcd-key, or --insecure.',
   ],
-  // Access keys protect the ports of the daemon, not those of its member.
+  // Access keys protect only the daemon's ports, not etcd's.
   [
     [...HOSTS, ...SELF, "--access-keys", "t"],
-    'Cannot run a member of etcd on "10.0.0.2": anybody who reaches it could lock; want --etcd-ca, --etcd-cert and --etcd-key, or --insecure',
+    'Refusing to expose etcd on "10.0.0.2" without authentication. Pass --etcd-ca, --etcd-cert and --etcd-key, or --insecure.',
   ],
 ];
 
-Deno.test("readConfig refuses what makes no member of etcd, and says what it wants", async (t) => {
+Deno.test("readConfig rejects invalid managed etcd options", async (t) => {
   for (const [argv, message] of NO_MEMBERS) {
     await t.step(argv.join(" "), () => {
       throws(() => read({ argv: [...argv] }), (error) => {
@@ -643,10 +638,10 @@ Deno.test("readConfig refuses what makes no member of etcd, and says what it wan
   }
 });
 
-Deno.test("a member on loopback needs no certificate; beyond it there is a warning without one", () => {
+Deno.test("managed etcd without TLS is allowed on loopback and causes a warning elsewhere", () => {
   doesNotThrow(() => read({ argv: ["--etcd-managed", "127.0.0.1,127.0.0.2", "--etcd-self", "127.0.0.2"] }));
   deepEqual(listeningWarnings(read({ argv: [...HOSTS, ...SELF, "--insecure"] })), [
-    "anybody who reaches the member of etcd can lock, whatever the access keys: there is no --etcd-cert",
+    "Anyone who can reach etcd can modify locks without an access key. Set --etcd-ca, --etcd-cert and --etcd-key.",
   ]);
   deepEqual(listeningWarnings(read({ argv: [...HOSTS, ...SELF, ...TLS] })), []);
 });

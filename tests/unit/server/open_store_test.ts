@@ -1,4 +1,4 @@
-// Which store fits a directory, and what clients on NFS are held to.
+// NFS detection, and the client limits that follow from the lease time.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { Libc } from "../../../ffi/libc.ts";
 import { DEFAULT_LIMITS } from "../../../server/runtime/limits.ts";
@@ -8,11 +8,11 @@ import { clientLimits, lookAtNfs } from "../../../server/store/directory/open_st
 import { beliefOf } from "../../../server/store/directory/nfs/belief.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 
-Deno.test("[I-12] clientLimits lets clients miss their daemon before the server may give its locks away, whatever the lease time", () => {
+Deno.test("[I-12] clientLimits makes clients detect a dead daemon before any NFS lease can expire", () => {
   for (const leaseMs of [5_000, 10_000, 30_000, 90_000, 3_600_000]) {
     const { believedMs, beatMs } = beliefOf(leaseMs);
     const { heartbeatMs, graceMsMax } = clientLimits(DEFAULT_LIMITS, leaseMs, SILENT_LOG);
-    // The last proof was a beat and a round of beats old when the daemon spoke last.
+    // Worst case: at the daemon's last message, the proof is one heartbeat interval plus one check old.
     const leftMs = believedMs - 1.2 * beatMs;
     ok(heartbeatMs > 0 && 4 * heartbeatMs <= leftMs, `${heartbeatMs} of ${leftMs}`);
     ok(graceMsMax > 0 && graceMsMax <= leftMs, `${graceMsMax} of ${leftMs}`);
@@ -20,7 +20,7 @@ Deno.test("[I-12] clientLimits lets clients miss their daemon before the server 
   }
 });
 
-Deno.test("clientLimits leaves the limits of a local directory alone, and says what it lowers", () => {
+Deno.test("clientLimits leaves local limits unchanged, and logs the limits that it lowers", () => {
   const { heartbeatMs, graceMsMax } = DEFAULT_LIMITS;
   deepEqual(clientLimits(DEFAULT_LIMITS, undefined, SILENT_LOG), { heartbeatMs, graceMsMax });
   const lines: string[] = [];
@@ -29,7 +29,7 @@ Deno.test("clientLimits leaves the limits of a local directory alone, and says w
   deepEqual(lines.map((line) => JSON.parse(line).event), ["limits.lowered"]);
 });
 
-Deno.test("lookAtNfs finds no NFS mount under a directory of this machine", () => {
+Deno.test("detectNfs returns undefined for a local directory", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   equal(lookAtNfs(libc, directory.path), undefined);

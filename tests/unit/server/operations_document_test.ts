@@ -1,13 +1,14 @@
-// docs/operations.md against the code that it tells of: every limit with its default, every event of the log.
+// Checks that the reference pages list every limit and log event.
 import { deepEqual } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { LIMIT_RULES } from "../../../server/runtime/limits.ts";
 import { configOptions } from "../../../server/config/options.ts";
 
 const ROOT = fileURLToPath(new URL("../../../", import.meta.url));
-const DOCUMENT = Deno.readTextFileSync(`${ROOT}docs/operations.md`);
+const CONFIGURATION = Deno.readTextFileSync(`${ROOT}docs/reference/configuration.md`);
+const LOG_EVENTS = Deno.readTextFileSync(`${ROOT}docs/reference/log-events.md`);
 
-/** All TypeScript below a folder. */
+/** Yields the contents of every TypeScript file under a folder. */
 function* sources(folder: string): Generator<string> {
   for (const { name, isDirectory } of Deno.readDirSync(folder)) {
     if (isDirectory) yield* sources(`${folder}/${name}`);
@@ -15,8 +16,8 @@ function* sources(folder: string): Generator<string> {
   }
 }
 
-Deno.test("docs/operations.md tells every limit with its flag and its default, as --help does", () => {
-  const documented = [...DOCUMENT.matchAll(/^\| `--([a-z-]+)` +\| +(\S+) \|/gm)].map((
+Deno.test("configuration.md lists every limit with its flag and default", () => {
+  const documented = [...CONFIGURATION.matchAll(/^\| `--([a-z-]+)` +\| +(\S+) \|/gm)].map((
     [, flag, initial],
   ) => [flag, initial]);
   const helped = configOptions().flatMap(({ name, value = "", help }) => {
@@ -27,13 +28,12 @@ Deno.test("docs/operations.md tells every limit with its flag and its default, a
   deepEqual(documented.length, Object.keys(LIMIT_RULES).length);
 });
 
-Deno.test("docs/operations.md tells every event of the log from info on", () => {
-  const [, section = ""] = /^## 6 Log$([\s\S]*?)^## 7/m.exec(DOCUMENT) ?? [];
-  const documented = new Set([...section.matchAll(/`([a-z_]+\.[a-z_]+)`/g)].map(([, event]) => event));
+Deno.test("log-events.md lists every event at level info or above", () => {
+  const documented = new Set([...LOG_EVENTS.matchAll(/`([a-z_]+\.[a-z_]+)`/g)].map(([, event]) => event));
   const logged = [...sources(`${ROOT}server`)].flatMap((text) =>
     [...text.matchAll(/log\.(?:info|warn|error)\("([a-z_]+\.[a-z_-]+)"/g)].map(([, event = ""]) => event)
   );
-  // The example of a docstring is none.
+  // lock.granted appears only in a docstring example.
   const missing = new Set(logged.filter((event) => event !== "lock.granted" && !documented.has(event)));
   deepEqual([...missing], []);
 });

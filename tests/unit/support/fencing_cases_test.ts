@@ -1,4 +1,4 @@
-// The cases that guarded resources have to pass: resources that do it wrong fail them.
+// Verifies that the fencing suite detects incorrect resources.
 import { rejects } from "node:assert/strict";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 import { FENCING_CASES, type FencingCase, type OpenGuarded } from "../../support/fencing/fencing_cases.ts";
@@ -6,7 +6,7 @@ import { FENCING_CASES, type FencingCase, type OpenGuarded } from "../../support
 const [inOrder, together, onlooker] = FENCING_CASES as readonly [FencingCase, FencingCase, FencingCase];
 const pause = () => new Promise((resolve) => setTimeout(resolve, 0));
 
-/** A value in memory. `admits` looks at the token; `isAtomic` says whether look and write are one. */
+/** An in-memory resource. `admits` checks the token; `isAtomic` makes the check and write atomic. */
 function guarded(admits: (token: number, seen: number) => boolean, isAtomic: boolean): OpenGuarded {
   let [value, seen] = [undefined as string | undefined, 0];
   return () =>
@@ -20,17 +20,17 @@ function guarded(admits: (token: number, seen: number) => boolean, isAtomic: boo
     });
 }
 
-Deno.test("the fencing cases pass a resource that does it right", async () => {
+Deno.test("the fencing suite passes a correct resource", async () => {
   for (const { run } of FENCING_CASES) await run(guarded((token, seen) => token >= seen, true));
 });
 
-Deno.test("the fencing cases find a resource that lets old tokens in, or equal ones not", async () => {
+Deno.test("the fencing suite detects accepting stale tokens or rejecting equal ones", async () => {
   await rejects(inOrder.run(guarded(() => true, true)));
   await rejects(inOrder.run(guarded((token, seen) => token > seen, true)));
   await rejects(together.run(guarded(() => true, true)));
 });
 
-Deno.test("the fencing cases find a resource that looks first and writes later", async () => {
+Deno.test("the fencing suite detects a non-atomic check and write", async () => {
   const racy = (token: number, seen: number) => token >= seen;
   await inOrder.run(guarded(racy, false));
   await rejects(together.run(guarded(racy, false)));

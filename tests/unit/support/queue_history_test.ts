@@ -1,4 +1,4 @@
-// The checker of queues sees planted faults, and no others.
+// Verifies that the queue checker detects violations without false positives.
 import { deepEqual, match } from "node:assert/strict";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { checkQueues, type Sighting, type Wish } from "../../support/queue_history.ts";
@@ -33,28 +33,28 @@ function faults(
   return checkQueues({ wishes, sightings, troubles }, NOW_MS);
 }
 
-Deno.test("checkQueues sees whoever passes an earlier waiter, and lets those that came together, that do not conflict, or whose names differ", () => {
+Deno.test("checkQueues reports overtaking, except by concurrent, compatible or unrelated requests", () => {
   const first = wish("first", [1, 20, 21], { token: 9 });
   const sees = (later: Wish) => faults([first, later], [waiting("first", 5)]);
   match(sees(wish("later", [6, 8, 10], { token: 7 }))[0] ?? "", /later .* passed request first/);
   deepEqual(sees(wish("later", [6, 30, 31], { token: 12 })), []);
-  // Asked before the first was seen waiting: who came first nobody knows.
+  // Sent before the first request was seen waiting, so their order is unknown.
   deepEqual(sees(wish("later", [4, 8, 10], { token: 7 })), []);
   deepEqual(sees(wish("later", [6, 8, 10], { token: 7, mode: "NL" })), []);
   deepEqual(sees(wish("later", [6, 8, 10], { token: 7, names: ["b"] })), []);
 });
 
-Deno.test("checkQueues sees whoever passes a waiter that then gave up, or still waits", () => {
+Deno.test("checkQueues reports overtaking a waiter that later gave up or is still waiting", () => {
   const later = wish("later", [6, 8, 10], { token: 7 });
   const sees = (first: Wish) => faults([first, later], [waiting("first", 5)]);
   match(sees(wish("first", [1, 20], { leftMs: 19 }))[0] ?? "", /passed/);
   deepEqual(sees(wish("first", [1, 9], { leftMs: 7 })), []);
   match(sees(wish("first", [1, Infinity]))[0] ?? "", /passed/);
-  // It failed, at a moment that nobody knows.
+  // The request failed at an unknown time.
   deepEqual(sees(wish("first", [1, 20])), []);
 });
 
-Deno.test("checkQueues lets whoever comes after the patience of a waiter pass it, if that was answered later still", () => {
+Deno.test("checkQueues allows overtaking a waiter whose timeout elapsed before its response", () => {
   const sees = (patienceEndsMs: number, answeredMs: number) =>
     faults(
       [wish("first", [1, answeredMs], { token: 9, patienceEndsMs }), wish("later", [6, 8, 10], { token: 7 })],
@@ -62,11 +62,11 @@ Deno.test("checkQueues lets whoever comes after the patience of a waiter pass it
     );
   deepEqual(sees(7, 20), []);
   match(sees(8, 20)[0] ?? "", /passed/);
-  // Answered in time, so it stood in its queue throughout.
+  // The response arrived before the timeout, so the request never left the queue.
   match(sees(7, 7)[0] ?? "", /passed/);
 });
 
-Deno.test("checkQueues sees a grant to a request that had been told that it has none", () => {
+Deno.test("checkQueues reports a grant to a request that was already rejected", () => {
   const gone = wish("gone", [1, 5], { leftMs: 4 });
   const witness = wish("witness", [6, 7, 8], { token: 10 });
   const sees = (token: number, troubles: { fromMs: number; toMs: number }[] = []) =>
@@ -77,7 +77,7 @@ Deno.test("checkQueues sees a grant to a request that had been told that it has 
   match(sees(11, [{ fromMs: 6, toMs: 9 }])[0] ?? "", /granted/);
 });
 
-Deno.test("checkQueues sees a waiter that is forgotten beside a free lock", () => {
+Deno.test("checkQueues reports a lost wake-up", () => {
   const holder = wish("holder", [1, 2, 50], { token: 5 });
   const sees = (answeredMs: number, troubles: { fromMs: number; toMs: number }[] = []) =>
     faults(
@@ -92,7 +92,7 @@ Deno.test("checkQueues sees a waiter that is forgotten beside a free lock", () =
   deepEqual(faults([wish("waiter", [3, Infinity])], []), [], "nobody saw it waiting");
 });
 
-Deno.test("checkQueues lets a waiter wait for whoever asked before it, and not for whoever asked after it", () => {
+Deno.test("checkQueues allows waiting for earlier requests only", () => {
   const waiter = wish("waiter", [3, 20_000, 20_001], { token: 6 });
   deepEqual(faults([wish("before", [1, 2, 19_000], { token: 5 }), waiter], [waiting("waiter", 4)]), []);
   match(

@@ -1,29 +1,25 @@
 /**
- * How long a daemon may rely on a lock that an NFSv4 server keeps for it. The server forgets a client that
- * was silent for its lease time, and may then grant its locks to others without notice. A *proof* is a read
- * that the server answered under the lock (RFC 8881 § 9.1.2). It is valid for the lease time from when the
- * read *began*, less a margin. That covers clocks of different speeds, the notice to the holder, and the work
- * that the holder does before it stops.
+ * Lease validity: how long a daemon may rely on an NFSv4 lock. When a client has been silent for the lease
+ * time, the server may grant its locks to other clients without notice. A *proof* is a successful read under
+ * the lock (RFC 8881 § 9.1.2). It is valid for the lease time from when the read *started*, minus a margin
+ * for clock drift, for notifying the holder, and for the holder to stop working.
  *
  * ```text
- *   proof begins     beat             beat fails …               claim ends    others may get the lock
+ *   proof starts     heartbeat        heartbeat fails …          claim expires  others may get the lock
  *   ├────────────────┼────────────────┼───────────────────────────┼─────────────┤
  *   0              lease/4          lease/2              lease - margin       lease
  * ```
  *
- * Sources: RFC 8881 § 8.3 and 8.4; measured against the server of Linux 6.1, which never granted a lock to
- * another client earlier than the lease time after its last answer.
+ * Sources: RFC 8881 § 8.3 and 8.4. In our measurements, the Linux 6.1 server never granted a lock to another
+ * client less than one lease time after its last response.
  *
  * @module
  */
 
-/**
- * Shortest supported lease time of a server: below it, too little would be left after the margin. In
- * milliseconds.
- */
+/** The shortest supported lease time. Anything shorter leaves too little after the margin. */
 export const LEASE_MS_LEAST = 5_000;
 
-/** The times that follow from the lease time of a server, all in milliseconds. */
+/** The timing derived from an NFS server's lease time. */
 export interface Belief {
   readonly leaseMs: number;
   /** How long a proof is valid. */
@@ -32,13 +28,13 @@ export interface Belief {
   readonly beatMs: number;
 }
 
-/** Share of the lease time that is subtracted for differing clocks and for the notice to the holder. */
+/** The fraction of the lease time subtracted for clock drift and for notifying the holder. */
 const MARGIN_SHARE = 0.05;
-/** Minimum margin for any lease time, in milliseconds. */
+/** The fixed part of the margin. */
 const MARGIN_MS = 1_000;
 
 /**
- * Computes the times for a lease time.
+ * Computes the proof validity and heartbeat interval for a lease time.
  *
  * ```ts
  * import { deepEqual } from "node:assert/strict";
@@ -51,10 +47,9 @@ export function beliefOf(leaseMs: number): Belief {
 }
 
 /**
- * Returns how long a client may take to notice that its daemon is gone, in milliseconds. Whenever the daemon
- * last spoke, its claims had at least this much time left, if its server answered then. A client that hears
- * nothing from its daemon has to give up its locks within this time: the daemon may have lost its server at
- * the same moment.
+ * Returns how long a client may keep its locks without hearing from its daemon. While the NFS server is
+ * responsive, every claim has at least this much validity left. A silent daemon may have lost the NFS server
+ * at the same moment, so the client cannot assume more.
  */
 export function silenceMsMax({ believedMs, beatMs }: Belief): number {
   return believedMs - 1.2 * beatMs;

@@ -1,9 +1,10 @@
 /**
- * The messages between the main thread (`nfs_claims.ts`) and its workers (`claim_host.ts`), and their
- * transport. A *lane* is one worker: it performs its operations in order, and a call to the file server that
- * hangs blocks that lane only. All operations on one name go to the same lane, so the main thread knows their
- * order. Heartbeats have a separate lane. A restarted server may let a host read under its locks, but delay
- * every new lock for its whole grace period.
+ * The worker pool for NFS, and the messages between the main thread (`nfs_claims.ts`) and its workers
+ * (`claim_host.ts`). Each worker executes its operations in order, so a hung NFS call blocks only that
+ * worker. All operations on a name go to the same worker, which preserves their order.
+ *
+ * Heartbeats have a dedicated worker, because a restarted NFS server may serve reads under existing locks
+ * while it delays every new lock for its whole grace period.
  *
  * @module
  */
@@ -22,9 +23,9 @@ import { fnv1a } from "../record.ts";
 /** One operation for a worker. */
 export type Operation =
   /**
-   * Strengthen the claim to `union` if needed, and return a token for a grant in `mode`. `tells`: if others
-   * block it, name one of them. `competes`: it is no newcomer among waiting daemons. `isTry`: it does not
-   * wait. `from`: the present mode of a lock that converts.
+   * Upgrade the claim to `union` if necessary, and return a token for a grant in `mode`. With
+   * `reportsHolder`, a refusal names a conflicting holder. `isTry` marks a request that does not wait. See
+   * `ClaimRequest` in `claims.ts` for the other fields.
    */
   | {
     readonly op: "admit";
@@ -38,7 +39,7 @@ export type Operation =
     readonly isTry?: boolean;
     readonly isOnly?: boolean;
   }
-  /** Continue a lock of a dead daemon, if a grace mark of one of `runs` has kept it. */
+  /** Restore a dead daemon's lock, if a grace mark of one of `runs` has protected it. */
   | {
     readonly op: "reclaim";
     readonly name: string;
@@ -48,48 +49,48 @@ export type Operation =
     readonly valueOpen: boolean;
     readonly runs: readonly number[];
   }
-  /** Weaken the claim to `union`. */
+  /** Downgrade the claim to `union`. */
   | { readonly op: "settle"; readonly name: string; readonly union: Mode }
   /** The holder that set the value block has released the lock, or died. */
   | { readonly op: "close-value"; readonly name: string; readonly how: "released" | "died" }
   /** Release the claim and close the descriptor, in any state. */
   | { readonly op: "drop"; readonly name: string }
-  /** A request waits for a lock of others: leave a wait note. */
+  /** Write a wait note, because a request is waiting for another process's lock. */
   | { readonly op: "await"; readonly name: string; readonly mode: Mode }
-  /** No request waits any more: wipe the note. */
-  | { readonly op: "calm"; readonly name: string }
+  /** Clear our wait note. */
+  | { readonly op: "clear-wait-note"; readonly name: string }
   /**
-   * Prove that the locks of these descriptors are still held. Other workers have opened them: all workers are
-   * threads of one process.
+   * Heartbeat: prove that these descriptors still hold their locks. Other workers opened them, but all
+   * workers share one descriptor table.
    */
-  | { readonly op: "beat"; readonly descriptors: readonly number[] }
+  | { readonly op: "heartbeat"; readonly descriptors: readonly number[] }
   /** Check that the file of a claim was not deleted or moved. */
   | { readonly op: "check"; readonly name: string }
-  /** Write the holder note, for people at other daemons. */
+  /** Write the holder note. */
   | { readonly op: "note"; readonly name: string; readonly party: Party }
   /** Write the value block. */
   | { readonly op: "value"; readonly name: string; readonly text: string }
   /** Check that the name is held in that mode, and that the token is still valid. */
   | { readonly op: "verify"; readonly name: string; readonly mode: Mode; readonly token: number }
-  /** End the EX locks with this token that only grace marks keep. */
+  /** Break the EX locks with this token that are protected only by grace marks. */
   | { readonly op: "break" } & Breaking
-  /** Read the locks of others. */
+  /** Read other processes' locks. */
   | { readonly op: "look"; readonly name: string; readonly withValue: boolean }
-  /** Write the entry of this daemon into the roster, and read those of others. */
+  /** Write this daemon's roster entry, and read the other entries. */
   | { readonly op: "sign"; readonly text: string }
-  /** Write changes to the journal of this daemon; `isWhole`: in place of its content. */
+  /** Append to this daemon's journal, or replace its content if `isSnapshot` is set. */
   | {
     readonly op: "save";
     readonly entries: readonly Entry[];
     readonly isWhole: boolean;
-    /** Sessions that `find` has taken, and that are in the lock table now: `entries` say what they have. */
+    /** Sessions taken over by `find` that are now in the lock table, and therefore covered by `entries`. */
     readonly continued?: readonly string[];
   }
-  /** Find sessions that dead daemons had; `isTaken`: they are this daemon's from then on. */
+  /** Look up dead daemons' sessions and, if `isTakeover` is set, take them over. */
   | { readonly op: "find"; readonly sessions: readonly string[]; readonly isTaken: boolean }
-  /** Read the locks of dead daemons to which clients may come back. */
+  /** List the locks of dead daemons whose clients may still resume. */
   | { readonly op: "left" }
-  /** Delete the journals to which no client can come back, and weigh the others. */
+  /** Delete journals that no client can resume from, and return the quota used by the rest. */
   | { readonly op: "tidy" }
   /** Close the journal, and delete it if it `isEmpty`. */
   | { readonly op: "leave"; readonly isEmpty: boolean }
@@ -98,7 +99,7 @@ export type Operation =
 
 /** The result of an operation. */
 export type Answer =
-  /** The claim is held; the proof began at `provenMs` since the start of the machine. */
+  /** The claim is held. `provenMs` is when the read that proved it started, in milliseconds since boot. */
   | {
     readonly type: "granted";
     readonly descriptor: number;
@@ -112,15 +113,15 @@ export type Answer =
     readonly holder?: Party | undefined;
     readonly value?: ValueBlock | undefined;
   }
-  /** `isOutdated`, of a `save`: see `Journals.isOutdated`. */
+  /** `isOutdated` is set only for a `save`. See `Journals.isOutdated`. */
   | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }
-  /** The server does not know the claim any more, or its file has lost its name. The descriptor is closed. */
+  /** The NFS server has dropped the claim, or its file was unlinked. The descriptor has been closed. */
   | { readonly type: "lost" }
-  | { readonly type: "beaten"; readonly proofs: readonly Proof[] }
+  | { readonly type: "heartbeat"; readonly proofs: readonly Proof[] }
   | { readonly type: "verified"; readonly held: boolean; readonly provenMs: number }
-  /** The roster entries of the other daemons; how many locks of dead ones were dropped since last time. */
+  /** The other daemons' roster entries, and the number of abandoned locks dropped since the last update. */
   | { readonly type: "signed"; readonly peers: readonly string[]; readonly dropped?: number }
-  /** The journal was written; `isLong`: it is time to replace it. */
+  /** The journal was written. */
   | { readonly type: "saved"; readonly isLong: boolean }
   | { readonly type: "found"; readonly sessions: ReadonlyMap<string, TakenSession | Fault> }
   | { readonly type: "broken"; readonly left: readonly Party[] | Fault }
@@ -129,8 +130,8 @@ export type Answer =
   | { readonly type: "done" };
 
 /**
- * When the proof for the locks of a descriptor began; or that they are lost; or that it is closed, and its
- * worker will say why.
+ * A descriptor's heartbeat result: the start time of a successful read, `lost` if its locks are gone, or
+ * `closed` if its worker has closed it and will report why.
  */
 export type Proof = number | "lost" | "closed";
 
@@ -140,13 +141,13 @@ export interface Errand {
   readonly operation: Operation;
 }
 
-/** An answer with the id of its operation. */
+/** A result with the id of its operation. */
 export interface Reply {
   readonly id: number;
   readonly answer: Answer;
 }
 
-/** A file call that a worker made. */
+/** A metrics sample for one of a worker's system calls. */
 export interface CallNote {
   readonly operation: "open" | "close" | "lock" | "query" | "read" | "write" | "sync" | "status" | "unlink";
   /** `refused`: another daemon or program holds a lock. */
@@ -154,7 +155,7 @@ export interface CallNote {
   readonly seconds: number;
 }
 
-/** A message from a worker: an answer, and the file calls that it took. */
+/** A worker's result, with samples for the system calls that it made. */
 export interface WorkerReply extends Reply {
   readonly calls: readonly CallNote[];
 }
@@ -162,48 +163,48 @@ export interface WorkerReply extends Reply {
 /** The first message to a worker. */
 export interface WorkerSetup {
   readonly directory: string;
-  /** The number of its lane. */
+  /** The worker's index. */
   readonly lane: number;
   /** Path of the C library. */
   readonly libc: string;
-  /** The number in the grace marks of this daemon. */
+  /** The run number in this daemon's grace marks. */
   readonly run: number;
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
 }
 
-/** Sends operations to lanes, and returns their answers. */
+/** Carries jobs to workers and results back. */
 export interface Courier {
-  /** Number of lanes for claims; one more, with that number, is for heartbeats. */
+  /** The number of claim workers. This is also the index of the additional heartbeat worker. */
   readonly lanes: number;
-  /** Called with every answer, in the order of its lane. */
+  /** Called with every result, in order per worker. */
   onReply: (lane: number, reply: Reply) => void;
   send(lane: number, errand: Errand): void;
-  /** Ends all lanes at once; unanswered operations are lost. */
+  /** Terminates all workers immediately, dropping pending operations. */
   end(): void;
 }
 
 const WORKER = new URL("./claim_worker.ts", import.meta.url);
 
-/** Throws a `Deno.errors.NotCapable` when this program may not start workers, whose files it has to read. */
+/** Throws `Deno.errors.NotCapable` if this process lacks permission to read the workers' source files. */
 export function checkWorkersAllowed(): void {
   if (Deno.build.standalone) return;
   if (Deno.permissions.querySync({ name: "read", path: fileURLToPath(WORKER) }).state === "granted") return;
   const program = fileURLToPath(new URL("../../../../", import.meta.url));
   throw new Deno.errors.NotCapable(
-    `Cannot serve a directory on NFS: no permission to read the program for its workers, start with --allow-read=…,${program}`,
+    `Cannot serve a directory on NFS: the workers need permission to read their source files. Add ${program} to --allow-read.`,
   );
 }
 
 /** Options of {@link WorkerCourier}. */
 export interface WorkerCourierOptions {
   readonly lanes: number;
-  /** Called when a worker has ended after an internal error. */
+  /** Called when a worker has crashed. */
   readonly onBroken: (error: unknown) => void;
-  /** Called for each file call, with the answer that it was made for. */
+  /** Called for each of an operation's system calls when its result arrives. */
   readonly onCall: (note: CallNote) => void;
 }
 
-/** Runs the lanes in workers. They are started at once, since a client should not wait for that. */
+/** A pool of worker threads. They start eagerly, so that the first request does not wait for them. */
 export class WorkerCourier implements Courier {
   onReply: (lane: number, reply: Reply) => void = () => {};
   readonly lanes: number;
@@ -219,7 +220,7 @@ export class WorkerCourier implements Courier {
       };
       worker.onerror = (event) => {
         event.preventDefault();
-        onBroken(new Error(`worker ${lane} of the store has ended: ${event.message}`));
+        onBroken(new Error(`NFS worker ${lane} crashed: ${event.message}`));
       };
       worker.postMessage({ ...setup, lane } satisfies WorkerSetup);
       return worker;
@@ -235,39 +236,46 @@ export class WorkerCourier implements Courier {
   }
 }
 
-/** Silence after which requests are refused as soon as their time is over, in milliseconds. */
+/**
+ * A busy worker counts as stalled after this long without a result. Requests are then refused as soon as they
+ * time out.
+ */
 export const SILENT_MS = 800;
 
 /** Options of {@link Lanes}. */
 export interface LanesOptions {
   readonly courier: Courier;
   readonly clock: Clock;
-  /** Silence of all lanes after which the server counts as down, in milliseconds. */
+  /** The NFS server counts as down after this long without a result from any worker. */
   readonly downMs: number;
-  /** Called when an answer has arrived: call {@link Lanes.deliver} then. */
+  /** Called when a result arrives. The caller must then run {@link Lanes.deliver}. */
   readonly wake: () => void;
 }
 
 /** Called with the result of an operation. */
 export type Answered = (answer: Answer, now: number) => void;
 
-/** Operations of clients wait here while a worker has so many. It stays busy, and soon gets to the next. */
+/**
+ * Client operations in flight per worker: enough to keep it busy, few enough that urgent operations run soon.
+ */
 const SENT_MAX = 4;
-/** A session is paused when this many of its requests are queued for one lane. */
+/** A session is paused when this many of its requests are queued for one worker. */
 const QUEUED_MAX = 32;
-/** The limit for a silent lane. It is higher so that heartbeats and cancels get through during an outage. */
+/**
+ * The limit for a stalled worker. It is higher so that heartbeats and cancels get through during an outage.
+ */
 const STALLED_QUEUED_MAX = 8_192;
 
-/** What is still sent at the end. The other operations would only delay the unlocking. */
+/** Queued operations that are still sent at shutdown. Any others would only delay unlocking. */
 const BEFORE_CLOSE: ReadonlySet<Operation["op"]> = new Set([
   "value",
   "close-value",
   "settle",
   "drop",
-  "calm",
+  "clear-wait-note",
 ]);
 
-/** How an operation waits for a busy lane. */
+/** How an operation is queued when its worker is busy. */
 export interface Queueing {
   /** The session whose backlog the operation counts towards. Absent for retries and housekeeping. */
   readonly session?: string | undefined;
@@ -277,7 +285,6 @@ export interface Queueing {
   readonly isWanted?: () => boolean;
 }
 
-/** An operation that waits for its lane. */
 interface Queued extends Queueing {
   readonly operation: Operation;
   readonly answered: Answered;
@@ -285,7 +292,7 @@ interface Queued extends Queueing {
   readonly name: string | undefined;
 }
 
-/** The operations that wait for one lane: first in, first out, with urgent operations ahead of the rest. */
+/** One worker's queue: first in, first out, with urgent operations ahead of the rest. */
 class LaneQueue {
   readonly #urgent: Queued[] = [];
   readonly #ordinary: Queued[] = [];
@@ -335,31 +342,31 @@ function backlogLimit({ lastMs }: Lane, now: number): number {
 interface Lane {
   readonly index: number;
   readonly queue: LaneQueue;
-  /** Number of unanswered operations. */
+  /** Number of operations in flight. */
   open: number;
-  /** When it last answered or, if it was idle, when it got its next operation: monotonic milliseconds. */
+  /** The monotonic time of the worker's last result, or of its first operation after being idle. */
   lastMs: number;
   used: boolean;
 }
 
 /**
- * Sends operations to the lanes, and delivers their answers in turns of the main thread.
+ * Dispatches operations to the workers, and delivers their results in batches on the main thread.
  *
- * | state | what is true |
+ * | State | Meaning |
  * |---|---|
- * | idle | no operation is unanswered |
- * | busy | some are, and every such lane has answered, or begun, less than {@link SILENT_MS} ago |
- * | silent | some lane has been silent for longer: requests that hang are refused when their time is over |
- * | down | all lanes have been silent until no proof was valid any more: requests are refused at once [check] |
+ * | idle | No operation is in flight. |
+ * | busy | Every busy worker has made progress within {@link SILENT_MS}. |
+ * | stalled | Some worker has not. Hanging requests are refused when they time out. |
+ * | down | No worker has responded for `downMs`, so all claims have expired. Requests fail immediately. |
  *
- * Any answer ends the state `down` [deliver].
+ * `check` enters the state `down`, and any result in `deliver` leaves it.
  */
 export class Lanes {
   readonly #options: LanesOptions;
   readonly #lanes: readonly Lane[];
   readonly #sent = new Map<number, { readonly lane: Lane; readonly answered: Answered }>();
   #inbox: Reply[] = [];
-  /** When any lane last answered or, if all were idle, when one got an operation. */
+  /** The time of the last result from any worker, or of the first operation after all were idle. */
   #lastMs = 0;
   #isDown = false;
   #lastId = 0;
@@ -377,12 +384,12 @@ export class Lanes {
     };
   }
 
-  /** Whether answers wait for {@link deliver}. */
+  /** Whether results are waiting for {@link deliver}. */
   get hasAnswers(): boolean {
     return this.#inbox.length > 0;
   }
 
-  /** Whether a lane with an operation is silent. */
+  /** Whether any busy worker is stalled. */
   get silent(): boolean {
     const now = this.#options.clock.now();
     return this.#lanes.some((lane) => lane.open > 0 && now - lane.lastMs >= SILENT_MS);
@@ -393,13 +400,14 @@ export class Lanes {
     return this.#isDown;
   }
 
-  /** The lane for heartbeats. */
+  /** The index of the heartbeat worker. */
   get beatLane(): number {
     return this.#options.courier.lanes;
   }
 
   /**
-   * Returns the lane for a name: the same one in all daemons, since slots for grace marks belong to lanes.
+   * Returns the worker for a name. All daemons must agree on this, because grace mark slots are assigned per
+   * worker.
    */
   laneOf(name: string): number {
     const bytes = Uint8Array.from({ length: name.length }, (_, at) => name.charCodeAt(at));
@@ -415,12 +423,12 @@ export class Lanes {
   }
 
   /**
-   * Sends an operation; without `queueing` it bypasses the queue. `answered` is called from {@link deliver},
-   * once, if the server ever responds; with `done` if the operation was dropped as no longer wanted.
+   * Sends an operation, bypassing the queue unless `queueing` is given. {@link deliver} invokes the callback
+   * once if the server ever responds, or with `done` if the operation was dropped as no longer needed.
    */
   send(index: number, operation: Operation, answered: Answered = () => {}, queueing?: Queueing): void {
     const lane = this.#lanes[index];
-    assert(lane, "a lane is one of those that there are");
+    assert(lane, "the worker index is in range");
     if (queueing && (lane.open >= SENT_MAX || !lane.queue.isEmpty)) {
       const name = "name" in operation && operation.op !== "look" ? operation.name : undefined;
       return lane.queue.add({ ...queueing, operation, answered, name });
@@ -434,12 +442,12 @@ export class Lanes {
     this.#options.courier.send(index, { id, operation });
   }
 
-  /** Delivers the answers that have arrived since the last call. */
+  /** Delivers the results that have arrived since the last call. */
   deliver(now: number): void {
     while (this.#inbox.length > 0) {
       for (const { id, answer } of this.#inbox.splice(0)) {
         const sent = this.#sent.get(id);
-        assert(sent, "only what was sent is answered");
+        assert(sent, "every result belongs to a pending operation");
         this.#sent.delete(id);
         sent.lane.open--;
         sent.lane.lastMs = this.#lastMs = now;
@@ -458,7 +466,7 @@ export class Lanes {
     lane.queue.resumeBelow(QUEUED_MAX);
   }
 
-  /** Checks all lanes, and returns whether the server has just gone down. */
+  /** Updates backpressure, and returns whether the NFS server has just gone down. */
   check(now: number): boolean {
     for (const lane of this.#lanes) lane.queue.resumeBelow(backlogLimit(lane, now));
     if (this.#isDown || this.#sent.size === 0) return false;
@@ -466,7 +474,8 @@ export class Lanes {
   }
 
   /**
-   * Makes every used lane close its files. Resolves when they have; no other answer is delivered any more.
+   * Has every worker that was used close its files, and resolves when they have. No further results are
+   * delivered.
    */
   close(): Promise<void> {
     const { courier } = this.#options;

@@ -1,7 +1,6 @@
 /**
- * The worker's part of the claims on NFS: performs operations on lock files one after the other, each for as
- * long as the server takes. So a server that does not answer blocks only this thread. It uses the claims of a
- * local directory with other file calls, and detects lost claims.
+ * The worker side of NFS claims. Operations run sequentially with blocking system calls, so an unresponsive
+ * server blocks only this thread. It reuses `LocalClaims` with direct I/O, and adds detection of lost claims.
  *
  * @module
  */
@@ -38,7 +37,7 @@ export interface ClaimHostOptions extends Omit<WorkerSetup, "libc"> {
   readonly wallMs: () => number;
 }
 
-/** Performs the operations of one lane. */
+/** Executes one worker's operations. */
 export class ClaimHost {
   readonly #calls: DirectFiles;
   readonly #bootMs: () => number;
@@ -48,15 +47,15 @@ export class ClaimHost {
   readonly #roster: Roster;
   readonly #journals: Journals;
   /**
-   * Empty journals that keep slots for the marks of this daemon: another one that started at the same time
-   * has the slot that its own journal names.
+   * Empty journals that reserve additional grace mark slots. They are needed when a daemon that started
+   * concurrently took the slot named by our main journal.
    */
   readonly #slotKeepers: Journals[] = [];
-  /** Sessions of dead daemons that are not in the lock table yet: a new journal must have them too. */
+  /** Sessions taken over but not yet in the lock table. They must be added to every journal snapshot. */
   readonly #taken = new Map<string, readonly Entry[]>();
   readonly #line = new Uint8Array(LINE_BYTES);
   #tidyDueMs = 0;
-  /** Locks of dead daemons that were dropped. A worker has no log, so the next signing tells of them. */
+  /** The number of abandoned locks dropped. Workers cannot log, so the next roster update reports it. */
   #dropped = 0;
 
   constructor({ calls, directory, lane, run, wallMs, limits }: ClaimHostOptions) {
@@ -93,13 +92,13 @@ export class ClaimHost {
     this.#roster = new Roster(direct, `${path}/roster`);
   }
 
-  /** Performs one operation. */
   perform(operation: Operation): Answer {
     const now = this.#bootMs();
     const file = "name" in operation ? this.#files.get(operation.name) : undefined;
     const wasIdle = file?.claim === "NL";
     let answer = this.#perform(operation, now);
-    // A server may forget a deleted file although it is open. Without a claim nothing is lost by that.
+    // The server may invalidate the handle of a deleted file. Without a claim nothing is lost, so reopen and
+    // retry.
     if (wasIdle && (answer === LOST || this.#calls.isBroken(file.fd))) {
       this.#files.discard(file.name);
       answer = this.#perform(operation, now);
@@ -115,9 +114,9 @@ export class ClaimHost {
 
   #perform(operation: Operation, now: number): Answer {
     switch (operation.op) {
-      case "beat":
+      case "heartbeat":
         return {
-          type: "beaten",
+          type: "heartbeat",
           proofs: operation.descriptors.map((fd) => this.#calls.prove(fd, this.#line)),
         };
       case "look": {
@@ -167,16 +166,16 @@ export class ClaimHost {
     }
   }
 
-  /** Whether the file of a standing claim has lost its name. `LocalClaims` checks that for each new claim. */
+  /** Whether an already claimed file has been unlinked. `LocalClaims` checks this only for new claims. */
   #isDeleted({ op, name }: ClaimOperation, now: number): boolean | Fault {
     const file = this.#files.get(name);
     if (!file || file.claim === "NL") return false;
-    // A claim that is handed on all the time needs no beats, and so gets no `check`.
+    // A claim with frequent grants needs no heartbeats, so it never gets the `check` that follows one.
     const isDue = op === "admit" && now >= Math.max(file.claimedMs, file.checkedMs) + TIDY_INTERVAL_MS;
     if (!isDue && op !== "check" && op !== "verify") return false;
     const links = this.#calls.links(file.fd);
     if (links < 0) {
-      return { code: "STORE_UNAVAILABLE", message: `Cannot look up ${file.path}: ${errnoText(-links)}` };
+      return { code: "STORE_UNAVAILABLE", message: `Cannot look up ${file.path}: ${errnoText(-links)}.` };
     }
     file.checkedMs = now;
     return links === 0;
@@ -194,11 +193,10 @@ export class ClaimHost {
         return this.#admitted(name, this.#reclaim(operation, now), { tells: false });
       case "settle": {
         const { union } = operation;
-        // The operation that should strengthen the claim may have failed meanwhile: here it is never
-        // strengthened.
+        // An earlier upgrade may have failed without the main thread knowing yet. Never upgrade here.
         if (!file || file.claim === union || !covers(file.claim, union)) return DONE;
-        // Unlocking clears the kernel's mark that the locks of a descriptor were lost. So if some locks are
-        // kept, it is checked first.
+        // Unlocking resets the kernel's lost-lock flag, so check the flag with a read before a partial
+        // unlock.
         if (union !== "NL" && this.#calls.read(file.fd, this.#line, 0) < 0) return DONE;
         this.#claims.settle(name, union, now);
         return DONE;
@@ -211,7 +209,7 @@ export class ClaimHost {
       case "await":
         this.#claims.beginAwaiting(name, operation.mode, now);
         return DONE;
-      case "calm":
+      case "clear-wait-note":
         this.#claims.endAwaiting(name);
         return DONE;
       case "note":
@@ -230,7 +228,7 @@ export class ClaimHost {
     }
   }
 
-  /** Returns the answer to an admission; `tells`: with the holder elsewhere. */
+  /** Converts an admission to a result, optionally naming the conflicting holder. */
   #admitted(name: string, admission: Admission, { tells }: { readonly tells: boolean }): Answer {
     const file = this.#files.get(name);
     if (typeof admission === "number" && file) {
@@ -248,15 +246,15 @@ export class ClaimHost {
     const refusal = this.#files.reopenIfDeleted(file);
     if (refusal) return refusal;
     if (this.#calls.read(file.fd, this.#line.fill(0), 0) < 0) {
-      return { code: "STORE_UNAVAILABLE", message: `Cannot read ${file.path}` };
+      return { code: "STORE_UNAVAILABLE", message: `Cannot read ${file.path}.` };
     }
-    // A daemon that died during a takeover may have its mark for a successor. Otherwise only EX is checked:
-    // a conversion that was given up leaves the same record.
+    // If a daemon died during a takeover, its mark may belong to a later holder, so check the token record.
+    // Otherwise check only EX locks, because an abandoned conversion looks the same as a later holder.
     const lastMode = readMode(this.#line, 0);
     const lastToken = readNumber(this.#line, 0, "T") - (lastMode === "EX" ? 1 : 0);
     const hasSuccessor = lastToken > lock.token && !compatible(lastMode, lock.mode);
     if (hasSuccessor && (runs.length > 1 || lock.mode === "EX")) return "outside";
-    // Only this thread knows the claim: the main one also counts what waiters have asked for in vain.
+    // Only the worker knows the actual claim. The main thread's view includes refused requests.
     const claim = unionOf(MODE_BIT[file.claim] | MODE_BIT[lock.mode]);
     try {
       for (const run of runs) {
@@ -283,7 +281,7 @@ export class ClaimHost {
       return isFreed;
     });
     if ("code" in broken || broken.length > 0 || slot > 0) return broken;
-    // No journal has a lock that its daemon lost, or granted just before its death.
+    // A lock is in no journal if its daemon lost the claim, or died right after granting it.
     const { holder, fault } = this.#claims.outside(name);
     if (holder?.token !== token) return fault ?? [];
     const wiped = this.#claims.wipeMarksOf(breaking, undefined, now);
@@ -295,7 +293,7 @@ export class ClaimHost {
     try {
       if (isWhole) this.#journals.replace(entries.concat(...this.#taken.values()));
       else if (entries.length > 0 || !this.#journals.isLost()) this.#journals.append(entries);
-      else throw new Error("Cannot write the journal: the file server has lost it, or its lock");
+      else throw new Error("Cannot write the journal: the NFS server has lost the file or its lock.");
       return { type: "saved", isLong: this.#journals.isLong };
     } catch (error) {
       const message = error instanceof Error ? error.message : `${error}`;
@@ -354,10 +352,7 @@ export class ClaimHost {
   }
 }
 
-/**
- * How long a proof for the locks of the ledger is valid, in milliseconds: a server forgets them at the
- * earliest a lease time after it.
- */
+/** How long a successful read proves our ledger locks. The server keeps them for at least one lease time. */
 const PROOF_MS = 1_000;
 
 /** Options of {@link PatientLedger}. */
@@ -365,27 +360,29 @@ export interface PatientLedgerOptions {
   readonly path: string;
   readonly wallMs: () => number;
   readonly bootMs: () => number;
-  /** A lane has the same names in all daemons, and separate slots for their grace marks. */
+  /**
+   * The worker's index. It handles the same names in every daemon, and has its own set of grace mark slots.
+   */
   readonly lane: number;
   /** The preferred slot. */
   readonly slot?: number;
-  /** Slots that are taken only when there is no other one. */
+  /** Slots to use only as a last resort. */
   readonly slotsAvoided?: () => ReadonlySet<number>;
-  /** Called when another daemon has the preferred slot, with the one that was left. Throws an Error. */
+  /** Called with the slot we got if the preferred slot was taken. May throw. */
   readonly onOtherSlot?: (slot: number) => void;
 }
 
 /**
- * The ledger of a directory on NFS. Its descriptor can lose its locks like any other. So it is opened on
- * demand, and again after any error.
+ * The ledger on NFS. Its descriptor can lose its locks like any other, so it is opened on demand and reopened
+ * after any error.
  */
 export class PatientLedger implements TokenSource, Slots {
   readonly #calls: FileCalls;
   readonly #options: PatientLedgerOptions;
   #ledger: Ledger | undefined;
-  /** Its last slot, or -1: marks of this daemon are there. */
+  /** Our most recent slot, where our existing marks are, or -1. */
   #slot: number;
-  /** When the last proof for its locks began. */
+  /** When the last read that proved our ledger locks started. */
   #provenMs = -Infinity;
 
   constructor(calls: FileCalls, options: PatientLedgerOptions) {
@@ -399,8 +396,8 @@ export class PatientLedger implements TokenSource, Slots {
   }
 
   /**
-   * A slot that certainly belongs to this daemon: if the server had forgotten its lock, it might overwrite
-   * marks of others.
+   * Our slot, after confirming that we still own it. If the server had dropped our lock, we could overwrite
+   * another daemon's marks.
    */
   get slot(): number {
     return this.#use((ledger) => {
@@ -425,13 +422,13 @@ export class PatientLedger implements TokenSource, Slots {
     try {
       this.#use((ledger) =>
         ledger.whileFree(slot, () => {
-          // Unlocking clears the kernel's mark that the locks of a descriptor were lost.
+          // Check for lost locks now, because unlocking the slot resets the kernel's lost-lock flag.
           ledger.prove();
           work();
         }, options)
       );
     } catch (error) {
-      // The slot may have an owner.
+      // Skip the work, since we cannot tell whether the slot has an owner.
       if (!(error instanceof LedgerError)) throw error;
     }
   }
@@ -451,7 +448,8 @@ export class PatientLedger implements TokenSource, Slots {
     this.#provenMs = bootMs();
     const avoided = slotsAvoided?.();
     const wanted = { slot: this.#slot, avoidance: (slot: number) => avoided?.has(slot) ? 1 : 0 };
-    // A transaction takes several round trips, and all lanes of all daemons may want one.
+    // Wait longer than locally: a transaction takes several round trips, and every worker of every daemon
+    // competes.
     const ledger = Ledger.open(this.#calls, path, { wallMs, lane, patienceMs: TRY_ADMISSION_MS, ...wanted });
     if (ledger.slot !== this.#slot && ledger.slot >= 0) {
       try {
@@ -473,7 +471,7 @@ export class PatientLedger implements TokenSource, Slots {
       if (error instanceof LedgerBusyError) throw error;
       // Closing also releases a transaction that could not be ended.
       this.close();
-      // A ledger whose locks were lost while it was open fails once, and works when it is opened again.
+      // A ledger that lost its locks fails once, and works again after reopening.
       if (isOld && error instanceof LedgerError) return this.#use(use);
       throw error;
     }
@@ -499,8 +497,8 @@ const COUNTED_AS = {
 } as const satisfies Record<Exclude<keyof DirectCalls, "bootMs">, CallNote["operation"]>;
 
 /**
- * Wraps calls so that each is recorded in `notes`, for the main thread to count. Each waits for the server,
- * so each is timed.
+ * Wraps the file calls to collect metrics samples for the main thread. Every call is timed, since each is a
+ * round trip.
  */
 export function notedCalls(calls: DirectCalls, notes: CallNote[]): DirectCalls {
   const noted = Object.entries(COUNTED_AS).map(([name, operation]) => {
@@ -517,7 +515,7 @@ export function notedCalls(calls: DirectCalls, notes: CallNote[]): DirectCalls {
 }
 
 function outcomeOf(operation: CallNote["operation"], answer: number): CallNote["outcome"] {
-  // A missing file is an answer, not a failure.
+  // A missing file is an expected result.
   if (answer >= 0 || (operation === "open" && answer === -ERRNO.ENOENT)) return "ok";
   return operation === "lock" && lockRefused(-answer) ? "refused" : "failed";
 }

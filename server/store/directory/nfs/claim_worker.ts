@@ -1,5 +1,5 @@
 /**
- * The worker of a lane: receives its setup, then performs one operation after the other.
+ * The entry point of an NFS worker. The first message is its setup, and every later message is a job.
  *
  * @module
  */

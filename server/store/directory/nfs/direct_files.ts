@@ -30,13 +30,13 @@ export type DirectCalls =
   & FileCalls
   & Pick<Libc, "openDirect" | "openForReading" | "linksAt" | "changedMs" | "bootMs">;
 
-/** The errors by which a server says that it no longer knows a lock or a file. */
+/** The errors with which a server reports a lost lock or a stale file. */
 const LOSSES: readonly number[] = [ERRNO.EIO, ERRNO.ESTALE, ERRNO.EBADF];
 
 /** File calls to an NFSv4 server. */
 export class DirectFiles implements FileCalls {
   readonly #calls: DirectCalls;
-  /** When the last answered read began, by descriptor. */
+  /** When the last successful read started, by descriptor. */
   readonly #proven = new Map<number, number>();
   readonly #broken = new Set<number>();
   readonly #paths = new Map<number, string>();
@@ -45,15 +45,12 @@ export class DirectFiles implements FileCalls {
     this.#calls = calls;
   }
 
-  /**
-   * Returns when the last proof for the locks of a descriptor began: milliseconds since the start of the
-   * machine, or -Infinity.
-   */
+  /** Returns when a descriptor's last successful read started, in milliseconds since boot, or -Infinity. */
   provenMs(fd: number): number {
     return this.#proven.get(fd) ?? -Infinity;
   }
 
-  /** Whether the locks of the descriptor were found lost. */
+  /** Whether a call has shown that the descriptor's locks are lost. */
   isBroken(fd: number): boolean {
     return this.#broken.has(fd);
   }
@@ -68,8 +65,8 @@ export class DirectFiles implements FileCalls {
 
   open(path: string, mode: OpenMode): number {
     if (mode !== "existing") return this.#open(path, "open-or-create");
-    // The kernel remembers a missing name until the directory itself is opened again. It has to be opened by
-    // its own name, since "." in it is not looked up.
+    // The kernel caches negative lookups until the directory is reopened. Open it by its own name, because
+    // opening "." skips the lookup.
     const directory = this.#calls.openForReading(path.slice(0, path.lastIndexOf("/")));
     if (directory < 0) return directory;
     this.#calls.close(directory);
@@ -122,15 +119,15 @@ export class DirectFiles implements FileCalls {
   }
 
   /**
-   * Counts only the name by which the file was opened. The file's own count is cached, and one that is
-   * deleted while open gets another name (`.nfs…`).
+   * Returns 1 if the file's original path still refers to it, otherwise 0. The real link count is useless
+   * here: it is cached, and a file deleted while open is only renamed to `.nfs…`.
    */
   links(fd: number): number {
     const path = this.#paths.get(fd);
     return path === undefined ? -ERRNO.EBADF : this.#calls.linksAt(fd, path);
   }
 
-  /** Only for journals: another host may still open the file. */
+  /** Use only for journals, because another host may still be able to open the unlinked file. */
   unlink(path: string): number {
     return this.#calls.unlink(path);
   }

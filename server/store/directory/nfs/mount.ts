@@ -1,9 +1,8 @@
 /**
- * Reads the mount of a directory: its options, and on NFSv4 the lease time of the server, the times that
- * follow from it, and the identity of this host for the server.
+ * Reads a directory's mount options and, on NFSv4, the server's lease time and this host's client identity.
  *
- * The mount is found by its id, which the kernel reports for every open file. Paths would mislead because of
- * links, bind mounts and mounts on top of each other.
+ * The mount is looked up by the id that the kernel reports for every open file. Matching paths would be
+ * unreliable because of symlinks, bind mounts and stacked mounts.
  *
  * Sources: proc_pid_mountinfo(5), proc_pid_fdinfo(5), proc_pid_mountstats(5), nfs(5); Linux
  * `Documentation/filesystems/nfs/client-identifier.rst` and `fs/nfs/nfs4super.c`.
@@ -13,7 +12,7 @@
 import { type KernelTextCalls, readKernelText } from "../../../../ffi/libc.ts";
 import type { HostIdentity } from "./roster.ts";
 
-/** One mount. */
+/** An entry of `/proc/self/mountinfo`. */
 export interface Mount {
   /** The type of the file system, e.g. `ext4`, `nfs4`, `fuse.sshfs`. */
   readonly type: string;
@@ -30,15 +29,12 @@ export interface NfsFacts {
   readonly mount: Mount;
   /** The server's lease time, in milliseconds; undefined below NFSv4, or if the kernel does not report it. */
   readonly leaseMs: number | undefined;
-  /**
-   * Whether the kernel acquires lost locks again (`recover_lost_locks`); undefined if it does not report
-   * that.
-   */
+  /** Whether the kernel silently reacquires lost locks (`recover_lost_locks`), or undefined if unknown. */
   readonly recoversLostLocks: boolean | undefined;
   readonly host: HostIdentity;
 }
 
-/** Returns the properties of an open directory's NFS mount; undefined when it is on none. */
+/** Returns the properties of an open directory's NFS mount, or undefined if it is not on NFS. */
 export function nfsFacts(calls: KernelTextCalls, fd: number): NfsFacts | undefined {
   const mount = mountOf(calls, fd);
   if (mount === undefined || !/^nfs4?$/.test(mount.type)) return undefined;
@@ -102,7 +98,7 @@ export function optionOf({ options }: Mount, name: string): string | undefined {
 }
 
 /**
- * Finds the lease time of the last mount at a point, in the text of a `mountstats`; in milliseconds.
+ * Parses `mountstats` for the lease time, in milliseconds, of the topmost mount at a mount point.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

@@ -1,23 +1,21 @@
 /**
- * The claims of one daemon on a directory on NFSv4, as the main thread knows them. `docs/internals/design/0016-nfs.md`
- * gives the reasons. There are three parts:
+ * The main thread's view of one daemon's claims on NFSv4. See `docs/internals/design/0016-nfs.md` for the
+ * rationale. There are three parts:
  *
- * - This file, in the main thread: the requested claims, and how long each granted one is valid. Nothing here
- *   waits. Only an answer of the server makes a claim valid.
- * - `calls.ts`: the messages between the threads.
- * - `claim_host.ts`, in each worker: the claims of a local directory, on calls to the file server.
+ * - This file tracks requested claims and how long granted claims stay valid. It never blocks. A claim is
+ *   valid only for a limited time after a *proof*, a successful read under the lock.
+ * - `worker_pool.ts` carries messages between the threads.
+ * - `claim_host.ts` runs in each worker and makes the blocking NFS calls.
  *
- * The states of a name:
- *
- * | state | what is true |
+ * | State of a name | Meaning |
  * |---|---|
- * | NL | `wanted` is NL; no claim is valid |
- * | asked [admit] | `wanted` is more than NL; nothing was granted yet |
- * | believed [admit answered] | `given`: a grant depends on it, until the proof of `provenMs` expires |
+ * | unclaimed | `requestedMode` is NL. |
+ * | requested | `requestedMode` is above NL, but nothing has been granted yet. |
+ * | granted | `isGranted` is set. The claim is valid until the proof at `provenMs` expires. |
  *
- * A lost claim [lose] is dropped: its descriptor is closed, even if the server still answers for it. Its
- * `epoch` rises, so that answers to earlier operations are ignored. So a lost lock is never taken again under
- * its old holder.
+ * When a claim is lost, its descriptor is closed even if the server still accepts it, and its `epoch` is
+ * incremented so that results of earlier operations are ignored. A lost lock is therefore never silently
+ * reacquired for its old holder.
  *
  * @module
  */
@@ -50,32 +48,34 @@ import type { Asker, Entry, SavedSession, SessionJournals, TakenSession, Weights
 import { type Belief, silenceMsMax } from "./belief.ts";
 import { type Answer, type Answered, type Courier, Lanes, type Operation, type Queueing } from "./calls.ts";
 
-/** Interval in which a waiting daemon asks who holds the name elsewhere, in milliseconds. */
+/** Interval at which a waiting daemon rereads the holder note. */
 const TELL_INTERVAL_MS = 500;
-/** How long a question about locks (who, explain, verify) waits for the server, in milliseconds. */
+/** How long a query (who, explain, verify) waits for the NFS server. */
 const PATIENCE_MS = 1_000;
-/** Interval for writing holder notes: shorter locks are never noted. In milliseconds. */
+/** Interval for writing holder notes. Locks released before the next write get none. */
 const NOTE_INTERVAL_MS = 250;
-/** Longest wait for the server when closing, and for each name more while it answers, in milliseconds. */
+/** The shutdown timeout, and its extension per name while the server is responsive. */
 const CLOSING_MS = 1_000;
 const CLOSING_NAME_MS = 5;
-/** Pause before a lock that may go on is tried again, in milliseconds. */
+/** Delay before retrying a failed reclaim. */
 const RECLAIM_PAUSE_MS = 100;
-/** Most descriptors in one heartbeat, so that the first results arrive before the last proof. */
+/** Maximum descriptors per heartbeat operation, so that early results do not wait for all the others. */
 const BEAT_MAX = 32;
 /** Number of checks of all claims within one heartbeat interval. */
 const ROUNDS_A_BEAT = 5;
-/** The pause after a failed attempt is random: up to so many times its duration, and so many milliseconds. */
+/**
+ * After a failed multi-name attempt, back off randomly for up to this multiple of its duration, with a cap.
+ */
 const PAUSE_ATTEMPTS = 4;
 const PAUSE_MS_MAX = 1_000;
-/** How long a file that failed is told of, in milliseconds. */
+/** How long the health check warns about a lock file error. */
 const TROUBLE_MS = 60_000;
-/** The lane that writes the roster and the journal. */
+/** The worker that writes the roster and the journal. */
 const COMMON_LANE = 0;
 
 const UNANSWERED: Fault = {
   code: "STORE_UNAVAILABLE",
-  message: "Cannot lock: the file server does not answer",
+  message: "Cannot acquire the lock: the NFS server is not responding. Retry later.",
 };
 
 /** Options of {@link NfsClaims}. */
@@ -86,32 +86,32 @@ export interface NfsClaimsOptions {
   readonly timers: Timers;
   /** Returns the milliseconds since the start of the machine, including sleep. */
   readonly bootMs: () => number;
-  /** Called when an answer has arrived: call {@link NfsClaims.tick} then. */
+  /** Called when a result arrives. The caller must then run {@link NfsClaims.tick}. */
   readonly wake: () => void;
   readonly log: Log;
-  /** This daemon's roster entry: the text that it writes now, and its check of the texts of others. */
+  /** Produces this daemon's roster entry, and checks the other daemons' entries. */
   readonly entry: { text(): string; onTexts(texts: readonly string[]): void };
 }
 
-/** An admission that is neither answered nor given up. */
+/** An admission that is waiting for a worker's result. */
 interface Asked {
   readonly candidate: Candidate;
   readonly claim: RemoteClaim;
   readonly epoch: number;
 }
 
-/** The admissions of a request for several names, until all are answered. */
+/** The admissions in flight for one multi-name request. */
 interface Attempt {
   readonly request: LockRequest;
   readonly startMs: number;
   readonly claims: readonly RemoteClaim[];
   /**
-   * The mode in which all names are kept for it. A waiter that takes only some is in no queue meanwhile, and
-   * must not be passed at those that it has not come to yet.
+   * The mode in which all the names are reserved during the attempt. A waiter for a subset of its names
+   * (`take`) is in no queue meanwhile, and must not be overtaken on the names it has not tried yet.
    */
   readonly keeps: Mode;
   readonly refused: RemoteClaim[];
-  /** Number of unanswered admissions. */
+  /** Number of pending admissions. */
   open: number;
 }
 
@@ -125,26 +125,26 @@ export class NfsClaims implements Arbiter {
   readonly #known = new Map<string, RemoteClaim>();
   readonly #asked = new Set<Asked>();
   readonly #attempts = new Map<LockRequest, Attempt>();
-  /** Claims that wait for locks of others. */
+  /** Claims blocked by other processes, ordered by next retry time. */
   readonly #retries: Deadlines<RemoteClaim>;
   readonly #tasks = new Heap<Task>();
   /** Claims with a grant or a weaker mode since their last holder note. */
   #unnoted: RemoteClaim[] = [];
   #notesDueMs = 0;
   #roundDueMs = 0;
-  /** No claim expires before that: milliseconds since the start of the machine. */
+  /** A lower bound on the earliest claim expiry, in milliseconds since boot. */
   #endMs = Infinity;
-  /** The same, in monotonic milliseconds at the time of the last check. */
+  /** That expiry on the monotonic clock, as of the last check. */
   #endDueMs = Infinity;
   #signDueMs = 0;
   #isSigning = false;
   /** Why the last update of the roster failed. */
   #unsigned = "";
-  /** When a lock was last refused for an error of a file. */
+  /** When a lock was last refused because of a file error. */
   #failedMs = -Infinity;
   /** Number of lost claims since the last log line. */
   #lost = 0;
-  /** While a session enters the table: its places that a worker has proven, and their epochs. */
+  /** While a session is being restored: the claim epoch of each lock and name that a worker has reclaimed. */
   #proven: ReadonlyMap<string, number> | undefined;
   #isClosing = false;
 
@@ -153,7 +153,7 @@ export class NfsClaims implements Arbiter {
     this.#host = host;
     this.#retries = new Deadlines(options.timers, (claim, now) => {
       host.retry(claim.name, now);
-      // Its waiter asks for another name now, and comes back: the wait note stays, for the turns.
+      // The waiter is trying another name and will return, so keep its wait note for fairness.
       if (claim.attempts?.size && claim.admissions === 0) this.#retrySoon(claim, now);
       this.#calmIfDone(claim);
     });
@@ -169,7 +169,7 @@ export class NfsClaims implements Arbiter {
 
   get trouble(): string | undefined {
     if (this.#options.clock.now() >= this.#failedMs + TROUBLE_MS) return undefined;
-    return "a lock was refused in the last minute, as its file could not be used: run distrilock doctor";
+    return 'A lock was refused in the last minute because its file could not be accessed. Run "distrilock doctor".';
   }
 
   get nextDueMs(): number {
@@ -197,14 +197,14 @@ export class NfsClaims implements Arbiter {
   admit(candidate: Candidate, union: Mode, now: number): Admission {
     const { resource: { name }, mode, request, isTry } = candidate;
     const { session, wanted } = request;
-    // The mark is not written anew at a renewal, so it has the longest grace from the start.
+    // Renewals do not rewrite the mark, so it needs the longest possible grace period from the start.
     const graceMs = Math.max(candidate.graceMs, session.graceMs);
     const claim = this.#claim(name);
     if (this.#lanes.down) {
       this.#forgetIfIdle(claim);
       return UNANSWERED;
     }
-    // A lock of a dead daemon may go on here, which is not known yet.
+    // A dead daemon's lock on this name may be about to be restored.
     if (claim.continuing > 0) return "outside";
     // A stronger claim is kept until it is weakened explicitly.
     if (!covers(claim.wanted, union)) claim.wanted = union;
@@ -217,7 +217,7 @@ export class NfsClaims implements Arbiter {
       ? undefined
       : this.#attempts.getOrInsertComputed(request, () => this.#beginAttempt(request, now));
     if (attempt) attempt.open++;
-    // Else two waiters would each keep the other from the names at which it has left its notes.
+    // Two multi-name waiters would otherwise block each other forever with their wait notes.
     const competes = request.hasWaited && request.enough > 1;
     const isOnly = (candidate.resource.claimedModes & ~MODE_BIT.NL) === 0;
     const finish = (answer: Answer) => {
@@ -226,19 +226,19 @@ export class NfsClaims implements Arbiter {
       if (answer.type === "refused") this.#failedMs = then;
       if (answer.type === "outside") attempt?.refused.push(claim);
       if (this.#asked.delete(asked)) this.#host.admitted(candidate, this.#judge(asked, answer), then);
-      // Nobody would wait out so long a mark, and a force-unlock needs the holder note.
+      // A mark this long would be force-unlocked after a crash. That needs the holder note, so write it now.
       if (answer.type === "granted" && graceMs > this.#options.belief.believedMs) this.#notesDueMs = then;
       if (attempt && --attempt.open === 0) this.#endAttempt(attempt, then);
       this.#calmIfDone(claim);
       this.#forgetIfIdle(claim);
     };
     const from = candidate instanceof Place ? "NL" : candidate.from;
-    // Beside NL and CR a stronger lock may be asked for, and refused: that must not keep these out.
+    // An NL or CR request must not fail because a stronger concurrent request in `union` is refused.
     const needed = covers("CR", mode) ? mode : union;
     const operation = { name, from, mode, union: needed, graceMs, tells, competes, isTry, isOnly };
     this.#send(claim, { op: "admit", ...operation }, (answer) => {
       const isGranted = this.#asked.has(asked) && typeof this.#judge(asked, answer) === "number";
-      // Now, and only now: while the journal is written the claim may be lost, or get a newer value.
+      // Record the grant before waiting for the journal. By then the claim may be lost or have a newer value.
       if (isGranted && answer.type === "granted") this.#believe(claim, answer, session.account);
       const isLast = !(candidate instanceof Place) ||
         (!candidate.orphan && request.places.every((place) => place === candidate || !place.asked));
@@ -267,7 +267,7 @@ export class NfsClaims implements Arbiter {
     for (const claim of claims) claim.countAttempt(keeps, -1);
     const waits = request.state === "waiting";
     if (waits && request.enough > 1) {
-      // Another daemon may have had the rest of the names for its attempt: one has to come back first.
+      // Another daemon's attempt may have held the other names. Random backoff avoids a livelock.
       const pauseMs = Math.random() * Math.min(PAUSE_ATTEMPTS * (now - startMs), PAUSE_MS_MAX);
       for (const claim of refused.filter(({ heapIndex }) => heapIndex !== -1)) {
         this.#retries.remove(claim);
@@ -287,7 +287,7 @@ export class NfsClaims implements Arbiter {
     }
     if (answer.type !== "granted" || claim.epoch !== epoch) return "outside";
     if (this.#lasts(candidate, answer.provenMs)) return answer.token;
-    // The server answers again: whoever may wait asks anew.
+    // The proof is too old, but the server is responding again, so a request that can wait retries.
     return candidate.isTry ? UNANSWERED : "outside";
   }
 
@@ -295,7 +295,7 @@ export class NfsClaims implements Arbiter {
     if (!claim.given) claim.account = account;
     claim.provenMs = Math.max(claim.provenMs, answer.provenMs);
     claim.descriptor = answer.descriptor;
-    // NL claims nothing, and a request may have been given up while the worker was busy.
+    // NL claims nothing, and the request may have been cancelled while the worker was busy.
     claim.given = claim.wanted !== "NL";
     claim.value = answer.value;
     claim.outside = NOTHING_OUTSIDE;
@@ -310,7 +310,8 @@ export class NfsClaims implements Arbiter {
   prepare(id: string, { saved, run, requests }: TakenSession, done: () => readonly number[]): void {
     const claims: RemoteClaim[] = [];
     const proven = new Map<string, number>();
-    // The last daemon may still be closing its files. But nothing is renewed meanwhile.
+    // Retry, since the previous daemon may still be closing its files, but not for long: no lock is renewed
+    // meanwhile.
     const held = requests.values().filter(({ places }) => places[0]?.token !== 0);
     const patienceMs = held.reduce(
       (ms, { ttlMs }) => Math.min(ms, (ttlMs ?? Infinity) / 4),
@@ -325,7 +326,7 @@ export class NfsClaims implements Arbiter {
       this.#proven = undefined;
       for (const claim of claims) {
         claim.continuing--;
-        // What did not go on is released, and others may have asked meanwhile.
+        // Release claims whose locks were not restored, and wake requests that arrived in the meantime.
         this.#host.retry(claim.name, this.#options.clock.now());
         this.#forgetIfIdle(claim);
       }
@@ -367,15 +368,15 @@ export class NfsClaims implements Arbiter {
 
   reclaim(place: Place): boolean {
     const claim = this.#known.get(place.resource.name);
-    // Any valid proof will do: it is younger than all that the last daemon has vouched for.
+    // Any unexpired proof is enough, because it outlasts whatever the previous daemon promised the client.
     return claim !== undefined && (claim.given || place.mode === "NL") &&
       this.#proven?.get(`${place.request.id} ${claim.name}`) === claim.epoch &&
       this.endOf(claim) > this.#options.bootMs();
   }
 
   /**
-   * Whether a grant will be valid for the guaranteed time, by this proof and those of its other names. An
-   * answer that took too long is useless.
+   * Whether this proof and those of the request's other names are recent enough for the validity that clients
+   * are promised.
    */
   #lasts(candidate: Candidate, provenMs: number): boolean {
     const { belief, bootMs } = this.#options;
@@ -385,7 +386,7 @@ export class NfsClaims implements Arbiter {
     return provenMs >= sinceMs && others.every((claim) => !claim?.given || claim.provenMs >= sinceMs);
   }
 
-  /** Refuses requests that hang. If they still succeed later, that is undone. */
+  /** Refuses all pending admissions. Any that succeed later are rolled back. */
   #giveUp(now: number): void {
     for (const asked of [...this.#asked]) {
       this.#asked.delete(asked);
@@ -395,7 +396,7 @@ export class NfsClaims implements Arbiter {
 
   settle(name: string, union: Mode): void {
     const claim = this.#known.get(name);
-    // What is being continued is not in the lock table yet.
+    // The lock table does not know yet about locks that are being restored.
     if (!claim || claim.wanted === union || claim.continuing > 0) return;
     this.#free(claim, { op: "settle", name, union });
     claim.wanted = union;
@@ -403,7 +404,7 @@ export class NfsClaims implements Arbiter {
     else this.#noteHolder(claim);
   }
 
-  /** Checks all claims, if it is time: requests new proofs, and ends claims whose proofs have expired. */
+  /** Periodically sends the heartbeats that are due, and drops claims whose proofs have expired. */
   #keepBeliefs(now: number): void {
     const { belief: { beatMs }, bootMs } = this.#options;
     const boot = bootMs();
@@ -437,27 +438,27 @@ export class NfsClaims implements Arbiter {
     const epochs = due.map(({ epoch }) => epoch);
     for (const claim of due) claim.beating = true;
     const descriptors = due.map(({ descriptor }) => descriptor);
-    this.#lanes.send(this.#lanes.beatLane, { op: "beat", descriptors }, (answer, now) => {
-      const proofs = answer.type === "beaten" ? answer.proofs : [];
+    this.#lanes.send(this.#lanes.beatLane, { op: "heartbeat", descriptors }, (answer, now) => {
+      const proofs = answer.type === "heartbeat" ? answer.proofs : [];
       due.forEach((claim, index) => {
         claim.beating = false;
-        // The claim is unused, or was lost or closed, and requested again.
+        // Ignore the result if the claim has since been released or replaced.
         if (!claim.given || claim.epoch !== epochs[index] || claim.descriptor !== descriptors[index]) return;
         const proof = proofs[index];
         if (proof === "lost") return this.#lose(claim, now);
         if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
-        // In the lane of the name, so that no proof waits for it.
+        // Check for deletion on the name's own worker, so that it cannot delay heartbeats.
         this.#send(claim, { op: "check", name: claim.name });
       });
     }, queueing);
   }
 
-  /** Returns when the claim expires: milliseconds since the start of the machine. */
+  /** Returns when the claim expires, in milliseconds since boot. */
   endOf(claim: RemoteClaim): number {
     return claim.provenMs + this.#options.belief.believedMs;
   }
 
-  /** Ends the locks of a claim, and closes its descriptor before any other operation on the name. */
+  /** Reports a claim's locks as lost, and closes its descriptor before any later operation on the name. */
   #lose(claim: RemoteClaim, now: number): void {
     claim.epoch++;
     this.#lost++;
@@ -470,7 +471,7 @@ export class NfsClaims implements Arbiter {
 
   validForMs(names: Iterable<string>): number {
     const bootMs = this.#options.bootMs();
-    // Later grants last at least that long, see #lasts.
+    // Later grants are valid for at least this long. See #isProofFresh.
     let endMs = bootMs + silenceMsMax(this.#options.belief);
     for (const name of names) {
       const claim = this.#known.get(name);
@@ -483,13 +484,13 @@ export class NfsClaims implements Arbiter {
     const claim = this.#known.get(name);
     if (claim === undefined) return false;
     if (claim.heapIndex !== -1 && coversAny(mode, claim.refusedModes)) return true;
-    // The table would take a waiter for one name for blocked by another host, and poll for it.
+    // For a single-name waiter, true would make the table poll as if another host held the name.
     if (request.wanted.names.length === 1) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
     return claim.attempts?.keys().some((kept) => !compatible(kept, mode)) ?? false;
   }
 
-  /** Tries again soon at first, then less and less often; the wait note is renewed from time to time. */
+  /** Schedules a retry with exponential backoff, and renews the wait note when it is due. */
   awaitOutside(name: string, mode: Mode, now: number): void {
     const claim = this.#claim(name);
     if (!claim.awaiting) claim.backoffMs = NFS_RETRY_MS_MIN;
@@ -508,12 +509,12 @@ export class NfsClaims implements Arbiter {
     this.#retries.add(claim);
   }
 
-  /** Wipes the wait note when no request waits for the name any more. */
+  /** Clears the wait note when no request waits for the name any more. */
   #calmIfDone(claim: RemoteClaim): void {
     if (!claim.awaiting || claim.heapIndex !== -1 || claim.admissions > 0) return;
     claim.awaiting = false;
     claim.noteDueMs = -Infinity;
-    this.#send(claim, { op: "calm", name: claim.name });
+    this.#send(claim, { op: "clear-wait-note", name: claim.name });
   }
 
   value(name: string): ValueBlock | undefined {
@@ -523,11 +524,11 @@ export class NfsClaims implements Arbiter {
   setValue(command: SetValue, name: string): "later" {
     const claim = this.#claim(name);
     claim.lastSet = command;
-    // When nobody hears the answers, only the last value matters.
+    // Once the session or daemon is closing, nobody receives the responses, so write only the last value.
     const isWanted = () =>
       claim.lastSet === command || (!this.#isClosing && this.#host.hasSession(command.session));
     this.#send(claim, { op: "value", name, text: command.value }, (answer) => {
-      const message = "Cannot set the value of the lock: it is lost";
+      const message = "Cannot set the value: the lock was lost.";
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
       this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
     }, { session: command.session, isWanted });
@@ -536,7 +537,7 @@ export class NfsClaims implements Arbiter {
 
   closeValue(name: string, how: "released" | "died"): void {
     const claim = this.#known.get(name);
-    // Sent at once: the next request may be admitted before the claim is weakened.
+    // Send now, because the next request may be admitted before the claim is downgraded.
     if (claim) this.#free(claim, { op: "close-value", name, how });
   }
 
@@ -546,11 +547,11 @@ export class NfsClaims implements Arbiter {
     now: number,
     answer: (verdict: Verdict, now: number) => void,
   ): void {
-    const message = `Cannot verify a lock on ${name}: the file server does not answer`;
+    const message = `Cannot verify lock "${name}": the NFS server is not responding. Retry later.`;
     const finish = this.#ask<Verdict>(now, answer, { code: "STORE_UNAVAILABLE", message });
     const claim = this.#claim(name);
     this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {
-      // Its time is over.
+      // The query timed out in the queue.
       if (found.type === "done") return;
       if (found.type === "refused") return finish(found.refusal, then);
       if (found.type !== "verified") return finish(false, then);
@@ -563,12 +564,12 @@ export class NfsClaims implements Arbiter {
     const queueing = this.#impatient(session, now);
     const found = new Map<string, Outside>();
     const outsideOf = (name: string) =>
-      found.get(name) ?? unknownOutside(name, "the file server does not answer");
+      found.get(name) ?? unknownOutside(name, "the NFS server is not responding");
     const finish = this.#ask(now, () => done(outsideOf), undefined);
     let open = names.length;
     for (const name of names) {
       const claim = this.#claim(name);
-      // The last known holder stands in for an answer that is late.
+      // Fall back to the last known holder if the read times out.
       if (claim.outside.mode !== null) found.set(name, claim.outside);
       this.#send(claim, { op: "look", name, withValue: name === names[0] }, (answer) => {
         if (answer.type === "refused") found.set(name, { ...NOTHING_OUTSIDE, fault: answer.refusal });
@@ -582,7 +583,8 @@ export class NfsClaims implements Arbiter {
   }
 
   break({ session, name, token, slot, reason: why }: Break, now: number, done: OnBroken): void {
-    const message = `Cannot break ${name} now: the file server does not answer; it may still be broken`;
+    const message =
+      `Cannot break lock "${name}": the NFS server is not responding. The break may still take effect.`;
     const finish = this.#ask(now, done, { code: "STORE_UNAVAILABLE", message });
     this.#lanes.send(COMMON_LANE, { op: "break", name, token, slot, why }, (answer, then) => {
       if (answer.type === "broken") finish(answer.left, then);
@@ -603,8 +605,8 @@ export class NfsClaims implements Arbiter {
   }
 
   /**
-   * Makes a callback for the answer to a question; `otherwise` is the answer when none arrives in time. Later
-   * ones are ignored.
+   * Wraps a callback so that it runs exactly once: with the result, or with `otherwise` after the query
+   * timeout.
    */
   #ask<T>(now: number, answered: (answer: T, now: number) => void, otherwise: T): typeof answered {
     let isOpen = true;
@@ -620,7 +622,7 @@ export class NfsClaims implements Arbiter {
     return finish;
   }
 
-  /** Writes the holder notes of names with new grants, for people at other daemons. */
+  /** Writes the holder notes of names with new grants. */
   #writeHolderNotes(now: number): void {
     this.#notesDueMs = now + NOTE_INTERVAL_MS;
     for (const claim of this.#unnoted.splice(0)) {
@@ -633,7 +635,7 @@ export class NfsClaims implements Arbiter {
     }
   }
 
-  /** Updates the roster. This also detects that a server is back when no lock is requested. */
+  /** Updates the roster. On an idle daemon, this is also what detects that the server has recovered. */
   #sign(now: number): void {
     const { entry, log, belief: { beatMs } } = this.#options;
     this.#isSigning = true;
@@ -642,9 +644,9 @@ export class NfsClaims implements Arbiter {
       this.#isSigning = false;
       const message = answer.type === "refused" ? answer.refusal.message : "";
       // Logged once for each reason.
-      if (message !== "" && message !== this.#unsigned) log.warn("store.roster_unsigned", { message });
+      if (message !== "" && message !== this.#unsigned) log.warn("store.roster_write_failed", { message });
       this.#unsigned = message;
-      // A server that has forgotten the lock on the roster has forgotten that on the journal.
+      // If the server has dropped our roster lock, it has dropped our journal lock too.
       if (answer.type !== "signed") return this.journals.check();
       if (answer.dropped) log.warn("store.locks_dropped", { locks: answer.dropped });
       entry.onTexts(answer.peers);
@@ -656,13 +658,13 @@ export class NfsClaims implements Arbiter {
     if (this.#lost > 0) log.warn("store.claims_lost", { claims: this.#lost });
     this.#lost = 0;
     if (!wasDown && this.#lanes.down) log.error("store.down");
-    if (wasDown && !this.#lanes.down) log.info("store.back");
+    if (wasDown && !this.#lanes.down) log.info("store.recovered");
   }
 
   async close(): Promise<void> {
     this.#isClosing = true;
     let patience: ReturnType<typeof setTimeout> | undefined;
-    // The workers unlock side by side. At the end of the process the kernel closes one file after the other.
+    // Waiting pays off: the workers unlock in parallel, whereas at exit the kernel closes files one by one.
     const patienceMs = CLOSING_MS + (this.available ? this.size * CLOSING_NAME_MS : 0);
     const late = new Promise<void>((resolve) => patience = setTimeout(resolve, patienceMs));
     await Promise.race([this.#lanes.close(), late]);
@@ -688,20 +690,20 @@ export class NfsClaims implements Arbiter {
     claim.errands++;
     this.#lanes.send(claim.lane, operation, (answer, now) => {
       claim.errands--;
-      // After a loss nothing is granted by older answers: a lane answers in order.
+      // A worker's results arrive in order, so no older grant can arrive after this loss.
       if (answer.type === "lost" && claim.given) this.#lose(claim, now);
       answered?.(answer, now);
       this.#forgetIfIdle(claim);
     }, queueing);
   }
 
-  /** Sends an operation that other hosts wait for. */
+  /** Sends an operation with priority, because other hosts may be waiting for it. */
   #free(claim: RemoteClaim, operation: Operation): void {
     this.#send(claim, operation, undefined, { isUrgent: true });
   }
 
   #forgetIfIdle(claim: RemoteClaim): void {
-    // It may be forgotten already, and its name asked for again.
+    // The claim may already have been removed, and replaced by a new claim for the same name.
     if (this.#known.get(claim.name) !== claim) return;
     const { name, wanted, errands, awaiting, heapIndex, unnoted, continuing, attempts } = claim;
     const isUsed = wanted !== "NL" || errands + continuing + claim.admissions > 0 || attempts?.size;
@@ -709,7 +711,7 @@ export class NfsClaims implements Arbiter {
   }
 }
 
-/** Most unanswered searches for sessions: those of clients that have left stay queued until their turn. */
+/** Maximum pending session lookups. Those of disconnected clients stay queued until their batch is due. */
 export const SEARCHES_MAX = 10_000;
 
 interface Search {
@@ -718,7 +720,7 @@ interface Search {
   readonly found: (session: TakenSession | Fault | undefined) => void;
 }
 
-/** The searches that are sent together when the last ones are answered. */
+/** Lookups that are sent as one batch when the previous batch completes. */
 interface Searches {
   readonly isTaken: boolean;
   isSent: boolean;
@@ -727,7 +729,7 @@ interface Searches {
 
 type LeftAnswered = (left: LeftNames, now: number) => void;
 
-/** The journals of a directory on NFS. They are written a little later than the answers of the daemon. */
+/** The main thread's proxy for the journals on NFS. Writes are asynchronous, and may lag behind responses. */
 class RemoteJournals implements SessionJournals {
   isLong = false;
   onFailed?: NonNullable<SessionJournals["onFailed"]>;
@@ -739,17 +741,17 @@ class RemoteJournals implements SessionJournals {
   #isSaving = false;
   #hasFailed = false;
   #isOutdated = false;
-  /** Who waits for the locks of dead daemons. */
+  /** Callbacks waiting for the list of abandoned locks. */
   readonly #lists = new Set<LeftAnswered>();
   #isListing = false;
-  readonly #searches = new Shares("the limit for searches in journals", SEARCHES_MAX);
+  readonly #searches = new Shares("pending session lookups", SEARCHES_MAX);
   readonly #toFind: Searches = { isTaken: false, isSent: false, next: [] };
   readonly #toTake: Searches = { isTaken: true, isSent: false, next: [] };
-  /** Who waits for the changes that were sent, and who for those that are sent next. */
+  /** Callbacks waiting for the write in flight, and for the next write. */
   #afterSent: (() => void)[] = [];
   readonly #afterNext: (() => void)[] = [];
 
-  /** `inTime` returns a callback that is called with nothing if no answer arrives in time. */
+  /** `withTimeout` wraps a callback so that it receives an empty result on timeout. */
   constructor(lanes: Lanes, inTime: (done: LeftAnswered) => LeftAnswered) {
     this.#lanes = lanes;
     this.#inTime = inTime;
@@ -768,8 +770,8 @@ class RemoteJournals implements SessionJournals {
   }
 
   /**
-   * Lets `enter` save a session that was taken, and strikes out the requests that it returns, in one write. A
-   * lock that did not go on would else do so at the next daemon, by the mark of its successor.
+   * Runs `enter`, which journals a restored session, and tombstones the requests that it returns in the same
+   * write. Otherwise the next daemon could restore a lost lock on the strength of a later holder's mark.
    */
   continued(session: string, enter: () => readonly number[]): void {
     const wasSaving = this.#isSaving;
@@ -785,7 +787,7 @@ class RemoteJournals implements SessionJournals {
     else (this.#entries.length > 0 || this.#isWhole ? this.#afterNext : this.#afterSent).push(done);
   }
 
-  /** Sends all changes since the last time. */
+  /** Sends all pending changes to the worker. */
   #save(): void {
     const [entries, isWhole] = [this.#entries, this.#isWhole];
     if (entries.length + this.#continued.length === 0 && !isWhole) return;
@@ -808,7 +810,7 @@ class RemoteJournals implements SessionJournals {
     );
   }
 
-  /** Finds out whether the journal can be written: a daemon without requests would never notice. */
+  /** Probes whether the journal is still writable, which an idle daemon would otherwise never find out. */
   check(): void {
     this.#lanes.send(
       COMMON_LANE,
@@ -839,7 +841,7 @@ class RemoteJournals implements SessionJournals {
     if (refusal) {
       return void proceed({
         code: "STORE_UNAVAILABLE",
-        message: `Cannot look for the session now: ${refusal}`,
+        message: `Cannot look up the session: ${refusal}. Retry later.`,
       });
     }
     this.#searches.add(account, 1);
@@ -852,8 +854,8 @@ class RemoteJournals implements SessionJournals {
   }
 
   /**
-   * Searches once for all who have asked so far. After a restart all clients come at once: if they were
-   * served one by one, most would ask anew before their turn, and next to none would get through.
+   * Sends all pending lookups as one operation. After a restart all clients resume at once. Served one by
+   * one, most would time out and retry, and almost none would get through.
    */
   #search(batch: Searches): void {
     const searches = batch.next.splice(0);
@@ -881,7 +883,7 @@ class RemoteJournals implements SessionJournals {
     if (!this.#isListing) this.#list();
   }
 
-  /** Reads the journals once for all who have asked so far. */
+  /** Reads the journals once for all pending list requests. */
   #list(): void {
     const lists = [...this.#lists];
     this.#isListing = lists.length > 0;
@@ -908,45 +910,45 @@ function unionOf(one: Mode, other: Mode): Mode {
   return unionOfSet(MODE_BIT[one] | MODE_BIT[other]);
 }
 
-/** One name that this daemon claims, waits for, or has asked about; a worker has its file open. */
+/** The state of a name that this daemon claims, waits for or is querying. A worker owns its file. */
 export class RemoteClaim implements Timed {
-  /** The claim that the worker was last told to have. */
+  /** The mode last requested from the worker. */
   wanted: Mode = "NL";
-  /** Whether a lock was granted under it since it was NL. */
+  /** Whether a lock has been granted since the claim was last NL. */
   given = false;
-  /** When its last proof began: milliseconds since the start of the machine. */
+  /** When the last proof started, in milliseconds since boot. */
   provenMs = -Infinity;
-  /** The descriptor of its locks, while it is valid. */
+  /** The descriptor that holds the kernel locks while the claim is valid. */
   descriptor = -1;
   epoch = 0;
-  /** The account of the first grant under it, which decides the priority of its heartbeats. */
+  /** The account of the first grant, which determines heartbeat priority. */
   account = "";
-  /** The last request to set its value. */
+  /** The latest request to set the value block. */
   lastSet: SetValue | undefined;
-  /** Number of locks of a dead daemon that are being continued. */
+  /** Number of dead daemons' locks that are being restored. */
   continuing = 0;
-  /** Number of unanswered operations. */
+  /** Number of pending operations. */
   errands = 0;
-  /** Number of admissions among them. */
+  /** Number of pending operations that are admissions. */
   admissions = 0;
-  /** The number of attempts for this name and others, by {@link Attempt.keeps}. */
+  /** Number of multi-name attempts that include this name, by {@link Attempt.keeps}. */
   attempts: Map<Mode, number> | undefined;
-  /** Whether a proof was requested. */
+  /** Whether a heartbeat is in flight. */
   beating = false;
   /** The value block at the last grant. */
   value: ValueBlock | undefined = undefined;
-  /** The last known locks of others. */
+  /** Other processes' locks as last read. */
   outside: Outside = NOTHING_OUTSIDE;
   /** Whether a lock was granted or weakened since the last holder note. */
   unnoted = false;
-  /** Whether a request waits for a lock of others. */
+  /** Whether a local request is waiting for another process's lock. */
   awaiting = false;
   /** The set of modes that were refused since the last try was scheduled. */
   refusedModes = 0;
-  /** When the wait note is to be renewed: monotonic milliseconds. */
+  /** The monotonic time at which to renew the wait note. */
   noteDueMs = -Infinity;
   backoffMs = 0;
-  /** When the holder elsewhere was last asked for: monotonic milliseconds. */
+  /** The monotonic time at which the holder note was last requested. */
   toldMs = -Infinity;
   /** When to try again. */
   dueMs = 0;

@@ -1,12 +1,11 @@
 /**
- * The roster: the daemons that use a directory on NFS. It is a single file, in which each daemon has a place
- * for a text about itself, and a lock that shows that it lives. There is no file for each daemon, since names
- * are not coherent between hosts, while uncached reads are.
+ * The roster lists the daemons that use a directory on NFS. Each daemon has a fixed-size entry, and holds a
+ * lock that shows it is alive. The roster is a single file because directory listings are not coherent
+ * between hosts, whereas uncached reads are.
  *
- * An NFSv4 server takes two hosts with one name for one host that was restarted. Then each destroys the locks
- * of the other, without notice (Linux `Documentation/filesystems/nfs/client-identifier.rst`). No mount option
- * shows that, so daemons compare their hosts here. A daemon must not serve beside another host that the
- * server takes for its own.
+ * An NFSv4 server treats two hosts with the same name as one host that has rebooted, so each silently
+ * destroys the other's locks (Linux `Documentation/filesystems/nfs/client-identifier.rst`). No mount option
+ * reveals this, so daemons compare their host identities here, and one of them exits on a collision.
  *
  * @module
  */
@@ -14,14 +13,14 @@ import { ERRNO, errnoName, lockRefused } from "../../../../ffi/errno.ts";
 import { type FileCalls, LOCK_UNLOCK, LOCK_WRITE, type OpenMode } from "../../../../ffi/file_calls.ts";
 
 /**
- * The identity of a host for the server, and the properties by which daemons distinguish two hosts that it
- * confuses.
+ * How the NFS server identifies a host, plus the properties that distinguish two hosts with the same
+ * identity.
  */
 export interface HostIdentity {
   readonly hostname: string;
-  /** The unique id that an administrator has set for the host; else empty. */
+  /** The NFS client identifier, if an administrator has set one, or an empty string. */
   readonly identifier: string;
-  /** Changes with each start of the kernel. */
+  /** Changes with every boot. */
   readonly bootId: string;
   /** The address of the host, as its kernel reported it to the server. */
   readonly address: string;
@@ -29,20 +28,20 @@ export interface HostIdentity {
 
 /** The roster entry of a daemon. */
 export interface RosterText extends HostIdentity {
-  /** For people, e.g. `app3[4711]`. */
+  /** The display name, e.g. `app3[4711]`. */
   readonly daemon: string;
-  /** When the daemon was started, and when it wrote this: milliseconds since 1970. */
+  /** When the daemon started, and when it wrote this entry, in Unix milliseconds. */
   readonly since: number;
   readonly written: number;
 }
 
-/** Whether a server takes two different hosts for one. */
+/** Whether two different hosts have the same NFS client identity. */
 export function areTwins(one: HostIdentity, other: HostIdentity): boolean {
   const sameName = one.hostname === other.hostname && one.identifier === other.identifier;
   return sameName && (one.bootId !== other.bootId || one.address !== other.address);
 }
 
-/** Parses the text of a daemon; returns undefined for an invalid one. */
+/** Parses a roster entry, or returns undefined if it is invalid. */
 export function parseRosterText(text: string): RosterText | undefined {
   try {
     const found = JSON.parse(text) as RosterText;
@@ -62,15 +61,15 @@ export interface RegistrationOptions {
   readonly host: HostIdentity;
   /** The wall clock, in milliseconds since 1970. */
   readonly wallMs: () => number;
-  /** Called with an older daemon on another host that the server takes for this one. */
+  /** Called with an older daemon on another host that has our NFS client identity. */
   readonly onTwin: (twin: RosterText) => void;
 }
 
-/** Makes the entry of one daemon, and checks those of others. */
+/** Produces this daemon's roster entry, and checks the other entries for identity collisions. */
 export class Registration {
   readonly #options: RegistrationOptions;
   readonly #since: number;
-  /** The texts of others at the last check. */
+  /** The other daemons' entries at the last check. */
   #seen: ReadonlySet<string> | undefined;
 
   constructor(options: RegistrationOptions) {
@@ -78,15 +77,15 @@ export class Registration {
     this.#since = options.wallMs();
   }
 
-  /** Returns the text that the daemon writes now. */
+  /** Returns this daemon's entry with the current time. */
   text(): string {
     const { daemon, host, wallMs } = this.#options;
     return JSON.stringify({ daemon, ...host, since: this.#since, written: wallMs() } satisfies RosterText);
   }
 
   /**
-   * Checks the texts of others. Of two confused hosts the later daemon has to stop, so that one of them
-   * stays; one that no longer writes is dead.
+   * Checks the other entries. On a collision, only the daemon that started later exits. An unchanged entry
+   * belongs to a dead daemon and is ignored.
    */
   onTexts(texts: readonly string[]): void {
     const { host, daemon, onTwin } = this.#options;
@@ -101,11 +100,11 @@ export class Registration {
   }
 }
 
-/** Size of a place in bytes; a text must be shorter. */
+/** The size of a roster slot. An entry must be shorter. */
 export const PLACE_BYTES = 512;
-/** Places in a roster: the maximum of daemons of a directory. */
+/** The number of roster slots, which limits the daemons per directory. */
 export const PLACES = 64;
-/** Offset of the locks: after all places. */
+/** The offset of the liveness locks, beyond all entries. */
 const LOCKS_AT = 2 ** 40;
 
 /** The roster is unusable; the message says why. */
@@ -125,14 +124,14 @@ export class Roster {
     this.#path = path;
   }
 
-  /** Its descriptor; negative while it is closed. */
+  /** The descriptor, or a negative number while the file is closed. */
   get fd(): number {
     return this.#fd;
   }
 
   /**
-   * Writes the text of this daemon, taking a place if it has none, and returns the texts of all others.
-   * Throws a RosterError.
+   * Writes this daemon's entry, acquiring a slot if necessary, and returns the other entries. Throws a
+   * RosterError.
    */
   sign(text: string): string[] {
     this.#open("open-or-create");
@@ -141,10 +140,12 @@ export class Roster {
       if (answer >= 0) this.#place = place;
       else if (!lockRefused(-answer)) throw this.#failed("lock", answer);
     }
-    if (this.#place < 0) throw new RosterError(`Cannot sign ${this.#path}: ${PLACES} daemons stand in it`);
+    if (this.#place < 0) {
+      throw new RosterError(`Cannot register in ${this.#path}: the limit of ${PLACES} daemons is reached.`);
+    }
     const encoded = new TextEncoder().encode(text);
     if (encoded.length >= PLACE_BYTES) {
-      throw new RosterError(`Cannot sign ${this.#path}: the text is too long`);
+      throw new RosterError(`Cannot register in ${this.#path}: this daemon's entry is too long.`);
     }
     const bytes = new Uint8Array(PLACE_BYTES).fill(0x20);
     bytes.set(encoded);
@@ -154,7 +155,9 @@ export class Roster {
     return [...this.read().values()];
   }
 
-  /** Returns the texts of all others, by their places; none when there is no roster. Throws a RosterError. */
+  /**
+   * Returns the other daemons' entries by slot, or none if the roster does not exist. Throws a RosterError.
+   */
   read(): Map<number, string> {
     const texts = new Map<number, string>();
     if (!this.#open("existing")) return texts;
@@ -169,12 +172,12 @@ export class Roster {
     return texts;
   }
 
-  /** Whether the daemon in a place lives, by its lock. */
+  /** Whether the daemon in a slot still holds its liveness lock. */
   lives(place: number): boolean {
     return this.#calls.conflicting(this.#fd, LOCK_WRITE, LOCKS_AT + place, 1) === LOCK_WRITE;
   }
 
-  /** Releases the place. */
+  /** Clears our entry and releases its slot. */
   close(): void {
     if (this.#fd < 0) return;
     if (this.#place >= 0 && !this.#calls.isBroken(this.#fd)) {
@@ -185,7 +188,7 @@ export class Roster {
     this.#fd = this.#place = -1;
   }
 
-  /** Opens the file, again if its locks were lost. Returns false when it does not exist. */
+  /** Opens the file, or reopens it if its locks were lost. Returns false if it does not exist. */
   #open(mode: OpenMode): boolean {
     if (this.#fd >= 0 && this.#calls.isBroken(this.#fd)) this.close();
     if (this.#fd < 0) this.#fd = this.#calls.open(this.#path, mode);
@@ -196,6 +199,6 @@ export class Roster {
 
   #failed(verb: string, answer: number): RosterError {
     const fault = answer < 0 ? errnoName(-answer) : "the disk is full";
-    return new RosterError(`Cannot ${verb} ${this.#path}: ${fault}`);
+    return new RosterError(`Cannot ${verb} ${this.#path}: ${fault}.`);
   }
 }

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Makes etcd_pb.ts from ../etcd.proto. Needs npm; only whoever changes the .proto runs it (`deno task etcd-proto`), its result is committed.
+# Generates etcd_pb.ts from ../etcd.proto. Requires npm. After changing the .proto, run
+# `deno task etcd-proto` and commit the result.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 scratch=$(mktemp -d)

@@ -1,19 +1,18 @@
 /**
- * Runs one process of etcd, and manages the directory of its member, which belongs to one daemon at a time.
- * The process has a separate process group. So Ctrl-C in a terminal reaches only the daemon, which then stops
- * the process.
+ * Runs an etcd child process and manages the member's directory, which one daemon locks at a time. etcd runs
+ * in its own process group, so Ctrl-C in a terminal reaches only the daemon, which then stops etcd.
  *
- * When a daemon is killed, its etcd keeps running as a member, with its ports and data. So the process id is
- * stored in the directory, and the next daemon ends that process before it starts another one.
+ * If the daemon is killed, etcd keeps running and holds on to its ports and data. Its pid is therefore stored
+ * in the directory, and the next daemon terminates the orphan before starting a new process.
  *
- * Source: proc_pid_stat(5): the name in brackets, and field 22, the start time; together they identify a
- * process. Field 20 is its number of threads: the first one may have ended, as the state in field 3 says,
- * while others still have its ports.
+ * Source: proc_pid_stat(5). The name in parentheses and the start time (field 22) guard against pid reuse.
+ * The thread count (field 20) matters because the state (field 3) can show a zombie main thread while other
+ * threads still hold the ports.
  *
  * @module
  */
 import { lstatSync } from "node:fs";
-import { setTimeout as rest } from "node:timers/promises";
+import { setTimeout as sleep } from "node:timers/promises";
 import { type KernelTextCalls, type Libc, readKernelText } from "../../../../ffi/libc.ts";
 import { assert } from "../../../runtime/assert.ts";
 import type { Log } from "../../../runtime/log.ts";
@@ -30,31 +29,31 @@ import {
 const PROGRAM = "etcd";
 /** The oldest supported version. */
 const VERSION_LEAST = [3, 4] as const;
-/** Number of its last messages that are kept. */
+/** How many recent error messages are kept to explain an exit. */
 const MESSAGES_MAX = 5;
 /** Log levels that are forwarded. Warnings about unreachable members would come every few seconds. */
 const LOUD = new Set(["error", "dpanic", "panic", "fatal"]);
 /** Log fields that are dropped. The others carry details, such as the name of a rejected variable. */
 const LOG_METADATA = new Set(["ts", "caller", "logger", "stacktrace"]);
-/** Time limit for a regular stop, in milliseconds: it may have to transfer its leadership. */
+/** Timeout for a graceful shutdown, which may include a leadership transfer. */
 const STOP_MS = 5_000;
 
-/** The end of a process. */
+/** How an etcd process exited. */
 export interface End {
   readonly code: number;
   readonly signal: string | null;
-  /** Its last messages. */
-  readonly said: string;
+  /** The last error messages that etcd logged. */
+  readonly output: string;
 }
 
-/** A running process of etcd. */
+/** A running etcd process. */
 export class EtcdProcess {
   readonly pid: number;
-  /** Resolves when it has ended for any reason. */
+  /** Resolves when the process exits. */
   readonly ended: Promise<End>;
   readonly #child: Deno.ChildProcess;
   readonly #log: Log;
-  readonly #said: string[] = [];
+  readonly #output: string[] = [];
   #wasPlain = false;
   #isOver = false;
 
@@ -66,7 +65,7 @@ export class EtcdProcess {
     this.ended = this.#run();
   }
 
-  /** Stops the process, and kills it after a time limit. */
+  /** Sends SIGTERM, then SIGKILL after a timeout. */
   async stop(): Promise<End> {
     this.#signal("SIGTERM");
     const timer = setTimeout(() => this.kill(), STOP_MS);
@@ -75,7 +74,6 @@ export class EtcdProcess {
     return end;
   }
 
-  /** Kills the process. */
   kill(): void {
     this.#signal("SIGKILL");
   }
@@ -89,7 +87,7 @@ export class EtcdProcess {
     const { code, signal } = await this.#child.status;
     this.#isOver = true;
     await listening;
-    return { code, signal, said: this.#said.join("; ") };
+    return { code, signal, output: this.#output.join("; ") };
   }
 
   async #listen(): Promise<void> {
@@ -103,31 +101,31 @@ export class EtcdProcess {
   }
 
   #hear(line: string): void {
-    const { level, said, isFault } = parseLine(line);
+    const { level, output, isFault } = parseLine(line);
     const isLoud = level === undefined || LOUD.has(level);
-    if (isLoud) this.#log.warn("etcd.says", { said });
-    // Of lines that are no JSON, the first has the reason; later ones are its stack or the usage text.
+    if (isLoud) this.#log.warn("etcd.output", { output });
+    // In a run of non-JSON lines, only the first gives the cause. The rest is a stack trace or usage text.
     const isRest = level === undefined && this.#wasPlain;
     this.#wasPlain = level === undefined;
     if (isRest || (!isLoud && !isFault)) return;
-    this.#said.push(said);
-    if (this.#said.length > MESSAGES_MAX) this.#said.shift();
+    this.#output.push(output);
+    if (this.#output.length > MESSAGES_MAX) this.#output.shift();
   }
 }
 
-/** Checks that there is a supported version of etcd. Throws a {@link MemberError}. */
+/** Throws a {@link MemberError} unless a supported etcd version is installed. */
 export async function checkProgram(): Promise<void> {
   const text = await askVersion();
   const [, version = "", major, minor] = /^etcd Version: ((\d+)\.(\d+)\S*)/m.exec(text) ?? [];
   const [majorLeast, minorLeast] = VERSION_LEAST;
   if (Number(major) > majorLeast || (Number(major) === majorLeast && Number(minor) >= minorLeast)) return;
-  const found = version === "" ? "that program does not tell its version" : `it has version ${version}`;
-  throw new MemberError(`Cannot run etcd: ${found}, want ${majorLeast}.${minorLeast} or later`);
+  const found = version === "" ? "`etcd --version` printed no version" : `found version ${version}`;
+  throw new MemberError(`Cannot run etcd: ${found}. Install etcd ${majorLeast}.${minorLeast} or later.`);
 }
 
 /**
- * Checks that the ports of this member are free. Another etcd there would answer instead of ours, which could
- * not even start. Throws a {@link MemberError}.
+ * Throws a {@link MemberError} unless this member's ports are free. Otherwise our etcd would fail to start,
+ * and another etcd on those ports could be mistaken for it.
  */
 export function checkPorts({ self }: Pick<ManagedCluster, "self">): void {
   for (const port of [self.port, self.port + 1]) {
@@ -137,9 +135,9 @@ export function checkPorts({ self }: Pick<ManagedCluster, "self">): void {
       if (!(cause instanceof Error)) throw cause;
       const where = hostName({ host: listenHost(self), port });
       const advice = cause instanceof Deno.errors.AddrInUse
-        ? "; is it an etcd of the system? Stop it, or choose other ports"
+        ? " If a system etcd service is running, stop it or choose other ports in --etcd-managed."
         : "";
-      throw new MemberError(`Cannot run etcd: cannot listen on ${where}: ${cause.message}${advice}`, {
+      throw new MemberError(`Cannot run etcd: cannot listen on ${where}: ${cause.message}.${advice}`, {
         cause,
       });
     }
@@ -159,7 +157,7 @@ function spawn(args: readonly string[]): Deno.ChildProcess {
   try {
     return new Deno.Command(PROGRAM, {
       args: [...args],
-      // Only the daemon sends notifications to systemd.
+      // Prevent etcd from sending its own readiness notification to systemd.
       env: { NOTIFY_SOCKET: "" },
       stdin: "null",
       stdout: "null",
@@ -174,41 +172,41 @@ function spawn(args: readonly string[]): Deno.ChildProcess {
 function explained(error: unknown): unknown {
   const { NotFound, NotCapable } = Deno.errors;
   if (error instanceof NotFound) {
-    const advice = "want it in PATH (Debian: apt-get install etcd-server)";
-    return new MemberError(`Cannot run etcd: it is not installed, ${advice}`, { cause: error });
+    const advice = "Install it (on Debian: apt-get install etcd-server).";
+    return new MemberError(`Cannot run etcd: it was not found in PATH. ${advice}`, { cause: error });
   }
   if (error instanceof NotCapable) {
-    return new MemberError("Cannot run etcd: no permission, want --allow-run=etcd", { cause: error });
+    return new MemberError("Cannot run etcd: permission denied. Run Deno with --allow-run=etcd.", {
+      cause: error,
+    });
   }
   return error;
 }
 
-/**
- * Parses a line of etcd's log. The lines are JSON, except before the log is set up, and after it was closed.
- */
+/** Parses an etcd log line. Lines are JSON, except before the logger is set up and after it is closed. */
 function parseLine(
   line: string,
-): { readonly level?: string; readonly said: string; readonly isFault: boolean } {
+): { readonly level?: string; readonly output: string; readonly isFault: boolean } {
   try {
     const { level, msg, error, ...fields } = JSON.parse(line);
     const isFault = typeof error === "string";
     if (typeof msg === "string") {
       const details = Object.entries(fields).filter(([key]) => !LOG_METADATA.has(key))
         .map(([key, value]) => `${key}=${JSON.stringify(value)}`);
-      return { level, said: [isFault ? `${msg}: ${error}` : msg, ...details].join(" "), isFault };
+      return { level, output: [isFault ? `${msg}: ${error}` : msg, ...details].join(" "), isFault };
     }
   } catch (error) {
     if (!(error instanceof SyntaxError)) throw error;
   }
-  return { said: line, isFault: false };
+  return { output: line, isFault: false };
 }
 
 const SIGKILL = 9;
 const SIGTERM = 15;
-/** Interval of the checks whether a process has ended, and their number before it is killed. */
+/** The polling interval while an orphan shuts down, and the number of polls before SIGKILL. */
 const LOOK_MS = 50;
 const LOOKS_MAX = 100;
-/** Indices of the fields after the name: the third field is the first of them. */
+/** Indices into the /proc/PID/stat fields after the name, which start with field 3. */
 const STATE_AT = 3 - 3;
 const THREADS_AT = 20 - 3;
 const START_AT = 22 - 3;
@@ -216,43 +214,44 @@ const START_AT = 22 - 3;
 /** The required system calls. */
 export type ProcessCalls = KernelTextCalls & Pick<Libc, "kill">;
 
-/** The locked directory of a member, until it is disposed. */
+/** A member's directory, locked until this object is disposed. */
 export class MemberDirectory implements Disposable {
   readonly #cluster: ManagedCluster;
   readonly #file: Deno.FsFile;
   readonly #calls: ProcessCalls;
 
-  /**
-   * Creates the directory if it is missing, and locks it. Throws a {@link MemberError}, or an error of the
-   * operating system.
-   */
+  /** Creates the directory if necessary and locks it. Throws a {@link MemberError} or an OS error. */
   constructor(cluster: ManagedCluster, calls: ProcessCalls) {
     const { directory } = cluster;
     this.#cluster = cluster;
     this.#calls = calls;
     const path = `${directory}/etcd.pid`;
     // Accessible to this user only, as etcd requires.
-    this.#file = orSay(`Cannot make the directory ${JSON.stringify(directory)}`, () => {
-      // Data that is overlooked would let tokens begin anew.
+    this.#file = orSay(`Cannot create the directory ${JSON.stringify(directory)}`, () => {
+      // Ignoring data that was put in the wrong place would reset the fencing tokens.
       if (lstatSync(`${directory}/member`, { throwIfNoEntry: false })) {
         const wanted = `${dataDirectory(cluster)}/member`;
         throw new MemberError(
-          `Cannot run a member of etcd: there is data in ${directory}/member, want it in ${wanted}`,
+          `Cannot run etcd: found misplaced data in ${directory}/member. Move it to ${wanted}.`,
         );
       }
       Deno.mkdirSync(dataDirectory(cluster), { recursive: true, mode: 0o700 });
-      // The owner of the directory could lead root to any file.
+      // With a symlink, the directory's owner could make a daemon running as root overwrite any file.
       if (lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink()) {
-        throw new MemberError(`Cannot run a member of etcd: ${path} is a symbolic link, want a file`);
+        throw new MemberError(`Cannot run etcd: ${path} is a symbolic link. Remove it.`);
       }
       return Deno.openSync(path, { create: true, read: true, write: true });
     });
     if (this.#file.tryLockSync(true)) return;
     this.#file.close();
-    throw new MemberError(`Cannot run a member of etcd in ${JSON.stringify(directory)}: another daemon does`);
+    throw new MemberError(
+      `Cannot run etcd: another daemon is using ${
+        JSON.stringify(directory)
+      }. Stop it, or use another directory.`,
+    );
   }
 
-  /** Whether the member has taken part in decisions here; etcd checks the same sign: its log. */
+  /** Whether the member has Raft history. Like etcd, this checks for a write-ahead log. */
   get hasPast(): boolean {
     try {
       return [...Deno.readDirSync(logDirectory(this.#cluster))].some(({ name }) => name.endsWith(".wal"));
@@ -262,9 +261,9 @@ export class MemberDirectory implements Disposable {
     }
   }
 
-  /** Removes the remaining data of a member without its log, so that the next one does not use it. */
+  /** Removes the leftover data of a member that has no write-ahead log, so that a new member starts clean. */
   clear(): void {
-    assert(!this.hasPast, "only what is worth nothing is removed");
+    assert(!this.hasPast, "data with a write-ahead log is never removed");
     try {
       Deno.removeSync(`${dataDirectory(this.#cluster)}/member`, { recursive: true });
     } catch (error) {
@@ -272,39 +271,39 @@ export class MemberDirectory implements Disposable {
     }
   }
 
-  /** Stores the id of the present process, whatever its name: just after its start it has its parent's. */
+  /** Writes the pid file. The process name is not checked, because it is still the parent's until exec. */
   note(pid: number): void {
     this.#file.truncateSync();
     this.#file.seekSync(0, Deno.SeekMode.Start);
     this.#file.writeSync(new TextEncoder().encode(`${pid} ${this.#describe(pid)?.start ?? ""}\n`));
   }
 
-  /** Ends the process of a previous daemon, if there is one. Resolves to its id. */
+  /** Terminates an etcd process left behind by a previous daemon. Resolves to its pid, if there was one. */
   async endOrphan(): Promise<number | undefined> {
     const buffer = new Uint8Array(64);
     const length = this.#file.readSync(buffer) ?? 0;
     const [pid = 0, start] = new TextDecoder().decode(buffer.subarray(0, length)).split(" ").map(Number);
     const lives = () => {
       const found = this.#describe(pid);
-      // A wrapper may have run `etcd-3.5`.
+      // Match a substring, because a wrapper script may exec a name such as `etcd-3.5`.
       return found?.name.includes(PROGRAM) && found.start === start;
     };
     if (!lives()) return undefined;
     for (let looks = 0; lives(); looks++) {
       if (looks === 0) this.#calls.kill(pid, SIGTERM);
       else if (looks === LOOKS_MAX) this.#calls.kill(pid, SIGKILL);
-      await rest(LOOK_MS);
+      await sleep(LOOK_MS);
     }
     return pid;
   }
 
   [Symbol.dispose](): void {
-    // A child process that is just starting has a copy of the descriptor, which would keep the lock.
+    // Unlock explicitly: a child between fork and exec shares the descriptor, and would keep the lock.
     this.#file.unlockSync();
     this.#file.close();
   }
 
-  /** Returns the name of a process and when it was started; undefined: it has ended. */
+  /** Returns a process's name and start time, or undefined if it has exited. */
   #describe(pid: number): { readonly name: string; readonly start: number } | undefined {
     const text = readKernelText(this.#calls, `/proc/${pid}/stat`);
     const [, name, fields] = /^\d+ \((.*)\) (.*)$/s.exec(text ?? "") ?? [];

@@ -1,5 +1,6 @@
 /**
- * An etcd cluster whose members are run by the daemons: its hosts, and the arguments of etcd. Pure.
+ * Describes a managed etcd cluster, in which each daemon runs one member, and builds etcd's arguments. No
+ * I/O.
  *
  * Source: https://etcd.io/docs/v3.5/op-guide/configuration/
  *
@@ -9,23 +10,23 @@ import { isIP, isIPv6 } from "node:net";
 
 /** The address of one member. */
 export interface MemberHost {
-  /** An address (IPv6 without brackets) or a name. */
+  /** A host name or IP address (IPv6 without brackets). */
   readonly host: string;
-  /** The port for daemons. The other members use the next one. */
+  /** The client port. The peer port is `port + 1`. */
   readonly port: number;
 }
 
 /** A cluster, and this daemon's member of it. */
 export interface ManagedCluster {
-  /** One host for each member, the same on all of them. */
+  /** One host per member. Every daemon must be configured with the same list. */
   readonly hosts: readonly MemberHost[];
-  /** One of them. */
+  /** This daemon's entry in `hosts`. */
   readonly self: MemberHost;
   /** Directory of the member; created if missing. */
   readonly directory: string;
-  /** Whether a new cluster may be founded. */
+  /** Whether a new cluster may be bootstrapped. */
   readonly bootstrap: boolean;
-  /** Paths of PEM files, for members and daemons alike; undefined: no TLS. */
+  /** Paths of the PEM files for both client and peer connections. Undefined disables TLS. */
   readonly tls: { readonly ca: string; readonly cert: string; readonly key: string } | undefined;
 }
 
@@ -42,25 +43,25 @@ export interface InitialMember {
 
 /** How a member starts. */
 export interface Start {
-  /** `new`: founds the cluster. `existing`: has data, or was added by the other members. */
+  /** `new` bootstraps the cluster. `existing` is for a member that has data or was added by its peers. */
   readonly state: "new" | "existing";
   readonly members: readonly InitialMember[];
 }
 
-/** Distinguishes the cluster from others that were founded by mistake at the same addresses. */
+/** Distinguishes the cluster from others that were bootstrapped by mistake at the same addresses. */
 const TOKEN = "distrilock-managed";
 
-/** Returns the name of a host, unique among all hosts. */
+/** Returns `host:port`, which also serves as the unique member name. */
 export function hostName({ host, port }: MemberHost): string {
   return isIPv6(host) ? `[${host}]:${port}` : `${host}:${port}`;
 }
 
-/** Returns the URL of a member for daemons. */
+/** Returns the URL at which daemons reach a member. */
 export function clientUrl({ tls }: Pick<ManagedCluster, "tls">, host: MemberHost): string {
   return `${tls ? "https" : "http"}://${hostName(host)}`;
 }
 
-/** Returns the URL of a member for the other members. */
+/** Returns the URL at which the other members reach a member. */
 export function peerUrl({ tls }: Pick<ManagedCluster, "tls">, { host, port }: MemberHost): string {
   return clientUrl({ tls }, { host, port: port + 1 });
 }
@@ -70,14 +71,14 @@ export function otherHosts({ hosts, self }: ManagedCluster): MemberHost[] {
   return hosts.filter((host) => hostName(host) !== hostName(self));
 }
 
-/** Returns all hosts as founders of the cluster. */
+/** Returns the `--initial-cluster` entries for bootstrapping, one per host. */
 export function founders(cluster: ManagedCluster): InitialMember[] {
   return cluster.hosts.map((host) => ({ name: hostName(host), peerUrl: peerUrl(cluster, host) }));
 }
 
 /**
- * Returns the address on which to listen. A name may stand for an address that only others see, so then it is
- * all addresses.
+ * Returns the address to bind. A host name may resolve to an address that is not local, as behind NAT, so
+ * names bind all interfaces.
  */
 export function listenHost({ host }: MemberHost): string {
   if (isIP(host)) return host;
@@ -94,18 +95,19 @@ export function logDirectory(cluster: Pick<ManagedCluster, "directory">): string
   return `${dataDirectory(cluster)}/member/wal`;
 }
 
-/** More authorities than a cluster has, also while they are replaced, and fewer than the public ones. */
+/** More CAs than a cluster needs even during a rotation, but fewer than a public CA bundle contains. */
 const AUTHORITIES_MAX = 20;
 
-/** Throws a {@link MemberError} for a PEM text that seems to be the system's bundle of public authorities. */
+/** Throws a {@link MemberError} if the PEM data looks like the system's bundle of public CAs. */
 export function checkAuthorities(pem = ""): void {
   const count = pem.split("-----BEGIN CERTIFICATE-----").length - 1;
   if (count <= AUTHORITIES_MAX) return;
-  const why = `--etcd-ca has ${count} authorities, and every certificate of theirs would open all locks`;
-  throw new MemberError(`Cannot run etcd: ${why}; want one for this cluster alone`);
+  const why =
+    `--etcd-ca contains ${count} CAs, and any certificate they issue would have access to all locks`;
+  throw new MemberError(`Cannot run etcd: ${why}. Use a CA dedicated to this cluster.`);
 }
 
-/** Returns the arguments of etcd. */
+/** Returns etcd's command-line arguments. */
 export function memberArguments(cluster: ManagedCluster, { state, members }: Start): string[] {
   const { self, tls } = cluster;
   const [client, peer] = [clientUrl(cluster, self), peerUrl(cluster, self)];
@@ -113,7 +115,7 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
   const flags: Readonly<Record<string, string>> = {
     "name": hostName(self),
     "data-dir": dataDirectory(cluster),
-    // The default path, since its log shows whether a member has a past.
+    // Pin the default path, because the daemon looks there to decide whether the member has history.
     "wal-dir": logDirectory(cluster),
     "listen-client-urls": clientUrl(cluster, listen),
     "advertise-client-urls": client,
@@ -122,17 +124,18 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     "initial-cluster": members.map((member) => `${member.name}=${member.peerUrl}`).join(","),
     "initial-cluster-state": state,
     "initial-cluster-token": TOKEN,
-    // The default from etcd 3.5 on. Without it a member that was cut off forces an election when it is back,
-    // and each election renews all leases: while a link flaps, the locks of the dead would stay.
+    // The default since etcd 3.5. Without pre-vote, a partitioned member forces an election when it
+    // reconnects. Every election refreshes all leases, so a flapping link would keep dead holders' locks
+    // alive.
     "pre-vote": "true",
-    // Every lock leaves history, which is never read: 200 bytes, but one client can leave megabytes a second.
+    // Each lock leaves about 200 bytes of unused history, and one client can produce megabytes per second.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1m",
-    // It would let a web page of any site, in a browser on this host, read and delete all locks.
+    // The gateway would let any website opened in a browser on this host read and delete all locks.
     "enable-grpc-gateway": "false",
     "logger": "zap",
-    // Not by the name `stderr`: once the daemon is dead, and nobody reads that, the next line would end a
-    // program in Go, but for lines on a descriptor above 2 (os/signal, "SIGPIPE").
+    // Unlike `stderr`, this path opens a new descriptor, so etcd survives the daemon's death. A Go program
+    // exits on a broken pipe only for descriptors 1 and 2 (os/signal, "SIGPIPE").
     "log-outputs": "/dev/stderr",
     "log-level": "warn",
   };

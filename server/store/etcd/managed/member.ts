@@ -1,20 +1,19 @@
 /**
- * Runs the etcd member of a daemon: founds a cluster or joins one, restarts the process when it ends, and
- * stops it after the daemon.
+ * Supervises a daemon's etcd member: bootstraps or joins a cluster, restarts etcd when it exits, and stops it
+ * after the daemon has shut down.
  *
  * ```text
- *   start ──▶ STARTING ──▶ RUNNING ──▶ RESTING ──▶ STARTING        [supervise]
+ *   start ──▶ STARTING ──▶ RUNNING ──▶ BACKOFF ──▶ STARTING        [supervise]
  *                 │            │ [stop]     │ [stop]
  *                 ▼            ▼            ▼
  *               throws      STOPPED ◀───────┘
  * ```
  *
- * Each start depends on the present content of the directory, not on the previous start: a disk may be lost
- * at any time.
+ * A disk can be lost at any time, so every start inspects the data directory again.
  *
  * @module
  */
-import { setTimeout as rest } from "node:timers/promises";
+import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../../runtime/log.ts";
 import { isOfSystem } from "../../../runtime/system_error.ts";
 import { EtcdFault, type MemberHealth } from "../calls.ts";
@@ -35,27 +34,27 @@ import {
 } from "./managed_cluster.ts";
 
 /**
- * Number of tries for a first start, and the pause between them, in milliseconds: the other members may not
- * know yet that this one was added.
+ * Attempts for the first start, and the delay between them. A start can fail because the other members do not
+ * all know yet that this member was added.
  */
 const STARTS_MAX = 3;
 const REST_MS = 1_000;
-/** Longest pause before a restart, in milliseconds. */
+/** Maximum backoff before a restart. */
 const REST_MS_MAX = 5_000;
-/** After running for this long, a member counts as stable, in milliseconds. */
+/** Uptime after which the backoff is reset. */
 const STEADY_MS = 30_000;
 /**
- * How long a daemon waits for its member before it serves without it, in milliseconds: there may be no
- * majority.
+ * How long startup waits for the member to have a leader. The daemon then starts anyway, as there may be no
+ * quorum yet.
  */
 const UP_MS = 10_000;
 const LOOK_MS = 100;
 
-/** What a member needs. */
+/** The dependencies of a {@link Member}. */
 export interface MemberParts {
   readonly directory: MemberDirectory;
   readonly peers: Peers;
-  /** Changes the members of the cluster, through the other ones. */
+  /** Changes cluster membership through the other members. */
   readonly membership: Membership;
   /** Returns the status of this member. */
   readonly status: () => Promise<MemberHealth | undefined>;
@@ -71,7 +70,7 @@ export class Member {
   readonly #ended = new AbortController();
   #process: EtcdProcess | undefined;
   #supervision = Promise.resolve();
-  /** Messages since it last ran, each only once: the members that cannot help take turns. */
+  /** Wait reasons logged since the last start. A set, because errors from different members alternate. */
   readonly #waitedFor = new Set<string>();
 
   private constructor(cluster: ManagedCluster, parts: MemberParts) {
@@ -80,16 +79,16 @@ export class Member {
   }
 
   /**
-   * Starts the member, and waits until it serves or only a majority is missing. Throws a {@link MemberError}
-   * when it cannot start.
+   * Starts the member and waits until it is serving or lacks only a quorum. Throws a {@link MemberError} if
+   * it cannot start.
    */
   static async start(cluster: ManagedCluster, parts: MemberParts): Promise<Member> {
     const member = new Member(cluster, parts);
-    // However this process ends, its etcd ends, too, unless this process is killed.
+    // Kill etcd on every exit path. Only killing the daemon leaves an orphan.
     globalThis.addEventListener("unload", () => member.#process?.kill());
     try {
       const orphan = await parts.directory.endOrphan();
-      if (orphan !== undefined) parts.log.warn("etcd.orphan_ended", { pid: orphan });
+      if (orphan !== undefined) parts.log.warn("etcd.orphan_stopped", { pid: orphan });
       const first = await member.#startFirst();
       await member.#checkCluster();
       member.#supervision = member.#supervise(first).catch(parts.onBroken);
@@ -100,7 +99,6 @@ export class Member {
     }
   }
 
-  /** Stops the member. */
   async stop(): Promise<void> {
     this.#ended.abort();
     const end = await this.#process?.stop();
@@ -113,7 +111,7 @@ export class Member {
       const process = await this.#spawn();
       const end = await this.#endBeforeUp(process);
       if (!end) return process;
-      if (starts === STARTS_MAX) throw new MemberError(`Cannot run etcd: ${endWords(end)}${this.#advice()}`);
+      if (starts === STARTS_MAX) throw new MemberError(`Cannot run etcd: ${endWords(end)}.${this.#advice()}`);
       await this.#rest(REST_MS);
     }
   }
@@ -126,14 +124,14 @@ export class Member {
       const end = await process?.ended;
       if (this.#ended.signal.aborted) return;
       if (performance.now() - sinceMs > STEADY_MS) restMs = REST_MS;
-      if (end) log.error("etcd.ended", { ...end, againInMs: restMs });
+      if (end) log.error("etcd.exited", { ...end, retryInMs: restMs });
       try {
         await this.#rest(restMs);
         process = await this.#spawn();
       } catch (error) {
         if (this.#ended.signal.aborted) return;
         if (!isOfWorld(error)) throw error;
-        log.error("etcd.ended", { error, againInMs: restMs });
+        log.error("etcd.exited", { error, retryInMs: restMs });
         process = undefined;
       }
     }
@@ -157,7 +155,7 @@ export class Member {
     return process;
   }
 
-  /** Decides how the member starts, by the content of its directory and the state of the other hosts. */
+  /** Chooses between restarting, bootstrapping and joining, from the data directory and the peers' state. */
   async #plan(): Promise<Start> {
     const { directory, peers, membership } = this.#parts;
     const cluster = this.#cluster;
@@ -170,15 +168,15 @@ export class Member {
     if (otherHosts(cluster).length === 0) {
       const where = JSON.stringify(cluster.directory);
       throw new MemberError(
-        `Cannot run etcd: there is no data in ${where}, want --bootstrap for a first start`,
+        `Cannot run etcd: there is no data in ${where}. Pass --bootstrap to create a new cluster.`,
       );
     }
     return { state: "existing", members: await join(cluster, { membership, ...waiting }) };
   }
 
   /**
-   * Resolves to the end of a process that ended before it served; to undefined when it serves, or has taken
-   * so long that only a majority can be missing.
+   * Resolves to the exit status if etcd exits during startup. Resolves to undefined once etcd is serving, or
+   * has run for so long that it can only be waiting for a quorum.
    */
   async #endBeforeUp(process: EtcdProcess): Promise<End | undefined> {
     let end: End | undefined;
@@ -194,19 +192,19 @@ export class Member {
   }
 
   /**
-   * Throws when another host answers at our name: our ports are free, and the member of that host must not be
-   * removed like an old one of ours.
+   * Throws if anything responds at this member's address. The local ports are free, so it must be another
+   * host, whose member would be mistaken for our previous one and removed.
    */
   async #checkSelf(): Promise<void> {
     const { self } = this.#cluster;
     if (await this.#parts.peers.ask(self) instanceof Error) return;
     const name = hostName(self);
     throw new MemberError(
-      `Cannot run etcd: another host answers at ${name}, want as --etcd-self which of --etcd-managed this host is`,
+      `Cannot run etcd: another host responds at ${name}. Set --etcd-self to this host's entry in --etcd-managed.`,
     );
   }
 
-  /** Throws when another host is in another cluster: both would grant the same locks. */
+  /** Throws if a peer belongs to a different cluster, because both clusters would grant the same locks. */
   async #checkCluster(): Promise<void> {
     const { peers } = this.#parts;
     const { self, directory } = this.#cluster;
@@ -220,21 +218,21 @@ export class Member {
       if (ours === undefined || theirs === undefined || theirs === ours) continue;
       const [where, name] = [JSON.stringify(directory), hostName(host)];
       throw new MemberError(
-        `Cannot run etcd: the data in ${where} is of cluster ${ours}, and ${name} is in ${theirs}; move it away to join that one`,
+        `Cannot run etcd: the data in ${where} belongs to cluster ${ours}, but ${name} is in cluster ${theirs}. Move the data away to join that cluster.`,
       );
     }
   }
 
-  /** Returns the advice for a lost disk, without which the others have continued. */
+  /** Returns advice for the case that the cluster has moved on without this member's data. */
   #advice(): string {
     const where = JSON.stringify(this.#cluster.directory);
     return this.#parts.directory.hasPast
-      ? `; if the data in ${where} is old, move it away to join as a new member`
+      ? ` If the data in ${where} is outdated, move it away to join as a new member.`
       : "";
   }
 
   #rest(ms: number): Promise<void> {
-    return rest(ms, undefined, { signal: this.#ended.signal });
+    return sleep(ms, undefined, { signal: this.#ended.signal });
   }
 
   #waits(reason: string): void {
@@ -243,21 +241,21 @@ export class Member {
   }
 }
 
-function endWords({ code, signal, said }: End): string {
-  return said || `it ended with ${signal ?? `code ${code}`}`;
+function endWords({ code, signal, output }: End): string {
+  return output || `it exited with ${signal ?? `code ${code}`}`;
 }
 
-/** Whether an error may be temporary; any other is a mistake of this program. */
+/** Whether an error comes from the environment and may be temporary. Any other error is a bug. */
 function isOfWorld(error: unknown): boolean {
   return error instanceof MemberError || isOfSystem(error) ||
     Object.values(Deno.errors).some((kind) => error instanceof kind);
 }
 
-/** Interval for requests to the other hosts, in milliseconds. */
+/** How often peers are polled before bootstrapping. */
 const ASK_MS = 200;
 /**
- * How often a member has to list no client URLs before it counts as one without a past. One that restarts
- * lists none for about 0.1 s, until it has read the beginning of its log.
+ * How many polls must show no client URLs before a peer is considered to have no history. A restarting member
+ * also lists none for about 0.1 s, until it has replayed the start of its log.
  */
 const STEADY_ASKS = 10;
 
@@ -270,12 +268,12 @@ export interface Waiting {
 }
 
 /**
- * Waits until it is known whether a cluster may be founded. True: no host has a past. False: there is a
- * cluster. Throws a {@link MemberError}, or the reason of the signal.
+ * Resolves to true once every host is known to have no history, or to false if a cluster already exists.
+ * Throws a {@link MemberError} or the signal's abort reason.
  *
- * A member without data must not found a cluster, or vote as a founder, if members have decided anything
- * before: it could contradict its own earlier votes. So the hosts wait for each other. Each reports at its
- * address that it has no past, until all others have done so, or one reports a cluster.
+ * If the cluster has ever committed anything, a member without data must not bootstrap or vote as an initial
+ * member, because it could contradict its own earlier votes. The hosts therefore wait for each other. Each
+ * announces on its peer port that it has no history, until all others have done so or one reports a cluster.
  */
 export async function mayFound(
   cluster: ManagedCluster,
@@ -294,27 +292,26 @@ export async function mayFound(
       const isSteady = () => asks.set(name, (asks.get(name) ?? 0) + 1).get(name)! >= STEADY_ASKS;
       if (word instanceof Error) silent.push(`${name} (${word.message})`);
       else if (word.hasPast || word.founders !== undefined || isSteady()) words.set(name, word);
-      else silent.push(`${name} (it is starting)`);
+      else silent.push(`${name} (still starting)`);
     }));
     for (const [name, { hasPast, founders }] of words) {
       if (hasPast) return false;
       if (founders !== undefined && founders !== ours) {
         throw new MemberError(
-          `Cannot found a cluster of ${ours}: ${name} was told of ${founders}, want the same --etcd-managed on all hosts`,
+          `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${founders}. Use the same --etcd-managed on all hosts.`,
         );
       }
-      // Permanently: a host without a past can have got one only together with this one, or while this one
-      // had none.
+      // No need to poll this peer again. Any history that it gains from now on cannot include a vote that
+      // this member has forgotten.
       missing.delete(name);
     }
     if (missing.size === 0) {
-      // Continues to answer until the others have received it as well: they would have to wait for this
-      // member.
-      await rest(2 * ASK_MS, undefined, { signal });
+      // Keep announcing until the peers have polled too, or they would have to wait for our etcd to start.
+      await sleep(2 * ASK_MS, undefined, { signal });
       return true;
     }
-    waits(`${silent.sort().join(", ")} to found the cluster with`);
-    await rest(ASK_MS, undefined, { signal });
+    waits(`${silent.sort().join(", ")} to bootstrap the cluster`);
+    await sleep(ASK_MS, undefined, { signal });
   }
 }
 
@@ -322,7 +319,7 @@ function foundersOf(cluster: ManagedCluster): string {
   return founders(cluster).map((member) => member.peerUrl).sort().join(",");
 }
 
-/** Answers at the address of this member until it is disposed. */
+/** Announces on the peer port that this member has no history, until disposed. */
 function sayWithoutPast(cluster: ManagedCluster, ours: string): AsyncDisposable {
   const { self, tls } = cluster;
   const [hostname, port] = [listenHost(self), self.port + 1];
@@ -342,13 +339,13 @@ function sayWithoutPast(cluster: ManagedCluster, ours: string): AsyncDisposable 
   };
 }
 
-/** Pause before the other members are asked again, in milliseconds. */
+/** Delay between attempts to join. */
 const AGAIN_MS = 500;
 
 /**
- * Makes the other members add this one, without a time limit. Resolves to all members. Throws the reason of
- * the signal. The member is added as a new one, and its former entry is removed first: an empty disk under an
- * old name could contradict its own earlier votes.
+ * Adds this member to an existing cluster, retrying until it succeeds or the signal aborts. Resolves to all
+ * members. Any previous entry for this host is removed first, because a member that kept its identity but
+ * lost its data could contradict its own earlier votes.
  */
 export async function join(
   cluster: ManagedCluster,
@@ -360,7 +357,7 @@ export async function join(
     try {
       members = await membership.list();
       const former = members.find(({ peerUrls }) => peerUrls.includes(ours));
-      // The second of two that was added and never ran: without it there is no majority that could remove it.
+      // Reuse an entry that never started in a two-member cluster, because there is no quorum to remove it.
       if (former?.name === "" && members.length === 2) {
         return members.flatMap((member) => initialMembers(cluster, member));
       }
@@ -368,9 +365,9 @@ export async function join(
       return (await membership.add(ours)).flatMap((member) => initialMembers(cluster, member));
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      waits(`the other members to take this one in: ${error.message}${adviceOn(error, cluster, members)}`);
+      waits(`the cluster to add this member: ${error.message}. ${adviceOn(error, cluster, members)}`);
     }
-    await rest(AGAIN_MS, undefined, { signal });
+    await sleep(AGAIN_MS, undefined, { signal });
   }
 }
 
@@ -381,42 +378,43 @@ function initialMembers(cluster: ManagedCluster, { id, name, peerUrls }: Cluster
   return peerUrls.map((url) => ({ name: known, peerUrl: url }));
 }
 
-/** Returns what an operator can do about the wait. */
+/** Returns advice for the operator on why joining is blocked. */
 function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: readonly ClusterMember[]): string {
-  if (reason === "denied") return "; for this start, want an --etcd-user that has the role root";
+  if (reason === "denied") return "Joining requires an --etcd-user with the root role.";
   if (members.length === 0) {
     return cluster.bootstrap
-      ? "; a majority has to run with its data: start them, or restore a snapshot on every host"
-      : "; if there has never been a cluster, and only then, start all hosts with --bootstrap";
+      ? "A majority of members must be running with their data. Start them, or restore a snapshot on every host."
+      : "Only if the cluster has never existed, start all hosts with --bootstrap.";
   }
   const wanted = new Set(founders(cluster).map((member) => member.peerUrl));
   const strange = members.filter(({ peerUrls }) => !peerUrls.some((url) => wanted.has(url)));
   const removals = strange.map(({ id, peerUrls }) => `${peerUrls} (etcdctl member remove ${id})`);
   return removals.length === 0
-    ? "; they do when all of them are up: start one that is down, or remove it (etcdctl member remove)"
-    : `; it has members that --etcd-managed does not name: ${removals.join(", ")}`;
+    ? "All other members must be up. Start any that are down, or remove them (etcdctl member remove)."
+    : `The cluster has members that are not in --etcd-managed: ${removals.join(", ")}.`;
 }
 
 /**
- * The path at which a member lists the members that it knows, from its start on, long before it serves. A
- * daemon that is about to found a cluster answers there with an empty list.
+ * The path on the peer port where etcd lists the members that it knows, even before it serves clients. A
+ * daemon that is waiting to bootstrap responds there with an empty list.
  *
- * Source: etcd `server/etcdserver/api/etcdhttp/peer.go`: JSON, an array; a member has client URLs from when
- * it was in a majority. Until then founders have names, and members from a restored snapshot have none.
+ * Source: etcd `server/etcdserver/api/etcdhttp/peer.go`. The response is a JSON array. A member has client
+ * URLs once it has been part of a quorum. Before that, bootstrapping members have a name, whereas members
+ * restored from a snapshot do not.
  */
 export const MEMBERS_PATH = "/members";
-/** The header that names, beside an empty list, the cluster that the daemon wants to found. */
+/** Sent with the empty list. Contains the peer URLs that the daemon intends to bootstrap with. */
 export const FOUNDERS_HEADER = "distrilock-founders";
 const CLUSTER_HEADER = "x-etcd-cluster-id";
 const ANSWER_MS = 1_000;
 
 /** The state of another host. */
 export interface PeerState {
-  /** Whether its cluster may have written data: there was a majority once. */
+  /** Whether the peer's cluster has ever had a quorum, and so may have written data. */
   readonly hasPast: boolean;
-  /** The id of its cluster; undefined: it has none yet. */
+  /** Undefined if the peer has no cluster yet. */
   readonly clusterId: string | undefined;
-  /** The hosts with which it wants to found a cluster; undefined: it has one. */
+  /** The peer URLs that the peer intends to bootstrap with. Undefined if it already has a cluster. */
   readonly founders: string | undefined;
 }
 
@@ -428,7 +426,7 @@ export class Peers {
     this.#cluster = cluster;
   }
 
-  /** Returns the state of a host, or an error when it gives no useful answer. */
+  /** Returns a host's state, or an error if there is no valid response. */
   async ask(host: MemberHost): Promise<PeerState | Error> {
     try {
       using client = this.#connect();
@@ -437,27 +435,29 @@ export class Peers {
         signal: AbortSignal.timeout(ANSWER_MS),
       });
       const members: unknown = await response.json();
-      if (!response.ok || !Array.isArray(members)) return new Error("something else answers there");
+      if (!response.ok || !Array.isArray(members)) {
+        return new Error("the response is not from etcd or distrilock");
+      }
       return {
         hasPast: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
         clusterId: response.headers.get(CLUSTER_HEADER) ?? undefined,
         founders: response.headers.get(FOUNDERS_HEADER) ?? undefined,
       };
     } catch (error) {
-      // The host is down, or too slow. A missing permission will not come by itself.
+      // The caller retries if the host is down or slow, but retrying cannot fix a missing Deno permission.
       if (error instanceof Deno.errors.NotCapable || !(error instanceof Error)) throw error;
       const { message } = error.cause instanceof Error ? error.cause : error;
-      // The beginning of the message only repeats the request.
+      // Strip the message's prefix, which only repeats the request.
       return new Error(message.replace(/^.*: /, ""), { cause: error });
     }
   }
 
-  /** Makes the client for one request, with the present PEM files. */
+  /** Creates a single-use HTTP client with freshly read PEM files. */
   #connect(): Deno.HttpClient {
     const { tls } = this.#cluster;
     const read = (path: string) => Deno.readTextFileSync(path);
-    // Opens a new connection for each request: the program at an address changes from the daemon to etcd. And
-    // etcd takes HTTP/2 over TLS there for gRPC.
+    // Disable pooling, because the listener changes from the daemon to etcd. Disable HTTP/2, which etcd
+    // treats as gRPC on a TLS peer port.
     const way = { poolMaxIdlePerHost: 0, http2: false };
     return Deno.createHttpClient(
       tls ? { ...way, caCerts: [read(tls.ca)], cert: read(tls.cert), key: read(tls.key) } : way,

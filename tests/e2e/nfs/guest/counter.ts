@@ -10,7 +10,7 @@ import { exportedDirectory, startOn } from "./stage.ts";
 const COUNTS_EACH = 1_000;
 const CLIENTS_EACH = 4;
 
-Deno.test("[I-1] [I-2] two hosts that count 1,000 times each under a lock lose and repeat nothing, and no token", async () => {
+Deno.test("[I-1] [I-2] two hosts increment a counter 1,000 times each without a lost update or a repeated token", async () => {
   const directory = exportedDirectory();
   await using daemons = new AsyncDisposableStack();
   const hosts = await Promise.all((["a", "b"] as const).map((host) => startOn(host, directory)));

@@ -1,6 +1,6 @@
 /**
- * One name of the matrix of cuts: what a session of the host that is cut off has of it, and what one of the
- * other host does with it meanwhile.
+ * The partition test matrix. Each row uses one lock name, and combines a session's state on the partitioned
+ * host with an action on the healthy host.
  *
  * @module
  */
@@ -10,12 +10,12 @@ import type { Hold } from "../../../support/history.ts";
 import { GuardedResource, type TwoHosts } from "./holds.ts";
 import { pause } from "./stage.ts";
 
-/** What the session of the host that is cut off has of the name; `asks`, `leaves`: during the cut. */
+/** The session's state on the partitioned host. `asks` and `leaves` happen during the partition. */
 export type Here = "holds" | "shares" | "waits" | "asks" | "leaves" | "idle";
-/** What one of the other host does; it has the lock before the cut to keep, release, or pass it on. */
+/** The healthy host's action. To keep, release or pass on the lock, it acquires it before the partition. */
 export type There = "nothing" | "keeps" | "releases" | "passes on" | "takes" | "takes and releases";
 
-/** All that can meet in a cut. */
+/** All possible combinations. */
 const ROWS: readonly (readonly [Here, There])[] = [
   ["holds", "nothing"],
   ["holds", "takes"],
@@ -41,7 +41,7 @@ interface Held {
   readonly hold: Hold;
 }
 
-/** What came of asking: the lock, or the code of the refusal. */
+/** Resolves to the lock, or to the error code if the request is refused. */
 async function outcome(asked: Promise<Lock>): Promise<Lock | string> {
   try {
     return await asked;
@@ -51,7 +51,7 @@ async function outcome(asked: Promise<Lock>): Promise<Lock | string> {
   }
 }
 
-/** Sets the stage for a cut: every row has what it has before. */
+/** Sets up each row's state before the partition. */
 export async function rowsOf(hosts: TwoHosts): Promise<readonly Row[]> {
   const rows = ROWS.map((row) => new Row(hosts, row));
   for (const row of rows) await row.before();
@@ -59,20 +59,20 @@ export async function rowsOf(hosts: TwoHosts): Promise<readonly Row[]> {
   return rows;
 }
 
-/** One name. */
+/** One combination, tested on its own lock name. */
 class Row {
   readonly name: string;
   readonly here: Here;
   readonly #there: There;
   readonly #hosts: TwoHosts;
   readonly #resource = new GuardedResource();
-  /** Another client of the host that is cut off, which leaves. */
+  /** A second client on the partitioned host, which disconnects during the partition. */
   #leaver: Client | undefined;
   #ofA: Held | undefined;
   #ofB: Held | undefined;
   #asked: Promise<Lock | string> | undefined;
   #deed: Promise<void> = Promise.resolve();
-  /** When the other host took it in the cut. */
+  /** When the healthy host acquired the lock during the partition. */
   takenMs = Infinity;
 
   constructor(hosts: TwoHosts, [here, there]: readonly [Here, There]) {
@@ -82,7 +82,7 @@ class Row {
     this.#hosts = hosts;
   }
 
-  /** What there was on the host that is cut off when the cut began, if it held something. */
+  /** The signal of the lock that the partitioned host held when the partition began, if any. */
   get lost(): AbortSignal | undefined {
     return this.#ofA?.lock.signal;
   }
@@ -91,7 +91,7 @@ class Row {
     const { a, b, one } = this.#hosts;
     const mode = this.here === "shares" ? "PR" : "EX";
     if (this.here === "idle") {
-      // It is known there, and its file is open.
+      // Lock the name once, so that host A already has its file open.
       await this.#end(await this.#acquire(a));
     }
     if (["keeps", "releases", "passes on"].includes(this.#there)) this.#ofB = await this.#acquire(b, mode);
@@ -102,7 +102,7 @@ class Row {
     if (this.here === "waits") this.#asked = outcome(a.acquire(this.name));
   }
 
-  /** What happens in the cut; what the other host waits for may come later. */
+  /** Starts the actions during the partition. The healthy host's wait may complete later. */
   meanwhile(): void {
     const { a } = this.#hosts;
     if (this.here === "asks") this.#asked = outcome(a.acquire(this.name));
@@ -115,12 +115,12 @@ class Row {
     this.#deed.catch(() => {});
   }
 
-  /** The other host has done what it does. */
+  /** Resolves when the healthy host has completed its action. */
   done(): Promise<void> {
     return this.#deed;
   }
 
-  /** After a cut that was longer than a belief. */
+  /** Checks the outcome of a partition longer than the lease validity. */
   async afterLonger(): Promise<void> {
     const { a } = this.#hosts;
     if (this.here === "holds" || this.here === "shares") ok(this.lost?.aborted, `${this.name} is lost`);
@@ -136,7 +136,7 @@ class Row {
     if (old !== undefined) ok(!this.#resource.write(old), `${this.name}: the old holder's write is refused`);
   }
 
-  /** After a cut that was shorter. */
+  /** Checks the outcome of a partition shorter than the lease validity. */
   async afterShorter(): Promise<void> {
     if (this.#ofA && !this.#leaver) {
       ok(!this.lost?.aborted, `${this.name} is kept`);
@@ -164,7 +164,7 @@ class Row {
     if (this.#there === "takes and releases") await this.#endAll();
   }
 
-  /** Nobody is in the way any more: the host that was cut off gets it, with a token above all. */
+  /** Checks that the reconnected host can acquire the free name, with the highest token so far. */
   async #final(): Promise<void> {
     await this.#end(await this.#acquire(this.#hosts.a));
   }

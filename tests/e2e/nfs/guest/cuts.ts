@@ -1,5 +1,5 @@
 /**
- * What becomes of locks while a host is cut off from the file server for longer than the lease time.
+ * Locks while a host is partitioned from the file server for longer than the lease time.
  *
  * @module
  */
@@ -11,7 +11,7 @@ import { cutOff, LEASE_MS, pause, soon } from "./stage.ts";
 
 const { believedMs } = beliefOf(LEASE_MS);
 
-Deno.test("[I-1] [I-3] [P-50] a host that is cut off for longer than the lease time stops believing before another host holds, whatever it and the other host had and do, and takes nothing again", async () => {
+Deno.test("[I-1] [I-3] [P-50] a host partitioned beyond the lease time reports its locks lost before another host gets them, and never reacquires them", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
   const rows = await rowsOf(hosts);
@@ -39,7 +39,7 @@ Deno.test("[I-1] [I-3] [P-50] a host that is cut off for longer than the lease t
   deepEqual(beliefs.faults(), []);
 });
 
-Deno.test("[I-14] a daemon that is killed while its host is cut off frees its locks when the lease time is over", async () => {
+Deno.test("[I-14] the locks of a daemon killed during a partition are freed when the lease expires", async () => {
   await using hosts = await twoHosts();
   const { one, a, b, beliefs } = hosts;
   const { lock: { token, signal } } = await beliefs.acquire(a, "x");
@@ -48,7 +48,8 @@ Deno.test("[I-14] a daemon that is killed while its host is cut off frees its lo
   await using cut = await cutOff("a");
   const cutMs = performance.now();
   const since = () => (performance.now() - cutMs).toFixed(0);
-  // Its process cannot end before the server answers, so its clients hear nothing, and have to find that out.
+  // The process cannot exit until the file server responds, so its clients see no disconnect and must time
+  // out.
   one.kill("SIGKILL");
   const gone = new Promise((resolve) => signal.addEventListener("abort", resolve)).then(() => {
     console.log(`killed while cut off: its client gives the lock up after ${since()} ms`);

@@ -1,5 +1,5 @@
 /**
- * What becomes of the locks of a daemon that is restarted, or that another host continues.
+ * Locks when their daemon restarts, or a daemon on another host takes them over.
  *
  * @module
  */
@@ -8,7 +8,7 @@ import { connect } from "../../../../client/mod.ts";
 import type { DaemonProcess } from "../../../support/daemon.ts";
 import { exportedDirectory, type Host, mountOf, program, run, soon, startOn } from "./stage.ts";
 
-/** Starts a daemon at the ports of one that has ended. */
+/** Starts a daemon on the ports of one that has exited. */
 function restartOn(
   host: Host,
   directory: string,
@@ -27,14 +27,14 @@ function delegatedFiles(): string[] {
   return [...states.join("").matchAll(/type: deleg.*filename: ".*\/(.*)"/g)].map(([, file]) => file!);
 }
 
-Deno.test("a daemon leaves its host no delegation, for whose recall others would wait when it is cut off", async () => {
+Deno.test("a daemon leaves no NFS delegation whose recall would block other hosts during a partition", async () => {
   const directory = exportedDirectory();
   const exported = `${Deno.env.get("NFS_SRV")}${directory}`;
   await run("touch", `${exported}/idle.lck`, `${exported}/other`);
   // Kept open, or the host would return its delegation after a while.
   using _other = await Deno.open(`${mountOf("a")}${directory}/other`);
   deepEqual(delegatedFiles(), ["other"], "this server does delegate");
-  // The first makes the files of the directory, the second finds them.
+  // The first daemon creates the directory's files, and the second opens them.
   for (const host of ["a", "b"] as const) {
     await using daemon = await startOn(host, directory);
     await using client = await connect(daemon.url, { grace: 30_000 });
@@ -46,7 +46,7 @@ Deno.test("a daemon leaves its host no delegation, for whose recall others would
   deepEqual(delegatedFiles(), ["other"]);
 });
 
-Deno.test("[I-1] [I-6] [I-18] locks and waits go on when their daemon is restarted, and when a daemon on another host continues them", async () => {
+Deno.test("[I-1] [I-6] [I-18] locks and waits survive a daemon restart and a takeover by another host", async () => {
   const directory = exportedDirectory();
   let one = await startOn("a", directory);
   await using _one = { [Symbol.asyncDispose]: () => one[Symbol.asyncDispose]() };
@@ -96,7 +96,7 @@ Deno.test("[I-1] [I-6] [I-18] locks and waits go on when their daemon is restart
   await soon("the name is free", () => rival.tryAcquire("job"));
 });
 
-Deno.test("[I-6] [I-18] a lock keeps its time when it goes on at a host whose clock is an hour ahead", async () => {
+Deno.test("[I-6] [I-18] a lock keeps its remaining time on a host whose clock is an hour ahead", async () => {
   const directory = exportedDirectory();
   await using behind = await startOn("a", directory, [], {
     LD_PRELOAD: "/usr/$LIB/faketime/libfaketimeMT.so.1",
@@ -116,7 +116,7 @@ Deno.test("[I-6] [I-18] a lock keeps its time when it goes on at a host whose cl
   equal(await minutesLeft(), 30);
 });
 
-Deno.test("[I-18] the lease limits neither a least hold, nor for how long Terraform's lock outlives its daemon, until force-unlock", async () => {
+Deno.test("[I-18] the lease limits neither a minimum hold nor how long a Terraform lock outlives its daemon, until force-unlock", async () => {
   const directory = exportedDirectory();
   await using first = await startOn("a", directory);
   const terraform = async (method: string, state = "prod", body = JSON.stringify({ ID: state })) => {

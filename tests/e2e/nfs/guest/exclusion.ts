@@ -1,6 +1,5 @@
 /**
- * The suites of stores over a real file server, what is told of holders at another host, and a storm of
- * clients at both.
+ * On a real file server: the store suite, reporting of remote holders, and a two-host stress test.
  *
  * @module
  */
@@ -26,7 +25,7 @@ severalDaemonsSuite({
   handOverMs: NFS_RETRY_MS_MAX + 1,
 });
 
-Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder at the other host, and metrics count what that took", async () => {
+Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder on the other host, and metrics count the cost", async () => {
   await using hosts = await twoHosts();
   const { one, other, a, b } = hosts;
   await using _held = await a.acquire("report", { reason: "the books of May" });
@@ -55,7 +54,7 @@ Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder at the 
   match(metrics, /^distrilock_store_operation_seconds_count\{operation="read"\} [1-9]/m);
 });
 
-Deno.test("[I-1] [I-2] the clean-up of nfs.md removes only old files of free names, and tokens go on", async () => {
+Deno.test("[I-1] [I-2] the documented NFS cleanup removes only old files of free names, and tokens keep increasing", async () => {
   await using hosts = await twoHosts();
   const { a, b, directory } = hosts;
   await using _held = await a.acquire("held");
@@ -64,13 +63,13 @@ Deno.test("[I-1] [I-2] the clean-up of nfs.md removes only old files of free nam
   await free.release();
   await a.request("recent", () => {});
   await eventually("the release at the server", async () => (await b.who("free")).outside === null);
-  // Their notes would make the files young again.
+  // A later holder note would update the files' modification times.
   for (const name of ["held", "shared"]) {
     await eventually("the note of the holder", async () => (await b.who(name)).outsideHolder);
   }
   const path = mountOf("b") + directory;
   for (const name of ["held", "shared", "free"]) Deno.utimeSync(`${path}/${name}.lck`, 0, 0);
-  const page = Deno.readTextFileSync(new URL("../../../../docs/nfs.md", import.meta.url));
+  const page = Deno.readTextFileSync(new URL("../../../../docs/deployment/nfs.md", import.meta.url));
   const [command] = /^find \/srv\/locks.*/m.exec(page)!;
   equal((await runTool("sh", ["-c", command.replace("/srv/locks", path)]))?.code, 0);
   const files = [...Deno.readDirSync(path)].map(({ name }) => name).filter((name) => name.endsWith(".lck"));
@@ -80,7 +79,7 @@ Deno.test("[I-1] [I-2] the clean-up of nfs.md removes only old files of free nam
   await rejects(a.acquire("free", { wait: 1_000 }), LockTimeoutError);
 });
 
-Deno.test("[I-1] [I-2] [P-22] no storm of clients at two hosts, with daemons killed and connections cut, makes two conflicting locks", async () => {
+Deno.test("[I-1] [I-2] [P-22] a two-host stress test with kills and disconnects causes no conflicting grants", async () => {
   const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
   console.log(`storm of seed ${seed}`);
   const directory = exportedDirectory();
@@ -91,8 +90,7 @@ Deno.test("[I-1] [I-2] [P-22] no storm of clients at two hosts, with daemons kil
   await daemons.start();
   const history: History = { holds: [], asks: [] };
   const [clients, requests, kills] = [8, 60, 3];
-  // A daemon that has just been started may take longer to ask its server than a try waits, where the
-  // processor is slow.
+  // On a slow CPU, a new daemon's first call to the file server can take longer than a try waits.
   const mayRefuse = ["STORE_UNAVAILABLE"] as const;
   {
     await using stack = new AsyncDisposableStack();

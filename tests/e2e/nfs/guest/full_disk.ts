@@ -1,5 +1,5 @@
 /**
- * What becomes of locks when the disk of the file server is full.
+ * Locks when the file server's disk is full.
  *
  * @module
  */
@@ -8,7 +8,7 @@ import { LockError } from "../../../../client/mod.ts";
 import { twoHosts } from "./holds.ts";
 import { exportedDirectory, fillDisk, LEASE_MS, mountOf, pause, serve } from "./stage.ts";
 
-Deno.test("[I-2] [I-6] a server whose disk is full takes no lock away and lets locks go; new names are refused until there is room again", async () => {
+Deno.test("[I-2] [I-6] a full file server keeps locks and allows releases, but refuses new names until space is freed", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
   const held = await beliefs.acquire(a, "held");
@@ -25,7 +25,7 @@ Deno.test("[I-2] [I-6] a server whose disk is full takes no lock away and lets l
     equal(refusal.code, "STORE_UNAVAILABLE");
     match(refusal.message, /ENOSPC|the disk is full/);
   }
-  // A name that has a file goes on: its record is written over in place.
+  // A name with an existing file still works, because its record is overwritten in place.
   const again = await beliefs.acquire(b, "known");
   ok(again.lock.token > known.lock.token);
   const { code, text } = await serve("host-a", mountOf("a") + elsewhere);

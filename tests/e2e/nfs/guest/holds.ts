@@ -1,5 +1,5 @@
 /**
- * What sessions on two hosts believe, and a resource that they write to.
+ * Records when sessions on two hosts consider their locks held, and provides a fenced resource.
  *
  * @module
  */
@@ -15,13 +15,10 @@ import type { DaemonProcess } from "../../../support/daemon.ts";
 import { checkHistory, type History, type Hold } from "../../../support/history.ts";
 import { exportedDirectory, startOn } from "./stage.ts";
 
-/** Writes down what sessions believe, for `checkHistory`. */
+/** Records hold intervals for `checkHistory`. */
 export class Beliefs {
   readonly #history: History = { holds: [], asks: [] };
-  /**
-   * A session believes in a lock from now on, until its signal is aborted or it is given back through
-   * {@link end}.
-   */
+  /** Starts a hold interval, which lasts until the lock's signal aborts or {@link end} is called. */
   begin({ name, mode, token, signal }: Lock): Hold {
     const hold: Hold = {
       name,
@@ -37,21 +34,21 @@ export class Beliefs {
     return hold;
   }
 
-  /** Gives a lock back. */
+  /** Releases a lock and closes its interval. */
   async end(lock: Lock, hold: Hold): Promise<void> {
     hold.toMs = Math.min(hold.toMs, performance.now());
     await lock.release();
   }
 
-  /** Acquires, and believes. */
+  /** Acquires a lock and starts its interval. */
   acquire(client: Client, name: string, mode: Mode = "EX"): Promise<{ lock: Lock; hold: Hold }> {
     const held = client.acquire(name, { mode }).then((lock) => ({ lock, hold: this.begin(lock) }));
-    // Whoever awaits it hears of a failure; a test that failed before it does has its own to tell.
+    // Avoid an unhandled rejection if the test fails before it awaits this promise.
     held.catch(() => {});
     return held;
   }
 
-  /** What was believed and should not have been. */
+  /** Returns the safety violations in the recorded history. */
   faults(): string[] {
     return checkHistory(this.#history);
   }
@@ -61,16 +58,16 @@ export class Beliefs {
 export interface TwoHosts extends AsyncDisposable {
   readonly one: DaemonProcess;
   readonly other: DaemonProcess;
-  /** At the daemon of host A. */
+  /** Client of the daemon on host A. */
   readonly a: Client;
-  /** At the daemon of host B. */
+  /** Client of the daemon on host B. */
   readonly b: Client;
   readonly beliefs: Beliefs;
   /** The path below each mount. */
   readonly directory: string;
 }
 
-/** Starts them. */
+/** Starts a daemon and a client on each host. */
 export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
   await using started = new AsyncDisposableStack();
   const directory = exportedDirectory();
@@ -90,7 +87,7 @@ export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
   };
 }
 
-/** What came of asking for a lock: `granted`, or the code of the refusal. */
+/** Resolves to `granted`, or to the error code if the request is refused. */
 export async function codeOf(asked: Promise<unknown>): Promise<string> {
   try {
     await asked;
@@ -104,10 +101,10 @@ export async function codeOf(asked: Promise<unknown>): Promise<string> {
 /** A resource that refuses tokens below the greatest it has seen. */
 export class GuardedResource {
   #highest = 0;
-  /** The tokens of the writes that it took. */
+  /** Tokens of the accepted writes. */
   readonly taken: number[] = [];
 
-  /** Answers whether the write was taken. */
+  /** Returns whether the write was accepted. */
   write(token: number): boolean {
     if (token < this.#highest) return false;
     this.#highest = token;

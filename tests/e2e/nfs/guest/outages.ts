@@ -1,6 +1,5 @@
 /**
- * What becomes of locks when the file server is away for a short time: a host is cut off, or the server is
- * restarted, or both.
+ * Locks during short file server outages: a partition, a server restart, or both.
  *
  * @module
  */
@@ -11,10 +10,10 @@ import { rowsOf } from "./cut_row.ts";
 import { codeOf, twoHosts } from "./holds.ts";
 import { cutOff, exportedDirectory, LEASE_MS, pause, run, soon, startOn } from "./stage.ts";
 
-Deno.test("[I-1] [I-6] [I-14] a cut that is shorter than the daemon vouches for costs no lock and no wait, whatever both hosts had and do", async () => {
+Deno.test("[I-1] [I-6] [I-14] a partition shorter than the lease validity loses no lock or wait", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
-  // In the longer one, a beat of every claim hangs.
+  // The longer partition blocks a heartbeat of every claim.
   for (const cutMs of [1_000, 1.4 * beliefOf(LEASE_MS).beatMs]) {
     const rows = await rowsOf(hosts);
     await using cut = await cutOff("a");
@@ -32,7 +31,7 @@ Deno.test("[I-1] [I-6] [I-14] a cut that is shorter than the daemon vouches for 
   deepEqual(beliefs.faults(), []);
 });
 
-Deno.test("[T-15] an ON behind a TRY that the server does not answer waits, and not for itself", async () => {
+Deno.test("[T-15] an ON after a TRY that is stalled on the file server waits without blocking on itself", async () => {
   await using daemon = await startOn("a", exportedDirectory());
   using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
   await peer.say(peer.encode("ON first 60000 n0"), "whole");
@@ -44,7 +43,7 @@ Deno.test("[T-15] an ON behind a TRY that the server does not answer waits, and 
   match(await peer.hear() ?? "", /^GIVE n2 /);
 });
 
-Deno.test("[I-1] [I-6] a short restart of the server costs no lock, and lets nobody else have one", async () => {
+Deno.test("[I-1] [I-6] a quick file server restart loses no lock and allows no conflicting grant", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
   const [ofA, ofB] = [await beliefs.acquire(a, "a"), await beliefs.acquire(b, "b")];
@@ -66,7 +65,7 @@ Deno.test("[I-1] [I-6] a short restart of the server costs no lock, and lets nob
   deepEqual(beliefs.faults(), []);
 });
 
-Deno.test("[I-1] [P-50] a server that is restarted while a host is cut off gives its locks away only after that host stopped believing", async () => {
+Deno.test("[I-1] [P-50] a file server restarted during a partition regrants locks only after the isolated host reports them lost", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
   const held = await beliefs.acquire(a, "x");
@@ -89,7 +88,7 @@ Deno.test("[I-1] [P-50] a server that is restarted while a host is cut off gives
   await cut.heal();
   await soon("a is served again", () => a.tryAcquire("new").then((got) => got !== null, () => false));
   equal(await a.tryAcquire("x"), null);
-  // The host that was there keeps its own.
+  // The connected host keeps its lock.
   kept.lock.signal.throwIfAborted();
   await beliefs.end(lock, hold);
   await beliefs.end(kept.lock, kept.hold);

@@ -1,6 +1,6 @@
 /**
- * How fast locks are on NFS, and how many calls to the server they cost. Run by hand, with the delay of each
- * way: `GUEST_DELAY=500us tests/e2e/nfs/guest.sh deno run -A tests/e2e/nfs/guest/pace.ts`.
+ * Measures lock speed and file server calls on NFS. Run it manually with a one-way network delay:
+ * `GUEST_DELAY=500us tests/e2e/nfs/guest.sh deno run -A tests/e2e/nfs/guest/pace.ts`.
  *
  * @module
  */

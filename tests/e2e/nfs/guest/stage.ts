@@ -1,7 +1,7 @@
 /**
- * Two hosts and a file server, inside the guest of `guest.sh`. All run on one machine, so one clock tells
- * what came first; and daemons run beside the test, whose way to them cannot be cut: what tells the host of a
- * daemon is the mount that it uses, and its host name.
+ * Two hosts and a file server inside the `guest.sh` guest. They share one clock, so events can be ordered.
+ * Daemons run alongside the test and stay reachable during a partition; only a daemon's mount and host name
+ * determine which host it belongs to.
  *
  * @module
  */
@@ -12,24 +12,24 @@ import { eventually } from "../../../support/eventually.ts";
 
 const MAIN = fileURLToPath(new URL("../../../../server/main.ts", import.meta.url));
 
-/** A host. */
+/** One of the two NFS clients. */
 export type Host = "a" | "b";
 
 /** The lease time of the server, in milliseconds. */
 export const LEASE_MS = Number(Deno.env.get("GUEST_LEASE") ?? 10) * 1_000;
 
-/** Where a host sees the export. */
+/** Returns the export's mount point on a host. */
 export function mountOf(host: Host): string {
   return environment(host === "a" ? "NFS_A" : "NFS_B");
 }
 
-/** A directory of its own for one test, by its name in the export. */
+/** Creates a directory for one test and returns its path within the export. */
 export function exportedDirectory(): string {
   const path = Deno.makeTempDirSync({ dir: environment("NFS_SRV"), prefix: "locks-" });
   return path.slice(environment("NFS_SRV").length);
 }
 
-/** Starts a daemon as if on a host. */
+/** Starts a daemon with a host's mount and host name. */
 export function startOn(
   host: Host,
   directory: string,
@@ -40,7 +40,7 @@ export function startOn(
   return startDaemonProcess(mountOf(host) + directory, flags, environment, [], through);
 }
 
-/** Runs a command of the guest. */
+/** Runs a command in the guest. */
 export async function run(...command: readonly string[]): Promise<void> {
   const [program = "", ...args] = command;
   const { code, stderr } = await new Deno.Command(program, { args, stdout: "null", stderr: "piped" })
@@ -48,7 +48,7 @@ export async function run(...command: readonly string[]): Promise<void> {
   equal(code, 0, `${command.join(" ")}: ${new TextDecoder().decode(stderr)}`);
 }
 
-/** Cuts a host off from the server until disposed. */
+/** Partitions a host from the file server until disposed. */
 export async function cutOff(host: Host): Promise<AsyncDisposable & { heal(): Promise<void> }> {
   await run("nfs-cut", host);
   let isCut = true;
@@ -59,20 +59,20 @@ export async function cutOff(host: Host): Promise<AsyncDisposable & { heal(): Pr
   return { heal, [Symbol.asyncDispose]: heal };
 }
 
-/** How a program ended, and what it said. */
+/** A process's exit code and output. */
 export interface Ended {
   readonly code: number;
   readonly text: string;
 }
 
-/** How long a program may take that should refuse at once, in seconds: one that serves instead is ended. */
+/** Seconds after which a process that should have refused to start is killed. */
 export const PATIENCE = "40";
-/** The exit status of one that was ended so. */
+/** Exit status of a process killed by that timeout. */
 export const KILLED = 137;
 
-/** Runs the program on a host of a name, until it ends. */
+/** Runs distrilock to completion under the given host name. */
 export async function program(name: string, ...args: string[]): Promise<Ended> {
-  // No pipe: a killed program keeps that open for as long as it hangs in the kernel.
+  // Use a file, because a killed process keeps a pipe open for as long as it hangs in the kernel.
   const output = Deno.makeTempFileSync();
   const shell = `hostname "$0"; exec "$@" >${output} 2>&1`;
   const command = ["timeout", "-s", "KILL", PATIENCE, Deno.execPath(), "run", "-A", "--quiet", MAIN, ...args];
@@ -81,7 +81,7 @@ export async function program(name: string, ...args: string[]): Promise<Ended> {
   return { code, text: Deno.readTextFileSync(output) };
 }
 
-/** Runs a daemon on a host of a name, until it ends. */
+/** Runs a daemon under the given host name until it exits. */
 export function serve(name: string, directory: string): Promise<Ended> {
   return program(name, "--directory", directory, "--address", "127.0.0.1:0", "--http-address", "off");
 }
@@ -89,7 +89,7 @@ export function serve(name: string, directory: string): Promise<Ended> {
 /** Fills the disk of the server until disposed, with files beside the directories of tests. */
 export async function fillDisk(): Promise<AsyncDisposable & { free(): Promise<void> }> {
   const path = `${environment("NFS_SRV")}/filler`;
-  // Whatever is left, to the last block.
+  // Use decreasing file sizes to fill the disk to the last block.
   const script = 'mkdir "$0"; for size in 256M 64M 16M 4M 1M 256K 64K 16K 4K; do for n in 1 2 3 4 5 6; do ' +
     'fallocate -l $size "$0/$size-$n" 2>/dev/null || break; done; done; sync';
   await run("sh", "-c", script, path);
@@ -97,12 +97,12 @@ export async function fillDisk(): Promise<AsyncDisposable & { free(): Promise<vo
   return { free, [Symbol.asyncDispose]: free };
 }
 
-/** Waits. */
+/** Sleeps for `ms` milliseconds. */
 export function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-/** The first value of `look` that is one; within some lease times. */
+/** Polls until the callback returns a value, for up to a few lease times. */
 export function soon<T>(what: string, look: () => T | Promise<T>) {
   return eventually(what, look, 4 * LEASE_MS);
 }

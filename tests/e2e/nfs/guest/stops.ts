@@ -1,6 +1,5 @@
 /**
- * What becomes of locks when a daemon or a client is killed, or stands still for a time, while the network
- * and the file server are well.
+ * Locks when a daemon or client is killed or paused while the network and file server are healthy.
  *
  * @module
  */
@@ -11,7 +10,7 @@ import { Relay } from "../../../support/relay.ts";
 import { Beliefs, codeOf, GuardedResource, twoHosts } from "./holds.ts";
 import { exportedDirectory, LEASE_MS, pause, soon, startOn } from "./stage.ts";
 
-/** Shorter than clients and daemons take to miss each other with this lease time. */
+/** Shorter than the client and daemon heartbeat timeouts at this lease time. */
 const SHORT_MS = 2_000;
 
 function stopwatch(): () => string {
@@ -19,9 +18,9 @@ function stopwatch(): () => string {
   return () => `${(performance.now() - startMs).toFixed(0)} ms`;
 }
 
-Deno.test("[I-1] [I-3] [I-14] a daemon that stands still keeps its locks as long as its process lives, its clients stop believing, and it takes nothing again", async () => {
+Deno.test("[I-1] [I-3] [I-14] a paused daemon keeps its file locks while alive, its clients report them lost, and it reacquires nothing", async () => {
   const stoppedMs = LEASE_MS + 2_000;
-  // By default a client gives up sooner than its daemon is stopped here.
+  // The default connect timeout is shorter than the pause.
   await using hosts = await twoHosts({ connectTimeoutMs: 2 * stoppedMs });
   const { one, a, b, beliefs } = hosts;
   const resource = new GuardedResource();
@@ -62,8 +61,7 @@ Deno.test("[I-1] [I-3] [I-14] a daemon that stands still keeps its locks as long
   await pause(300);
   one.kill("SIGSTOP");
   await pause(300);
-  // Whoever is killed has ended: what its client still believes is ended by the connection, in the same
-  // moment.
+  // The hold ends at the kill, because the client's connection closes at the same moment.
   again.hold.toMs = performance.now();
   one.kill("SIGKILL");
   const sinceKill = stopwatch();
@@ -75,7 +73,7 @@ Deno.test("[I-1] [I-3] [I-14] a daemon that stands still keeps its locks as long
   deepEqual(beliefs.faults(), []);
 });
 
-Deno.test("[I-3] [I-14] the lock of a client that is killed is the other host's at once, and of one that stands still when its daemon misses it", async () => {
+Deno.test("[I-3] [I-14] a killed client's lock moves to the other host immediately, and a paused client's after the heartbeat timeout", async () => {
   await using hosts = await twoHosts();
   const { one, b, beliefs } = hosts;
   const resource = new GuardedResource();
@@ -111,7 +109,7 @@ Deno.test("[I-3] [I-14] the lock of a client that is killed is the other host's 
   deepEqual(beliefs.faults(), []);
 });
 
-Deno.test("[I-12] the other host gets the lock of a session with a grace whose daemon was killed when its client has given it up", async () => {
+Deno.test("[I-12] after a daemon is killed, the other host gets a lock with a grace period only once its client gives it up", async () => {
   const graceMs = 3_000;
   const beliefs = new Beliefs();
   const directory = exportedDirectory();
@@ -126,7 +124,7 @@ Deno.test("[I-12] the other host gets the lock of a session with a grace whose d
   await beliefs.end(released.lock, released.hold);
   const next = beliefs.acquire(b, "held");
   await pause(300);
-  // Its client hears nothing of the death: it has its clock, and no more.
+  // Hide the daemon's death, so that the client can rely only on its own clock.
   link.freeze();
   one.kill("SIGKILL");
   const since = stopwatch();

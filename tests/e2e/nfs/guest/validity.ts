@@ -1,6 +1,6 @@
 /**
- * Clients that nobody can tell: their daemon has lost the file server, and then, before the lease is over,
- * they lose their daemon.
+ * Clients that cannot be notified: their daemon loses the file server, and they lose the daemon before the
+ * lease expires.
  *
  * @module
  */
@@ -13,10 +13,10 @@ import { cutOff, exportedDirectory, LEASE_MS, pause, soon, startOn } from "./sta
 
 const BELIEF = beliefOf(LEASE_MS);
 
-Deno.test("[P-18] [I-1] [I-12] a client that loses its daemon after that has lost the server stops believing before another host holds", async () => {
+Deno.test("[P-18] [I-1] [I-12] a client that loses its partitioned daemon reports its lock lost before another host gets it", async () => {
   const beliefs = new Beliefs();
   const directory = exportedDirectory();
-  // Without heartbeats nothing but the daemon's word tells a client that it is cut off.
+  // Disable heartbeats, so that only the lease validity can reveal the loss.
   await using one = await startOn("a", directory, ["--heartbeat", "0ms"]);
   await using other = await startOn("b", directory);
   using link = await Relay.open(Number(new URL(one.url).port));
@@ -45,7 +45,7 @@ Deno.test("[P-18] [I-1] [I-12] a client that loses its daemon after that has los
   for (const { name, signal } of locks) {
     signal.addEventListener("abort", () => console.log(`cut twice: ${name} lost after ${since()} ms`));
   }
-  // Before the daemon gives anything up, and so late that it has said how little its word is worth.
+  // Wait until the daemon has reported a short remaining validity, but has not yet given up any lock.
   await pause(silenceMsMax(BELIEF) - 800);
   ok(locks.every(({ signal }) => !signal.aborted), "the daemon vouches for all of them");
   link.freeze();
@@ -56,12 +56,12 @@ Deno.test("[P-18] [I-1] [I-12] a client that loses its daemon after that has los
   deepEqual(beliefs.faults(), []);
   for (const { name, signal } of locks) {
     ok(signal.aborted, `${name} is lost`);
-    // The grace is as short as the daemon's word at first, so either of them may end before the other.
+    // The grace period initially equals the lease validity, so either may expire first.
     if (name !== "y") equal((signal.reason as LockLostError).reason, "store", name);
   }
 });
 
-Deno.test("[P-18] [I-6] clients whose daemon was cut off for less than a lease go on to believe", async () => {
+Deno.test("[P-18] [I-6] clients keep their locks if their daemon is partitioned for less than a lease", async () => {
   const directory = exportedDirectory();
   await using one = await startOn("a", directory, ["--heartbeat", "0ms"]);
   await using client = await connect(one.url, { name: "a" });

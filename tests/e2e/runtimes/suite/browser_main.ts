@@ -1,5 +1,5 @@
 /**
- * Offers the suite and the client to whoever drives a browser, as functions of the page.
+ * Exposes the suite and the client as page globals for the browser driver.
  *
  * @module
  */

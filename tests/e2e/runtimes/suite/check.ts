@@ -1,10 +1,10 @@
 /**
- * What a case of the suite can assert, in any runtime: browsers have no `node:assert`.
+ * Assertions that work in every runtime, because browsers have no `node:assert`.
  *
  * @module
  */
 
-/** Longest time that anything may take before a case calls it never, in milliseconds. */
+/** Timeout for any wait in a test case, in milliseconds. */
 export const NEVER_MS = 30_000;
 const LOOK_MS = 5;
 
@@ -13,13 +13,13 @@ export function ok(value: unknown, what: string): asserts value {
   if (!value) throw new Error(`not so: ${what}`);
 }
 
-/** Fails unless both are the same as JSON has it, where undefined is no value. */
+/** Asserts that both values are equal as JSON, which ignores undefined fields. */
 export function equal(actual: unknown, wanted: unknown, what = "value"): void {
   const [left, right] = [JSON.stringify(actual), JSON.stringify(wanted)];
   if (left !== right) throw new Error(`${what} is ${left}, want ${right}`);
 }
 
-/** The reason that a promise is rejected with; fails when it is fulfilled. */
+/** Asserts that a promise rejects, and returns the reason. */
 export async function rejection(promise: Promise<unknown>): Promise<unknown> {
   let value: unknown;
   try {
@@ -30,7 +30,7 @@ export async function rejection(promise: Promise<unknown>): Promise<unknown> {
   throw new Error(`fulfilled with ${value}, want a rejection`);
 }
 
-/** The reason that a promise is rejected with, which must be of that class. */
+/** Asserts that a promise rejects with the given error class, and returns the error. */
 export async function failure<E extends Error>(
   promise: Promise<unknown>,
   kind: abstract new (...given: never) => E,
@@ -53,7 +53,7 @@ export async function within<T>(what: string, promise: Promise<T>): Promise<T> {
   }
 }
 
-/** Looks until it is so. */
+/** Polls until the condition holds. */
 export async function eventually(what: string, look: () => boolean | Promise<boolean>): Promise<void> {
   for (const endMs = performance.now() + NEVER_MS; !(await look());) {
     if (performance.now() > endMs) throw new Error(`never in ${NEVER_MS} ms: ${what}`);

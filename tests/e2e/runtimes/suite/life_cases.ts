@@ -1,6 +1,5 @@
 /**
- * Cases about how locks live and end, and what their holders are told. A holder whose thread stands still
- * belongs here.
+ * Test cases for renewal, expiry and holder notifications.
  *
  * @module
  */
@@ -8,13 +7,10 @@ import { type Lock, LockLostError, type Party } from "@distrilock/client";
 import { aborted, equal, eventually, failure, ok, within } from "./check.ts";
 import type { Cases } from "./stage.ts";
 
-/**
- * A life that is long enough for what has to be done within a third of it, also where many tests share a
- * machine. In milliseconds.
- */
+/** A TTL in milliseconds, long enough for each step to finish within a third of it on a busy machine. */
 const LEISURE_MS = 2_000;
 
-/** Lives and ends. */
+/** Lock lifetime cases. */
 export const LIFE_CASES: Cases = {
   "a lock with a ttl is renewed by the client": async (stage) => {
     const client = await stage.open();
@@ -27,7 +23,7 @@ export const LIFE_CASES: Cases = {
     await lock.release();
   },
 
-  "a lock that nobody renews warns, and then aborts its signal": async (stage) => {
+  "an unrenewed lock warns and then aborts its signal": async (stage) => {
     const client = await stage.open();
     let warned: Lock | undefined;
     const onExpiring = (lock: Lock) => {
@@ -43,7 +39,7 @@ export const LIFE_CASES: Cases = {
     await (await client.acquire(stage.name(), { wait: 5_000 })).release();
   },
 
-  "renew by hand lets a lock live on": async (stage) => {
+  "a manual renew extends a lock": async (stage) => {
     const client = await stage.open();
     const lock = await client.acquire(stage.name(), { ttl: LEISURE_MS, renew: false });
     await lock.renew(60_000);
@@ -51,14 +47,14 @@ export const LIFE_CASES: Cases = {
     await lock.release();
   },
 
-  "maxHold ends a lock that is renewed": async (stage) => {
+  "maxHold expires a lock despite renewals": async (stage) => {
     const client = await stage.open();
     const lock = await client.acquire(stage.name(), { ttl: 60_000, maxHold: LEISURE_MS });
     const reason = await aborted(lock.signal);
     ok(reason instanceof LockLostError && reason.reason === "max-hold", `${reason}`);
   },
 
-  "a lock that is broken tells its holder": async (stage) => {
+  "breaking a lock notifies its holder": async (stage) => {
     const [client, admin] = [await stage.open(), await stage.open()];
     const lock = await client.acquire(stage.name());
     const stale = admin.break(stage.name(), { token: lock.token + 1, reason: "wrong token" });
@@ -77,7 +73,7 @@ export const LIFE_CASES: Cases = {
     ok(!await lock.verify(), "the server says the same");
   },
 
-  "a value is left for the next holder": async (stage) => {
+  "a value is passed to the next holder": async (stage) => {
     const client = await stage.open();
     const first = await client.acquire(stage.name());
     equal(first.value, undefined);

@@ -1,5 +1,5 @@
 /**
- * Cases about locks: getting them, waiting for them, changing them, giving them back.
+ * Test cases for acquiring, waiting, converting and releasing.
  *
  * @module
  */
@@ -7,12 +7,12 @@ import { LockError, LockLostError, LockTimeoutError } from "@distrilock/client";
 import { aborted, equal, failure, ok, rejection, within } from "./check.ts";
 import type { Cases } from "./stage.ts";
 
-/** How often an abort meets a grant, so that each comes first now and then. */
+/** Repetitions of the abort/grant race, enough for each side to win sometimes. */
 const RACES = 12;
 
 /** Locks and waits. */
 export const LOCK_CASES: Cases = {
-  "a refusal tells who asked, by its stack, and that a client waits for itself": async (stage) => {
+  "a refusal includes the caller's stack and points out a client waiting for itself": async (stage) => {
     const client = await stage.open();
     const lock = await client.acquire(stage.name());
     async function nestedRequest(): Promise<void> {
@@ -21,22 +21,22 @@ export const LOCK_CASES: Cases = {
     const error = await failure(nestedRequest(), LockError);
     ok(error.stack?.startsWith(`LockError: ${error.message}\n`), `${error.stack}`);
     ok(error.stack?.includes("nestedRequest"), `${error.stack}`);
-    ok(error.message.endsWith("held in EX by this client itself"), error.message);
+    ok(error.message.endsWith("held in EX by this client itself."), error.message);
     await lock.release();
   },
 
-  "an option that there is not is refused, not ignored": async (stage) => {
+  "an unknown option is rejected": async (stage) => {
     const client = await stage.open();
     const error = await failure(client.acquire(stage.name(), { timeout: 300 } as object), LockError);
-    equal([error.code, error.message], ["BAD_REQUEST", "Cannot read field timeout: no such field"]);
+    equal([error.code, error.message], ["BAD_REQUEST", 'Invalid field "timeout": no such field.']);
   },
 
-  "many waits under one signal are no leak": async (stage) => {
+  "many waits sharing a signal cause no listener leak warning": async (stage) => {
     const [holder, client] = [await stage.open(), await stage.open()];
     const lock = await holder.acquire(stage.name());
     const warnings: string[] = [];
     const onWarning = ({ name }: Error) => warnings.push(name);
-    // Browsers have none.
+    // Browsers have no `process`.
     const { process } = globalThis as {
       process?: { on?(event: "warning", listener: typeof onWarning): void };
     };
@@ -51,7 +51,7 @@ export const LOCK_CASES: Cases = {
     await lock.release();
   },
 
-  "a request whose lock is lost at its end gives its result with the error": async (stage) => {
+  "request includes the callback's result in the error if the lock is lost at the end": async (stage) => {
     const [client, admin] = [await stage.open(), await stage.open()];
     const running = client.request(stage.name(), async (lock) => {
       await admin.break(stage.name(), { token: lock.token, reason: "test" });
@@ -76,7 +76,7 @@ export const LOCK_CASES: Cases = {
     await second.release();
   },
 
-  "tryAcquire gives null while somebody else holds the lock": async (stage) => {
+  "tryAcquire returns null while another client holds the lock": async (stage) => {
     const [one, other] = [await stage.open(), await stage.open()];
     const lock = await one.acquire(stage.name());
     equal(await other.tryAcquire(stage.name()), null);
@@ -99,7 +99,7 @@ export const LOCK_CASES: Cases = {
     ok(await other.tryAcquire(stage.name()), "it is free after both");
   },
 
-  "await using gives a lock back": async (stage) => {
+  "await using releases a lock": async (stage) => {
     const client = await stage.open();
     {
       await using lock = await client.acquire(stage.name());
@@ -120,7 +120,7 @@ export const LOCK_CASES: Cases = {
     ok(await one.tryAcquire(stage.name(), { mode: "CR" }), "CR goes with readers");
   },
 
-  "several names are one lock, all or none": async (stage) => {
+  "several names are acquired atomically as one lock": async (stage) => {
     const [one, other] = [await stage.open(), await stage.open()];
     const [a, b] = [stage.name("a"), stage.name("b")];
     const held = await one.acquire(b);
@@ -134,7 +134,7 @@ export const LOCK_CASES: Cases = {
     await both.release();
   },
 
-  "a wait that runs out is a LockTimeoutError that says because of whom": async (stage) => {
+  "a timed-out wait throws a LockTimeoutError that names the blocker": async (stage) => {
     const [one, other] = [await stage.open("in the way"), await stage.open()];
     const held = await one.acquire(stage.name(), { reason: "inventory", labels: { job: "7" } });
     const error = await failure(other.acquire(stage.name(), { wait: 30 }), LockTimeoutError);
@@ -148,7 +148,7 @@ export const LOCK_CASES: Cases = {
     await held.release();
   },
 
-  "an abort ends a wait, and nothing is left of it": async (stage) => {
+  "an abort cancels a wait and leaves no waiter": async (stage) => {
     const [one, other] = [await stage.open(), await stage.open()];
     const held = await one.acquire(stage.name());
     const controller = new AbortController();
@@ -196,7 +196,7 @@ export const LOCK_CASES: Cases = {
     ok(await other.tryAcquire(stage.name(), { mode: "PR" }), "it lets others in");
   },
 
-  "owners that would wait in a circle are refused with the circle": async (stage) => {
+  "a deadlock between owners is refused with the cycle": async (stage) => {
     const client = await stage.open();
     const [one, other] = [client.owner("one"), client.owner("other")];
     const [a, b] = [stage.name("a"), stage.name("b")];

@@ -1,5 +1,5 @@
 /**
- * Cases about looking: who, list, explain, watch, sessions, status.
+ * Test cases for who, list, explain, watch, sessions and status.
  *
  * @module
  */
@@ -7,9 +7,9 @@ import type { WatchedEvent } from "@distrilock/client";
 import { equal, ok, within } from "./check.ts";
 import type { Cases } from "./stage.ts";
 
-/** What can be looked at. */
+/** Inspection cases. */
 export const LOOKING_CASES: Cases = {
-  "who tells holders and waiters": async (stage) => {
+  "who lists holders and waiters": async (stage) => {
     const [one, other] = [await stage.open("holder"), await stage.open("waiter")];
     const lock = await one.acquire(stage.name(), { reason: "backup" });
     const waiting = other.acquire(stage.name(), { mode: "PR" });
@@ -24,7 +24,7 @@ export const LOOKING_CASES: Cases = {
     await (await waiting).release();
   },
 
-  "list goes through the names": async (stage) => {
+  "list iterates over names": async (stage) => {
     const client = await stage.open();
     for (const part of ["b", "a", "c"]) await client.acquire(stage.name(part));
     const names: string[] = [];
@@ -32,7 +32,7 @@ export const LOOKING_CASES: Cases = {
     equal(names, ["a", "b", "c"].map((part) => stage.name(part)));
   },
 
-  "explain tells who waits for whom": async (stage) => {
+  "explain reports who waits for whom": async (stage) => {
     const [one, other] = [await stage.open(), await stage.open()];
     const [a, b] = [stage.name("a"), stage.name("b")];
     const first = await one.acquire(a);
@@ -47,7 +47,7 @@ export const LOOKING_CASES: Cases = {
     await second.release();
   },
 
-  "watch tells what happens, in its order": async (stage) => {
+  "watch delivers events in order": async (stage) => {
     const [client, actor] = [await stage.open(), await stage.open()];
     const events: string[] = [];
     const watch = client.watch(stage.prefix);
@@ -62,7 +62,7 @@ export const LOOKING_CASES: Cases = {
     equal(events, ["granted", "converted", "released"]);
   },
 
-  "a watch ends with its signal": async (stage) => {
+  "a watch stops when its signal aborts": async (stage) => {
     const client = await stage.open();
     const controller = new AbortController();
     const seen: WatchedEvent[] = [];

@@ -1,6 +1,6 @@
 /**
- * Runs the suite in a process: Node, Bun or Deno. It is told the setting in JSON, and prints the outcomes in
- * JSON. It never ends itself: a client that was closed must not keep a process alive.
+ * Runs the suite on Node, Bun or Deno, taking its configuration and printing its results as JSON. It never
+ * calls `exit`, in order to verify that a closed client does not keep the process alive.
  *
  * @module
  */

@@ -1,5 +1,5 @@
 /**
- * Cases about sessions: how they begin and end.
+ * Test cases for opening and closing sessions.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import type { Cases } from "./stage.ts";
 
 /** Sessions. */
 export const SESSION_CASES: Cases = {
-  "connect says hello, and hears who answers": async (stage) => {
+  "connect completes the handshake and identifies the server": async (stage) => {
     const client = await stage.open("hello");
     ok(client.session.length > 0, "the session has an id");
     equal(client.guarantee, "local");
@@ -19,7 +19,7 @@ export const SESSION_CASES: Cases = {
     await holder.release();
   },
 
-  "close ends the locks, and says that nobody else did": async (stage) => {
+  "close releases the locks and reports itself as the cause": async (stage) => {
     const client = await stage.open();
     const lock = await client.acquire(stage.name());
     await client.close();
@@ -42,7 +42,7 @@ export const SESSION_CASES: Cases = {
     ok(await (await stage.open()).tryAcquire(stage.name()), "its lock is free");
   },
 
-  "a session that is kicked is told so": async (stage) => {
+  "a kicked session is notified": async (stage) => {
     const [client, admin] = [await stage.open("case", { reconnect: false }), await stage.open()];
     const lock = await client.acquire(stage.name());
     await admin.administrator.kick(client.session, "maintenance");

@@ -1,12 +1,12 @@
 /**
- * What a case of the suite works with: clients, lock names of its own, and what only its host can do.
+ * Per-case fixtures: clients, unique lock names and access to the control server.
  *
  * @module
  */
 import { type Client, connect, type ConnectOptions } from "@distrilock/client";
 import { eventually } from "./check.ts";
 
-/** Cases by what they show. They throw when the client is wrong. */
+/** Test cases by title. A case fails by throwing. */
 export type Cases<S extends Stage = Stage> = Readonly<Record<string, (stage: S) => Promise<void>>>;
 
 /** Opens a client. */
@@ -15,28 +15,28 @@ export type Open = (options: ConnectOptions) => Promise<Client>;
 /** How clients reach the daemon. */
 export type TransportName = "tcp" | "websocket";
 
-/** Where the suite runs. All of it can be said in JSON, but for the class. */
+/** Suite configuration. All fields except `webSocket` are JSON-serializable. */
 export interface Setting {
   readonly transport: TransportName;
   /** Address of the daemon. */
   readonly url: string;
-  /** Address of a port where connections are taken and nothing is ever said. */
+  /** Address of a port that accepts connections and never responds. */
   readonly muteUrl: string;
-  /** Where the host of the test is told what to do. */
+  /** URL of the control server. */
   readonly hostUrl: string;
-  /** For `worker`, where the client was bundled. */
+  /** The `worker` connect option, needed when the client is bundled. */
   readonly worker?: string;
-  /** For `webSocket`, when the runtime's own is not to be used. */
+  /** The `webSocket` connect option, to replace the runtime's implementation. */
   readonly webSocket?: ConnectOptions["webSocket"];
 }
 
-/** What a case works with. */
+/** Provides a test case with clients and unique lock names. */
 export class Stage implements AsyncDisposable {
   readonly #open: Open;
   readonly #prefix: string;
   readonly #clients: Client[] = [];
 
-  /** @param prefix Begins all lock names of the case. */
+  /** @param prefix Prefix of the case's lock names. */
   constructor(open: Open, prefix: string) {
     this.#open = open;
     this.#prefix = prefix;
@@ -47,7 +47,7 @@ export class Stage implements AsyncDisposable {
     return `${this.#prefix}/${part}`;
   }
 
-  /** Begins all names of this case. */
+  /** Prefix of this case's lock names. */
   get prefix(): string {
     return `${this.#prefix}/`;
   }
@@ -57,13 +57,13 @@ export class Stage implements AsyncDisposable {
     return this.closing(await this.#open({ name, ...options }));
   }
 
-  /** The same client, which is closed after the case. */
+  /** Registers a client to be closed after the case, and returns it. */
   closing(client: Client): Client {
     this.#clients.push(client);
     return client;
   }
 
-  /** Resolves when so many wait for a name. */
+  /** Resolves once `name` has `count` waiters. */
   async waiters(client: Client, name: string, count: number): Promise<void> {
     await eventually(
       `${count} wait for ${name}`,
@@ -77,14 +77,14 @@ export class Stage implements AsyncDisposable {
   }
 }
 
-/** A wire to the daemon, or another daemon on its directory. */
+/** A relay to the daemon, or another daemon on the same directory. */
 export interface Prop {
   readonly id: number;
-  /** Where a client finds it. */
+  /** Address for clients to connect to. */
   readonly url: string;
 }
 
-/** What a case works with that is about wires and servers. */
+/** Fixture for cases that involve connection or server failures. */
 export class WireStage extends Stage {
   readonly setting: Setting;
 
@@ -98,18 +98,18 @@ export class WireStage extends Stage {
     return this.closing(await connect(urls, { webSocket: this.setting.webSocket, ...options }));
   }
 
-  /** Has a wire to the daemon laid, or another daemon started. */
+  /** Starts a relay or another daemon. */
   async prop(kind: "wires" | "daemons"): Promise<Prop> {
     const response = await this.#tell("POST", `/${kind}?transport=${this.setting.transport}`);
     return await response.json();
   }
 
-  /** Cuts the connections that are on a wire now. */
+  /** Drops a relay's current connections. */
   async cut({ id }: Prop): Promise<void> {
     await this.#tell("POST", `/wires/${id}/cut`);
   }
 
-  /** Cuts a wire for good, or ends a daemon. */
+  /** Stops a relay or a daemon permanently. */
   async end(kind: "wires" | "daemons", { id }: Prop): Promise<void> {
     await this.#tell("DELETE", `/${kind}/${id}`);
   }

@@ -1,5 +1,5 @@
 /**
- * Cases about a thread that stands still: each is alone while it runs, since nothing else can go on.
+ * Test cases that block the thread, and therefore run one at a time.
  *
  * @module
  */
@@ -8,12 +8,12 @@ import { equal, failure, ok } from "./check.ts";
 import type { Cases, WireStage } from "./stage.ts";
 
 const TTL_MS = 2_000;
-/** Longer than any lock of these lives, in milliseconds. */
+/** Longer than the lifetime of any lock in these cases, in milliseconds. */
 const STALL_MS = 2_500;
 
-/** Threads that stand still. */
+/** Blocked thread cases. */
 export const STALL_CASES: Cases<WireStage> = {
-  "a thread that stands still loses its lock, and is told so": async (stage) => {
+  "a blocked thread loses its lock and is notified": async (stage) => {
     const lock = await (await stage.open()).acquire(stage.name(), { ttl: TTL_MS });
     stall();
     ok(!lock.held, "its time is over, whatever the server says");
@@ -21,12 +21,12 @@ export const STALL_CASES: Cases<WireStage> = {
     equal(lock.signal.reason.reason, "expired");
   },
 
-  "with liveness process a thread that stands still keeps its lock": async (stage) => {
+  "a blocked thread keeps its lock with process liveness": async (stage) => {
     const { worker, webSocket } = stage.setting;
     const liveness = "process" as const;
     if (webSocket !== undefined) {
       const error = await failure(stage.open("case", { liveness }), TypeError);
-      return ok(error.message.includes("a worker cannot be given a class"), error.message);
+      return ok(error.message.includes("a class cannot be passed to a worker"), error.message);
     }
     const client = await stage.open("case", { liveness, worker });
     const lock = await client.acquire(stage.name(), { ttl: TTL_MS });
@@ -40,10 +40,10 @@ export const STALL_CASES: Cases<WireStage> = {
   },
 };
 
-/** Does nothing, and lets nothing be done in this thread. */
+/** Blocks the current thread. */
 function stall(): void {
   const endMs = performance.now() + STALL_MS;
-  // The thread of a page may not sleep.
+  // A page's main thread cannot use `Atomics.wait`.
   if (!("document" in globalThis)) {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, STALL_MS);
   }

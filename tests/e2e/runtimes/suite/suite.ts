@@ -1,6 +1,6 @@
 /**
- * The suite that every runtime passes, over every transport: the cases, and how they are run. Nothing here or
- * in the cases needs more than the web's own functions and the client.
+ * The client suite for every runtime and transport. The runner and the cases use only web APIs and the
+ * client.
  *
  * @module
  */
@@ -16,7 +16,7 @@ import { WIRE_CASES } from "./wire_cases.ts";
 
 const CASES: Cases = { ...SESSION_CASES, ...LOCK_CASES, ...LIFE_CASES, ...LOOKING_CASES, ...WEB_LOCK_CASES };
 
-/** The names of the cases for clients that have no wire. */
+/** Titles of the cases that apply to embedded clients, which have no connection. */
 export const WIRELESS_NAMES: readonly string[] = Object.keys(CASES);
 
 /** The names of all cases. */
@@ -26,17 +26,16 @@ export const CASE_NAMES: readonly string[] = Object.keys({
   ...STALL_CASES,
 });
 
-/** How a case ended. */
+/** The result of a test case. */
 export interface Outcome {
   readonly name: string;
-  /** What was wrong; null when nothing was. */
+  /** The failure, or null if the case passed. */
   readonly error: string | null;
 }
 
 /**
- * Plays all cases on lock names that begin with `run`. A browser opens no WebSocket to a host while another
- * one is being opened there (RFC 6455, section 4.1), so that there the cases about wires have to go one after
- * the other.
+ * Runs all cases on lock names prefixed with `run`. Browsers open only one WebSocket per host at a time (RFC
+ * 6455, section 4.1), so they must run the connection cases sequentially.
  */
 export async function runSuite(
   setting: Setting,
@@ -52,7 +51,7 @@ export async function runSuite(
   return outcomes;
 }
 
-/** Plays the cases that have nothing to do with wires. */
+/** Runs the cases that need no network connection. */
 export async function runWireless(open: Open, run: string): Promise<readonly Outcome[]> {
   return await playAtOnce(CASES, () => new Stage(open, nextPrefix(run)));
 }
@@ -63,7 +62,7 @@ function nextPrefix(run: string): string {
   return `${run}/${++lastPrefix}`;
 }
 
-/** They have names, clients, wires and servers of their own. */
+/** Runs cases concurrently. Each has its own names, clients, relays and servers. */
 function playAtOnce<S extends Stage>(cases: Cases<S>, newStage: () => S): Promise<Outcome[]> {
   return Promise.all(Object.entries(cases).map(([name, play]) => outcomeOf(name, play, newStage())));
 }
@@ -82,7 +81,7 @@ async function outcomeOf<S extends Stage>(
   }
 }
 
-/** An error with its place and its causes. */
+/** Formats an error with its stack and causes. */
 export function textOf(error: unknown): string {
   if (!(error instanceof Error)) return String(error);
   const cause = error.cause === undefined ? "" : `\ncause: ${textOf(error.cause)}`;

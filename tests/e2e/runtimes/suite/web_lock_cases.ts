@@ -1,6 +1,5 @@
 /**
- * Cases about the Web Locks API, which has to be the same where there is a `navigator.locks` and where there
- * is none.
+ * Test cases for the Web Locks API, which must behave the same with or without a native `navigator.locks`.
  *
  * @module
  */
@@ -21,7 +20,7 @@ export const WEB_LOCK_CASES: Cases = {
     await other.request(stage.name(), { mode: "shared" }, ({ mode }) => equal(mode, "shared"));
   },
 
-  "WebLocks tells who holds and who waits, and ends a wait with its signal": async (stage) => {
+  "WebLocks reports holders and waiters, and a signal aborts a wait": async (stage) => {
     const [one, other] = [await stage.open(), await stage.open()];
     const [holder, waiter] = [
       new WebLocks(one, { prefix: stage.prefix }),
@@ -39,7 +38,7 @@ export const WEB_LOCK_CASES: Cases = {
     });
   },
 
-  "WebLocks steals a lock, and its holder hears of it": async (stage) => {
+  "WebLocks steals a lock and notifies its holder": async (stage) => {
     const [one, other] = [new WebLocks(await stage.open()), new WebLocks(await stage.open())];
     let hold = () => {};
     let isHeld = () => {};

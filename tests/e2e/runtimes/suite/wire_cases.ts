@@ -1,6 +1,6 @@
 /**
- * Cases about what stands between a client and its servers: addresses where nobody answers, wires that are
- * cut, and servers that leave. They are not for clients that have no wire.
+ * Test cases for unreachable servers, dropped connections and failover. They do not apply to embedded
+ * clients.
  *
  * @module
  */
@@ -8,21 +8,21 @@ import { type Client, connect, ConnectionError, LockLostError, type StatusEvent 
 import { aborted, equal, eventually, failure, ok, rejection, within } from "./check.ts";
 import type { Cases, WireStage } from "./stage.ts";
 
-/** Long enough for whatever comes in between, in milliseconds. */
+/** A grace period that outlasts any test case, in milliseconds. */
 const GRACE_MS = 30_000;
 
-/** Wires. */
+/** Connection cases. */
 export const WIRE_CASES: Cases<WireStage> = {
-  "connect is rejected with a ConnectionError where nobody listens": async (stage) => {
+  "connect rejects with a ConnectionError if the port is closed": async (stage) => {
     const wire = await stage.prop("wires");
     await stage.end("wires", wire);
     const options = { webSocket: stage.setting.webSocket, connectTimeoutMs: 300 };
     equal((await failure(connect(wire.url, options), ConnectionError)).code, "UNREACHABLE");
   },
 
-  "connect ends within its timeout where nobody answers": async ({ setting: { muteUrl, webSocket } }) => {
+  "connect times out if the server does not respond": async ({ setting: { muteUrl, webSocket } }) => {
     const error = await failure(connect(muteUrl, { webSocket, connectTimeoutMs: 50 }), ConnectionError);
-    ok(error.message.includes("no answer within 50 ms"), error.message);
+    ok(error.message.includes("no response within 50 ms"), error.message);
   },
 
   "connect is rejected with the reason of its signal": async ({ setting: { muteUrl, webSocket } }) => {
@@ -33,7 +33,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     ok(await rejection(connecting) === reason, "it is the reason itself");
   },
 
-  "a cut ends a client that does not reconnect, with its locks, waits and watches": async (stage) => {
+  "without reconnection, a disconnect closes the client with its locks, waits and watches": async (stage) => {
     const wire = await stage.prop("wires");
     const client = await stage.openAt([wire.url], { reconnect: false });
     const lock = await client.acquire(stage.name());
@@ -55,7 +55,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     await (await other.acquire(stage.name(), { wait: 5_000 })).release();
   },
 
-  "a client whose wire was cut goes on in a new session, without its locks": async (stage) => {
+  "a disconnected client reconnects in a new session, without its locks": async (stage) => {
     const wire = await stage.prop("wires");
     const client = await stage.openAt([wire.url]);
     const heard = listenTo(client);
@@ -75,7 +75,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     equal([heard[0]?.type, told[0], told.at(-1)], ["disconnected", false, false]);
   },
 
-  "a session with a grace is resumed with its locks and its place in the queue": async (stage) => {
+  "a session with a grace period resumes with its locks and queue position": async (stage) => {
     const wire = await stage.prop("wires");
     const client = await stage.openAt([wire.url], { grace: GRACE_MS });
     const heard = listenTo(client);
@@ -100,7 +100,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     ok(await other.tryAcquire(stage.name("a")), "a release works as before");
   },
 
-  "a lock that was broken while its wire was cut is told after the resume": async (stage) => {
+  "a lock broken during a disconnect is reported after the resume": async (stage) => {
     const wire = await stage.prop("wires");
     const client = await stage.openAt([wire.url], { grace: GRACE_MS });
     const admin = await stage.open();
@@ -113,7 +113,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     ok(reason instanceof LockLostError && reason.reason === "broken", `${reason}`);
   },
 
-  "a client goes to the next server when the first one ends": async (stage) => {
+  "a client fails over when the first server exits": async (stage) => {
     const first = await stage.prop("daemons");
     const client = await stage.openAt([first.url, stage.setting.url]);
     const lock = await client.acquire(stage.name());
@@ -124,7 +124,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     await again.release();
   },
 
-  "a client goes to the next server when the first one does not answer": async (stage) => {
+  "a client fails over when the first server does not respond": async (stage) => {
     const { muteUrl, url } = stage.setting;
     const client = await within(
       "the other server",
@@ -133,7 +133,7 @@ export const WIRE_CASES: Cases<WireStage> = {
     ok(await client.tryAcquire(stage.name()), "it works there");
   },
 
-  "a server that drains keeps its locks until they are released, and new ones come from the next": async (
+  "a draining server keeps existing locks, and the next server grants new ones": async (
     stage,
   ) => {
     const first = await stage.prop("daemons");
@@ -154,7 +154,7 @@ export const WIRE_CASES: Cases<WireStage> = {
   },
 };
 
-/** What the status of a client tells from now on. */
+/** Collects the client's future status events. */
 function listenTo(client: Client): readonly StatusEvent[] {
   const heard: StatusEvent[] = [];
   const status = client.status();

@@ -1,5 +1,5 @@
 /**
- * With which words a command is started, which processes belong to it, and who else got a signal.
+ * Argument passing, process tree discovery and signal probes.
  *
  * @module
  */
@@ -17,16 +17,16 @@ import {
 } from "../../../../client/cli/child.ts";
 import { eventually } from "../../../support/eventually.ts";
 
-Deno.test("withExactBytes leaves a command in UTF-8 as it is", () => {
+Deno.test("withExactBytes leaves a UTF-8 command unchanged", () => {
   const command = ["rm", "café.txt"] as const;
   equal(withExactBytes(command, undefined), command);
   equal(withExactBytes(command, { cmdline: "rm\0caf\xc3\xa9.txt\0", environ: "A=\xc3\xa9\0" }), command);
 });
 
-Deno.test("withExactBytes runs nothing whose words it cannot have", () => {
+Deno.test("withExactBytes rejects arguments whose original bytes are unavailable", () => {
   throws(
     () => withExactBytes(["rm", "caf\ufffd.txt"], undefined),
-    /^UsageError: Cannot run rm: want words in UTF-8/,
+    /^UsageError: Cannot run "rm": arguments must be valid UTF-8/,
   );
 });
 
@@ -44,7 +44,7 @@ function row(pid: number, parent: number, more: Partial<ProcessRow> = {}): Proce
   };
 }
 
-Deno.test("parseStat reads a line whatever the program is called", () => {
+Deno.test("parseStat handles any executable name", () => {
   for (const name of ["sh", "a b", "a) S 9 9 9", ")", "(", "two\nlines"]) {
     deepEqual(parseStat(`12 (${name}) Z 3 4 5 34816 7 0 0 0 0 0 0 0 0 0 20 0 1 0 8 9`), {
       pid: 12,
@@ -60,11 +60,11 @@ Deno.test("parseStat reads a line whatever the program is called", () => {
   equal(parseStat(""), undefined);
 });
 
-Deno.test("[I-13] a process whose first thread has ended is no zombie while it has another", () => {
+Deno.test("[I-13] a process with live threads is not a zombie after its main thread exits", () => {
   equal(parseStat("12 (job) Z 3 4 5 0 -1 0 0 0 0 0 0 0 0 0 20 0 2 0 8 9")?.isZombie, false);
 });
 
-Deno.test("familyOf finds all descendants in any order, and no zombies", () => {
+Deno.test("the process tree includes descendants in any order and excludes zombies", () => {
   const rows = [
     row(9, 8),
     row(8, 7),
@@ -79,7 +79,7 @@ Deno.test("familyOf finds all descendants in any order, and no zombies", () => {
   deepEqual(familyOf(rows, () => false), []);
 });
 
-Deno.test("allProcesses and readProcess know this process", {
+Deno.test("allProcesses and readProcess find the current process", {
   ignore: Deno.build.os !== "linux",
 }, () => {
   equal(readProcess("self")?.pid, process.pid);
@@ -89,11 +89,11 @@ Deno.test("allProcesses and readProcess know this process", {
   ok(!hasVariable(2 ** 30, "PATH=x"));
 });
 
-Deno.test("SignalProbe knows that a signal has spread, also when it is told of the end that it made first", async () => {
+Deno.test("SignalProbe detects a signal when the probe's exit event arrives first", async () => {
   const probe = new SignalProbe(true);
   const first = await eventually("the probe", () => probes()[0]);
   process.kill(first!, "SIGINT");
-  // It is told of the end: there is another one.
+  // A replacement probe shows that the exit event was handled.
   await eventually("the next probe", () => probes().find((pid) => pid !== first));
   equal(await probe.hasSpread("SIGINT"), true);
   equal(await probe.hasSpread("SIGINT"), false, "a second one that reached nobody else");
@@ -101,7 +101,7 @@ Deno.test("SignalProbe knows that a signal has spread, also when it is told of t
   await eventually("its end", () => probes().length === 0);
 });
 
-/** The probes of this process that live. Tests that run beside this one have other children here. */
+/** Returns the pids of live probes, excluding child processes of concurrent tests. */
 function probes(): readonly number[] {
   const isProbe = ({ pid, parent, session, program, isZombie }: ProcessRow) =>
     parent === process.pid && session === pid && program === "cat" && !isZombie;

@@ -1,5 +1,5 @@
 /**
- * Options, operands, the tail, durations, and what people are told who mistype.
+ * Argument parsing, durations and suggestions for typos.
  *
  * @module
  */
@@ -18,7 +18,7 @@ const SPEC: WordsSpec = {
   ],
 };
 
-Deno.test("Words tells options, operands and the tail apart", () => {
+Deno.test("the parser separates options, operands and the command after --", () => {
   const words = new Words(["a", "-qr", "why", "--label=x", "b", "--label", "-y", "--", "--quick", "c"], SPEC);
   deepEqual(words.operands, ["a", "b"]);
   deepEqual(words.tail, ["--quick", "c"]);
@@ -26,16 +26,16 @@ Deno.test("Words tells options, operands and the tail apart", () => {
   equal(new Words(["a"], SPEC).tail, undefined);
 });
 
-Deno.test("Words refuses an option that is none, and says which may be meant", () => {
+Deno.test("the parser rejects an unknown option and suggests a similar one", () => {
   throws(() => new Words(["--reson", "x"], SPEC), {
-    message: /--reson: try has no such option; did you mean --reason\?$/,
+    message: 'Unknown option --reson for "try". Did you mean --reason?',
   });
-  throws(() => new Words(["--rea=x"], SPEC), { message: /did you mean --reason\?$/ });
-  throws(() => new Words(["--steal"], SPEC), { message: /--steal: try has no such option$/ });
-  throws(() => new Words(["-z"], SPEC), { message: /-z: try has no such option$/ });
+  throws(() => new Words(["--rea=x"], SPEC), { message: /Did you mean --reason\?$/ });
+  throws(() => new Words(["--steal"], SPEC), { message: 'Unknown option --steal for "try".' });
+  throws(() => new Words(["-z"], SPEC), { message: 'Unknown option -z for "try".' });
 });
 
-Deno.test("Words says what to write for the options of flock and Consul, where a command is run", () => {
+Deno.test("the parser suggests equivalents of flock and Consul options", () => {
   const wanted = {
     "-c": "-- sh -c '…'",
     "-s": "--mode shared",
@@ -44,26 +44,28 @@ Deno.test("Words says what to write for the options of flock and Consul, where a
     "-n=3": "--slots 3",
   };
   for (const [option, want] of Object.entries(wanted)) {
-    const message = `Cannot use ${option}: try has no such option; want ${want}`;
+    const message = `Unknown option ${option} for "try". Use ${want}.`;
     throws(() => new Words(["a", option], SPEC), { message });
   }
-  throws(() => new Words(["-s"], { ...SPEC, operands: "NAME" }), { message: /has no such option$/ });
+  throws(() => new Words(["-s"], { ...SPEC, operands: "NAME" }), { message: 'Unknown option -s for "try".' });
 });
 
-Deno.test("Words takes a text that begins with a dash after --, and says so", () => {
+Deno.test("the parser requires -- before a value that starts with a dash", () => {
   const spec: WordsSpec = { ...SPEC, operands: "NAME [TEXT]" };
   deepEqual(new Words(["-q", "temp", "--", "-5"], spec).operands, ["temp", "-5"]);
-  throws(() => new Words(["temp", "-5"], spec), { message: /; want -- before a text that begins with -$/ });
+  throws(() => new Words(["temp", "-5"], spec), {
+    message: / Put -- before a value that starts with a dash\.$/,
+  });
 });
 
-Deno.test("Words refuses a value too few and too many", () => {
+Deno.test("the parser rejects missing and extra option values", () => {
   for (
     const words of [["--reason"], ["-r"], ["--reason", "--quick"], ["--quick=yes"], ["-r", "a", "-r", "b"]]
   ) throws(() => new Words(words, SPEC), UsageError, words.join(" "));
   equal(new Words(["--reason=--quick"], SPEC).text("reason"), "--quick");
 });
 
-Deno.test("Words refuses operands that the usage does not have", () => {
+Deno.test("the parser validates operands against the usage string", () => {
   const refusal = (operands: string, ...args: string[]) => {
     try {
       return new Words(args, { name: "try", operands, options: [] }).operands.length;
@@ -76,20 +78,20 @@ Deno.test("Words refuses operands that the usage does not have", () => {
     0,
     3,
   ]);
-  equal(refusal("NAME"), "Cannot run try: want NAME");
+  equal(refusal("NAME"), 'Missing argument NAME for "try".');
   equal(refusal("NAME", "--help"), 0);
-  equal(refusal("NAME --token N", "a", "b"), 'Cannot use "b": try takes NAME --token N');
-  equal(refusal("", "off"), 'Cannot use "off": try takes options only');
-  equal(refusal("a|b", "c"), 'Cannot use "c": want a|b');
-  equal(refusal("NAME…", "a", "../b"), 'Cannot use "../b": it has a . or .. segment');
+  equal(refusal("NAME --token N", "a", "b"), 'Invalid argument "b": try takes NAME --token N.');
+  equal(refusal("", "off"), 'Invalid argument "off": try takes options only.');
+  equal(refusal("a|b", "c"), 'Invalid argument "c": expected a|b.');
+  equal(refusal("NAME…", "a", "../b"), 'Invalid argument "../b": it has a . or .. segment.');
   equal(
     refusal("[PREFIX]", "b c"),
-    'Cannot use "b c": it has a character outside A-Z a-z 0-9 . _ - : / @ ~ + =',
+    'Invalid argument "b c": it has a character outside A-Z a-z 0-9 . _ - : / @ ~ + =.',
   );
-  equal(refusal("NAME", "a", "--", "true"), "Cannot use --: try runs no command");
+  equal(refusal("NAME", "a", "--", "true"), 'Unexpected --: "try" does not run a command.');
 });
 
-Deno.test("nearest guesses small mistakes only", () => {
+Deno.test("suggestions are limited to close matches", () => {
   const words = ["lock", "ls", "who", "watch", "sessions"];
   for (
     const [word, meant] of [["lokc", "lock"], ["lcok", "lock"], ["session", "sessions"], [
@@ -118,7 +120,7 @@ Deno.test("parseDuration reads seconds and units", () => {
   ) equal(parseDuration(text), ms, text);
 });
 
-Deno.test("parseDuration refuses everything else", () => {
+Deno.test("parseDuration rejects malformed and out-of-range input", () => {
   for (
     const text of ["", "s", "-1", "+1", "1 s", "1S", "1w", "1e3", ".5", "5.", "0x10", "2147483648ms", "1s1s"]
   ) {

@@ -1,5 +1,5 @@
 /**
- * The manual page, the help texts and the tables of the commands say the same.
+ * Checks the CLI reference and the help output against the command table.
  *
  * @module
  */
@@ -13,7 +13,7 @@ import { OUTPUT_OPTION } from "../../../../client/cli/output.ts";
 const MANUAL = Deno.readTextFileSync(new URL("../../../../docs/reference/cli.md", import.meta.url));
 const ALL = [...COMMANDS, completion(COMMANDS)];
 
-/** The section of a heading, without those of its own rank. */
+/** Returns the text under a heading, including its subsections. */
 function section(heading: string): string {
   const [, rank = "", rest = ""] = new RegExp(`^(#+) ${heading}\n([^]*)`, "m").exec(MANUAL) ?? [];
   ok(rank !== "", `docs/reference/cli.md has no section ${heading}`);
@@ -21,31 +21,19 @@ function section(heading: string): string {
   return end < 0 ? rest : rest.slice(0, end);
 }
 
-/** The options that a text describes, as `**-w**, **--wait** *TIME*` at the beginning of a line. */
+/** Returns the long option names in the first column of a section's tables. */
 function describedOptions(text: string): string[] {
-  return [...text.matchAll(/^\*\*-(?:\w\*\*, \*\*--|-)([\w-]+)\*\*/gm)].map(([, name = ""]) => name);
+  return [...text.matchAll(/^\| `(?:-\w, )?--([\w-]+)/gm)].map(([, name = ""]) => name);
 }
 
-Deno.test("docs/reference/cli.md has the sections of a manual page, in their order", () => {
+Deno.test("docs/reference/cli.md has the expected sections in order", () => {
   const headings = [...MANUAL.matchAll(/^## (.*)$/gm)].map(([, heading]) => heading);
-  deepEqual(headings, [
-    "NAME",
-    "SYNOPSIS",
-    "DESCRIPTION",
-    "COMMANDS",
-    "OPTIONS",
-    "EXIT STATUS",
-    "ENVIRONMENT",
-    "SIGNALS",
-    "LOSS",
-    "EXAMPLES",
-    "SEE ALSO",
-  ]);
+  deepEqual(headings, ["Commands", "Options", "Exit status", "Environment", "Signals", "Loss", "Examples"]);
 });
 
-Deno.test("docs/reference/cli.md describes each command with its words and its options, and no other", () => {
+Deno.test("docs/reference/cli.md documents exactly the existing commands, with their usage and options", () => {
   const common = new Set(["help", OUTPUT_OPTION.name, ...SERVER_OPTIONS.map(({ name }) => name)]);
-  deepEqual(describedOptions(section("OPTIONS")).toSorted(), [...common, "version"].toSorted());
+  deepEqual(describedOptions(section("Options")).toSorted(), [...common, "version"].toSorted());
   for (const command of ALL) {
     const text = section(`distrilock ${command.name}`);
     equal(
@@ -56,10 +44,10 @@ Deno.test("docs/reference/cli.md describes each command with its words and its o
     const own = optionsOf(command).map(({ name }) => name).filter((name) => !common.has(name));
     const described = describedOptions(text);
     if (command.name === "lock") deepEqual(described.toSorted(), own.toSorted(), command.name);
-    else for (const name of own) ok(text.includes(`**--${name}**`), `${command.name} --${name}`);
+    else for (const name of own) ok(new RegExp(`\`--${name}[ \`]`).test(text), `${command.name} --${name}`);
     for (const { name, short } of optionsOf(command)) {
       if (short !== undefined) {
-        ok(MANUAL.includes(`**-${short}**, **--${name}**`), `-${short} of ${command.name}`);
+        ok(MANUAL.includes(`\`-${short}, --${name}`), `-${short} of ${command.name}`);
       }
     }
   }
@@ -71,13 +59,13 @@ Deno.test("docs/reference/cli.md describes each command with its words and its o
 });
 
 Deno.test("docs/reference/cli.md has every exit code and every variable", () => {
-  const codes = section("EXIT STATUS");
+  const codes = section("Exit status");
   for (const code of Object.values(EXIT_CODES)) ok(codes.includes(`| ${code} |`), String(code));
   const sources = [...Deno.readDirSync(new URL("../../../../client/cli/", import.meta.url))].map(({ name }) =>
     Deno.readTextFileSync(new URL(`../../../../client/cli/${name}`, import.meta.url))
   ).join("\n");
   const variables = new Set([...sources.matchAll(/\bDISTRILOCK_[A-Z_]+\b/g)].map(([name]) => name));
-  for (const name of variables) ok(section("ENVIRONMENT").includes(`**${name}**`), name);
+  for (const name of variables) ok(new RegExp(`\`${name}\\b`).test(section("Environment")), name);
 });
 
 Deno.test("commandHelp has every option and fits a terminal", () => {
@@ -92,11 +80,11 @@ Deno.test("commandHelp has every option and fits a terminal", () => {
   }
 });
 
-Deno.test("programHelp lists the commands, and says what the client alone has not", () => {
+Deno.test("programHelp lists the commands and notes those missing from the client-only package", () => {
   const text = programHelp(ALL);
   for (const { name, summary } of ALL) ok(text.includes(name) && text.includes(summary));
-  ok(text.includes("This is the client alone: serve"));
+  ok(text.includes("This client-only package omits serve"));
   const whole = ["serve", "doctor", "access-key", "mcp", "guard"].map((name) => ({ ...ALL[0]!, name }));
-  equal(programHelp([...ALL, ...whole]).includes("client alone"), false);
+  equal(programHelp([...ALL, ...whole]).includes("client-only"), false);
   for (const line of text.split("\n")) ok([...line].length <= 80, line);
 });

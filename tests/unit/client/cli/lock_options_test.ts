@@ -1,5 +1,5 @@
 /**
- * What the words of `distrilock lock` mean, and whether their times fit into each other.
+ * Option parsing and timing validation for `distrilock lock`.
  *
  * @module
  */
@@ -75,11 +75,11 @@ Deno.test("readLockPlan reads every option", () => {
   deepEqual(plan(["b", "-n", "a", "--", "c", "d"]).names, ["b", "a"]);
 });
 
-Deno.test("readLockPlan gives no default reason that a server would refuse", () => {
+Deno.test("readLockPlan omits a default reason that the server would reject", () => {
   equal(plan(["a", "--", "/bin/two\nlines"]).reason, undefined);
 });
 
-Deno.test("readLockPlan refuses what makes no sense", () => {
+Deno.test("readLockPlan rejects invalid arguments", () => {
   const labels = Array.from({ length: 9 }, (_, index) => ["--label", `l${index}=v`]).flat();
   for (
     const words of [
@@ -119,7 +119,7 @@ Deno.test("readLockPlan refuses what makes no sense", () => {
 
 const GENTLE = { isGentle: true };
 
-Deno.test("fitTimes lets the defaults give way to what was said", () => {
+Deno.test("fitTimes adapts defaults to the specified durations", () => {
   const fitted = (given: Omit<GivenTimes, "isGentle">) => {
     const { graceMs, killAfterMs } = fitTimes({ ...GENTLE, ...given });
     return [graceMs, killAfterMs];
@@ -130,13 +130,13 @@ Deno.test("fitTimes lets the defaults give way to what was said", () => {
   deepEqual(fitted({ killAfterMs: 7_000 }), [30_000, 7_000]);
   deepEqual(fitted({ ttlMs: 2_000 }), [30_000, 1_000]);
   deepEqual(fitted({ maxHoldMs: 1_000 }), [30_000, 500]);
-  // Without a grace nothing can be foreseen, so nothing limits the time to tidy.
+  // Without a grace period there is no known deadline to limit the cleanup time.
   deepEqual(fitted({ graceMs: 0, killAfterMs: 60_000 }), [0, 60_000]);
 });
 
-Deno.test("fitTimes refuses what cannot be done in time, and says what could", () => {
+Deno.test("fitTimes rejects conflicting durations and suggests valid ones", () => {
   const refusal =
-    /^Cannot use --kill-after 6s with --grace 10s: .*want --kill-after 5s at most, or --grace 12s at least$/;
+    /^Cannot use --kill-after 6s with --grace 10s: .*Lower --kill-after to 5s or raise --grace to 12s\.$/;
   throws(() => fitTimes({ ...GENTLE, graceMs: 10_000, killAfterMs: 6_000 }), { message: refusal });
   throws(() => fitTimes({ ...GENTLE, ttlMs: 10_000, killAfterMs: 6_000 }), UsageError);
   throws(() => fitTimes({ ...GENTLE, maxHoldMs: 10_000, killAfterMs: 6_000 }), UsageError);
@@ -144,17 +144,17 @@ Deno.test("fitTimes refuses what cannot be done in time, and says what could", (
   throws(() => fitTimes({ ...GENTLE, ttlMs: 99 }), UsageError);
 });
 
-Deno.test("fitTimes asks nobody to end where the command is killed at once", () => {
+Deno.test("fitTimes allows no cleanup time with --on-lost kill", () => {
   const times = fitTimes({ isGentle: false, graceMs: 2_000, killAfterMs: 60_000 });
   equal(times.killAfterMs, 0);
   ok(times.leadMs <= 100);
 });
 
-Deno.test("fitTimes by default leaves time to go from a silent daemon to another", () => {
+Deno.test("fitTimes defaults leave time to fail over from an unresponsive daemon", () => {
   for (const ms of [1_000, 3_000, 10_000, 15_000, 30_000, 600_000]) {
     for (const given of [{ graceMs: ms }, { killAfterMs: ms }]) {
       const { graceMs, leadMs } = fitTimes({ ...GENTLE, ...given });
-      // Half of the grace to notice the silence; a long one has a sixth more to try that address again.
+      // Detection takes half the grace period. Long grace periods add a sixth to retry the same address.
       ok(
         withoutMargin(graceMs) - leadMs > graceMs * (graceMs < 10_000 ? 1 / 2 : 2 / 3),
         JSON.stringify(given),
@@ -163,7 +163,7 @@ Deno.test("fitTimes by default leaves time to go from a silent daemon to another
   }
 });
 
-Deno.test("fitTimes always leaves time for a renewal that comes after a third", () => {
+Deno.test("fitTimes always leaves time for a renewal after a third of the lease", () => {
   const life = fc.option(fc.integer({ min: 1_000, max: 10_000_000 }), { nil: undefined });
   const given = fc.record({
     graceMs: life,
@@ -183,7 +183,7 @@ Deno.test("fitTimes always leaves time for a renewal that comes after a third", 
   }));
 });
 
-Deno.test("[P-18] fitToGuarantee gives a command without a grace no more time than is left while all is well", () => {
+Deno.test("[P-18] fitToGuarantee fits the cleanup time within a healthy lease when there is no grace period", () => {
   const times = fitTimes({ ...GENTLE, graceMs: 0 });
   const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
     const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, guaranteedMs });

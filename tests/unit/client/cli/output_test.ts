@@ -1,5 +1,5 @@
 /**
- * What commands print: the forms of `-o`, the table of holders and waiters, explanations and events.
+ * CLI output: `--output` formats, the table of holders and waiters, `explain` and events.
  *
  * @module
  */
@@ -18,7 +18,7 @@ import { clientText } from "../../../../client/protocol/text.ts";
 const NOW = Date.UTC(2026, 0, 2, 3, 4, 5);
 const LOOK = { nowMs: NOW, isWide: false, width: Infinity };
 
-Deno.test("partyTable shows holders, other processes, waiters and how many more", () => {
+Deno.test("partyTable shows holders, other processes, waiters and omitted counts", () => {
   const client = { name: "b", host: "h", pid: 3 };
   const held = [{ session: "s1", request: 2, mode: "CR", since: NOW - 125_000, token: 7, client }] as const;
   const waiting = [{ session: "s2", request: 3, mode: "EX", since: NOW - 9_000, reason: "why" }] as const;
@@ -39,7 +39,7 @@ Deno.test("partyTable shows holders, other processes, waiters and how many more"
   equal(heading, "NAME  STATE    MODE  FOR   CLIENT           REASON");
 });
 
-Deno.test("partyTable shows everything when it is wide, and fits into a terminal otherwise", () => {
+Deno.test("partyTable truncates to the terminal width unless the format is wide", () => {
   const held = [{
     session: "s1",
     request: 2,
@@ -74,7 +74,7 @@ Deno.test("partyTable shows everything when it is wide, and fits into a terminal
   );
 });
 
-Deno.test("a holder whose client is gone is shown with the time when its lock ends", () => {
+Deno.test("a disconnected holder is shown with its lock's expiry", () => {
   const held = [{
     ...a,
     mode: "EX",
@@ -95,13 +95,13 @@ Deno.test("a holder whose client is gone is shown with the time when its lock en
   equal(holderText(state, NOW), "held by billing@app3[7] for 0s, ends in 9m55s, not connected");
 });
 
-Deno.test("partyTable of nothing is empty", () => {
+Deno.test("partyTable is empty without locks", () => {
   equal(partyTable([], LOOK), "");
   const free = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
   equal(partyTable([free], LOOK), "");
 });
 
-Deno.test("clientText has the session in place of a name where nothing else tells who it is", () => {
+Deno.test("clientText falls back to the session id for an unidentified client", () => {
   equal(clientText({ name: "b", host: "h", pid: 3 }, "s1"), "b@h[3]");
   equal(clientText({ host: "h", pid: 3 }, "s1"), "@h[3]");
   equal(clientText({ host: "h" }, "s1"), "s1@h");
@@ -112,7 +112,7 @@ Deno.test("clientText has the session in place of a name where nothing else tell
 const a = { session: "sa", request: 1, client: { name: "billing", host: "app3", pid: 7 } } as const;
 const b = { session: "sb", request: 4, owner: "job" } as const;
 
-Deno.test("explanationText tells who holds, who waits for whom, where in the queue, since when and why", () => {
+Deno.test("explanationText shows holders, blockers, queue positions, ages and reasons", () => {
   const names = [{
     name: "in/1",
     held: [{ ...a, mode: "EX", since: NOW - 192_000, token: 1805, expires: NOW + 20_000, reason: "nightly" }],
@@ -156,7 +156,7 @@ free
   );
 });
 
-Deno.test("explanationText tells what is held outside, and what is to be converted", () => {
+Deno.test("explanationText shows external holders and pending conversions", () => {
   const waiting = [{ ...a, mode: "EX", since: NOW, position: 11, blockedBy: [] }] as const;
   const counts = { heldCount: 0, waitingCount: 1 };
   const holder = {
@@ -195,7 +195,7 @@ Deno.test("explanationText tells what is held outside, and what is to be convert
   );
 });
 
-Deno.test("tableLine and jsonLine print an event, and where some are missing", () => {
+Deno.test("tableLine and jsonLine format events and resync markers", () => {
   const time = new Date(NOW);
   const clock = time.toTimeString().slice(0, 8);
   const party = { ...a, mode: "EX", since: NOW, token: 7, reason: "nightly" } as const;
@@ -214,7 +214,7 @@ Deno.test("tableLine and jsonLine print an event, and where some are missing", (
   equal(jsonLine({ event: "resync" }, time), '{"time":"2026-01-02T03:04:05.000Z","event":"resync"}\n');
 });
 
-Deno.test("resultText has one document in json, and one a line in jsonl; other forms are refused", () => {
+Deno.test("resultText supports json and jsonl, and unknown formats are rejected", () => {
   const text = (form: string, found: unknown) => {
     const words = new Words(["-o", form], { name: "try", operands: "", options: [OUTPUT_OPTION] });
     return resultText(words, found, () => "for people");
@@ -228,7 +228,7 @@ Deno.test("resultText has one document in json, and one a line in jsonl; other f
   throws(() => text("yaml", names), UsageError);
 });
 
-Deno.test("explanationText calls no name free that a path lock is above or below", () => {
+Deno.test("explanationText does not show a name as free when an ancestor or descendant is locked", () => {
   const none = { held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
   const holder = { session: "s", request: 1, mode: "EX", since: NOW, path: "site/a" } as const;
   const below = { ...none, name: "site/*", held: [holder], heldCount: 1 };

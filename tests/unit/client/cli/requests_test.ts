@@ -1,5 +1,5 @@
 /**
- * What the words of `distrilock break` mean.
+ * Argument parsing for `distrilock break`.
  *
  * @module
  */
@@ -23,7 +23,7 @@ Deno.test("readBreak reads a name, a token and a reason", () => {
   });
 });
 
-Deno.test("readBreak refuses what makes no sense", () => {
+Deno.test("readBreak rejects invalid arguments", () => {
   const reason = ["--reason", "r"];
   for (
     const words of [

@@ -9,14 +9,14 @@ import { temporaryDirectory } from "../../../support/daemon.ts";
 const WHO = COMMANDS.find(({ name }) => name === "who")!;
 const PEM = "-----BEGIN CERTIFICATE-----";
 
-/** What is read by a user who has that settings file, with these words on the command line. */
+/** Calls `readServers` with the given settings file content and arguments. */
 function read(settings: string, ...args: readonly string[]) {
   using home = temporaryDirectory();
   Deno.mkdirSync(`${home.path}/.config/distrilock`, { recursive: true });
   Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.env`, settings.replaceAll("~", home.path));
   Deno.writeTextFileSync(`${home.path}/key`, "s3cret\n");
   Deno.writeTextFileSync(`${home.path}/ca.pem`, PEM);
-  // Not the real environment: tests in other threads start programs with that.
+  // Leave the real environment alone, because tests in other threads pass it to subprocesses.
   const { env } = process;
   process.env = { HOME: home.path };
   try {
@@ -34,7 +34,7 @@ DISTRILOCK_ACCESS_KEY_FILE=~/key
 DISTRILOCK_CA_FILE=~/ca.pem
 `;
 
-Deno.test("readServers takes the servers, who asks and whom to trust from a settings file", () => {
+Deno.test("readServers reads the servers, access key and CA from a settings file", () => {
   deepEqual(read(SETTINGS), {
     addresses: ["distrilocks://locks:13123", "distrilocks://more:13123"],
     accessKey: "s3cret",
@@ -42,7 +42,7 @@ Deno.test("readServers takes the servers, who asks and whom to trust from a sett
   });
 });
 
-Deno.test("readServers shows the access key of a settings file to no other server", () => {
+Deno.test("readServers does not use the settings file's access key for other servers", () => {
   deepEqual(read(SETTINGS, "--server", SERVER_DEFAULT), {
     addresses: [SERVER_DEFAULT],
     accessKey: undefined,
@@ -50,7 +50,7 @@ Deno.test("readServers shows the access key of a settings file to no other serve
   });
 });
 
-Deno.test("readServers reads an access key and an authority from pipes, once", async () => {
+Deno.test("readServers reads a piped access key and CA only once", async () => {
   using directory = temporaryDirectory();
   const [key, ca] = ["key", "ca"].map((name) => `${directory.path}/${name}`) as [string, string];
   new Deno.Command("mkfifo", { args: [key, ca] }).outputSync();
@@ -66,18 +66,22 @@ Deno.test("readServers reads an access key and an authority from pipes, once", a
 
 Deno.test("readServers refuses a CA file without a certificate", () => {
   for (const path of ["~/key", "/dev/null"]) {
-    throws(() => read(`DISTRILOCK_CA_FILE=${path}`), /the CA file \S+: it has no certificate/);
+    throws(() => read(`DISTRILOCK_CA_FILE=${path}`), /Invalid CA file \S+: no PEM certificate/);
   }
 });
 
-Deno.test("readServers says which line of a settings file it does not know, and not what is in it", () => {
+Deno.test("readServers reports an invalid settings line by number without echoing it", () => {
   throws(() => read("\nDISTRILOCK_ACCESS_KEY=s3cret\n"), (error: Error) => {
-    equal(error.message.includes("client.env, line 2: want DISTRILOCK_SERVER=… or "), true, error.message);
+    equal(
+      error.message.includes("client.env, line 2: expected DISTRILOCK_SERVER=… or "),
+      true,
+      error.message,
+    );
     return !error.message.includes("s3cret");
   });
 });
 
-/** Runs a program as root with files of its own, in a mount namespace. */
+/** Runs a program as root in a private mount namespace. */
 function runApart(...args: readonly string[]): Deno.CommandOutput {
   return new Deno.Command("sh", { args: ["-c", 'exec unshare -rm "$@"', "sh", ...args] }).outputSync();
 }
@@ -85,7 +89,7 @@ function runApart(...args: readonly string[]): Deno.CommandOutput {
 const hasMounts = runApart("mount", "--bind", "/etc/hostname", "/etc/passwd").success;
 if (!hasMounts) console.warn("a user without HOME is not tested: mount namespaces cannot be made here");
 
-Deno.test("distrilock finds the settings file of a user without HOME, as a service of root has none", {
+Deno.test("the CLI finds the user's settings file when HOME is unset", {
   ignore: !hasMounts,
 }, () => {
   using home = temporaryDirectory();

@@ -1,5 +1,5 @@
 /**
- * When a command is ended, and how.
+ * When and how the supervisor terminates a command.
  *
  * @module
  */
@@ -9,7 +9,9 @@ import { Supervisor } from "../../../../client/cli/supervisor.ts";
 import { withoutMargin } from "../../../../client/lease.ts";
 import { HandClock } from "../hand_clock.ts";
 
-/** Times as of a lock with ten seconds. */
+const NOT_RENEWED = "The lock could not be renewed. The server is not responding. Terminating the command.";
+
+/** Timing for a lock with a 10 s lease. */
 const LIFE_MS = 10_000;
 const KILL_AFTER_MS = 5_000;
 const LEAD_MS = 5_250;
@@ -17,14 +19,14 @@ const LEAD_MS = 5_250;
 interface Stage {
   readonly supervisor: Supervisor;
   readonly clock: HandClock;
-  /** What was done, with the milliseconds of the clock. */
+  /** Recorded actions, with timestamps in milliseconds. */
   readonly done: readonly string[];
-  /** The lock is lost when its signal is read, as when this process stood still. */
+  /** Makes the next read of the lock's signal detect a loss, as happens after a stall. */
   loseWhenRead(): void;
-  /** The lock was renewed now. */
+  /** Renews the lease from the current time. */
   renew(): void;
   lose(why: string): void;
-  /** Somebody of the family ends. */
+  /** Simulates the exit of a process in the tree. */
   end(pid: number): void;
 }
 
@@ -63,7 +65,7 @@ function stage(
     killAfterMs,
     maxHoldMs,
     leadMs: killAfterMs + LEAD_MS - KILL_AFTER_MS,
-    tell: (text) => note(text.replace(/:.*/, "")),
+    tell: (text) => note(text),
     watchdog: {
       feed: (ms) => {
         clock.stall(feedStallsMs.shift() ?? 0);
@@ -84,7 +86,7 @@ function stage(
       checkWhenRead(controller.signal, () => {
         if (isLost) return;
         isLost = true;
-        controller.abort(new Error("late"));
+        controller.abort(new Error("Expired."));
       });
     },
     renew: () => sinceMs = clock.now(),
@@ -93,13 +95,13 @@ function stage(
   };
 }
 
-const doneOf = ({ done }: Stage) => done.filter((what) => !/feed|expire/.test(what));
+const doneOf = ({ done }: Stage) => done.filter((what) => !/^\S+ (feed|expire)/.test(what));
 
-Deno.test("Supervisor says once why it ends a command whose lock it finds lost", () => {
+Deno.test("Supervisor reports a lost lock only once", () => {
   const play = stage();
   play.loseWhenRead();
   play.supervisor.check();
-  deepEqual(doneOf(play), ["0 late, ending the command"]);
+  deepEqual(doneOf(play), ["0 Expired. Terminating the command."]);
 });
 
 Deno.test("Supervisor leaves a command alone while its lock is renewed", async () => {
@@ -113,11 +115,11 @@ Deno.test("Supervisor leaves a command alone while its lock is renewed", async (
   equal(play.clock.alarms, 0);
 });
 
-Deno.test("Supervisor asks the command to end so early that it can be killed while the lock is certain", async () => {
+Deno.test("Supervisor sends SIGTERM early enough to send SIGKILL before the lease expires", async () => {
   const play = stage();
   await play.clock.advance(LIFE_MS);
   deepEqual(doneOf(play), [
-    "4750 Cannot be sure of the lock any longer",
+    `4750 ${NOT_RENEWED}`,
     "4750 SIGTERM",
     "4750 SIGCONT",
     "9750 SIGKILL",
@@ -126,20 +128,20 @@ Deno.test("Supervisor asks the command to end so early that it can be killed whi
   equal(play.clock.alarms, 0);
 });
 
-Deno.test("Supervisor takes the time of one search from a command that cleans up, not of two", async () => {
+Deno.test("Supervisor spends only one process scan of the command's cleanup time", async () => {
   const play = stage({ searchMs: 500 });
   await play.clock.advance(LIFE_MS);
   equal(doneOf(play)[1], "5250 SIGTERM");
 });
 
-Deno.test("Supervisor leaves it to the watchdog to ask when that was first, and kills as ever", async () => {
+Deno.test("Supervisor skips SIGTERM if the watchdog sent it, but still sends SIGKILL", async () => {
   const play = stage({ asked: true });
   await play.clock.advance(LIFE_MS);
-  deepEqual(doneOf(play), ["4750 Cannot be sure of the lock any longer", "9750 SIGKILL"]);
+  deepEqual(doneOf(play), [`4750 ${NOT_RENEWED}`, "9750 SIGKILL"]);
   await play.supervisor.over;
 });
 
-Deno.test("Supervisor is done as soon as the last of the family has ended", async () => {
+Deno.test("Supervisor finishes as soon as the last process exits", async () => {
   const play = stage({ family: [7, 8] });
   await play.clock.advance(4_750);
   play.end(7);
@@ -154,7 +156,7 @@ Deno.test("Supervisor is done as soon as the last of the family has ended", asyn
   equal(play.clock.alarms, 0);
 });
 
-Deno.test("Supervisor sees to the rest of the family when the command itself has ended", async () => {
+Deno.test("Supervisor kills remaining subprocesses after the command exits", async () => {
   const play = stage({ family: [7, 8] });
   await play.clock.advance(4_750);
   play.end(7);
@@ -164,26 +166,26 @@ Deno.test("Supervisor sees to the rest of the family when the command itself has
   await play.supervisor.over;
 });
 
-Deno.test("Supervisor kills at once where nobody is to be asked", async () => {
+Deno.test("Supervisor sends SIGKILL immediately when there is no cleanup time", async () => {
   const play = stage({ killAfterMs: 0 });
   await play.clock.advance(LIFE_MS);
-  deepEqual(doneOf(play), ["9750 Cannot be sure of the lock any longer", "9750 SIGKILL"]);
+  deepEqual(doneOf(play), [`9750 ${NOT_RENEWED}`, "9750 SIGKILL"]);
   await play.supervisor.over;
 });
 
-Deno.test("Supervisor ends the command of a lock that was lost otherwise", async () => {
+Deno.test("Supervisor terminates the command after an unexpected lock loss", async () => {
   const play = stage({ lifeMs: Infinity });
   await play.clock.advance(1_000_000);
   deepEqual([play.done, play.clock.alarms], [[], 0]);
   play.lose("Cannot keep job");
-  // The watchdog answers who is to ask.
+  // Let the watchdog decide who sends SIGTERM.
   await play.clock.advance(0);
   await play.clock.advance(KILL_AFTER_MS);
   deepEqual(doneOf(play).map((what) => what.split(" ")[1]), ["Cannot", "SIGTERM", "SIGCONT", "SIGKILL"]);
   await play.supervisor.over;
 });
 
-Deno.test("Supervisor ends the command in time before an end that it is told of", async () => {
+Deno.test("Supervisor terminates the command before a drain deadline", async () => {
   const play = stage({ lifeMs: Infinity });
   play.supervisor.endsIn(30_000);
   await play.clock.advance(30_000);
@@ -191,15 +193,15 @@ Deno.test("Supervisor ends the command in time before an end that it is told of"
   equal(doneOf(play)[3], "29750 SIGKILL");
 });
 
-Deno.test("Supervisor says that --max-hold is over, however long that is", async () => {
+Deno.test("Supervisor names --max-hold as the cause regardless of its length", async () => {
   for (const maxHoldMs of [10_000, 30_000, 3_600_000]) {
     const play = stage({ lifeMs: withoutMargin(maxHoldMs), maxHoldMs });
     await play.clock.advance(maxHoldMs);
-    match(doneOf(play)[0]!, /Cannot keep the lock$/);
+    match(doneOf(play)[0]!, /--max-hold is almost reached/);
   }
 });
 
-Deno.test("Supervisor that stood still finds out before anything else", async () => {
+Deno.test("Supervisor detects expiry immediately after a stall", async () => {
   const play = stage();
   play.clock.stall(20_000);
   play.supervisor.check();
@@ -208,26 +210,26 @@ Deno.test("Supervisor that stood still finds out before anything else", async ()
   await play.supervisor.over;
 });
 
-Deno.test("[I-13] Supervisor that is late to ask kills no later", async () => {
+Deno.test("[I-13] a late SIGTERM does not delay SIGKILL", async () => {
   const play = stage();
   play.clock.stall(7_000);
   play.supervisor.check();
-  // The watchdog answers who is to ask.
+  // Let the watchdog decide who sends SIGTERM.
   await play.clock.advance(0);
   await play.clock.advance(KILL_AFTER_MS);
   deepEqual(doneOf(play).slice(1), ["7000 SIGTERM", "7000 SIGCONT", "9750 SIGKILL"]);
   await play.supervisor.over;
 });
 
-Deno.test("Supervisor gives up on what cannot be killed, and says so", async () => {
+Deno.test("Supervisor reports unkillable processes and gives up", async () => {
   const play = stage({ immortal: true });
   await play.clock.advance(60_000);
-  match(play.done.at(-1) ?? "", /^14750 Cannot end 7/);
+  match(play.done.at(-1) ?? "", /^14750 Cannot kill processes 7/);
   await play.supervisor.over;
   equal(play.clock.alarms, 0);
 });
 
-Deno.test("Supervisor feeds the watchdog so that it is later than itself and earlier than the end", async () => {
+Deno.test("the watchdog's deadline falls between the supervisor's deadline and lease expiry", async () => {
   const play = stage();
   await play.clock.advance(LIFE_MS);
   ok(play.done.includes("4750 expire 5125"));

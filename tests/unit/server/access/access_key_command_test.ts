@@ -6,7 +6,7 @@ import { temporaryDirectory } from "../../../support/daemon.ts";
 
 const ACCESS_KEY = "an access key of somebody else".replaceAll(" ", "-");
 
-/** What `access-key check` says of a file with this text. */
+/** Runs `access-key check` on a file with the given content. */
 function check(text: string): string {
   using directory = temporaryDirectory();
   const path = `${directory.path}/access-keys`;
@@ -14,7 +14,7 @@ function check(text: string): string {
   return checkAccessKeys(path);
 }
 
-Deno.test("accessKeyLine makes a line that checkAccessKeys takes, without the access key", () => {
+Deno.test("accessKeyLine produces a valid line that does not contain the key", () => {
   const line = accessKeyLine(ACCESS_KEY, ["billing", "read,acquire:invoice/*", "expires:2099-01-01"]);
   const digest = accessKeyDigest(ACCESS_KEY).toString("hex");
   equal(line, `billing sha256:${digest} read,acquire:invoice/* expires:2099-01-01\n`);
@@ -24,12 +24,12 @@ Deno.test("accessKeyLine makes a line that checkAccessKeys takes, without the ac
 
 Deno.test("accessKeyLine and checkAccessKeys refuse weak access keys, bad lines and bad files", () => {
   const cases: [() => string, RegExp][] = [
-    [() => accessKeyLine("hunter2", ["a", "read:*"]), /Cannot use the access key: .*guessed$/],
+    [() => accessKeyLine("hunter2", ["a", "read:*"]), /Invalid access key: .*guessed\.$/],
     [() => accessKeyLine(`${ACCESS_KEY} ${ACCESS_KEY}`, ["a", "read:*"]), /printable ASCII/],
-    [() => accessKeyLine(ACCESS_KEY, ["a"]), /no rule/],
+    [() => accessKeyLine(ACCESS_KEY, ["a"]), /at least one rule/],
     [() => accessKeyLine(ACCESS_KEY, []), /subject/],
-    [() => accessKeyLine(ACCESS_KEY, ["a", "read:a b"]), /no rule/],
-    [() => checkAccessKeys(undefined), /want the file of access keys/],
+    [() => accessKeyLine(ACCESS_KEY, ["a", "read:a b"]), /invalid rule/],
+    [() => checkAccessKeys(undefined), /Missing argument: the access keys file/],
     [() => check("x"), /access-keys": line 1/],
   ];
   for (const [run, message] of cases) {

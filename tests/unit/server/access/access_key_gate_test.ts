@@ -33,7 +33,7 @@ function setUp(...lines: string[]) {
   return { gate, clock, access, logged: () => logged };
 }
 
-Deno.test("AccessKeyGate knows whom an access key belongs to, and what that one may", () => {
+Deno.test("AccessKeyGate maps a key to its subject and permissions", () => {
   const { access } = setUp(line("alice", ALICE, "read:a*"), line("bob", BOB, "acquire:b*"));
   equal(access(ALICE).subject, "alice");
   equal(access(BOB).subject, "bob");
@@ -42,12 +42,12 @@ Deno.test("AccessKeyGate knows whom an access key belongs to, and what that one 
   deepEqual([access(BOB).allowsBelow("acquire", ""), access(BOB).allowsBelow("acquire", "a")], [true, false]);
 });
 
-Deno.test("[P-80] AccessKeyGate refuses every wrong access key in the same words, and strangers unless they are let in", () => {
+Deno.test("[P-80] all invalid keys get the same error, and anonymous clients need an entry", () => {
   const { gate, clock } = setUp(line("alice", ALICE, "read:*", "expires:2027-01-02"));
   const wrong = gate.identify(BOB);
   deepEqual(wrong, {
     code: "UNAUTHENTICATED",
-    message: "Cannot tell who asks: no such access key, or it has expired",
+    message: "Authentication failed: the access key is unknown or has expired.",
   });
   deepEqual(gate.identify(""), wrong);
   deepEqual(gate.identify(ALICE.slice(1)), wrong);
@@ -62,26 +62,26 @@ Deno.test("[P-80] AccessKeyGate refuses every wrong access key in the same words
   equal(isAccess(open.gate.identify("")), false);
 });
 
-Deno.test("AccessKeyGate does not take an access key that somebody may have chosen, even when its digest is known", () => {
+Deno.test("a short key is rejected even if its digest is in the file", () => {
   const { gate } = setUp(line("weak", WEAK, "read:*"));
   equal(isAccess(gate.identify(WEAK)), false);
   match(accessKeyFault(WEAK) ?? "", /could be guessed/);
 });
 
-Deno.test("[P-84] AccessKeyGate changes what a living access may with the file, and ends it with its access key", () => {
+Deno.test("[P-84] a reload updates or revokes the permissions of authenticated clients", () => {
   const { gate, access } = setUp(line("alice", ALICE, "read:a*"), line("bob", BOB, "read:*"));
   const [alice, bob] = [access(ALICE), access(BOB)];
   gate.load(parseAccessKeys(line("alice", ALICE, "acquire:a*")));
   deepEqual([alice.allows("read", "a"), alice.allows("acquire", "a"), alice.ended], [false, true, undefined]);
   deepEqual([bob.allows("read", "a"), bob.allowsBelow("read", "")], [false, false]);
-  match(bob.ended ?? "", /withdrawn/);
-  // The access key of one that is given to another is not the first one's any more.
+  match(bob.ended ?? "", /revoked/);
+  // Reassigning a key to another subject revokes it for the original subject.
   gate.load(parseAccessKeys(line("carol", ALICE, "read:*")));
-  match(alice.ended ?? "", /withdrawn/);
+  match(alice.ended ?? "", /revoked/);
   equal(alice.allows("read", "a"), false);
 });
 
-Deno.test("[P-84] AccessKeyGate tells whether the subject of an access key that ended has another one", () => {
+Deno.test("[P-84] isReplaced reports whether a revoked key's subject has another valid key", () => {
   const { gate, access } = setUp(line("alice", ALICE, "read:*"));
   const alice = access(ALICE);
   gate.load(parseAccessKeys(line("alice", BOB, "read:*")));
@@ -90,7 +90,7 @@ Deno.test("[P-84] AccessKeyGate tells whether the subject of an access key that 
   equal(alice.isReplaced, false);
 });
 
-Deno.test("[I-6] AccessKeyGate does not try every access key to tell that one was replaced", () => {
+Deno.test("[I-6] isReplaced does not scan every key", () => {
   const { gate, access, clock } = setUp(line("alice", ALICE, "read:*"));
   const alice = access(ALICE);
   const expired = Array.from(
@@ -103,7 +103,7 @@ Deno.test("[I-6] AccessKeyGate does not try every access key to tell that one wa
   deepEqual([alice.isReplaced, looks], [true, 1]);
 });
 
-Deno.test("[P-84] AccessKeyGate says when the next access key ends, and ends it then", () => {
+Deno.test("[P-84] AccessKeyGate reports and enforces the next key expiry", () => {
   const { gate, clock, access } = setUp(
     line("alice", ALICE, "read:*", "expires:2027-01-03"),
     line("bob", BOB, "read:*", "expires:2027-01-02"),
@@ -121,7 +121,7 @@ Deno.test("[P-84] AccessKeyGate says when the next access key ends, and ends it 
   equal(setUp(line("alice", ALICE, "read:*")).gate.nextEndWallMs, Infinity);
 });
 
-Deno.test("AccessKeyGate logs refusals once a second, with the address, and no access key", () => {
+Deno.test("failures are logged once per second, with the address but not the key", () => {
   const { gate, clock, logged } = setUp(line("alice", ALICE, "read:*"));
   for (let count = 0; count < 5; count++) gate.identify(BOB, "192.0.2.7");
   clock.ms = 1_000;
@@ -135,7 +135,7 @@ Deno.test("AccessKeyGate logs refusals once a second, with the address, and no a
   ok(![ALICE, BOB].some((accessKey) => logged().includes(accessKey)));
 });
 
-Deno.test("newAccessKey makes access keys that are good, never the same, and cost a scanner one pattern", () => {
+Deno.test("generated keys are valid, unique and recognizable by their prefix", () => {
   const accessKeys = Array.from({ length: 100 }, newAccessKey);
   equal(new Set(accessKeys).size, 100);
   for (const accessKey of accessKeys) {

@@ -14,7 +14,7 @@ function setUp(path: string) {
   return { open: () => openAccessKeyGate(path, { clock: SYSTEM_CLOCK, log }), events };
 }
 
-Deno.test("openAccessKeyGate reads a file, says how many access keys, and warns when others may read or change it", () => {
+Deno.test("loading the file logs the key count and warns about loose file permissions", () => {
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { alice: "read:*", anonymous: "read:status/*" });
@@ -33,17 +33,17 @@ Deno.test("openAccessKeyGate reads a file, says how many access keys, and warns 
       told.map(({ event }) => event),
       warned ? ["access_keys.exposed", "access_keys.loaded"] : ["access_keys.loaded"],
     );
-    deepEqual([told.at(-1).accessKeys, told.at(-1).strangers], [1, true]);
+    deepEqual([told.at(-1).accessKeys, told.at(-1).anonymous], [1, true]);
   }
 });
 
-Deno.test("openAccessKeyGate names a file that cannot be read or used, and a reload keeps what was known", () => {
+Deno.test("errors name the file, and a failed reload keeps the old keys", () => {
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   const { open } = setUp(path);
   throws(open, (error) => {
     ok(error instanceof AccessKeysFileError);
-    match(error.message, /^Cannot use the file of access keys ".*\/access-keys": .*No such file/);
+    match(error.message, /^Cannot load the access keys file ".*\/access-keys": .*No such file/);
     return true;
   });
   writeAccessKeys(path, { alice: "read:*" });

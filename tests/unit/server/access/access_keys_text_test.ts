@@ -4,7 +4,7 @@ import { AccessKeysFileError, parseAccessKeys } from "../../../../server/session
 
 const [A, B] = ["a".repeat(64), "B0".repeat(32)];
 
-Deno.test("parseAccessKeys reads lines, comments, blanks, carriage returns and ends of validity", () => {
+Deno.test("parseAccessKeys handles comments, whitespace, CRLF and expiry dates", () => {
   const text = `# who\n\n  billing\tsha256:${A}  read:x* acquire:y   expires:2027-07-01 # till then\r\n` +
     `ops sha256:${B} admin:*\nstrangers anonymous read:*`;
   const entries = parseAccessKeys(text);
@@ -22,16 +22,16 @@ Deno.test("parseAccessKeys reads lines, comments, blanks, carriage returns and e
   );
 });
 
-Deno.test("parseAccessKeys lets a subject have several access keys, but an access key one subject", () => {
+Deno.test("a subject may have several keys, but a key has only one subject", () => {
   equal(parseAccessKeys(`a sha256:${A} read:*\na sha256:${B} read:*`).length, 2);
   throws(
     () => parseAccessKeys(`a sha256:${A} read:*\n\nb sha256:${A} read:*`),
-    /^AccessKeysFileError: line 3: .*line 1$/,
+    /^AccessKeysFileError: line 3: .*line 1\.$/,
   );
   throws(() => parseAccessKeys("a anonymous read:*\nb anonymous read:*"), /line 2: .*line 1/);
 });
 
-Deno.test("parseAccessKeys names the line that it does not understand, and never what is in it", () => {
+Deno.test("a parse error gives the line number but not the line's content", () => {
   const secret = "dlk_0123456789012345678901234567890123456789";
   for (
     const line of [
@@ -62,7 +62,7 @@ Deno.test("parseAccessKeys names the line that it does not understand, and never
   }
 });
 
-Deno.test("parseAccessKeys reads anything as a file or refuses it with a AccessKeysFileError", () => {
+Deno.test("arbitrary input either parses or throws AccessKeysFileError", () => {
   const word = fc.oneof(
     fc.string(),
     fc.constantFrom("a", `sha256:${A}`, "anonymous", "read:*", "!read:a*", "expires:2027-01-01", "#"),

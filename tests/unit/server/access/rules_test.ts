@@ -11,7 +11,7 @@ function rules(...texts: string[]): Rule[] {
   });
 }
 
-Deno.test("allows takes the longest pattern, whatever the order of the rules", () => {
+Deno.test("the longest pattern wins, regardless of rule order", () => {
   const told = ["read:*", "!read:a/*", "read:a/b/*", "!read:a/b/c"];
   for (const list of [rules(...told), rules(...told.toReversed())]) {
     for (
@@ -28,14 +28,14 @@ Deno.test("allows takes the longest pattern, whatever the order of the rules", (
   }
 });
 
-Deno.test("allows lets a refusal win where two patterns are equal, and a whole name over a beginning", () => {
+Deno.test("on a tie, deny beats allow and an exact name beats a prefix", () => {
   equal(allows(rules("read:a*", "!read:a*"), "read", "ab"), false);
   equal(allows(rules("!read:a*", "read:a*"), "read", "ab"), false);
   equal(allows(rules("!read:ab*", "read:ab"), "read", "ab"), true);
   equal(allows(rules("read:ab*", "!read:ab"), "read", "ab"), false);
 });
 
-Deno.test("allows gives no right that no rule names", () => {
+Deno.test("permissions are denied by default", () => {
   for (const right of RIGHTS) equal(allows([], right, "a"), false);
   const list = rules("read,acquire:a*");
   deepEqual(RIGHTS.filter((right) => allows(list, right, "a")), ["read", "acquire"]);
@@ -43,24 +43,24 @@ Deno.test("allows gives no right that no rule names", () => {
   equal(allows(list, "read", "A"), false);
 });
 
-Deno.test("parseRule refuses what could be meant otherwise", () => {
+Deno.test("parseRule rejects malformed and ambiguous rules", () => {
   for (
     const [text, fault] of [
-      ["", /not like/],
-      ["read", /not like/],
-      ["read:", /not like/],
-      [":a*", /"" is none of the rights/],
-      ["read,:a*", /"" is none of the rights/],
-      ["Read:a*", /"Read" is none/],
-      ["read, acquire:a*", /" acquire" is none/],
-      ["write:a*", /"write" is none/],
-      ["admin:a*", /whole daemon/],
-      ["read,admin:a", /whole daemon/],
-      ["read:a**", /no lock name/],
-      ["read:/a*", /no lock name/],
-      ["read:../*", /no lock name/],
-      ["read:a b", /no lock name/],
-      ["read:ü*", /no lock name/],
+      ["", /expected PERMISSIONS:PATTERN/],
+      ["read", /expected PERMISSIONS:PATTERN/],
+      ["read:", /expected PERMISSIONS:PATTERN/],
+      [":a*", /unknown permission ""/],
+      ["read,:a*", /unknown permission ""/],
+      ["Read:a*", /unknown permission "Read"/],
+      ["read, acquire:a*", /unknown permission " acquire"/],
+      ["write:a*", /unknown permission "write"/],
+      ["admin:a*", /whole server/],
+      ["read,admin:a", /whole server/],
+      ["read:a**", /must be a lock name/],
+      ["read:/a*", /must be a lock name/],
+      ["read:../*", /must be a lock name/],
+      ["read:a b", /must be a lock name/],
+      ["read:ü*", /must be a lock name/],
     ] as const
   ) {
     const parsed = parseRule(text);
@@ -77,7 +77,7 @@ const RULE: fc.Arbitrary<Rule> = fc.record({
   whole: fc.boolean(),
 });
 
-Deno.test("allows is what the rule says that fits best, by the plainest way to find it", () => {
+Deno.test("allows matches a naive reference implementation", () => {
   fc.assert(fc.property(fc.array(RULE, { maxLength: 6 }), PATTERN, (list, name) => {
     const fitting = list.filter(({ right, pattern, whole }) =>
       right === "read" && (whole ? pattern === name : name.startsWith(pattern))
@@ -88,7 +88,7 @@ Deno.test("allows is what the rule says that fits best, by the plainest way to f
   }));
 });
 
-Deno.test("allowsBelow is true wherever some name that begins so is allowed", () => {
+Deno.test("allowsUnderPrefix is true if any name with the prefix is allowed", () => {
   fc.assert(
     fc.property(
       fc.array(RULE, { maxLength: 6 }),

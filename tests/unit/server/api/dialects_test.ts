@@ -1,6 +1,6 @@
 import fc from "fast-check";
-// What only shows when a store takes its time to answer; the rules themselves are proved in
-// tests/conformance/text_lines_test.ts.
+// Protocol handler behavior that only appears with a slow store. The protocol rules themselves are tested in
+// tests/conformance/.
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { ErrorAnswer, HelloAnswer, PingAnswer } from "../../../../client/protocol/messages.ts";
@@ -8,8 +8,6 @@ import type { Wire } from "../../../../server/api/conversation.ts";
 import { COMMAND, LegacyConversation } from "../../../../server/api/compat/original.ts";
 import { NativeConversation, type NativeOptions } from "../../../../server/api/native.ts";
 import { NO_NONCE, readTextLine, TextConversation } from "../../../../server/api/compat/godistlock.ts";
-// What only shows when a store takes its time to answer; the rules themselves are proved in
-// tests/conformance/legacy_json_test.ts.
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
 import type { Store } from "../../../../server/store/store.ts";
@@ -29,7 +27,7 @@ function begin(): { conversation: TextConversation; script: ScriptedSessions } {
   };
 }
 
-Deno.test("TextConversation asks under ids that rise, for one owner, with the timeout as time to live", () => {
+Deno.test("TextHandler uses increasing ids, one owner, and the timeout as the TTL", () => {
   const { conversation, script } = begin();
   for (const line of ["ON a 500 n1", "TRY b 600 n2", "IS c n3"]) conversation.receive(line);
   deepEqual(script.asked, [
@@ -40,7 +38,7 @@ Deno.test("TextConversation asks under ids that rise, for one owner, with the ti
   deepEqual(script.said, []);
 });
 
-Deno.test("TextConversation gives answers in the order in which they are decided", () => {
+Deno.test("TextHandler responds in completion order", () => {
   const { conversation, script } = begin();
   for (const line of ["ON a 500 n1", "TRY b 600 n2"]) conversation.receive(line);
   script.grant(2, "b", 7);
@@ -48,7 +46,7 @@ Deno.test("TextConversation gives answers in the order in which they are decided
   deepEqual(script.said, ["GIVE n2 7", "GIVE n1 8"]);
 });
 
-Deno.test("[T-9] TextConversation forgets a lock that was granted while its OFF was on its way", () => {
+Deno.test("[T-9] TextHandler forgets a lock that was granted while its OFF was pending", () => {
   const { conversation, script } = begin();
   for (const line of ["ON a 500 n1", "OFF a n2"]) conversation.receive(line);
   equal(script.asked.at(-1), "cancel 2 1");
@@ -59,7 +57,7 @@ Deno.test("[T-9] TextConversation forgets a lock that was granted while its OFF 
   deepEqual(script.heard(), ["NO n3"]);
 });
 
-Deno.test("[T-8] TextConversation asks anew after an OFF that is not answered yet", () => {
+Deno.test("[T-8] TextHandler starts a new acquire while an OFF is pending", () => {
   const { conversation, script } = begin();
   conversation.receive("ON a 500 n1");
   script.grant(1, "a", 8);
@@ -73,7 +71,7 @@ Deno.test("[T-8] TextConversation asks anew after an OFF that is not answered ye
   equal(script.asked.at(-1), "renew 4 3 500");
 });
 
-Deno.test("[T-9] [T-15] TextConversation asks anew after an OFF of a wait, and keeps apart what comes of both", () => {
+Deno.test("[T-9] [T-15] TextHandler keeps a cancelled wait separate from a new wait for the same name", () => {
   const { conversation, script } = begin();
   for (const line of ["ON a 500 n1", "OFF a n2", "ON a 500 n3"]) conversation.receive(line);
   script.tell({ type: "refused", request: 1, code: "CANCELLED", message: "" });
@@ -88,7 +86,7 @@ Deno.test("[T-9] [T-15] TextConversation asks anew after an OFF of a wait, and k
   deepEqual(script.heard(), ["GIVE n3 9"]);
 });
 
-Deno.test("[T-10] TextConversation says NO when the store knows better", () => {
+Deno.test("[T-10] TextHandler responds NO when the store no longer has the lock", () => {
   const { conversation, script } = begin();
   conversation.receive("ON a 500 n1");
   script.grant(1, "a", 8);
@@ -97,7 +95,7 @@ Deno.test("[T-10] TextConversation says NO when the store knows better", () => {
   deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
 });
 
-Deno.test("[T-14] TextConversation says nothing of a lost lock, and forgets only that one", () => {
+Deno.test("[T-14] TextHandler silently forgets a lost lock and keeps the others", () => {
   const { conversation, script } = begin();
   conversation.receive("ON a 500 n1");
   script.grant(1, "a", 8);
@@ -111,7 +109,7 @@ Deno.test("[T-14] TextConversation says nothing of a lost lock, and forgets only
   deepEqual(script.heard(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
 });
 
-Deno.test("[T-14] [L-10] an old client stays connected when a cluster that answers loses its lock", () => {
+Deno.test("[T-14] [L-10] a legacy client stays connected when it loses a lock on a healthy cluster", () => {
   const [text, legacy] = [begin(), beginLegacy()];
   text.conversation.receive("ON a 500 n1");
   legacy.ask(COMMAND.acquire, "a");
@@ -124,7 +122,7 @@ Deno.test("[T-14] [L-10] an old client stays connected when a cluster that answe
   }
 });
 
-Deno.test("[T-13] TextConversation lets silence be while it owes an answer, or a lock is held", () => {
+Deno.test("[T-13] TextHandler ignores the idle timeout while a request is pending or a lock is held", () => {
   const { conversation, script } = begin();
   conversation.receive("ON a 500 n1");
   conversation.timeOut(50);
@@ -136,21 +134,24 @@ Deno.test("[T-13] TextConversation lets silence be while it owes an answer, or a
   deepEqual(script.heard(), ["GIVE n1 8"]);
   conversation.timeOut(50);
   deepEqual(script.heard(), [
-    "ERR - TIMEOUT Cannot keep the connection: no command within 50 ms",
+    "ERR - TIMEOUT Connection timed out: no command within 50 ms.",
     "close 1008",
   ]);
   conversation.ended();
   equal(script.asked.at(-1), "end");
 });
 
-Deno.test("[T-16] TextConversation tells a peer that no session is opened any more, and closes", () => {
+Deno.test("[T-16] TextHandler reports DRAINING and closes the connection", () => {
   const { conversation, script } = begin();
   script.full = true;
   conversation.receive("TRY a 500 n1");
-  deepEqual(script.said, ["ERR n1 DRAINING Cannot open a session: the daemon leaves service", "close 1001"]);
+  deepEqual(script.said, [
+    "ERR n1 DRAINING The server is shutting down. Retry, or use another server.",
+    "close 1001",
+  ]);
 });
 
-/** A good line and what it says. */
+/** Valid lines and their parsed commands. */
 const COMMANDS: readonly [line: string, fields: Record<string, unknown>][] = [
   ["HELLO 1 n", { verb: "HELLO" }],
   ["ON a 100 n", { verb: "ON", lock: "a", timeoutMs: 100 }],
@@ -161,7 +162,7 @@ const COMMANDS: readonly [line: string, fields: Record<string, unknown>][] = [
   ["STATS n", { verb: "STATS" }],
 ];
 
-Deno.test("[T-2] readTextLine reads every command", async (t) => {
+Deno.test("[T-2] parseTextLine parses every command", async (t) => {
   for (const [line, fields] of COMMANDS) {
     await t.step(line, () => {
       deepEqual(readTextLine(line), {
@@ -176,7 +177,7 @@ Deno.test("[T-2] readTextLine reads every command", async (t) => {
   }
 });
 
-Deno.test("[T-3] readTextLine refuses every command with a field too many or too few", () => {
+Deno.test("[T-3] parseTextLine rejects the wrong number of fields", () => {
   for (const [line] of COMMANDS) {
     const fields = line.split(" ");
     for (
@@ -195,7 +196,7 @@ Deno.test("[T-3] readTextLine refuses every command with a field too many or too
   }
 });
 
-Deno.test("[T-3] readTextLine answers whatever it is given in one line of printable words", () => {
+Deno.test("[T-3] parseTextLine errors are one printable line for any input", () => {
   const word = fc.oneof(
     fc.constantFrom("ON", "TRY", "REFRESH", "STATS", "a", "100", "1", "", "\x7f", "\x9b2J", "\u2028"),
     ANY_TEXT,
@@ -203,7 +204,7 @@ Deno.test("[T-3] readTextLine answers whatever it is given in one line of printa
   fc.assert(fc.property(fc.array(word, { maxLength: 6 }), (words) => {
     const read = readTextLine(words.join(" "));
     ok(/^[!-~]{1,64}$/.test(read.nonce));
-    if ("fault" in read) ok(/^Cannot [ -~…]+$/.test(read.message), read.message);
+    if ("fault" in read) ok(/^Invalid [ -~…]+$/.test(read.message), read.message);
   }));
 });
 
@@ -223,7 +224,7 @@ function beginLegacy(): {
   return { ask, conversation, script };
 }
 
-/** Command, name, result and reason of answers. */
+/** Extracts the command, name, result and reason from each response. */
 function told(frames: readonly string[]): unknown[] {
   return frames.map((frame) => {
     const { Command, LockName, Result, Reason, IsLocked } = JSON.parse(frame);
@@ -231,7 +232,7 @@ function told(frames: readonly string[]): unknown[] {
   });
 }
 
-Deno.test("LegacyConversation maps the four commands", () => {
+Deno.test("LegacyHandler maps the four commands", () => {
   const { ask, script } = beginLegacy();
   ask(COMMAND.acquire, "a");
   script.grant(1, "a", 8);
@@ -246,7 +247,7 @@ Deno.test("LegacyConversation maps the four commands", () => {
   ]);
 });
 
-Deno.test("LegacyConversation matches late answers with their requests", () => {
+Deno.test("LegacyHandler matches delayed responses to their requests", () => {
   const { ask, script } = beginLegacy();
   ask(COMMAND.acquire, "a");
   ask(COMMAND.acquire, "b");
@@ -258,7 +259,7 @@ Deno.test("LegacyConversation matches late answers with their requests", () => {
   ]);
 });
 
-Deno.test("[L-8] LegacyConversation asks anew after a release that is not answered yet", () => {
+Deno.test("[L-8] LegacyHandler starts a new acquire while a release is pending", () => {
   const { ask, script } = beginLegacy();
   ask(COMMAND.acquire, "a");
   script.grant(1, "a", 8);
@@ -267,7 +268,7 @@ Deno.test("[L-8] LegacyConversation asks anew after a release that is not answer
   equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
 });
 
-Deno.test("[L-9] LegacyConversation reports a lock that verify found lost, and forgets it", () => {
+Deno.test("[L-9] LegacyHandler reports and forgets a lock that fails verification", () => {
   const { ask, script } = beginLegacy();
   ask(COMMAND.acquire, "a");
   script.grant(1, "a", 8);
@@ -279,7 +280,7 @@ Deno.test("[L-9] LegacyConversation reports a lock that verify found lost, and f
   equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
 });
 
-Deno.test("[L-11] LegacyConversation says what the store cannot do", () => {
+Deno.test("[L-11] LegacyHandler reports store errors", () => {
   const { ask, script } = beginLegacy();
   ask(COMMAND.acquire, "a");
   script.tell({ type: "refused", request: 1, code: "STORE_UNAVAILABLE", message: "Cannot lock a.lck: EIO" });
@@ -287,7 +288,7 @@ Deno.test("[L-11] LegacyConversation says what the store cannot do", () => {
   deepEqual(told(script.heard()), [[2, "a", 4, "STORE_UNAVAILABLE: Cannot lock a.lck: EIO", false]]);
 });
 
-Deno.test("[L-11] LegacyConversation tells a peer that no session is opened any more, and closes", () => {
+Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () => {
   const { ask, script } = beginLegacy();
   script.full = true;
   ask(COMMAND.peek, "a");
@@ -296,20 +297,20 @@ Deno.test("[L-11] LegacyConversation tells a peer that no session is opened any 
     1,
     "a",
     4,
-    "DRAINING: Cannot open a session: the daemon leaves service",
+    "DRAINING: The server is shutting down. Retry, or use another server.",
     false,
   ]]);
   equal(close, "close 1001");
 });
 
-Deno.test("[L-10] LegacyConversation ends its session with its connection", () => {
+Deno.test("[L-10] LegacyHandler closes its session on disconnect", () => {
   const { ask, conversation, script } = beginLegacy();
   ask(COMMAND.peek, "a");
   conversation.ended();
   equal(script.asked.at(-1), "end");
 });
 
-/** Begins a conversation with the bench. `turns` gets the ids of what is sent, in a list for each turn. */
+/** Connects a native handler to the bench, and records the ids of its responses per batch. */
 function converse(bench: SessionBench) {
   let last = "null";
   const wire: Wire = {
@@ -336,13 +337,13 @@ function converse(bench: SessionBench) {
   return { conversation, ask };
 }
 
-/** A client of the bench: tells what it asks, and gives the last answer. */
+/** Returns a function that sends a request and returns the latest response. */
 function talk(bench: SessionBench): (request: object) => HelloAnswer & PingAnswer {
   return converse(bench).ask;
 }
 
 for (const transport of TRANSPORTS) {
-  Deno.test(`[P-15] [P-59] long grants are told before the answer to a bye that follows them (${transport})`, async () => {
+  Deno.test(`[P-15] [P-59] large grants are sent before the response to a later bye (${transport})`, async () => {
     await using daemon = await startOnEtcd({});
     await using peer = await connectRaw(daemon, transport);
     const names = ["a", "b", "c"];
@@ -359,7 +360,7 @@ for (const transport of TRANSPORTS) {
   });
 }
 
-Deno.test("[P-18] NativeConversation tells in answers to hello and ping how long the store vouches for the session", () => {
+Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping responses", () => {
   using bench = new SessionBench();
   let validForMs = 57_500;
   bench.store.validForMs = () => validForMs;
@@ -374,7 +375,7 @@ Deno.test("[P-18] NativeConversation tells in answers to hello and ping how long
   equal(talk(bench)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
 });
 
-Deno.test("[P-15] NativeConversation resumes a session when the store has made sure that no other daemon has it", () => {
+Deno.test("[P-15] NativeHandler resumes a session once the store confirms that no other daemon owns it", () => {
   using bench = new SessionBench();
   const store: Store = bench.store;
   const { secret, session } = talk(bench)({ op: "hello", version: 1, grace: 1_000 });
@@ -393,7 +394,7 @@ Deno.test("[P-15] NativeConversation resumes a session when the store has made s
   equal(bench.sessions.counts.resumed, 1);
 });
 
-Deno.test("[P-15] NativeConversation closes a connection that has resumed a session whose bye waited", () => {
+Deno.test("[P-15] NativeHandler closes a connection that resumed a session with a deferred bye", () => {
   using bench = new SessionBench();
   const store: Store = bench.store;
   const [first, second] = [talk(bench), talk(bench)];
@@ -406,7 +407,7 @@ Deno.test("[P-15] NativeConversation closes a connection that has resumed a sess
   match(JSON.stringify(second({ op: "ping", id: 4 })), /"push":"closing".*ended by a bye/);
 });
 
-Deno.test("[P-15] a bye that waited does not end a session that has been at another daemon since", async () => {
+Deno.test("[P-15] a deferred bye does not close a session that has since visited another daemon", async () => {
   const etcd = new FakeEtcd();
   const bye = Promise.withResolvers<() => void>();
   class Store extends EtcdStore {
@@ -431,7 +432,7 @@ Deno.test("[P-15] a bye that waited does not end a session that has been at anot
   equal((await within("the answer", third.ask({ id: 6, op: "verify", lock: 2 }))).ok, true);
 });
 
-Deno.test("[P-18] NativeConversation says nothing of it on a store that always vouches", () => {
+Deno.test("[P-18] NativeHandler omits the lease validity on a store without leases", () => {
   using bench = new SessionBench();
   const ask = talk(bench);
   equal("validFor" in ask({ op: "hello", version: 1 }), false);

@@ -1,6 +1,5 @@
 /**
- * Sessions that answer nothing by themselves, as a store does that takes its time: a test sees what they were
- * asked, and says what came of it.
+ * Fake sessions that simulate a slow store. Tests inspect the recorded commands and supply the effects.
  *
  * @module
  */
@@ -10,29 +9,28 @@ import type { Command, Session, SessionListener } from "../../../../server/sessi
 import type { Sessions } from "../../../../server/session/sessions.ts";
 import type { Effect } from "../../../../server/store/store.ts";
 
-/** An effect, but for the session that it is for. */
+/** An effect without its session id. */
 type Told = Effect extends infer E ? E extends Effect ? Omit<E, "session"> : never : never;
 
-/** Stands for sessions and wire at once, and remembers. */
+/** A recording fake for both the sessions and the channel. */
 export class ScriptedSessions {
-  /** What the session was asked: a command, its id, and what it is about. */
+  /** The commands received, each with its id and arguments. */
   readonly asked: string[] = [];
-  /** What was said on the wire; `close` with its code at the end. */
+  /** The frames sent. Closing is recorded as `close` and the code. */
   readonly said: string[] = [];
-  /** Whether the daemon takes no more sessions. */
+  /** Whether new sessions are rejected. */
   full = false;
-  /** Knows who may open a session. */
+  /** Authenticates clients. */
   gate: Gate = OPEN_GATE;
-  /** As that of a directory. */
+  /** Behaves like a directory store by default. */
   readonly store = { isShared: false };
   #listener: SessionListener | undefined;
 
-  /** For what opens a session: only what the dialects use. */
+  /** Implements only the subset that protocol handlers use. */
   get sessions(): Sessions {
     return this as unknown as Sessions;
   }
 
-  /** The wire of the conversation. */
   get wire(): Wire {
     const { said } = this;
     const wire = {
@@ -43,7 +41,6 @@ export class ScriptedSessions {
     return wire as unknown as Wire;
   }
 
-  /** As sessions do. */
   open(listener: SessionListener): Session | undefined {
     if (this.full) return undefined;
     this.#listener = listener;
@@ -51,7 +48,7 @@ export class ScriptedSessions {
       id: "s",
       validForMs: 1_000,
       do: ({ op, id, ...fields }: Command) => {
-        // What is about one thing is shown as that thing.
+        // Except for acquire, record only the argument values.
         const shown = op === "acquire" ? [fields] : Object.values(fields);
         this.asked.push([op, id, ...shown.map(text)].join(" "));
       },
@@ -60,17 +57,17 @@ export class ScriptedSessions {
     return session as unknown as Session;
   }
 
-  /** Something came of what was asked, or just happened. */
+  /** Delivers an effect to the protocol handler. */
   tell(effect: Told): void {
     this.#listener?.hear({ session: "s", ...effect } as Effect);
   }
 
-  /** A grant of one name in EX. */
+  /** Delivers an exclusive grant for one name. */
   grant(request: number, name: string, token: number): void {
     this.tell({ type: "granted", request, mode: "EX", fenced: [{ name, token }] });
   }
 
-  /** What was said since the last look. */
+  /** Returns the frames sent since the last call. */
   heard(): string[] {
     return this.said.splice(0);
   }

@@ -1,5 +1,5 @@
 /**
- * Locks that change their mode in place; `tests/support/lock_scenario.ts` tells how to read the scenarios.
+ * Lock conversions. See `tests/support/lock_scenario.ts` for the scenario notation.
  *
  * @module
  */
@@ -12,7 +12,7 @@ import { LockPair } from "../../../support/lock_pair.ts";
 import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
 import { sampleOf, slowTest } from "../../../support/short_run.ts";
 
-Deno.test("[P-38] LockTable converts down at once, keeps the token and grants those who waited", () => {
+Deno.test("[P-38] a downward conversion is immediate, keeps the token and unblocks waiters", () => {
   const bench = play(`
     a 1 EX         -> +a1
     b 1 PR         ->
@@ -34,7 +34,7 @@ Deno.test("[P-38] LockTable converts down at once, keeps the token and grants th
   equal(bench.table.resources.get("x")?.held.size, 1);
 });
 
-Deno.test("[P-38] LockTable converts up at once where nobody is in the way, with a new token", () => {
+Deno.test("[P-38] an uncontended upward conversion is immediate and gets a new token", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   bench.acquire("a", 1, "PR");
@@ -56,7 +56,7 @@ Deno.test("[P-38] LockTable converts up at once where nobody is in the way, with
   );
 });
 
-Deno.test("[P-38] LockTable lets a conversion wait for the other holders, and holds the old mode until then", () => {
+Deno.test("[P-38] a conversion keeps the old mode while it waits for other holders", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -70,7 +70,7 @@ Deno.test("[P-38] LockTable lets a conversion wait for the other holders, and ho
     a off 1        -> =a1`);
 });
 
-Deno.test("[P-39] LockTable lets a conversion go before all that wait for a first lock", () => {
+Deno.test("[P-39] a conversion takes priority over queued acquires", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -84,7 +84,7 @@ Deno.test("[P-39] LockTable lets a conversion go before all that wait for a firs
     c off 1        -> =c1, +d1`);
 });
 
-Deno.test("[P-39] LockTable does conversions first in, first out where they conflict", () => {
+Deno.test("[P-39] conflicting conversions are granted in FIFO order", () => {
   play(`
     a 1 NL         -> +a1
     b 1 NL         -> +b1
@@ -100,7 +100,7 @@ Deno.test("[P-39] LockTable does conversions first in, first out where they conf
     b off 1        -> =b1, ~c2 PR, ~e2 CR`);
 });
 
-Deno.test("[P-39] LockTable does a conversion that a later one clears the way for", () => {
+Deno.test("[P-39] a later conversion can unblock an earlier conversion", () => {
   play(`
     a 1 NL         -> +a1
     b 1 PR         -> +b1
@@ -111,7 +111,7 @@ Deno.test("[P-39] LockTable does a conversion that a later one clears the way fo
     d off 1        -> =d1, ~b2 CW, ~a2 CW`);
 });
 
-Deno.test("[P-38] LockTable converts between PR and CW, which cover neither one the other", () => {
+Deno.test("[P-38] a lock converts between PR and CW, although neither covers the other", () => {
   const bench = play(`
     a 1 PR         -> +a1
     b 1 CR         -> +b1
@@ -122,7 +122,7 @@ Deno.test("[P-38] LockTable converts between PR and CW, which cover neither one 
   deepEqual([...bench.claims.claimed], [["x", "PR"]]);
 });
 
-Deno.test("[I-7] [P-38] a conversion that times out, is cancelled, or would not wait leaves the old mode held", () => {
+Deno.test("[I-7] [P-38] a timed-out, cancelled or busy conversion keeps the old mode", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -145,7 +145,7 @@ Deno.test("[I-7] [P-38] a conversion that times out, is cancelled, or would not 
     a off 1        -> =a1`);
 });
 
-Deno.test("[P-39] of two that wait for each other's lock to convert exactly one gets DEADLOCK, owners or not", () => {
+Deno.test("[P-39] one of two mutually blocked conversions gets DEADLOCK, with or without owners", () => {
   for (const [a, b] of [["", ""], [" owner o", ""], ["", " owner o"], [" owner o", " owner p"]]) {
     play(`
       a 1 PR${a}     -> +a1
@@ -159,7 +159,7 @@ Deno.test("[P-39] of two that wait for each other's lock to convert exactly one 
   }
 });
 
-Deno.test("[P-39] of three that wait for each other's lock to convert two get DEADLOCK", () => {
+Deno.test("[P-39] two of three mutually blocked conversions get DEADLOCK", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -171,7 +171,7 @@ Deno.test("[P-39] of three that wait for each other's lock to convert two get DE
     c off 1        -> =c1, ~a7 EX`);
 });
 
-Deno.test("[P-39] conversions that wait for a third one only get no DEADLOCK", () => {
+Deno.test("[P-39] conversions blocked only by a third holder are not a deadlock", () => {
   play(`
     a 1 NL         -> +a1
     b 1 NL         -> +b1
@@ -182,7 +182,7 @@ Deno.test("[P-39] conversions that wait for a third one only get no DEADLOCK", (
     a off 1        -> =a1, ~b7 EX`);
 });
 
-Deno.test("[P-26] [P-38] a BUSY or TIMEOUT of a conversion tells who is in the way", () => {
+Deno.test("[P-26] [P-38] a conversion's BUSY or TIMEOUT error lists its blockers", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c");
   bench.acquire("a", 1, "PR");
@@ -196,10 +196,10 @@ Deno.test("[P-26] [P-38] a BUSY or TIMEOUT of a conversion tells who is in the w
   deepEqual([busy.code, timeout.code], ["BUSY", "TIMEOUT"]);
   deepEqual(busy.blockedBy?.map(({ session, convertingTo }) => [session, convertingTo]), [["a", "EX"]]);
   deepEqual(timeout.blockedBy?.map(({ session }) => session), ["b"]);
-  equal(timeout.message, "Cannot convert x from PR to EX: held in PR by b");
+  equal(timeout.message, 'Cannot convert "x" from PR to EX: held in PR by b.');
 });
 
-Deno.test("[P-38] watchers hear of a conversion before those that it granted, and of none that changed nothing", () => {
+Deno.test("[P-38] a conversion's event precedes the grants it causes, and a no-op has no event", () => {
   const bench = new LockBench();
   bench.watch();
   playOn(
@@ -218,7 +218,7 @@ Deno.test("[P-38] watchers hear of a conversion before those that it granted, an
   ]);
 });
 
-slowTest("[P-39] many conversions that wait are done at once when they can be", () => {
+slowTest("[P-39] many waiting conversions are granted together once unblocked", () => {
   const most = 3_000;
   const bench = new LockBench();
   bench.open("h", "s", "t");
@@ -231,7 +231,7 @@ slowTest("[P-39] many conversions that wait are done at once when they can be", 
   bench.check();
 });
 
-Deno.test("[P-31] LockTable.cancel of a convert that was done changes nothing", () => {
+Deno.test("[P-31] cancelling a completed conversion has no effect", () => {
   play(`
     a 1 PR         -> +a1
     a conv 1 EX as 7 -> ~a7 EX
@@ -241,7 +241,7 @@ Deno.test("[P-31] LockTable.cancel of a convert that was done changes nothing", 
     b 2 EX         -> +b2`);
 });
 
-Deno.test("[P-42] LockTable takes a convert with the same id for the same convert", () => {
+Deno.test("[P-42] a convert with a repeated id is treated as a retry", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -257,7 +257,7 @@ Deno.test("[P-42] LockTable takes a convert with the same id for the same conver
     a conv 1 EX as 7 -> -a7 NOT_HELD`);
 });
 
-Deno.test("[P-42] LockTable refuses to convert with the id of something else that lives", () => {
+Deno.test("[P-42] a convert cannot reuse the id of another active request", () => {
   play(`
     a 1 PR         -> +a1
     a 2 PR y       -> +a2
@@ -272,7 +272,7 @@ Deno.test("[P-42] LockTable refuses to convert with the id of something else tha
     a conv 2 EX as 7 -> ~a7 EX`);
 });
 
-Deno.test("[P-42] LockTable converts no lock of several names, and none that is not held", () => {
+Deno.test("[P-42] a lock that has multiple names or is not held cannot be converted", () => {
   play(`
     a 1 EX x,y     -> +a1
     a conv 1 PR as 7 -> -a7 BAD_REQUEST
@@ -282,7 +282,7 @@ Deno.test("[P-42] LockTable converts no lock of several names, and none that is 
     a off 1        -> =a1, +b1`);
 });
 
-Deno.test("[P-8] [P-30] a lock that ends while it is converted: the convert is answered, by NOT_HELD", () => {
+Deno.test("[P-8] [P-30] a pending conversion fails with NOT_HELD when its lock ends", () => {
   const endings = [
     ["a off 1", "-a7 NOT_HELD, =a1, +c1"],
     ["a cancel 1", "-a7 NOT_HELD, +c1, was held"],
@@ -310,7 +310,7 @@ Deno.test("[P-8] [P-30] a lock that ends while it is converted: the convert is a
     lose           -> -a7 NOT_HELD, !a1, !b1`);
 });
 
-Deno.test("[P-13] [P-39] the end of a session lets conversions and waiters go that it stood in the way of", () => {
+Deno.test("[P-13] [P-39] ending a session unblocks the conversions and waiters behind it", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -322,7 +322,7 @@ Deno.test("[P-13] [P-39] the end of a session lets conversions and waiters go th
     b end          ->`);
 });
 
-Deno.test("[P-51] LockTable.refuseWaiters ends a conversion that waits, and the lock stays", () => {
+Deno.test("[P-51] refuseWaiters refuses a waiting conversion and keeps the lock", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -336,7 +336,7 @@ Deno.test("[P-51] LockTable.refuseWaiters ends a conversion that waits, and the 
     a off 1        -> =a1`);
 });
 
-Deno.test("[P-29] a conversion that waits is one of the waits of its session", () => {
+Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", () => {
   play(
     `
     h 1 EX y       -> +h1
@@ -356,7 +356,7 @@ Deno.test("[P-29] a conversion that waits is one of the waits of its session", (
   );
 });
 
-Deno.test("[P-38] a conversion that the world outside refuses waits in the old mode, and is tried again", () => {
+Deno.test("[P-38] an externally blocked conversion waits in the old mode and is retried", () => {
   const bench = play(`
     a 1 PR         -> +a1
     world outside  ->
@@ -384,7 +384,7 @@ Deno.test("[P-38] a conversion whose claim fails leaves the old mode held", () =
     b 3 PR         -> +b3`);
 });
 
-Deno.test("[P-38] claims that answer later: the old mode is held until the answer, and the new one reserved", () => {
+Deno.test("[P-38] async claims: a pending conversion holds the old mode and reserves the new mode", () => {
   const bench = play(`
     a 1 PR         -> +a1
     world later    ->
@@ -399,7 +399,7 @@ Deno.test("[P-38] claims that answer later: the old mode is held until the answe
   equal(bench.claims.claimed.size, 0);
 });
 
-Deno.test("[P-38] claims that answer later: outside lets the conversion wait, a refusal ends it", () => {
+Deno.test("[P-38] async claims: a conversion waits if externally blocked, and fails on an error", () => {
   const bench = play(`
     a 1 PR         -> +a1
     world later    ->
@@ -419,7 +419,7 @@ Deno.test("[P-38] claims that answer later: outside lets the conversion wait, a 
   );
 });
 
-Deno.test("[P-38] claims that answer later: those behind a try that the world refused are asked for", () => {
+Deno.test("[P-38] async claims: conversions behind an externally blocked try-convert are attempted", () => {
   play(`
     a 1 NL         -> +a1
     world later    ->
@@ -429,7 +429,7 @@ Deno.test("[P-38] claims that answer later: those behind a try that the world re
     late b 1 yes   -> +b1`);
 });
 
-Deno.test("[P-23] [P-38] claims that answer later: a try that hangs is refused after TRY_ADMISSION_MS", () => {
+Deno.test("[P-23] [P-38] async claims: a stalled try-convert is refused after TRY_ADMISSION_MS", () => {
   play(`
     a 1 PR         -> +a1
     world later    ->
@@ -441,7 +441,7 @@ Deno.test("[P-23] [P-38] claims that answer later: a try that hangs is refused a
     b 1 PR         -> +b1`);
 });
 
-Deno.test("[P-31] [P-38] claims that answer later: a conversion that was withdrawn is never done", () => {
+Deno.test("[P-31] [P-38] async claims: a withdrawn conversion is never granted", () => {
   for (
     const [command, said] of [
       ["a cancel 7", "-a7 CANCELLED, was waiting"],
@@ -463,7 +463,7 @@ Deno.test("[P-31] [P-38] claims that answer later: a conversion that was withdra
   }
 });
 
-Deno.test("[P-38] claims that answer later: an answer for a lock that has ended leaves the next holder alone", () => {
+Deno.test("[P-38] async claims: a late result for an ended lock does not affect the next holder", () => {
   for (const answer of ["yes", "outside", "LIMIT"]) {
     const bench = play(`
       a 1 PR         -> +a1
@@ -487,7 +487,7 @@ Deno.test("[P-38] claims that answer later: an answer for a lock that has ended 
   }
 });
 
-Deno.test("[P-38] claims that answer later: while PR is converted to CW both are claimed", () => {
+Deno.test("[P-38] async claims: converting from PR to CW claims both modes", () => {
   const bench = play(`
     a 1 PR         -> +a1
     b 1 NL         -> +b1
@@ -503,13 +503,13 @@ Deno.test("[P-38] claims that answer later: while PR is converted to CW both are
 });
 
 /**
- * All conversions, 36, with every other holder and every third party present, 36: the lock table against the
- * naive model, which knows the matrix and the rules and nothing else.
+ * The tests below compare the lock table with the reference model for all 36 conversions, each combined with
+ * all 36 mode pairs of two other sessions.
  */
 const WIDE = { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9 };
 const pairsOfModes = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
 
-/** A pair with a lock of a, and b and c beside it or behind it. */
+/** Sets up a table and a model in which session a holds the lock, and b and c share it or wait for it. */
 function scene(modes: readonly [Mode, Mode, Mode], owner?: string): LockPair {
   const pair = new LockPair(WIDE);
   ["a", "b", "c"].forEach((session, index) => {
@@ -520,7 +520,7 @@ function scene(modes: readonly [Mode, Mode, Mode], owner?: string): LockPair {
   return pair;
 }
 
-/** Releases one lock after the other that is in no conversion, until none is left. */
+/** Releases locks that have no pending conversion until none remain. */
 function releaseAll(pair: LockPair): void {
   for (;;) {
     const free = pair.model.requests.find((one) => one.state === "held" && !one.conversion);
@@ -534,7 +534,7 @@ function stateOf(pair: LockPair, session: string): string {
   return request ? `${request.state} ${request.mode}` : "gone";
 }
 
-Deno.test("[P-38] [P-39] all 36 conversions beside 36 pairs of third parties do what the rules say, and all are served in the end", () => {
+Deno.test("[P-38] [P-39] all 36 × 36 conversion cases match the model, and every waiter is served", () => {
   let done = 0;
   let waited = 0;
   for (const [from, to] of pairsOfModes) {
@@ -557,7 +557,7 @@ Deno.test("[P-38] [P-39] all 36 conversions beside 36 pairs of third parties do 
   deepEqual([done, waited], [1_019, 277]);
 });
 
-Deno.test("[P-38] all 36 conversions beside 36 pairs of third parties leave the old mode when they end without", () => {
+Deno.test("[P-38] all 36 × 36 conversion cases keep the old mode on failure", () => {
   const endings = ["busy", "timeout", "cancel", "drain"] as const;
   for (const [from, to] of pairsOfModes) {
     for (const [other, third] of sampleOf(pairsOfModes)) {
@@ -583,7 +583,7 @@ Deno.test("[P-38] all 36 conversions beside 36 pairs of third parties leave the 
   }
 });
 
-Deno.test("[P-39] [P-33] two and three conversions at once: exactly as many are refused as wait for each other", () => {
+Deno.test("[P-39] [P-33] concurrent conversions are refused only as needed to prevent deadlock", () => {
   for (const owner of [undefined, "o"]) {
     for (const [offset, [from, to]] of pairsOfModes.entries()) {
       for (const [other, otherTo] of sampleOf(pairsOfModes, offset)) {
@@ -599,7 +599,7 @@ Deno.test("[P-39] [P-33] two and three conversions at once: exactly as many are 
   }
 });
 
-Deno.test("[P-86] the end of a conversion does not look at the thousands of others of its name", () => {
+Deno.test("[P-86] finishing a conversion does not scan the other conversions of its name", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   bench.acquire("a", 1, "EX");

@@ -1,6 +1,6 @@
 /**
- * Circles of owners that wait for each other; `tests/support/lock_scenario.ts` tells how to read the
- * scenarios. A circle is told as who waits for what, one after the other: `b2 x a2 y`.
+ * Deadlock detection and `explain`. See `tests/support/lock_scenario.ts` for the scenario notation. A cycle
+ * is written as pairs of a request and the name it waits for: `b2 x a2 y`.
  *
  * @module
  */
@@ -15,7 +15,7 @@ import { LockBench } from "../../../support/lock_bench.ts";
 import { play } from "../../../support/lock_scenario.ts";
 import { slowTest } from "../../../support/short_run.ts";
 
-Deno.test("[P-33] a wait for the own owner is refused with DEADLOCK", () => {
+Deno.test("[P-33] an owner that waits for its own lock gets DEADLOCK", () => {
   play(`
     a 1 EX owner o -> +a1
     a 2 EX owner o -> -a2 DEADLOCK: a2 x
@@ -26,7 +26,7 @@ Deno.test("[P-33] a wait for the own owner is refused with DEADLOCK", () => {
     a 6 EX owner o -> +a6`);
 });
 
-Deno.test("[P-33] an owner is one of its session: the same word of another session is another one", () => {
+Deno.test("[P-33] owner names are scoped to their session", () => {
   play(`
     a 1 EX owner o -> +a1
     b 1 EX owner o ->
@@ -36,7 +36,7 @@ Deno.test("[P-33] an owner is one of its session: the same word of another sessi
     b off 1        -> =b1, +a3`);
 });
 
-Deno.test("[P-33] [P-23] requests without an owner wait for each other for ever, and for themselves", () => {
+Deno.test("[P-33] [P-23] deadlocks between ownerless requests are not detected", () => {
   play(`
     a 1 EX x       -> +a1
     b 1 EX y       -> +b1
@@ -47,7 +47,7 @@ Deno.test("[P-33] [P-23] requests without an owner wait for each other for ever,
     b off 2        -> =b2, +a3`);
 });
 
-Deno.test("[P-33] two owners, two names: the wait that closes the circle is refused, and the circle is told", () => {
+Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the error lists the cycle", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   bench.acquire("a", 1, "EX", { name: "x", owner: "o" });
@@ -66,7 +66,10 @@ Deno.test("[P-33] two owners, two names: the wait that closes the circle is refu
     { session: "b", request: 2, name: "x", mode: "PR", owner: "p", reason: undefined },
     { session: "a", request: 2, name: "y", mode: "EX", owner: "o", reason: "why" },
   ]);
-  equal(refused.message, "Cannot lock x in PR: it would wait for itself, in a circle of 2");
+  equal(
+    refused.message,
+    'Cannot lock "x" in PR mode: deadlock detected (cycle of length 2). Release your locks and retry.',
+  );
   bench.release("b", 1);
   ok(
     bench.effects.some((effect) =>
@@ -76,7 +79,7 @@ Deno.test("[P-33] two owners, two names: the wait that closes the circle is refu
   bench.check();
 });
 
-Deno.test("[P-33] three owners: only the wait that closes the circle is refused", () => {
+Deno.test("[P-33] three owners: only the wait that closes the cycle is refused", () => {
   play(`
     a 1 EX x owner o -> +a1
     b 1 EX y owner o -> +b1
@@ -89,7 +92,7 @@ Deno.test("[P-33] three owners: only the wait that closes the circle is refused"
     b off 1        -> =b1, +a2`);
 });
 
-Deno.test("[P-33] a wait: 0 is BUSY even where a wait would be a DEADLOCK", () => {
+Deno.test("[P-33] a try-lock gets BUSY even where waiting would deadlock", () => {
   play(`
     a 1 EX x owner o -> +a1
     b 1 EX y owner p -> +b1
@@ -99,7 +102,7 @@ Deno.test("[P-33] a wait: 0 is BUSY even where a wait would be a DEADLOCK", () =
     b 4 EX x owner p wait 1 -> -b4 DEADLOCK: b4 x a2 y`);
 });
 
-Deno.test("[P-33] a wait with an end can be in a circle as well, until it ends", () => {
+Deno.test("[P-33] a wait with a timeout is part of a cycle until it expires", () => {
   play(`
     a 1 EX x owner o -> +a1
     b 1 EX y owner p -> +b1
@@ -114,7 +117,7 @@ Deno.test("[P-33] a wait with an end can be in a circle as well, until it ends",
     b 5 EX x owner p -> +b5`);
 });
 
-Deno.test("[P-33] no victim without a circle: not what waits behind one, nor what conflicts with nobody", () => {
+Deno.test("[P-33] a request outside any cycle is never chosen as a victim", () => {
   play(`
     a 1 PR x owner o -> +a1
     b 1 PR y owner p -> +b1
@@ -126,7 +129,7 @@ Deno.test("[P-33] no victim without a circle: not what waits behind one, nor wha
     b off 1        -> =b1, +a2`);
 });
 
-Deno.test("[P-33] a circle through a waiter that stands before: first in, first out is a wait as well", () => {
+Deno.test("[P-33] detects a cycle caused by queue order", () => {
   play(`
     a 1 PR x owner o -> +a1
     b 1 EX y owner p -> +b1
@@ -139,7 +142,7 @@ Deno.test("[P-33] a circle through a waiter that stands before: first in, first 
     w off 2        -> =w2, +b2`);
 });
 
-Deno.test("[P-33] a circle through a waiter without owner in between", () => {
+Deno.test("[P-33] detects a cycle through an ownerless waiter", () => {
   play(`
     a 1 PR x owner o -> +a1
     n 1 EX x       ->                # waits for a
@@ -150,7 +153,7 @@ Deno.test("[P-33] a circle through a waiter without owner in between", () => {
     a 3 EX y owner o ->`);
 });
 
-Deno.test("[P-33] a holder without owner is the end of every chain, whatever its session waits for", () => {
+Deno.test("[P-33] an ownerless holder ends a wait chain, whatever its session waits for", () => {
   play(`
     n 1 EX x       -> +n1
     b 1 EX y owner p -> +b1
@@ -159,7 +162,7 @@ Deno.test("[P-33] a holder without owner is the end of every chain, whatever its
     n off 1        -> =n1, +b2`);
 });
 
-Deno.test("[P-33] a circle through a request of several names, at any of them", () => {
+Deno.test("[P-33] detects a cycle through any name of a multi-name request", () => {
   play(`
     a 1 EX x owner o -> +a1
     b 1 EX y owner p -> +b1
@@ -177,7 +180,7 @@ Deno.test("[P-33] a circle through a request of several names, at any of them", 
     a 3 EX z owner o -> +a3`);
 });
 
-Deno.test("[P-33] [P-39] a circle through a conversion", () => {
+Deno.test("[P-33] [P-39] detects a cycle through a conversion", () => {
   play(`
     a 1 PR x owner o -> +a1
     b 1 PR x owner p -> +b1
@@ -208,7 +211,7 @@ Deno.test("[P-33] a conversion that waits for another lock of its own owner is r
     a off 3        -> =a3, ~a8 EX`);
 });
 
-Deno.test("[P-33] [P-39] a circle that a conversion closes since it goes before a waiter", () => {
+Deno.test("[P-33] [P-39] detects a cycle created by a conversion that overtakes a waiter", () => {
   play(`
     h 1 NL x       -> +h1
     b 1 CR x owner p -> +b1
@@ -220,7 +223,7 @@ Deno.test("[P-33] [P-39] a circle that a conversion closes since it goes before 
     c off 1        -> =c1, +w2`);
 });
 
-Deno.test("[P-33] [P-39] a circle that a conversion closes though it need not wait itself", () => {
+Deno.test("[P-33] [P-39] detects a cycle created by a conversion that is not blocked itself", () => {
   play(`
     a 1 NL x owner o -> +a1
     c 1 PR x       -> +c1
@@ -233,7 +236,7 @@ Deno.test("[P-33] [P-39] a circle that a conversion closes though it need not wa
     w off 1        -> =w1, +a2`);
 });
 
-Deno.test("[P-33] an owner with several waits is in a circle with each of them", () => {
+Deno.test("[P-33] detects a cycle through any of an owner's waits", () => {
   play(`
     a 1 EX x owner o -> +a1
     b 1 EX y owner p -> +b1
@@ -246,7 +249,7 @@ Deno.test("[P-33] an owner with several waits is in a circle with each of them",
     c 3 EX x owner q -> -c3 DEADLOCK: c3 x a3 z`);
 });
 
-Deno.test("[P-33] a circle through a lock that is still being admitted", () => {
+Deno.test("[P-33] detects a cycle through a lock whose claim is pending", () => {
   play(`
     b 1 EX y owner p -> +b1
     world later    ->
@@ -256,9 +259,9 @@ Deno.test("[P-33] a circle through a lock that is still being admitted", () => {
     late a 1 yes   -> +a1`);
 });
 
-Deno.test("[P-33] [P-39] a circle that closes when a request that was being admitted has to wait again", () => {
-  // c waits for w, w for n at u; the conversion of b waits for c and n, and goes before n as soon as n has to
-  // wait.
+Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after its claim fails", () => {
+  // c waits for w, and w waits for n on name u. The conversion of b waits for c and n, and moves ahead of n
+  // once n is requeued.
   play(`
     b 1 NL x       -> +b1
     c 1 CR x owner r -> +c1
@@ -274,7 +277,7 @@ Deno.test("[P-33] [P-39] a circle that closes when a request that was being admi
     n off 1        -> =n1, +w2`);
 });
 
-/** Has the last of `most` owners close a circle, and returns the refusal. */
+/** Builds a cycle of `length` owners and returns the error that the last owner gets. */
 function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
   const bench = new LockBench();
   bench.open("s");
@@ -290,16 +293,16 @@ function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
 }
 
 slowTest(
-  "[P-33] a circle is looked for in 20,000 steps, and a wait that needs more is refused by LIMIT",
+  "[P-33] a deadlock search that exceeds 20,000 steps fails with LIMIT",
   () => {
-    match(refusedOf(6_500).message, /in a circle of 6500$/);
+    match(refusedOf(6_500).message, /\(cycle of length 6500\)/);
     const { code, message, cycle } = refusedOf(20_000);
     deepEqual([code, cycle], ["LIMIT", undefined]);
-    match(message, /too many locks and waits are before it to rule out a deadlock in 20000 steps/);
+    match(message, /deadlock detection exceeded 20000 steps/);
   },
 );
 
-slowTest("[P-33] locks and waits that are not in the way do not count for that limit", () => {
+slowTest("[P-33] compatible locks and waits do not count toward the search limit", () => {
   for (const mode of ["NL", "EX"] as const) {
     const bench = new LockBench();
     bench.open("ana", "eve");
@@ -315,7 +318,7 @@ slowTest("[P-33] locks and waits that are not in the way do not count for that l
   }
 });
 
-Deno.test("[P-33] the earlier waits of an owner do not count for that limit, also when others wait for it", () => {
+Deno.test("[P-33] an owner's earlier waits do not count toward the search limit, even if it blocks others", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   bench.acquire("b", 1, "EX", { name: "mine", owner: "o" });
@@ -328,7 +331,7 @@ Deno.test("[P-33] the earlier waits of an owner do not count for that limit, als
   deepEqual(bench.effects.filter(({ type }) => type === "refused"), []);
 });
 
-Deno.test("[P-33] a wait is refused by LIMIT as well behind few owners that wait for many names", () => {
+Deno.test("[P-33] a few owners that wait for many names can exceed the search limit", () => {
   const bench = new LockBench();
   bench.open("s");
   let id = 0;
@@ -344,7 +347,7 @@ Deno.test("[P-33] a wait is refused by LIMIT as well behind few owners that wait
   equal(refused?.type === "refused" && refused.code, "LIMIT");
 });
 
-Deno.test("[P-33] waiters of one name in one mode are looked through once, not once for each", () => {
+Deno.test("[P-33] the search visits the waiters of each name and mode only once", () => {
   const most = 3_000;
   const bench = new LockBench();
   bench.open("s", "t");
@@ -358,9 +361,7 @@ Deno.test("[P-33] waiters of one name in one mode are looked through once, not o
   ok(refused?.type === "refused" && refused.code === "DEADLOCK");
 });
 
-/**
- * Explanations of tables that a test fills.
- */
+/** Runs `explain` on a test's table. */
 interface Outside {
   readonly mode: Mode;
   readonly holder?: Party;
@@ -379,7 +380,7 @@ function explained(
   });
 }
 
-/** `a1 EX`, and for whom it waits. */
+/** Formats each holder and waiter, as in `a1 EX`, followed by its blockers. */
 function inWords({ name, held, waiting }: ExplainedName): string[] {
   const refs = (blockedBy: ExplainedName["waiting"][number]["blockedBy"] | undefined) =>
     (blockedBy ?? []).map(({ session, request }) => ` <- ${session}${request}`).join("");
@@ -402,7 +403,7 @@ Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however man
   ok(looks < 10_000, `${looks}`);
 });
 
-Deno.test("[P-86] the holders of paths beside a name are looked at once, however deep these are", () => {
+Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth", () => {
   const bench = new LockBench();
   bench.open("a");
   const directory = "x/".repeat(20);
@@ -414,7 +415,7 @@ Deno.test("[P-86] the holders of paths beside a name are looked at once, however
   equal(looks, 100 * namesOfPaths(paths).length);
 });
 
-Deno.test("[P-33] of a long circle the first 100 are told, and its length", () => {
+Deno.test("[P-33] a long cycle is reported with its length and its first 100 steps", () => {
   const bench = new LockBench();
   bench.open("a");
   for (let id = 1; id <= 150; id++) bench.acquire("a", id, "EX", { name: `x${id}`, owner: `o${id}` });
@@ -422,11 +423,11 @@ Deno.test("[P-33] of a long circle the first 100 are told, and its length", () =
     bench.acquire("a", 150 + id, "EX", { name: `x${id % 150 + 1}`, owner: `o${id}` });
   }
   const refused = bench.effects.at(-1);
-  ok(refused?.type === "refused" && refused.message.endsWith("in a circle of 150"));
+  ok(refused?.type === "refused" && refused.message.includes("(cycle of length 150)"));
   deepEqual([refused.cycle?.length, refused.cycle?.[0]?.owner], [100, "o150"]);
 });
 
-Deno.test("[P-57] explain tells holders and waiters of a name, and for whom each waits there", () => {
+Deno.test("[P-57] explain lists a name's holders, its waiters and their blockers", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c", "d", "e");
   bench.acquire("a", 1, "PR");
@@ -450,7 +451,7 @@ Deno.test("[P-57] explain tells holders and waiters of a name, and for whom each
   deepEqual([first!.since, first!.reason, first!.client], [1_500, "why", { name: "c" }]);
 });
 
-Deno.test("[P-57] explain goes on with what the holders' owners wait for, each name once", () => {
+Deno.test("[P-57] explain follows the waits of the holders' owners, visiting each name once", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c");
   // a1 holds x, and its owner waits for y and for z with w; b holds y and waits for x; c holds z.
@@ -464,16 +465,16 @@ Deno.test("[P-57] explain goes on with what the holders' owners wait for, each n
   deepEqual(explained(bench, "x").map(inWords), [
     ["x:", "a1 EX", "1. b2 EX <- a1"],
     ["y:", "b1 EX", "1. a2 EX <- b1"],
-    // Nobody holds w: a3 waits for z there.
+    // w is free, but a3 is queued on it because a3 also needs z.
     ["w:", "1. a3 EX <- c1"],
     ["z:", "c1 EX", "1. a3 EX <- c1"],
   ]);
-  // Most programs name no owners: then it is what their session waits for.
+  // Without owners, explain follows the waits of the holder's session.
   deepEqual(explained(bench, "y").map(({ name }) => name), ["y", "x", "w", "z"]);
   deepEqual(explained(bench, "w").map(({ name }) => name), ["w", "z"]);
 });
 
-Deno.test("[P-57] explain tells for whom a conversion waits", () => {
+Deno.test("[P-57] explain lists a conversion's blockers", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   bench.acquire("a", 1, "PR");
@@ -484,7 +485,7 @@ Deno.test("[P-57] explain tells for whom a conversion waits", () => {
   equal(name!.held[0]!.convertingTo, "EX");
 });
 
-Deno.test("[P-57] explain tells what other processes hold, and who that is where it is known", () => {
+Deno.test("[P-57] explain reports external locks, and their holders if known", () => {
   const bench = new LockBench();
   const holder: Party = { session: "s", request: 1, mode: "EX", since: 1, daemon: "app4[7]" };
   const outside = new Map<string, Outside>([["x", { mode: "PR" }], ["y", { mode: "EX", holder }]]);
@@ -494,7 +495,7 @@ Deno.test("[P-57] explain tells what other processes hold, and who that is where
   deepEqual(explained(bench, "z", outside), [{ name: "z", ...free, outside: null }]);
 });
 
-Deno.test("[P-57] explain bounds names and parties, and tells how many there are", () => {
+Deno.test("[P-57] explain truncates names, holders and waiters, and reports the totals", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   const chain = EXPLAIN_NAMES_MAX + 5;
@@ -516,7 +517,7 @@ Deno.test("[P-57] explain bounds names and parties, and tells how many there are
   equal(waiting[99]!.position, 100);
 });
 
-Deno.test("[P-57] explain ends once it has a thousand holders and waiters", () => {
+Deno.test("[P-57] explain stops after 1,000 holders and waiters", () => {
   const bench = new LockBench();
   bench.open("a");
   let id = 0;
@@ -526,7 +527,7 @@ Deno.test("[P-57] explain ends once it has a thousand holders and waiters", () =
   equal(explained(bench, "n0").length, 5);
 });
 
-Deno.test("[P-33] compatible conversions before a new one count for no limit", () => {
+Deno.test("[P-33] earlier compatible conversions do not count toward the search limit", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c");
   bench.acquire("a", 1, "EX");
@@ -541,7 +542,7 @@ Deno.test("[P-33] compatible conversions before a new one count for no limit", (
   deepEqual(bench.effects, []);
 });
 
-Deno.test("[P-86] a claim that is refused late begins no search from conversions that did not wait for it", () => {
+Deno.test("[P-86] a failed async claim starts no search from conversions that it did not block", () => {
   const bench = new LockBench();
   bench.open("ana", "eve");
   bench.acquire("ana", 1, "PW");

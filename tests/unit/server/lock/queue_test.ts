@@ -1,5 +1,5 @@
 /**
- * The lists that places stand in, against plain arrays.
+ * Entry lists and wait queues (compared with plain arrays), long queues, and the mode matrix.
  *
  * @module
  */
@@ -28,7 +28,7 @@ function request(mode: Mode, arrival: number, waitMs = 7): LockRequest {
   return new LockRequest(SESSION, wanted, arrival, 100);
 }
 
-/** The place of a request; of one of two names if it is told to be. */
+/** Creates a queue entry for a single-name request or, optionally, a two-name request. */
 function place(mode: Mode, arrival: number, { resource = new Resource("x"), several = false } = {}): Place {
   const one = request(mode, arrival);
   one.places = [new Place(one, resource, mode)];
@@ -39,12 +39,12 @@ function place(mode: Mode, arrival: number, { resource = new Resource("x"), seve
 const ids = (places: Iterable<Place>) => [...places].map((one) => one.request.id);
 const modes = fc.constantFrom(...MODES);
 
-Deno.test("LockRequest is due its wait after its arrival, or never", () => {
+Deno.test("a request's deadline is its arrival time plus its wait, or Infinity", () => {
   equal(request("EX", 1).dueMs, 107);
   equal(request("EX", 1, Infinity).dueMs, Infinity);
 });
 
-Deno.test("PlaceList keeps the order of arrival whatever is inserted and removed", () => {
+Deno.test("EntryList keeps arrival order across inserts and removals", () => {
   const steps = fc.array(fc.record({ arrival: fc.nat(40), remove: fc.boolean() }), { maxLength: 60 });
   fc.assert(fc.property(steps, (steps) => {
     const list = new PlaceList<Place>();
@@ -68,13 +68,13 @@ Deno.test("PlaceList keeps the order of arrival whatever is inserted and removed
   }));
 });
 
-Deno.test("PlaceList.push adds at the end, whatever the arrival", () => {
+Deno.test("EntryList.push appends regardless of arrival order", () => {
   const list = new PlaceList<Place>();
   for (const arrival of [5, 3, 4]) list.push(place("PR", arrival));
   deepEqual(ids(list), [5, 3, 4]);
 });
 
-Deno.test("[P-23] WaitQueue.free begins with the earliest that neither a lock nor an earlier waiter stands in the way of", () => {
+Deno.test("[P-23] WaitQueue.grantable starts with the oldest unblocked waiter", () => {
   const step = fc.record({ mode: modes, remove: fc.boolean(), at: fc.nat(20) });
   fc.assert(
     fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), fc.nat(63), (steps, held, passed) => {
@@ -95,7 +95,7 @@ Deno.test("[P-23] WaitQueue.free begins with the earliest that neither a lock no
   );
 });
 
-Deno.test("[P-23] [P-32] WaitQueue.free passes over waiters of several names that are not ready, and their conflicts stay", () => {
+Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are not ready, but they still block others", () => {
   const step = fc.record({ mode: modes, remove: fc.boolean(), at: fc.nat(20), several: fc.boolean() });
   const kept = fc.uniqueArray(fc.nat(40));
   fc.assert(
@@ -126,7 +126,7 @@ Deno.test("[P-23] [P-32] WaitQueue.free passes over waiters of several names tha
   );
 });
 
-/** Adds a waiter to a queue and a list, or takes one out of both. */
+/** Adds or removes a waiter in both the queue and the reference array. */
 function alter(
   queue: WaitQueue<Place>,
   plain: Place[],
@@ -143,7 +143,7 @@ function alter(
   }
 }
 
-Deno.test("Resource knows which modes are reserved, each as often as it is", () => {
+Deno.test("Resource counts the reservations of each mode", () => {
   fc.assert(fc.property(fc.array(fc.tuple(modes, fc.boolean(), fc.nat(10))), (steps) => {
     const resource = new Resource("x");
     const plain: Place[] = [];
@@ -197,10 +197,8 @@ Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
 const WAITERS = 10_000;
 
 /**
- * Many waiters of one name: all are served, in order, with a number of steps that grows as they do. Steps are
- * counted by what the table asks of its claims and by the neighbours that a request touches, not by time.
- *
- * Counts how often the lists of places are walked through, for as long as it is in use.
+ * Counts list traversals until disposed. The tests below check that long queues are served in linear time by
+ * counting traversals and claim calls, rather than by measuring time.
  */
 class WalkCounter implements Disposable {
   steps = 0;
@@ -256,11 +254,11 @@ Deno.test(`[P-23] LockTable grants ${WAITERS} readers of one name at once`, () =
   ok(bench.claims.count.settle <= 2);
   bench.table.endSession("s" as SessionId, 0);
   equal(bench.table.lockCount, 0);
-  // One settlement for the name, not one a lock.
+  // The claim is settled once for the name, not once per lock.
   ok(bench.claims.count.settle <= 3);
 });
 
-Deno.test(`[P-31] LockTable.cancel takes any of ${WAITERS} waiters out without asking for the others`, () => {
+Deno.test(`[P-31] cancelling one of ${WAITERS} waiters requests no claims for the others`, () => {
   const bench = queued("EX");
   const middleOut = Array.from({ length: WAITERS }, (_, index) => {
     return WAITERS / 2 + (index % 2 ? (index + 1) / 2 : -index / 2);
@@ -272,7 +270,7 @@ Deno.test(`[P-31] LockTable.cancel takes any of ${WAITERS} waiters out without a
   bench.check();
 });
 
-Deno.test("LockTable.admitted finds the place of a late refusal without walking the whole queue", () => {
+Deno.test("requeuing after a failed async claim does not scan the whole queue", () => {
   using walks = new WalkCounter();
   const bench = new LockBench();
   bench.open("s");
@@ -288,7 +286,7 @@ Deno.test("LockTable.admitted finds the place of a late refusal without walking 
   ok(walks.steps <= 100, `${walks.steps} steps`);
 });
 
-/** Waits that can all end together, by what they are for; `h` has what is in their way. */
+/** Kinds of waits that can all be granted at once. Session `h` holds the lock that blocks them. */
 const CROWDS: Readonly<Record<string, (bench: LockBench, id: number) => void>> = {
   "one name": (bench, id) => bench.acquire("s", id, "PR"),
   "several names": (bench, id) => bench.acquire("s", id, "PR", { names: ["x", `y${id}`] }),
@@ -321,7 +319,7 @@ for (const [what, wait] of Object.entries(CROWDS)) {
   });
 }
 
-Deno.test("LockTable hands a lock on within its release, even if the machine has held that turn up", () => {
+Deno.test("a release grants the next waiter synchronously, even if the batch is over budget", () => {
   const bench = new LockBench();
   bench.open("s");
   for (let id = 1; id <= 20; id++) bench.acquire("s", id, "EX", { owner: `o${id}` });
@@ -334,7 +332,7 @@ Deno.test("LockTable hands a lock on within its release, even if the machine has
   }
 });
 
-Deno.test("[P-32] LockTable passes over waiters of several names once, not for each grant behind them", () => {
+Deno.test("[P-32] blocked multi-name waiters are skipped once, not once per grant behind them", () => {
   const bench = new LockBench();
   bench.open("holder", "s");
   bench.acquire("holder", 1, "EX", { name: "y" });
@@ -350,7 +348,7 @@ Deno.test("[P-32] LockTable passes over waiters of several names once, not for e
   ok(looks <= 200, `${looks} looks at y`);
 });
 
-Deno.test("[P-26] a BUSY names at most 8 blockers, holders first, in words too", () => {
+Deno.test("[P-26] a BUSY error lists up to 8 blockers, holders first, and summarizes them", () => {
   const bench = new LockBench();
   bench.open(..."abcdefghij", "late");
   for (const session of "abcde") bench.acquire(session, 1, "CR");
@@ -363,24 +361,20 @@ Deno.test("[P-26] a BUSY names at most 8 blockers, holders first, in words too",
     ["f", "g", "h", "i", "j"],
     "CR is no blocker of PR",
   );
-  equal(busy.message, "Cannot lock x in PR: waited for in EX by f and 4 more");
+  equal(busy.message, 'Cannot lock "x" in PR mode: requested earlier in EX by f and 4 more.');
   bench.acquire("late", 2, "EX", { waitMs: 5 });
   bench.timers.run(bench.now = 5);
   const timeout = bench.effects.at(-1);
   ok(timeout?.type === "refused" && timeout.code === "TIMEOUT");
   deepEqual(timeout.blockedBy?.map((party) => party.client?.name), [..."abcdefgh"]);
-  equal(timeout.message, "Cannot lock x in EX: held in CR by a and 4 more, and at least 3 wait for it");
+  equal(timeout.message, 'Cannot lock "x" in EX mode: held in CR by a and 4 more, with at least 3 waiting.');
   deepEqual(
     timeout.blockedBy?.map((party) => party.token !== undefined),
     [..."11111000"].map((bit) => bit === "1"),
   );
 });
 
-/**
- * The matrix of modes, all of it.
- *
- * The table of [P-22], as it stands there.
- */
+/** The compatibility matrix, copied from [P-22]. */
 const MATRIX = `
        NL CR CW PR PW EX
     NL y  y  y  y  y  y
@@ -390,7 +384,7 @@ const MATRIX = `
     PW y  y  n  n  n  n
     EX y  n  n  n  n  n`;
 
-/** Every set of modes that can be in force together, as lists. One mode may be in force more than once. */
+/** Lists every set of modes that can be held together. Each mode may have several holders. */
 function* possibleSets(): Generator<Mode[]> {
   for (let bits = 0; bits < 64; bits++) {
     const set = MODES.filter((mode) => bits & MODE_BIT[mode]);
@@ -401,7 +395,7 @@ function* possibleSets(): Generator<Mode[]> {
 const bitsOf = (set: readonly Mode[]) => set.reduce((bits, mode) => bits | MODE_BIT[mode], 0);
 const keptOut = (set: readonly Mode[]) => MODES.filter((mode) => set.some((held) => !friends(held, mode)));
 
-Deno.test("[P-22] compatible says of all 36 pairs what the matrix says", () => {
+Deno.test("[P-22] compatible matches the matrix for all 36 pairs", () => {
   const [columns = [], ...rows] = MATRIX.trim().split("\n").map((row) => row.trim().split(/\s+/));
   deepEqual(columns, MODES);
   equal(rows.length, MODES.length);
@@ -417,7 +411,7 @@ Deno.test("[P-22] compatible says of all 36 pairs what the matrix says", () => {
   equal(pairs, 36);
 });
 
-Deno.test("MODE_BIT has a bit of its own for each mode", () => {
+Deno.test("MODE_BIT assigns each mode a distinct bit", () => {
   deepEqual(MODES.map((mode) => MODE_BIT[mode]), [1, 2, 4, 8, 16, 32]);
 });
 
@@ -429,7 +423,7 @@ Deno.test("CONFLICTS is symmetric", () => {
   }
 });
 
-Deno.test("union of every set that can be held keeps out exactly what the set keeps out", () => {
+Deno.test("the union of compatible modes excludes exactly what those modes exclude", () => {
   let sets = 0;
   for (const set of possibleSets()) {
     const mode = union(bitsOf(set));
@@ -438,11 +432,11 @@ Deno.test("union of every set that can be held keeps out exactly what the set ke
     sets++;
   }
   equal(union(0), "NL");
-  // Each of the six may stand alone or beside NL; CW, PR and PW beside CR as well.
+  // Each mode can be held alone or with NL. CW, PR and PW can also be held with CR.
   equal(sets, 6 + 6 + 6);
 });
 
-Deno.test("covers says whether one mode keeps out all that the other keeps out", () => {
+Deno.test("a mode covers another if it excludes everything that the other excludes", () => {
   for (const held of MODES) {
     for (const wanted of MODES) {
       const out = keptOut([held]);
@@ -455,13 +449,13 @@ Deno.test("covers says whether one mode keeps out all that the other keeps out",
   }
 });
 
-Deno.test("covers: the union of a set covers every mode of it", () => {
+Deno.test("the union of a set covers every mode in the set", () => {
   for (const set of possibleSets()) {
     for (const mode of set) ok(covers(union(bitsOf(set)), mode), `{${set}}, ${mode}`);
   }
 });
 
-Deno.test("[P-86] blockersOf finds one among many holders and conversions without looking at the others", () => {
+Deno.test("[P-86] blockersOf does not visit compatible holders and conversions", () => {
   const resource = new Resource("x");
   let looks = 0;
   const counted = <T extends { mode: Mode }>(one: T, { mode } = one) =>

@@ -1,6 +1,5 @@
 /**
- * Several names in one request, all or none; `tests/support/lock_scenario.ts` tells how to read the
- * scenarios.
+ * Atomic multi-name requests. See `tests/support/lock_scenario.ts` for the scenario notation.
  *
  * @module
  */
@@ -11,7 +10,7 @@ import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
 import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
 
-Deno.test("[P-32] LockTable grants all names of a request at once, sorted, each with its token, and one release frees all", () => {
+Deno.test("[P-32] all names are granted together, sorted and with tokens, and one release frees them", () => {
   const bench = new LockBench();
   bench.open("a");
   bench.acquire("a", 1, "EX", { names: ["z", "x", "y"] });
@@ -33,7 +32,7 @@ Deno.test("[P-32] LockTable grants all names of a request at once, sorted, each 
   );
 });
 
-Deno.test("[I-8] [P-32] LockTable holds no part of a request that waits for one of its names", () => {
+Deno.test("[I-8] [P-32] a waiting request holds none of its names", () => {
   const bench = play(`
     a 1 EX y       -> +a1
     b 1 EX x,y,z   ->
@@ -49,7 +48,7 @@ Deno.test("[I-8] [P-32] LockTable holds no part of a request that waits for one 
   );
 });
 
-Deno.test("[P-32] [P-23] LockTable lets nobody pass a request of several names that waits, at any of them, in conflict", () => {
+Deno.test("[P-32] [P-23] a conflicting request cannot overtake a multi-name waiter on any name", () => {
   play(`
     a 1 EX y       -> +a1
     b 1 EX x,y     ->
@@ -60,7 +59,7 @@ Deno.test("[P-32] [P-23] LockTable lets nobody pass a request of several names t
     b off 1        -> =b1, +c1`);
 });
 
-Deno.test("[P-32] LockTable lets those pass that a waiting request of several names does not conflict with", () => {
+Deno.test("[P-32] a compatible request can overtake a multi-name waiter", () => {
   play(`
     a 1 EX y       -> +a1
     b 1 PR x,y     ->              # kept by y
@@ -71,7 +70,7 @@ Deno.test("[P-32] LockTable lets those pass that a waiting request of several na
     a off 1        -> =a1, +b1`);
 });
 
-Deno.test("[P-32] LockTable grants a waiter behind one of several names that another name keeps", () => {
+Deno.test("[P-32] a waiter is granted behind a multi-name request that is blocked elsewhere", () => {
   play(`
     a 1 EX y       -> +a1
     h 1 EX x       -> +h1
@@ -86,7 +85,7 @@ Deno.test("[P-32] LockTable grants a waiter behind one of several names that ano
     d off 1        -> =d1, +e1`);
 });
 
-Deno.test("[P-32] LockTable lets requests of several names never deadlock with one another", () => {
+Deno.test("[P-32] multi-name requests never deadlock with each other", () => {
   play(`
     a 1 EX x,y     -> +a1
     b 1 EX y,z     ->
@@ -96,7 +95,7 @@ Deno.test("[P-32] LockTable lets requests of several names never deadlock with o
     a off 1        -> =a1, +b1
     b off 1        -> =b1, +c1
     c off 1        -> =c1, +d1, +e1`);
-  // All rotations of a circle of names, asked for in the opposite orders.
+  // Every rotation of a cycle of names, requested in opposite orders.
   const bench = new LockBench();
   const names = ["p", "q", "r", "s"];
   bench.open(...names, "h");
@@ -112,7 +111,7 @@ Deno.test("[P-32] LockTable lets requests of several names never deadlock with o
   equal(bench.table.resources.size, 0);
 });
 
-Deno.test("[P-32] LockTable.cancel of a request of several names frees those behind it at every name", () => {
+Deno.test("[P-32] cancelling a multi-name request unblocks the waiters on every name", () => {
   play(`
     a 1 EX y       -> +a1
     b 1 EX x,y,z   ->
@@ -123,7 +122,7 @@ Deno.test("[P-32] LockTable.cancel of a request of several names frees those beh
     a off 1        -> =a1, +e1`);
 });
 
-Deno.test("[P-32] [P-23] a wait for several names that times out frees those behind it at every name", () => {
+Deno.test("[P-32] [P-23] a multi-name timeout unblocks the waiters on every name", () => {
   play(`
     a 1 EX y       -> +a1
     b 1 EX x,y,z wait 50 ->
@@ -133,7 +132,7 @@ Deno.test("[P-32] [P-23] a wait for several names that times out frees those beh
     a off 1        -> =a1`);
 });
 
-Deno.test("[P-32] [P-13] the end of a session frees all names of its requests", () => {
+Deno.test("[P-32] [P-13] ending a session frees all names of its requests", () => {
   play(`
     a 1 EX x,y     -> +a1
     b 1 EX y,z     ->
@@ -145,7 +144,7 @@ Deno.test("[P-32] [P-13] the end of a session frees all names of its requests", 
     d end          ->`);
 });
 
-Deno.test("[P-32] [P-50] the loss of one name ends the lock of all its names", () => {
+Deno.test("[P-32] [P-50] losing one name revokes the whole lock", () => {
   play(`
     a 1 EX x,y     -> +a1
     b 1 EX y       ->
@@ -154,7 +153,7 @@ Deno.test("[P-32] [P-50] the loss of one name ends the lock of all its names", (
     a off 1        -> -a1 NOT_HELD`);
 });
 
-Deno.test("[P-29] [P-32] each name counts in the limits of a session, held and waited for", () => {
+Deno.test("[P-29] [P-32] each held or awaited name counts toward the session's limits", () => {
   play(
     `
     a 1 PR x,y,z   -> +a1
@@ -181,7 +180,7 @@ Deno.test("[P-29] [P-32] each name counts in the limits of a session, held and w
   );
 });
 
-Deno.test("[P-26] [P-32] a refused request of several names is told who holds each of them", () => {
+Deno.test("[P-26] [P-32] a multi-name error lists the holders of every name", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c");
   bench.acquire("a", 1, "EX", { name: "x" });
@@ -190,10 +189,10 @@ Deno.test("[P-26] [P-32] a refused request of several names is told who holds ea
   const refused = bench.effects.at(-1);
   ok(refused?.type === "refused");
   deepEqual(refused.blockedBy?.map(({ session }) => session), ["a", "b"]);
-  equal(refused.message, "Cannot lock z, y and 1 more in EX: held in EX by a and 1 more");
+  equal(refused.message, 'Cannot lock "z", "y" and 1 more in EX mode: held in EX by a and 1 more.');
 });
 
-Deno.test("[P-26] a refused request of several names is told of holders before waiters, at whichever name", () => {
+Deno.test("[P-26] a multi-name error lists all holders before any waiter", () => {
   const bench = new LockBench();
   bench.open("holder", "waiter", "late");
   bench.acquire("holder", 1, "EX", { name: "y" });
@@ -204,7 +203,7 @@ Deno.test("[P-26] a refused request of several names is told of holders before w
   deepEqual(refused.blockedBy?.map(({ session }) => session), ["holder", "waiter"]);
 });
 
-Deno.test("[P-32] watchers hear of every name of a request", () => {
+Deno.test("[P-32] watches get an event for every name of a request", () => {
   const bench = new LockBench();
   bench.watch();
   playOn(
@@ -221,7 +220,7 @@ Deno.test("[P-32] watchers hear of every name of a request", () => {
   ]);
 });
 
-Deno.test("[P-32] many requests of several names that are refused at once leave nothing behind", () => {
+Deno.test("[P-32] immediately refused multi-name requests leak no state", () => {
   const bench = new LockBench();
   const names = ["x", "y", "z"];
   bench.open("h", "s");
@@ -233,7 +232,7 @@ Deno.test("[P-32] many requests of several names that are refused at once leave 
   equal(bench.table.resources.size, 0);
 });
 
-Deno.test("[P-32] a name that another process holds keeps all: nothing of the request stays claimed", () => {
+Deno.test("[P-32] an externally held name blocks the request and leaves no name claimed", () => {
   const bench = play(`
     world y outside ->
     a 1 EX x,y,z wait 0 -> -a1 BUSY
@@ -251,7 +250,7 @@ Deno.test("[P-32] a name that another process holds keeps all: nothing of the re
   );
 });
 
-Deno.test("[P-32] a name whose claim fails refuses all, and the names before it are given back", () => {
+Deno.test("[P-32] a failed claim refuses the request and rolls back the earlier names", () => {
   play(`
     world y LIMIT  ->
     a 1 EX x,y     -> -a1 LIMIT
@@ -265,7 +264,7 @@ Deno.test("[P-32] a name whose claim fails refuses all, and the names before it 
     a off 4        -> =a4, +c1`);
 });
 
-Deno.test("[P-32] a waiter of several names that is refused frees those behind it at its other names", () => {
+Deno.test("[P-32] refusing a multi-name waiter unblocks the waiters on its other names", () => {
   play(`
     h 1 EX x       -> +h1
     world y LIMIT  ->
@@ -275,7 +274,7 @@ Deno.test("[P-32] a waiter of several names that is refused frees those behind i
     h off 1        -> =h1, -a1 LIMIT, +c1, +b1`);
 });
 
-Deno.test("[P-32] claims that answer later: the request is granted when the last one has", () => {
+Deno.test("[P-32] async claims: the request is granted when the last claim succeeds", () => {
   play(`
     world later    ->
     a 1 EX x,y,z   ->
@@ -287,7 +286,7 @@ Deno.test("[P-32] claims that answer later: the request is granted when the last
     a off 1        -> =a1`);
 });
 
-Deno.test("[P-32] claims that answer later: outside gives back what was there and what is still asked for", () => {
+Deno.test("[P-32] async claims: an external holder rolls back both granted and pending claims", () => {
   play(`
     world later    ->
     a 1 EX x,y,z   ->
@@ -304,7 +303,7 @@ Deno.test("[P-32] claims that answer later: outside gives back what was there an
     a off 1        -> =a1`);
 });
 
-Deno.test("[P-32] claims that answer later: a refusal of one name frees those who wait at the others", () => {
+Deno.test("[P-32] async claims: an error on one name unblocks the waiters on the others", () => {
   for (const code of ["STORE_UNAVAILABLE", "LIMIT"]) {
     play(`
     world later    ->
@@ -327,7 +326,7 @@ Deno.test("[P-32] claims that answer later: a refusal of one name frees those wh
     late a 1 outside y -> -a1 BUSY, +b1`);
 });
 
-Deno.test("[P-32] claims that answer later: nothing is left of a refused request that nobody waited behind", () => {
+Deno.test("[P-32] async claims: a refused request with no waiters behind it leaks no state", () => {
   const bench = play(`
     world later    ->
     a 1 EX x,y     ->
@@ -337,7 +336,7 @@ Deno.test("[P-32] claims that answer later: nothing is left of a refused request
   equal(bench.claims.claimed.size, 0);
 });
 
-Deno.test("[P-32] claims that answer later: cancel and end of session let the names go when their answers are there", () => {
+Deno.test("[P-32] async claims: after a cancel or session end, names are freed as claims complete", () => {
   for (const [command, said] of [["cancel 1", "-a1 CANCELLED, was waiting"], ["end", ""]]) {
     const bench = play(`
     world later    ->
@@ -354,7 +353,7 @@ Deno.test("[P-32] claims that answer later: cancel and end of session let the na
   }
 });
 
-Deno.test("[P-32] [P-50] a claim that is lost while others of the request are asked for is not part of the grant", () => {
+Deno.test("[P-32] [P-50] a claim that is lost while others are pending is not used for the grant", () => {
   const bench = play(`
     world later    ->
     a 1 EX x,y     ->
@@ -366,7 +365,7 @@ Deno.test("[P-32] [P-50] a claim that is lost while others of the request are as
   deepEqual([...bench.claims.claimed].sort(), [["x", "EX"], ["y", "EX"]]);
 });
 
-Deno.test("[P-24] [P-32] a request whose last claim comes late has no lower token than a compatible grant of the meantime", () => {
+Deno.test("[P-24] [P-32] a delayed request's token is not lower than that of a grant that overtook it", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c");
   bench.claims.answer = ({ resource: { name } }) => name === "y" ? "later" : "yes";
@@ -385,7 +384,7 @@ Deno.test("[P-24] [P-32] a request whose last claim comes late has no lower toke
   ok(a >= b && c > a, `${tokens}`);
 });
 
-Deno.test("[P-32] [P-53] a holder beside an answer that nobody wants any more is told of a waiter once", () => {
+Deno.test("[P-32] [P-53] an orphaned entry does not cause a duplicate yield notice", () => {
   play(`
     world x later  ->
     a 1 PR x,y yield ->
@@ -396,7 +395,7 @@ Deno.test("[P-32] [P-53] a holder beside an answer that nobody wants any more is
     late a 1 yes x -> +b1`);
 });
 
-Deno.test("[P-86] a path lock does not look at thousands of waits beside it, but grants those that it blocked", () => {
+Deno.test("[P-86] a path lock skips waiters on sibling paths, but grants the waiters it blocked", () => {
   const bench = new LockBench();
   bench.open("ana", "eve");
   const lock = (session: string, id: number, mode: Mode, path: string) =>

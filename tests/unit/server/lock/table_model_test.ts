@@ -1,6 +1,6 @@
 /**
- * The lock table against the naive model of `tests/support/lock_model.ts`, on random commands: both must say
- * the same after every one of them. A failure prints the seed and the shortest commands that fail.
+ * Runs random commands against the lock table and the reference model (`tests/support/lock_model.ts`), and
+ * compares them after each command. A failure prints the seed and a minimal failing sequence.
  *
  * @module
  */
@@ -41,7 +41,7 @@ const command = fc.record({
 });
 type Command = typeof command extends fc.Arbitrary<infer T> ? T : never;
 
-/** Carries commands out on a pair. */
+/** Executes commands on both the table and the model. */
 class Run {
   readonly pair = new LockPair(LIMITS);
   readonly #nextId = new Map<string, number>();
@@ -102,7 +102,7 @@ class Run {
     }
   }
 
-  /** After all is over nothing is left. */
+  /** Ends the run and checks that no state has leaked. */
   finish(): void {
     const { pair: { bench }, pair } = this;
     for (const session of SESSIONS) this.#end(session);
@@ -122,7 +122,7 @@ class Run {
     this.pair.convert(session, { id, lock: target, mode: again && pick % 5 ? living.mode : mode, wait });
   }
 
-  /** No two lives are equally long: locks that are granted together end one after the other. */
+  /** Lifetimes are unique, so that locks granted together expire in a defined order. */
   #life({ ttl, maxHold }: Command): { ttl: number | undefined; maxHold: number | undefined } {
     const more = this.#step / 64;
     return { ttl: ttl && ttl + more, maxHold: maxHold && maxHold + more };
@@ -147,7 +147,7 @@ class Run {
     return id;
   }
 
-  /** What a command is about: mostly a lock that is held, by whomever. */
+  /** Picks a command's target, usually a lock that some session holds. */
   #target({ verb, session, pick }: Command): { session: string; id: number } {
     const held = this.pair.model.requests.filter(({ state }) => state === "held");
     const aims = ["release", "convert", "renew"].includes(verb) && pick % 8 > 0;
@@ -165,8 +165,8 @@ class Run {
   }
 
   /**
-   * Other processes come only where nobody here is in their way; when they go, the table is told to try
-   * again.
+   * Simulates an external process, which only locks a name if no local holder conflicts. Its release triggers
+   * a retry.
    */
   #changeWorld(name: string, mode: Command["mode"], pick: number): void {
     const { world: { outside, delayed, broken }, model } = this.pair;
@@ -215,7 +215,7 @@ class Run {
   }
 }
 
-Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] [P-39] [P-44] LockTable does what the naive model does, whatever it is told", () => {
+Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] [P-39] [P-44] LockTable matches the reference model on random commands", () => {
   const said: Record<string, number> = {};
   fc.assert(
     fc.property(fc.array(command, { minLength: 20, maxLength: COMMANDS_MAX, size: "max" }), (commands) => {
@@ -243,7 +243,7 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
   }
 });
 
-Deno.test("LockTable asks once more for a waiter, not once for each lock that was lost with a name", () => {
+Deno.test("losing a name retries each waiter once, not once per lost lock", () => {
   const { pair } = new Run();
   const wish = {
     session: "a",
@@ -265,7 +265,7 @@ Deno.test("LockTable asks once more for a waiter, not once for each lock that wa
   equal(pair.bench.claims.pending.length, pair.model.orphans.length);
 });
 
-Deno.test("LockTable sets requests back in the order of their arrival when a name is lost under them", () => {
+Deno.test("losing a name requeues admitting requests in arrival order", () => {
   const { pair } = new Run();
   const wish = { session: "a", owner: undefined, ttl: undefined, maxHold: undefined, yields: false };
   const names = ["x", "y", "z"];

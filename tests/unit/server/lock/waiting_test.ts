@@ -1,5 +1,5 @@
 /**
- * Who gets a lock when, as scenarios; `tests/support/lock_scenario.ts` tells how to read them.
+ * Grant order, expiry, breaks and notifications. See `tests/support/lock_scenario.ts` for the notation.
  *
  * @module
  */
@@ -12,7 +12,7 @@ import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { type BenchWish, LockBench } from "../../../support/lock_bench.ts";
 import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
 
-Deno.test("[P-23] LockTable grants in the order of arrival", () => {
+Deno.test("[P-23] waiters are granted in arrival order", () => {
   play(`
     a 1 EX     -> +a1
     b 1 EX     ->
@@ -24,7 +24,7 @@ Deno.test("[P-23] LockTable grants in the order of arrival", () => {
     a off 2    -> =a2`);
 });
 
-Deno.test("[P-23] LockTable lets no newcomer overtake an earlier waiter that conflicts with it", () => {
+Deno.test("[P-23] a new request cannot overtake a conflicting waiter", () => {
   play(`
     a 1 PR     -> +a1
     b 1 EX     ->
@@ -35,7 +35,7 @@ Deno.test("[P-23] LockTable lets no newcomer overtake an earlier waiter that con
     b off 1    -> =b1, +c1`);
 });
 
-Deno.test("[P-23] LockTable lets a waiter pass those that it does not conflict with", () => {
+Deno.test("[P-23] a request can overtake compatible waiters", () => {
   play(`
     a 1 PW     -> +a1
     b 1 PR     ->
@@ -46,7 +46,7 @@ Deno.test("[P-23] LockTable lets a waiter pass those that it does not conflict w
     b off 1    -> =b1, +d1, +e1`);
 });
 
-Deno.test("[P-23] LockTable grants compatible neighbours at the head together", () => {
+Deno.test("[P-23] compatible waiters at the head of the queue are granted together", () => {
   play(`
     a 1 EX     -> +a1
     b 1 PR     ->
@@ -61,7 +61,7 @@ Deno.test("[P-23] LockTable grants compatible neighbours at the head together", 
     e off 1    -> =e1, +f1`);
 });
 
-Deno.test("[P-23] LockTable lets no stream of readers starve a writer", () => {
+Deno.test("[P-23] a stream of readers cannot starve a writer", () => {
   play(`
     a 1 PR     -> +a1
     w 1 EX     ->
@@ -71,7 +71,7 @@ Deno.test("[P-23] LockTable lets no stream of readers starve a writer", () => {
     w off 1    -> =w1, +b1, +a2`);
 });
 
-Deno.test("[P-23] LockTable ends a wait at its time, not before, and grants whom it was in the way of", () => {
+Deno.test("[P-23] a wait times out exactly at its deadline and unblocks later waiters", () => {
   play(`
     a 1 PR         -> +a1
     b 1 EX wait 50 ->
@@ -81,7 +81,7 @@ Deno.test("[P-23] LockTable ends a wait at its time, not before, and grants whom
     at 1000        ->`);
 });
 
-Deno.test("[P-23] LockTable grants a waiter at its last moment", () => {
+Deno.test("[P-23] a waiter can be granted just before it times out", () => {
   play(`
     a 1 EX         -> +a1
     b 1 EX wait 50 ->
@@ -90,7 +90,7 @@ Deno.test("[P-23] LockTable grants a waiter at its last moment", () => {
     at 1000        ->`);
 });
 
-Deno.test("[P-27] LockTable grants nothing after a TIMEOUT", () => {
+Deno.test("[P-27] a request is never granted after TIMEOUT", () => {
   play(`
     a 1 EX         -> +a1
     b 1 EX wait 50 ->
@@ -102,7 +102,7 @@ Deno.test("[P-27] LockTable grants nothing after a TIMEOUT", () => {
     a 2 EX wait 0  -> +a2`);
 });
 
-Deno.test("[P-27] [P-31] LockTable.cancel withdraws a wait, releases a lock, and leaves what ended alone", () => {
+Deno.test("[P-27] [P-31] cancel removes a wait, releases a lock, and ignores a finished request", () => {
   play(`
     a 1 EX         -> +a1
     b 1 EX         ->
@@ -114,7 +114,7 @@ Deno.test("[P-27] [P-31] LockTable.cancel withdraws a wait, releases a lock, and
     b 1 EX         -> -b1 NOT_HELD`);
 });
 
-Deno.test("[P-31] LockTable.cancel of a waiter grants those that only it stood in the way of", () => {
+Deno.test("[P-31] cancelling a waiter grants the requests that only it blocked", () => {
   play(`
     a 1 PR         -> +a1
     b 1 EX         ->
@@ -124,7 +124,7 @@ Deno.test("[P-31] LockTable.cancel of a waiter grants those that only it stood i
     b cancel 1     -> -b1 CANCELLED, +c1, was waiting`);
 });
 
-Deno.test("[P-27] [P-31] LockTable.cancel that comes before its acquire keeps it from being granted", () => {
+Deno.test("[P-27] [P-31] a cancel that arrives before its acquire prevents the grant", () => {
   play(`
     a 1 CR y       -> +a1
     a cancel 3     -> was ended
@@ -133,7 +133,7 @@ Deno.test("[P-27] [P-31] LockTable.cancel that comes before its acquire keeps it
     nobody cancel 1 -> was ended`);
 });
 
-Deno.test("[P-25] LockTable takes a repeated id for the same request", () => {
+Deno.test("[P-25] an acquire with a repeated id is treated as a retry", () => {
   play(`
     a 1 EX         -> +a1
     a 1 EX         -> +a1          # held: granted again
@@ -150,7 +150,7 @@ Deno.test("[P-25] LockTable takes a repeated id for the same request", () => {
     b off 1        -> =b1`);
 });
 
-Deno.test("[P-25] LockTable refuses the id of a request that was refused", () => {
+Deno.test("[P-25] the id of a refused request cannot be reused", () => {
   play(`
     a 1 EX         -> +a1
     b 1 EX wait 0  -> -b1 BUSY
@@ -159,7 +159,7 @@ Deno.test("[P-25] LockTable refuses the id of a request that was refused", () =>
     b 2 EX wait 0  -> +b2`);
 });
 
-Deno.test("[P-30] LockTable.release frees only a lock that the session holds, once", () => {
+Deno.test("[P-30] release succeeds once, and only for a lock that the session holds", () => {
   play(`
     a 1 EX         -> +a1
     b 1 EX         ->
@@ -174,7 +174,7 @@ Deno.test("[P-30] LockTable.release frees only a lock that the session holds, on
     a off 7        -> =a7`);
 });
 
-Deno.test("[P-29] LockTable refuses more locks and waits than a session may have", () => {
+Deno.test("[P-29] the per-session limits on locks and waits are enforced", () => {
   play(
     `
     a 1 EX         -> +a1
@@ -193,7 +193,7 @@ Deno.test("[P-29] LockTable refuses more locks and waits than a session may have
   );
 });
 
-Deno.test("[P-29] LockTable refuses more waiters of a name than may queue", () => {
+Deno.test("[P-29] the queue length limit is enforced", () => {
   play(
     `
     a 1 EX         -> +a1
@@ -209,7 +209,7 @@ Deno.test("[P-29] LockTable refuses more waiters of a name than may queue", () =
   );
 });
 
-Deno.test("[P-13] LockTable.endSession frees all that the session held and withdraws its waits", () => {
+Deno.test("[P-13] endSession releases the session's locks and cancels its waits", () => {
   play(`
     a 1 EX         -> +a1
     a 2 EX y       -> +a2
@@ -225,7 +225,7 @@ Deno.test("[P-13] LockTable.endSession frees all that the session held and withd
     c end          ->`);
 });
 
-Deno.test("[P-50] LockTable.lose ends the locks of a name, tells their holders and keeps the waiters", () => {
+Deno.test("[P-50] losing a claim revokes the name's locks, notifies holders and keeps waiters", () => {
   play(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
@@ -250,7 +250,7 @@ Deno.test("[P-51] LockTable.refuseWaiters ends every wait and keeps every lock",
     c off 1        -> =c1`);
 });
 
-Deno.test("LockTable waits for what other processes hold, and grants when it is told to try again", () => {
+Deno.test("a request waits for an external holder and is granted on retry", () => {
   play(`
     world outside  ->
     a 1 EX wait 0  -> -a1 BUSY
@@ -264,7 +264,7 @@ Deno.test("LockTable waits for what other processes hold, and grants when it is 
     b off 1        -> =b1, +c1`);
 });
 
-Deno.test("LockTable promotes the waiters of a name when a newcomer finds the world gone", () => {
+Deno.test("waiters are granted when a new request finds the external holder gone", () => {
   play(`
     world outside  ->
     a 1 PR         ->
@@ -273,7 +273,7 @@ Deno.test("LockTable promotes the waiters of a name when a newcomer finds the wo
     c 1 PR         -> +c1, +a1, +b1`);
 });
 
-Deno.test("LockTable refuses waiters whose claim fails, and goes on with the next", () => {
+Deno.test("a waiter whose claim fails is refused, and the next waiter is tried", () => {
   play(`
     a 1 EX         -> +a1
     b 1 PR         ->
@@ -286,7 +286,7 @@ Deno.test("LockTable refuses waiters whose claim fails, and goes on with the nex
     d 2 EX         -> +d2`);
 });
 
-Deno.test("LockTable.admitted grants late", () => {
+Deno.test("async claims: success grants the request", () => {
   play(`
     world later    ->
     a 1 EX wait 50 ->
@@ -298,7 +298,7 @@ Deno.test("LockTable.admitted grants late", () => {
     a off 1        -> =a1`);
 });
 
-Deno.test("LockTable.admitted refuses late, and asks for the next one", () => {
+Deno.test("async claims: an error refuses the request and tries the next waiter", () => {
   play(`
     world later    ->
     a 1 EX         ->
@@ -308,7 +308,7 @@ Deno.test("LockTable.admitted refuses late, and asks for the next one", () => {
     a 1 EX         -> -a1 NOT_HELD`);
 });
 
-Deno.test("[P-23] LockTable.admitted queues a request that the world refused at the place of its arrival", () => {
+Deno.test("[P-23] async claims: an externally blocked request regains its queue position", () => {
   play(`
     world later    ->
     a 1 EX         ->
@@ -321,7 +321,7 @@ Deno.test("[P-23] LockTable.admitted queues a request that the world refused at 
     b off 1        -> =b1, +c1`);
 });
 
-Deno.test("LockTable.admitted does not ask again at once for what the world just refused", () => {
+Deno.test("async claims: an externally blocked mode is not retried immediately", () => {
   const bench = play(`
     world later    ->
     a 1 EX         ->
@@ -332,7 +332,7 @@ Deno.test("LockTable.admitted does not ask again at once for what the world just
   deepEqual(bench.claims.pending, []);
 });
 
-Deno.test("LockTable.admitted asks for others that a refused request does not stand in the way of", () => {
+Deno.test("async claims: waiters compatible with a blocked request are still tried", () => {
   play(`
     world later    ->
     a 1 CR         ->
@@ -343,14 +343,14 @@ Deno.test("LockTable.admitted asks for others that a refused request does not st
     late b 1 yes   -> +b1`);
 });
 
-Deno.test("[P-23] LockTable.admitted gives up a try that the world refused", () => {
+Deno.test("[P-23] async claims: an externally blocked try-lock is refused", () => {
   play(`
     world later    ->
     a 1 EX wait 0  ->
     late a 1 outside -> -a1 BUSY`);
 });
 
-Deno.test("[P-23] [P-27] LockTable answers a try whose claim hangs after TRY_ADMISSION_MS, and never grants it", () => {
+Deno.test("[P-23] [P-27] async claims: a stalled try-lock fails after TRY_ADMISSION_MS and is never granted", () => {
   play(`
     world later    ->
     a 1 EX wait 0  ->
@@ -362,7 +362,7 @@ Deno.test("[P-23] [P-27] LockTable answers a try whose claim hangs after TRY_ADM
     a off 1        -> -a1 NOT_HELD`);
 });
 
-Deno.test("[I-17] [P-27] LockTable never grants what timed out while its claim was asked for", () => {
+Deno.test("[I-17] [P-27] async claims: a request that timed out is never granted", () => {
   play(`
     world later    ->
     a 1 PR wait 50 ->
@@ -374,7 +374,7 @@ Deno.test("[I-17] [P-27] LockTable never grants what timed out while its claim w
     b off 1        -> =b1`);
 });
 
-Deno.test("[P-27] [P-31] LockTable never grants what was cancelled while its claim was asked for", () => {
+Deno.test("[P-27] [P-31] async claims: a cancelled request is never granted", () => {
   play(`
     world later    ->
     a 1 EX         ->
@@ -387,7 +387,7 @@ Deno.test("[P-27] [P-31] LockTable never grants what was cancelled while its cla
     b off 1        -> =b1`);
 });
 
-Deno.test("[P-13] LockTable never grants what its session ended while its claim was asked for", () => {
+Deno.test("[P-13] async claims: a request of an ended session is never granted", () => {
   for (const answer of ["yes", "outside", "STORE_UNAVAILABLE"]) {
     play(`
       world later    ->
@@ -401,7 +401,7 @@ Deno.test("[P-13] LockTable never grants what its session ended while its claim 
   }
 });
 
-Deno.test("[P-51] LockTable.refuseWaiters ends a wait whose claim was asked for", () => {
+Deno.test("[P-51] refuseWaiters refuses a request whose claim is pending", () => {
   play(`
     world later    ->
     a 1 EX         ->
@@ -410,7 +410,7 @@ Deno.test("[P-51] LockTable.refuseWaiters ends a wait whose claim was asked for"
     late a 1 yes   ->`);
 });
 
-Deno.test("[P-50] LockTable.lose leaves what is being admitted to its own answer", () => {
+Deno.test("[P-50] losing a name does not affect a request whose claim is pending", () => {
   play(`
     a 1 CR         -> +a1
     world later    ->
@@ -419,7 +419,7 @@ Deno.test("[P-50] LockTable.lose leaves what is being admitted to its own answer
     late b 1 yes   -> +b1`);
 });
 
-Deno.test("[P-29] LockTable counts a request that is being admitted as one of its session", () => {
+Deno.test("[P-29] a request whose claim is pending counts toward the session's limit", () => {
   play(
     `
     world later    ->
@@ -432,7 +432,7 @@ Deno.test("[P-29] LockTable counts a request that is being admitted as one of it
   );
 });
 
-Deno.test("[P-26] LockTable names neither a hanging request as its own blocker nor one that was withdrawn", () => {
+Deno.test("[P-26] a stalled request's blockers include neither itself nor withdrawn requests", () => {
   const bench = new LockBench();
   bench.open("a", "b", "c");
   bench.claims.answer = () => "later";
@@ -444,12 +444,12 @@ Deno.test("[P-26] LockTable names neither a hanging request as its own blocker n
   deepEqual(rest, []);
   ok(first?.type === "refused" && second?.type === "refused" && third?.type === "refused");
   deepEqual(first.blockedBy, []);
-  match(first.message, /the store has not decided yet/);
+  match(first.message, /the store has not responded yet/);
   deepEqual(second.blockedBy, [], "a has gone");
   deepEqual(third.blockedBy, []);
 });
 
-Deno.test("[P-40] nameState shows a request that is being admitted as a waiter, in the order of arrival", () => {
+Deno.test("[P-40] nameState lists admitting requests as waiters, in arrival order", () => {
   const bench = new LockBench();
   bench.open("a");
   bench.acquire("a", 1, "CR");
@@ -462,12 +462,12 @@ Deno.test("[P-40] nameState shows a request that is being admitted as a waiter, 
   deepEqual([held, waiting].map((list) => list.map((party) => party.request)), [[1], [2, 3]]);
   deepEqual([heldCount, waitingCount], [1, 2]);
   bench.admitted(bench.claims.pending[0] as never, "yes");
-  // The one with the greatest token is never left out.
+  // The holder with the highest token is always included.
   deepEqual(nameState(bench.table.resources, "x", 1, 0).held.map((party) => party.request), [2]);
   deepEqual(nameState(bench.table.resources, "x", 1, 0).heldCount, 2);
 });
 
-Deno.test("[P-34] a lock with a ttl ends so long after its grant, its holder is told, and waiters get it", () => {
+Deno.test("[P-34] TTL expiry notifies the holder and grants the next waiter", () => {
   play(`
     a 1 EX ttl 90  -> +a1 until 90
     b 1 EX         ->
@@ -480,7 +480,7 @@ Deno.test("[P-34] a lock with a ttl ends so long after its grant, its holder is 
     at 1000        ->`);
 });
 
-Deno.test("[P-34] the life of a lock begins with its grant, not with its wait", () => {
+Deno.test("[P-34] the TTL starts at the grant, not at the request", () => {
   play(`
     a 1 EX         -> +a1
     b 1 EX ttl 90 wait 500 ->
@@ -491,7 +491,7 @@ Deno.test("[P-34] the life of a lock begins with its grant, not with its wait", 
     at 490         -> !b1 expired`);
 });
 
-Deno.test("[P-43] renew lets a lock live its ttl from now, or another one from now on", () => {
+Deno.test("[P-43] renew restarts the TTL, and can change it for later renewals", () => {
   play(`
     a 1 EX ttl 90  -> +a1 until 90
     at 50          ->
@@ -506,7 +506,7 @@ Deno.test("[P-43] renew lets a lock live its ttl from now, or another one from n
     at 409         -> !a1 expired`);
 });
 
-Deno.test("[P-43] renew gives a lock without end an end, or nothing", () => {
+Deno.test("[P-43] renewing a lock without a TTL has no effect unless it sets one", () => {
   play(`
     a 1 EX         -> +a1
     a renew 1      -> ^a1
@@ -519,7 +519,7 @@ Deno.test("[P-43] renew gives a lock without end an end, or nothing", () => {
     at 1090        -> !a1 expired, +b1`);
 });
 
-Deno.test("[P-35] [P-43] maxHold ends a lock, renewed or not", () => {
+Deno.test("[P-35] [P-43] a lock expires at maxHold despite renewals", () => {
   play(`
     a 1 EX hold 90 -> +a1 until 90
     a renew 1      -> ^a1 until 90
@@ -533,14 +533,14 @@ Deno.test("[P-35] [P-43] maxHold ends a lock, renewed or not", () => {
     at 190         -> !a2 max-hold`);
 });
 
-Deno.test("[P-34] [P-35] the reason of the end is the one that came first", () => {
+Deno.test("[P-34] [P-35] the loss reason names the deadline that came first", () => {
   play(`
     a 1 EX ttl 50 hold 90 -> +a1 until 50
     b 1 EX y ttl 90 hold 50 -> +b1 until 50
     at 1000        -> !a1 expired, !b1 max-hold`);
 });
 
-Deno.test("[P-52] a holder is warned when a third of the life is left, of ttl or maxHold, the shorter", () => {
+Deno.test("[P-52] a holder is warned when a third of ttl or maxHold remains, whichever is shorter", () => {
   play(`
     a 1 EX x ttl 90 hold 900 -> +a1 until 90
     a 2 EX y ttl 900 hold 90 -> +a2 until 90
@@ -548,7 +548,7 @@ Deno.test("[P-52] a holder is warned when a third of the life is left, of ttl or
     at 60          -> ?a1 30, ?a2 30`);
 });
 
-Deno.test("[P-52] a holder is warned once a life, and a renewal begins a new one", () => {
+Deno.test("[P-52] a holder is warned once per grant or renewal", () => {
   play(`
     a 1 EX ttl 90  -> +a1 until 90
     at 60          -> ?a1 30
@@ -561,7 +561,7 @@ Deno.test("[P-52] a holder is warned once a life, and a renewal begins a new one
     at 160         -> !a1 expired`);
 });
 
-Deno.test("[P-34] what falls due while nobody looked is done in the order in which it fell due", () => {
+Deno.test("[P-34] overdue deadlines are processed in order", () => {
   play(`
     a 1 EX ttl 90  -> +a1 until 90
     b 1 EX wait 80 ->
@@ -582,7 +582,7 @@ Deno.test("[P-34] a lock that is released, or ended with its session, does not e
     at 1000        ->`);
 });
 
-Deno.test("[P-34] [P-38] a conversion leaves the life of a lock as it is", () => {
+Deno.test("[P-34] [P-38] a conversion does not change the expiry time", () => {
   play(`
     a 1 EX ttl 90  -> +a1 until 90
     at 50          ->
@@ -592,7 +592,7 @@ Deno.test("[P-34] [P-38] a conversion leaves the life of a lock as it is", () =>
     at 90          -> !a1 expired`);
 });
 
-Deno.test("[P-32] [P-34] a lock of several names ends at all of them", () => {
+Deno.test("[P-32] [P-34] a multi-name lock expires on all its names", () => {
   play(`
     a 1 EX x,y ttl 90 -> +a1 until 90
     b 1 EX y       ->
@@ -601,7 +601,7 @@ Deno.test("[P-32] [P-34] a lock of several names ends at all of them", () => {
     at 90          -> !a1 expired, +c1, +b1`);
 });
 
-Deno.test("[P-44] break ends the lock of a name that has the token, and tells its holder", () => {
+Deno.test("[P-44] break revokes the lock with the given token and notifies its holder", () => {
   const bench = new LockBench();
   bench.open("a", "b", "admin");
   bench.watch();
@@ -632,7 +632,7 @@ Deno.test("[P-44] break ends the lock of a name that has the token, and tells it
   bench.check();
 });
 
-Deno.test("[P-44] break compares: a later lock is not hit, nor one of another name, nor one that only waits", () => {
+Deno.test("[P-44] break does not affect newer locks, other names or waiters", () => {
   play(`
     a 1 EX         -> +a1             # token 1
     z break x 2 why -> -z0 STALE_TOKEN
@@ -647,7 +647,7 @@ Deno.test("[P-44] break compares: a later lock is not hit, nor one of another na
     z break x 2 why -> -z0 STALE_TOKEN`);
 });
 
-Deno.test("[P-44] [P-86] break ends a thousand of the readers that share a token at a time", () => {
+Deno.test("[P-44] [P-86] one break revokes at most 1,000 readers that share a token", () => {
   const bench = new LockBench({ locksPerSessionMax: 2_000 });
   bench.open("a");
   for (let id = 1; id <= 1_500; id++) bench.acquire("a", id, "PR");
@@ -659,15 +659,15 @@ Deno.test("[P-44] [P-86] break ends a thousand of the readers that share a token
   }
 });
 
-Deno.test("[P-44] break tells with which token the name is held", () => {
+Deno.test("[P-44] a break with a stale token reports the current token", () => {
   const bench = play("a 1 EX -> +a1");
   bench.table.break({ session: "z" as never, request: 9, name: "x", token: 7, reason: "" }, 0);
   const [refused] = bench.effects;
   ok(refused?.type === "refused");
-  match(refused.message, /^Cannot break x with token 7: it is held with token 1$/);
+  match(refused.message, /^Cannot break "x" with token 7: it is held with token 1\.$/);
 });
 
-Deno.test("[P-32] [P-44] break of one name ends the lock of all its names", () => {
+Deno.test("[P-32] [P-44] breaking one name revokes the whole multi-name lock", () => {
   play(`
     a 1 EX x,y     -> +a1             # tokens 1 and 2
     b 1 EX x       ->
@@ -676,7 +676,7 @@ Deno.test("[P-32] [P-44] break of one name ends the lock of all its names", () =
     z break y 2 why -> broke a1, !a1 broken why, +b1, +c1`);
 });
 
-Deno.test("[P-44] break ends a lock that is being converted by the token that it has, not the one that it had", () => {
+Deno.test("[P-44] break matches a converting lock by its current token, not an earlier token", () => {
   play(`
     a 1 PR         -> +a1
     a conv 1 EX as 7 -> ~a7 EX        # token 2
@@ -684,7 +684,7 @@ Deno.test("[P-44] break ends a lock that is being converted by the token that it
     z break x 2 why -> broke a1, !a1 broken why`);
 });
 
-Deno.test("[P-44] break passes over NL, which keeps nobody out, and what is converted from it", () => {
+Deno.test("[P-44] break skips NL locks, including those with a pending conversion", () => {
   play(`
     a 1 PR         -> +a1             # token 1
     n 1 NL         -> +n1             # shares it
@@ -698,7 +698,7 @@ Deno.test("[P-44] break passes over NL, which keeps nobody out, and what is conv
     n off 8        -> =n8`);
 });
 
-Deno.test("[P-37] [P-53] a holder that wishes so is told once of everybody who begins to wait for its lock", () => {
+Deno.test("[P-37] [P-53] a holder that opted in gets one yield notice per new waiter", () => {
   play(`
     a 1 PR yield   -> +a1
     b 1 PR yield   -> +b1
@@ -713,7 +713,7 @@ Deno.test("[P-37] [P-53] a holder that wishes so is told once of everybody who b
     retry          ->`);
 });
 
-Deno.test("[P-53] [P-86] the search for whom to tell of grows with the locks and the waits, not with their product", () => {
+Deno.test("[P-53] [P-86] finding yield notices takes linear time in locks and waits", () => {
   const COUNT = 200;
   const path = { names: namesOfPaths(["x"]), paths: ["x"] };
   const many = (bench: LockBench, session: string, mode: Mode, wish: BenchWish = {}) => {
@@ -744,7 +744,7 @@ Deno.test("[P-53] [P-86] the search for whom to tell of grows with the locks and
   }
 });
 
-Deno.test("[P-53] a holder that is back is told once of a lock, however many of its names are waited for", () => {
+Deno.test("[P-53] a resumed holder gets one yield notice per lock, not per name", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   for (const session of ["a", "b"]) bench.acquire(session, 1, "EX", { names: ["x", "y"], yieldNotice: true });
@@ -753,7 +753,7 @@ Deno.test("[P-53] a holder that is back is told once of a lock, however many of 
   equal(bench.effects.length, 1);
 });
 
-Deno.test("[P-53] of two equal locks, the one that is being converted is not told of itself", () => {
+Deno.test("[P-53] of two equivalent locks, the converting lock gets no yield notice for itself", () => {
   const bench = new LockBench();
   bench.open("a", "b");
   bench.acquire("b", 1, "PR");
@@ -766,7 +766,7 @@ Deno.test("[P-53] of two equal locks, the one that is being converted is not tol
   deepEqual(told, [[1, "b", 2], [2, "a", 1]]);
 });
 
-Deno.test("[P-39] [P-53] a holder is told of a conversion that waits for its lock, not of its own", () => {
+Deno.test("[P-39] [P-53] a holder gets yield notices for other conversions, but not for its own", () => {
   play(`
     a 1 PR yield   -> +a1
     b 1 PR yield   -> +b1
@@ -774,13 +774,13 @@ Deno.test("[P-39] [P-53] a holder is told of a conversion that waits for its loc
     a off 1        -> =a1, ~b7 EX`);
 });
 
-Deno.test("[P-32] [P-53] a holder of several names is told which one somebody waits for", () => {
+Deno.test("[P-32] [P-53] a yield notice for a multi-name lock identifies the contended name", () => {
   play(`
     a 1 EX x,y,z yield -> +a1
     b 1 EX w,y,z   -> %a1 y b1, %a1 z b1`);
 });
 
-Deno.test("[P-53] a waiter that the world outside refuses again and again is told of once", () => {
+Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yield notice", () => {
   const bench = play(`
     a 1 CR yield   -> +a1
     world later    ->
@@ -801,7 +801,7 @@ Deno.test("[P-53] a waiter that the world outside refuses again and again is tol
   deepEqual(takeHappenings(bench), ["waiting c1 x", "released a1 x", "granted b1 x"]);
 });
 
-Deno.test("LockTable.watch hears of each name in the order in which things happened", () => {
+Deno.test("the watcher receives each name's events in order", () => {
   const bench = new LockBench();
   bench.watch();
   playOn(
@@ -833,7 +833,7 @@ Deno.test("LockTable.watch hears of each name in the order in which things happe
   ]);
 });
 
-Deno.test("LockTable.watch hears that a waiter was refused, and nothing of one that never waited", () => {
+Deno.test("a refused request produces an event only if it had waited", () => {
   const bench = new LockBench();
   bench.watch();
   playOn(
@@ -862,7 +862,7 @@ Deno.test("LockTable.watch hears that a waiter was refused, and nothing of one t
   ]);
 });
 
-Deno.test("LockTable.watch tells who it was, with what others may know of it", () => {
+Deno.test("an event includes the public details of the holder or waiter", () => {
   const bench = new LockBench();
   bench.open("a");
   bench.watch();
@@ -877,9 +877,9 @@ Deno.test("LockTable.watch tells who it was, with what others may know of it", (
   equal(bench.happenings.length, 1);
 });
 
-Deno.test("LockTable does not tell the number of blockers that it shows for that of all", () => {
+Deno.test("a truncated blocker count is reported as a lower bound", () => {
   for (
-    const [mode, says] of [["PR", /and at least 7 more$/], ["EX", /, and at least 7 wait for it$/]] as const
+    const [mode, says] of [["PR", /and at least 7 more\.$/], ["EX", /, with at least 7 waiting\.$/]] as const
   ) {
     const bench = new LockBench();
     bench.open("a");

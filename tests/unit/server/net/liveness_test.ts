@@ -35,7 +35,7 @@ class Peer implements Conversation {
   }
 }
 
-Deno.test("[P-17] LivenessMonitor asks a silent peer after one heartbeat and gives it up after three", () => {
+Deno.test("[P-17] a silent peer is pinged after one heartbeat interval and times out after three", () => {
   const { timers, monitor, peer } = setUp(new Peer(100));
   monitor.received(peer.liveness, 1_000);
   equal(timers.nextMs(), 1_100);
@@ -50,7 +50,7 @@ Deno.test("[P-17] LivenessMonitor asks a silent peer after one heartbeat and giv
   equal(timers.nextMs(), Infinity);
 });
 
-Deno.test("[P-17] LivenessMonitor asks a peer earlier that has to hear more often, and gives it up no sooner", () => {
+Deno.test("[P-17] a shorter ping interval does not shorten the timeout", () => {
   const { timers, monitor, peer } = setUp(new Peer(100, 30));
   monitor.received(peer.liveness, 1_000);
   monitor.received(peer.liveness, 1_020);
@@ -64,7 +64,7 @@ Deno.test("[P-17] LivenessMonitor asks a peer earlier that has to hear more ofte
   deepEqual(peer.said, ["ping", "timed out after 300"]);
 });
 
-Deno.test("[P-17] LivenessMonitor takes any frame for a sign of life", () => {
+Deno.test("[P-17] any frame counts as a heartbeat", () => {
   const { timers, monitor, peer } = setUp(new Peer(100));
   for (let now = 0; now <= 990; now += 90) {
     monitor.received(peer.liveness, now);
@@ -80,7 +80,7 @@ Deno.test("[P-17] LivenessMonitor takes any frame for a sign of life", () => {
   deepEqual(peer.said, ["ping", "ping"]);
 });
 
-Deno.test("[P-17] LivenessMonitor does not give a peer up that is held up, since its frames are not read", () => {
+Deno.test("[P-17] a peer does not time out while backpressure pauses reading", () => {
   const { timers, monitor, peer } = setUp(new Peer(100));
   monitor.received(peer.liveness, 0);
   timers.run(100);
@@ -92,7 +92,7 @@ Deno.test("[P-17] LivenessMonitor does not give a peer up that is held up, since
   deepEqual(peer.said, ["ping", "ping", "timed out after 300"]);
 });
 
-Deno.test("[P-17] LivenessMonitor blames nobody for time in which this process stood still", () => {
+Deno.test("[P-17] a stall of this process does not count against peers", () => {
   const { timers, monitor, peer } = setUp(new Peer(100));
   monitor.received(peer.liveness, 0);
   timers.run(100);

@@ -2,7 +2,7 @@
 import { equal, rejects } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../../../support/daemon.ts";
 
-Deno.test("a daemon whose port is taken says which one", async () => {
+Deno.test("the startup error names a port that is in use", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemon(`${directory.path}/locks`);
   for (const [option, port] of [["--address", first.tcpPort], ["--http-address", first.httpPort]] as const) {
@@ -13,18 +13,21 @@ Deno.test("a daemon whose port is taken says which one", async () => {
   }
 });
 
-Deno.test("a daemon that cannot have its address says which one, and how to choose another", async () => {
+Deno.test("the startup error names an unavailable address and the flags to change it", async () => {
   using directory = temporaryDirectory();
   for (const option of ["--address", "--http-address"]) {
-    // An address for documents (RFC 5737).
+    // An address reserved for documentation (RFC 5737).
     await rejects(
       () => startDaemon(`${directory.path}/locks`, [option, "192.0.2.1:7", "--insecure"]),
-      { name: "AddrNotAvailable", message: /^Cannot listen on 192\.0\.2\.1:7: .+; choose with --address/ },
+      {
+        name: "AddrNotAvailable",
+        message: /^Cannot listen on 192\.0\.2\.1:7: .+\. Choose another with --address/,
+      },
     );
   }
 });
 
-Deno.test("a daemon makes its directory for its own user alone", async () => {
+Deno.test("the daemon creates its directory with owner-only permissions", async () => {
   using directory = temporaryDirectory();
   await using _daemon = await startDaemon(`${directory.path}/locks`);
   equal(Deno.statSync(`${directory.path}/locks`).mode! & 0o777, 0o700);

@@ -1,5 +1,4 @@
-// The audit stream on real files, on a device that is always full, and on one that cannot be forced to a
-// disk.
+// The audit log on real files, on a full device, and on a device that cannot be synced.
 import { deepEqual, equal, match, throws } from "node:assert/strict";
 import { AuditFile, auditInLog, type AuditSink } from "../../../../server/observe/audit.ts";
 import { createLog, type Log } from "../../../../server/runtime/log.ts";
@@ -8,7 +7,7 @@ import { temporaryDirectory } from "../../../support/daemon.ts";
 
 const CLOCK = { wallMs: () => 1_780_272_000_000 };
 
-/** A log that keeps its lines, as objects. */
+/** A log that records its lines as objects. */
 function keptLog(): { log: Log; lines: { event: string; [field: string]: unknown }[] } {
   const lines: { event: string; [field: string]: unknown }[] = [];
   return {
@@ -17,7 +16,7 @@ function keptLog(): { log: Log; lines: { event: string; [field: string]: unknown
   };
 }
 
-Deno.test("AuditFile appends a record a line, readable before close, and keeps what was there", async () => {
+Deno.test("AuditFile appends one line per record, visible before close", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit`;
   Deno.writeTextFileSync(path, "before\n");
@@ -35,14 +34,14 @@ Deno.test("AuditFile appends a record a line, readable before close, and keeps w
   deepEqual([audit.counts, lines], [{ written: 1, failed: 0 }, []]);
 });
 
-Deno.test("AuditFile makes a file that others may not read", async () => {
+Deno.test("AuditFile creates a file that is not world-readable", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit`;
   await using _audit = new AuditFile({ path, log: keptLog().log, clock: CLOCK });
   equal((Deno.statSync(path).mode ?? 0) & 0o007, 0);
 });
 
-Deno.test("AuditFile says in the log what a full disk does not take, record and all, and goes on", async () => {
+Deno.test("AuditFile logs the whole record and continues when the disk is full", async () => {
   const { log, lines } = keptLog();
   await using audit = new AuditFile({ path: "/dev/full", log, clock: CLOCK });
   audit.record("lock.break", { name: "x" });
@@ -55,7 +54,7 @@ Deno.test("AuditFile says in the log what a full disk does not take, record and 
   match(JSON.stringify(lines[0]?.error), /ENOSPC/);
 });
 
-Deno.test("AuditFile begins a line of its own after one that a full disk took in part, and syncs once for many", async () => {
+Deno.test("AuditFile starts a new line after a partial write, and batches syncs", async () => {
   const { log } = keptLog();
   let text = "";
   let room = 10;
@@ -81,7 +80,7 @@ Deno.test("AuditFile begins a line of its own after one that a full disk took in
   deepEqual([audit.counts, syncs], [{ written: 3, failed: 1 }, 2]);
 });
 
-Deno.test("AuditFile begins a line of its own after a torn one, also when it was opened again", async () => {
+Deno.test("AuditFile starts a new line after a partial write and a reopen", async () => {
   let [text, room] = ["", 10];
   const open = (): AuditSink => ({
     writeSync(bytes) {
@@ -102,7 +101,7 @@ Deno.test("AuditFile begins a line of its own after a torn one, also when it was
   equal(JSON.parse(text.trimEnd().split("\n").at(-1)!).event, "next");
 });
 
-Deno.test("AuditFile is opened again without waiting for a slow disk, and closes the old file after its sync", async () => {
+Deno.test("AuditFile reopens without waiting for a sync, and closes the old file afterwards", async () => {
   const disk = Promise.withResolvers<void>();
   const files: string[][] = [];
   const open = (): AuditSink => {
@@ -125,7 +124,7 @@ Deno.test("AuditFile is opened again without waiting for a slow disk, and closes
   deepEqual(files.map(String), ["write,write,synced,synced,close", "close", "write,synced,close"]);
 });
 
-Deno.test("AuditFile does not wait for a disk that is none", async () => {
+Deno.test("AuditFile tolerates a device that cannot be synced", async () => {
   const { log, lines } = keptLog();
   const audit = new AuditFile({ path: "/dev/null", log, clock: CLOCK });
   audit.record("lock.break", {});
@@ -133,7 +132,7 @@ Deno.test("AuditFile does not wait for a disk that is none", async () => {
   deepEqual(lines, []);
 });
 
-Deno.test("AuditFile never waits for the reader of a pipe: the log has the records that the pipe does not take", async () => {
+Deno.test("AuditFile never blocks on a full pipe, and logs the rejected records", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/pipe`;
   equal(new Deno.Command("mkfifo", { args: [path] }).outputSync().code, 0);
@@ -153,7 +152,7 @@ Deno.test("AuditFile never waits for the reader of a pipe: the log has the recor
   reader.close();
 });
 
-Deno.test("AuditFile reopens its path, and loses nothing on the way", async () => {
+Deno.test("AuditFile loses no records when it reopens", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit`;
   await using audit = new AuditFile({ path, log: keptLog().log, clock: CLOCK });
@@ -167,7 +166,7 @@ Deno.test("AuditFile reopens its path, and loses nothing on the way", async () =
   deepEqual([events(`${path}.1`), events(path)], [["one", "two"], ["three"]]);
 });
 
-Deno.test("AuditFile goes on with its file when the path cannot be opened anew", async () => {
+Deno.test("AuditFile keeps the old file if reopening fails", async () => {
   using directory = temporaryDirectory();
   Deno.mkdirSync(`${directory.path}/sub`);
   const path = `${directory.path}/sub/audit`;
@@ -178,7 +177,7 @@ Deno.test("AuditFile goes on with its file when the path cannot be opened anew",
   match(Deno.readTextFileSync(`${directory.path}/moved/audit`), /"after"/);
 });
 
-Deno.test("Reloads tries every part, and says of each how it went", async () => {
+Deno.test("Reloads runs every component and reports each result", async () => {
   const reloads = new Reloads();
   const done: string[] = [];
   reloads.add("first", () => {

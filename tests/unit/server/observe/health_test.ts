@@ -1,35 +1,35 @@
-// Health, and the last ten minutes.
+// Health checks and the statistics history.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { describeChecks, isHealthy, readinessChecks } from "../../../../server/observe/health.ts";
 import { History, HISTORY_SAMPLES_MAX } from "../../../../server/observe/history.ts";
 
 const WELL = { store: { available: true }, sessions: { draining: false }, refusal: () => undefined };
 
-Deno.test("readinessChecks says of each thing whether it is well, and why not", () => {
+Deno.test("readinessChecks reports each check with its failure reason", () => {
   const faults = (sources: Parameters<typeof readinessChecks>[0]) =>
     readinessChecks(sources).flatMap(({ name, fault }) => fault === undefined ? [] : [`${name}: ${fault}`]);
   deepEqual(faults(WELL), []);
-  deepEqual(faults({ ...WELL, store: { available: false } }), ["store: the store cannot arbitrate now"]);
-  deepEqual(faults({ ...WELL, sessions: { draining: true } }), ["draining: the daemon leaves service"]);
+  deepEqual(faults({ ...WELL, store: { available: false } }), ["store: the store is unavailable"]);
+  deepEqual(faults({ ...WELL, sessions: { draining: true } }), ["draining: the server is shutting down"]);
   deepEqual(faults({ ...WELL, refusal: () => ({ message: "10 are open" }) }), ["accepting: 10 are open"]);
 });
 
-Deno.test("readinessChecks tells of a store that has trouble and goes on", () => {
+Deno.test("readinessChecks warns about a degraded but available store", () => {
   const checks = readinessChecks({ ...WELL, store: { available: true, trouble: "a file is locked" } });
   equal(isHealthy(checks), true);
   match(describeChecks("readyz", checks), /^\[\+\]store ok, but a file is locked$/m);
 });
 
-Deno.test("describeChecks ends with the verdict, and one fault is enough for it", () => {
+Deno.test("describeChecks reports failure if any check fails", () => {
   const checks = readinessChecks({ ...WELL, store: { available: false } });
   equal(isHealthy(checks), false);
   equal(
     describeChecks("readyz", checks),
-    "[+]draining ok\n[+]accepting ok\n[-]store failed: the store cannot arbitrate now\nreadyz check failed\n",
+    "[+]draining ok\n[+]accepting ok\n[-]store failed: the store is unavailable\nreadyz check failed\n",
   );
 });
 
-Deno.test("History: has the grants of each step, and no more than ten minutes", () => {
+Deno.test("History records grants per interval and keeps ten minutes", () => {
   let grants = 5;
   using history = new History(() => ({ locks: 1, waiters: 2, grants }));
   equal(history.samples.length, 0);

@@ -2,10 +2,10 @@ import { equal } from "node:assert/strict";
 import { Distribution } from "../../../../server/observe/tallies.ts";
 import { gauge, type Metric, type MetricSources, renderMetrics } from "../../../../server/observe/metrics.ts";
 
-/** The metrics of these tests read nothing. */
+/** The test metrics do not use their sources. */
 const NONE = {} as MetricSources;
 
-Deno.test("renderMetrics escapes help and labels, and writes every number as Prometheus reads it", () => {
+Deno.test("renderMetrics escapes help and labels, and formats numbers for Prometheus", () => {
   const metrics: Metric[] = [
     {
       name: "odd",
@@ -41,7 +41,7 @@ process_none NaN
   equal(renderMetrics(NONE, metrics), expected);
 });
 
-Deno.test("renderMetrics writes a histogram with its bounds, sum and count, also for a cell without any", () => {
+Deno.test("renderMetrics writes buckets, sum and count, even for an empty histogram", () => {
   const distribution = new Distribution([0.1, 1]);
   for (const seconds of [0.05, 0.5, 7]) distribution.note(1, seconds);
   const read = () => [

@@ -1,4 +1,4 @@
-// Counts behind the metrics, over a real store and real files.
+// Metric counters, on a real store and real files.
 import { deepEqual, equal, throws } from "node:assert/strict";
 import fc from "fast-check";
 import { MODES } from "../../../../client/protocol/modes.ts";
@@ -44,14 +44,14 @@ function results(tally: LockTally): Partial<Record<Result, number>> {
   return Object.fromEntries(counts.filter(([, count]) => count > 0));
 }
 
-/** The one cell that something is held in. */
+/** The labels of the only cell with a held lock. */
 function heldCell(tally: LockTally): string[] {
   return tally.cells.filter((_, cell) => tally.heldIn(cell) > 0).map(({ mode, className }) =>
     `${mode} ${className}`
   );
 }
 
-Deno.test("LockTally counts a lock in its mode and class while it is held, and then how long that was", () => {
+Deno.test("LockCounters counts a held lock by mode and class, and records its hold time", () => {
   using bench = new SessionBench();
   const session = bench.open(new Ear());
   bench.acquire(session, 1, { name: JOB });
@@ -66,7 +66,7 @@ Deno.test("LockTally counts a lock in its mode and class while it is held, and t
   ]);
 });
 
-Deno.test("LockTally counts a lock that a repeated releaseAll leaves", () => {
+Deno.test("LockCounters keeps counting a lock that survives a retried releaseAll", () => {
   using bench = new SessionBench();
   const session = bench.open(new Ear());
   for (const id of [1, 2]) bench.acquire(session, id);
@@ -74,7 +74,7 @@ Deno.test("LockTally counts a lock that a repeated releaseAll leaves", () => {
   deepEqual([bench.store.lockCount, held(bench.tally)], [1, 1]);
 });
 
-Deno.test("LockTally counts who waits and for how long, by the class of the name", () => {
+Deno.test("LockCounters counts waiters and wait times by class", () => {
   using bench = new SessionBench();
   const session = bench.open(new Ear());
   for (const name of ["x", JOB]) bench.acquire(session, name === "x" ? 1 : 2, { name });
@@ -92,7 +92,7 @@ Deno.test("LockTally counts who waits and for how long, by the class of the name
   equal(sum(bench.tally, (cell) => bench.tally.waits.of(cell)?.sum ?? 0), 2);
 });
 
-Deno.test("LockTally counts each request once, with what came of it", () => {
+Deno.test("LockCounters counts each request once, by result", () => {
   using bench = new SessionBench({});
   const [holder, other] = [bench.open(new Ear()), bench.open(new Ear())];
   bench.acquire(holder, 1);
@@ -111,7 +111,7 @@ Deno.test("LockTally counts each request once, with what came of it", () => {
   bench.check();
 });
 
-Deno.test("LockTally counts waits that end with their session, and locks as lost with it", () => {
+Deno.test("LockCounters counts the waits and lost locks of a closed session", () => {
   using bench = new SessionBench();
   const [holder, other] = [bench.open(new Ear()), bench.open(new Ear())];
   bench.acquire(holder, 1);
@@ -123,7 +123,7 @@ Deno.test("LockTally counts waits that end with their session, and locks as lost
   deepEqual([held(bench.tally), waiting(bench.tally)], [0, 0]);
 });
 
-Deno.test("LockTally counts converts that end with their session", () => {
+Deno.test("LockCounters counts the pending conversions of a closed session", () => {
   using bench = new SessionBench();
   const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
   for (const session of [one, two]) session.do({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
@@ -136,7 +136,7 @@ Deno.test("LockTally counts converts that end with their session", () => {
   ]);
 });
 
-Deno.test("LockTally counts losses by their cause, and breaks", () => {
+Deno.test("LockCounters counts breaks, and losses by cause", () => {
   using bench = new SessionBench();
   const [ear, admin] = [new Ear(), bench.open(new Ear())];
   const session = bench.open(ear);
@@ -151,7 +151,7 @@ Deno.test("LockTally counts losses by their cause, and breaks", () => {
   equal(held(bench.tally), 0);
 });
 
-Deno.test("LockTally moves a converted lock to its new mode, and counts what came of converts", () => {
+Deno.test("LockCounters moves a converted lock to its new mode and counts the result", () => {
   using bench = new SessionBench();
   const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
   for (const session of [one, two]) session.do({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
@@ -167,7 +167,7 @@ Deno.test("LockTally moves a converted lock to its new mode, and counts what cam
   bench.check();
 });
 
-Deno.test("LockTally forgets what releaseAll gave back, and keeps what waits", () => {
+Deno.test("LockCounters drops locks on releaseAll but keeps waiters", () => {
   using bench = new SessionBench();
   const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
   bench.acquire(two, 1, { name: "z" });
@@ -177,7 +177,7 @@ Deno.test("LockTally forgets what releaseAll gave back, and keeps what waits", (
   bench.check();
 });
 
-/** What a session can do in the walk below; numbers choose a session, a name, a mode. */
+/** Actions for the random walk below. Numbers select the session, name and mode. */
 const STEP = fc.record({
   what: fc.constantFrom("acquire", "try", "release", "convert", "cancel", "end", "pass", "releaseAll"),
   who: fc.nat(2),
@@ -186,7 +186,7 @@ const STEP = fc.record({
   mode: fc.constantFrom(...MODES),
 });
 
-Deno.test("LockTally agrees with the store after whatever sessions do", () => {
+Deno.test("LockCounters agrees with the store after random operations", () => {
   fc.assert(
     fc.property(fc.array(STEP, { maxLength: 60 }), (steps) => {
       using bench = new SessionBench();
@@ -216,7 +216,7 @@ Deno.test("LockTally agrees with the store after whatever sessions do", () => {
   );
 });
 
-Deno.test("observers has all look on, in order", () => {
+Deno.test("observers notifies every observer in order", () => {
   const seen: string[] = [];
   const each = (name: string) => ({
     asked: () => seen.push(`${name} asked`),
@@ -234,18 +234,18 @@ Deno.test("observers has all look on, in order", () => {
   equal(observers(alone), alone);
 });
 
-Deno.test("Distribution counts a duration at its bound in it, and one above the last bound too", () => {
+Deno.test("Histogram has inclusive bounds and an overflow bucket", () => {
   const distribution = new Distribution([1, 2]);
   for (const seconds of [1, 1.5, 2, 3]) distribution.note(4, seconds);
   deepEqual(distribution.of(4), { cumulated: [1, 3, 4], sum: 7.5, count: 4 });
   deepEqual([distribution.of(0), [...distribution.cells()]], [undefined, [4]]);
 });
 
-Deno.test("Distribution wants rising bounds", () => {
+Deno.test("Histogram requires ascending bounds", () => {
   throws(() => new Distribution([1, 1]), AssertionError);
 });
 
-Deno.test("EventLoopLag notes how much later than its beat the timer came, and never less than nothing", () => {
+Deno.test("EventLoopLag records the timer's delay, which is never negative", () => {
   let nowMs = 0;
   using lag = new EventLoopLag({ now: () => nowMs, wallMs: () => 0 });
   for (const lateMs of [0, 200, -3]) {
@@ -261,7 +261,7 @@ function counts(tally: StoreTally): Record<string, readonly number[]> {
   return Object.fromEntries(all.filter(([, numbers]) => numbers.some((number) => number > 0)));
 }
 
-Deno.test("CountedCalls counts calls by their outcome, and passes on what they answer", () => {
+Deno.test("CountedCalls counts calls by outcome and returns their results", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const tally = new StoreTally();
@@ -298,7 +298,7 @@ Deno.test("CountedCalls counts calls by their outcome, and passes on what they a
   equal(tally.operation("lock").durations.of(0), undefined);
 });
 
-Deno.test("StoreTally counts what somebody else has timed", () => {
+Deno.test("StoreCounters records externally timed operations", () => {
   const tally = new StoreTally();
   tally.note({ operation: "lock", outcome: "refused", seconds: 0.25 });
   tally.note({ operation: "lock", outcome: "ok", seconds: 0.5 });
@@ -306,7 +306,7 @@ Deno.test("StoreTally counts what somebody else has timed", () => {
   deepEqual(tally.operation("lock").durations.of(0)?.sum, 0.75);
 });
 
-Deno.test("CountedCalls counts a call on a descriptor that is no file as failed", () => {
+Deno.test("CountedCalls counts a call on an invalid descriptor as failed", () => {
   using libc = Libc.open();
   const tally = new StoreTally();
   const calls = new CountedCalls(libc, tally, { now: () => 0, wallMs: () => 0 });
@@ -318,7 +318,7 @@ Deno.test("CountedCalls counts a call on a descriptor that is no file as failed"
   deepEqual(counts(tally), { open: [1, 0, 1], lock: [0, 0, 1], sync: [0, 0, 1], unlink: [0, 0, 1] });
 });
 
-Deno.test("NameClasses takes the longest prefix that fits, in whatever order they are given", () => {
+Deno.test("NameClasses uses the longest matching prefix, regardless of rule order", () => {
   const rules = parseNameClasses("a/=short,a/b/=long,x=short") ?? [];
   for (const given of [rules, [...rules].reverse()]) {
     const classes = new NameClasses(given);
@@ -327,20 +327,20 @@ Deno.test("NameClasses takes the longest prefix that fits, in whatever order the
   }
 });
 
-Deno.test("NameClasses may call a class other, as all that no rule fits", () => {
+Deno.test("NameClasses lets a rule map to the default class", () => {
   const classes = new NameClasses([{ prefix: "a/b/", className: "other" }, { prefix: "a/", className: "a" }]);
   deepEqual(classes.names, ["other", "a"]);
   equal(classes.of("a/b/c"), 0);
 });
 
-Deno.test("parseNameClasses takes a = in a prefix, and refuses what it cannot mean", () => {
+Deno.test("parseNameClasses allows = in a prefix and rejects invalid rules", () => {
   deepEqual(parseNameClasses("k=v/=kv"), [{ prefix: "k=v/", className: "kv" }]);
   for (const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a b=x", "ä=x", `a=${"x".repeat(33)}`]) {
     equal(parseNameClasses(text), undefined, text);
   }
 });
 
-Deno.test("parseNameClasses takes so many classes and no more", () => {
+Deno.test("parseNameClasses limits the number of classes", () => {
   const rules = (count: number) => Array.from({ length: count }, (_, index) => `p${index}/=c${index}`).join();
   equal(parseNameClasses(rules(NAME_CLASSES_MAX))?.length, NAME_CLASSES_MAX);
   equal(parseNameClasses(rules(NAME_CLASSES_MAX + 1)), undefined);

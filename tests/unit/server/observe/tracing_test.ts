@@ -1,5 +1,4 @@
-// Spans of sessions on a real store, with a tracer that writes down what it is asked for.
-// tests/e2e/tracing_test.ts has the real one.
+// Spans on a real store, with a recording tracer. tests/e2e/tracing_test.ts covers the real exporter.
 import { deepEqual, equal } from "node:assert/strict";
 import type { AttributeValue, Context, Link, Span, SpanOptions } from "@opentelemetry/api";
 import { NameClasses } from "../../../../server/observe/name_classes.ts";
@@ -58,7 +57,7 @@ function play(): { notebook: Notebook; bench: SessionBench; dispose: () => void 
   return { notebook, bench, dispose: () => bench[Symbol.dispose]() };
 }
 
-Deno.test("Tracing gives wait and hold the parent that was active when the request came", () => {
+Deno.test("Tracing parents both spans to the context of the request", () => {
   const { notebook, bench, dispose } = play();
   const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
   bench.acquire(one, 1, { name: "job/7" });
@@ -78,7 +77,7 @@ Deno.test("Tracing gives wait and hold the parent that was active when the reque
   dispose();
 });
 
-Deno.test("Tracing does not end the hold of a lock that a repeated releaseAll leaves", () => {
+Deno.test("Tracing keeps the span of a lock that survives a retried releaseAll", () => {
   const { notebook, bench, dispose } = play();
   const session = bench.open(new Ear());
   for (const id of [1, 2]) bench.acquire(session, id);
@@ -87,7 +86,7 @@ Deno.test("Tracing does not end the hold of a lock that a repeated releaseAll le
   dispose();
 });
 
-Deno.test("Tracing ends every span, with what came of it, however waits and holds end", () => {
+Deno.test("Tracing ends every span with its outcome", () => {
   const { notebook, bench, dispose } = play();
   const [one, two, admin] = [bench.open(new Ear()), bench.open(new Ear()), bench.open(new Ear())];
   bench.acquire(one, 1, { ttlMs: 1_000 });

@@ -1,8 +1,8 @@
-// What counts as a setting of the wall clock, and what does not.
+// Detection of wall clock steps.
 import { equal } from "node:assert/strict";
 import { epochMsOf, TurnClock } from "../../../../server/runtime/clock.ts";
 
-Deno.test("epochMsOf takes no stall for a setting of the clock, at whichever reading it is", () => {
+Deno.test("epochMsOf does not mistake a stall at any reading for a clock step", () => {
   for (const isInTurn of [false, true]) {
     for (let stallAt = 0; stallAt < 20; stallAt++) {
       let [ms, readings, epochMs] = [0, 0, 1_000];

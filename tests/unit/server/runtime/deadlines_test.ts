@@ -1,5 +1,5 @@
 /**
- * The heap of deadlines against a sorted list.
+ * Deadline heaps and timers, with a sorted list as the reference model.
  *
  * @module
  */
@@ -15,21 +15,21 @@ interface Entry extends Timed {
 let ids = 0;
 const entry = (dueMs: number): Entry => ({ dueMs, heapIndex: -1, id: ++ids });
 
-/** All that is due at `now`, in the order in which it is given out. */
+/** Removes and returns all entries due at `now`, in the order that the heap returns them. */
 function takeAll(deadlines: Heap<Entry>, now: number): Entry[] {
   const taken: Entry[] = [];
   for (let next = deadlines.takeDue(now); next; next = deadlines.takeDue(now)) taken.push(next);
   return taken;
 }
 
-Deno.test("Heap without entries has nothing due, ever", () => {
+Deno.test("an empty heap has no deadline", () => {
   const deadlines = new Heap<Entry>();
   equal(deadlines.size, 0);
   equal(deadlines.nextMs(), Infinity);
   equal(deadlines.takeDue(Infinity), undefined);
 });
 
-Deno.test("Heap.takeDue gives an entry at its very time and not before", () => {
+Deno.test("Heap.takeDue returns an entry exactly at its deadline", () => {
   const deadlines = new Heap<Entry>();
   const only = entry(100.5);
   deadlines.add(only);
@@ -40,7 +40,7 @@ Deno.test("Heap.takeDue gives an entry at its very time and not before", () => {
   equal(deadlines.size, 0);
 });
 
-Deno.test("Heap.takeDue gives entries by time, whatever order they were added in", () => {
+Deno.test("Heap.takeDue returns entries in deadline order", () => {
   fc.assert(
     fc.property(fc.array(fc.integer({ min: 0, max: 50 })), fc.integer({ min: 0, max: 50 }), (times, now) => {
       const deadlines = new Heap<Entry>();
@@ -55,7 +55,7 @@ Deno.test("Heap.takeDue gives entries by time, whatever order they were added in
   );
 });
 
-Deno.test("Heap.add says when an entry is due before all others", () => {
+Deno.test("Heap.add reports a new earliest deadline", () => {
   let told = 0;
   const deadlines = new Heap<Entry>(() => told++);
   const counts = [5, 9, 5, 4, 6].map((dueMs) => {
@@ -65,7 +65,7 @@ Deno.test("Heap.add says when an entry is due before all others", () => {
   deepEqual(counts, [1, 1, 1, 2, 2]);
 });
 
-Deno.test("Heap.remove withdraws exactly that entry and is harmless the second time", () => {
+Deno.test("Heap.remove removes only the given entry and is idempotent", () => {
   const deadlines = new Heap<Entry>();
   const [a, b, c] = [entry(1), entry(1), entry(2)];
   for (const each of [a, b, c]) deadlines.add(each);
@@ -79,7 +79,7 @@ Deno.test("Heap.remove withdraws exactly that entry and is harmless the second t
   equal(deadlines.takeDue(10), a, "a withdrawn entry may come back");
 });
 
-Deno.test("Heap.remove keeps the order of those that stay", () => {
+Deno.test("Heap.remove preserves the order of the remaining entries", () => {
   const planned = fc.record({ dueMs: fc.integer({ min: 0, max: 1_000 }), stays: fc.boolean() });
   fc.assert(fc.property(fc.array(planned, { minLength: 30, maxLength: 100 }), (plan) => {
     const deadlines = new Heap<Entry>();
@@ -124,7 +124,7 @@ Deno.test("Heap agrees with a sorted list under any mix of add, remove and takeD
   }));
 });
 
-Deno.test("Heap.add asserts a finite time and one heap at most", () => {
+Deno.test("Heap.add rejects an infinite deadline and an entry that is already in a heap", () => {
   const deadlines = new Heap<Entry>();
   for (const wrong of [NaN, Infinity, -Infinity]) throws(() => deadlines.add(entry(wrong)), AssertionError);
   const once = entry(1);
@@ -142,7 +142,7 @@ Deno.test("Heap.remove asserts that the entry is in this heap", () => {
   equal(there.takeDue(1), stray, "and leaves it where it is");
 });
 
-Deno.test("Deadlines are due in the timers with the first of them, and hear of each whose time has come", () => {
+Deno.test("Deadlines schedules itself for its earliest entry and expires each due entry", () => {
   const timers = new Timers();
   const heard: number[] = [];
   const [some, others] = [1, 2].map((kind) =>
@@ -161,7 +161,7 @@ Deno.test("Deadlines are due in the timers with the first of them, and hear of e
   equal(timers.nextMs(), Infinity);
 });
 
-Deno.test("Deadlines.run leaves some of a few entries for the next call when each takes long", () => {
+Deno.test("Deadlines.run defers the remaining entries when its budget is spent", () => {
   const heard: number[] = [];
   const timers = new Timers(() => 1_000 + heard.length);
   const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
@@ -170,7 +170,7 @@ Deno.test("Deadlines.run leaves some of a few entries for the next call when eac
   deepEqual([heard, timers.nextMs()], [[0, 1, 2], 3]);
 });
 
-Deno.test("Timers.run runs a task once, also one that is due again at once", () => {
+Deno.test("Timers.run runs each task once, even if it is immediately due again", () => {
   const timers = new Timers();
   let runs = 0;
   const task = {

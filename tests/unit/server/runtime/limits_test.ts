@@ -14,7 +14,7 @@ import {
   spareConnections,
 } from "../../../../server/runtime/limits.ts";
 
-Deno.test("DEFAULT_LIMITS are the documented ones", () => {
+Deno.test("DEFAULT_LIMITS match the documentation", () => {
   deepEqual(DEFAULT_LIMITS, {
     connectionsMax: 10_000,
     connectionsPerAddressMax: 5_000,
@@ -45,20 +45,20 @@ Deno.test("DEFAULT_LIMITS are the documented ones", () => {
   });
 });
 
-Deno.test("checkLimits accepts the defaults and the least of every limit", () => {
+Deno.test("checkLimits accepts the defaults and every minimum", () => {
   checkLimits(DEFAULT_LIMITS);
   const least = Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, LIMIT_RULES[limit][1]]));
   checkLimits(least as unknown as Limits);
 });
 
-Deno.test("checkLimits refuses every limit below its least, above its most and between integers", async (t) => {
+Deno.test("checkLimits rejects out-of-range and fractional values", async (t) => {
   for (const limit of LIMIT_NAMES) {
     const [, least, most] = LIMIT_RULES[limit];
     for (const value of [least - 1, most + 1, least + 0.5, NaN, Infinity]) {
       await t.step(`${limit} = ${value}`, () => {
         throws(() => checkLimits({ ...DEFAULT_LIMITS, [limit]: value }), {
           name: "LimitsError",
-          message: `Cannot set ${limit} to ${value}: want an integer from ${least} to ${most}`,
+          message: `Cannot set ${limit} to ${value}: expected an integer from ${least} to ${most}.`,
         });
       });
     }
@@ -69,7 +69,7 @@ const RELATIONS: readonly [bad: Partial<Limits>, good: Partial<Limits>, message:
   [
     { queueLengthMax: 9_999 },
     { queueLengthMax: 10_000 },
-    "Cannot set queueLengthMax to 9999: want at least waitersPerSessionMax, which is 10000",
+    "Cannot set queueLengthMax to 9999: it must be at least waitersPerSessionMax (10000).",
   ],
 ];
 
@@ -82,7 +82,7 @@ Deno.test("checkLimits refuses limits that contradict each other", async (t) => 
   }
 });
 
-Deno.test("checkLimits calls the limits as it is told", () => {
+Deno.test("checkLimits uses the caller's names for limits", () => {
   throws(
     () => checkLimits({ ...DEFAULT_LIMITS, queueLengthMax: 1 }, (limit) => `<${limit}>`),
     /<queueLengthMax>.*<waitersPerSessionMax>/,
@@ -98,7 +98,7 @@ const PLANS: readonly [softLimit: number, asked: number, connectionsMax: number,
   [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 31_596],
 ];
 
-Deno.test("planDescriptors shares out the soft limit", async (t) => {
+Deno.test("planDescriptors divides the soft limit between connections and lock files", async (t) => {
   for (const [softLimit, asked, connectionsMax, lockFilesMax] of PLANS) {
     await t.step(`${asked} connections of ${softLimit} descriptors`, () => {
       deepEqual(planDescriptors(softLimit, { connectionsMax: asked }), { connectionsMax, lockFilesMax });
@@ -106,20 +106,20 @@ Deno.test("planDescriptors shares out the soft limit", async (t) => {
   }
 });
 
-Deno.test("planDescriptors refuses a soft limit below what the least needs", () => {
+Deno.test("planDescriptors rejects a soft limit that is too low", () => {
   for (const softLimit of [191, 64, 0, -1, NaN]) {
     throws(() => planDescriptors(softLimit, DEFAULT_LIMITS), (error) => {
       ok(error instanceof LimitsError);
       equal(
         error.message,
-        `Cannot serve with ${softLimit} open files: want at least 192; raise the soft limit (ulimit -n)`,
+        `The open file limit of ${softLimit} is too low. Raise it to at least 192 (ulimit -n).`,
       );
       return true;
     });
   }
 });
 
-Deno.test("planDescriptors never plans more than there is, nor less than the least", () => {
+Deno.test("planDescriptors stays between the minimum and the soft limit", () => {
   fc.assert(
     fc.property(
       fc.integer({ min: 192, max: 2 ** 31 - 1 }),
@@ -154,7 +154,7 @@ Deno.test("assert passes for everything truthy and narrows the type", () => {
   equal(maybe.length, 4);
 });
 
-Deno.test("assertNever names what was unexpected", () => {
+Deno.test("assertNever reports the unexpected value", () => {
   throws(() => assertNever("surprise" as never, "mode"), {
     name: "AssertionError",
     message: 'unexpected mode: "surprise"',

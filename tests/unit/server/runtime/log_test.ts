@@ -20,7 +20,7 @@ function captured(level: LogLevel): { log: Log; lines: string[]; last: () => Rec
   return { log, lines, last: () => JSON.parse(lines.at(-1) ?? "") };
 }
 
-Deno.test("createLog writes one object a line: ts, level, event, then the fields", () => {
+Deno.test("createLog writes one object per line: ts, level, event, then the fields", () => {
   const { log, lines } = captured("info");
   log.info("lock.granted", { name: "invoice/42", token: 7 });
   log.warn("queue.long");
@@ -30,7 +30,7 @@ Deno.test("createLog writes one object a line: ts, level, event, then the fields
   ]);
 });
 
-Deno.test("createLog drops what is below its level", () => {
+Deno.test("createLog drops events below its level", () => {
   for (const [index, level] of LOG_LEVELS.entries()) {
     const { log, lines } = captured(level);
     for (const each of LOG_LEVELS) log[each](`at.${each}`);
@@ -38,7 +38,7 @@ Deno.test("createLog drops what is below its level", () => {
   }
 });
 
-Deno.test("createLog lets no field stand in for ts, level or event", () => {
+Deno.test("fields cannot override ts, level or event", () => {
   const { log, last } = captured("info");
   log.error("real", { ts: "never", level: "debug", event: "forged" });
   deepEqual(last(), { ts: "2025-11-21T11:30:00.123Z", level: "error", event: "real" });
@@ -61,7 +61,7 @@ Deno.test("createLog renders the stack of an error at debug", () => {
   match((last()["error"] as { stack: string }).stack, /Error: gone\n.*log_test/);
 });
 
-Deno.test("createLog writes the event even when a field cannot be written", () => {
+Deno.test("createLog writes the event even if a field cannot be serialized", () => {
   const { log, last } = captured("info");
   const ring: Record<string, unknown> = {};
   ring["self"] = ring;
@@ -79,7 +79,7 @@ Deno.test("createLog writes the event even when a field cannot be written", () =
   equal(last()["count"], "18446744073709551616");
 });
 
-Deno.test("createLog keeps a line one line, whatever is in a field", () => {
+Deno.test("fields cannot inject line breaks", () => {
   const { log, lines } = captured("info");
   log.info("a\nb", { "c\rd": "e\u0000\u001b[31m\u007f\u0085\u009b\u2028\u2029\u202e\u2066f\ud800" });
   // deno-lint-ignore no-control-regex
@@ -90,7 +90,7 @@ Deno.test("createLog keeps a line one line, whatever is in a field", () => {
   );
 });
 
-Deno.test("createLog writes any fields as one line that reads back the same", () => {
+Deno.test("arbitrary fields round-trip through a single line", () => {
   fc.assert(
     fc.property(
       ANY_TEXT,
@@ -108,7 +108,7 @@ Deno.test("createLog writes any fields as one line that reads back the same", ()
   );
 });
 
-/** Starts a program that logs to standard error with `log`, and ends when `work` is done. */
+/** Spawns a process that runs `work`, with `log` writing to stderr, and then exits. */
 function startLogging(work: string): Deno.ChildProcess {
   const [log, libc] = ["server/runtime/log.ts", "ffi/libc.ts"].map((path) =>
     JSON.stringify(import.meta.resolve(`../../../../${path}`))
@@ -128,7 +128,7 @@ function startLogging(work: string): Deno.ChildProcess {
   }).spawn();
 }
 
-Deno.test("LineWriter writes all lines before the process ends, also more than a pipe takes", async () => {
+Deno.test("LineWriter flushes all lines at exit, even beyond the pipe's capacity", async () => {
   const child = startLogging(`log.info("first", { text: "zwölf\\n" });
     for (let id = 0; id < 5_000; id++) log.info("next", { id });
     log.info("long", { text: "x".repeat(100_000) });
@@ -146,7 +146,7 @@ Deno.test("LineWriter writes all lines before the process ends, also more than a
   );
 });
 
-Deno.test("LineWriter does not wait for a reader that stands still, and tells it how many lines it missed", async () => {
+Deno.test("LineWriter does not block on a stalled reader, and reports dropped lines", async () => {
   const count = 30_000;
   const child = startLogging(`for (let id = 0; id < ${count}; id++) log.info("next", { id });
     console.log("goes on");
@@ -166,11 +166,11 @@ Deno.test("LineWriter does not wait for a reader that stands still, and tells it
   ok((await child.status).success);
 });
 
-Deno.test("SILENT_LOG says nothing", () => {
+Deno.test("SILENT_LOG writes nothing", () => {
   for (const level of LOG_LEVELS) equal(SILENT_LOG[level]("any"), undefined);
 });
 
-Deno.test("Throttle writes the first line at once and the others as one with their count", () => {
+Deno.test("Throttle writes the first line immediately and summarizes repeats", () => {
   const lines: string[] = [];
   using throttle = new Throttle();
   const say = (by: string, text: string) =>
@@ -187,7 +187,7 @@ Deno.test("Throttle writes the first line at once and the others as one with the
   deepEqual(lines.splice(0), ["eve d 1"]);
 });
 
-Deno.test("Throttle writes no more lines than it tells apart, whoever causes them, and counts every one", () => {
+Deno.test("Throttle bounds its output for any number of clients, and counts every line", () => {
   const counts: number[] = [];
   {
     using throttle = new Throttle();
@@ -200,7 +200,7 @@ Deno.test("Throttle writes no more lines than it tells apart, whoever causes the
   equal(counts.length, 102);
 });
 
-Deno.test("throttledLog throttles warnings, each event by itself, and nothing else", () => {
+Deno.test("throttledLog throttles warnings per event, but not lower levels", () => {
   let text = "";
   const log = createLog({ level: "info", clock: { wallMs: () => 0 }, write: (line) => text += line });
   {

@@ -1,4 +1,4 @@
-// What a session may, whatever the interface: the rules of docs/internals/protocol.md section 7 where they are decided.
+// Permission checks in the session layer, which all APIs share. See docs/internals/protocol.md, section 7.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Administration } from "../../../../server/session/administration.ts";
 import { type Gate, OPEN_ACCESS } from "../../../../server/session/access.ts";
@@ -18,7 +18,7 @@ function last<T extends Effect["type"]>(ear: Ear, type: T): Effect & { readonly 
   return effect as Effect & { readonly type: T };
 }
 
-Deno.test("[P-81] Session refuses what its access does not allow, and asks the store nothing", () => {
+Deno.test("[P-81] a denied command never reaches the store", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear, 0, new PartialAccess("eve", "read:a*", "acquire:b*"));
@@ -37,7 +37,7 @@ Deno.test("[P-81] Session refuses what its access does not allow, and asks the s
   deepEqual(refusals(ear), wishes.map(() => "DENIED"));
   match(
     (ear.effects[0] as { message: string }).message,
-    /^Cannot lock a1: eve lacks the right acquire for a1$/,
+    /^Cannot lock "a1": eve lacks the acquire permission for this name\.$/,
   );
   equal(bench.store.lockCount, 1);
   deepEqual(bench.audited.map(([event]) => event), ["denied.break"]);
@@ -46,7 +46,7 @@ Deno.test("[P-81] Session refuses what its access does not allow, and asks the s
   deepEqual(ear.heard.slice(-2), ["granted", "listed"]);
 });
 
-Deno.test("[P-81] Session refuses a path lock to who may not lock what is below the path", () => {
+Deno.test("[P-81] a path lock requires permission for the whole subtree", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const rules = ["acquire:a", "acquire:b/*", "acquire:c*", "!acquire:c/d/e*", "acquire:c/d/e/f"];
@@ -58,7 +58,7 @@ Deno.test("[P-81] Session refuses a path lock to who may not lock what is below 
   deepEqual(refusals(ear), [...Array(4).fill("DENIED"), ...Array(4).fill("granted")]);
 });
 
-Deno.test("[P-82] Session lists only names that may be read, and counts pages by them", () => {
+Deno.test("[P-82] list returns and paginates only readable names", () => {
   using bench = new SessionBench();
   const [ear, holder] = [new Ear(), bench.open(new Ear())];
   for (const [index, name] of ["a", "b", "a1", "b1", "a2", "z"].entries()) {
@@ -73,7 +73,7 @@ Deno.test("[P-82] Session lists only names that may be read, and counts pages by
   deepEqual([second.names.map(({ name }) => name), second.next], [["a2"], null]);
 });
 
-Deno.test("[P-82] Session tells a watch of names that may be read, without a gap for the others", () => {
+Deno.test("[P-82] a watch sees only readable names, with no gaps in its sequence numbers", () => {
   using bench = new SessionBench();
   const [ear, holder] = [new Ear(), bench.open(new Ear())];
   const access = new PartialAccess("eve", "read:a*");
@@ -91,7 +91,7 @@ Deno.test("[P-82] Session tells a watch of names that may be read, without a gap
   ]);
 });
 
-Deno.test("[P-82] a refusal does not say who is in the way where that may not be read", () => {
+Deno.test("[P-82] an error hides the blockers on unreadable names", () => {
   using bench = new SessionBench();
   const holder = bench.sessions.open(new Ear(), { name: "top-secret" }, { access: OPEN_ACCESS });
   for (const [index, name] of ["a", "b"].entries()) {
@@ -110,7 +110,7 @@ Deno.test("[P-82] a refusal does not say who is in the way where that may not be
   match(last(ear, "refused").message, /top-secret/);
 });
 
-Deno.test("[P-82] a refused path lock says who is in the way if the path of that one may be read", () => {
+Deno.test("[P-82] a path lock's error shows a blocker whose path is readable", () => {
   using bench = new SessionBench();
   const [holder, ear] = [bench.open(new Ear()), new Ear()];
   const session = bench.open(ear, 0, new PartialAccess("eve", "read,acquire:shop/team/*"));
@@ -123,7 +123,7 @@ Deno.test("[P-82] a refused path lock says who is in the way if the path of that
   deepEqual(blockers, ["shop/team/src", undefined]);
 });
 
-Deno.test("[P-82] explain leaves out the names of its chain that may not be read", () => {
+Deno.test("[P-82] explain omits unreadable names from the wait chain", () => {
   using bench = new SessionBench();
   const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
   const wish = { mode: "EX", wait: Infinity } as const;
@@ -137,7 +137,7 @@ Deno.test("[P-82] explain leaves out the names of its chain that may not be read
   deepEqual(last(ear, "explained").names.map(({ name }) => name), ["a", "secret"]);
 });
 
-Deno.test("[P-82] explain does not tell who holds a path that may not be read", () => {
+Deno.test("[P-82] explain hides the holders of unreadable paths", () => {
   using bench = new SessionBench();
   const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
   const wish = { mode: "EX", wait: Infinity, tree: true } as const;
@@ -154,7 +154,7 @@ Deno.test("[P-82] explain does not tell who holds a path that may not be read", 
   equal(JSON.stringify(ear.effects).includes(`"${holder.id}"`), false);
 });
 
-Deno.test("[P-82] explain does not tell a path that may not be read by the name for all below it", () => {
+Deno.test("[P-82] explain does not leak an unreadable path through its subtree name", () => {
   using bench = new SessionBench();
   const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
   holder.do({ id: 1, op: "acquire", names: ["secret"], mode: "EX", tree: true });
@@ -168,7 +168,7 @@ Deno.test("[P-82] explain does not tell a path that may not be read by the name 
   deepEqual(last(ear, "explained").names.map(({ name }) => name), ["a"]);
 });
 
-Deno.test("[P-82] explain does not tell who holds another name of a waiter that may not be read", () => {
+Deno.test("[P-82] explain hides the holders of a waiter's other, unreadable names", () => {
   using bench = new SessionBench();
   const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
   holder.do({ id: 1, op: "acquire", names: ["secret"], mode: "EX" });
@@ -181,7 +181,7 @@ Deno.test("[P-82] explain does not tell who holds another name of a waiter that 
   deepEqual(blockers, [[holder.id], []]);
 });
 
-Deno.test("[P-82] a circle is told without the steps at names that may not be read", () => {
+Deno.test("[P-82] a deadlock cycle omits the steps on unreadable names", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
@@ -197,7 +197,7 @@ Deno.test("[P-82] a circle is told without the steps at names that may not be re
   equal(message.includes("secret"), false);
 });
 
-Deno.test("[P-82] a wish to yield says that somebody waits, and who only where that may be read", () => {
+Deno.test("[P-82] a yield notice identifies the waiter only if the name is readable", () => {
   using bench = new SessionBench();
   for (const [rules, told] of [[["acquire:*"], undefined], [["acquire,read:*"], "why"]] as const) {
     const ear = new Ear();
@@ -212,7 +212,7 @@ Deno.test("[P-82] a wish to yield says that somebody waits, and who only where t
   }
 });
 
-Deno.test("[P-82] a circle and a wish to yield do not tell paths that may not be read", () => {
+Deno.test("[P-82] deadlock cycles and yield notices hide unreadable paths", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*", "read:*", "!read:a/secret"));
@@ -226,7 +226,7 @@ Deno.test("[P-82] a circle and a wish to yield do not tell paths that may not be
   equal(JSON.stringify(ear.effects).includes("secret"), false);
 });
 
-Deno.test("[P-83] Sessions resumes a session for its subject alone, and with the rights of the newest token", () => {
+Deno.test("[P-83] a resume requires the same subject, and applies the new key's permissions", () => {
   using bench = new SessionBench();
   const [ear, old] = [new Ear(), new PartialAccess("alice", "acquire:a*")];
   const session = bench.open(ear, 1_000, old);
@@ -249,7 +249,7 @@ Deno.test("[P-83] Sessions resumes a session for its subject alone, and with the
   bench.check();
 });
 
-Deno.test("[P-84] Sessions ends those whose access is over, detached ones too, and tells their clients", () => {
+Deno.test("[P-84] revoking a key terminates its open and detached sessions, with a reason", () => {
   using bench = new SessionBench();
   const accesses = [new PartialAccess("a", "acquire:*"), new PartialAccess("b", "acquire:*")] as const;
   const ears = [new Ear(), new Ear(), new Ear()] as const;
@@ -260,22 +260,22 @@ Deno.test("[P-84] Sessions ends those whose access is over, detached ones too, a
     bench.acquire(session, 1, { name });
   }
   detached.leave(ears[1]);
-  accesses[0].ended = "its token was withdrawn";
+  accesses[0].ended = "the key was revoked";
   bench.sessions.endWithdrawn();
   deepEqual([connected.stage, detached.stage, spared.stage], ["ended", "ended", "open"]);
-  deepEqual(ears.map(({ hungUp }) => hungUp), ["its token was withdrawn", undefined, undefined]);
+  deepEqual(ears.map(({ hungUp }) => hungUp), ["the key was revoked", undefined, undefined]);
   equal(bench.store.lockCount, 1);
-  deepEqual(bench.audited.map(([event]) => event), ["session.withdrawn", "session.withdrawn"]);
+  deepEqual(bench.audited.map(([event]) => event), ["session.revoked", "session.revoked"]);
   bench.check();
 });
 
-Deno.test("[P-84] Sessions with a grace go on when their subject has another access key, which their clients have to show", () => {
+Deno.test("[P-84] a session with a grace period survives key rotation, but must resume with the new key", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");
   const ears = [new Ear(), new Ear()] as const;
   const [brief, lasting] = [bench.open(ears[0], 0, access), bench.open(ears[1], 60_000, access)];
   bench.acquire(lasting, 1, { name: "x" });
-  access.ended = "its token was withdrawn";
+  access.ended = "the key was revoked";
   access.isReplaced = true;
   for (let look = 0; look < 2; look++) {
     bench.sessions.endWithdrawn();
@@ -285,20 +285,20 @@ Deno.test("[P-84] Sessions with a grace go on when their subject has another acc
   bench.check();
 });
 
-Deno.test("[P-84] Sessions ends a session that was resumed with an access that ended meanwhile", () => {
+Deno.test("[P-84] a session is terminated if its key was revoked during the resume", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");
   const [ear, again] = [new Ear(), new Ear()];
   const session = bench.open(ear, 60_000, access);
   const resume = { session: session.id, secret: session.secret?.tell() ?? "" };
   session.leave(ear);
-  access.ended = "its token was withdrawn";
+  access.ended = "the key was revoked";
   equal(bench.sessions.resume(again, resume, { attempt: 2, access, transport: "tcp" }), session);
   bench.pass(1);
-  deepEqual([session.stage, again.hungUp], ["ended", "its token was withdrawn"]);
+  deepEqual([session.stage, again.hungUp], ["ended", "the key was revoked"]);
 });
 
-Deno.test("[P-84] Sessions ends an event stream whose access key was replaced: it shows none again", () => {
+Deno.test("[P-84] key rotation closes an event stream, which cannot reauthenticate", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");
   const ears = [new Ear(), new Ear()] as const;
@@ -306,12 +306,12 @@ Deno.test("[P-84] Sessions ends an event stream whose access key was replaced: i
     bench.sessions.open(ear, undefined, { access, transport: "http" })
   );
   if (lock) bench.acquire(lock, 1, { name: "x" });
-  Object.assign(access, { ended: "its token was withdrawn", isReplaced: true });
+  Object.assign(access, { ended: "the key was revoked", isReplaced: true });
   bench.sessions.endWithdrawn();
   deepEqual([stream?.stage, lock?.stage], ["ended", "open"]);
 });
 
-Deno.test("[P-84] Sessions ends a session when its token expires, without being told", () => {
+Deno.test("[P-84] a session is terminated automatically when its key expires", () => {
   const access = new PartialAccess("a", "acquire:*");
   const ends = { wallMs: Infinity };
   const gate: Gate = {
@@ -335,7 +335,7 @@ Deno.test("[P-84] Sessions ends a session when its token expires, without being 
   equal(bench.timers.nextMs(), Infinity);
 });
 
-Deno.test("[P-81] Administration lets in administrators alone, and writes down who was not", () => {
+Deno.test("[P-81] administration requires the admin permission, and denials are audited", () => {
   using bench = new SessionBench();
   const { sessions } = bench;
   const drains: number[] = [];
@@ -350,7 +350,7 @@ Deno.test("[P-81] Administration lets in administrators alone, and writes down w
   for (const verb of ["sessions", "kick", "status", "drain"] as const) {
     const denied = administration.admit(eve, verb);
     ok("code" in denied);
-    equal(denied.message, `Cannot ask for ${verb}: eve lacks the right admin`);
+    equal(denied.message, `Cannot run "${verb}": eve lacks the admin permission.`);
   }
   deepEqual(bench.audited.map(([event, fields]) => [event, (fields as { subject: string }).subject]), [
     ["denied.sessions", "eve"],

@@ -1,6 +1,5 @@
-// The life of a session, as the table in server/session/sessions.ts draws it. The clock is a number.
-// Locks whose names stay taken when their holders are done, and work that is due once per period. The clock
-// is a number.
+// The session lifecycle (see the table in server/session/sessions.ts), minimum holds and periodic jobs, on a
+// simulated clock.
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
@@ -20,7 +19,7 @@ import { FakeEtcdStage } from "../../../support/store_stage.ts";
 
 const GRACE_MS = 10_000;
 
-Deno.test("[P-13] leave ends a session without a grace, with its locks and waits", () => {
+Deno.test("[P-13] without a grace period, a disconnect ends the session, its locks and its waits", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -30,7 +29,7 @@ Deno.test("[P-13] leave ends a session without a grace, with its locks and waits
   bench.check();
 });
 
-Deno.test("[P-15] leave detaches a session with a grace: its locks stay, its waits are granted", () => {
+Deno.test("[P-15] with a grace period, a disconnect keeps the session's locks and waits active", () => {
   using bench = new SessionBench();
   const [ear, other] = [new Ear(), new Ear()];
   const holder = bench.open(other);
@@ -48,7 +47,7 @@ Deno.test("[P-15] leave detaches a session with a grace: its locks stay, its wai
   deepEqual(ear.heard, ["granted"]);
 });
 
-Deno.test("[P-15] tick ends a detached session when its grace is over, and grants what waited for it", () => {
+Deno.test("[P-15] when the grace period expires, the session ends and its locks pass to waiters", () => {
   using bench = new SessionBench();
   const [ear, heir] = [new Ear(), new Ear()];
   const session = bench.open(ear, GRACE_MS);
@@ -63,7 +62,7 @@ Deno.test("[P-15] tick ends a detached session when its grace is over, and grant
   deepEqual([session.stage, bench.sessions.size, bench.timers.nextMs()], ["ended", 1, Infinity]);
 });
 
-Deno.test("[P-15] resume opens a detached session for a new listener, and its time does not run on", () => {
+Deno.test("[P-15] resume attaches a new listener and stops the grace period", () => {
   using bench = new SessionBench();
   const [ear, again] = [new Ear(), new Ear()];
   const session = bench.open(ear, GRACE_MS);
@@ -83,13 +82,13 @@ Deno.test("[P-15] resume opens a detached session for a new listener, and its ti
   bench.pass(2 * GRACE_MS);
   session.do({ id: 2, op: "release", lock: 1 });
   deepEqual(again.heard, ["released"]);
-  // The grace begins anew with each connection that ends.
+  // Every disconnect starts a new grace period.
   session.leave(again);
   bench.pass(GRACE_MS - 1);
   equal(session.stage, "detached");
 });
 
-Deno.test("[P-15] resume refuses wrong secrets, ended sessions and those without a grace, all alike", () => {
+Deno.test("[P-15] resume fails identically for a wrong secret, an ended session and no grace period", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(ear)];
@@ -125,7 +124,7 @@ Deno.test("[P-15] resume refuses wrong secrets, ended sessions and those without
   equal(ear.hungUp, undefined);
 });
 
-Deno.test("[P-16] resume takes an open session over: the old listener is hung up on, and its end changes nothing", () => {
+Deno.test("[P-16] resuming an open session disconnects the old listener, whose close is then ignored", () => {
   using bench = new SessionBench();
   const [ear, again] = [new Ear(), new Ear()];
   const session = bench.open(ear, GRACE_MS);
@@ -144,7 +143,7 @@ Deno.test("[P-16] resume takes an open session over: the old listener is hung up
   bench.check();
 });
 
-Deno.test("[P-15] losses are remembered, the last ones, whether somebody listened or not", () => {
+Deno.test("[P-15] recent losses are remembered whether or not the client is connected", () => {
   using bench = new SessionBench({ lossesPerSessionMax: 2 });
   const ear = new Ear();
   const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(new Ear())];
@@ -161,7 +160,7 @@ Deno.test("[P-15] losses are remembered, the last ones, whether somebody listene
   deepEqual(plain.lost, []);
 });
 
-Deno.test("[P-15] refusal keeps graces out while too many sessions are detached, and no others", () => {
+Deno.test("[P-15] the detached session limit only refuses sessions that request a grace period", () => {
   using bench = new SessionBench({ detachedSessionsMax: 1 });
   const [first, second] = [new Ear(), new Ear()];
   const [session, late] = [bench.open(first, GRACE_MS), bench.open(second, GRACE_MS)];
@@ -172,14 +171,14 @@ Deno.test("[P-15] refusal keeps graces out while too many sessions are detached,
   equal(bench.sessions.refusal(GRACE_MS)?.code, "LIMIT");
   equal(bench.sessions.open(new Ear(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }), undefined);
   equal(bench.sessions.refusal(0), undefined);
-  // What was promised is kept.
+  // A grace period that was already granted is honored.
   late.leave(second);
   deepEqual([late.stage, bench.sessions.detachedCount], ["detached", 2]);
   bench.pass(GRACE_MS);
   equal(bench.sessions.refusal(GRACE_MS), undefined);
 });
 
-Deno.test("[P-90] detached sessions that hold nothing make room, the oldest first", () => {
+Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
   using bench = new SessionBench({ detachedSessionsMax: 2 });
   const left = (name?: string) => {
     const ear = new Ear();
@@ -194,7 +193,7 @@ Deno.test("[P-90] detached sessions that hold nothing make room, the oldest firs
   equal(bench.sessions.refusal(GRACE_MS)?.code, "LIMIT");
 });
 
-Deno.test("[P-90] an idle detached session makes room for one other, not for all above the share", () => {
+Deno.test("[P-90] evicting an idle detached session makes room for only one session", () => {
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const eve = new PartialAccess("eve", "acquire:*");
   const sessions = Array.from({ length: 20 }, (_, index) => {
@@ -205,13 +204,13 @@ Deno.test("[P-90] an idle detached session makes room for one other, not for all
   });
   for (const { ear, session } of sessions) session.leave(ear);
   equal(bench.sessions.refusal(GRACE_MS, "eve")?.code, "LIMIT");
-  // Those whose locks have ended since they were detached make room, too.
+  // Sessions that became idle after detaching can be evicted too.
   bench.pass(100);
   equal(bench.sessions.refusal(GRACE_MS, "eve"), undefined);
   equal(bench.sessions.detachedCount, 6);
 });
 
-Deno.test("[P-90] a session that is resumed from another address counts for the one that opened it", () => {
+Deno.test("[P-90] a session resumed from another address stays on its original account", () => {
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const at = (account: string) => Object.assign(new PartialAccess("anonymous", "acquire:*"), { account });
   for (let count = 0; count < 20; count++) {
@@ -227,7 +226,7 @@ Deno.test("[P-90] a session that is resumed from another address counts for the 
   equal(bench.sessions.detachedCount, 7);
 });
 
-Deno.test("[P-90] one subject has its share of detached sessions, and another one finds room", () => {
+Deno.test("[P-90] the detached session quota leaves room for other subjects", () => {
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
   let count = 0;
@@ -238,11 +237,14 @@ Deno.test("[P-90] one subject has its share of detached sessions, and another on
     session.leave(ear);
   }
   equal(count, 7);
-  match(bench.sessions.refusal(GRACE_MS, "eve")?.message ?? "", /eve has 7 of 8.*detachedSessionsMax/);
+  match(
+    bench.sessions.refusal(GRACE_MS, "eve")?.message ?? "",
+    /eve has reached its quota \(7 of 8.*detachedSessionsMax/,
+  );
   equal(bench.open(new Ear(), GRACE_MS, ana).stage, "open");
 });
 
-Deno.test("[P-90] sessions that were opened before any was detached take no room from other clients", () => {
+Deno.test("[P-90] sessions that detach beyond their quota do not starve other clients", () => {
   using bench = new SessionBench({ detachedSessionsMax: 40 });
   for (const subject of ["eve", "mal"]) {
     const sessions = Array.from({ length: 45 }, () => {
@@ -257,14 +259,14 @@ Deno.test("[P-90] sessions that were opened before any was detached take no room
   equal(bench.sessions.detachedCount, 90);
   equal(bench.sessions.refusal(GRACE_MS, "ana"), undefined);
   bench.pass(GRACE_MS);
-  // A turn ends some of them only.
+  // One batch expires only some of the sessions.
   bench.pass(0);
   equal(bench.sessions.detachedCount, 0);
   equal(bench.sessions.refusal(GRACE_MS, "eve"), undefined);
 });
 
-Deno.test("[P-91] one subject has its share of lock files, over all its sessions, and another one finds room", () => {
-  // The bench has 100 of them.
+Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room for others", () => {
+  // The fixture allows 100 lock files.
   using bench = new SessionBench();
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
   const [ear, other] = [new Ear(), new Ear()];
@@ -273,8 +275,8 @@ Deno.test("[P-91] one subject has its share of lock files, over all its sessions
     for (const session of sessions) bench.acquire(session, id, { name: `${session.id}/${id}` });
   }
   equal(bench.store.lockCount, 76);
-  match(inspect(ear), /eve has 76 of 100, which is its share of lockFilesMax/);
-  // A name that is in use needs no other file.
+  match(inspect(ear), /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
+  // A name that is already in use needs no additional file.
   const [first, second] = sessions;
   bench.acquire(second!, 51, { name: `${first!.id}/1`, waitMs: Infinity });
   equal(bench.store.waiterCount, 1);
@@ -285,7 +287,7 @@ Deno.test("[P-91] one subject has its share of lock files, over all its sessions
   equal(bench.store.holdingsOf(second!.id).locks.some(({ lock }) => lock === 52), true);
 });
 
-Deno.test("[P-15] a grace is at most graceMsMax", () => {
+Deno.test("[P-15] the grace period is capped at graceMsMax", () => {
   using bench = new SessionBench({ graceMsMax: 5_000 });
   equal(bench.open(new Ear(), GRACE_MS).graceMs, 5_000);
   using none = new SessionBench({ graceMsMax: 0 });
@@ -293,7 +295,7 @@ Deno.test("[P-15] a grace is at most graceMsMax", () => {
   deepEqual([session.graceMs, session.secret], [0, undefined]);
 });
 
-Deno.test("[P-51] a drain ends detached sessions that hold nothing, and keeps the others for the time of their grace", () => {
+Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for their grace period", () => {
   using bench = new SessionBench();
   const [ear, again] = [new Ear(), new Ear()];
   const [holder, waiter] = [bench.open(ear, GRACE_MS), bench.open(ear, GRACE_MS)];
@@ -321,7 +323,7 @@ Deno.test("[P-51] a drain ends detached sessions that hold nothing, and keeps th
   equal(bench.sessions.hangUp("idle"), 0);
 });
 
-Deno.test("[P-86] a drain does not look at thousands of sessions after every request", () => {
+Deno.test("[P-86] a drain does not scan thousands of sessions after every request", () => {
   using bench = new SessionBench();
   const holders = Array.from({ length: 500 }, () => bench.open(new Ear()));
   for (const holder of holders) holder.do({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
@@ -334,12 +336,12 @@ Deno.test("[P-86] a drain does not look at thousands of sessions after every req
     holder.do({ id: 2, op: "release", lock: 1 });
   }
   ok(looks <= 2 * holders.length, `${looks} looks`);
-  // The daemon asks again when a timer is due.
+  // The daemon checks again when the timer fires.
   bench.pass(bench.timers.nextMs() - bench.nowMs);
   deepEqual([bench.sessions.isDrained(), bench.sessions.size], [true, 0]);
 });
 
-Deno.test("[P-53] a holder that does not read, or is away, hears later of a wait for each lock", () => {
+Deno.test("[P-53] a slow or detached holder later gets a yield notice for each lock", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const holder = bench.open(ear, GRACE_MS);
@@ -370,7 +372,7 @@ Deno.test("[P-53] a holder that does not read, or is away, hears later of a wait
   deepEqual(yields(), [first, y], "its connection may have been dead when it was told");
 });
 
-Deno.test("[P-53] [I-11] nothing is kept for a holder that does not read about locks that have ended", () => {
+Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once their locks end", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const [holder, waiter] = [bench.open(ear), bench.open(new Ear())];
@@ -383,14 +385,14 @@ Deno.test("[P-53] [I-11] nothing is kept for a holder that does not read about l
   const { store } = bench;
   const holdingOf = store.holdingOf.bind(store);
   bench.pass(CATCH_UP_INTERVAL_MS);
-  // Whatever is still kept would be told.
+  // Any notice that is still buffered would be delivered now.
   store.holdingOf = (session) => holdingOf(session, 20);
   ear.effects.length = ear.unsentBytes = 0;
   bench.pass(CATCH_UP_INTERVAL_MS);
   deepEqual(ear.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
 });
 
-Deno.test("[P-53] a holder that is back hears once of a wait for each of its locks, however many these are", () => {
+Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of many locks", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const holder = bench.open(ear, GRACE_MS);
@@ -415,7 +417,7 @@ Deno.test("[P-53] a holder that is back hears once of a wait for each of its loc
   deepEqual(back.effects.map((effect) => effect.type === "yield" && effect.name), names);
 });
 
-Deno.test("[P-26] a client that does not read is not told who is in its way", () => {
+Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -432,7 +434,7 @@ Deno.test("[P-26] a client that does not read is not told who is in its way", ()
   }
 });
 
-Deno.test("a secret is told once, and no printing of a session shows it", () => {
+Deno.test("the secret is revealed once and never appears when a session is printed", () => {
   using bench = new SessionBench();
   const session = bench.open(new Ear(), GRACE_MS);
   const shown = () => inspect(session, { depth: 9, showHidden: true }) + JSON.stringify(session.secret);
@@ -448,7 +450,7 @@ const HOUR_MS = 3_600_000;
 for (
   const [title, terms] of [["", {}], [", also when another name stays taken", { atLeast: LEAST_MS }]] as const
 ) {
-  Deno.test(`[P-45] releaseAll is answered before the session's own waits are granted by it${title}`, () => {
+  Deno.test(`[P-45] the releaseAll response precedes the grants it causes in the same session${title}`, () => {
     using bench = new SessionBench();
     const ear = new Ear();
     const session = bench.open(ear);
@@ -460,7 +462,7 @@ for (
   });
 }
 
-Deno.test("[I-5] [P-45] a releaseAll that is sent again does not end what was granted after its answer", () => {
+Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the first response", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -472,7 +474,7 @@ Deno.test("[I-5] [P-45] a releaseAll that is sent again does not end what was gr
 });
 
 for (const end of ["is answered", "ends with its session"]) {
-  Deno.test(`[P-45] [P-60] what is held back behind a releaseAll is limited, until that ${end}`, async () => {
+  Deno.test(`[P-45] [P-60] the effects buffered behind a releaseAll are bounded until it ${end}`, async () => {
     using bench = new SessionBench();
     const ear = new Ear();
     const [session, other] = [bench.open(ear), bench.open(new Ear())];
@@ -513,13 +515,13 @@ function acquire(
   session.do({ id: request, op: "acquire", names: ["x"], mode: "EX", ...wish });
 }
 
-/** What the last effect that was heard says, in short. */
+/** Summarizes the last effect received. */
 function last({ effects }: Ear): string {
   const effect = effects.at(-1);
   return effect?.type === "refused" ? effect.code : effect?.type ?? "nothing";
 }
 
-/** How a holder may be done with its lock. */
+/** The ways in which a holder can give up its lock. */
 const ENDS: Readonly<Record<string, (session: Session, ear: Ear) => void>> = {
   "releases it": (session) => session.do({ id: 3, op: "release", lock: 1 }),
   "releases all": (session) => session.do({ id: 3, op: "releaseAll" }),
@@ -529,7 +531,7 @@ const ENDS: Readonly<Record<string, (session: Session, ear: Ear) => void>> = {
 };
 
 for (const [how, end] of Object.entries(ENDS)) {
-  Deno.test(`[P-59] [P-100] a name stays taken for its least hold when the holder ${how}, then tells its value`, () => {
+  Deno.test(`[P-59] [P-100] the minimum hold applies when the holder ${how}, and the next holder gets the value`, () => {
     using bench = new SessionBench();
     const [ear, heir] = [new Ear(), new Ear()];
     const session = bench.open(ear);
@@ -548,7 +550,7 @@ for (const [how, end] of Object.entries(ENDS)) {
   });
 }
 
-Deno.test("[P-100] a least hold that is over keeps nothing", () => {
+Deno.test("[P-100] a lock is released immediately once its minimum hold has elapsed", () => {
   using bench = new SessionBench();
   const [ear, heir] = [new Ear(), new Ear()];
   const session = bench.open(ear);
@@ -560,7 +562,7 @@ Deno.test("[P-100] a least hold that is over keeps nothing", () => {
   deepEqual([ear.heard, heir.heard], [["granted", "released"], ["granted"]]);
 });
 
-Deno.test("[P-100] a lock is not converted to NL, which would free its name, before its least hold is over", () => {
+Deno.test("[P-100] a lock cannot be converted to NL during its minimum hold", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -574,7 +576,7 @@ Deno.test("[P-100] a lock is not converted to NL, which would free its name, bef
   equal(last(ear), "converted");
 });
 
-Deno.test("[P-100] whoever let go of a lock that is kept has it no more", () => {
+Deno.test("[P-100] a kept lock appears released to its former holder", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -598,7 +600,7 @@ Deno.test("[P-100] whoever let go of a lock that is kept has it no more", () => 
 });
 
 for (const how of ["releases it", "releases all", "cancels its acquire"]) {
-  Deno.test(`[P-100] a conversion that waits ends when the holder ${how}, and never changes a kept lock`, () => {
+  Deno.test(`[P-100] a pending conversion is cancelled when the holder ${how}, leaving the kept lock as is`, () => {
     using bench = new SessionBench();
     const [ear, other] = [new Ear(), new Ear()];
     const session = bench.open(ear);
@@ -606,7 +608,7 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
     acquire(session, 1, { mode: "CR", atLeast: LEAST_MS });
     acquire(reader, 1, { mode: "CR" });
     session.do({ id: 2, op: "convert", lock: 1, mode: "EX" });
-    // Refused, for the lock is being converted.
+    // Refused because a conversion is already pending.
     session.do({ id: 3, op: "convert", lock: 1, mode: "PR" });
     if (how === "releases it") session.do({ id: 4, op: "release", lock: 1 });
     else if (how === "releases all") session.do({ id: 4, op: "releaseAll" });
@@ -634,7 +636,7 @@ Deno.test("[P-100] releaseAll lists the locks of a session once, however many we
   ok(lists <= 1);
 });
 
-Deno.test("[P-100] of a session that ends, other locks and waits end at once, and a value stays unfinished", () => {
+Deno.test("[P-100] a session with a kept lock loses its other locks and waits when it ends, and its value is invalid", () => {
   using bench = new SessionBench();
   const [ear, other, heir] = [new Ear(), new Ear(), new Ear()];
   const holder = bench.open(other);
@@ -654,7 +656,7 @@ Deno.test("[P-100] of a session that ends, other locks and waits end at once, an
   deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "half", valid: false });
 });
 
-Deno.test("[P-100] a break ends a lock that is kept, and a renewal never shortens the least hold", () => {
+Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shorten it", () => {
   using bench = new SessionBench();
   const [ear, heir] = [new Ear(), new Ear()];
   const session = bench.open(ear);
@@ -675,7 +677,7 @@ Deno.test("[P-100] a break ends a lock that is kept, and a renewal never shorten
   equal(last(ear), "released");
 });
 
-Deno.test("[P-100] a drain does not wait for locks that are kept", () => {
+Deno.test("[P-100] a drain does not wait for kept locks", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear, 10_000);
@@ -687,7 +689,7 @@ Deno.test("[P-100] a drain does not wait for locks that are kept", () => {
   equal(bench.store.lockCount, 1);
 });
 
-Deno.test("[P-100] a drain waits for a lock whose holder had another one kept, which was broken", () => {
+Deno.test("[P-100] a drain still waits for a held lock after the session's kept lock is broken", () => {
   using bench = new SessionBench();
   const [ear, other] = [new Ear(), new Ear()];
   const session = bench.open(ear);
@@ -704,7 +706,7 @@ Deno.test("[P-100] a drain waits for a lock whose holder had another one kept, w
   deepEqual([bench.sessions.kept.size, bench.store.lockCount], [0, 1]);
 });
 
-Deno.test("[P-100] a daemon keeps names no longer than a grace, and no more than detached sessions", () => {
+Deno.test("[P-100] minimum holds are limited by graceMsMax and detachedSessionsMax", () => {
   using bench = new SessionBench({ graceMsMax: LEAST_MS, detachedSessionsMax: 1 });
   const ear = new Ear();
   const session = bench.open(ear);
@@ -716,7 +718,7 @@ Deno.test("[P-100] a daemon keeps names no longer than a grace, and no more than
   equal(last(ear), "LIMIT");
 });
 
-Deno.test("[P-25] [P-100] an acquire that is sent again is the same grant, though no more names can be kept", () => {
+Deno.test("[P-25] [P-100] a retried acquire gets its grant even when the kept lock quota is full", () => {
   using bench = new SessionBench({ detachedSessionsMax: 1 });
   const ear = new Ear();
   const session = bench.open(ear);
@@ -727,7 +729,7 @@ Deno.test("[P-25] [P-100] an acquire that is sent again is the same grant, thoug
   deepEqual(ear.effects.at(-1), ear.effects[0]);
 });
 
-Deno.test("[P-100] [I-19] a kept lock that is broken after the end of its session counts no more", () => {
+Deno.test("[P-100] [I-19] breaking an ended session's kept lock frees its quota", () => {
   using bench = new SessionBench({ detachedSessionsMax: 1 });
   const [ear, other] = [new Ear(), new Ear()];
   const [session, next] = [bench.open(ear), bench.open(other)];
@@ -741,7 +743,7 @@ Deno.test("[P-100] [I-19] a kept lock that is broken after the end of its sessio
   equal(last(other), "granted");
 });
 
-Deno.test("[P-90] [P-100] locks that were granted before any was kept take no room from other clients", () => {
+Deno.test("[P-90] [P-100] locks kept beyond their quota do not starve other clients", () => {
   using bench = new SessionBench({ detachedSessionsMax: 10 });
   const [ear, other] = [new Ear(), new Ear()];
   const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*"));
@@ -758,10 +760,10 @@ Deno.test("[P-90] [P-100] locks that were granted before any was kept take no ro
   equal(last(ear), "granted");
 });
 
-/** When work that is due once an hour is due again: cron is not exact. */
+/** When an hourly job is due again, allowing for cron jitter. */
 const DUE_MS = 0.95 * HOUR_MS;
 
-Deno.test("[P-101] work that a second client has to do late is due again as if the first had done it", () => {
+Deno.test("[P-101] a job that a second client completes late keeps its original schedule", () => {
   using bench = new SessionBench();
   const [ear, other] = [new Ear(), new Ear()];
   const [session, next] = [bench.open(ear), bench.open(other)];
@@ -781,7 +783,7 @@ Deno.test("[P-101] work that a second client has to do late is due again as if t
   equal(last(ear), "granted");
 });
 
-Deno.test("[P-101] work that was overdue when it was asked for is due again that much sooner", () => {
+Deno.test("[P-101] a job requested as overdue is next due correspondingly sooner", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -796,7 +798,7 @@ Deno.test("[P-101] work that was overdue when it was asked for is due again that
   equal(last(ear), "granted");
 });
 
-Deno.test("[P-101] work is due again when its time is over, counted from when it was asked for", () => {
+Deno.test("[P-101] a job is due again one period after it was requested", () => {
   using bench = new SessionBench();
   const [ear, other] = [new Ear(), new Ear()];
   const [session, next] = [bench.open(ear), bench.open(other)];
@@ -816,7 +818,7 @@ Deno.test("[P-101] work is due again when its time is over, counted from when it
 });
 
 for (const [how, stepMs] of [["back", -2 * HOUR_MS], ["forward", 2 * HOUR_MS]] as const) {
-  Deno.test(`[P-101] work is done for those who wait, also when the clock is set ${how} meanwhile`, () => {
+  Deno.test(`[P-101] waiters see a job as done even if the clock is set ${how} meanwhile`, () => {
     using bench = new SessionBench();
     const other = new Ear();
     const [session, next] = [bench.open(new Ear()), bench.open(other)];
@@ -830,7 +832,7 @@ for (const [how, stepMs] of [["back", -2 * HOUR_MS], ["forward", 2 * HOUR_MS]] a
   });
 }
 
-Deno.test("[P-101] a record of the far future, of a clock that was wrong, counts for nothing", () => {
+Deno.test("[P-101] a completion record far in the future is ignored", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
@@ -838,7 +840,7 @@ Deno.test("[P-101] a record of the far future, of a clock that was wrong, counts
   acquire(session, 1);
   session.do({ id: 2, op: "set", lock: 1, done: true });
   session.do({ id: 3, op: "release", lock: 1 });
-  // Clocks of daemons may differ by ten minutes.
+  // Up to ten minutes of clock skew is tolerated.
   bench.nowMs -= 599_999;
   acquire(session, 4, { every: HOUR_MS });
   equal(last(ear), "DONE");
@@ -857,12 +859,7 @@ const LIMITS = {
   outputBytesMax: 1_048_576,
 };
 
-/**
- * Sessions that come here from another daemon, leave for one, or are lost with the store: two sessions layers
- * on one cluster in memory.
- *
- * Two daemons.
- */
+/** Two daemons' session layers on one in-memory etcd, for testing sessions that move or are lost. */
 class Bench extends FakeEtcdStage {
   readonly daemons: readonly [Sessions, Sessions];
   readonly #tally = new LockTally();
@@ -877,12 +874,12 @@ class Bench extends FakeEtcdStage {
     ];
   }
 
-  /** The number of locks by the metrics. */
+  /** The lock count according to the metrics. */
   get countedLocks(): number {
     return this.#tally.cells.reduce((sum, _, cell) => sum + this.#tally.heldIn(cell), 0);
   }
 
-  /** Resolves to what comes of asking a daemon for a session; null when it does not look. */
+  /** Has a daemon adopt a session. Resolves to the result, or null if the daemon does not attempt it. */
   adopt(
     at: Sessions,
     { id, secret, attempt = ++this.#attempts, subject = "anybody", ear = new Ear(), isWanted = () => true }: {
@@ -927,7 +924,7 @@ async function holding(bench: Bench, ear: Ear): Promise<{ id: string; secret: st
   return { id: session.id, secret: session.secret?.tell() ?? "" };
 }
 
-Deno.test("[P-15] adoptSession gives a session to whoever has its secret and is its subject, with what it has", async () => {
+Deno.test("[P-15] adoptSession requires the secret and subject, and transfers locks and waits", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const [ear, again] = [new Ear(), new Ear()];
@@ -951,7 +948,7 @@ Deno.test("[P-15] adoptSession gives a session to whoever has its secret and is 
 
 for (const isEarly of [true, false]) {
   const when = isEarly ? "before" : "after";
-  Deno.test(`[I-5] [P-45] on etcd a releaseAll that comes again ${when} its answer ends no more locks`, async () => {
+  Deno.test(`[I-5] [P-45] on etcd, a releaseAll retried ${when} its response releases nothing more`, async () => {
     await using bench = new Bench();
     const ear = new Ear();
     const session = bench.daemons[0].find((await holding(bench, ear)).id)!;
@@ -968,7 +965,7 @@ for (const isEarly of [true, false]) {
   });
 }
 
-Deno.test("[P-100] a session that moves does not get back what it has released, and its name is free in time", async () => {
+Deno.test("[P-100] an adopted session does not regain a kept lock, which is freed on time", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const ear = new Ear();
@@ -987,7 +984,7 @@ Deno.test("[P-100] a session that moves does not get back what it has released, 
   deepEqual(two.store.countsOf(moved.id), { locks: 1, waits: 0 });
 });
 
-Deno.test("[P-100] a name stays taken for its least hold, also when its holder is done before etcd has granted it", async () => {
+Deno.test("[P-100] the minimum hold applies even if the holder gives up before etcd grants the lock", async () => {
   await using bench = new Bench();
   const ears = [new Ear(), new Ear()];
   const [session, other] = bench.daemons.map((daemon, index) => {
@@ -1008,7 +1005,7 @@ Deno.test("[P-100] a name stays taken for its least hold, also when its holder i
 });
 
 for (const term of ["atLeast", "every"]) {
-  Deno.test(`[P-30] [I-17] requests before the grant of a lock with ${term} hold up no others`, async () => {
+  Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with ${term} do not block other commands`, async () => {
     await using bench = new Bench();
     const ear = new Ear();
     const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
@@ -1026,7 +1023,7 @@ for (const term of ["atLeast", "every"]) {
 }
 
 for (const isVisit of [false, true]) {
-  Deno.test(`[P-51] a drain does not wait for a ${isVisit ? "visitor" : "client"} that goes on asking`, async () => {
+  Deno.test(`[P-51] a ${isVisit ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
     await using bench = new Bench();
     const [daemon] = bench.daemons;
     if (isVisit) daemon.drain(30_000);
@@ -1039,7 +1036,7 @@ for (const isVisit of [false, true]) {
     equal(daemon.isDrained(), true);
   });
 
-  Deno.test(`[P-51] a drain waits 7 s for a ${isVisit ? "visitor" : "client"} that takes no answer`, () => {
+  Deno.test(`[P-51] a drain waits 7 s for a ${isVisit ? "query session" : "client"} that does not read`, () => {
     using bench = new SessionBench();
     const { sessions, timers } = bench;
     if (isVisit) sessions.drain(30_000);
@@ -1053,9 +1050,9 @@ for (const isVisit of [false, true]) {
   });
 }
 
-Deno.test("[I-18] [P-100] a session goes on elsewhere if its daemon ends before its release is answered", async () => {
+Deno.test("[I-18] [P-100] a session can resume elsewhere if its daemon exits with a release pending", async () => {
   await using bench = new Bench();
-  // Only the first daemon of the bench has the same wall clock as its store.
+  // Only the fixture's first daemon shares a wall clock with its store.
   const [next, leaving] = bench.daemons;
   const session = leaving.open(new Ear(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS })!;
   const resume = { id: session.id, secret: session.secret?.tell() ?? "" };
@@ -1082,7 +1079,7 @@ const LAST_WORDS = {
   "cancels its acquire": "cancelled",
 };
 for (const [how, answer] of Object.entries(LAST_WORDS)) {
-  Deno.test(`[P-51] a drain answers the holder of a last lock that ${how}`, async () => {
+  Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, async () => {
     for (const terms of [{}, { atLeast: 5_000 }]) {
       await using bench = new Bench();
       const [ear, [daemon]] = [new Ear(), bench.daemons];
@@ -1103,7 +1100,7 @@ for (const [how, answer] of Object.entries(LAST_WORDS)) {
   });
 }
 
-Deno.test("[P-15] a session that has ended is gone at every daemon, though a name of it stays taken", async () => {
+Deno.test("[P-15] an ended session cannot be resumed anywhere, even during a minimum hold", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const { id, secret } = await holding(bench, new Ear());
@@ -1115,7 +1112,7 @@ Deno.test("[P-15] a session that has ended is gone at every daemon, though a nam
   deepEqual(one.store.countsOf(id as SessionId), { locks: 1, waits: 0 });
 });
 
-Deno.test("[P-59] [P-100] a value is valid after the least hold if its writer released the lock, and ended then", async () => {
+Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", async () => {
   await using bench = new Bench();
   const [one] = bench.daemons;
   const [writer, ear] = [one.open(new Ear(), undefined, { access: OPEN_ACCESS }), new Ear()];
@@ -1136,7 +1133,7 @@ Deno.test("[P-59] [P-100] a value is valid after the least hold if its writer re
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
 });
 
-Deno.test("[P-101] work that is done keeps no name taken at other daemons", async () => {
+Deno.test("[P-101] a completed job does not keep its name locked at other daemons", async () => {
   await using bench = new Bench();
   const ears = [new Ear(), new Ear()];
   const sessions = bench.daemons.map((daemon, index) => {
@@ -1153,7 +1150,7 @@ Deno.test("[P-101] work that is done keeps no name taken at other daemons", asyn
   deepEqual(ears.map(last), ["DONE", "DONE"]);
 });
 
-Deno.test("[P-15] [P-100] a session that was resumed elsewhere while it ended, and comes back, keeps its locks", async () => {
+Deno.test("[P-15] [P-100] a session resumed elsewhere while ending here keeps its locks when it returns", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const { id, secret } = await holding(bench, new Ear());
@@ -1163,7 +1160,7 @@ Deno.test("[P-15] [P-100] a session that was resumed elsewhere while it ended, a
   one.find(id)?.end();
   const moved = await bench.adopt(two, { id, secret });
   bench.etcd.fate = () => "fine";
-  ok(moved && "do" in moved);
+  ok(moved && "stage" in moved);
   moved.do({ id: 3, op: "acquire", names: ["z"], mode: "EX" });
   await bench.settle();
   ok(await bench.adopt(one, { id, secret }));
@@ -1174,7 +1171,7 @@ Deno.test("[P-15] [P-100] a session that was resumed elsewhere while it ended, a
   deepEqual(names(), ["x", "y", "z"]);
 });
 
-Deno.test("[P-15] [P-100] ending a session ends nothing if its client went on elsewhere before etcd heard of the end", async () => {
+Deno.test("[P-15] [P-100] ending a session has no effect if a resume elsewhere reaches etcd first", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const { id, secret } = await holding(bench, new Ear());
@@ -1191,7 +1188,7 @@ Deno.test("[P-15] [P-100] ending a session ends nothing if its client went on el
   deepEqual(two.store.holdingsOf(id as SessionId).locks.map(({ name }) => name), ["x", "y"]);
 });
 
-Deno.test("[P-100] a cancelled lock does not come back at the next daemon, though its name stays taken", async () => {
+Deno.test("[P-100] a cancelled lock is not restored at the next daemon, despite its minimum hold", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const ear = new Ear();
@@ -1200,14 +1197,14 @@ Deno.test("[P-100] a cancelled lock does not come back at the next daemon, thoug
   await bench.settle();
   one.find(id)?.do({ id: 3, op: "cancel", request: 2 });
   while (last(ear) !== "cancelled") await turnsPass(1);
-  // The daemon dies with the answer.
+  // The daemon dies right after responding.
   bench.etcd.fate = (transaction) => JSON.stringify(transaction).includes("isKept") ? "request-lost" : "fine";
   const moved = await bench.adopt(two, { id, secret });
-  ok(moved && "do" in moved);
+  ok(moved && "stage" in moved);
   deepEqual([two.kept.has(moved.id, 1), two.kept.has(moved.id, 2)], [false, true]);
 });
 
-Deno.test("[P-45] on etcd, nothing that was granted before the answer to a releaseAll is left", async () => {
+Deno.test("[P-45] on etcd, releaseAll releases every lock granted before its response", async () => {
   for (let count = 0; count < 40; count += 2) {
     await using bench = new Bench();
     const ear = new Ear();
@@ -1229,7 +1226,7 @@ Deno.test("[P-45] on etcd, nothing that was granted before the answer to a relea
   }
 });
 
-Deno.test("[P-45] on etcd, a wait for what releaseAll frees goes on, and is granted after the answer", async () => {
+Deno.test("[P-45] on etcd, a wait unblocked by releaseAll is granted after the response", async () => {
   await using bench = new Bench();
   const ear = new Ear();
   const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
@@ -1241,7 +1238,7 @@ Deno.test("[P-45] on etcd, a wait for what releaseAll frees goes on, and is gran
 });
 
 for (const op of ["cancel", "releaseAll"] as const) {
-  Deno.test(`[P-45] on etcd, a client knows what it holds after a ${op} that comes before the answer to a releaseAll`, async () => {
+  Deno.test(`[P-45] on etcd, a ${op} during a pending releaseAll leaves the client's view consistent`, async () => {
     await using bench = new Bench();
     const ear = new Ear();
     const { id } = await holding(bench, ear);
@@ -1271,7 +1268,7 @@ for (const op of ["cancel", "releaseAll"] as const) {
 }
 
 for (const end of [{ op: "release", lock: 1 }, { op: "cancel", request: 1 }, { op: "releaseAll" }] as const) {
-  Deno.test(`on etcd, the metrics count no lock whose ${end.op} succeeded after its time was over`, async () => {
+  Deno.test(`on etcd, metrics stop counting a lock whose ${end.op} succeeded after timing out`, async () => {
     await using bench = new Bench();
     const ear = new Ear();
     const { id } = await holding(bench, ear);
@@ -1291,7 +1288,7 @@ for (const end of [{ op: "release", lock: 1 }, { op: "cancel", request: 1 }, { o
 }
 
 for (const op of ["release", "releaseAll"] as const) {
-  Deno.test(`[P-100] a name stays taken for its least hold when a ${op} comes before the answer to an earlier releaseAll`, async () => {
+  Deno.test(`[P-100] the minimum hold applies to a ${op} during a pending releaseAll`, async () => {
     await using bench = new Bench();
     const [one, two] = bench.daemons;
     const [ear, other] = [new Ear(), new Ear()];
@@ -1313,14 +1310,14 @@ for (const op of ["release", "releaseAll"] as const) {
   });
 }
 
-Deno.test("[P-16] adoptSession does nothing for an attempt that a later one has overtaken, here or at another daemon", async () => {
+Deno.test("[P-16] adoptSession rejects a stale attempt at any daemon", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const { id, secret } = await holding(bench, new Ear());
   const ear = new Ear();
   ok(await bench.adopt(two, { id, secret, attempt: 7, ear }));
   await bench.settle();
-  // It lay in the socket of a daemon that was paused.
+  // This hello was stuck in the socket buffer of a paused daemon.
   for (const attempt of [7, 6]) {
     const late = await bench.adopt(one, { id, secret, attempt });
     ok(late && "code" in late);
@@ -1340,7 +1337,7 @@ Deno.test("[P-16] adoptSession does nothing for an attempt that a later one has 
   ok(await bench.adopt(one, { id, secret, attempt: 8 }));
 });
 
-Deno.test("[I-18] drain keeps sessions with a grace to the end, leaves what has something for other daemons, and takes nothing over", async () => {
+Deno.test("[I-18] a drain serves resumable sessions until exit, leaves active ones in the store, and adopts none", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
   const [ear, idle, bound] = [new Ear(), new Ear(), new Ear()];
@@ -1357,7 +1354,7 @@ Deno.test("[I-18] drain keeps sessions with a grace to the end, leaves what has 
   const back = new Ear();
   ok(
     one.resume(back, { session: id, secret }, resumed),
-    "it is not sent away while the daemon waits for others",
+    "the session stays connected while the daemon waits for others",
   );
   one.hangUp("connected");
   await bench.settle();

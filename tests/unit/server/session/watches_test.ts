@@ -1,11 +1,10 @@
 /**
- * Watches, with happenings and unsent bytes that a test makes up.
+ * Watches, with simulated lock events, output buffers and time.
  *
  * @module
  */
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 import fc from "fast-check";
-// Watches of sessions that come, go and are resumed. The clock is a number.
 import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
@@ -16,7 +15,7 @@ const OUTPUT_BYTES_MAX = 1_600;
 const A = "a" as SessionId;
 const B = "b" as SessionId;
 
-/** Watches that keep what they told, in words. */
+/** A `Watches` instance that records its effects as strings. */
 class Bench {
   readonly unsent = new Map<SessionId, number>();
   readonly accesses = new Map<SessionId, Pick<Access, "allows">>();
@@ -70,7 +69,7 @@ function inWords(effect: WatchEffect | { type: "refused"; session: string; reque
   }
 }
 
-Deno.test("[P-55] Watches tells each watch of its names alone, in order and numbered", () => {
+Deno.test("[P-55] a watch receives only matching events, in order and numbered", () => {
   const bench = new Bench();
   bench.watches.begin(A, 1, "in/");
   bench.watches.begin(A, 2, "");
@@ -92,7 +91,7 @@ Deno.test("[P-55] Watches tells each watch of its names alone, in order and numb
   deepEqual(bench.said.filter((word) => word.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
 });
 
-Deno.test("[P-56] Watches takes as many of a session as it may have, and the same one twice", () => {
+Deno.test("[P-56] the per-session watch limit is enforced, and retries do not count", () => {
   const { watches, ...bench } = new Bench(2);
   watches.begin(A, 1, "x");
   watches.begin(A, 1, "x");
@@ -116,7 +115,7 @@ Deno.test("[P-56] Watches takes as many of a session as it may have, and the sam
   watches.checkInvariants();
 });
 
-Deno.test("Watches listens from the first watch to the end of the last one", () => {
+Deno.test("store events are enabled only while there is a watch", () => {
   const bench = new Bench();
   const { watches } = bench;
   watches.begin(A, 1, "x");
@@ -132,7 +131,7 @@ Deno.test("Watches listens from the first watch to the end of the last one", () 
   deepEqual(bench.said, []);
 });
 
-Deno.test("[P-62] Watches drops what a slow session does not take, and says so when it has caught up", () => {
+Deno.test("[P-62] a slow session's events are dropped, followed by a resync", () => {
   const bench = new Bench();
   const { timers, watches, unsent } = bench;
   for (const session of [A, B]) watches.begin(session, 1, "");
@@ -143,7 +142,7 @@ Deno.test("[P-62] Watches drops what a slow session does not take, and says so w
   equal(timers.nextMs(), Infinity);
   bench.happen("too much", 1_000);
   unsent.set(A, 0);
-  // Nothing is told between what was dropped and the resync.
+  // No event is delivered between the gap and the resync.
   bench.happen("later", 1_001);
   deepEqual(bench.take(), ["a1 #1 just so much", "b1 #1 just so much", "b1 #2 too much", "b1 #3 later"]);
   equal(timers.nextMs(), 1_000 + CATCH_UP_INTERVAL_MS);
@@ -159,7 +158,7 @@ Deno.test("[P-62] Watches drops what a slow session does not take, and says so w
   equal(timers.nextMs(), Infinity);
 });
 
-Deno.test("[P-62] Watches does not look at a session that nobody hears until somebody does", () => {
+Deno.test("[P-62] a detached session is not polled until it resumes", () => {
   const bench = new Bench();
   const { timers, watches, unsent } = bench;
   watches.begin(A, 1, "");
@@ -174,7 +173,7 @@ Deno.test("[P-62] Watches does not look at a session that nobody hears until som
   deepEqual(bench.take(), ["a1 #1 resync"]);
 });
 
-Deno.test("[P-62] Watches tells all that they missed events when the store did", () => {
+Deno.test("[P-62] every watch gets a resync when the store misses events", () => {
   const bench = new Bench();
   const { timers, watches } = bench;
   watches.begin(A, 1, "one");
@@ -187,7 +186,7 @@ Deno.test("[P-62] Watches tells all that they missed events when the store did",
   deepEqual(bench.take(), ["a1 #1 resync", "b1 #1 resync", "b1 #2 one", "a1 #2 one"]);
 });
 
-Deno.test("Watches tells nothing of a watch that ended while it was behind", () => {
+Deno.test("a watch that ends while behind gets no resync", () => {
   const bench = new Bench();
   const { timers, watches, unsent } = bench;
   watches.begin(A, 1, "");
@@ -201,7 +200,7 @@ Deno.test("Watches tells nothing of a watch that ended while it was behind", () 
   deepEqual(bench.said, []);
 });
 
-Deno.test("[P-87] Watches tells a session all that happened before anything else is said to it", () => {
+Deno.test("[P-87] events are delivered before any later message to the session", () => {
   const bench = new Bench();
   const { timers, watches } = bench;
   watches.begin(A, 1, "");
@@ -217,7 +216,7 @@ Deno.test("[P-87] Watches tells a session all that happened before anything else
   deepEqual(bench.take(), []);
 });
 
-Deno.test("[P-55] Watches finds the watches of a name among any that come and go", () => {
+Deno.test("[P-55] prefix matching stays correct as watches are added and removed", () => {
   const text = fc.string({ unit: fc.constantFrom("a", "b", "/"), maxLength: 5 });
   const step = fc.record({ what: fc.constantFrom("begin", "end", "happen"), id: fc.nat(15), text });
   fc.assert(fc.property(fc.array(step, { size: "large", maxLength: 100 }), (steps) => {
@@ -240,7 +239,7 @@ Deno.test("[P-55] Watches finds the watches of a name among any that come and go
   }));
 });
 
-Deno.test("Watches keeps its lists straight, and every sequence without a gap", () => {
+Deno.test("the indexes stay consistent and sequence numbers have no gaps", () => {
   const sessions = [A, B, "c" as SessionId];
   const prefixes = ["", "a", "ab", "b", "abc"];
   const step = fc.record({
@@ -280,7 +279,7 @@ Deno.test("Watches keeps its lists straight, and every sequence without a gap", 
 
 const GRACE_MS = 10_000;
 
-Deno.test("[P-62] a session that is resumed is told that it may have missed events", () => {
+Deno.test("[P-62] a resumed session gets a resync", () => {
   using bench = new SessionBench();
   const [ear, again, third] = [new Ear(), new Ear(), new Ear()];
   const session = bench.open(ear, GRACE_MS);
@@ -314,7 +313,7 @@ Deno.test("[P-62] a session that is resumed is told that it may have missed even
   deepEqual(third.heard, ["resync", "event"], "what was written to the last connection may be lost");
 });
 
-Deno.test("[P-56] a watch ends with its session, however that ends", () => {
+Deno.test("[P-56] a watch is removed however its session ends", () => {
   using bench = new SessionBench();
   const { sessions } = bench;
   const ears = [new Ear(), new Ear(), new Ear()] as const;
@@ -336,12 +335,12 @@ Deno.test("[P-56] a watch ends with its session, however that ends", () => {
   sessions.watches.checkInvariants();
 });
 
-Deno.test("[P-31] a cancel ends a watch, and a request of the same id all the same", () => {
+Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () => {
   using bench = new SessionBench();
   const ear = new Ear();
   const session = bench.open(ear);
   session.do({ id: 5, op: "watch", prefix: "none of these" });
-  // Against the rules, but a cancel has to hold what it says of the acquire.
+  // Sharing an id violates the protocol, but a confirmed cancel must still rule out a grant.
   bench.acquire(session, 5);
   session.do({ id: 6, op: "cancel", request: 5 });
   deepEqual([bench.sessions.watches.size, bench.store.lockCount], [0, 0]);

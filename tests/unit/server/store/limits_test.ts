@@ -10,8 +10,8 @@ const STAGES = {
 };
 
 for (const [what, open] of Object.entries(STAGES)) {
-  Deno.test(`[P-92] one client cannot fill the memory of a daemon on ${what}: another one finds room for its locks`, async () => {
-    // The stage has room for 2,000.
+  Deno.test(`[P-92] the lock quota leaves memory for other clients on ${what}`, async () => {
+    // The fixture allows 2,000 locks.
     await using stage = open();
     const [store] = stage.stores;
     const [ana, ...eves] = ["ana", "eve1", "eve2", "eve3"] as SessionId[];
@@ -24,7 +24,7 @@ for (const [what, open] of Object.entries(STAGES)) {
     await stage.settle();
     equal(store?.lockCount, 1_501);
     const refused = stage.effects.filter((effect) => effect.type === "refused");
-    match(refused[0]?.message ?? "", /eve has 1501 of 2000, which is its share of locksMax/);
+    match(refused[0]?.message ?? "", /eve has reached its quota \(1501 of 2000, limit: locksMax/);
     lock(ana!, 1);
     await stage.settle();
     deepEqual(store?.countsOf(ana!), { locks: 1, waits: 0 });
@@ -38,8 +38,8 @@ for (const [what, open] of Object.entries(STAGES)) {
 
 for (const [what, open] of Object.entries(STAGES)) {
   for (const [kind, eves, anas] of [["name", "x", "x"], ["directory", "repo/eve", "repo/ana"]] as const) {
-    Deno.test(`[P-93] one client cannot fill the queue of a ${kind} on ${what}: another one may wait`, async () => {
-      // A queue of the stage has room for 1,000.
+    Deno.test(`[P-93] the queue quota of a ${kind} leaves room for other clients on ${what}`, async () => {
+      // The fixture allows 1,000 waiters per queue.
       await using stage = open({ limits: { locksMax: 10_000 } });
       const [store] = stage.stores;
       const [ana, ...others] = ["ana", "eve1", "eve2", "eve3", "eve4"] as SessionId[];
@@ -59,7 +59,7 @@ for (const [what, open] of Object.entries(STAGES)) {
       deepEqual(store?.countsOf(ana!), { locks: 1, waits: 1 });
       const refused = stage.effects.find((effect) => effect.type === "refused");
       equal(refused?.code, "QUEUE_FULL");
-      match(refused.message, /eve has 75\d of 1000, which is its share of queueLengthMax/);
+      match(refused.message, /eve has reached its quota \(75\d of 1000, limit: --queue-length-max/);
     });
   }
 }
@@ -67,7 +67,7 @@ for (const [what, open] of Object.entries(STAGES)) {
 const ON_NFS = (options = {}) => new DirectoryStage({ over: "nfs", ...options });
 
 for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
-  Deno.test(`[P-92] what was refused on ${what} counts for no limit, however often`, async () => {
+  Deno.test(`[P-92] refused requests do not consume quota on ${what}`, async () => {
     await using stage = open({ limits: { locksMax: 8, lockFilesMax: 8, waitersPerSessionMax: 1 } });
     const [store, session] = [stage.home("a"), "a" as SessionId];
     let request = 0;
@@ -88,7 +88,7 @@ for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
   });
 }
 
-/** Lets ten holders on each of 32 names want to know who waits. Returns what begins a wait for all names. */
+/** Gives 32 names ten holders each, with yield notices. Returns a function that waits for all the names. */
 async function withYieldingHolders(stage: StoreStage): Promise<(request: number) => void> {
   const names = Array.from({ length: 32 }, (_, index) => `y${index}`);
   const session = "holder" as SessionId;
@@ -106,7 +106,7 @@ function countYields({ effects }: StoreStage): number {
 }
 
 for (const [what, open] of Object.entries(STAGES)) {
-  Deno.test(`[P-53] a crowd of holders is not told again of earlier waits for other names on ${what}`, async () => {
+  Deno.test(`[P-53] yield notices for earlier waits on other names are not repeated on ${what}`, async () => {
     await using stage = open();
     await withYieldingHolders(stage);
     const wait = { session: "eve" as SessionId, mode: "EX", waitMs: Infinity } as const;
@@ -119,7 +119,7 @@ for (const [what, open] of Object.entries(STAGES)) {
   });
 }
 
-Deno.test("[P-53] a crowd of holders of paths is not told of waits for other paths", async () => {
+Deno.test("[P-53] path lock holders get no yield notices for other paths", async () => {
   await using stage = STAGES["a directory"]({ limits: { lockFilesMax: 1_000 } });
   for (const session of ["holder", "waiter"] as SessionId[]) {
     for (let request = 1; request <= 100; request++) {
@@ -145,7 +145,7 @@ function yieldedLocks({ effects }: BenchDaemon): number[] {
   return effects.flatMap((effect) => effect.type === "yield" ? [effect.lock] : []);
 }
 
-Deno.test("[P-53] a holder is told of a stronger wait that follows a weaker one at another daemon", () => {
+Deno.test("[P-53] a holder gets another yield notice when a remote wait becomes stronger", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "PW", YIELDING);
@@ -153,7 +153,7 @@ Deno.test("[P-53] a holder is told of a stronger wait that follows a weaker one 
   other.wait(1, "PR");
   other.wait(2, "EX");
   bench.until(() => yieldedLocks(one).length > 0, 1_000);
-  // It is in nobody's way, so nobody is told again.
+  // This request blocks nobody, so no notice is repeated.
   one.grant(3, "NL", YIELDING);
   bench.pass(1_000);
   one.release(1);
@@ -163,7 +163,7 @@ Deno.test("[P-53] a holder is told of a stronger wait that follows a weaker one 
   deepEqual(yieldedLocks(one), [1, 2]);
 });
 
-Deno.test("[P-53] a new holder is told of a wait at another daemon, though the last one was told of one", () => {
+Deno.test("[P-53] a new holder gets a yield notice for a remote wait, even if the previous holder got one", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   for (const lock of [1, 2]) {

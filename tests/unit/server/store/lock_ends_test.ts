@@ -1,9 +1,9 @@
 /**
- * Every way in which a lock can end × every state that a conversion, or a renewal, of it can be in: the lock
- * is free then, at once, and everything that was asked for is answered once.
+ * Combines every way a lock can end with every state of a pending conversion or renewal. The lock must become
+ * free immediately, and every request must get exactly one response.
  *
- * The session `a` holds `x` and asks for something; `turns` of the event loop later the lock ends. The
- * session `b` may share `x`, and `z` waits for it. When `b` has let go as well, `z` has it.
+ * Session `a` holds `x` and sends a command, and the lock ends a given number of event loop iterations later.
+ * Session `b` may share `x`, and `z` waits for it. Once `b` has released too, `z` must hold the lock.
  *
  * @module
  */
@@ -15,17 +15,17 @@ import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support
 import { sampleOf } from "../../../support/short_run.ts";
 
 const [A, B, Z] = ["a", "b", "z"] as unknown as readonly [SessionId, SessionId, SessionId];
-/** The time to live, or the longest hold, of a lock that is to end by it. */
+/** The TTL or maximum hold of a lock that is meant to expire. */
 const LIFE_MS = 300;
 const GRACE = { graceMs: 5_000, digest: "d1" };
 
 /** A way in which a lock can end. */
 interface End<Stage extends StoreStage> {
-  /** What the lock is asked for with. */
+  /** The options for the acquire. */
   readonly wish?: { readonly ttlMs: number } | { readonly maxHoldMs: number };
-  /** Its session ends, or goes on at another daemon: what it asked for is not answered here. */
+  /** The session ends or moves to another daemon, so its pending commands get no response here. */
   readonly isMoved?: true;
-  /** Nobody can know whether it lives on at the other daemon, which answers then as well. */
+  /** The lock may or may not survive at the other daemon, which then also responds. */
   readonly isUnsure?: true;
   end(stage: Stage, store: Store): void | Promise<void>;
 }
@@ -45,7 +45,7 @@ const ENDS: Readonly<Record<string, End<StoreStage>>> = {
       const command = { session: Z, request: 8, name: "x", reason: "hangs" };
       breaker.break({ ...command, token: held?.token ?? 0 }, stage.nowMs);
       await stage.settle();
-      // Converted meanwhile, it has another token.
+      // A conversion may have changed the token in the meantime.
       const token = store.holdingsOf(A).locks[0]?.token;
       if (token !== undefined) breaker.break({ ...command, token }, stage.nowMs);
     },
@@ -99,13 +99,13 @@ const ETCD_ENDS: Readonly<Record<string, End<FakeEtcdStage>>> = {
     isUnsure: true,
     async end(stage) {
       passes(stage);
-      // It may have been faster: then the lock lives on there.
+      // If the move won the race, the lock survives at the other daemon.
       await moves(stage, (there) => void (there.locksOf(A) > 0 && release(there, stage.nowMs)));
     },
   },
 };
 
-/** What is asked for before the lock ends. */
+/** The commands sent before the lock ends. */
 const ASKED: Readonly<Record<string, (store: Store, now: number) => void>> = {
   "converted up": (store, now) =>
     store.convert({ session: A, request: 7, lock: 1, mode: "EX", waitMs: Infinity }, now),
@@ -116,10 +116,10 @@ const ASKED: Readonly<Record<string, (store: Store, now: number) => void>> = {
   "renewed": (store, now) => store.renew({ session: A, request: 7, lock: 1, ttlMs: undefined }, now),
 };
 
-/** Who else does what: nobody shares it; somebody does; somebody does, and lets go at the same time. */
+/** Whether another session shares the lock, and whether it releases at the same moment. */
 const OTHERS = ["alone", "shared", "shared until then"] as const;
 
-/** Time goes on until the lock has lived long enough. */
+/** Advances time until the lock expires. */
 function passes(stage: StoreStage): void {
   stage.nowMs += LIFE_MS;
   stage.tick();
@@ -128,20 +128,20 @@ function passes(stage: StoreStage): void {
 async function moves(stage: FakeEtcdStage, then: (there: Store) => void): Promise<void> {
   const there = stage.stores[1] as Store;
   const adopted = await adopt(there, GRACE.digest);
-  // Its lock had ended with it.
+  // The lock already ended with its session.
   if (!adopted) return;
   ok("graceMs" in adopted, JSON.stringify(adopted));
   then(there);
 }
 
-/** Plays one pair, and tells what is wrong after it. */
+/** Runs one combination and returns any violations. */
 async function play<Stage extends StoreStage>(
   stage: Stage,
   { wish, isMoved, isUnsure, end }: End<Stage>,
   { asked, others, begin }: {
     readonly asked: (store: Store, now: number) => void;
     readonly others: typeof OTHERS[number];
-    /** Has what was asked for go on its way. */
+    /** Lets the pending command make progress. */
     readonly begin: () => Promise<void>;
   },
 ): Promise<string[]> {
@@ -163,7 +163,7 @@ async function play<Stage extends StoreStage>(
   await stage.settle();
   if (others === "shared") letGo();
   await stage.settle();
-  // A drain refuses those who wait.
+  // A drain refuses waiters.
   if (stage.effects.some((effect) => effect.type === "refused" && effect.code === "DRAINING")) {
     last.acquire({ session: Z, request: 5, mode: "EX", ...plain, waitMs: 0 }, stage.nowMs);
   }
@@ -179,7 +179,7 @@ async function play<Stage extends StoreStage>(
   ];
 }
 
-/** Plays all that can be asked for with all that others do, at once, and reports what went wrong. */
+/** Runs every combination of command and sharing concurrently, and reports the failures. */
 async function playAll(
   run: (asked: (store: Store, now: number) => void, others: typeof OTHERS[number]) => Promise<string[]>[],
 ): Promise<void> {
@@ -195,7 +195,7 @@ const FATES: readonly Fate[] = ["fine", "answer-lost", "request-lost", "late"];
 const MOMENTS = FATES.flatMap((fate) => [0, 1, 2, 3, 5, 8].map((turns) => ({ fate, turns })));
 
 for (const [what, end] of Object.entries(ETCD_ENDS)) {
-  Deno.test(`[P-34] [P-35] [I-15] EtcdStore: a lock is free when ${what}, whatever is asked for it`, async () => {
+  Deno.test(`[P-34] [P-35] [I-15] EtcdStore: a lock is freed when ${what}, whatever command is pending`, async () => {
     const one = async (
       asked: (store: Store, now: number) => void,
       others: typeof OTHERS[number],
@@ -221,7 +221,7 @@ for (const [what, end] of Object.entries(ETCD_ENDS)) {
 
 for (const over of ["local", "nfs"] as const) {
   for (const [what, end] of Object.entries(ENDS)) {
-    Deno.test(`[P-34] [P-35] [I-15] DirectoryStore (${over}): a lock is free when ${what}, whatever is asked for it`, async () => {
+    Deno.test(`[P-34] [P-35] [I-15] DirectoryStore (${over}): a lock is freed when ${what}, whatever command is pending`, async () => {
       await playAll((asked, others) =>
         [false, true].map(async (isSettled) => {
           await using stage = new DirectoryStage({ over });

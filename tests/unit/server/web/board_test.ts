@@ -26,7 +26,7 @@ function happen(board: Board, event: EventName, name: string, who: Party): void 
   board.apply({ event, name, party: who });
 }
 
-Deno.test("Board.apply: a wait becomes a grant, and a release ends the name", () => {
+Deno.test("Board.apply: a grant promotes the waiter, and a release removes the name", () => {
   const board = new Board();
   happen(board, "granted", "a", party(1));
   happen(board, "waiting", "a", party(2));
@@ -39,7 +39,7 @@ Deno.test("Board.apply: a wait becomes a grant, and a release ends the name", ()
   deepEqual([board.heldCount, board.size, board.names], [0, 0, []]);
 });
 
-Deno.test("Board.apply: twice is as good as once, whatever it is", () => {
+Deno.test("Board.apply: every event is idempotent", () => {
   for (const event of ["waiting", "granted", "converted", "released", "lost", "broken", "gave-up"] as const) {
     const boards = [1, 2].map((times) => {
       const board = boardWith(state("a", [party(1)], [party(2)]));
@@ -50,8 +50,8 @@ Deno.test("Board.apply: twice is as good as once, whatever it is", () => {
   }
 });
 
-Deno.test("Board.apply: events that a list already had, carried out after it, change nothing that lasts", () => {
-  // The list was made after all three, and came before them.
+Deno.test("Board.apply: replaying events that a list already reflects gives the same state", () => {
+  // The list was generated after all three events, but arrived before them.
   const board = boardWith(state("a", [party(2)]));
   happen(board, "waiting", "a", party(2));
   happen(board, "released", "a", party(1));
@@ -60,7 +60,7 @@ Deno.test("Board.apply: events that a list already had, carried out after it, ch
   deepEqual(board.get("a")?.waiting, []);
 });
 
-Deno.test("Board.apply: a conversion that waits, and one that is given up, leave the lock held", () => {
+Deno.test("Board.apply: pending and abandoned conversions leave the lock held", () => {
   const board = boardWith(state("a", [party(1, { mode: "PR" })]));
   happen(board, "waiting", "a", party(1, { mode: "PR", convertingTo: "EX" }));
   equal(board.get("a")?.held[0]?.convertingTo, "EX");
@@ -72,7 +72,7 @@ Deno.test("Board.apply: a conversion that waits, and one that is given up, leave
   equal(board.heldCount, 1);
 });
 
-Deno.test("Board.takeDoubtful: names of which a list told not all are asked for again, once", () => {
+Deno.test("Board.takeStale: truncated entries are refetched once", () => {
   const board = new Board();
   board.put({ ...state("a", [party(1)]), heldCount: 300 });
   equal(board.takeDoubtful(), undefined);
@@ -88,7 +88,7 @@ Deno.test("Board.takeDoubtful: names of which a list told not all are asked for 
   equal(board.takeDoubtful(), undefined);
 });
 
-Deno.test("Board.doubtLeft: a lock whose daemon has ended stays, and is asked for again when its time is over", () => {
+Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetched when it expires", () => {
   const left = party(1, { detachedUntil: NOW });
   const board = boardWith(state("a", [left]), state("b", [party(2)]));
   board.doubtLeft(NOW);
@@ -102,7 +102,7 @@ Deno.test("Board.doubtLeft: a lock whose daemon has ended stays, and is asked fo
   deepEqual(board.names, ["b"]);
 });
 
-Deno.test("Board.doubtReleased: detached holders are checked page by page, and only missing ones asked for", () => {
+Deno.test("Board.markReleasedStale: only detached holders missing from a page are refetched", () => {
   const left = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
   const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(left));
   deepEqual(["", "bb", "e"].map((after) => board.beforeDetached(after)), ["a", "bb", undefined]);
@@ -110,7 +110,7 @@ Deno.test("Board.doubtReleased: detached holders are checked page by page, and o
   deepEqual([board.takeDoubtful(), board.takeDoubtful()], ["c", undefined]);
 });
 
-Deno.test("Board.contended: the names that somebody waits for, and the version tells of every change", () => {
+Deno.test("Board.contended: lists names with waiters, and every change bumps the version", () => {
   const board = boardWith(state("a", [party(1)], [party(2)]), state("b", [party(3)]));
   const names = () => board.contended(NOW).map(({ name }) => name);
   deepEqual(names(), ["a"]);
@@ -155,31 +155,31 @@ function boardOf(...lines: readonly string[]): Board {
   return board;
 }
 
-/** What was found, as lines like `x 3: a(y(b(z)))`. */
+/** Formats blockers as lines like `x 3 a(y(b(z)))`. */
 function told(blockers: readonly Blocker[]): string[] {
   const queue = ({ name, waits }: Queue): string =>
     `${name}(${waits.map(({ party, holds }) => party.session + holds.map(queue).join("")).join(" ")})`;
-  return blockers.map(({ holder, circle, count, queues }) =>
-    `${circle.map(({ session }) => session).join("+") || (holder?.session ?? "outside")} ${count}: ${
+  return blockers.map(({ holder, cycle, count, queues }) =>
+    `${cycle.map(({ session }) => session).join("+") || (holder?.session ?? "outside")} ${count}: ${
       queues.map(queue).join(" ")
     }`
   );
 }
 
-Deno.test("findBlockers: at the end of a chain is who blocks everybody, with all who wait behind", () => {
+Deno.test("findBlockers: reports the root of a chain with all its waiters", () => {
   const board = boardOf("a: x < y 50", "b: y < z 40 w 30", "c: z < v 20", "d: free");
   deepEqual(told(findBlockers(board, NOW)), ["x 4: a(yb(zc(v) w))"]);
   equal(findBlockers(board, NOW)[0]?.oldestMs, NOW - 50_000);
 });
 
-Deno.test("findBlockers: a request for several names is held up at those that somebody holds", () => {
+Deno.test("findBlockers: a multi-name request is blocked on the names that are held", () => {
   const both = party(2, { since: NOW - 50_000 });
   const board = boardWith(state("a", [party(1, { session: "x", since: 0 })], [both]), state("b", [], [both]));
   deepEqual(told(findBlockers(board, NOW)), ["x 1: a(s)"]);
   equal(findBlockers(boardWith(state("b", [], [both])), NOW).length, 1, "another process has it");
 });
 
-Deno.test("findBlockers: who waits for a name that nobody holds is behind a request for several names", () => {
+Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-name request", () => {
   const held = state("a", [party(1, { session: "x", since: 0 })], [party(2)]);
   const [y, z] = [party(3, { session: "y" }), party(4, { session: "z" })];
   const chain = boardWith(state("c", [], [y, z]), state("b", [], [party(2), y]), held);
@@ -192,16 +192,16 @@ Deno.test("findBlockers: who waits for a name that nobody holds is behind a requ
   deepEqual(told(findBlockers(sameClient, NOW + STUCK_MS)), ["x 2: a(sb(s))"]);
 });
 
-Deno.test("findBlockers: who blocks most comes first, with all that it holds and others want", () => {
+Deno.test("findBlockers: the holder that blocks most comes first, with all its contended names", () => {
   const board = boardOf("a: x < p 90", "b: y < q 20", "c: y < r 10");
   deepEqual(told(findBlockers(board, NOW)), ["y 2: b(q) c(r)", "x 1: a(p)"]);
 });
 
-Deno.test("findBlockers: of several holders it is the one that does not wait itself", () => {
+Deno.test("findBlockers: prefers the holder that is not waiting itself", () => {
   deepEqual(told(findBlockers(boardOf("a: y x < z 30", "b: w < y 40"), NOW)), ["w 1: b(y)", "x 1: a(z)"]);
 });
 
-Deno.test("findBlockers: a client that does several things at once is not held up by one of them", () => {
+Deno.test("findBlockers: a client with concurrent tasks is not blocked by one wait", () => {
   deepEqual(told(findBlockers(boardOf("a: x < x 20"), NOW)), ["x 1: a(x)"]);
   deepEqual(told(findBlockers(boardOf("a: x < y 50", "b: z < x 40 x 30"), NOW)), [
     "z 2: b(x x)",
@@ -209,24 +209,24 @@ Deno.test("findBlockers: a client that does several things at once is not held u
   ]);
 });
 
-Deno.test("findBlockers: a short wait is no trouble, and a holder may be of another daemon", () => {
+Deno.test("findBlockers: ignores short waits, and reports holders on other daemons", () => {
   deepEqual(findBlockers(boardOf("a: x < y 1"), NOW), []);
   deepEqual(told(findBlockers(boardOf("a: x < y 1"), NOW + STUCK_MS)), ["x 1: a(y)"]);
   deepEqual(told(findBlockers(boardOf("a: < y 10"), NOW)), ["outside 1: a(y)"]);
 });
 
-Deno.test("findBlockers: those who wait for each other are a circle, told once", () => {
+Deno.test("findBlockers: reports a cycle once", () => {
   deepEqual(told(findBlockers(boardOf("a: x < y 20 z 10", "b: y < x 30", "c: z < w 40"), NOW)), [
     "y+x 4: b(xa(y zc(w)))",
   ]);
 });
 
-Deno.test("findBlockers: a circle comes before longer queues, since it does not end by itself", () => {
+Deno.test("findBlockers: sorts cycles before longer queues", () => {
   const board = boardOf("a: x < y 20", "b: y < x 30", "c: z < p 40 q 40 r 40 s 40");
   deepEqual(told(findBlockers(board, NOW)), ["y+x 2: b(xa(y))", "z 4: c(p q r s)"]);
 });
 
-Deno.test("findBlockers: a request for several names counts once, and those that are not listed count", () => {
+Deno.test("findBlockers: counts a multi-name request once, and counts unlisted waiters", () => {
   const board = new Board();
   const [holder, waiter] = [1, 2].map((request) => ({
     session: `${request}`,
@@ -240,7 +240,7 @@ Deno.test("findBlockers: a request for several names counts once, and those that
   deepEqual(findBlockers(board, NOW).map(({ count }) => count), [8]);
 });
 
-Deno.test("findBlockers: a conversion that waits is behind the other holders, and counts from when it was seen", () => {
+Deno.test("findBlockers: a conversion is blocked by the other holders from when it was first seen", () => {
   const held = [party(1, { session: "x", convertingTo: "EX" }), party(2, { session: "y" })];
   const board = boardWith(state("a", held, [party(3, { session: "z" })]));
   deepEqual(findBlockers(board, NOW), []);
@@ -252,7 +252,7 @@ Deno.test("findBlockers: a conversion that waits is behind the other holders, an
   deepEqual(told(findBlockers(alone, NOW + STUCK_MS)), ["y 1: a(x)"]);
 });
 
-Deno.test("findBlockers: a holder is blamed if and only if the daemon finds it in the way", () => {
+Deno.test("findBlockers: agrees with the daemon's conflict rules", () => {
   const locks = MODES.flatMap((mode) =>
     ["a", "a/b", "a/b/c", "a/bc"].flatMap((name) => [
       { name, names: [name], wanted: { mode }, told: { mode } },
@@ -276,7 +276,7 @@ Deno.test("findBlockers: a holder is blamed if and only if the daemon finds it i
   }
 });
 
-/** What is found after steps like `x has a PR`, `y wants a,b`, or `z wants a EX tree`. */
+/** Returns the blockers after steps like `x has a PR`, `y wants a,b`, or `z wants a EX tree`. */
 function toldAfter(...steps: readonly string[]): string[] {
   const board = new Board();
   for (const [index, step] of steps.entries()) {
@@ -289,7 +289,7 @@ function toldAfter(...steps: readonly string[]): string[] {
   return told(findBlockers(board, NOW));
 }
 
-Deno.test("findBlockers: each waiter is behind one that conflicts with its own mode", () => {
+Deno.test("findBlockers: attributes each waiter to a blocker with a conflicting mode", () => {
   deepEqual(toldAfter("x has a CR", "y has a PW", "r wants a PR", "w wants a"), ["y 2: a(r w)"]);
   deepEqual(toldAfter("x has a PR", "w wants a", "r wants a PR"), ["x 2: a(wa(r))"]);
   deepEqual(toldAfter("x has a PR", "y has b", "m wants a,b PR", "w wants a"), ["y 1: b(m)", "x 1: a(w)"]);
@@ -299,20 +299,20 @@ Deno.test("findBlockers: each waiter is behind one that conflicts with its own m
   ]);
 });
 
-Deno.test("findBlockers: holders that work hide no circle, however many", () => {
+Deno.test("findBlockers: running holders do not hide a cycle", () => {
   for (const mode of ["NL", "PR"]) {
     const others = Array.from({ length: 50 }, (_, index) => `other${index} has a ${mode}`);
     deepEqual(toldAfter(...others, "x has a PR", "y has b", "x wants b", "y wants a"), ["y+x 2: b(xa(y))"]);
   }
 });
 
-Deno.test("findBlockers: a circle may lead through a queue", () => {
+Deno.test("findBlockers: finds a cycle through a queue", () => {
   deepEqual(toldAfter("x has a/1 EX tree", "y wants a PR tree", "x wants a/2 EX tree"), [
     "x+y 2: a(ya/2(x))",
   ]);
 });
 
-Deno.test("findBlockers: a wait for some slots, or some names, is on a circle only if the others are too few", () => {
+Deno.test("findBlockers: a semaphore or `any` request deadlocks only without enough alternatives", () => {
   const [x, z] = ["x", "z"].map((session) => party(7, { session, since: 0 })) as [Party, Party];
   for (const take of [1, 2]) {
     const y = party(8, { session: "y", since: 1, take });
@@ -331,7 +331,7 @@ Deno.test("findBlockers: a wait for some slots, or some names, is on a circle on
   }
 });
 
-slowTest("findBlockers: of a long chain or circle all are counted, and the first are listed", () => {
+slowTest("findBlockers: of a long chain or cycle all are counted, and the first are listed", () => {
   const links = Array.from(
     { length: 10_000 },
     (_, at) => `n${at}: o${at} < o${at + 1} ${at < 9_999 ? 10 : 50}`,
@@ -340,5 +340,5 @@ slowTest("findBlockers: of a long chain or circle all are counted, and the first
   deepEqual(told(chain), ["o0 10000: n0(o1n1(o2n2(o3n3(o4n4(o5n5(o6n6(o7n7(o8))))))))"]);
   equal(chain[0]?.oldestMs, NOW - 50_000);
   const closed = findBlockers(boardOf(...links, "last: o10000 < o0 5"), NOW);
-  deepEqual(closed.map(({ count, circle }) => [count, circle.length]), [[10_001, 10_001]]);
+  deepEqual(closed.map(({ count, cycle }) => [count, cycle.length]), [[10_001, 10_001]]);
 });

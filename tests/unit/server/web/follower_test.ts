@@ -18,9 +18,9 @@ interface Page {
   readonly next: string | null;
 }
 
-/** A daemon that answers when, and what, a test says. */
+/** A fake API whose responses the test controls. */
 class ScriptedApi extends Api {
-  /** Lists that were asked for and not answered. */
+  /** Pending list requests. */
   readonly lists: PromiseWithResolvers<Page>[] = [];
   readonly lastIds: (string | undefined)[] = [];
   refusal: ApiError | undefined;
@@ -84,20 +84,20 @@ async function nextList(api: ScriptedApi): Promise<PromiseWithResolvers<Page>> {
   return await eventually("a list is asked for", () => api.lists.shift());
 }
 
-Deno.test("Follower: an event that overtakes an older list is not undone by it", async () => {
+Deno.test("Follower: an older list response does not undo an event", async () => {
   using stage = follow();
   const { api, board, follower, heard } = stage;
   const list = await nextList(api);
   api.tell({ happening: { what: "released", name: "a", party: party(1) } });
   api.tell({ happening: { what: "granted", name: "b", party: party(2) } });
   await eventually("both are heard", () => heard.length === 2);
-  // It was made before either.
+  // The list was generated before both events.
   list.resolve({ names: [held("a", 1), held("c", 3)], next: null });
   await eventually("it is live", () => follower.phase === "live");
   deepEqual(board.names, ["b", "c"]);
 });
 
-Deno.test("Follower: a list goes on where its page ended, and what is in no page is gone after a resync", async () => {
+Deno.test("Follower: loads every page, and drops missing names after a resync", async () => {
   using stage = follow();
   const { api, board, follower } = stage;
   (await nextList(api)).resolve({ names: [held("a", 1), held("b", 2)], next: "b" });
@@ -110,7 +110,7 @@ Deno.test("Follower: a list goes on where its page ended, and what is in no page
   deepEqual(board.names, ["c", "d"]);
 });
 
-Deno.test("Follower: the lists are loaded anew when the daemon's clock was set", async () => {
+Deno.test("Follower: reloads the list after a clock step", async () => {
   using stage = follow();
   const { api, follower } = stage;
   api.clock.note({ dateMs: 0, sentMs: 0, receivedMs: 1 });
@@ -125,9 +125,9 @@ Deno.test("Follower: the lists are loaded anew when the daemon's clock was set",
   }
 });
 
-Deno.test("Follower: who is refused is not asked again until it begins anew", async () => {
+Deno.test("Follower: sends no requests after a denial until it is restarted", async () => {
   const api = new ScriptedApi("http://localhost/");
-  api.refusal = new ApiError("Cannot tell who asks: want an access key", {
+  api.refusal = new ApiError("Authentication required: provide an access key.", {
     status: 401,
     code: "UNAUTHENTICATED",
   });
@@ -135,7 +135,7 @@ Deno.test("Follower: who is refused is not asked again until it begins anew", as
   const follower = new Follower(options);
   follower.start();
   await eventually("it is refused", () => follower.phase === "refused");
-  equal(follower.why, "Cannot tell who asks: want an access key");
+  equal(follower.why, "Authentication required: provide an access key.");
   await follower.look();
   deepEqual([api.lastIds, api.lists], [[undefined], []]);
   api.refusal = undefined;
@@ -146,7 +146,7 @@ Deno.test("Follower: who is refused is not asked again until it begins anew", as
   equal(follower.phase, "paused");
 });
 
-Deno.test("Follower: who let go goes on after the last event it heard, with what it knew", async () => {
+Deno.test("Follower: keeps its data when stopped and resumes from the last event", async () => {
   using stage = follow();
   const { api, board, follower } = stage;
   (await nextList(api)).resolve({ names: [held("a", 1)], next: null });
@@ -166,7 +166,7 @@ const STREAM = openingText({ word: "w", seq: 0 }) + HEARTBEAT_TEXT +
   eventText("w", { type: "event", seq: 1, happening: { what: "granted", name: "a", party: PARTY } }) +
   eventText("w", { type: "resync", seq: 2 }) + endText(undefined);
 
-Deno.test("EventText: reads what the daemon writes, however it is cut", () => {
+Deno.test("SseParser: parses the daemon's output in any chunking", () => {
   const whole = new EventText().read(STREAM);
   deepEqual(whole.map(({ type }) => type), ["granted", "resync", "draining"]);
   deepEqual(JSON.parse(whole[0]!.data), { event: "granted", name: "a", party: PARTY });
@@ -177,7 +177,7 @@ Deno.test("EventText: reads what the daemon writes, however it is cut", () => {
   }
 });
 
-Deno.test("EventText: comments, other line ends, lines without a value, and data of several lines", () => {
+Deno.test("SseParser: handles comments, CRLF, empty fields and multi-line data", () => {
   const text = new EventText();
   deepEqual(text.read(":x\r\ndata: a\r\ndata:b\r\n\r\ndata\n\nevent: e\n\n"), [{
     type: "message",
@@ -186,13 +186,13 @@ Deno.test("EventText: comments, other line ends, lines without a value, and data
   equal(text.lastId, undefined);
 });
 
-/** An answer whose header was written after `wayMs` at a daemon whose clock is that much ahead. */
+/** The timing of a response, given the daemon's clock offset and the latency in each direction. */
 function answer(aheadMs: number, sentMs: number, [wayMs, backMs]: readonly [number, number]) {
   const dateMs = Math.floor((sentMs + wayMs + aheadMs) / 1_000) * 1_000;
   return { dateMs, sentMs, receivedMs: sentMs + wayMs + backMs };
 }
 
-Deno.test("ServerClock: what it says fits the true difference, whatever the way takes, and many answers make it close", () => {
+Deno.test("ServerClock: converges on the true offset with any latency", () => {
   fc.assert(fc.property(
     fc.integer({ min: -1e9, max: 1e9 }),
     fc.array(fc.tuple(fc.nat(5_000), fc.nat(40), fc.nat(40)), { minLength: 1, maxLength: 60 }),
@@ -212,14 +212,14 @@ Deno.test("ServerClock: what it says fits the true difference, whatever the way 
   ok(Math.abs(clock.aheadMs - 123_456) < 50, `${clock.aheadMs}`);
 });
 
-Deno.test("ServerClock: a clock that was set is believed at once", () => {
+Deno.test("ServerClock: follows a clock step immediately", () => {
   const clock = new ServerClock();
   clock.note(answer(0, 1_700_000_000_000, [5, 5]));
   clock.note(answer(90_000, 1_700_000_002_000, [5, 5]));
   ok(Math.abs(clock.aheadMs - 90_000) < 600);
 });
 
-Deno.test("ServerClock: without a date the clocks are taken for the same", () => {
+Deno.test("ServerClock: assumes no offset without a Date header", () => {
   const clock = new ServerClock();
   clock.note({ dateMs: NaN, sentMs: 1, receivedMs: 2 });
   equal(clock.at(42), 42);

@@ -1,5 +1,5 @@
-// HTTP locks in the moments that a request over a socket cannot be made to hit, their keys and their
-// repetitions. The clock is a number, clients are abort signals.
+// HTTP lock races that cannot be triggered reliably over a socket, lock keys and idempotent retries. The
+// clock is manual, and abort signals simulate disconnects.
 import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { AssertionError } from "../../../../../server/runtime/assert.ts";
@@ -31,7 +31,7 @@ class LockBench extends SessionBench {
     limits: { httpLocksMax: 100, idempotencyKeysMax: 10 },
   });
 
-  /** Asks for `x` in EX as one client that is there until it leaves. */
+  /** Requests an exclusive lock on `x` as a client that the test can disconnect. */
   ask(
     { ttl = 30_000, wait = 60_000, atLeast, ...asker }: Partial<Asker> & {
       ttl?: number;
@@ -53,7 +53,7 @@ class LockBench extends SessionBench {
     return { lock, leave: () => client.abort() };
   }
 
-  /** Nothing is held, waited for or open; HTTP knows of nothing. */
+  /** Asserts that no lock, waiter or session remains. */
   async checkEmpty(): Promise<void> {
     // Sessions end in a microtask after their last lock.
     await Promise.resolve();
@@ -68,12 +68,12 @@ function refusedAs(code: string): (error: unknown) => boolean {
   return (error) => error instanceof Refusal && error.error.code === code;
 }
 
-Deno.test("[H-7] acquire gives back a lock whose client left in the very moment of its grant", async () => {
+Deno.test("[H-7] acquire releases a lock whose client disconnects as it is granted", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());
   bench.acquire(holder, 1);
   const { lock, leave } = bench.ask();
-  // Within one turn of the event loop: the grant, and then the news that the client had left.
+  // The grant and the disconnect happen in the same event loop iteration.
   holder.do({ id: 2, op: "release", lock: 1 });
   equal(bench.store.lockCount, 1);
   leave();
@@ -82,7 +82,7 @@ Deno.test("[H-7] acquire gives back a lock whose client left in the very moment 
   await bench.checkEmpty();
 });
 
-Deno.test("[H-7] acquire hears of a client that left while the grant was on its way to be told", async () => {
+Deno.test("[H-7] acquire detects a disconnect between the grant and the response", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());
   bench.acquire(holder, 1);
@@ -94,7 +94,7 @@ Deno.test("[H-7] acquire hears of a client that left while the grant was on its 
   await bench.checkEmpty();
 });
 
-Deno.test("[H-7] acquire of a client that has left already takes nothing", async () => {
+Deno.test("[H-7] acquire takes no lock for a client that has already disconnected", async () => {
   using bench = new LockBench();
   const left = AbortSignal.abort();
   const { lock } = bench.ask({ signal: left });
@@ -102,7 +102,7 @@ Deno.test("[H-7] acquire of a client that has left already takes nothing", async
   await bench.checkEmpty();
 });
 
-/** Lets the store answer no search in its journals by itself, as while a file server is away. */
+/** Stalls the store's journal searches, as during a file server outage. */
 function holdSearches({ store }: LockBench) {
   const searches: { readonly isWanted: (() => boolean) | undefined; findNothing(): void }[] = [];
   Object.defineProperty(store, "savesSessions", { value: true });
@@ -112,7 +112,7 @@ function holdSearches({ store }: LockBench) {
   return searches;
 }
 
-Deno.test("[I-17] [I-11] a request does not wait for the journals beyond its time, nor when its client has left", async () => {
+Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout or disconnect", async () => {
   using bench = new LockBench();
   const searches = holdSearches(bench);
   const [caller, client] = [OPEN_ACCESS, new AbortController()];
@@ -123,7 +123,7 @@ Deno.test("[I-17] [I-11] a request does not wait for the journals beyond its tim
   client.abort();
   await rejects(within("the end", leaving), refusedAs("STORE_UNAVAILABLE"));
   equal(searches[0]?.isWanted?.(), false);
-  // One that was dropped has not looked: the next request has a search of its own.
+  // A skipped search has no result, so the next request starts a new one.
   searches[0]?.findNothing();
   const next = bench.locks.foundBy({ caller }, "job");
   equal(searches.length, 2);
@@ -132,7 +132,7 @@ Deno.test("[I-17] [I-11] a request does not wait for the journals beyond its tim
   await bench.checkEmpty();
 });
 
-Deno.test("[I-17] the time of a search in the journals is part of the wait", async () => {
+Deno.test("[I-17] a journal search counts against the wait time", async () => {
   using bench = new LockBench();
   bench.acquire(bench.open(new Ear()), 1);
   const { lock } = bench.ask({ wait: 5_000, waitedMs: 4_000 });
@@ -140,13 +140,13 @@ Deno.test("[I-17] the time of a search in the journals is part of the wait", asy
   await rejects(within("the refusal", lock), refusedAs("TIMEOUT"));
 });
 
-Deno.test("[H-7] unsent gives back a lock that its client was not told of", async () => {
+Deno.test("[H-7] an undelivered grant is released", async () => {
   using bench = new LockBench();
   bench.locks.unsent(await bench.ask().lock);
   await bench.checkEmpty();
 });
 
-Deno.test("[H-9] unsent keeps a lock that its client can ask for again", async () => {
+Deno.test("[H-9] an undelivered grant is kept if it has an idempotency key", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k" }).lock;
   bench.locks.unsent(lock);
@@ -156,8 +156,8 @@ Deno.test("[H-9] unsent keeps a lock that its client can ask for again", async (
 });
 
 for (const atLeast of [undefined, 10_000]) {
-  const outcome = atLeast ? "is kept if its name would stay taken" : "leaves nothing";
-  Deno.test(`[H-7] [H-9] a grant to a client that has just left ${outcome}, and can be asked for again`, async () => {
+  const outcome = atLeast ? "is kept if it has a minimum hold" : "is released";
+  Deno.test(`[H-7] [H-9] a grant to a disconnected client ${outcome}, and can be retried`, async () => {
     using bench = new LockBench();
     const holder = bench.open(new Ear());
     bench.acquire(holder, 1);
@@ -168,13 +168,13 @@ for (const atLeast of [undefined, 10_000]) {
     await Promise.allSettled([lock]);
     equal(bench.locks.size, atLeast ? 1 : 0);
     const again = await within("the repetition", bench.ask(asked).lock);
-    // Once it was answered, its client may work under it.
+    // Once a response has been sent, the client may be relying on the lock.
     await Promise.allSettled([bench.ask({ ...asked, signal: AbortSignal.abort() }).lock]);
     equal(await bench.ask(asked).lock, again);
   });
 }
 
-Deno.test("[H-9] [H-52] a request that is repeated from another host, its labels in another order, finds its lock", async () => {
+Deno.test("[H-9] [H-52] a retry from another host with reordered labels finds its lock", async () => {
   using bench = new LockBench();
   const { signal } = new AbortController();
   const command = { id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0, ttl: 1_000 } as const;
@@ -187,7 +187,7 @@ Deno.test("[H-9] [H-52] a request that is repeated from another host, its labels
   await rejects(ask("192.0.2.1", { a: "2", b: "1" }), refusedAs("BAD_REQUEST"));
 });
 
-Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", async () => {
+Deno.test("[H-9] a retry does not get a lock whose release is pending", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k" }).lock;
   const release = bench.store.release.bind(bench.store);
@@ -200,14 +200,14 @@ Deno.test("[H-9] a repetition gets no lock whose release is not answered yet", a
   await bench.checkEmpty();
 });
 
-Deno.test("[H-9] a wait goes on while one of its clients is there", async () => {
+Deno.test("[H-9] a wait continues while any of its retries is connected", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());
   bench.acquire(holder, 1);
   const asks = ["one", "two", "three"].map(() => bench.ask({ idempotencyKey: "k" }));
   asks[0]?.leave();
   asks[2]?.leave();
-  // Else any number of them would stay in memory.
+  // Otherwise disconnected requests would accumulate in memory.
   await rejects(within("the end of a request that has left", asks[0]!.lock), refusedAs("CANCELLED"));
   equal(bench.store.waiterCount, 1);
   holder.do({ id: 2, op: "release", lock: 1 });
@@ -218,7 +218,7 @@ Deno.test("[H-9] a wait goes on while one of its clients is there", async () => 
   await bench.checkEmpty();
 });
 
-Deno.test("[H-9] a wait that is given up and asked for again at once is one wait for all repetitions", async () => {
+Deno.test("[H-9] immediate retries of an abandoned wait share one new wait", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());
   bench.acquire(holder, 1);
@@ -236,7 +236,7 @@ Deno.test("[H-9] a wait that is given up and asked for again at once is one wait
   await bench.checkEmpty();
 });
 
-Deno.test("[H-9] a key is for one caller: another one gets a lock of its own, or none", async () => {
+Deno.test("[H-9] idempotency keys are scoped to their subject", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k" }).lock;
   const other = bench.ask({
@@ -248,7 +248,7 @@ Deno.test("[H-9] a key is for one caller: another one gets a lock of its own, or
   await bench.locks.release(lock);
 });
 
-Deno.test("[H-9] a key is forgotten some time after its lock has ended, and not before", async () => {
+Deno.test("[H-9] an idempotency key is remembered for the retention period after a release", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k", ttl: 1_000 }).lock;
   bench.pass(1_000);
@@ -263,7 +263,7 @@ Deno.test("[H-9] a key is forgotten some time after its lock has ended, and not 
   await bench.checkEmpty();
 });
 
-Deno.test("[H-6] a lock whose time is over takes its session with it, and calls whoever cares", async () => {
+Deno.test("[H-6] an expired lock closes its session and calls onEnd", async () => {
   using bench = new LockBench();
   let ended = 0;
   const lock = await bench.ask({ ttl: 1_000, onEnd: () => ended++ }).lock;
@@ -280,7 +280,7 @@ Deno.test("[H-6] a lock whose time is over takes its session with it, and calls 
   await bench.checkEmpty();
 });
 
-Deno.test("[H-6] a request whose lock is released before it is carried out is answered by NOT_HELD", async () => {
+Deno.test("[H-6] a request fails with NOT_HELD if its lock is released first", async () => {
   using bench = new LockBench();
   const lock = await bench.ask().lock;
   await bench.locks.release(lock);
@@ -288,7 +288,7 @@ Deno.test("[H-6] a request whose lock is released before it is carried out is an
   throws(() => lock.session.ask("renewed", { op: "renew", lock: lock.request }), refusedAs("NOT_HELD"));
 });
 
-Deno.test("[H-8] find tells a wrong key, a missing one and a lock that is not there apart", async () => {
+Deno.test("[H-8] find distinguishes a wrong key, a missing key and an unknown lock", async () => {
   using bench = new LockBench();
   const lock = await bench.ask().lock;
   const find = (id: string, key: string | null = null) => bench.locks.find(id, { key, caller: OPEN_ACCESS });
@@ -298,7 +298,7 @@ Deno.test("[H-8] find tells a wrong key, a missing one and a lock that is not th
   await rejects(find(`${lock.session.id}.2`, bench.locks.keyOf(lock)), refusedAs("NOT_HELD"));
 });
 
-Deno.test("[H-8] find does not give a lock that is waited for", async () => {
+Deno.test("[H-8] find does not return a pending lock", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());
   bench.acquire(holder, 1);
@@ -314,7 +314,7 @@ Deno.test("[H-8] find does not give a lock that is waited for", async () => {
   await rejects(lock, Refusal);
 });
 
-Deno.test("[H-15] acquire says DRAINING when the daemon ends the session of a lock just granted", async () => {
+Deno.test("[H-15] acquire fails with DRAINING if the session is closed right after the grant", async () => {
   using bench = new LockBench();
   const holder = bench.open(new Ear());
   bench.acquire(holder, 1);
@@ -325,7 +325,7 @@ Deno.test("[H-15] acquire says DRAINING when the daemon ends the session of a lo
   await bench.checkEmpty();
 });
 
-Deno.test("[H-15] a lock that outlives its daemon is released to the last, and waits for it get nothing", async () => {
+Deno.test("[H-15] a persistent lock can be released during a drain, and is not granted to waiters", async () => {
   using bench = new LockBench();
   Object.defineProperty(bench.store, "savesSessions", { value: true });
   const lock = await bench.ask().lock;
@@ -337,7 +337,7 @@ Deno.test("[H-15] a lock that outlives its daemon is released to the last, and w
   await bench.checkEmpty();
 });
 
-Deno.test("[H-6] [P-18] expiresInMs is what is left of a lock's time, and no more than the store vouches for", async () => {
+Deno.test("[H-6] [P-18] expiresInMs is the remaining TTL, capped by the lease validity", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ ttl: 30_000 }).lock;
   const { expires } = await lock.granted;
@@ -351,7 +351,7 @@ Deno.test("[H-6] [P-18] expiresInMs is what is left of a lock's time, and no mor
 
 const SECRET = new Uint8Array(32).fill(7);
 
-Deno.test("[H-8] LockKeys gives each session a key of its own, always the same", () => {
+Deno.test("[H-8] LockKeys derives a distinct, stable key for each session", () => {
   const keys = new LockKeys(SECRET);
   match(keys.keyOf("s1"), /^[A-Za-z0-9_-]{32}$/);
   equal(keys.keyOf("s1"), new LockKeys(SECRET.slice()).keyOf("s1"));
@@ -359,7 +359,7 @@ Deno.test("[H-8] LockKeys gives each session a key of its own, always the same",
   notEqual(keys.keyOf("s1"), new LockKeys(new Uint8Array(32)).keyOf("s1"));
 });
 
-Deno.test("[H-8] LockKeys takes a key for its own session alone", () => {
+Deno.test("[H-8] LockKeys accepts a key only for its own session", () => {
   const keys = new LockKeys(SECRET);
   const key = keys.keyOf("s1");
   equal(keys.fits("s1", key), true);
@@ -370,12 +370,12 @@ Deno.test("[H-8] LockKeys takes a key for its own session alone", () => {
   equal(isSameText("ä", "ä"), true);
 });
 
-Deno.test("[H-8] LockKeys shows no secret to a log", () => {
+Deno.test("[H-8] LockKeys does not expose its secret when logged", () => {
   equal(/7, 7|BwcH/.test(inspect(new LockKeys(SECRET), { showHidden: true, depth: 9 })), false);
   equal(JSON.stringify(new LockKeys(SECRET)), "{}");
 });
 
-Deno.test("[H-9] Replays finds what lives, and what has ended for a while", () => {
+Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
   const replays = new Replays<string>({ endedMax: 10 });
   equal(replays.find("k", 0), undefined);
   replays.begin("k", "asked", "lock");
@@ -387,7 +387,7 @@ Deno.test("[H-9] Replays finds what lives, and what has ended for a while", () =
   equal(replays.size, 0);
 });
 
-Deno.test("[H-9] Replays forgets what was refused at once", () => {
+Deno.test("[H-9] IdempotencyKeys forgets a rejected request immediately", () => {
   const replays = new Replays<string>({ endedMax: 10 });
   replays.begin("k", "asked", "lock");
   replays.forget("k");
@@ -397,7 +397,7 @@ Deno.test("[H-9] Replays forgets what was refused at once", () => {
   throws(() => replays.begin("k", "asked", "third"), AssertionError);
 });
 
-Deno.test("[H-9] Replays keeps so many that have ended, the youngest, and all that live", () => {
+Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active ones", () => {
   for (const endedMax of [0, 1, 3]) {
     const replays = new Replays<number>({ endedMax });
     for (let key = 0; key < 10; key++) replays.begin(`${key}`, "asked", key);
@@ -408,7 +408,7 @@ Deno.test("[H-9] Replays keeps so many that have ended, the youngest, and all th
   }
 });
 
-Deno.test("[H-9] [I-11] Replays keeps the key of one client, however many another one uses", () => {
+Deno.test("[H-9] [I-11] IdempotencyKeys does not let one client evict another's only key", () => {
   const replays = new Replays<string>({ endedMax: 10 });
   const end = (key: string, account: string) => {
     replays.begin(key, "asked", "lock");

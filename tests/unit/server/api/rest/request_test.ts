@@ -1,4 +1,4 @@
-// Which web pages may ask, and what they see of the answers.
+// Cross-site request protection and CORS.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { PageGuard } from "../../../../../server/api/rest/request.ts";
 import { startDaemon, temporaryDirectory } from "../../../../support/daemon.ts";
@@ -7,8 +7,7 @@ import { RestPeer } from "../../../../support/rest_peer.ts";
 const APP = "https://app.example";
 
 /**
- * What a browser, or a program, sends: host and other headers; and whether it is answered by a daemon that
- * lets strangers in, and by one that does not.
+ * Each case has a description, request headers, and whether it is accepted with and without anonymous access.
  */
 const REQUESTS: readonly (readonly [
   what: string,
@@ -16,11 +15,11 @@ const REQUESTS: readonly (readonly [
   open: boolean,
   guarded: boolean,
 ])[] = [
-  ["a program", { host: "127.0.0.1:13124" }, true, true],
-  ["a program, by name", { host: "localhost:13124" }, true, true],
-  ["a program, by IPv6", { host: "[::1]:13124" }, true, true],
-  ["a program, by the host that was configured", { host: "Locks.Internal:13124" }, true, true],
-  ["a program that says no more than the address", { host: "127.0.0.1" }, true, true],
+  ["a non-browser client", { host: "127.0.0.1:13124" }, true, true],
+  ["a non-browser client, by name", { host: "localhost:13124" }, true, true],
+  ["a non-browser client, by IPv6", { host: "[::1]:13124" }, true, true],
+  ["a non-browser client, by the host that was configured", { host: "Locks.Internal:13124" }, true, true],
+  ["a Host header without a port", { host: "127.0.0.1" }, true, true],
   ["our own page", { host: "localhost:13124", origin: "http://localhost:13124" }, true, true],
   ["our own page through a proxy with TLS", { host: "app.example", origin: APP }, true, true],
   ["an allowed page", { host: "127.0.0.1:13124", origin: APP }, true, true],
@@ -45,26 +44,26 @@ const REQUESTS: readonly (readonly [
     false,
     false,
   ],
-  ["a page without an origin of its own", { host: "127.0.0.1:13124", origin: "null" }, false, false],
+  ["an opaque origin", { host: "127.0.0.1:13124", origin: "null" }, false, false],
   [
-    "a page whose name points at us",
+    "a DNS rebinding page",
     { host: "evil.example:13124", origin: "http://evil.example:13124" },
     false,
     true,
   ],
-  ["a fetch of a page whose name points at us", { host: "evil.example:13124" }, false, true],
+  ["a DNS rebinding fetch without Origin", { host: "evil.example:13124" }, false, true],
   ["a name that only looks like an address", { host: "127.0.0.1.evil.example" }, false, true],
   ["a name that ends like localhost", { host: "evillocalhost:13124" }, false, true],
   ["a name below localhost", { host: "locks.localhost:13124" }, true, true],
-  ["no name at all", { host: "" }, false, true],
+  ["an empty Host header", { host: "" }, false, true],
   [
-    "an image of another site",
+    "a cross-site image",
     { host: "127.0.0.1:1", "sec-fetch-site": "cross-site", "sec-fetch-mode": "no-cors" },
     false,
     false,
   ],
   [
-    "a script of a neighbour",
+    "a same-site script",
     { host: "localhost:1", "sec-fetch-site": "same-site", "sec-fetch-mode": "no-cors" },
     false,
     false,
@@ -90,7 +89,7 @@ const REQUESTS: readonly (readonly [
 ];
 
 for (const [what, headers, open, guarded] of REQUESTS) {
-  Deno.test(`[P-85] PageGuard ${open ? "answers" : "refuses"} ${what}${open === guarded ? "" : ", unless all need an access key"}`, () => {
+  Deno.test(`[P-85] OriginGuard ${open ? "accepts" : "rejects"} ${what}${open === guarded ? "" : ", unless access keys are required"}`, () => {
     for (const [admitsStrangers, answered] of [[true, open], [false, guarded]] as const) {
       const guard = new PageGuard({
         origins: [APP],
@@ -105,7 +104,7 @@ for (const [what, headers, open, guarded] of REQUESTS) {
   });
 }
 
-Deno.test("[P-85] PageGuard answers a program that names no host, and shows what it refuses in one line", () => {
+Deno.test("[P-85] OriginGuard accepts a request without a Host header, and keeps its errors on one line", () => {
   const guard = new PageGuard({
     origins: [],
     host: "localhost",
@@ -114,10 +113,10 @@ Deno.test("[P-85] PageGuard answers a program that names no host, and shows what
   });
   equal(guard.refusal(new Headers()), undefined);
   const refusal = guard.refusal(new Headers({ host: `${"a".repeat(60)}.${"b".repeat(60)}.example` }));
-  match(refusal?.message ?? "", /^Cannot answer a request to "a{60}\.b{39}": want/);
+  match(refusal?.message ?? "", /^Host "a{60}\.b{39}" is not allowed\. Use/);
 });
 
-Deno.test("PageGuard lets an origin of no page of its own in only when it is told so", () => {
+Deno.test("OriginGuard accepts an opaque origin only if it is explicitly allowed", () => {
   const guard = new PageGuard({
     origins: ["null"],
     host: "localhost",
@@ -127,7 +126,7 @@ Deno.test("PageGuard lets an origin of no page of its own in only when it is tol
   equal(guard.refusal(new Headers({ host: "x", origin: "null" })), undefined);
 });
 
-Deno.test("[P-85] PageGuard takes every host beyond loopback, and pages of other origins nowhere", () => {
+Deno.test("[P-85] OriginGuard accepts any host on a non-loopback address, but still rejects foreign origins", () => {
   const guard = new PageGuard({
     origins: [],
     host: "0.0.0.0",
@@ -139,14 +138,14 @@ Deno.test("[P-85] PageGuard takes every host beyond loopback, and pages of other
   equal(ask({ host: "distrilock:13124", origin: "https://evil.example" })?.code, "DENIED");
 });
 
-/** Asks a daemon that allows the pages of {@link APP}. */
+/** Runs `work` against a daemon that allows the origin {@link APP}. */
 async function withPages(work: (peer: RestPeer, own: string) => Promise<void>): Promise<void> {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--allow-origin", APP, "--api-key", "k3y"]);
   await work(new RestPeer(daemon), `http://127.0.0.1:${daemon.httpPort}`);
 }
 
-Deno.test("[H-4] pages of allowed origins see every answer, refusals and other dialects too", () =>
+Deno.test("[H-4] allowed origins get CORS headers on all responses, including errors", () =>
   withPages(async (peer) => {
     const lines: readonly [line: string, status: number][] = [
       ["GET /v1/status", 200],
@@ -168,7 +167,7 @@ Deno.test("[H-4] pages of allowed origins see every answer, refusals and other d
     }
   }));
 
-Deno.test("[H-4] a preflight of an allowed origin is answered, whatever it asks for", () =>
+Deno.test("[H-4] a preflight from an allowed origin always succeeds", () =>
   withPages(async (peer) => {
     const answer = await peer.ask("OPTIONS /v1/locks", {
       headers: { origin: APP, "access-control-request-method": "POST" },
@@ -184,7 +183,7 @@ Deno.test("[H-4] a preflight of an allowed origin is answered, whatever it asks 
     deepEqual([plain.status, plain.headers.get("allow")], [204, "POST, OPTIONS"]);
   }));
 
-Deno.test("[H-4] what only looks like an allowed origin is refused", () =>
+Deno.test("[H-4] lookalikes of an allowed origin are rejected", () =>
   withPages(async (peer, own) => {
     const origins = [
       `${APP}.evil`,
@@ -203,7 +202,7 @@ Deno.test("[H-4] what only looks like an allowed origin is refused", () =>
     }
   }));
 
-Deno.test("[H-4] a program, and a page of the daemon itself, need no allowed origin", () =>
+Deno.test("[H-4] non-browser and same-origin requests need no --allow-origin", () =>
   withPages(async (peer, own) => {
     for (const headers of [{}, { origin: own }]) {
       const answer = await peer.ask("GET /v1/status", { headers });

@@ -3,7 +3,6 @@
  *
  * @module
  */
-// What comes of asking the kernel whether a lock is held, when it cannot be asked.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
@@ -27,13 +26,13 @@ import type { SessionId } from "../../../../../server/store/store.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import type { CallKind } from "../../../../support/faulty_files.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
-// The suite of stores over the local arbiter, and over the one for NFS on local files, with its worker in
-// this thread.
+// Runs the store suite with the local arbiter, and with the NFS arbiter on local files with an in-thread
+// worker.
 import { severalDaemonsSuite } from "../../../../support/several_daemons_suite.ts";
 import { slowTest } from "../../../../support/short_run.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
-/** Converts lock 1 without a wait; returns the type of the answer, or its code. */
+/** Converts lock 1 without waiting, and returns the response type or error code. */
 function tryToConvert(bench: StoreBench, daemon: BenchDaemon, mode: Mode): string | undefined {
   const request = 100 + daemon.effects.length;
   daemon.store.convert({ session: "s" as SessionId, request, lock: 1, mode, waitMs: 0 }, bench.nowMs);
@@ -42,7 +41,7 @@ function tryToConvert(bench: StoreBench, daemon: BenchDaemon, mode: Mode): strin
   return answer?.type === "refused" ? answer.code : answer?.type;
 }
 
-/** A new daemon's view on which modes it could be given now. */
+/** Returns the modes that a new daemon could acquire now. */
 function possible(daemon: BenchDaemon, firstId: number): Mode[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
@@ -51,7 +50,7 @@ function possible(daemon: BenchDaemon, firstId: number): Mode[] {
   });
 }
 
-Deno.test("[P-101] whether work is due is known without a lock, so that who tries keeps nobody out", () => {
+Deno.test("[P-101] checking whether work is due takes no lock and blocks nobody", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   equal(other.store.knownValue("x"), undefined);
@@ -60,12 +59,12 @@ Deno.test("[P-101] whether work is due is known without a lock, so that who trie
   deepEqual(other.store.knownValue("x"), { text: "done", valid: false });
   one.release(1);
   for (const { store } of [one, other]) deepEqual(store.knownValue("x"), { text: "done", valid: true });
-  // Whoever deletes the file wants the work to be done again.
+  // Deleting the file makes the work due again.
   Deno.removeSync(bench.path("x.lck"));
   for (const { store } of [one, other]) equal(store.knownValue("x"), undefined);
 });
 
-Deno.test("[P-22] two daemons hold all 36 pairs of modes as the matrix says", () => {
+Deno.test("[P-22] two daemons follow the compatibility matrix for all 36 mode pairs", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   let id = 0;
@@ -84,26 +83,26 @@ Deno.test("[P-22] two daemons hold all 36 pairs of modes as the matrix says", ()
   equal(id, 36);
 });
 
-Deno.test("[P-13] the locks of a session that had very many are free at once here, and soon at other daemons", () => {
+Deno.test("[P-13] a bulk release takes effect immediately on its daemon, and soon on others", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   const names = Array.from({ length: 700 }, (_, index) => `n${index}`);
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
   one.end();
-  // A claim that was to be given up is not taken for one that is needed.
+  // A claim queued for release must not be mistaken for one in use.
   one.grant(1, "PR", { name: "n699", session: "next" });
   other.grant(1, "PR", { name: "n699" });
   bench.pass(4);
   names.slice(0, 699).forEach((name, index) => other.grant(index + 2, "EX", { name }));
 });
 
-Deno.test("[P-22] a claim that moves between any two sets of modes keeps out exactly what is held", () => {
+Deno.test("[P-22] a claim excludes exactly the right modes after any transition", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   let id = 0;
   for (const first of MODES) {
     for (const second of MODES) {
-      // Held one after the other (where they conflict the second waits), and together where they may.
+      // Conflicting modes are held in sequence, and compatible modes together.
       const [a, b] = [++id, ++id];
       one.grant(a, first, { session: "a" });
       const together = one.acquire(b, second, { session: "b", waitMs: Infinity })?.type === "granted";
@@ -126,7 +125,7 @@ Deno.test("[P-22] a claim that moves between any two sets of modes keeps out exa
   }
 });
 
-Deno.test("[P-22] a claim stays whole while the stronger of two locks goes and comes", () => {
+Deno.test("[P-22] a claim has no gap while the stronger of two locks is released and reacquired", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   let id = 0;
@@ -139,7 +138,7 @@ Deno.test("[P-22] a claim stays whole while the stronger of two locks goes and c
   }
 });
 
-Deno.test("[P-24] [P-22] a session waits for a lock of another daemon and gets it soon after its release", () => {
+Deno.test("[P-24] [P-22] a waiter is granted soon after another daemon releases the lock", () => {
   for (const held of MODES) {
     for (const wanted of MODES.filter((mode) => !friends(held, mode))) {
       using bench = new StoreBench();
@@ -168,7 +167,7 @@ Deno.test("a session gets the lock of a daemon that was killed", () => {
   ok((other.grants()[0]?.token ?? 0) > token);
 });
 
-Deno.test("[P-23] [P-27] a wait for another daemon ends in time, and leaves nothing behind", () => {
+Deno.test("[P-23] [P-27] a wait for another daemon times out and leaks nothing", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
@@ -186,7 +185,7 @@ Deno.test("[P-23] [P-27] a wait for another daemon ends in time, and leaves noth
   one.grant(2, "EX");
 });
 
-Deno.test("[P-13] the end of a session lets another daemon in", () => {
+Deno.test("[P-13] closing a session frees its locks for other daemons", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "PR");
@@ -196,7 +195,7 @@ Deno.test("[P-13] the end of a session lets another daemon in", () => {
   bench.until(() => other.holds(1), RETRY_MS_MAX + 1);
 });
 
-Deno.test("[P-40] who tells the strongest mode that other daemons hold", () => {
+Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
   using bench = new StoreBench();
   const [one, other, third, observer] = [bench.daemon(), bench.daemon(), bench.daemon(), bench.daemon()];
   equal(observer.outside(), null);
@@ -225,7 +224,7 @@ Deno.test("[P-40] who tells the strongest mode that other daemons hold", () => {
   }
 });
 
-Deno.test("NL needs no lock of the kernel and is granted whatever others hold", () => {
+Deno.test("NL needs no kernel lock and is always granted", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
@@ -234,7 +233,7 @@ Deno.test("NL needs no lock of the kernel and is granted whatever others hold", 
   other.release(1);
 });
 
-Deno.test("a daemon that is stopped within a transaction of the ledger delays others, and costs them nothing", () => {
+Deno.test("a daemon paused in a ledger transaction only delays other daemons", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   daemon.grant(1, "CR");
@@ -250,7 +249,7 @@ Deno.test("a daemon that is stopped within a transaction of the ledger delays ot
 });
 
 for (const over of ["local", "nfs"] as const) {
-  Deno.test(`a try is told when a stopped daemon keeps the ledger, and does not block its own (${over})`, () => {
+  Deno.test(`a try-lock reports a stuck ledger without blocking its daemon (${over})`, () => {
     using bench = new StoreBench();
     const daemon = bench.daemon({ over });
     daemon.grant(1, "CR");
@@ -263,7 +262,7 @@ for (const over of ["local", "nfs"] as const) {
     const answer = daemon.acquire(4, "EX", { name: "new" });
     ok(answer?.type === "refused");
     equal(answer.code, "STORE_UNAVAILABLE");
-    ok(answer.message.endsWith("ledger locked; it may be paused or cut off"), answer.message);
+    ok(answer.message.endsWith("ledger locked. It may be paused or disconnected."), answer.message);
     ok(daemon.calls.calls - before < 20, "the ledger is not waited for");
     bench.libc.close(fd);
     bench.until(() => daemon.holds(3), 1_000);
@@ -271,10 +270,8 @@ for (const over of ["local", "nfs"] as const) {
 }
 
 /**
- * Daemons that want the same names all the time take turns.
- *
- * Sessions of one daemon that hold a lock for some ms, again and again, and always have a next request in the
- * queue.
+ * Generates constant load for fairness tests: sessions of one daemon that repeatedly hold a lock for a few
+ * milliseconds, with the next request always queued.
  */
 class Crowd {
   readonly #bench: StoreBench;
@@ -282,7 +279,7 @@ class Crowd {
   readonly #mode: Mode;
   readonly #holdMs: number;
   readonly #people: { readonly session: string; id: number; sinceMs: number }[] = [];
-  /** How many locks they had. */
+  /** The number of grants so far. */
   served = 0;
 
   constructor(bench: StoreBench, daemon: BenchDaemon, { mode, holdMs = 3, size = 3 }: {
@@ -292,7 +289,7 @@ class Crowd {
   }) {
     [this.#bench, this.#daemon, this.#mode, this.#holdMs] = [bench, daemon, mode, holdMs];
     for (let index = 0; index < size; index++) {
-      // Each begins at another moment: with shared locks one of them holds at any time.
+      // Stagger the sessions, so that a shared lock always has a holder.
       this.#people.push({ session: `${mode}${index}`, id: 0, sinceMs: index - holdMs });
     }
   }
@@ -353,12 +350,12 @@ slowTest("three daemons with endless waiters all keep getting the lock", () => {
   }
 });
 
-Deno.test("a client that locks a name again at once lets another daemon go first", () => {
+Deno.test("a client that relocks immediately yields to a waiting daemon", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
   other.wait(1, "EX");
-  // By now it tries rarely.
+  // The waiter's backoff has grown by now.
   bench.pass(200);
   one.release(1);
   one.wait(2, "EX");
@@ -367,7 +364,7 @@ Deno.test("a client that locks a name again at once lets another daemon go first
   bench.until(() => one.holds(2), LEAVE_MS);
 });
 
-Deno.test("readers of two daemons that relieve each other do not starve a writer of a third one", () => {
+Deno.test("overlapping readers on two daemons do not starve a writer on a third", () => {
   using bench = new StoreBench();
   const readers = [bench.daemon(), bench.daemon()].map((daemon) =>
     new Crowd(bench, daemon, { mode: "PR", holdMs: 5 })
@@ -387,7 +384,7 @@ Deno.test("readers of two daemons that relieve each other do not starve a writer
   }
 });
 
-Deno.test("a daemon whose lasting lock is in nobody's way still gives up the rest of its claim in turn", () => {
+Deno.test("a daemon with a long-lived compatible lock still yields the rest of its claim", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "CR", { session: "lasting" });
@@ -402,7 +399,7 @@ Deno.test("a daemon whose lasting lock is in nobody's way still gives up the res
   ok(one.holds(1, "lasting"));
 });
 
-Deno.test("[P-23] a daemon whose turn is over still grants what is in nobody's way", () => {
+Deno.test("[P-23] a daemon past its time slice still grants locks that block no waiter", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "PW");
@@ -433,7 +430,7 @@ Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while
 });
 
 for (const over of ["local", "nfs"] as const) {
-  Deno.test(`[P-23] a reader does not join one at another daemon while a writer waits at a third (${over})`, () => {
+  Deno.test(`[P-23] a reader does not join another daemon's reader while a third daemon's writer waits (${over})`, () => {
     using bench = new StoreBench();
     const [one, other, writer] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
     one.grant(1, "PR");
@@ -444,7 +441,7 @@ for (const over of ["local", "nfs"] as const) {
     ok(!other.holds(1));
     one.release(1);
     bench.until(() => writer.holds(1) || other.holds(1), 1_000);
-    // There is no common queue.
+    // Daemons do not share a queue.
     const [first, second] = writer.holds(1) ? [writer, other] : [other, writer];
     first.release(1);
     bench.until(() => second.holds(1), 1_000);
@@ -452,7 +449,7 @@ for (const over of ["local", "nfs"] as const) {
 
   for (const reader of ["nowhere", "at its daemon", "at a third daemon"]) {
     for (const newcomers of [0, 1]) {
-      Deno.test(`[P-39] a conversion goes before a wait elsewhere for its lock: a reader ${reader}, ${newcomers} behind (${over})`, () => {
+      Deno.test(`[P-39] a conversion overtakes a remote waiter for its lock: a reader ${reader}, ${newcomers} behind (${over})`, () => {
         using bench = new StoreBench();
         const [one, writer, third] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
         one.grant(1, "CR");
@@ -472,7 +469,7 @@ for (const over of ["local", "nfs"] as const) {
   }
 
   for (const [low, ...waits] of [["CR", "PW"], ["CW", "PR", "CR"], ["PR", "PW", "CR"]] as const) {
-    Deno.test(`[P-39] a lock that converts to ${low} and up again leaves a turn to ${waits} elsewhere (${over})`, () => {
+    Deno.test(`[P-39] a downgrade to ${low} admits a remote ${waits} before the next upgrade (${over})`, () => {
       using bench = new StoreBench();
       const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
       one.grant(1, "EX");
@@ -485,7 +482,7 @@ for (const over of ["local", "nfs"] as const) {
   }
 
   for (const end of ["gives up", "is killed", "leaves a weaker wait behind"]) {
-    Deno.test(`[I-15] a daemon whose holder stays yields to a waiter elsewhere until that ${end} (${over})`, () => {
+    Deno.test(`[I-15] a daemon with a remaining holder yields until the remote waiter ${end} (${over})`, () => {
       using bench = new StoreBench();
       const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
       one.grant(1, "PW");
@@ -504,7 +501,7 @@ for (const over of ["local", "nfs"] as const) {
 }
 
 for (const mode of ["NL", "CR"] as const) {
-  Deno.test(`[I-15] on NFS a try in ${mode} is not refused with a stronger one that is under way`, () => {
+  Deno.test(`[I-15] on NFS, a try-lock in ${mode} does not fail with a stronger concurrent request`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ over: "nfs" }), bench.daemon({ over: "nfs" })];
     one.grant(1, "PW");
@@ -517,7 +514,7 @@ for (const mode of ["NL", "CR"] as const) {
   });
 }
 
-Deno.test("[P-53] a daemon that has yielded to a wait that is over tells others of its own waits", () => {
+Deno.test("[P-53] a daemon writes wait notes again once the waiter it yielded to is gone", () => {
   using bench = new StoreBench();
   const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "CR");
@@ -531,7 +528,7 @@ Deno.test("[P-53] a daemon that has yielded to a wait that is over tells others 
   bench.until(() => other.effects.some(({ type }) => type === "yield"), 1_000);
 });
 
-Deno.test("a note of a daemon that died keeps nobody away for long", () => {
+Deno.test("a dead daemon's wait note expires quickly", () => {
   using bench = new StoreBench();
   const [one, dead] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
@@ -545,7 +542,7 @@ Deno.test("a note of a daemon that died keeps nobody away for long", () => {
   one.grant(3, "EX");
 });
 
-Deno.test("a wall clock that is set back while a writer waits does not leave it to the readers", () => {
+Deno.test("a backward clock step does not let readers starve a writer", () => {
   using bench = new StoreBench();
   const readers = new Crowd(bench, bench.daemon(), { mode: "PR", holdMs: 5 });
   const writer = bench.daemon();
@@ -558,7 +555,7 @@ Deno.test("a wall clock that is set back while a writer waits does not leave it 
   }
 });
 
-Deno.test("a note that is old keeps nobody away at all", () => {
+Deno.test("a stale wait note is ignored", () => {
   using bench = new StoreBench();
   const [one, dead, newcomer] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
@@ -569,7 +566,7 @@ Deno.test("a note that is old keeps nobody away at all", () => {
   newcomer.grant(1, "EX");
 });
 
-Deno.test("[P-23] a newcomer that finds the note of a daemon that waits does not keep the lock from it", () => {
+Deno.test("[P-23] a new request defers to a daemon that has left a wait note", () => {
   using bench = new StoreBench();
   const [one, waiting, newcomer] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
@@ -595,7 +592,7 @@ function withFile(check: (libc: Libc, fd: number) => void): void {
   libc.close(fd);
 }
 
-Deno.test("readHolderNote tells others than its writer who has the token that counts", () =>
+Deno.test("readHolderNote returns the current token's holder, except to the note's writer", () =>
   withFile((libc, fd) => {
     equal(readHolderNote(libc, fd, "other"), undefined);
     writeHolderNote(libc, fd, HOLDER, "writer");
@@ -605,7 +602,7 @@ Deno.test("readHolderNote tells others than its writer who has the token that co
     equal(readHolderNote(libc, fd, "other"), undefined);
   }));
 
-Deno.test("readHolderNote tells the owner and the path of a holder whose texts are too long for the file", () =>
+Deno.test("readHolderNote returns the owner and path when the metadata does not fit", () =>
   withFile((libc, fd) => {
     const [owner, path, host] = ["agent 4194304.12345678901", "p".repeat(200), "h".repeat(64)];
     const texts = { client: { name: "first", host }, reason: "r".repeat(256), daemon: `${host}[4194304]` };
@@ -614,7 +611,7 @@ Deno.test("readHolderNote tells the owner and the path of a holder whose texts a
     deepEqual([holder?.owner, holder?.path], [owner, path]);
   }));
 
-Deno.test("readHolderNote takes nothing for a holder that no client could be told of", () =>
+Deno.test("readHolderNote rejects notes that would be invalid on the wire", () =>
   withFile((libc, fd) => {
     for (
       const text of [
@@ -664,7 +661,7 @@ severalDaemonsSuite({
 });
 
 for (const over of ["local", "nfs"] as const) {
-  Deno.test(`[P-40] who and explain call no name free whose file cannot be read (${over})`, () => {
+  Deno.test(`[P-40] who and explain do not report a name as free if its file is unreadable (${over})`, () => {
     for (const [kind, errno] of [["open", "EACCES"], ["read", "EIO"], ["conflicting", "ENOLCK"]] as const) {
       using bench = new StoreBench();
       const [holder, daemon] = [bench.daemon({ over }), bench.daemon({ over })];
@@ -676,7 +673,10 @@ for (const over of ["local", "nfs"] as const) {
       equal(daemon.effects.length, 2);
       for (const said of daemon.effects) {
         ok(said.type === "refused" && said.code === "STORE_UNAVAILABLE", `${kind}: ${JSON.stringify(said)}`);
-        match(said.message, new RegExp(`^Cannot tell who holds x: its file cannot be read, .*${errno}`));
+        match(
+          said.message,
+          new RegExp(`^Cannot determine who holds lock "x": reading its file failed: .*${errno}`),
+        );
       }
       daemon.calls.heal();
       equal(daemon.outside(), "EX");

@@ -1,4 +1,4 @@
-// What an uncontended lock costs in system calls: a budget, so that nobody spends more by accident.
+// System call budgets, which catch accidental slowdowns of the hot path.
 import { Timers } from "../../../../../server/runtime/deadlines.ts";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
@@ -26,7 +26,7 @@ for (
     5_000,
   ]] as const
 ) {
-  Deno.test(`DirectoryStore answers an uncontended lock on an open file in the same turn, with at most four system calls for a session ${who}`, () => {
+  Deno.test(`DirectoryStore grants an uncontended lock on an open file synchronously, with at most four system calls for a session ${who}`, () => {
     for (const mode of MODES) answersWithin(mode, graceMs);
   });
 }
@@ -89,7 +89,7 @@ Deno.test("DirectoryStore.close closes each descriptor once, however often it is
   equal(calls.calls, before);
 });
 
-Deno.test("[P-86] many waits for several names, of which another daemon has one, cost one try at a time", () => {
+Deno.test("[P-86] multi-name waiters blocked by another daemon share a single retry", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   other.grant(1, "EX", { name: "z" });

@@ -1,7 +1,7 @@
 /**
- * Every file call of a scenario fails once in every way, in the manner of SQLite's system call tests.
- * Whatever fails: nobody believes in a lock that the kernel does not hold, or whose grace mark is missing, no
- * lock is left over, every request is answered once.
+ * Injects every kind of failure into every file call of a scenario, like SQLite's system call tests. In each
+ * case, every granted lock must have its kernel lock and grace mark, no lock may leak, and every request must
+ * get exactly one response.
  *
  * @module
  */
@@ -28,26 +28,25 @@ import { STRIDE } from "../../../../support/short_run.ts";
 const ERRORS = ["EINTR", "EAGAIN", "EACCES", "ENOLCK", "EBADF", "EIO", "ENOSPC", "EMFILE"] as const;
 const NAMES = ["x", "y", "z"];
 /**
- * Sessions with a grace, in milliseconds. The mark that one of them leaves by a fault keeps others waiting no
- * longer than the scenario does.
+ * The sessions' grace periods in milliseconds, short enough that a leftover mark expires within the scenario.
  */
 const GRACES: Readonly<Record<string, number>> = { a: 10, b: 20, s: 20 };
 
-/** Two daemons, the first of which has trouble with its files. */
+/** Two daemons, with faults injected into the first. */
 class Trouble implements Disposable {
   readonly bench = new StoreBench();
   readonly calls = new FaultyFiles(this.bench.libc);
   readonly healthy: BenchDaemon;
   troubled!: BenchDaemon;
   #id = 0;
-  /** How much had happened when it was last looked what both believe. */
+  /** The activity count at the last invariant check. */
   #looked = -1;
 
   constructor() {
     this.healthy = this.bench.daemon();
   }
 
-  /** Runs the scenario; false when the troubled daemon could not even start. */
+  /** Runs the scenario. Returns false if the faulty daemon could not start. */
   run(): boolean {
     try {
       this.troubled = this.bench.daemon({ wrap: () => this.calls, idleFilesMax: 1 });
@@ -87,7 +86,7 @@ class Trouble implements Disposable {
     return true;
   }
 
-  /** The trouble is over: all comes right by itself. */
+  /** Stops injecting faults, and asserts that both daemons recover. */
   recover(): void {
     const { bench, healthy, troubled } = this;
     this.calls.heal();
@@ -99,7 +98,7 @@ class Trouble implements Disposable {
     equal(troubled.store.lockCount, 0);
     for (const daemon of [healthy, troubled]) {
       for (const name of NAMES) this.#ask(daemon, "EX", "last", { name });
-      // As long as a daemon leaves a name to others, and then some retries.
+      // Long enough for the fairness backoff plus a few retries.
       this.#pass(LEAVE_MS + 4 * RETRY_MS_MAX);
       for (const name of NAMES) {
         ok(daemon.store.resources.get(name)?.heldModes === MODE_BIT.EX, `${name} can be had in EX`);
@@ -121,7 +120,7 @@ class Trouble implements Disposable {
   #ask(daemon: BenchDaemon, mode: Mode, session: string, { name = "x", waitMs = Infinity } = {}): number {
     const id = ++this.#id;
     daemon.acquire(id, mode, { name, session, waitMs, graceMs: GRACES[session] ?? 0 });
-    // The scenario deletes this file: it has to be there.
+    // The scenario deletes this file, so it must exist.
     if (name === "y") Deno.writeTextFileSync(this.bench.path("y.lck"), "", { append: true });
     this.#believe();
     return id;
@@ -135,12 +134,12 @@ class Trouble implements Disposable {
   #pass(ms: number): void {
     for (let step = 0; step < ms; step++) {
       this.bench.pass(1);
-      // In most milliseconds nobody does anything.
+      // Most steps have no activity and need no check.
       if (this.#happened !== this.#looked) this.#believe();
     }
   }
 
-  /** How many file calls the daemons have made and how much they have said. */
+  /** The total number of file calls and effects so far. */
   get #happened(): number {
     const { healthy, troubled } = this;
     return healthy.calls.calls + healthy.effects.length + troubled.calls.calls + troubled.effects.length;
@@ -152,7 +151,7 @@ class Trouble implements Disposable {
     this.bench.pass(1);
   }
 
-  /** What both believe is possible, and the kernel keeps out what they think it does. */
+  /** Asserts that the daemons' locks are compatible and enforced by the kernel. */
   #believe(): void {
     this.#looked = this.#happened;
     const held: { daemon: BenchDaemon; name: string; mode: Mode; graceMs: number }[] = [];
@@ -214,8 +213,8 @@ class Trouble implements Disposable {
 }
 
 /**
- * Makes call after call fail until the scenario ends before the one that would. Answers the number of the
- * last one that did. In a short run each fault begins at another call, so that together they meet all.
+ * Fails each call in turn until the scenario finishes without reaching the fault, and returns the last failed
+ * call's number. In a short run each fault starts at a different call, so that together they cover all calls.
  */
 function sweep(fault: Fault, offset = 0): number {
   for (let from = 1 + offset % STRIDE;; from += STRIDE) {
@@ -242,14 +241,14 @@ for (const [index, name] of ERRORS.entries()) {
   });
 }
 
-Deno.test("DirectoryStore survives any one file call of which only the answer was lost", () => {
+Deno.test("DirectoryStore survives any one file call that takes effect but reports failure", () => {
   ok(sweep({ errno: ERRNO.EIO, effect: "done" }) > 100);
 });
 
-Deno.test("DirectoryStore survives that all file calls fail from any one on, until they work again", () => {
+Deno.test("DirectoryStore recovers after all file calls fail from any point", () => {
   ok(sweep({ errno: ERRNO.EIO, times: Infinity }) > 100);
 });
 
-Deno.test("DirectoryStore survives that no descriptor is left from any moment on", () => {
+Deno.test("DirectoryStore survives running out of descriptors at any point", () => {
   ok(sweep({ errno: ERRNO.EMFILE, kind: "open", times: Infinity }) >= 4);
 });

@@ -1,6 +1,4 @@
-// A daemon that dies with locks of sessions with a grace: nobody gets what conflicts with them before the
-// graces are over.
-// When a daemon leaves grace marks in its lock files, what they say, and when they go.
+// Grace marks: when they are written and cleared, and that they block conflicting grants after a crash.
 import { deepEqual, equal, match, notDeepEqual, ok, throws } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
@@ -36,7 +34,7 @@ import {
 import { BENCH_START_MS, StoreBench } from "../../../../support/store_bench.ts";
 
 for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX]] as const) {
-  Deno.test(`[I-12] the locks of a killed daemon are kept for the grace of their sessions, all 36 pairs of modes (${over})`, () => {
+  Deno.test(`[I-12] a killed daemon's locks are protected for their grace period, for all 36 mode pairs (${over})`, () => {
     for (const held of MODES) {
       for (const wanted of MODES) {
         using bench = new StoreBench();
@@ -53,7 +51,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     }
   });
 
-  Deno.test(`[I-14] who only tries waits out a grace once, however many other names are used (${over})`, () => {
+  Deno.test(`[I-14] cache pressure does not restart the grace period for try-locks (${over})`, () => {
     for (const limits of [{ idleFilesMax: 2 }, { lockFilesMax: 8 }]) {
       using bench = new StoreBench();
       const [one, other] = [bench.daemon({ over }), bench.daemon({ over, ...limits })];
@@ -71,12 +69,12 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     }
   });
 
-  Deno.test(`[I-14] who only tries waits out a grace once, beside a holder at a third daemon (${over})`, () => {
+  Deno.test(`[I-14] a holder on a third daemon does not restart the grace period for try-locks (${over})`, () => {
     using bench = new StoreBench();
     const [one, other, third] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
     one.grant(1, "PW", GRACED);
     third.grant(1, "CR");
-    // Each has its own slot from now on.
+    // From here on, each daemon has its own slot.
     other.grant(2, "EX", { name: "y" });
     one.kill();
     equal(other.refusal(3, "PW"), "BUSY");
@@ -84,18 +82,18 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     other.grant(4, "PW");
   });
 
-  Deno.test(`[I-14] who only tries, less often than files are kept open, waits out a grace once (${over})`, () => {
+  Deno.test(`[I-14] closing an idle file does not restart the grace period for try-locks (${over})`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
     one.grant(1, "EX", GRACED);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
-    // For longer than a file stays open without a lock.
+    // Longer than the idle file timeout.
     bench.pass(60_000);
     equal(other.acquire(2, "EX")?.type, "granted");
   });
 
-  Deno.test(`[I-12] a mark whose time is not over stays in a file that is closed (${over})`, () => {
+  Deno.test(`[I-12] an unexpired mark survives closing its file (${over})`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ over }), bench.daemon({ over, idleFilesMax: 0 })];
     one.grant(1, "EX", GRACED);
@@ -106,7 +104,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     equal(bench.daemon({ over }).acquire(1, "EX")?.type, "refused");
   });
 
-  Deno.test(`without a grace, or after a release, the next one gets the lock at once (${over})`, () => {
+  Deno.test(`a lock without a grace period, or a released lock, is available immediately (${over})`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
     one.grant(1, "EX", GRACED);
@@ -123,7 +121,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
   });
 }
 
-Deno.test("[I-15] two daemons wait for a grace: the second is not held up by the first one's mark", () => {
+Deno.test("[I-15] when two daemons wait out a grace period, the first one's mark does not delay the second", () => {
   using bench = new StoreBench();
   const [one, early, late] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "EX", GRACED);
@@ -136,7 +134,7 @@ Deno.test("[I-15] two daemons wait for a grace: the second is not held up by the
   bench.until(() => late.holds(1), MARK_RETRY_MS + RETRY_MS_MAX);
 });
 
-Deno.test("[I-12] a daemon that is killed while it waits for a grace leaves the next one to wait anew", () => {
+Deno.test("[I-12] the grace period restarts if the waiting daemon is killed", () => {
   using bench = new StoreBench();
   const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "EX", GRACED);
@@ -147,14 +145,14 @@ Deno.test("[I-12] a daemon that is killed while it waits for a grace leaves the 
   ok(waitedOut(waited(bench, third, 1, "PR")));
 });
 
-Deno.test("[I-12] the mark of a daemon that was killed again is waited for again", () => {
+Deno.test("[I-12] a second crash starts a new grace period", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX", GRACED);
   one.kill();
   ok(waitedOut(waited(bench, other, 1, "EX")));
   other.release(1);
-  // In the slot that the first one had.
+  // Reuse the first daemon's slot.
   bench.nowMs = Math.ceil(bench.nowMs / MARK_SLOTS) * MARK_SLOTS - bench.daemons.length;
   const again = bench.daemon();
   again.grant(1, "EX", GRACED);
@@ -162,7 +160,7 @@ Deno.test("[I-12] the mark of a daemon that was killed again is waited for again
   ok(waitedOut(waited(bench, other, 2, "EX")));
 });
 
-Deno.test("[I-15] a mark that shared locks of others keep from being wiped is waited for once", () => {
+Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waited out only once", () => {
   using bench = new StoreBench();
   const [one, reader, other] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "CW", GRACED);
@@ -184,7 +182,7 @@ Deno.test("[I-15] a mark that shared locks of others keep from being wiped is wa
   equal(reader.acquire(3, "CW")?.type, "refused");
 });
 
-Deno.test("[I-12] a daemon whose slot has the mark of a dead one does not write over it while it counts", () => {
+Deno.test("[I-12] a daemon does not overwrite a dead daemon's valid mark in its slot", () => {
   using bench = new StoreBench();
   const one = bench.daemon();
   one.grant(1, "PR", GRACED);
@@ -203,7 +201,7 @@ Deno.test("[I-12] a daemon whose slot has the mark of a dead one does not write 
   ok(waitedOut(waited(bench, bench.daemon(), 1, "EX")));
 });
 
-Deno.test("[I-7] [I-12] a conversion upward waits for a grace, and the old mode is held meanwhile", () => {
+Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its old mode", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "PW", GRACED);
@@ -218,7 +216,7 @@ Deno.test("[I-7] [I-12] a conversion upward waits for a grace, and the old mode 
   deepEqual(said(bench), [["PR", GRACE_MS]]);
 });
 
-Deno.test("[I-8] of several names none is held while one is kept for a grace", () => {
+Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace period", () => {
   using bench = new StoreBench();
   const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "EX", { ...GRACED, name: "b" });
@@ -232,7 +230,7 @@ Deno.test("[I-8] of several names none is held while one is kept for a grace", (
   bench.until(() => other.holds(1), RETRY_MS_MAX);
 });
 
-Deno.test("[P-40] [P-44] a name that is kept for a client whose daemon has ended: until when, and a break frees it", () => {
+Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees it", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   const token = one.grant(1, "EX", GRACED);
@@ -249,14 +247,14 @@ Deno.test("[P-40] [P-44] a name that is kept for a client whose daemon has ended
     return answer?.type === "refused" ? answer.blockedBy?.[0]?.keptUntil : 0;
   };
   equal(keptUntil(), undefined);
-  match(breakIt(token) ?? "", /: g has it from daemon-0$/);
+  match(breakIt(token) ?? "", /: it is held by g through daemon-0\.$/);
   one.kill();
   keptUntil();
   bench.pass(1_000);
   const untilWallMs = keptUntil() ?? 0;
   const restMs = untilWallMs - bench.wallOffsetMs - bench.nowMs;
   ok(Math.abs(restMs - (GRACE_MS - 1_000)) < 5, `${restMs}`);
-  ok(breakIt(token - 1)?.endsWith(`and it is kept until ${new Date(untilWallMs).toISOString()}`));
+  ok(breakIt(token - 1)?.endsWith(`(minimum hold until ${new Date(untilWallMs).toISOString()}).`));
   equal(breakIt(token), "broken");
   other.release((other.grant(++id, "EX"), id));
   deepEqual(said(bench), []);
@@ -264,7 +262,7 @@ Deno.test("[P-40] [P-44] a name that is kept for a client whose daemon has ended
   equal(other.verified(1, "g"), undefined);
 });
 
-Deno.test("[P-44] a break ends the lock that is held here, and that of a daemon that has ended, at once", () => {
+Deno.test("[P-44] one break ends both a local lock and an abandoned lock", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   const token = one.grant(1, "PR", GRACED);
@@ -277,7 +275,7 @@ Deno.test("[P-44] a break ends the lock that is held here, and that of a daemon 
   other.grant(10, "EX");
 });
 
-Deno.test("[P-23] [P-40] a wait for a grace ends in time, tells who held, and leaves nothing behind", () => {
+Deno.test("[P-23] [P-40] a wait during a grace period times out, names the holder, and leaks nothing", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX", GRACED);
@@ -299,7 +297,7 @@ Deno.test("[P-23] [P-40] a wait for a grace ends in time, tells who held, and le
   equal(bench.daemon().outside(), "PR");
 });
 
-Deno.test("[I-15] whoever only tries, now and then, gets the lock when the grace is over", () => {
+Deno.test("[I-15] an occasional try-lock succeeds once the grace period has expired", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   const graceMs = 6 * IDLE_FILE_MS;
@@ -315,7 +313,7 @@ Deno.test("[I-15] whoever only tries, now and then, gets the lock when the grace
   other.grant(2 * tries, "PR");
 });
 
-Deno.test("a lock file that is emptied or deleted while nobody holds it keeps nobody waiting", () => {
+Deno.test("truncating or deleting an unheld lock file blocks nobody", () => {
   for (const clean of [Deno.removeSync, (path: string) => Deno.truncateSync(path)]) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(), bench.daemon()];
@@ -328,7 +326,7 @@ Deno.test("a lock file that is emptied or deleted while nobody holds it keeps no
   }
 });
 
-Deno.test("[I-12] a mark is weakened before the lock is: whoever is in time finds none that conflicts", () => {
+Deno.test("[I-12] a mark is downgraded before its claim, so a new holder never sees a conflicting mark", () => {
   using bench = new StoreBench();
   let next: (() => void) | undefined;
   const wrap = (calls: FileCalls): FileCalls => ({
@@ -355,7 +353,7 @@ Deno.test("[I-12] a mark is weakened before the lock is: whoever is in time find
   deepEqual([got.at(-2), got.at(-1)], ["granted", "granted"]);
 });
 
-Deno.test("[I-12] a mark says what all sessions with a grace hold, and the longest grace", () => {
+Deno.test("[I-12] a mark covers the modes and the longest grace period of all holders", () => {
   using bench = new StoreBench();
   const one = bench.daemon();
   one.grant(1, "CR", GRACED);
@@ -379,7 +377,7 @@ Deno.test("[I-12] a mark says what all sessions with a grace hold, and the longe
   deepEqual(said(bench), [["PW", 2 * GRACE_MS]]);
 });
 
-Deno.test("a lock file with a mark is not removed, and without one it is", () => {
+Deno.test("a lock file is removed only if it has no mark", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   const longMs = GRACE_MS + IDLE_FILE_MS + 2 * TIDY_INTERVAL_MS;
@@ -395,7 +393,7 @@ Deno.test("a lock file with a mark is not removed, and without one it is", () =>
   deepEqual(bench.lockFiles(), []);
 });
 
-Deno.test("the mark in a file that was made anew is that of its holders, not of those who lost the old one", () => {
+Deno.test("the mark in a recreated file reflects only its current holders", () => {
   using bench = new StoreBench();
   const one = bench.daemon();
   one.grant(1, "EX", GRACED);
@@ -405,7 +403,7 @@ Deno.test("the mark in a file that was made anew is that of its holders, not of 
   deepEqual(said(bench), [["PR", GRACE_MS]]);
 });
 
-Deno.test("[I-12] a daemon that ends keeps the locks of sessions that it leaves to their clients, and of no other", () => {
+Deno.test("[I-12] shutdown keeps marks only for sessions that can be resumed", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX", { ...GRACED, name: "left" });
@@ -423,7 +421,7 @@ Deno.test("[I-12] a daemon that ends keeps the locks of sessions that it leaves 
   equal(other.refusal(3, "EX", { name: "left" }), "BUSY");
 });
 
-Deno.test("STORE_UNAVAILABLE when the mark of a grant cannot be written, and nothing is held", () => {
+Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark cannot be written", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX");
@@ -438,7 +436,7 @@ Deno.test("STORE_UNAVAILABLE when the mark of a grant cannot be written, and not
   other.grant(1, "EX");
 });
 
-Deno.test("[I-12] a mark that could not be wiped delays others once, its daemon not at all, and is none of a later lock", () => {
+Deno.test("[I-12] a leftover mark delays other daemons once, never its owner, and is distinct from later marks", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "EX", GRACED);
@@ -463,7 +461,7 @@ Deno.test("[I-12] a mark that could not be wiped delays others once, its daemon 
   other.grant(2, "EX");
 });
 
-Deno.test("[I-12] a claim that moves sideways, from CW to PR or back, takes the mark with it before", () => {
+Deno.test("[I-12] a conversion between CW and PR updates the mark before the claim", () => {
   for (const [from, to] of [["CW", "PR"], ["PR", "CW"]] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(), bench.daemon()];
@@ -479,7 +477,7 @@ Deno.test("[I-12] a claim that moves sideways, from CW to PR or back, takes the 
   }
 });
 
-Deno.test("[I-12] while a mark cannot be weakened others are kept out, as it says", () => {
+Deno.test("[I-12] the claim stays strong while its mark cannot be downgraded", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "CR", { ...GRACED, session: "stays" });
@@ -494,7 +492,7 @@ Deno.test("[I-12] while a mark cannot be weakened others are kept out, as it say
   other.grant(2, "PR");
 });
 
-Deno.test("a mark that could not be wiped is wiped with the next lock", () => {
+Deno.test("a leftover mark is cleared with the next lock", () => {
   using bench = new StoreBench();
   const one = bench.daemon();
   one.grant(1, "EX", GRACED);
@@ -506,7 +504,7 @@ Deno.test("a mark that could not be wiped is wiped with the next lock", () => {
   deepEqual(said(bench), []);
 });
 
-Deno.test("[I-12] GraceMarks stays in the slot where its mark stands when the ledger gives it another", () => {
+Deno.test("[I-12] GraceMarks keeps using an existing mark's slot after the ledger assigns another", () => {
   using bench = new StoreBench();
   const path = bench.path("x.lck");
   const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
@@ -525,7 +523,7 @@ Deno.test("[I-12] GraceMarks stays in the slot where its mark stands when the le
   bench.libc.close(file.fd);
 });
 
-Deno.test("[I-12] GraceMarks finds the mark of a dead daemon in a slot that was its own before the ledger was lost", () => {
+Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a slot that it used to own", () => {
   using bench = new StoreBench();
   const path = bench.path("x.lck");
   const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
@@ -543,7 +541,7 @@ Deno.test("[I-12] GraceMarks finds the mark of a dead daemon in a slot that was 
   bench.libc.close(file.fd);
 });
 
-Deno.test("[I-12] GraceMarks moves no mark to where it would not count, and writes to no slot unchecked", () => {
+Deno.test("[I-12] GraceMarks never moves a mark to a slot that invalidates it, or writes an unchecked slot", () => {
   using bench = new StoreBench();
   const path = bench.path("x.lck");
   const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
@@ -557,16 +555,16 @@ Deno.test("[I-12] GraceMarks moves no mark to where it would not count, and writ
   }
   bench.libc.write(file.fd, head, 0);
   file.move("CR");
-  throws(() => marks.take(file, head, 1, { mode: "CR", graceMs: 1 }), /mark of a lock that is not over/);
+  throws(() => marks.take(file, head, 1, { mode: "CR", graceMs: 1 }), /slot still protects another lock/);
   bench.libc.read(file.fd, head, 0);
   deepEqual([0, 1, 5].map((slot) => readMark(head, slot)?.mode), [undefined, "PR", "PR"]);
   bench.libc.close(file.fd);
 });
 
-Deno.test("GraceMarks says which call failed when it cannot move a mark", () => {
+Deno.test("GraceMarks reports which call failed when it cannot move a mark", () => {
   using bench = new StoreBench();
   const path = bench.path("x.lck");
-  // Without a descriptor: nothing is read, and no write succeeds.
+  // With an invalid descriptor, reads return nothing and writes fail.
   const calls = { read: () => 0, write: () => -ERRNO.EIO } as unknown as FileCalls;
   const file = new LockFile(calls, "x", path, -1, true, 0);
   const ledger = { slot: 3, whileFree: (_: number, work: () => void) => work() };
@@ -579,7 +577,7 @@ Deno.test("GraceMarks says which call failed when it cannot move a mark", () => 
   throws(take, /Cannot list the journals: No such file/);
 });
 
-Deno.test("a damaged mark is none", () => {
+Deno.test("a corrupt mark is ignored", () => {
   for (let at = 0; at < 31; at += 3) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(), bench.daemon()];
@@ -593,7 +591,7 @@ Deno.test("a damaged mark is none", () => {
   }
 });
 
-Deno.test("Ledger gives each daemon a slot of its own, by lanes, the one that it had if it can", () => {
+Deno.test("Ledger assigns distinct slots per worker, preferring a daemon's previous slot", () => {
   using bench = new StoreBench();
   const path = bench.path(".distrilock/ledger");
   const open = (lane: number, slot = -1) =>
@@ -609,7 +607,7 @@ Deno.test("Ledger gives each daemon a slot of its own, by lanes, the one that it
   for (const ledger of [...ledgers.filter((_, index) => index !== 5), other, late, next]) ledger.close();
 });
 
-Deno.test("a daemon that finds no slot says so, and serves without marks", () => {
+Deno.test("a daemon without a free slot warns and runs without marks", () => {
   using bench = new StoreBench();
   const path = bench.path(".distrilock/ledger");
   const ledgers = Array.from(

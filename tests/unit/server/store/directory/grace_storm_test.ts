@@ -1,5 +1,5 @@
-// Daemons that lock, convert, release, fail to write, end, die and continue the sessions of dead ones at
-// random, with clocks of the test: what a client may believe in is given to nobody else.
+// A randomized test with fake clocks. Daemons lock, convert, release, hit write errors, shut down, crash and
+// restore sessions. A lock that a client may still rely on must never be granted to another client.
 import { deepEqual, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
@@ -15,11 +15,11 @@ import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts
 const STORMS = 60;
 const STEPS = 150;
 const DAEMONS = 3;
-/** Sessions of each daemon, by their graces in milliseconds. */
+/** The grace period of each daemon's sessions, in milliseconds. */
 const GRACES = { none: 0, short: 30, long: 80 } as const;
 const SESSIONS = ["none", "short", "long"] as const;
 
-/** A lock that a client believes in whose daemon is gone. */
+/** A dead daemon's lock that its client still relies on. */
 interface Belief {
   readonly session: string;
   readonly mode: Mode;
@@ -31,13 +31,13 @@ class Storm implements Disposable {
   readonly #random: Random;
   readonly #living: BenchDaemon[] = [];
   readonly #beliefs: Belief[] = [];
-  /** How many effects of each daemon were looked at. */
+  /** The number of effects checked so far, per daemon. */
   readonly #seen = new Map<BenchDaemon, number>();
   #id = 0;
   kills = 0;
-  /** How many locks went on at another daemon. */
+  /** The number of locks restored on another daemon. */
   continued = 0;
-  /** How many grants came while something was believed in that they could stand beside. */
+  /** The number of grants made alongside a compatible abandoned lock. */
   besides = 0;
 
   constructor(seed: number, readonly over: "local" | "nfs", readonly hasFaults: boolean) {
@@ -61,7 +61,7 @@ class Storm implements Disposable {
     this.#look();
   }
 
-  /** All is free again, after all graces, and the file says nothing. */
+  /** Asserts that after all grace periods, everything is free and the file has no marks. */
   settle(): void {
     const endSessions = () => {
       for (const daemon of this.#living) {
@@ -74,7 +74,7 @@ class Storm implements Disposable {
     last.acquire(1, "EX", { session: "last", waitMs: Infinity });
     const slowest = 2 * GRACES.long + LEAVE_MS + MARK_RETRY_MS + 4 * RETRY_MS_MAX;
     this.bench.until(() => {
-      // On NFS a resume that met a fault is tried again, and opens its session only now.
+      // On NFS a resume is retried after a fault, so its session may open only now.
       endSessions();
       return last.holds(1, "last");
     }, slowest);
@@ -90,7 +90,7 @@ class Storm implements Disposable {
     return this.bench.daemon({ over: this.over, saves: true });
   }
 
-  /** Has a daemon continue a session whose client still believes in its locks. */
+  /** Resumes a session whose client still relies on its locks. */
   #adopt(daemon: BenchDaemon): void {
     const { nowMs } = this.bench;
     const believed = this.#beliefs.filter(({ untilMs }) => nowMs < untilMs);
@@ -98,7 +98,7 @@ class Storm implements Disposable {
     if (session === undefined) return;
     const own = believed.filter((belief) => belief.session === session);
     const adopted = daemon.adopt(session);
-    // A journal that could not be written loses locks, and gives none away.
+    // A failed journal write may lose locks, but must not cause a conflicting grant.
     if (!this.hasFaults && adopted?.lost.length !== 0) {
       throw new Error(`${session} at ${nowMs}: ${JSON.stringify(adopted?.lost)}`);
     }
@@ -125,7 +125,7 @@ class Storm implements Disposable {
     daemon.work();
   }
 
-  /** Over NFS, where admissions come later, nobody waits here. */
+  /** On NFS, where admissions are asynchronous, requests in this test never wait. */
   #wait(): number {
     return this.over === "nfs" ? 0 : oneOf(this.#random, [0, 50, Infinity]);
   }
@@ -138,7 +138,7 @@ class Storm implements Disposable {
     if (request) use(request.id, request.session.id);
   }
 
-  /** Kills a daemon, or ends it in order, and starts another one. */
+  /** Kills or shuts down a daemon, and starts a replacement. */
   #end(index: number): void {
     const daemon = this.#living[index] as BenchDaemon;
     const isInOrder = this.#random(3) === 0;
@@ -164,7 +164,7 @@ class Storm implements Disposable {
     }
   }
 
-  /** What was granted since the last look conflicts with nothing that somebody may believe in. */
+  /** Asserts that no new grant conflicts with a lock that a client may rely on. */
   #look(): void {
     const { nowMs } = this.bench;
     const believed = this.#beliefs.filter(({ untilMs }) => nowMs < untilMs);
@@ -187,7 +187,7 @@ class Storm implements Disposable {
 
 for (const over of ["local", "nfs"] as const) {
   slowTest(
-    `[I-12] [I-15] no storm of locks, faults and deaths gives away what a client may believe in (${over})`,
+    `[I-12] [I-15] random locks, faults and crashes never cause a conflicting grant (${over})`,
     () => {
       const first = crypto.getRandomValues(new Uint32Array(1))[0]!;
       let [kills, besides, continued] = [0, 0, 0];

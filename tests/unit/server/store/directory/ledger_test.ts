@@ -1,11 +1,11 @@
-// The ledger when it was moved away, or when the disk cannot be written.
+// Ledger behaviour when its file is moved or the disk is not writable.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LEAVE_MS, TIDY_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { StoreBench } from "../../../../support/store_bench.ts";
 
-Deno.test("[I-2] a daemon whose ledger was moved gives no token below those of another that was made instead", () => {
+Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of the replacement ledger", () => {
   using bench = new StoreBench();
   const old = bench.daemon();
   old.grant(1, "PR", { name: "y" });
@@ -21,7 +21,7 @@ Deno.test("[I-2] a daemon whose ledger was moved gives no token below those of a
   deepEqual([old.store.available, old.holds(1)], [false, true]);
 });
 
-Deno.test("a look at the ledger that fails, with no descriptor left, costs a sole daemon nothing", () => {
+Deno.test("a --sole daemon keeps its locks when the ledger check runs out of descriptors", () => {
   for (const kind of ["open", "status"] as const) {
     using bench = new StoreBench();
     const sole = bench.daemon({ sole: true });
@@ -34,7 +34,7 @@ Deno.test("a look at the ledger that fails, with no descriptor left, costs a sol
   }
 });
 
-Deno.test("[I-2] daemons whose directory was moved away and is back go on, above the tokens of another one that was there meanwhile", () => {
+Deno.test("[I-2] when a moved directory returns, tokens continue above those of its temporary replacement", () => {
   for (const sole of [false, true]) {
     using bench = new StoreBench();
     const old = sole ? [bench.daemon({ sole })] : [bench.daemon(), bench.daemon()];
@@ -48,7 +48,7 @@ Deno.test("[I-2] daemons whose directory was moved away and is back go on, above
     Deno.mkdirSync(bench.path(PRIVATE_DIRECTORY), { recursive: true });
     bench.pass(TIDY_INTERVAL_MS);
     if (sole) equal(old[0]!.refusal(10, "EX"), "STORE_UNAVAILABLE", "also of a name that it knows well");
-    // More than the old ledger has put aside.
+    // More tokens than the old ledger has reserved.
     bench.nowMs += 3_600_000;
     bench.pass(TIDY_INTERVAL_MS);
     const young = bench.daemon();
@@ -69,7 +69,7 @@ Deno.test("[I-2] daemons whose directory was moved away and is back go on, above
   }
 });
 
-Deno.test("a disk that is full, broken or read-only refuses locks with a code, takes none away, and is used again when it is well", () => {
+Deno.test("a full, failing or read-only disk refuses new locks, keeps existing ones, and recovers", () => {
   for (const errno of [ERRNO.ENOSPC, ERRNO.EIO, ERRNO.EROFS]) {
     for (const kind of ["write", "open", "sync"] as const) {
       using bench = new StoreBench();
@@ -80,7 +80,7 @@ Deno.test("a disk that is full, broken or read-only refuses locks with a code, t
         const answer = daemon.acquire(10 + index, "EX", { name: `new-${index}` });
         return answer?.type === "refused" ? answer.code : answer?.type;
       });
-      // A new name needs no sync while the limit is far.
+      // A new name needs no fsync while tokens are far below the limit.
       deepEqual(codes, codes.map(() => kind === "sync" ? "granted" : "STORE_UNAVAILABLE"));
       bench.pass(2 * TIDY_INTERVAL_MS);
       ok(daemon.holds(1));

@@ -1,10 +1,9 @@
 /**
- * Lock files: how many are open, when they go, and what others do to them.
+ * The lock file cache: limits, removal, and interference from other programs.
  *
  * @module
  */
 import fc from "fast-check";
-// What daemons do whose ledger was moved away while they run.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { lockNameFault } from "../../../../../client/protocol/names.ts";
@@ -30,7 +29,7 @@ import { HEAD_BYTES } from "../../../../../server/store/directory/record.ts";
 import { friends } from "../../../../support/lock_model_parts.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
-/** The ledger is one. */
+/** The ledger uses one descriptor. */
 const openFiles = (daemon: BenchDaemon) => daemon.calls.openDescriptors.length - 1;
 
 /** Longer than any idle file stays open. */
@@ -42,7 +41,7 @@ function refusalText(daemon: BenchDaemon, request: number): string {
   return `${answer.code}: ${answer.message}`;
 }
 
-Deno.test("a lock file is made for a lock, kept for the next one, and removed when it was idle for long", () => {
+Deno.test("a lock file is created on demand, reused, and removed after the idle timeout", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   daemon.grant(1, "EX");
@@ -58,7 +57,7 @@ Deno.test("a lock file is made for a lock, kept for the next one, and removed wh
   equal(daemon.nextDueMs, SWEEP_INTERVAL_MS, "nothing is due but the next sweep");
 });
 
-Deno.test("the files that a killed daemon had open are removed by the next one, but for those that matter", () => {
+Deno.test("the sweep removes a killed daemon's files unless they are still needed", () => {
   using bench = new StoreBench();
   const killed = bench.daemon();
   killed.grant(1, "EX", { name: "idle" });
@@ -82,7 +81,7 @@ Deno.test("the files that a killed daemon had open are removed by the next one, 
 
 for (const isFull of [false, true]) {
   const when = isFull ? "when the disk is full" : "within an hour";
-  Deno.test(`so are those whose clients might have come back, and did not: ${when}`, () => {
+  Deno.test(`the sweep removes files whose clients never resumed: ${when}`, () => {
     using bench = new StoreBench();
     const killed = bench.daemon({ saves: true });
     killed.grant(1, "EX", { graceMs: 5_000 });
@@ -100,7 +99,7 @@ for (const isFull of [false, true]) {
   });
 }
 
-Deno.test("so is one whose name is a hash, once the journal of its daemon is gone", () => {
+Deno.test("the sweep removes a hashed file once its daemon's journal is gone", () => {
   using bench = new StoreBench();
   const name = "a".padEnd(200, ":");
   const killed = bench.daemon({ saves: true });
@@ -115,7 +114,7 @@ Deno.test("so is one whose name is a hash, once the journal of its daemon is gon
   deepEqual(bench.lockFiles(), []);
 });
 
-Deno.test("so are hundreds, and the directory is read in pieces: a client may have filled it", () => {
+Deno.test("the sweep reads a large directory in batches", () => {
   using bench = new StoreBench();
   const killed = bench.daemon();
   for (let id = 1; id <= 700; id++) killed.grant(id, "EX", { name: `n${id}` });
@@ -131,7 +130,7 @@ Deno.test("so are hundreds, and the directory is read in pieces: a client may ha
   deepEqual(bench.lockFiles(), []);
 });
 
-Deno.test("so are those of names that are too long for a file name", () => {
+Deno.test("the sweep removes the files of overlong names", () => {
   for (const sole of [false, true]) {
     using bench = new StoreBench();
     const killed = bench.daemon({ sole });
@@ -150,7 +149,7 @@ Deno.test("so are those of names that are too long for a file name", () => {
   }
 });
 
-Deno.test("[P-59] a name whose value was removed keeps its lock file no longer", () => {
+Deno.test("[P-59] a lock file can be removed again after its value is cleared", () => {
   for (const sole of [false, true]) {
     using bench = new StoreBench();
     const daemon = bench.daemon({ sole });
@@ -164,13 +163,13 @@ Deno.test("[P-59] a name whose value was removed keeps its lock file no longer",
   }
 });
 
-Deno.test("where no inode is left for a new name, idle files make room at once", () => {
+Deno.test("idle files are evicted when inodes run out", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
   daemon.release(1);
   daemon.release(2);
-  // The first call finds that there is no such file, the second one cannot make it.
+  // The first open finds no file, and the second fails to create it.
   daemon.calls.fail({ kind: "open", from: 2, errno: ERRNO.ENOSPC });
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
@@ -184,7 +183,7 @@ Deno.test("where no inode is left for a new name, idle files make room at once",
   equal(daemon.store.trouble, undefined);
 });
 
-Deno.test("where no space is left for a new name, idle files make room at once", () => {
+Deno.test("idle files are evicted when disk space runs out", () => {
   for (const sole of [false, true]) {
     using bench = new StoreBench();
     const daemon = bench.daemon({ sole });
@@ -199,7 +198,7 @@ Deno.test("where no space is left for a new name, idle files make room at once",
 });
 
 for (const options of [{}, { keepFiles: true }, { over: "nfs" }] as const) {
-  Deno.test(`a full disk is told of, though old names are granted (${JSON.stringify(options)})`, () => {
+  Deno.test(`a full disk causes a health warning while existing names still work (${JSON.stringify(options)})`, () => {
     for (const kind of ["open", "write"] as const) {
       using bench = new StoreBench();
       const daemon = bench.daemon(options);
@@ -219,20 +218,20 @@ for (const options of [{}, { keepFiles: true }, { over: "nfs" }] as const) {
   });
 }
 
-Deno.test("a file that may not be opened is told of until it may", () => {
+Deno.test("an inaccessible file causes a health warning until it is fixed", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   equal(daemon.store.trouble, undefined);
   Deno.writeTextFileSync(bench.path("x.lck"), "");
   daemon.calls.fail({ kind: "open", errno: ERRNO.EACCES, times: Infinity });
   match(refusalText(daemon, (daemon.refusal(1, "EX"), 1)), /^STORE_UNAVAILABLE: .*EACCES/);
-  match(daemon.store.trouble ?? "", /^lock files \(1\) .*chown/);
+  match(daemon.store.trouble ?? "", /^Permission denied for 1 lock file.*chown/);
   daemon.calls.heal();
   equal(daemon.store.trouble, undefined);
   daemon.grant(2, "EX");
 });
 
-Deno.test("no more idle files than idleFilesMax stay open, the longest idle go first", () => {
+Deno.test("idle files above idleFilesMax are closed, least recently used first", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon({ idleFilesMax: 2 });
   ["a", "b", "c", "d"].forEach((name, index) => {
@@ -244,7 +243,7 @@ Deno.test("no more idle files than idleFilesMax stay open, the longest idle go f
   deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
 });
 
-Deno.test("keepFiles leaves the lock files where they are, and closes them all the same", () => {
+Deno.test("keepFiles closes idle files without removing them", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon({ keepFiles: true });
   daemon.grant(1, "EX");
@@ -256,7 +255,7 @@ Deno.test("keepFiles leaves the lock files where they are, and closes them all t
   deepEqual(bench.lockFiles(), ["x.lck"]);
 });
 
-Deno.test("[P-29] LIMIT when no lock file can be opened, and nothing that is there is touched", () => {
+Deno.test("[P-29] LIMIT at the lock file limit, without affecting existing locks", () => {
   using bench = new StoreBench();
   const [daemon, other] = [bench.daemon({ lockFilesMax: 3 }), bench.daemon()];
   daemon.grant(1, "EX", { name: "a" });
@@ -287,7 +286,7 @@ Deno.test("[P-29] LIMIT when the process has no descriptor left, and idle files 
   deepEqual(bench.lockFiles(), ["a.lck", "c.lck", "d.lck"]);
   daemon.calls.fail({ errno: 24, kind: "open", times: Infinity });
   equal(daemon.refusal(5, "EX", { name: "e" }), "LIMIT");
-  match(refusalText(daemon, 5), /no file descriptor is left \(EMFILE\)/);
+  match(refusalText(daemon, 5), /too many open files \(EMFILE\)/);
   daemon.calls.heal();
   daemon.grant(6, "EX", { name: "e" });
 });
@@ -308,11 +307,11 @@ Deno.test("after all stores are closed no lock file and no descriptor is left", 
   deepEqual(daemons.map((daemon) => daemon.calls.openDescriptors), [[], [], []]);
 });
 
-Deno.test("a file that one daemon made and another one used first is removed in the end", () => {
+Deno.test("a file created by one daemon and first used by another is eventually removed", () => {
   using bench = new StoreBench();
   const [maker, user] = [bench.daemon(), bench.daemon()];
   let used = false;
-  // The other daemon comes just between the making of the file and the claim on it.
+  // The other daemon runs between the file's creation and its first claim.
   const { tryLock } = bench.libc;
   bench.libc.tryLock = (...args) => {
     bench.libc.tryLock = tryLock;
@@ -352,7 +351,7 @@ Deno.test("STORE_UNAVAILABLE for a name whose file is a directory, a link or a p
   }
 });
 
-Deno.test("[P-50] a held lock file that is replaced by something else: the lock is lost, waiters are refused", () => {
+Deno.test("[P-50] replacing a held lock file loses the lock and refuses its waiters", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   daemon.grant(1, "EX");
@@ -367,7 +366,7 @@ Deno.test("[P-50] a held lock file that is replaced by something else: the lock 
   daemon.check();
 });
 
-Deno.test("a lock file with foreign content is no lock, and is never removed", () => {
+Deno.test("a file with foreign content does not count as locked and is never removed", () => {
   for (
     const content of ["", "4711\n", "x".repeat(5_000), "\0".repeat(64), "T0000000000000001 EX d deadbeef\n"]
   ) {
@@ -397,7 +396,7 @@ Deno.test("a lock file that another program locks is not removed from under it",
   bench.libc.close(fd);
 });
 
-Deno.test("a lock file with a second name, or under whose name another file stands, is left alone", () => {
+Deno.test("a hard-linked or replaced lock file is not removed", () => {
   for (const links of [1, 2]) {
     using bench = new StoreBench();
     const daemon = bench.daemon();
@@ -421,7 +420,7 @@ Deno.test("no holder note is written through the descriptor of a file that was c
   daemon.grant(1, "EX");
   daemon.release(1);
   daemon.grant(2, "EX", { name: "y" });
-  // Makes room: the file of x is closed before it was noted who holds it, and this one gets its number.
+  // This evicts x before its holder note is written, and reuses its descriptor.
   daemon.wait(3, "EX", { name: "z" });
   daemon.release(2);
   daemon.grant(4, "EX");
@@ -429,12 +428,10 @@ Deno.test("no holder note is written through the descriptor of a file that was c
   match(Deno.readTextFileSync(bench.path("z.lck")).slice(HEAD_BYTES), new RegExp(`^{.*"token":${token},`));
 });
 
-/**
- * From lock names to file names.
- */
+/** Mapping lock names to file names. */
 const CHARACTERS = "ABYZabyz0189._-:/@~+=";
 
-/** Good names, long and short, near each other and full of what is encoded. */
+/** Valid names of various lengths, similar to each other and rich in characters that need escaping. */
 const names = fc.oneof(
   fc.string({ unit: fc.constantFrom(...CHARACTERS), minLength: 1, maxLength: 200 }),
   fc.string({ unit: fc.constantFrom(..."a/.=:"), minLength: 1, maxLength: 6 }),
@@ -442,7 +439,7 @@ const names = fc.oneof(
   fc.constantFrom("2F", "a2F", "=", "a.lck", ".distrilock", ".distrilock/ledger", "-", "...", "..a", "a/..b"),
 ).filter((name) => lockNameFault(name) === undefined);
 
-Deno.test("[P-20] lockFileName never leaves the directory nor touches what is kept beside the lock files", () => {
+Deno.test("[P-20] lockFileName never escapes the directory or collides with internal files", () => {
   fc.assert(
     fc.property(names, (name) => {
       const file = lockFileName(name);
@@ -454,7 +451,7 @@ Deno.test("[P-20] lockFileName never leaves the directory nor touches what is ke
   );
 });
 
-Deno.test("lockNameOf finds the name of a file, unless it is a hash, and none for what is no lock file", () => {
+Deno.test("lockNameOf inverts lockFileName, except for hashes and unrelated files", () => {
   fc.assert(fc.property(names, (name) => {
     const file = lockFileName(name);
     equal(lockNameOf(file), file.startsWith("=") ? undefined : name);
@@ -494,18 +491,16 @@ Deno.test("lockFileName leaves the names of the original distrilock as they are"
   equal(lockFileName("a".repeat(200)), "a".repeat(200) + ".lck");
 });
 
-Deno.test("lockFileName hashes exactly what would be longer than a file name may be", () => {
+Deno.test("lockFileName hashes exactly the names that would exceed NAME_MAX", () => {
   const longest = "/".repeat(0) + "a" + ":".repeat(83) + "b";
   equal(lockFileName(longest), "a" + "%3A".repeat(83) + "b.lck");
   equal(lockFileName(longest).length, FILE_NAME_BYTES_MAX);
   match(lockFileName(longest + "c"), /^=[0-9a-f]{64}\.lck$/);
-  // No name that is not hashed can be written like that.
+  // An unhashed name cannot imitate a hashed one.
   match(lockFileName("=" + "0".repeat(64)), /^%3D/);
 });
 
-/**
- * The claims as byte ranges, on paper; `between_daemons_test.ts` asks the kernel.
- */
+/** A model of claims as byte ranges. `between_daemons_test.ts` tests them against the kernel. */
 type Claimed = Exclude<Mode, "NL">;
 const CLAIMED = MODES.filter((mode): mode is Claimed => mode !== "NL");
 
@@ -530,14 +525,14 @@ Deno.test("[P-22] claimRange: two claims collide exactly when their modes confli
   }
 });
 
-Deno.test("claimRange stays within what the kernel can count", () => {
+Deno.test("claimRange stays within the kernel's offset range", () => {
   for (const mode of CLAIMED) {
     const { start, length } = claimRange(mode, FIELD + FIELD_LENGTH - 1);
     ok(Number.isSafeInteger(start + length) && start >= 0);
   }
 });
 
-Deno.test("[I-2] a daemon whose ledger was moved gives no token below those of another that was made instead", () => {
+Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of the replacement ledger", () => {
   using bench = new StoreBench();
   const old = bench.daemon();
   old.grant(1, "PR", { name: "y" });
@@ -553,7 +548,7 @@ Deno.test("[I-2] a daemon whose ledger was moved gives no token below those of a
   deepEqual([old.store.available, old.holds(1)], [false, true]);
 });
 
-Deno.test("leadsTo that cannot look, with no descriptor left, costs a sole daemon nothing", () => {
+Deno.test("a --sole daemon keeps its locks when the ledger path check runs out of descriptors", () => {
   for (const kind of ["open", "status"] as const) {
     using bench = new StoreBench();
     const sole = bench.daemon({ sole: true });
@@ -567,7 +562,7 @@ Deno.test("leadsTo that cannot look, with no descriptor left, costs a sole daemo
 });
 
 for (const kind of ["local", "sole", "left by a dead daemon"]) {
-  Deno.test(`[I-6] on a slow disk the files of many locks are noted, released and removed in short turns (${kind})`, () => {
+  Deno.test(`[I-6] on a slow disk, holder notes, releases and removals run in short batches (${kind})`, () => {
     using bench = new StoreBench();
     const isLeft = kind.startsWith("left");
     let daemon = bench.daemon({ sole: kind === "sole" });
@@ -596,7 +591,7 @@ for (const kind of ["local", "sole", "left by a dead daemon"]) {
   });
 }
 
-Deno.test("the sweep keeps its pace though the look at the files of held locks takes long", () => {
+Deno.test("slow checks of held files do not slow down the sweep", () => {
   using bench = new StoreBench();
   const dead = bench.daemon();
   for (let lock = 1; lock <= 50; lock++) dead.grant(lock, "EX", { name: `${lock}` });

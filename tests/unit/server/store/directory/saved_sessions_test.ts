@@ -1,4 +1,4 @@
-// What the next daemon of a directory makes of the journal of one that has ended.
+// Restoring sessions from the journal of a dead daemon.
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
@@ -43,14 +43,14 @@ function journals(bench: StoreBench): string[] {
 
 type Trio = [BenchDaemon, BenchDaemon, BenchDaemon];
 
-/** The kinds of directories. */
+/** The directory variants under test. */
 const SAVES: Readonly<Record<string, BenchOptions>> = {
   local: { saves: true },
   sole: { saves: true, sole: true },
   NFS: { saves: true, over: "nfs" },
 };
 
-/** A test for several daemons of a directory, on this machine and on NFS. */
+/** Registers a multi-daemon test for both a local directory and NFS. */
 function onEach(title: string, play: (saves: BenchOptions) => void): void {
   for (const kind of ["local", "NFS"]) {
     Deno.test(`${title} (${kind})`, () => play(SAVES[kind] as BenchOptions));
@@ -58,7 +58,7 @@ function onEach(title: string, play: (saves: BenchOptions) => void): void {
 }
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-18] a lock in each mode continues after a death, with its token (${kind})`, () => {
+  Deno.test(`[I-18] a lock in any mode survives a crash with its token (${kind})`, () => {
     const pairs = MODES.flatMap((mode) => MODES.map((earlier) => [mode, earlier] as const));
     for (const [mode, earlier] of sampleOf(pairs)) {
       using bench = new StoreBench();
@@ -79,7 +79,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
         if (answer?.type === "granted") other.release(10 + MODES.indexOf(wanted));
       }
       other.release(4, "g");
-      // On NFS other sessions of the dead daemon may still come back to a shared lock.
+      // On NFS, the dead daemon's other sessions may still resume a shared lock.
       const mayShare = kind === "NFS" && mode !== "EX" && mode !== "NL";
       other.acquire(20, "EX", { waitMs: GRACE_MS + 1_000 });
       equal(bench.until(() => other.holds(20), GRACE_MS + 1_000) > 0, mayShare, `EX after ${mode}`);
@@ -90,9 +90,9 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   for (const [when, pauseMs] of [["at once", 0], ["after minutes", 100_000]] as const) {
-    slowTest(`[I-18] a shared lock continues after each of many restarts, ${when} (${kind})`, () => {
+    slowTest(`[I-18] a shared lock survives many restarts, ${when} (${kind})`, () => {
       using bench = new StoreBench();
-      // Another daemon has the same lock all the time.
+      // Another daemon shares the lock throughout.
       if (kind === "local") bench.daemon(saves).grant(1, "PR");
       let daemon = bench.daemon(saves);
       daemon.grant(1, "PR", GRACED);
@@ -105,7 +105,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
         if (pauseMs === 0) continue;
         bench.nowMs += pauseMs;
         bench.pass(1);
-        // The journal is written, and those whose time is over are deleted.
+        // Let the journal be written and expired journals be deleted.
         daemon.grant(2 + restart, "EX", { ...GRACED, name: "y" });
         daemon.release(2 + restart, "g");
       }
@@ -135,7 +135,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     }
   });
 
-  Deno.test(`a lock that another client asked for before it went on leaves no file (${kind})`, () => {
+  Deno.test(`a lock that was contended before its resume leaves no file (${kind})`, () => {
     for (const mode of ["EX", "PR"] as const) {
       using bench = new StoreBench();
       const one = bench.daemon(saves);
@@ -150,7 +150,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     }
   });
 
-  Deno.test(`[I-1] [I-18] a reader that is still away keeps its lock when another one's file is closed (${kind})`, () => {
+  Deno.test(`[I-1] [I-18] a detached reader keeps its lock when another reader's file is closed (${kind})`, () => {
     using bench = new StoreBench();
     let daemon = bench.daemon(saves);
     daemon.grant(1, "PR", GRACED);
@@ -169,7 +169,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
   });
 }
 
-/** Takes a lock of a year in a new HTTP session. */
+/** Acquires a lock with a one-year TTL in a new HTTP session. */
 function holdLong(bench: StoreBench, daemon: BenchDaemon, id: string, more: Partial<Acquire> = {}): void {
   const session = id as SessionId;
   daemon.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
@@ -180,7 +180,7 @@ function holdLong(bench: StoreBench, daemon: BenchDaemon, id: string, more: Part
 }
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
-  slowTest(`[I-18] a shared lock continues though all slots have journals with locks (${kind})`, () => {
+  slowTest(`[I-18] a shared lock is restored even if every slot has a journal with locks (${kind})`, () => {
     using bench = new StoreBench();
     let daemon = bench.daemon(saves);
     daemon.grant(1, "PR", GRACED);
@@ -196,17 +196,17 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
   });
 }
 
-Deno.test("[I-18] a lock continues though its next daemon but one draws the number of the first", () => {
+Deno.test("[I-18] a lock survives when the third daemon draws the first daemon's run number", () => {
   using bench = new StoreBench();
   const { random } = Math;
-  // Each daemon draws two numbers, of which the second counts.
+  // Each daemon draws two run numbers and uses the second.
   const runs = [7, 7, 8, 8, 7, 7, 9, 9];
   Math.random = () => runs.length > 0 ? runs.shift()! / RUNS : random();
   try {
     for (let daemon = bench.daemon({ saves: true }), deaths = 0; deaths < 3; deaths++) {
       if (deaths === 0) daemon.grant(1, "PR", GRACED);
       daemon.kill();
-      // As after each start of a machine: the same slots are taken again.
+      // The same slots are reused, as after a reboot.
       bench.wallOffsetMs = BENCH_START_MS - bench.nowMs - bench.daemons.length;
       daemon = bench.daemon({ saves: true });
       deepEqual(daemon.adopt("g")?.lost, [], `death ${deaths}`);
@@ -220,7 +220,7 @@ Deno.test("[I-18] a lock continues though its next daemon but one draws the numb
   }
 });
 
-Deno.test("[P-22] [I-15] after a death a name is kept only from what conflicts with the locks that are left", () => {
+Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remaining locks are blocked", () => {
   const pairs = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
   for (const [offset, left] of MODES.entries()) {
     for (const [released, wanted] of sampleOf(pairs, offset)) {
@@ -241,7 +241,7 @@ Deno.test("[P-22] [I-15] after a death a name is kept only from what conflicts w
 });
 
 onEach(
-  "[I-12] the locks of several sessions on one name continue one after the other, in any slot",
+  "[I-12] several sessions' locks on one name are restored one by one, in any slot",
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
@@ -257,7 +257,7 @@ onEach(
   },
 );
 
-onEach("[I-18] [P-91] locks and waits continue though others have taken all lock files since", (saves) => {
+onEach("[I-18] [P-91] locks and waits are restored even if the lock file limit has been reached", (saves) => {
   using bench = new StoreBench();
   const limited = { ...saves, lockFilesMax: 8 };
   const [one, neighbour] = [bench.daemon(limited), bench.daemon(saves)];
@@ -275,7 +275,7 @@ onEach("[I-18] [P-91] locks and waits continue though others have taken all lock
   other.check();
 });
 
-onEach("[P-91] names that continue above the share of their client leave room for others", (saves) => {
+onEach("[P-91] restored names above a client's quota leave capacity for other clients", (saves) => {
   using bench = new StoreBench();
   const limited = { ...saves, lockFilesMax: 8 };
   const one = bench.daemon(limited);
@@ -293,13 +293,13 @@ function hoard(daemon: BenchDaemon, session: string, wanted: BenchAcquire = {}):
   for (let count = 0;; count++) {
     const answer = daemon.acquire(count + 1, "NL", { ...GRACED, account: "eve", session, ...wanted });
     if (answer?.type === "granted") continue;
-    match(answer?.type === "refused" ? answer.message : "", /its share of locksMax/);
+    match(answer?.type === "refused" ? answer.message : "", /its quota \(\d+ of \d+, limit: locksMax/);
     return count;
   }
 }
 const LONG = { terms: { reason: "long".repeat(400) } };
 
-onEach("[P-92] locks that a client leaves behind count in its share, after each restart", (saves) => {
+onEach("[P-92] abandoned locks count towards their client's quota after every restart", (saves) => {
   using bench = new StoreBench();
   const counts = [0, 1, 2].map((restart) => {
     bench.daemons.at(-1)?.kill();
@@ -307,7 +307,7 @@ onEach("[P-92] locks that a client leaves behind count in its share, after each 
   });
   deepEqual(counts, [31, 0, 0]);
   const daemon = bench.daemons[2]!;
-  match(JSON.stringify(daemon.answer(1, "e2")), /31 are kept for its sessions from before a restart/);
+  match(JSON.stringify(daemon.answer(1, "e2")), /Sessions from before a restart still account for 31\./);
   equal(hoard(daemon, "a", { account: "ana" }), 7);
   daemon.end("a");
   deepEqual(daemon.adopt("e0")?.lost, []);
@@ -315,15 +315,18 @@ onEach("[P-92] locks that a client leaves behind count in its share, after each 
   equal(hoard(daemon, "e3"), 1, "resumed locks count once");
 });
 
-onEach("[P-92] a client that died with its daemon has room for most of its plain locks at once", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ ...saves, locksMax: 40 });
-  equal(hoard(one, "e0"), 31);
-  one.kill();
-  equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
-});
+onEach(
+  "[P-92] a client that died with its daemon can reacquire most of its simple locks immediately",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon({ ...saves, locksMax: 40 });
+    equal(hoard(one, "e0"), 31);
+    one.kill();
+    equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
+  },
+);
 
-onEach("[P-92] a share is whole again when its sessions are over, or resumed elsewhere", (saves) => {
+onEach("[P-92] quota is freed when abandoned sessions expire or resume elsewhere", (saves) => {
   for (const how of ["over", "over beside a long ttl", "resumed"]) {
     using bench = new StoreBench();
     const one = bench.daemon({ ...saves, locksMax: 40 });
@@ -341,7 +344,7 @@ onEach("[P-92] a share is whole again when its sessions are over, or resumed els
   }
 });
 
-onEach("[P-92] a daemon that stood by counts what another one has left", (saves) => {
+onEach("[P-92] a standby daemon counts another daemon's abandoned locks", (saves) => {
   using bench = new StoreBench();
   const limited = { ...saves, locksMax: 40 };
   const [one, standby] = [bench.daemon(limited), bench.daemon(limited)];
@@ -352,15 +355,18 @@ onEach("[P-92] a daemon that stood by counts what another one has left", (saves)
   equal(hoard(standby, "e1", { graceMs: 0 }), 0);
 });
 
-onEach("[P-92] what a larger daemon has left of one client leaves room for others", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ ...saves, locksMax: 100 });
-  hoard(one, "e0", LONG);
-  one.kill();
-  equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
-});
+onEach(
+  "[P-92] one client's abandoned locks from a daemon with higher limits leave capacity for others",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon({ ...saves, locksMax: 100 });
+    hoard(one, "e0", LONG);
+    one.kill();
+    equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
+  },
+);
 
-Deno.test("[I-12] a continued lock does not write over the mark of a daemon whose journal is missing", () => {
+Deno.test("[I-12] a restored lock does not overwrite the mark of a daemon without a journal", () => {
   using bench = new StoreBench();
   const [one, two] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "PR", { session: "believer", graceMs: 2 * GRACE_MS });
@@ -382,7 +388,7 @@ Deno.test("[I-12] a continued lock does not write over the mark of a daemon whos
   equal(bench.daemon({ saves: true }).refusal(1, "PW"), "BUSY");
 });
 
-Deno.test("[I-12] two daemons that make room for their marks at once keep both of the marks they found", () => {
+Deno.test("[I-12] two daemons that relocate marks concurrently preserve both marks", () => {
   using bench = new StoreBench();
   const daemonAt = (slot: number) => {
     bench.wallOffsetMs = BENCH_START_MS - bench.daemons.length + slot;
@@ -406,7 +412,7 @@ Deno.test("[I-12] two daemons that make room for their marks at once keep both o
   equal(daemonAt(30).refusal(1, "PW"), "BUSY");
 });
 
-onEach("[I-18] readers at two daemons go on though all slots of their file have marks", (saves) => {
+onEach("[I-18] readers on two daemons resume even if every slot of their file has a mark", (saves) => {
   using bench = new StoreBench();
   let daemons = [bench.daemon(saves), bench.daemon(saves)];
   daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...GRACED, session: `g${index}` }));
@@ -419,7 +425,7 @@ onEach("[I-18] readers at two daemons go on though all slots of their file have 
   }
 });
 
-Deno.test("readers at other daemons are let in while old marks are wiped from a file that is held", () => {
+Deno.test("clearing old marks from a held file does not block readers on other daemons", () => {
   using bench = new StoreBench();
   const [one, next, reader] = [1, 2, 3].map(() => bench.daemon(SAVES.local)) as Trio;
   one.grant(1, "PR", GRACED);
@@ -437,14 +443,14 @@ Deno.test("readers at other daemons are let in while old marks are wiped from a 
   equal(reader.answer(1)?.type, "granted");
 });
 
-/** Deletes what stays of old journals, as a start does after a week. */
+/** Deletes journal tombstones, as startup does once they are a week old. */
 function forgetEnded(bench: StoreBench): void {
   const folder = bench.path(`${PRIVATE_DIRECTORY}/ended`);
   if (existsSync(folder)) Deno.removeSync(folder, { recursive: true });
 }
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-18] a lock goes on though nothing is known any more of its earlier daemons (${kind})`, () => {
+  Deno.test(`[I-18] a lock is restored after its earlier daemons' tombstones are gone (${kind})`, () => {
     using bench = new StoreBench();
     let daemon = bench.daemon(saves);
     for (const [lock, mode] of MODES.entries()) daemon.grant(lock + 1, mode, { ...GRACED, name: mode });
@@ -460,7 +466,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 
   if (kind === "NFS") continue;
-  Deno.test(`[I-15] a lock that was held through restarts that are weeks apart is free at its release (${kind})`, () => {
+  Deno.test(`[I-15] a lock held across restarts weeks apart is free on release (${kind})`, () => {
     for (const mode of MODES) {
       using bench = new StoreBench();
       let daemon = bench.daemon(saves);
@@ -474,7 +480,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
         daemon.kill();
         forgetEnded(bench);
         daemon = bench.daemon(saves);
-        // Its mark is then sufficient for the lock that goes on.
+        // The existing mark then covers the restored lock.
         if (mode === "PR") daemon.grant(1, mode, { ...GRACED, session: "new" });
         deepEqual(daemon.adopt("g")?.lost, []);
         daemon.end("new");
@@ -485,7 +491,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[P-55] [P-59] a refused resume tells watchers of no loss, and decides nothing about a value", () => {
+Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the value block unchanged", () => {
   for (const comesBack of [false, true]) {
     using bench = new StoreBench();
     const one = bench.daemon(SAVES.local);
@@ -509,12 +515,12 @@ Deno.test("[P-55] [P-59] a refused resume tells watchers of no loss, and decides
   }
 });
 
-Deno.test("[I-12] a lock is kept for its grace though the journal could not be written", () => {
+Deno.test("[I-12] the grace period applies even if the journal could not be written", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", { ...GRACED, name: "y" });
   const write = one.calls.write.bind(one.calls);
-  // The disk is full, but lock files have their room already.
+  // The disk is full, but the lock files are already allocated.
   one.calls.write = (fd, from, offset) => from.length > 64 ? -ERRNO.ENOSPC : write(fd, from, offset);
   one.grant(2, "EX", { ...GRACED, name: "y2" });
   one.store.acquire(
@@ -522,28 +528,28 @@ Deno.test("[I-12] a lock is kept for its grace though the journal could not be w
     bench.nowMs,
   );
   one.store.commit();
-  deepEqual(one.reports, ["store.sessions_unsaved"]);
+  deepEqual(one.reports, ["store.journal_write_failed"]);
   one.kill();
   equal(other.refusal(1, "EX"), "BUSY");
 });
 
-Deno.test("[I-12] a lock is kept for its grace though there was no descriptor to write the journal anew", () => {
+Deno.test("[I-12] the grace period applies even if rewriting the journal ran out of descriptors", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", { ...GRACED, name: "y" });
   one.store.commit();
   const open = one.calls.open.bind(one.calls);
   one.calls.open = (path, mode) => path.includes("journal-") ? -ERRNO.EMFILE : open(path, mode);
-  // Then it is written anew.
+  // This triggers a journal rewrite.
   bench.wallOffsetMs += 5_000;
   one.grant(2, "EX", GRACED);
   one.store.commit();
-  deepEqual(one.reports, ["store.sessions_unsaved"]);
+  deepEqual(one.reports, ["store.journal_write_failed"]);
   one.kill();
   equal(other.refusal(1, "EX"), "BUSY");
 });
 
-Deno.test("[I-1] [I-18] a session goes on with all of its locks or later: when there is room, and descriptors", () => {
+Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores nothing, and succeeds later", () => {
   for (const lacks of ["write", "open"] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
@@ -568,7 +574,7 @@ Deno.test("[I-1] [I-18] a session goes on with all of its locks or later: when t
 });
 
 onEach(
-  "[I-18] a session goes on at the host that comes last, though others have seen that its daemon is dead",
+  "[I-18] a session resumes on a host that starts after others have detected the crash",
   (saves) => {
     using bench = new StoreBench();
     const [one, other, last] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
@@ -580,7 +586,7 @@ onEach(
 );
 
 onEach(
-  "[I-18] a lock does not go on after another has had its name, beside a reader at a third daemon",
+  "[I-18] a lock is not restored after an intervening holder, even with a reader on a third daemon",
   (saves) => {
     using bench = new StoreBench();
     const [one, other, reader] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
@@ -595,7 +601,7 @@ onEach(
   },
 );
 
-Deno.test("a journal that could not be written is written when there is room, though nobody asks for anything", () => {
+Deno.test("an idle daemon repairs its journal once there is space", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   const write = one.calls.write.bind(one.calls);
@@ -608,7 +614,7 @@ Deno.test("a journal that could not be written is written when there is room, th
   deepEqual(other.adopt("g")?.lost, []);
 });
 
-Deno.test("[I-12] a dead daemon's names are free after one grace, also for daemons that never see all of it", () => {
+Deno.test("[I-12] a dead daemon's names are free after one grace period, even across short-lived daemons", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -623,7 +629,7 @@ Deno.test("[I-12] a dead daemon's names are free after one grace, also for daemo
   bench.daemon({ saves: true }).grant(1, "EX");
 });
 
-Deno.test("the age of a session is right after a restart, though the clock was set before", () => {
+Deno.test("a session's age is correct after a clock step and a restart", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -633,7 +639,7 @@ Deno.test("the age of a session is right after a restart, though the clock was s
   equal(bench.daemon({ saves: true }).adopt("g")?.sinceWallMs, bench.wallOffsetMs);
 });
 
-Deno.test("a daemon that cannot look for journals goes on, and says of no session that it is gone", () => {
+Deno.test("a daemon that cannot list journals keeps running and reports no session as gone", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
@@ -649,7 +655,7 @@ Deno.test("a daemon that cannot look for journals goes on, and says of no sessio
   deepEqual(other.adopt("g")?.lost, []);
 });
 
-Deno.test("a daemon that waits for another one at a journal in vain says of no session that it is gone", () => {
+Deno.test("a timeout on a journal's takeover lock does not report the session as gone", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   const token = one.grant(1, "EX", GRACED);
@@ -664,7 +670,7 @@ Deno.test("a daemon that waits for another one at a journal in vain says of no s
   equal(other.verified(1, "g"), token);
 });
 
-Deno.test("what stays of old journals is deleted at a start, when it is a week old, and nothing else", () => {
+Deno.test("startup deletes week-old journal leftovers and nothing else", () => {
   using bench = new StoreBench();
   bench.daemon({ saves: true });
   const left = ["journal-1-2-x.new", "ended/1-2", "other.new", "ended/other"].map((name) =>
@@ -681,7 +687,7 @@ Deno.test("what stays of old journals is deleted at a start, when it is a week o
   }
 });
 
-Deno.test("[I-6] [I-12] a daemon that stalls during a resume does not change when a lock ends", () => {
+Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry", () => {
   for (const terms of [{ ttlMs: 15_000 }, { maxHoldMs: 15_000 }]) {
     using bench = new StoreBench();
     const one = bench.daemon({ saves: true });
@@ -698,7 +704,7 @@ Deno.test("[I-6] [I-12] a daemon that stalls during a resume does not change whe
   }
 });
 
-Deno.test("[I-12] the grace of a daemon that dies while another one stalls counts from its death", () => {
+Deno.test("[I-12] a grace period starts at the crash, even if the observing daemon is stalled", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
@@ -710,7 +716,7 @@ Deno.test("[I-12] the grace of a daemon that dies while another one stalls count
   ok(waited(bench, other, 2, "EX") >= GRACE_MS);
 });
 
-Deno.test("[H-6] a renewal counts that came while the daemon stalled at which its lock goes on", () => {
+Deno.test("[H-6] a renewal counts if it arrives while the restoring daemon is stalled", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   holdLong(bench, one, "http", { ttlMs: 6_000 });
@@ -726,7 +732,7 @@ Deno.test("[H-6] a renewal counts that came while the daemon stalled at which it
   ok(other.holds(1, "http"));
 });
 
-Deno.test("[P-34] [P-35] a lock whose time ended while no daemon had it is lost, not held", () => {
+Deno.test("[P-34] [P-35] a lock that expired while no daemon had it is reported as lost", () => {
   const ends = [["expired", { ttlMs: 1_000 }], ["expired", { ttlMs: 500, maxHoldMs: 1_000 }], ["max-hold", {
     maxHoldMs: 1_000,
   }]] as const;
@@ -746,7 +752,7 @@ Deno.test("[P-34] [P-35] a lock whose time ended while no daemon had it is lost,
   }
 });
 
-Deno.test("[I-12] a lock that was never told to a client is free at once", () => {
+Deno.test("[I-12] a grant that never reached its client is free immediately", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", { ...GRACED, name: "y" });
@@ -760,7 +766,7 @@ Deno.test("[I-12] a lock that was never told to a client is free at once", () =>
 });
 
 onEach(
-  "[I-12] [H-6] the lock of a client that counts its ttl is kept as long as the last renewal said",
+  "[I-12] [H-6] a TTL-based lock is protected for as long as its last renewal promised",
   (saves) => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
@@ -775,7 +781,7 @@ onEach(
   },
 );
 
-onEach("[I-18] [H-6] an HTTP lock for which nobody asks continues after more than a grace", (saves) => {
+onEach("[I-18] [H-6] an uncontended HTTP lock is restored even after its grace period", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   const session = "http" as SessionId;
@@ -785,13 +791,13 @@ onEach("[I-18] [H-6] an HTTP lock for which nobody asks continues after more tha
   one.work();
   one.kill();
   const other = bench.daemon(saves);
-  // It looks at the files that are there, and closes them again.
+  // The daemon sweeps the existing files and closes them again.
   bench.pass(GRACE_MS + 2 * IDLE_FILE_MS);
   deepEqual(other.adopt("http")?.lost, []);
   ok(other.verified(1, "http"));
 });
 
-onEach("[I-12] a minimum hold outlives the daemon, without a grace of its session", (saves) => {
+onEach("[I-12] a minimum hold survives a crash, even in a session without a grace period", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   one.store.openSession("k" as SessionId, undefined, bench.nowMs, {});
@@ -807,7 +813,7 @@ onEach("[I-12] a minimum hold outlives the daemon, without a grace of its sessio
 
 for (const isBack of [true, false]) {
   const title = isBack ? "and its session has it no more" : "though its session is not resumed";
-  Deno.test(`[P-100] a name that stays taken after a release is free in time after a death, ${title}`, () => {
+  Deno.test(`[P-100] a released lock's minimum hold expires on time after a crash, ${title}`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
     one.grant(1, "EX", { ...GRACED, name: "y" });
@@ -830,7 +836,7 @@ for (const isBack of [true, false]) {
   });
 }
 
-Deno.test("[P-100] after a death a minimum hold does not begin anew for the long grace of another session", () => {
+Deno.test("[P-100] another session's long grace period does not restart a minimum hold after a crash", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", { name: "y", session: "long", graceMs: 100 * GRACE_MS });
@@ -847,7 +853,7 @@ Deno.test("[P-100] after a death a minimum hold does not begin anew for the long
   other.grant(3, "EX");
 });
 
-Deno.test("[P-41] [P-44] after a death, too, a lock in NL is not broken, and a minimum hold that is over is not listed", () => {
+Deno.test("[P-41] [P-44] after a crash, NL locks cannot be broken and expired minimum holds are not listed", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   const token = one.grant(1, "PR", GRACED);
@@ -867,7 +873,7 @@ Deno.test("[P-41] [P-44] after a death, too, a lock in NL is not broken, and a m
   deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [1]);
 });
 
-Deno.test("[P-100] after a death a lock stays for its grace or the rest of its minimum hold, not for all of that", () => {
+Deno.test("[P-100] after a crash, a lock is protected for its grace period or only the rest of its minimum hold", () => {
   for (const restMs of [0, 2 * GRACE_MS]) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
@@ -885,7 +891,7 @@ Deno.test("[P-100] after a death a lock stays for its grace or the rest of its m
   }
 });
 
-Deno.test("a journal that was cut, or has other lines, is read as far as it goes", () => {
+Deno.test("truncated and foreign journal lines are skipped", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -898,20 +904,20 @@ Deno.test("a journal that was cut, or has other lines, is read as far as it goes
   equal(other.adopt("unknown"), undefined);
   Deno.writeTextFileSync(path, text.slice(0, 40));
   equal(other.adopt("unknown"), undefined);
-  // Longer than what is read at once, as one line is.
+  // Both the journal and one of its lines exceed the read chunk size.
   const [run = "", ...lines] = text.split("\n");
   const others = `["h",1]\n`.repeat(500_000) + `["${"h".repeat(5_000_000)}",null]\n`;
   Deno.writeTextFileSync(path, `${run}\n${others}${lines.join("\n")}`);
   deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
 });
 
-Deno.test("a journal that failed to be replaced leaves nothing in the next one", () => {
+Deno.test("a failed journal rewrite leaves no data in the next attempt", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
   for (let lock = 2; lock < 30; lock++) one.grant(lock, "EX", { ...GRACED, name: `n${lock}` });
   const write = one.calls.write.bind(one.calls);
-  // Only a part of it fits.
+  // Only part of the journal fits.
   one.calls.write = (fd, from, offset) =>
     from.length > 200 ? write(fd, from.subarray(0, from.length - 100), offset) : write(fd, from, offset);
   one.grant(30, "EX", { ...GRACED, name: "n30" });
@@ -930,7 +936,7 @@ Deno.test("a journal that failed to be replaced leaves nothing in the next one",
   deepEqual(other.store.holdingsOf("g" as SessionId).locks.map(({ lock }) => lock), [32]);
 });
 
-onEach("the journal of a dead daemon is deleted when nobody can come back to it", (saves) => {
+onEach("a dead daemon's journal is deleted once no client can resume", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -950,7 +956,7 @@ onEach("the journal of a dead daemon is deleted when nobody can come back to it"
   bench.until(() => next.holds(1), GRACE_MS + 1_000);
 });
 
-Deno.test("[I-2] tokens do not go back when a client comes back late to a daemon that is alone", () => {
+Deno.test("[I-2] tokens do not decrease when a client resumes late on the only daemon", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -966,7 +972,7 @@ Deno.test("[I-2] tokens do not go back when a client comes back late to a daemon
   ok(sole.grant(1, "EX") > newest);
 });
 
-onEach("the journal of a dead daemon stays for as long as one of its locks has to live", (saves) => {
+onEach("a dead daemon's journal is kept while any of its locks has TTL left", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   const hour = 3_600_000;
@@ -984,7 +990,7 @@ onEach("the journal of a dead daemon stays for as long as one of its locks has t
 });
 
 onEach(
-  "[H-6] of the journals whose graces are over the latest 32 stay, and the operator is told",
+  "[H-6] only the newest 32 overdue journals are kept, and dropped locks are logged",
   (saves) => {
     using bench = new StoreBench();
     for (let run = 0; run < 34; run++) {
@@ -1000,13 +1006,13 @@ onEach(
     bench.pass(BENCH_LEASE_MS / 2);
     ok(next.reports.some((report) => report === "store.locks_dropped"), `${next.reports}`);
     const gone = Array.from({ length: 34 }, (_, run) => run).filter((run) => !next.adopt(`http${run}`));
-    // On NFS it is not noted when a daemon has ended.
+    // On NFS, the time of a daemon's death is not recorded.
     if (saves.over === "nfs") equal(gone.length, 2);
     else deepEqual(gone, [0, 1]);
   },
 );
 
-Deno.test("[H-6] [I-12] a journal of more than 32 MiB stays for its graces only, and smaller ones stay on", () => {
+Deno.test("[H-6] [I-12] a journal over 32 MiB is dropped after its grace periods, while smaller ones are kept", () => {
   using bench = new StoreBench();
   const [small, large] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   holdLong(bench, small, "small");
@@ -1026,7 +1032,7 @@ Deno.test("[H-6] [I-12] a journal of more than 32 MiB stays for its graces only,
 });
 
 onEach(
-  "[P-25] a grant that is told again after a death does not tell what its holder has set since",
+  "[P-25] a grant replayed after a crash omits the value that its holder set later",
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
@@ -1040,7 +1046,7 @@ onEach(
   },
 );
 
-Deno.test("a lock that was continued is free for the next one as soon as it is released", () => {
+Deno.test("a restored lock is free as soon as it is released", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
@@ -1052,14 +1058,14 @@ Deno.test("a lock that was continued is free for the next one as soon as it is r
   bench.daemon({ saves: true }).grant(1, "EX");
 });
 
-/** Lets the journals of dead daemons be deleted. */
+/** Advances time until dead daemons' journals are deleted. */
 function passMinutes(bench: StoreBench, daemon: BenchDaemon): void {
   bench.pass(1);
   bench.nowMs += 100_000;
   equal(daemon.adopt("unknown"), undefined);
 }
 
-Deno.test("[I-12] a shared name is free once all have released it, though one did so after a restart", () => {
+Deno.test("[I-12] a shared name is free once all holders release it, including one after a restart", () => {
   using bench = new StoreBench();
   const [one, neighbour] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "PR", GRACED);
@@ -1074,7 +1080,7 @@ Deno.test("[I-12] a shared name is free once all have released it, though one di
 });
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
-  Deno.test(`[I-12] a lock that was continued twice at once is free when it is released (${kind})`, () => {
+  Deno.test(`[I-12] a lock restored twice in quick succession is free on release (${kind})`, () => {
     using bench = new StoreBench();
     bench.daemon(saves).grant(1, "EX", GRACED);
     let daemon = bench.daemons[0] as BenchDaemon;
@@ -1090,7 +1096,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
   });
 }
 
-Deno.test("[I-12] a shared name is free when its last client releases it, though another one died long ago", () => {
+Deno.test("[I-12] a shared name is free on its last release, even if another holder died long ago", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "PR", GRACED);
@@ -1109,7 +1115,7 @@ Deno.test("[I-12] a shared name is free when its last client releases it, though
   next.grant(1, "EX");
 });
 
-Deno.test("[I-1] a lock that goes on where a client with hundreds of locks has just left keeps others out", () => {
+Deno.test("[I-1] a lock restored during a bulk release still excludes others", () => {
   using bench = new StoreBench();
   const [one, other, third] = [1, 2, 3].map(() => bench.daemon({ saves: true })) as Trio;
   one.grant(1, "PR", GRACED);
@@ -1123,7 +1129,7 @@ Deno.test("[I-1] a lock that goes on where a client with hundreds of locks has j
   equal(third.refusal(1, "EX"), "BUSY");
 });
 
-Deno.test("[I-12] a name is free long after a death, though a session without a grace had it beside a released lock", () => {
+Deno.test("[I-12] a name shared by a released lock and a session without a grace period is free long after a crash", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "PR", GRACED);
@@ -1142,7 +1148,7 @@ Deno.test("[I-12] a name is free long after a death, though a session without a 
   other.grant(5, "EX");
 });
 
-Deno.test("[I-12] all names are free at the next daemon when the last client has left with hundreds of locks", () => {
+Deno.test("[I-12] the next daemon finds all names free after a bulk release", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   for (let lock = 1; lock <= 400; lock++) one.grant(lock, "EX", { ...GRACED, name: `${lock}` });
@@ -1152,7 +1158,7 @@ Deno.test("[I-12] all names are free at the next daemon when the last client has
   for (let lock = 1; lock <= 400; lock++) other.grant(lock, "EX", { name: `${lock}` });
 });
 
-Deno.test("[I-18] a lock goes on after a death in the moment of its conversion to any mode", () => {
+Deno.test("[I-18] a lock survives a crash during a conversion to any mode", () => {
   for (const saves of [SAVES.local, SAVES.sole]) {
     for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
       using bench = new StoreBench();
@@ -1165,7 +1171,7 @@ Deno.test("[I-18] a lock goes on after a death in the moment of its conversion t
   }
 });
 
-Deno.test("[I-6] [I-18] a session goes on later while a paused daemon has one of its files", () => {
+Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of its files locked", () => {
   using bench = new StoreBench();
   const [one, paused, next] = [1, 2, 3].map(() => bench.daemon(SAVES.local)) as Trio;
   const tokens = [one.grant(1, "EX", { ...GRACED, name: "y" }), one.grant(2, "EX", GRACED)];
@@ -1184,7 +1190,7 @@ Deno.test("[I-6] [I-18] a session goes on later while a paused daemon has one of
     return result;
   };
   equal(paused.refusal(1, "EX"), "BUSY");
-  // Only the first try holds up the other clients.
+  // Only the first attempt blocks other clients.
   deepEqual(answers, [[undefined, "STORE_UNAVAILABLE", true], [undefined, "STORE_UNAVAILABLE", false]]);
   equal(paused.refusal(2, "EX", { name: "y" }), "BUSY");
   deepEqual(next.adopt("g")?.lost, []);
@@ -1192,7 +1198,7 @@ Deno.test("[I-6] [I-18] a session goes on later while a paused daemon has one of
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-6] [P-58] a lock in NL is verified, converted and continued after its file was closed (${kind})`, () => {
+  Deno.test(`[I-6] [P-58] an NL lock can be verified, converted and restored after its file was closed (${kind})`, () => {
     for (const first of ["NL", "EX"] as const) {
       using bench = new StoreBench();
       const one = bench.daemon({ ...saves, lanes: 1 });
@@ -1200,7 +1206,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       convert(bench, one, 1, "NL");
       one.grant(1, "NL");
       bench.pass(4 * IDLE_FILE_MS);
-      // On NFS files are closed later, and only beside other work.
+      // On NFS, idle files are closed later, and only during other operations.
       one.grant(2, "EX", { name: "y" });
       equal(one.verified(1, "g"), token);
       ok(one.holds(1));
@@ -1215,7 +1221,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[I-1] a client that is late has lost its lock once another had the name, though a longer grace kept a weaker lock on it", () => {
+Deno.test("[I-1] a late client loses its lock to an intervening holder, even if a weaker lock had a longer grace period", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "CR", { session: "long", graceMs: 100 * GRACE_MS });
@@ -1229,7 +1235,7 @@ Deno.test("[I-1] a client that is late has lost its lock once another had the na
   equal(isTaken && isBack, false);
 });
 
-Deno.test("[I-18] a lock goes on after a death in the moment of its conversion, though others wait for that", () => {
+Deno.test("[I-18] a lock survives a crash during a conversion that others are waiting for", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "PR", GRACED);
@@ -1239,7 +1245,7 @@ Deno.test("[I-18] a lock goes on after a death in the moment of its conversion, 
   deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
 });
 
-Deno.test("[I-2] the token of a name is right though its request has an old journal deleted", () => {
+Deno.test("[I-2] a token is correct when its request triggers the deletion of an old journal", () => {
   using bench = new StoreBench();
   const saves = { saves: true };
   const [one, two, other] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
@@ -1251,7 +1257,7 @@ Deno.test("[I-2] the token of a name is right though its request has an old jour
     token = two.grant(lock, "EX", { ...GRACED, name: "y" });
     two.release(lock, "g");
   }
-  // Its client is not told of this one.
+  // This grant never reaches its client.
   const wanted = { names: ["y"], mode: "EX", waitMs: 0 } as const;
   two.store.acquire({ session: "g" as SessionId, request: 200, ...wanted }, bench.nowMs);
   two.kill();
@@ -1261,7 +1267,7 @@ Deno.test("[I-2] the token of a name is right though its request has an old jour
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[P-40] a lock that was continued is nobody else's, and leaves nothing behind (${kind})`, () => {
+  Deno.test(`[P-40] a restored lock is not reported as external, and leaks nothing (${kind})`, () => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
     one.grant(1, "EX", GRACED);
@@ -1278,7 +1284,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client, and no owner", () => {
+Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client but no owner", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   const session = "job" as SessionId;
@@ -1298,7 +1304,7 @@ Deno.test("[P-41] [P-100] a kept lock of a dead daemon is listed with its client
   ]]);
 });
 
-Deno.test("[P-41] [P-86] a list looks only at those locks of a dead daemon that it shows, also after a resume", () => {
+Deno.test("[P-41] [P-86] list evaluates only the abandoned locks that it returns, also after a resume", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   for (let id = 1; id <= 1_000; id++) {
@@ -1307,7 +1313,7 @@ Deno.test("[P-41] [P-86] a list looks only at those locks of a dead daemon that 
   for (const session of ["ana", "ben"]) one.grant(1, "PR", { ...GRACED, session });
   one.kill();
   const other = bench.daemon({ saves: true });
-  // Each look at a lock asks for the time.
+  // Evaluating a lock reads the clock, so count the reads.
   let looks = 0;
   Object.defineProperty(bench, "wallOffsetMs", { get: () => (looks++, BENCH_START_MS) });
   const holders = () => {
@@ -1325,7 +1331,7 @@ Deno.test("[P-41] [P-86] a list looks only at those locks of a dead daemon that 
   deepEqual(holders(), ["ana"]);
 });
 
-Deno.test("[P-41] a lock of a dead daemon is listed for the grace of its own session, not for the longest", () => {
+Deno.test("[P-41] an abandoned lock is listed for its own session's grace period, not the longest", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.store.openSession("long" as SessionId, undefined, bench.nowMs, { graceMs: 100 * GRACE_MS });
@@ -1345,7 +1351,7 @@ Deno.test("[P-41] a lock of a dead daemon is listed for the grace of its own ses
 });
 
 for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
-  Deno.test(`[P-40] [P-41] a lock of a dead daemon is not shown once others may have its name: ${how}`, () => {
+  Deno.test(`[P-40] [P-41] an abandoned lock is hidden once its name is available: ${how}`, () => {
     using bench = new StoreBench();
     const one = bench.daemon({ saves: true });
     const session = "http" as SessionId;
@@ -1377,7 +1383,7 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
   });
 }
 
-onEach("[P-40] other daemons know who holds a lock that was converted downward", (saves) => {
+onEach("[P-40] other daemons see the holder of a downgraded lock", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const session = "s" as SessionId;
@@ -1394,7 +1400,7 @@ onEach("[P-40] other daemons know who holds a lock that was converted downward",
   }
 });
 
-Deno.test("[I-11] while the file server is away, a client has only its share of the searches for sessions", () => {
+Deno.test("[I-11] session lookups are limited by a quota during an NFS outage", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(SAVES.NFS);
   let refused = 0;
@@ -1410,7 +1416,7 @@ Deno.test("[I-11] while the file server is away, a client has only its share of 
   equal(refused, SEARCHES_MAX / 4);
 });
 
-Deno.test("an older lock in NL does not hide a holder from other daemons, whether its own lives or not", () => {
+Deno.test("an older NL lock does not hide the holder, whether its daemon is alive or dead", () => {
   for (const isKilled of [false, true]) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
@@ -1426,7 +1432,7 @@ Deno.test("an older lock in NL does not hide a holder from other daemons, whethe
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[P-41] locks whose clients have not come back since a death are listed as before (${kind})`, () => {
+  Deno.test(`[P-41] abandoned locks are listed as they were before the crash (${kind})`, () => {
     using bench = new StoreBench();
     const listed = (daemon: BenchDaemon) => {
       const query = { prefix: "", after: "", shows: () => true, limit: 100 };
@@ -1469,7 +1475,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[P-56] a watch tells of the break of a lock whose client has not come back since a death", () => {
+Deno.test("[P-56] breaking an abandoned lock emits a watch event", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   const token = one.grant(1, "EX", GRACED);
@@ -1496,7 +1502,7 @@ function broke(bench: StoreBench, daemon: BenchDaemon, name: string, token: numb
 }
 
 onEach(
-  "[P-44] an EX lock of a dead daemon is broken by its token only, and its holder is told why",
+  "[P-44] breaking an abandoned EX lock requires its token, and its holder receives the reason",
   (saves) => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ ...saves, lanes: 4 }), bench.daemon({ ...saves, lanes: 4 })];
@@ -1528,7 +1534,7 @@ onEach(
   },
 );
 
-onEach("[P-44] a break after a death frees a path and all names, also beside a later NL", (saves) => {
+onEach("[P-44] a break after a crash frees a path and all names, even after a later NL grant", (saves) => {
   for (const asked of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
     using bench = new StoreBench();
     const acquire = (daemon: BenchDaemon, session: string) => {
@@ -1549,8 +1555,8 @@ onEach("[P-44] a break after a death frees a path and all names, also beside a l
 });
 
 /**
- * Plays a scenario once for each file call that a daemon makes after `begin`: with that call failing, and
- * with all from it on.
+ * Runs a scenario for each file call made after `begin`: once with only that call failing, and once with all
+ * later calls failing too.
  */
 function withEachFailure(
   saves: BenchOptions,
@@ -1578,7 +1584,7 @@ function withEachFailure(
   }
 }
 
-onEach("[P-44] whichever call fails, a break frees all names, or is refused and can be repeated", (saves) => {
+onEach("[P-44] whichever call fails, a break frees all names or can be retried", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
     const names = ["a", "b"];
@@ -1598,7 +1604,7 @@ onEach("[P-44] whichever call fails, a break frees all names, or is refused and 
   });
 });
 
-onEach("[P-58] whichever call fails, verify neither ends a lock nor vouches for a deleted file", (saves) => {
+onEach("[P-58] whichever call fails, verify neither drops a lock nor confirms a deleted file", (saves) => {
   for (const isDeleted of [false, true]) {
     withEachFailure(saves, (bench, faulty, failure) => {
       const daemon = bench.daemon(faulty);
@@ -1613,7 +1619,7 @@ onEach("[P-58] whichever call fails, verify neither ends a lock nor vouches for 
 });
 
 onEach(
-  "[I-18] whichever call fails, a session goes on with its lock, at once or at the next try",
+  "[I-18] whichever call fails, a session resumes with its lock by the second attempt",
   (saves) => {
     withEachFailure(saves, (bench, faulty, failure) => {
       const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
@@ -1631,7 +1637,7 @@ onEach(
   },
 );
 
-onEach("[I-2] whichever call fails, a lock does not go on after another has had its name", (saves) => {
+onEach("[I-2] whichever call fails, a lock is not restored after an intervening holder", (saves) => {
   for (const [mode, next] of [["PR", "EX"], ["EX", "PR"]] as const) {
     withEachFailure(saves, (bench, faulty, failure) => {
       const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
@@ -1649,7 +1655,7 @@ onEach("[I-2] whichever call fails, a lock does not go on after another has had 
   }
 });
 
-Deno.test("[P-44] on NFS a break outlasts the try of a waiter, and is refused while the file stays busy", () => {
+Deno.test("[P-44] on NFS, a break outlasts a waiter's retry but fails if the file stays locked", () => {
   using bench = new StoreBench();
   let files!: FaultyFiles;
   const one = bench.daemon(SAVES.NFS);
@@ -1658,13 +1664,13 @@ Deno.test("[P-44] on NFS a break outlasts the try of a waiter, and is refused wh
   one.kill();
   bench.pass(1);
   for (const [times, answer] of [[10, "STORE_UNAVAILABLE"], [4, ["g"]]] as const) {
-    // The first lock is that of the journal.
+    // The first lock call is for the journal.
     files.fail({ errno: ERRNO.EAGAIN, kind: "tryLock", from: 2, times });
     deepEqual(broke(bench, other, "x", token), answer);
   }
 });
 
-onEach("[P-44] whichever call fails, a shared lock of this daemon is broken", (saves) => {
+onEach("[P-44] whichever call fails, a local shared lock can be broken", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const daemon = bench.daemon(faulty);
     const token = daemon.grant(1, "PR");
@@ -1674,7 +1680,7 @@ onEach("[P-44] whichever call fails, a shared lock of this daemon is broken", (s
   });
 });
 
-Deno.test("[I-15] whichever write fails at a resume, the lock ends with its release", () => {
+Deno.test("[I-15] whichever write fails during a resume, a release frees the lock", () => {
   withEachFailure({ saves: true }, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(SAVES.local), bench.daemon(faulty)];
     one.grant(1, "EX", GRACED);
@@ -1691,7 +1697,7 @@ Deno.test("[I-15] whichever write fails at a resume, the lock ends with its rele
   });
 });
 
-Deno.test("[I-15] whichever write fails at a release or a conversion down, others get the name after it", () => {
+Deno.test("[I-15] whichever write fails during a release or downgrade, others get the name afterwards", () => {
   for (const next of ["nothing", "conversion", "reader"]) {
     withEachFailure({ saves: true }, (bench, faulty, failure) => {
       const [one, other] = [bench.daemon(faulty), bench.daemon(SAVES.local)];
@@ -1710,7 +1716,7 @@ Deno.test("[I-15] whichever write fails at a release or a conversion down, other
   }
 });
 
-onEach("[P-59] whichever call fails, a value that is refused leaves the old one, or none", (saves) => {
+onEach("[P-59] whichever call fails, a refused write leaves the old value or none", (saves) => {
   for (const old of ["old", ""]) {
     withEachFailure(saves, (bench, faulty, failure) => {
       const daemon = bench.daemon(faulty);
@@ -1733,7 +1739,7 @@ onEach("[P-59] whichever call fails, a value that is refused leaves the old one,
   }
 });
 
-onEach("[P-40] whichever call fails, who tells the mode at another daemon, or is refused", (saves) => {
+onEach("[P-40] whichever call fails, who reports another daemon's mode or an error", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
     one.grant(1, "EX");
@@ -1747,7 +1753,7 @@ onEach("[P-40] whichever call fails, who tells the mode at another daemon, or is
   });
 });
 
-onEach("[P-59] whichever call fails, a grant has the value of its name", (saves) => {
+onEach("[P-59] whichever call fails, a grant includes the name's value", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
     one.grant(1, "EX");
@@ -1762,20 +1768,23 @@ onEach("[P-59] whichever call fails, a grant has the value of its name", (saves)
   });
 });
 
-onEach("[P-40] [H-53] who has a lock with a long grace is known though its daemon ends at once", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
-  one.grant(1, "EX", { name: "earlier" });
-  const token = one.grant(1, "EX", { session: "g", graceMs: 3_600_000 });
-  one.kill();
-  const other = bench.daemon(saves);
-  other.store.who("s" as SessionId, 1, "x", bench.nowMs);
-  other.work();
-  const answer = other.effects.pop();
-  equal(answer?.type === "described" && answer.outsideHolder?.token, token);
-});
+onEach(
+  "[P-40] [H-53] the holder of a lock with a long grace period is known after an immediate crash",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon(saves);
+    one.grant(1, "EX", { name: "earlier" });
+    const token = one.grant(1, "EX", { session: "g", graceMs: 3_600_000 });
+    one.kill();
+    const other = bench.daemon(saves);
+    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    other.work();
+    const answer = other.effects.pop();
+    equal(answer?.type === "described" && answer.outsideHolder?.token, token);
+  },
+);
 
-onEach("[P-44] [P-104] a break with a slot ends no lock that a dead daemon left in another", (saves) => {
+onEach("[P-44] [P-104] breaking one semaphore slot leaves abandoned locks in other slots", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   holdLong(bench, one, "g", { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 });
@@ -1785,7 +1794,7 @@ onEach("[P-44] [P-104] a break with a slot ends no lock that a dead daemon left 
   deepEqual([1, 0].map((slot) => broke(bench, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
 });
 
-Deno.test("[P-44] [I-12] on NFS a break ends neither a shared lock of a dead daemon, nor a later lock", () => {
+Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared lock nor a later lock", () => {
   using bench = new StoreBench();
   const [one, second, third] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
   const old = one.grant(1, "EX", GRACED);
@@ -1798,7 +1807,7 @@ Deno.test("[P-44] [I-12] on NFS a break ends neither a shared lock of a dead dae
   deepEqual(third.adopt("h")?.lost, []);
 });
 
-Deno.test("[P-44] [I-17] while the NFS server is away only a lock of this daemon is broken; then also one that it lost", () => {
+Deno.test("[P-44] [I-17] only local locks can be broken during an NFS outage, and lost locks afterwards", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(SAVES.NFS);
   const [lost, held] = [daemon.grant(1, "EX", GRACED), daemon.grant(2, "EX", { name: "y" })];
@@ -1814,7 +1823,7 @@ Deno.test("[P-44] [I-17] while the NFS server is away only a lock of this daemon
   daemon.grant(4, "EX");
 });
 
-onEach("waits continue in the order in which they began, whoever comes back first", (saves) => {
+onEach("restored waits keep their order, whichever client resumes first", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -1833,7 +1842,7 @@ onEach("waits continue in the order in which they began, whoever comes back firs
   }
 });
 
-Deno.test("a daemon starts on a full disk, and has a journal as soon as there is room", () => {
+Deno.test("a daemon starts on a full disk and creates its journal once there is space", () => {
   using bench = new StoreBench();
   let isFull = true;
   const wrap = (calls: FileCalls): FileCalls => {
@@ -1844,7 +1853,7 @@ Deno.test("a daemon starts on a full disk, and has a journal as soon as there is
     });
   };
   const one = bench.daemon({ saves: true, wrap });
-  deepEqual(one.reports, ["store.sessions_unsaved"]);
+  deepEqual(one.reports, ["store.journal_write_failed"]);
   const token = one.grant(1, "EX", GRACED);
   isFull = false;
   bench.pass(1_000);
@@ -1855,7 +1864,7 @@ Deno.test("a daemon starts on a full disk, and has a journal as soon as there is
   equal(other.verified(1, "g"), token);
 });
 
-/** Passes calls on, but journals grow by no more than `room.left` bytes in all. */
+/** Wraps file calls so that journals can grow by only `room.left` bytes in total. */
 function crowded(calls: FileCalls, room: { left: number }): FileCalls {
   const journals = new Set<number>();
   const status = emptyStatus();
@@ -1883,7 +1892,7 @@ function crowded(calls: FileCalls, room: { left: number }): FileCalls {
 }
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-18] on a full disk a session waits for room, over any number of restarts (${kind})`, () => {
+  Deno.test(`[I-18] on a full disk, a session stays resumable across any number of restarts (${kind})`, () => {
     let isBack = false;
     for (let left = 0; !isBack; left += 20 * STRIDE) {
       using bench = new StoreBench();
@@ -1914,7 +1923,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 }
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-18] a lock that is renewed for longer on a full disk goes on, for that long (${kind})`, () => {
+  Deno.test(`[I-18] a TTL raised on a full disk survives a restart (${kind})`, () => {
     for (const ttlMs of [undefined, 100, 60_000]) {
       using bench = new StoreBench();
       const [room, session] = [{ left: Infinity }, "g" as SessionId];
@@ -1938,7 +1947,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 }
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-1] [I-18] a lock of a journal that lacks others is free at its release (${kind})`, () => {
+  Deno.test(`[I-1] [I-18] a lock restored from an incomplete journal is free on release (${kind})`, () => {
     for (const restarts of [1, 2]) {
       using bench = new StoreBench();
       const room = { left: Infinity };
@@ -1961,8 +1970,8 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 }
 
 /**
- * Has locks change while the journal may grow by `left` bytes only, and the daemon die. `setMs`: the wall
- * clock is set by as much before, so that the journal has to be replaced.
+ * Changes locks while the journal can grow by only `left` bytes, then kills the daemon. The wall clock first
+ * steps by `setMs`, which forces a journal rewrite.
  */
 function playCrowded(saves: BenchOptions, left: number, setMs: number): void {
   using bench = new StoreBench();
@@ -1992,7 +2001,7 @@ function playCrowded(saves: BenchOptions, left: number, setMs: number): void {
   one.grant(2, "PR", graced("new", "shared"));
   one.release(2, "g");
   convert(bench, one, 1, "CR");
-  // Each second it is tried again, here with a change and without one.
+  // The rewrite is retried every second. Cover retries with and without a pending change.
   bench.nowMs += 1_000;
   one.release(4, "g");
   one.release(1, "ended");
@@ -2020,7 +2029,7 @@ const CLOCKS = [["added to", 0], ["replaced", 5_000], [
 ]] as const;
 for (const [how, setMs] of CLOCKS) {
   onEach(
-    `[I-1] [I-12] [I-18] a journal that cannot be ${how} for want of room has what is still held`,
+    `[I-1] [I-12] [I-18] a journal that cannot be ${how} on a full disk still lists the held locks`,
     (saves) => {
       for (const left of [Infinity, ...sampleOf(Array.from({ length: 50 }, (_, count) => 100 * count))]) {
         try {
@@ -2033,7 +2042,7 @@ for (const [how, setMs] of CLOCKS) {
   );
 }
 
-slowTest("[I-18] [P-86] a long journal is written anew in steps, and is true after each of them", () => {
+slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after every step", () => {
   for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
     using bench = new StoreBench();
     const one = bench.daemon({ saves: true });
@@ -2051,7 +2060,7 @@ slowTest("[I-18] [P-86] a long journal is written anew in steps, and is true aft
     for (let step = 1; step <= steps; step++) {
       if (isFull && step === steps) one.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
       bench.pass(1);
-      // Of those that were copied, and of the others.
+      // Include both requests that compaction has copied and requests that it has not.
       for (const lock of [step, last - step]) {
         one.release(lock, "g");
         held.delete(lock);
@@ -2066,7 +2075,7 @@ slowTest("[I-18] [P-86] a long journal is written anew in steps, and is true aft
     const locksOf = (session: string) => other.store.holdingsOf(session as SessionId).locks;
     deepEqual(new Set(locksOf("g").map(({ lock }) => lock)), held);
     equal(locksOf("idle").length, steps);
-    // Its own journal is long by now, too.
+    // The new daemon's journal now needs compaction too.
     bench.pass(10);
     bench.nowMs += 3_600_000;
     other.adopt("nobody");
@@ -2074,13 +2083,13 @@ slowTest("[I-18] [P-86] a long journal is written anew in steps, and is true aft
   }
 });
 
-Deno.test("[I-18] a session goes on with all its locks while its last daemon is still closing their files", () => {
+Deno.test("[I-18] a session resumes with all its locks while the previous daemon is still closing files", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   for (const lock of [1, 2, 3]) one.grant(lock, "EX", { ...GRACED, name: `n${lock}` });
   const close = one.calls.close.bind(one.calls);
   let adopted: ReturnType<typeof other.adopt>;
-  // As on a busy machine: the other one has a turn after each file.
+  // Simulate a busy machine, where the other daemon runs after each file.
   one.calls.close = (fd) => {
     const result = close(fd);
     adopted ??= other.adopt("g");
@@ -2092,7 +2101,7 @@ Deno.test("[I-18] a session goes on with all its locks while its last daemon is 
   equal(bench.daemon({ saves: true }).refusal(1, "EX", { name: "n3" }), "BUSY");
 });
 
-onEach("[I-18] a session that had no lock when the journal was written anew keeps its next one", (saves) => {
+onEach("[I-18] a session that was empty during compaction keeps its next lock", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -2105,7 +2114,7 @@ onEach("[I-18] a session that had no lock when the journal was written anew keep
   deepEqual([next.adopt("g")?.lost, next.verified(2, "g")], [[], token]);
 });
 
-onEach("a wall clock that was set back during a restart makes no lock live longer than its ttl", (saves) => {
+onEach("a backward clock step during a restart does not extend a TTL", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", { ...GRACED, name: "y" });
@@ -2124,12 +2133,12 @@ onEach("a wall clock that was set back during a restart makes no lock live longe
 
 for (const setMs of [7_200_000, -7_200_000]) {
   onEach(
-    `[I-18] [P-34] a wall clock that was set by ${setMs} ms before a restart changes no ttl`,
+    `[I-18] [P-34] a clock step of ${setMs} ms before a restart changes no TTL`,
     (saves) => {
       using bench = new StoreBench();
       const one = bench.daemon(saves);
       one.grant(1, "EX", { ...GRACED, name: "y" });
-      // On NFS a `ttl` begins anew after a kill, up to `maxHold`.
+      // On NFS the TTL restarts after a kill, capped by `maxHold`.
       const life = saves.over === "nfs" ? { ttlMs: 2_000, maxHoldMs: 2_000 } : { ttlMs: 2_000 };
       const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...life } as const;
       one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
@@ -2154,7 +2163,7 @@ for (
     ["as the machine is restarted", "second", true],
   ] as const
 ) {
-  Deno.test(`[I-1] [I-18] a wall clock that is set forward ${when} ends ${isOver ? "what it ends" : "nothing"}`, () => {
+  Deno.test(`[I-1] [I-18] a forward clock step ${when} ${isOver ? "expires locks" : "expires nothing"}`, () => {
     using bench = new StoreBench();
     const one = bench.daemon({ saves: true });
     const http = "http" as SessionId;
@@ -2184,7 +2193,7 @@ for (
 }
 
 for (const setMs of [-900, 900]) {
-  Deno.test(`[I-18] a wait ends in time though the clock is set by ${setMs} ms while the next daemon starts`, () => {
+  Deno.test(`[I-18] a wait times out on time despite a clock step of ${setMs} ms during startup`, () => {
     for (let looks = 0; looks < 20; looks++) {
       using bench = new StoreBench();
       const one = bench.daemon({ saves: true });
@@ -2202,7 +2211,7 @@ for (const setMs of [-900, 900]) {
   });
 }
 
-onEach("[P-27] waits whose time ran out while no daemon ran get nothing", (saves) => {
+onEach("[P-27] waits that timed out while no daemon ran are not granted", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -2223,10 +2232,10 @@ onEach("[P-27] waits whose time ran out while no daemon ran get nothing", (saves
     ["TIMEOUT", "TIMEOUT", "granted"],
   );
   const [first] = answers;
-  equal(first?.type === "refused" && first.message, "Cannot lock x in EX: it was not granted in time");
+  equal(first?.type === "refused" && first.message, 'Cannot lock "x" in EX mode: the wait timed out.');
 });
 
-Deno.test("[I-6] a resume reads no file for each wait whose time ran out", () => {
+Deno.test("[I-6] a resume does not read a file for every timed-out wait", () => {
   const [few, many] = [2, 50].map((count) => {
     using bench = new StoreBench();
     const one = bench.daemon({ saves: true });
@@ -2252,7 +2261,7 @@ Deno.test("[I-6] a resume reads no file for each wait whose time ran out", () =>
   equal(many, few);
 });
 
-onEach("[P-52] a holder is warned when a third of the life is left, also after a restart", (saves) => {
+onEach("[P-52] the expiry warning comes with a third of the lifetime left, also after a restart", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", { ...GRACED, name: "y" });
@@ -2270,7 +2279,7 @@ onEach("[P-52] a holder is warned when a third of the life is left, also after a
   equal(warned(), 2);
 });
 
-onEach("[I-16] waits of two dead daemons have an order when they continue at a third one", (saves) => {
+onEach("[I-16] waits from two dead daemons are ordered when they resume on a third", (saves) => {
   using bench = new StoreBench();
   const dead = [bench.daemon(saves), bench.daemon(saves)];
   const third = bench.daemon(saves);
@@ -2281,7 +2290,7 @@ onEach("[I-16] waits of two dead daemons have an order when they continue at a t
   third.check();
 });
 
-onEach("[I-16] waits keep their order over two restarts, whenever their clients come back", (saves) => {
+onEach("[I-16] waits keep their order across two restarts, whenever their clients resume", (saves) => {
   using bench = new StoreBench();
   let daemon = bench.daemon(saves);
   const restart = (...back: string[]) => {
@@ -2302,7 +2311,7 @@ onEach("[I-16] waits keep their order over two restarts, whenever their clients 
 });
 
 onEach(
-  "[P-40] [P-104] a name is not free while another daemon, even a dead one, has a slot",
+  "[P-40] [P-104] a semaphore is not reported free while a live or dead daemon holds a slot",
   (saves) => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
@@ -2336,7 +2345,7 @@ onEach(
 );
 
 onEach(
-  "[P-104] [P-44] a slot that goes on beside a lock without slots is shown, and can be broken",
+  "[P-104] [P-44] a slot restored alongside a plain lock is listed and can be broken",
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
@@ -2366,7 +2375,7 @@ onEach(
   },
 );
 
-onEach("[P-40] [P-102] who tells when the work of a name was done", (saves) => {
+onEach("[P-40] [P-102] who reports when a name's work was last completed", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const time = "1970-01-01T00:00:01.000Z";
@@ -2386,7 +2395,7 @@ onEach("[P-40] [P-102] who tells when the work of a name was done", (saves) => {
   }
 });
 
-Deno.test("[P-104] a slot that was lost over a restart is told by its name", () => {
+Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's name", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
@@ -2402,7 +2411,7 @@ Deno.test("[P-104] a slot that was lost over a restart is told by its name", () 
 
 for (const others of [[], ["else"]]) {
   onEach(
-    `[I-9] a continued wait that others are behind may close a circle (${others.length} more)`,
+    `[I-9] a restored wait ahead of other waiters can cause a deadlock (${others.length} more)`,
     (saves) => {
       using bench = new StoreBench();
       const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
@@ -2435,7 +2444,7 @@ for (const others of [[], ["else"]]) {
   );
 }
 
-Deno.test("[P-33] a wait goes on after a restart, however many are before it", () => {
+Deno.test("[P-33] a wait is restored however long the queue ahead of it is", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
@@ -2456,7 +2465,7 @@ Deno.test("[P-33] a wait goes on after a restart, however many are before it", (
   equal(other.store.waiterCount, 5_301);
 });
 
-onEach("[I-9] circles that continued waits close have one victim each, some in each turn", (saves) => {
+onEach("[I-9] deadlocks from restored waits get one victim each, resolved in batches", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const ids = Array.from({ length: 30 }, (_, index) => index + 1);
@@ -2478,7 +2487,7 @@ onEach("[I-9] circles that continued waits close have one victim each, some in e
   for (const id of ids) equal(ask(one, waiterOf(id), 100 + id, `of-a${id}`), undefined);
   one.kill();
   ok(other.adopt("a"));
-  // The daemon does not know yet whose that is.
+  // The daemon does not know this lock's owner yet.
   for (const id of ids) equal(ask(other, "a", 100 + id, `of-b${id}`), undefined);
   let looks = 0;
   other.runningMs = () => 0.7 * looks++;
@@ -2491,7 +2500,7 @@ onEach("[I-9] circles that continued waits close have one victim each, some in e
   const { length } = refusals();
   other.timers.run(bench.nowMs);
   const more = refusals().length - length;
-  // On a file server the adoption takes several turns.
+  // On NFS the takeover spans several batches.
   ok(length > 0 && (other.courier || (more > 0 && more < waiters.length)), `${length}, then ${more}`);
   bench.until(() => refusals().length === ids.length, 100);
   deepEqual(refusals().map(({ code }) => code), ids.map(() => "DEADLOCK"));
@@ -2500,7 +2509,7 @@ onEach("[I-9] circles that continued waits close have one victim each, some in e
   other.check();
 });
 
-onEach("[P-53] a holder that is back is told who has begun to wait for its lock before", (saves) => {
+onEach("[P-53] a resumed holder gets a yield notice for existing waiters", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   one.grant(1, "PR", GRACED);
@@ -2516,7 +2525,7 @@ onEach("[P-53] a holder that is back is told who has begun to wait for its lock 
   deepEqual(told.map(({ session, lock, by }) => [session, lock, by.session, by.request]), [["g", 2, "s", 1]]);
 });
 
-Deno.test("[P-53] a holder that is back is told again that another daemon waits for its lock", () => {
+Deno.test("[P-53] a resumed holder gets a new yield notice for a waiter on another daemon", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
@@ -2530,7 +2539,7 @@ Deno.test("[P-53] a holder that is back is told again that another daemon waits 
   equal(yields(), 2);
 });
 
-Deno.test("a daemon does not start with a secret for which there is no room", () => {
+Deno.test("startup fails if the secret does not fit on the disk", () => {
   using bench = new StoreBench();
   for (const kind of ["open", "write", "sync"] as const) {
     const calls = new FaultyFiles(bench.libc);
@@ -2539,7 +2548,7 @@ Deno.test("a daemon does not start with a secret for which there is no room", ()
   }
 });
 
-slowTest("[I-18] a journal that cannot be replaced for want of an inode does not grow without end", () => {
+slowTest("[I-18] a journal's growth is bounded when there is no inode for compaction", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -2559,7 +2568,7 @@ slowTest("[I-18] a journal that cannot be replaced for want of an inode does not
   ok(other.verified(1, "g"));
 });
 
-Deno.test("a secret that cannot be read now is not replaced", () => {
+Deno.test("a temporarily unreadable secret is not replaced", () => {
   using bench = new StoreBench();
   const secret = secretOf(bench.libc, bench.directory);
   for (const kind of ["open", "read"] as const) {
@@ -2570,7 +2579,7 @@ Deno.test("a secret that cannot be read now is not replaced", () => {
   }
 });
 
-Deno.test("a secret that was not written whole is replaced", () => {
+Deno.test("a truncated secret is replaced", () => {
   using bench = new StoreBench();
   Deno.writeFileSync(bench.path(`${PRIVATE_DIRECTORY}/secret`), new Uint8Array());
   const secret = secretOf(bench.libc, bench.directory);
@@ -2578,7 +2587,7 @@ Deno.test("a secret that was not written whole is replaced", () => {
   deepEqual(secretOf(bench.libc, bench.directory), secret);
 });
 
-Deno.test("a link in place of the secret is replaced, and what it leads to is not read", () => {
+Deno.test("a symlink in place of the secret is replaced without reading its target", () => {
   using bench = new StoreBench();
   const [target, other] = [bench.path("of-root"), new Uint8Array(32).fill(7)];
   Deno.writeFileSync(target, other);
@@ -2588,7 +2597,7 @@ Deno.test("a link in place of the secret is replaced, and what it leads to is no
   deepEqual([secretOf(bench.libc, bench.directory), Deno.readFileSync(target)], [secret, other]);
 });
 
-/** Passes on `most` calls, and then closes all files, as if the process was killed. */
+/** Forwards a limited number of calls, then closes all files as if the process had been killed. */
 function mortal(calls: FileCalls, most: number): { readonly calls: FileCalls; readonly isDead: boolean } {
   const open = new Set<number>();
   let count = 0;
@@ -2611,7 +2620,7 @@ function mortal(calls: FileCalls, most: number): { readonly calls: FileCalls; re
   };
 }
 
-Deno.test("[I-1] [I-12] [I-18] a daemon that is killed at any call while it continues a session loses nothing", () => {
+Deno.test("[I-1] [I-12] [I-18] a kill at any call during a takeover loses nothing", () => {
   let isWhole = false;
   for (let most = 0; !isWhole; most += STRIDE) {
     using bench = new StoreBench();
@@ -2643,14 +2652,14 @@ Deno.test("[I-1] [I-12] [I-18] a daemon that is killed at any call while it cont
   }
 });
 
-Deno.test("[I-1] [I-12] a daemon that is killed at any call has lost nothing that a client was told of", () => {
+Deno.test("[I-1] [I-12] a kill at any call loses no acknowledged lock", () => {
   let isWhole = false;
   for (let turn = 0; !isWhole; turn += STRIDE) {
     const [most, isFull] = [turn >> 1, turn % 2 === 1];
     const room = { left: Infinity };
     using bench = new StoreBench();
     const rival = bench.daemon({ saves: true });
-    /** The modes in which the client has its locks, by their ids. */
+    /** The modes of the client's locks, by lock id. */
     let told: Readonly<Record<number, Mode>> = {};
     let life: ReturnType<typeof mortal> | undefined;
     const tell = (answer: typeof told) => {
@@ -2667,7 +2676,7 @@ Deno.test("[I-1] [I-12] a daemon that is killed at any call has lost nothing tha
       one.grant(2, "PR", { ...GRACED, name: "y" });
       tell({ 1: "EX", 2: "PR" });
       if (isFull) room.left = 0;
-      // From now on, until the answer, it may be held in either mode.
+      // Until the response arrives, the lock may be held in either mode.
       tell({ 2: "PR" });
       convert(bench, one, 1, "CR");
       one.work();
@@ -2697,23 +2706,26 @@ Deno.test("[I-1] [I-12] a daemon that is killed at any call has lost nothing tha
   }
 });
 
-onEach("a session goes to one of two daemons that are asked at once, and from there to the next", (saves) => {
-  using bench = new StoreBench();
-  const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
-    BenchDaemon,
-    BenchDaemon,
-    BenchDaemon,
-  ];
-  const token = one.grant(1, "EX", GRACED);
-  one.kill();
-  deepEqual(other.adopt("g")?.lost, []);
-  equal(third.adopt("g"), undefined);
-  other.kill();
-  deepEqual(third.adopt("g")?.lost, []);
-  equal(third.verified(1, "g"), token);
-});
+onEach(
+  "only one of two daemons wins a concurrent resume, and the session can move on from there",
+  (saves) => {
+    using bench = new StoreBench();
+    const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
+      BenchDaemon,
+      BenchDaemon,
+      BenchDaemon,
+    ];
+    const token = one.grant(1, "EX", GRACED);
+    one.kill();
+    deepEqual(other.adopt("g")?.lost, []);
+    equal(third.adopt("g"), undefined);
+    other.kill();
+    deepEqual(third.adopt("g")?.lost, []);
+    equal(third.verified(1, "g"), token);
+  },
+);
 
-onEach("[I-1] a client that comes back after its grace has lost what others got since", (saves) => {
+onEach("[I-1] a client that resumes after its grace period loses the locks that others acquired", (saves) => {
   for (const [mode, wanted] of [["EX", "EX"], ["EX", "CR"], ["PR", "CW"], ["PW", "PR"]] as const) {
     using bench = new StoreBench();
     const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
@@ -2733,7 +2745,7 @@ onEach("[I-1] a client that comes back after its grace has lost what others got 
   }
 });
 
-Deno.test("[I-1] a shared lock does not continue when another session has had the name alone since", () => {
+Deno.test("[I-1] a shared lock is not restored after an intervening exclusive holder", () => {
   for (const mode of ["CR", "CW", "PR", "PW"] as const) {
     for (const [kind, saves] of Object.entries(SAVES)) {
       using bench = new StoreBench();
@@ -2751,7 +2763,7 @@ Deno.test("[I-1] a shared lock does not continue when another session has had th
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[I-18] a lock goes on though others have looked in with an NL lock since the restart (${kind})`, () => {
+  Deno.test(`[I-18] an NL grant after a restart does not prevent restoring a lock (${kind})`, () => {
     for (const isBefore of [true, false]) {
       using bench = new StoreBench();
       const one = bench.daemon(saves);
@@ -2769,7 +2781,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[I-12] while a file server is slow to say whether a lock goes on, nobody else gets it", () => {
+Deno.test("[I-12] a name is not granted while a slow NFS server delays restoring its lock", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   const token = one.grant(1, "EX", GRACED);
@@ -2778,7 +2790,7 @@ Deno.test("[I-12] while a file server is slow to say whether a lock goes on, nob
   const ask = () =>
     other.store.adoptSession("g" as SessionId, { isProven: () => true }, (found) => answers.push(found));
   ask();
-  // The session is found, and its lock is asked for.
+  // The session has been found, and the reclaim is pending.
   for (let step = 0; step < 2; step++) {
     other.courier?.work();
     other.store.tick(bench.nowMs);
@@ -2788,7 +2800,7 @@ Deno.test("[I-12] while a file server is slow to say whether a lock goes on, nob
   equal(other.verified(1, "g"), token);
 });
 
-Deno.test("[I-18] on NFS a shared lock goes on at a daemon where a writer is just asking for its name", () => {
+Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requesting its name", () => {
   using bench = new StoreBench();
   const [one, third, other] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
   third.grant(1, "PR");
@@ -2797,7 +2809,7 @@ Deno.test("[I-18] on NFS a shared lock goes on at a daemon where a writer is jus
   const session = "w" as SessionId;
   other.store.openSession(session, undefined, bench.nowMs, {});
   other.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
-  // The session is found; the writer asks before it is taken.
+  // The writer's request arrives between the session's lookup and its takeover.
   other.courier?.work();
   other.store.tick(bench.nowMs);
   other.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: Infinity }, bench.nowMs);
@@ -2808,7 +2820,7 @@ Deno.test("[I-18] on NFS a shared lock goes on at a daemon where a writer is jus
   bench.until(() => other.holds(1, "w"), 2 * GRACE_MS);
 });
 
-Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies while it continues the session", () => {
+Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () => {
   using bench = new StoreBench();
   const one = bench.daemon(SAVES.NFS);
   const token = one.grant(1, "EX", GRACED);
@@ -2816,7 +2828,7 @@ Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies w
   for (let deaths = 0; deaths < 2; deaths++) {
     const next = bench.daemon(SAVES.NFS);
     next.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
-    // The session is found, and written into its journal.
+    // The session has been found and copied to the new journal.
     for (let step = 0; step < 2; step++) {
       next.courier?.work();
       next.store.tick(bench.nowMs);
@@ -2828,12 +2840,12 @@ Deno.test("[I-18] on NFS a lock goes on though one daemon after the other dies w
   equal(last.verified(1, "g"), token);
 });
 
-/** Renews the first lock of the session with a grace. */
+/** Renews the first lock of the session that has a grace period. */
 function renew(bench: StoreBench, daemon: BenchDaemon, ttlMs: number): void {
   daemon.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, bench.nowMs);
 }
 
-/** Lets the worker of a daemon on NFS do one thing at a time, and kills it at an answer of that type. */
+/** Single-steps a daemon's NFS worker, and kills the daemon at the first response of the given type. */
 function killAt(bench: StoreBench, daemon: BenchDaemon, type: string, ask: () => void): void {
   const known = daemon.effects.length;
   ask();
@@ -2847,7 +2859,7 @@ function killAt(bench: StoreBench, daemon: BenchDaemon, type: string, ask: () =>
 }
 
 for (const hasWaited of [false, true]) {
-  Deno.test(`[I-1] on NFS a daemon that dies at a grant leaves nothing older of its name (waited: ${hasWaited})`, () => {
+  Deno.test(`[I-1] on NFS, a crash at a grant leaves no outdated record of the name (waited: ${hasWaited})`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
     const [first, next] = ["g", "next"] as [SessionId, SessionId];
@@ -2866,7 +2878,7 @@ for (const hasWaited of [false, true]) {
   });
 }
 
-Deno.test("[I-1] on NFS a lock does not go on in the mode, or with the ttl, from before an answer", () => {
+Deno.test("[I-1] on NFS, a lock is never restored with a superseded mode or TTL", () => {
   for (const change of ["NL", "CR", "PR", "PW", "ttl"] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
@@ -2881,7 +2893,7 @@ Deno.test("[I-1] on NFS a lock does not go on in the mode, or with the ttl, from
   }
 });
 
-Deno.test("[I-12] on NFS a renewal during a cut counts after a death, and one for longer is refused", () => {
+Deno.test("[I-12] on NFS, a renewal during a partition survives a crash, but raising the TTL is refused", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
@@ -2900,7 +2912,7 @@ Deno.test("[I-12] on NFS a renewal during a cut counts after a death, and one fo
   equal(waited(bench, other, 1, "EX"), 3_000);
 });
 
-Deno.test("[I-18] on NFS a daemon that stops in order leaves a lock as it was told last", async () => {
+Deno.test("[I-18] on NFS, a clean shutdown preserves a lock as last acknowledged", async () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
@@ -2915,7 +2927,7 @@ Deno.test("[I-18] on NFS a daemon that stops in order leaves a lock as it was to
   equal(waited(bench, other, 1, "EX"), 999);
 });
 
-Deno.test("[I-1] on NFS a lock that was given away does not go on beside its successor", () => {
+Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its successor", () => {
   using bench = new StoreBench();
   const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
   one.grant(1, "EX", GRACED);
@@ -2928,7 +2940,7 @@ Deno.test("[I-1] on NFS a lock that was given away does not go on beside its suc
   ok(last.holds(1, "next"));
 });
 
-Deno.test("[I-18] on NFS a session goes on though a daemon stops while it continues it", async () => {
+Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", async () => {
   for (const steps of [1, 2]) {
     using bench = new StoreBench();
     const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
@@ -2946,7 +2958,7 @@ Deno.test("[I-18] on NFS a session goes on though a daemon stops while it contin
   }
 });
 
-Deno.test("on NFS a daemon outlives a ledger that fails while it continues a session", () => {
+Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => {
   using bench = new StoreBench();
   const one = bench.daemon(SAVES.NFS);
   one.grant(1, "EX", GRACED);
@@ -2965,7 +2977,7 @@ Deno.test("on NFS a daemon outlives a ledger that fails while it continues a ses
   ok(waited(bench, bench.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
 });
 
-Deno.test("[I-18] on NFS a lock goes on whose file is still locked, or fails for a moment", () => {
+Deno.test("[I-18] on NFS, a lock is restored despite a briefly locked or failing file", () => {
   for (const fault of ["locked", "/x.lck", "/ledger"]) {
     using bench = new StoreBench();
     const one = bench.daemon(SAVES.NFS);
@@ -2986,7 +2998,7 @@ Deno.test("[I-18] on NFS a lock goes on whose file is still locked, or fails for
 });
 
 onEach(
-  "[I-18] a journal that is replaced while another daemon looks at it is not that of a dead one",
+  "[I-18] a journal replaced while being opened is not mistaken for a dead daemon's",
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
@@ -2996,7 +3008,7 @@ onEach(
       open: (path, mode) => {
         const fd = calls.open(path, mode);
         if (path.includes("/journal-") && mode === "existing" && bench.nowMs === 0) {
-          // A journal is written anew when the clock is set.
+          // A clock step triggers a journal rewrite.
           bench.wallOffsetMs += 5_000;
           one.work();
         }
@@ -3017,7 +3029,7 @@ onEach(
   },
 );
 
-onEach("[I-18] a session whose journal cannot be read now is not called gone", (saves) => {
+onEach("[I-18] a session with a temporarily unreadable journal is not reported as gone", (saves) => {
   for (const kind of ["read", "status", "conflicting"] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
@@ -3032,7 +3044,7 @@ onEach("[I-18] a session whose journal cannot be read now is not called gone", (
   }
 });
 
-Deno.test("[I-1] on NFS a released lock does not go on by a journal that could be neither written nor deleted", () => {
+Deno.test("[I-1] on NFS, an outdated journal that cannot be deleted does not revive a released lock", () => {
   for (const [outageMs, afterMs] of [[0, 0], [2_000, 2_000]] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
@@ -3051,7 +3063,7 @@ Deno.test("[I-1] on NFS a released lock does not go on by a journal that could b
   }
 });
 
-Deno.test("[I-1] on NFS a lock that was given away does not go on after a second death", () => {
+Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash", () => {
   for (const mode of ["PR", "EX"] as const) {
     for (let steps = 1; steps < 8; steps++) {
       using bench = new StoreBench();
@@ -3073,7 +3085,7 @@ Deno.test("[I-1] on NFS a lock that was given away does not go on after a second
   }
 });
 
-Deno.test("[I-18] on NFS a journal that is written anew keeps a session that is being taken over", () => {
+Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken over", () => {
   using bench = new StoreBench();
   const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
   one.grant(1, "EX", GRACED);
@@ -3088,7 +3100,7 @@ Deno.test("[I-18] on NFS a journal that is written anew keeps a session that is 
   deepEqual(last.adopt("g")?.lost, []);
 });
 
-Deno.test("[I-18] on NFS sessions that took the last room for their resumes go on after the next restart", () => {
+Deno.test("[I-18] on NFS, sessions whose resumes filled the disk survive the next restart", () => {
   using bench = new StoreBench();
   const room = { left: Infinity };
   const options = { ...SAVES.NFS, wrap: (calls: FileCalls) => crowded(calls, room) };
@@ -3112,7 +3124,7 @@ Deno.test("[I-18] on NFS sessions that took the last room for their resumes go o
   for (const session of sessions) ok(last.adopt(session) && last.holds(1, session), session);
 });
 
-Deno.test("on NFS a daemon outlives a folder that cannot be listed", () => {
+Deno.test("on NFS, a daemon survives a failure to list the directory", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(SAVES.NFS);
   Deno.renameSync(bench.path(PRIVATE_DIRECTORY), bench.path("moved"));
@@ -3121,7 +3133,7 @@ Deno.test("on NFS a daemon outlives a folder that cannot be listed", () => {
   daemon.grant(2, "EX");
 });
 
-Deno.test("[P-59] on NFS a grant that waits for the journal gives its old value to no later one", () => {
+Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale value to later grants", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon({ ...SAVES.NFS, lanes: 4 });
   const [{ store }, session] = [daemon, "g" as SessionId];
@@ -3131,7 +3143,7 @@ Deno.test("[P-59] on NFS a grant that waits for the journal gives its old value 
   store.acquire({ session, request: 2, names: ["b"], mode: "NL", waitMs: 0 }, 0);
   store.setValue({ session, request: 3, lock: 1, value: "new" });
   store.release({ session, request: 4, lock: 1 }, 0);
-  // Both names are in this lane, and the journal is not.
+  // This worker handles both names, but not the journal.
   for (let step = 0; step < 10; step++) {
     daemon.courier?.step(1);
     store.tick(0);
@@ -3140,7 +3152,7 @@ Deno.test("[P-59] on NFS a grant that waits for the journal gives its old value 
   deepEqual(daemon.grants("b").at(-1)?.value, { text: "new", valid: true });
 });
 
-Deno.test("[I-6] on NFS renewals that wait for the journal keep their lock, and their order", () => {
+Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and their order", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(SAVES.NFS);
   daemon.grant(1, "EX", GRACED);
@@ -3154,7 +3166,7 @@ Deno.test("[I-6] on NFS renewals that wait for the journal keep their lock, and 
   equal(waited(bench, daemon, 1, "EX"), 1_000);
 });
 
-Deno.test("[I-18] on NFS a wait for several names goes on, though one was just free when its daemon died", () => {
+Deno.test("[I-18] on NFS, a multi-name wait is restored even if one name was free at the crash", () => {
   for (let steps = 0; steps < 8; steps++) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
@@ -3174,7 +3186,7 @@ Deno.test("[I-18] on NFS a wait for several names goes on, though one was just f
 Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted before its other names", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
-  // So it has to ask for a third name.
+  // This forces the request to try a third name.
   other.grant(1, "EX", { name: "y" });
   one.courier!.cutOff = true;
   one.acquireAll(1, ["x", "y", "z"], 0, { take: 2 });
@@ -3186,13 +3198,13 @@ Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted b
 });
 
 for (const way of ["leave", "come to"]) {
-  Deno.test(`[I-18] on NFS locks can ${way} a quiet daemon whose locks the server had forgotten`, () => {
+  Deno.test(`[I-18] on NFS, locks can ${way} an idle daemon whose lease had expired`, () => {
     using bench = new StoreBench();
     const { calls, forget } = forgetfulFiles(bench.libc);
     const [forgotten, other] = [bench.daemon({ ...SAVES.NFS, wrap: () => calls }), bench.daemon(SAVES.NFS)];
     bench.pass(1);
     forget();
-    // The other daemon takes its journal for that of a dead one.
+    // The other daemon mistakes the unlocked journal for a dead daemon's.
     equal(other.adopt("unknown"), undefined);
     bench.pass(BENCH_LEASE_MS);
     const [from, to] = way === "leave" ? [forgotten, other] : [other, forgotten];
@@ -3203,7 +3215,7 @@ for (const way of ["leave", "come to"]) {
   });
 }
 
-Deno.test("[I-18] on NFS a quiet daemon writes its journal once there is room, and warns once", () => {
+Deno.test("[I-18] on NFS, an idle daemon warns once and repairs its journal when there is space", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   const token = one.grant(1, "EX", GRACED);
@@ -3212,13 +3224,13 @@ Deno.test("[I-18] on NFS a quiet daemon writes its journal once there is room, a
   bench.pass(BENCH_LEASE_MS);
   one.calls.heal();
   bench.pass(1_000);
-  equal(one.reports.filter((event) => event === "store.sessions_unsaved").length, 1);
+  equal(one.reports.filter((event) => event === "store.journal_write_failed").length, 1);
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
   equal(other.verified(1, "g"), token);
 });
 
-onEach("a journal that cannot be written is told of until it can", (saves) => {
+onEach("an unwritable journal causes a health warning until it is repaired", (saves) => {
   using bench = new StoreBench();
   const daemon = bench.daemon(saves);
   daemon.grant(1, "EX", GRACED);
@@ -3231,7 +3243,7 @@ onEach("a journal that cannot be written is told of until it can", (saves) => {
   equal(daemon.store.trouble, undefined);
 });
 
-Deno.test("[I-18] on NFS a resume with a wrong secret does not keep out that with the right one", () => {
+Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid resume", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
@@ -3240,7 +3252,7 @@ Deno.test("[I-18] on NFS a resume with a wrong secret does not keep out that wit
   deepEqual(other.adopt("g")?.lost, []);
 });
 
-Deno.test("a session that is being resumed on NFS is not resumed a second time meanwhile", () => {
+Deno.test("on NFS, a session cannot be resumed twice concurrently", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
@@ -3257,7 +3269,7 @@ Deno.test("a session that is being resumed on NFS is not resumed a second time m
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[P-25] [P-59] a grant that is repeated after a restart has the value of its name (${kind})`, () => {
+  Deno.test(`[P-25] [P-59] a grant replayed after a restart includes the name's value (${kind})`, () => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
     one.grant(1, "EX", GRACED);
@@ -3273,7 +3285,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-onEach("[P-59] a convert that is repeated after a restart has the value that its holder has set", (saves) => {
+onEach("[P-59] a convert replayed after a restart returns the value that its holder set", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "PW", GRACED);
@@ -3289,7 +3301,7 @@ onEach("[P-59] a convert that is repeated after a restart has the value that its
   deepEqual(other.effects.find((effect) => effect.type === "converted")?.value, { text: "own", valid: true });
 });
 
-/** The ways in which the acquire 2 of the session g ends. The name "taken" is another's. */
+/** The ways in which request 2 of session g can finish. Another session holds the name "taken". */
 const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => void>> = {
   released(daemon) {
     daemon.grant(2, "EX", { ...GRACED, name: "y" });
@@ -3308,7 +3320,7 @@ const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => 
 };
 
 for (const [kind, saves] of Object.entries(SAVES)) {
-  Deno.test(`[P-25] [I-5] an acquire that has ended makes no lock after restarts (${kind})`, () => {
+  Deno.test(`[P-25] [I-5] replaying a finished acquire after restarts creates no lock (${kind})`, () => {
     for (const [how, end] of Object.entries(ENDS)) {
       for (const restarts of [1, 2]) {
         for (const isRewritten of [false, true]) {
@@ -3318,7 +3330,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
           daemon.grant(1, "EX", GRACED);
           end(daemon, bench);
           for (let restart = 0; restart < restarts; restart++) {
-            // A journal is written anew when the clock is set.
+            // A clock step triggers a journal rewrite.
             if (isRewritten) bench.wallOffsetMs += 5_000;
             daemon.work();
             daemon.kill();
@@ -3333,7 +3345,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-onEach("[I-18] a lock goes on though a copy of its request waited at another daemon", (saves) => {
+onEach("[I-18] a lock is restored even if a duplicate request was waiting on another daemon", (saves) => {
   // The session of a Terraform job has the same id at all daemons. Journals are found in any order.
   for (let round = 0; round < 16; round++) {
     using bench = new StoreBench();
@@ -3347,7 +3359,7 @@ onEach("[I-18] a lock goes on though a copy of its request waited at another dae
   }
 });
 
-Deno.test("[I-12] [I-18] a lock goes on though the disk fails at any write of its resume, and ends that daemon", () => {
+Deno.test("[I-12] [I-18] a lock survives a fatal disk failure at any write of its resume", () => {
   for (let failing = 1, isDone = false; !isDone; failing++) {
     using bench = new StoreBench();
     const first = bench.daemon({ saves: true });
@@ -3373,7 +3385,7 @@ Deno.test("[I-12] [I-18] a lock goes on though the disk fails at any write of it
   }
 });
 
-/** File calls that number their descriptors as a process of its own does: the lowest free one is next. */
+/** File calls that allocate the lowest free descriptor, as in a separate process. */
 function withOwnDescriptors(calls: FileCalls, before: (kind: string) => void): FileCalls {
   const fds: number[] = [];
   const own = Object.entries(forwarded(calls)).map(([kind, call]) => [kind, (fd: number, ...rest: []) => {
@@ -3389,7 +3401,7 @@ function withOwnDescriptors(calls: FileCalls, before: (kind: string) => void): F
 }
 
 for (const work of ["break", "resume"]) {
-  Deno.test(`[I-12] a ${work} that stalls until its journal is deleted writes into no other one`, () => {
+  Deno.test(`[I-12] a ${work} that stalls until its journal is deleted does not write to another journal`, () => {
     for (let stallAt = 0, count = 1; stallAt < count; stallAt++) {
       using bench = new StoreBench();
       let before = () => {};
@@ -3428,7 +3440,7 @@ for (const work of ["break", "resume"]) {
   });
 }
 
-Deno.test("[I-18] a daemon that stalls at its start avoids the slot of one that came and died meanwhile", () => {
+Deno.test("[I-18] a daemon stalled during startup avoids the slot of one that started and died meanwhile", () => {
   using bench = new StoreBench();
   const stall = () => {
     if (bench.daemons.length > 0) return;

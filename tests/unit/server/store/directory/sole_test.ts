@@ -1,4 +1,4 @@
-// A daemon that has its directory for itself.
+// A daemon with exclusive use of its directory (`--sole`).
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { MODES } from "../../../../../client/protocol/modes.ts";
 import { SharingError } from "../../../../../server/store/directory/ledger.ts";
@@ -13,14 +13,14 @@ import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts
 
 const SOLE = { sole: true } as const;
 
-/** The calls that a daemon makes meanwhile. */
+/** Returns the file calls that a daemon makes during the callback. */
 function callsOf({ calls }: BenchDaemon, act: () => void): string[] {
   const before = calls.calls;
   act();
   return calls.trace.slice(before);
 }
 
-Deno.test("a sole daemon asks the kernel for next to nothing: it writes tokens down ahead of their use", () => {
+Deno.test("a --sole daemon preallocates tokens and makes almost no system calls", () => {
   const pairs = 200;
   using bench = new StoreBench();
   const daemon = bench.daemon(SOLE);
@@ -36,13 +36,13 @@ Deno.test("a sole daemon asks the kernel for next to nothing: it writes tokens d
       const calls = callsOf(daemon, () => {
         for (let count = 0; count < pairs; count++) pair();
       });
-      // The ledger is told of higher tokens now and then.
+      // The ledger is updated occasionally.
       ok(calls.length < pairs / 4, `${calls.length} calls for ${pairs} pairs of ${mode}`);
     }
   }
 });
 
-Deno.test("[P-22] a sole daemon gives its sessions all 36 pairs of modes as the matrix says", () => {
+Deno.test("[P-22] a --sole daemon follows the compatibility matrix for all 36 mode pairs", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(SOLE);
   let id = 0;
@@ -59,7 +59,7 @@ Deno.test("[P-22] a sole daemon gives its sessions all 36 pairs of modes as the 
   }
 });
 
-Deno.test("a sole daemon is not there beside others, nor others beside it, and each says what to do", () => {
+Deno.test("--sole and shared daemons refuse to start together, with an actionable error", () => {
   using bench = new StoreBench();
   const sole = bench.daemon(SOLE);
   for (const options of [{}, SOLE]) {
@@ -67,17 +67,17 @@ Deno.test("a sole daemon is not there beside others, nor others beside it, and e
   }
   throws(
     () => bench.daemon(),
-    /^SharingError: Cannot use .*ledger: a daemon has the directory alone \(--sole\); stop it/,
+    /^SharingError: Cannot use .*ledger: another daemon is running with --sole\. Stop it/,
   );
   sole.kill();
   const shared = bench.daemon();
-  throws(() => bench.daemon(SOLE), /^SharingError: Cannot have .*ledger alone \(--sole\): other daemons use/);
+  throws(() => bench.daemon(SOLE), /^SharingError: Cannot use --sole: other daemons are using .*ledger/);
   const other = bench.daemon();
   shared.grant(1, "EX");
   equal(other.refusal(1, "EX"), "BUSY");
 });
 
-Deno.test("[P-24] [I-2] tokens grow from shared daemons to sole ones and back, across kills, for every pair of modes", () => {
+Deno.test("[P-24] [I-2] tokens increase across kills and switches to and from --sole, for every mode pair", () => {
   using bench = new StoreBench();
   let last = 0;
   let id = 0;
@@ -97,7 +97,7 @@ Deno.test("[P-24] [I-2] tokens grow from shared daemons to sole ones and back, a
   }
 });
 
-Deno.test("a sole daemon verifies its locks, and keeps values for its successor", () => {
+Deno.test("a --sole daemon verifies its locks and persists values", () => {
   using bench = new StoreBench();
   const sole = bench.daemon(SOLE);
   const token = sole.grant(1, "EX");
@@ -112,7 +112,7 @@ Deno.test("a sole daemon verifies its locks, and keeps values for its successor"
   deepEqual(granted.fenced[0].value, { text: "left here", valid: true });
 });
 
-Deno.test("[P-58] deleting a lock file that is held does nothing to the lock of a sole daemon, nor does verifying it", () => {
+Deno.test("[P-58] a --sole daemon's lock survives the deletion of its file, also when verified", () => {
   using bench = new StoreBench();
   const sole = bench.daemon(SOLE);
   const token = sole.grant(1, "PR");
@@ -123,7 +123,7 @@ Deno.test("[P-58] deleting a lock file that is held does nothing to the lock of 
 });
 
 for (const idleMs of [NOTE_INTERVAL_MS, 1]) {
-  Deno.test(`[I-2] [I-12] a sole daemon makes the deleted file of a free lock anew, also if that was in use ${idleMs} ms ago`, () => {
+  Deno.test(`[I-2] [I-12] a --sole daemon recreates the deleted file of a lock released ${idleMs} ms ago`, () => {
     using bench = new StoreBench();
     const sole = bench.daemon(SOLE);
     const first = sole.grant(1, "EX", GRACED);
@@ -139,14 +139,14 @@ for (const idleMs of [NOTE_INTERVAL_MS, 1]) {
   });
 }
 
-Deno.test("[I-12] the locks of a sole daemon that is killed are kept for the grace of their sessions, by a shared one and by a sole one", () => {
+Deno.test("[I-12] both shared and --sole daemons honour a killed --sole daemon's grace periods", () => {
   for (const options of [{}, SOLE]) {
     using bench = new StoreBench();
     const sole = bench.daemon(SOLE);
     sole.grant(1, "EX", GRACED);
     sole.grant(2, "EX", { ...GRACED, name: "released" });
     sole.release(2, GRACED.session);
-    // The mark of what was released is wiped soon after.
+    // A released lock's mark is cleared after a short delay.
     bench.pass(NOTE_INTERVAL_MS);
     sole.kill();
     const next = bench.daemon(options);
@@ -156,7 +156,7 @@ Deno.test("[I-12] the locks of a sole daemon that is killed are kept for the gra
 });
 
 for (const how of ["deleted", "moved", "moved with the directory"] as const) {
-  Deno.test(`[I-1] a sole daemon whose ledger is ${how} gives up its locks, and gives no more: others may have come`, () => {
+  Deno.test(`[I-1] a --sole daemon whose ledger is ${how} drops its locks and stops granting`, () => {
     using bench = new StoreBench();
     const sole = bench.daemon(SOLE);
     sole.grant(1, "EX", GRACED);
@@ -174,7 +174,7 @@ for (const how of ["deleted", "moved", "moved with the directory"] as const) {
     deepEqual([sole.holds(1, "g"), sole.holds(2)], [false, false]);
     const refusal = sole.answer(3);
     ok(refusal?.type === "refused" && refusal.code === "STORE_UNAVAILABLE");
-    ok(refusal.message.includes("restart all daemons"), refusal.message);
+    ok(refusal.message.includes("Restart all servers"), refusal.message);
     equal(sole.refusal(4, "CR", { name: "z" }), "STORE_UNAVAILABLE");
     equal(sole.store.available, false);
     ok(waitedOut(waited(bench, other, 1, "EX")), "the client may not have heard of it");

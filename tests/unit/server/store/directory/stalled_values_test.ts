@@ -1,4 +1,4 @@
-// A reader in CR and a writer do not exclude each other: each may act between any two calls of the other.
+// A CR reader and a writer do not exclude each other, so their system calls can interleave arbitrarily.
 import { deepEqual, equal, notDeepEqual } from "node:assert/strict";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
@@ -10,11 +10,11 @@ const GRACED = { session: "g", graceMs: 3_000 };
 
 interface Scene {
   readonly start: () => BenchDaemon;
-  /** Does `meanwhile` before one of the file calls of `work`, or else after it. */
+  /** Runs `meanwhile` before one of the file calls of `work`, or after the last. */
   readonly stall: (work: () => void, meanwhile: () => void) => void;
 }
 
-/** Plays a story once for each file call at which it can stall. */
+/** Runs a scenario once for each file call at which it can stall. */
 function testStalls(title: string, story: (scene: Scene) => void): void {
   for (const over of ["local", "nfs"] as const) {
     // On NFS, a stall can make the other daemon wait for the ledger in real time.
@@ -51,7 +51,7 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
   }
 }
 
-/** Returns two daemons after a restart of all; the first has continued a PW lock. */
+/** Returns two daemons after a full restart. The first has restored a PW lock. */
 function restarted(start: Scene["start"]): [BenchDaemon, BenchDaemon] {
   const first = start();
   first.grant(1, "PW", GRACED);
@@ -61,7 +61,7 @@ function restarted(start: Scene["start"]): [BenchDaemon, BenchDaemon] {
   return [writer, reader];
 }
 
-testStalls("[P-59] a value outlives the first CR grant after a restart", ({ start, stall }) => {
+testStalls("[P-59] a value survives the first CR grant after a restart", ({ start, stall }) => {
   const [writer, reader] = restarted(start);
   stall(() => reader.grant(1, "CR"), () => {
     writer.store.setValue({ session: "g" as SessionId, request: 2, lock: 1, value: "new" });
@@ -73,7 +73,7 @@ testStalls("[P-59] a value outlives the first CR grant after a restart", ({ star
   deepEqual(writer.grants().at(-1)?.value, { text: "new", valid: true });
 });
 
-testStalls("[I-6] a CR lock outlives the first value after a restart", ({ start, stall }) => {
+testStalls("[I-6] a CR lock survives the first value write after a restart", ({ start, stall }) => {
   const [writer, reader] = restarted(start);
   stall(() => writer.setValue(1, "new", "g"), () => reader.acquire(1, "CR"));
   equal(reader.verified(1), reader.grants()[0]?.token);
@@ -87,13 +87,16 @@ testStalls("[P-59] a value that is released during a CR grant is valid", ({ star
   deepEqual(reader.grants()[0]?.value, { text: "good", valid: true });
 });
 
-testStalls("[P-59] a writer that comes during a CR grant makes no dead value valid", ({ start, stall }) => {
-  const [dead, writer, reader] = [start(), start(), start()];
-  dead.grant(1, "PW");
-  dead.setValue(1, "half");
-  dead.kill();
-  stall(() => reader.grant(1, "CR"), () => {
-    if (writer.acquire(1, "PW")?.type === "granted") writer.setValue(1, "new");
-  });
-  notDeepEqual(reader.grants()[0]?.value, { text: "half", valid: true });
-});
+testStalls(
+  "[P-59] a writer arriving during a CR grant does not validate a dead writer's value",
+  ({ start, stall }) => {
+    const [dead, writer, reader] = [start(), start(), start()];
+    dead.grant(1, "PW");
+    dead.setValue(1, "half");
+    dead.kill();
+    stall(() => reader.grant(1, "CR"), () => {
+      if (writer.acquire(1, "PW")?.type === "granted") writer.setValue(1, "new");
+    });
+    notDeepEqual(reader.grants()[0]?.value, { text: "half", valid: true });
+  },
+);

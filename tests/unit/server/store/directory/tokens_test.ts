@@ -1,5 +1,5 @@
 /**
- * Fencing tokens through everything that can happen to their files.
+ * Fencing tokens keep increasing whatever happens to their files.
  *
  * @module
  */
@@ -28,9 +28,7 @@ import { IS_SHORT } from "../../../../support/short_run.ts";
 const NAMES = ["a", "b", "c/d"];
 const LEDGER = ".distrilock/ledger";
 
-/**
- * Takes and releases every name in some modes, and sees that each token is greater than the last of its name.
- */
+/** Acquires and releases each name in several modes, and asserts that its tokens increase. */
 class Grower {
   readonly #last = new Map<string, number>();
   #id = 0;
@@ -51,7 +49,7 @@ class Grower {
   }
 }
 
-Deno.test("[P-24] tokens grow across close and reopen, and across a kill", () => {
+Deno.test("[P-24] tokens increase across a restart and a kill", () => {
   using bench = new StoreBench();
   const grower = new Grower();
   for (const end of ["close", "kill", "kill", "close"] as const) {
@@ -63,7 +61,7 @@ Deno.test("[P-24] tokens grow across close and reopen, and across a kill", () =>
   grower.grow(bench.daemon());
 });
 
-Deno.test("[P-24] tokens grow when daemons take turns", () => {
+Deno.test("[P-24] tokens increase when daemons alternate", () => {
   using bench = new StoreBench();
   const grower = new Grower();
   const daemons = [bench.daemon(), bench.daemon(), bench.daemon()];
@@ -73,7 +71,7 @@ Deno.test("[P-24] tokens grow when daemons take turns", () => {
   for (const daemon of daemons.slice(1)) grower.grow(daemon);
 });
 
-Deno.test("[P-24] tokens grow although lock files are deleted, overwritten or cut while nobody holds them", () => {
+Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritten or truncated", () => {
   const spoil: ((path: string) => void)[] = [
     (path) => Deno.removeSync(path),
     (path) => Deno.writeTextFileSync(path, ""),
@@ -98,7 +96,7 @@ Deno.test("[P-24] tokens grow although lock files are deleted, overwritten or cu
   }
 });
 
-Deno.test("[P-24] tokens grow although lock files come back from an old copy after all daemons ended", () => {
+Deno.test("[P-24] tokens increase after lock files are restored from a backup while no daemon runs", () => {
   using bench = new StoreBench();
   const grower = new Grower();
   const first = bench.daemon({ keepFiles: true });
@@ -111,7 +109,7 @@ Deno.test("[P-24] tokens grow although lock files come back from an old copy aft
   grower.grow(bench.daemon());
 });
 
-/** Power fails: of the page cache nothing remains but what the picture shows. */
+/** Simulates a power failure, after which only the given snapshot remains on disk. */
 function powerFails(restore: (durable: DurableFiles, bench: StoreBench) => void): void {
   using bench = new StoreBench();
   const durable = new DurableFiles(bench.directory);
@@ -127,17 +125,17 @@ function powerFails(restore: (durable: DurableFiles, bench: StoreBench) => void)
   ok(durable.syncs >= 4);
 }
 
-Deno.test("[P-24] tokens grow after a power failure that leaves all as it was at the last fsync", () => {
+Deno.test("[P-24] tokens increase after a power failure reverts everything to the last fsync", () => {
   powerFails((durable, bench) => restorePicture(bench.directory, durable.synced));
 });
 
-Deno.test("[P-24] tokens grow after a power failure that leaves the ledger of the last fsync and no lock file", () => {
+Deno.test("[P-24] tokens increase after a power failure reverts the ledger and loses all lock files", () => {
   powerFails((durable, bench) => {
     restorePicture(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   });
 });
 
-Deno.test("[P-24] tokens grow after a power failure that leaves the ledger of the last fsync and all lock files", () => {
+Deno.test("[P-24] tokens increase after a power failure reverts only the ledger", () => {
   powerFails((durable, bench) => {
     const files = takePicture(bench.directory);
     const ledger = durable.synced.get(LEDGER);
@@ -146,7 +144,7 @@ Deno.test("[P-24] tokens grow after a power failure that leaves the ledger of th
   });
 });
 
-Deno.test("[P-24] tokens grow beyond the limit of the ledger, which is on the disk before", () => {
+Deno.test("[P-24] the ledger syncs a new limit before tokens pass the old one", () => {
   using bench = new StoreBench();
   const durable = new DurableFiles(bench.directory);
   const wrap = durable.wrap.bind(durable);
@@ -167,7 +165,7 @@ Deno.test("[P-24] tokens grow beyond the limit of the ledger, which is on the di
   ok(bench.daemon().grant(1, "EX") > token);
 });
 
-Deno.test("[P-24] no token is given above a limit that may not be on the disk", () => {
+Deno.test("[P-24] no token is issued under a limit that may not be durable", () => {
   using bench = new StoreBench();
   const durable = new DurableFiles(bench.directory);
   const wrap = durable.wrap.bind(durable);
@@ -193,7 +191,7 @@ Deno.test("[P-24] no token is given above a limit that may not be on the disk", 
   ok(bench.daemon().grant(1, "EX") > token, "nor does another daemon");
 });
 
-Deno.test("a name that is new to one daemon never waits for the disk of another", () => {
+Deno.test("a new name never waits for another daemon's fsync", () => {
   using bench = new StoreBench();
   const first = bench.daemon();
   let syncs = 0;
@@ -212,7 +210,7 @@ Deno.test("a name that is new to one daemon never waits for the disk of another"
   ok(syncs > 0, "it knows a limit that is on the disk");
 });
 
-Deno.test("[P-24] tokens grow in a directory that was wiped, since time goes on", () => {
+Deno.test("[P-24] tokens increase after the directory is wiped, thanks to the clock", () => {
   using bench = new StoreBench();
   const grower = new Grower();
   for (let life = 0; life < 3; life++) {
@@ -226,7 +224,7 @@ Deno.test("[P-24] tokens grow in a directory that was wiped, since time goes on"
   grower.grow(bench.daemon());
 });
 
-Deno.test("[P-24] tokens grow although the wall clock was set back", () => {
+Deno.test("[P-24] tokens increase after the wall clock steps back", () => {
   using bench = new StoreBench();
   const grower = new Grower();
   for (let life = 0; life < 3; life++) {
@@ -249,7 +247,7 @@ Deno.test("STORE_UNAVAILABLE when the ledger is deleted under a running daemon, 
   ok(answer?.type === "refused");
   match(
     answer.message,
-    /^Cannot use .*ledger: it was deleted or moved while the daemon ran; restart all daemons/,
+    /^Cannot use .*ledger: it was deleted or moved while in use\. Restart all servers/,
   );
   ok(daemon.holds(1, "s"));
   equal(daemon.effects.some((effect) => effect.type === "lost"), false);
@@ -257,12 +255,12 @@ Deno.test("STORE_UNAVAILABLE when the ledger is deleted under a running daemon, 
   daemon.check();
 });
 
-Deno.test("[P-24] a daemon does not start on a ledger in which nothing can be read, or tokens have run out", () => {
+Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhausted", () => {
   for (const content of ["x".repeat(4_096), "4711\n"]) {
     using bench = new StoreBench();
     Deno.writeTextFileSync(bench.path(LEDGER), content);
     throws(() => bench.daemon(), (error) => {
-      return error instanceof LedgerError && /no number in it can be read/.test(error.message);
+      return error instanceof LedgerError && /the file is corrupt/.test(error.message);
     });
   }
   using bench = new StoreBench();
@@ -272,7 +270,7 @@ Deno.test("[P-24] a daemon does not start on a ledger in which nothing can be re
   throws(() => bench.daemon(), LedgerError);
 });
 
-Deno.test("[P-24] one damaged line of the ledger costs no token", () => {
+Deno.test("[P-24] tokens survive one corrupt ledger line", () => {
   for (const offset of [0, 512, 1024, 1536]) {
     using bench = new StoreBench();
     const grower = new Grower();
@@ -287,7 +285,7 @@ Deno.test("[P-24] one damaged line of the ledger costs no token", () => {
   }
 });
 
-Deno.test("[P-24] a record that nobody can have given counts as none", () => {
+Deno.test("[P-24] an impossibly high token record is ignored", () => {
   for (const number of [Number.MAX_SAFE_INTEGER, Number.MAX_SAFE_INTEGER - 1]) {
     using bench = new StoreBench();
     const line = new Uint8Array(LINE_BYTES);
@@ -303,7 +301,7 @@ Deno.test("[P-24] a record that nobody can have given counts as none", () => {
   }
 });
 
-Deno.test("[P-24] a name that was given many tokens and whose file is gone goes on above them", () => {
+Deno.test("[P-24] a busy name continues above its old tokens after its file is deleted", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   let last = 0;
@@ -315,7 +313,7 @@ Deno.test("[P-24] a name that was given many tokens and whose file is gone goes 
   ok(bench.daemon().grant(1, "EX") > last);
 });
 
-Deno.test("[P-24] a daemon that joins others goes on with their tokens, whoever of them stays", () => {
+Deno.test("[P-24] a joining daemon continues the token sequence, whichever daemons remain", () => {
   using bench = new StoreBench();
   const tokens: number[] = [];
   let before: BenchDaemon | undefined;
@@ -332,28 +330,24 @@ Deno.test("[P-24] a daemon that joins others goes on with their tokens, whoever 
 });
 
 /**
- * The token rule in every situation: all sequences of up to `GRANTS` grants that the matrix allows, by two
- * daemons whose steps (claim, read, write) interleave in every order, with releases and deaths at every
- * point.
+ * Model-checks the token rule: all legal sequences of up to `GRANTS` grants by two daemons, with every
+ * interleaving of their steps (claim, read, write), and releases and crashes at every point.
  */
 const GRANTS = IS_SHORT ? 4 : 5;
 
-/**
- * A grant that a daemon is about to make. `above` and `least` are what its token must be, from what was
- * granted before it began.
- */
+/** A grant in progress. `above` and `least` are the bounds that earlier grants put on its token. */
 interface Attempt {
   readonly mode: Mode;
   readonly above: number;
   readonly least: number;
-  /** What it read, once it has. */
+  /** The record, once it has been read. */
   readonly read: TokenRecord | null;
 }
 
 interface Situation {
   readonly left: number;
   readonly record: TokenRecord;
-  /** Modes in force. */
+  /** The modes currently held. */
   readonly held: readonly Mode[];
   /** The greatest token that was granted in each mode so far. */
   readonly given: Readonly<Record<Mode, number>>;
@@ -417,7 +411,7 @@ function* steps(now: Situation): Generator<Situation> {
     const { read } = attempt;
     if (read) yield finish(now, daemon, { ...attempt, read });
     else yield { ...now, attempts: withAttempt(now, daemon, { ...attempt, read: now.record }) };
-    // The daemon dies: its claim is gone; with or without having written.
+    // The daemon crashes, before or after its write, and loses its claim.
     yield { ...now, attempts: withAttempt(now, daemon, null) };
     const write = read && nextToken(attempt.mode, read).write;
     if (write) yield { ...now, record: write, attempts: withAttempt(now, daemon, null) };
@@ -427,7 +421,7 @@ function* steps(now: Situation): Generator<Situation> {
   }
 }
 
-/** Names a situation: alike for those that differ only by a shift of numbers, or by the order of daemons. */
+/** Returns a state's canonical key, ignoring token offsets and the order of daemons. */
 function keyOf({ left, record, held, given, attempts }: Situation): string {
   // A character for each field: there are millions of these keys.
   const number = (number: number) => number === NEVER ? 0 : 64 + number - record.number;
@@ -466,16 +460,14 @@ Deno.test(`[P-24] nextToken orders all sequences of ${GRANTS} grants by two daem
   ok(seen.size > (IS_SHORT ? 40_000 : 400_000), `${seen.size} situations`);
 });
 
-Deno.test("[P-24] nextToken lets compatible grants share a token only within one class", () => {
+Deno.test("[P-24] nextToken shares a token only among consecutive grants in the same shared mode", () => {
   const record = { number: 7, mode: "PR" } as const;
   ok(nextToken("PR", record).token === 7 && nextToken("PR", record).write === undefined);
   ok(nextToken("CW", record).token === 8);
   ok(nextToken("EX", record).token === 8 && nextToken("EX", record).write?.number === 9);
 });
 
-/**
- * Lines in files: written, torn, overwritten.
- */
+/** The line format, including torn and overwritten lines. */
 const text = new TextDecoder();
 const lines = fc.record({
   letter: fc.constantFrom("T", "W", "L"),
@@ -490,7 +482,7 @@ function written(line: Parameters<typeof writeLine>[2]): Uint8Array {
   return bytes;
 }
 
-Deno.test("readNumber, readMode and readOrigin read what writeLine wrote, wherever it stands", () => {
+Deno.test("readNumber, readMode and readOrigin round-trip writeLine at any offset", () => {
   fc.assert(fc.property(lines, fc.nat(100), (line, offset) => {
     const bytes = new Uint8Array(offset + LINE_BYTES + 5).fill(0x55);
     writeLine(bytes, offset, line);
@@ -508,13 +500,13 @@ Deno.test("writeLine writes one line of text", () => {
   ok(/^T0000001805234567 PR d [0-9a-f]{8}\n$/.test(line), line);
 });
 
-Deno.test("writeLine refuses numbers that it could not give back", () => {
+Deno.test("writeLine rejects numbers that cannot be read back", () => {
   for (const number of [-1, 1.5, NaN, 2 ** 53]) {
     throws(() => written({ letter: "T", number, mode: "EX", origin: "d" }), AssertionError);
   }
 });
 
-Deno.test("readNumber finds no line in a line that was cut or has one byte wrong", () => {
+Deno.test("readNumber rejects a truncated line or a single wrong byte", () => {
   const whole = written({ letter: "T", number: 4_711, mode: "EX", origin: "d" });
   for (let at = 0; at < LINE_BYTES; at++) {
     for (const byte of [0, 0x20, 0x30, 0x31, 0x64, 0xff]) {
@@ -528,7 +520,7 @@ Deno.test("readNumber finds no line in a line that was cut or has one byte wrong
   }
 });
 
-Deno.test("readNumber finds no line in a line of which the old part and the new part are mixed", () => {
+Deno.test("readNumber rejects a torn write", () => {
   fc.assert(fc.property(lines, lines, fc.integer({ min: 1, max: LINE_BYTES - 1 }), (old, fresh, at) => {
     const [before, after] = [written(old), written(fresh)];
     const mixed = Uint8Array.of(...after.subarray(0, at), ...before.subarray(at));
@@ -538,7 +530,7 @@ Deno.test("readNumber finds no line in a line of which the old part and the new 
   }));
 });
 
-Deno.test("readNumber finds no line in what others write, nor in nothing", () => {
+Deno.test("readNumber rejects foreign and empty content", () => {
   fc.assert(fc.property(fc.uint8Array({ minLength: LINE_BYTES, maxLength: LINE_BYTES }), (bytes) => {
     equal(readNumber(bytes, 0, "T"), -1);
   }));
@@ -547,6 +539,6 @@ Deno.test("readNumber finds no line in what others write, nor in nothing", () =>
   equal(readNumber(new Uint8Array(0), 0, "T"), -1);
 });
 
-Deno.test("readNumber does not take one letter for another", () => {
+Deno.test("readNumber checks the type letter", () => {
   equal(readNumber(written({ letter: "W", number: 5, mode: "EX", origin: "d" }), 0, "T"), -1);
 });

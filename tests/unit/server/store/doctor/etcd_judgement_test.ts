@@ -15,7 +15,7 @@ const HEALTHY: MemberStatus = {
 };
 const DOWN = new EtcdFault("connection refused", { ambiguous: true, reason: "failed" });
 
-/** What is not `ok`, as `check verdict`. */
+/** Returns the findings that are not `ok`, formatted as `check verdict`. */
 function complaints({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
   members?: readonly (Partial<MemberStatus> | EtcdFault)[];
   isFull?: boolean | undefined;
@@ -33,11 +33,11 @@ function complaints({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
   );
 }
 
-Deno.test("judgeCluster has nothing against three healthy members", () => {
+Deno.test("assessCluster accepts three healthy members", () => {
   deepEqual(complaints(), []);
 });
 
-Deno.test("judgeCluster counts who answers", () => {
+Deno.test("assessCluster counts the responding members", () => {
   deepEqual(complaints({ members: [{}, {}, DOWN] }), ["members warn"]);
   deepEqual(complaints({ members: [DOWN, DOWN] }), ["members fail"]);
   deepEqual(complaints({ members: [{}] }), ["members warn"]);
@@ -46,12 +46,12 @@ Deno.test("judgeCluster counts who answers", () => {
   match(silent[0]?.advice ?? "", /https.*--etcd-cert/, "a refused certificate does not show");
 });
 
-Deno.test("judgeCluster finds an endpoint that is of another cluster, also when others do not answer", () => {
+Deno.test("assessCluster detects an endpoint of another cluster, even if others are down", () => {
   deepEqual(complaints({ members: [{}, {}, { clusterId: "abd" }] }), ["members fail"]);
   deepEqual(complaints({ members: [{}, { clusterId: "abd" }, DOWN] }), ["members fail"]);
 });
 
-Deno.test("judgeCluster knows in which versions leases are sound", () => {
+Deno.test("assessCluster flags versions with lease bugs", () => {
   const verdicts = ["3.3.27", "3.4.23", "3.4.38", "3.5.22", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
     (version) => {
       return complaints({ members: [{ version }, {}, {}] }).join();
@@ -60,7 +60,7 @@ Deno.test("judgeCluster knows in which versions leases are sound", () => {
   deepEqual(verdicts, ["version fail", "version warn", "", "version warn", "", "", "", "version warn"]);
 });
 
-Deno.test("judgeCluster warns about the lease bug in etcd 3.6.0 to 3.6.4, and recommends 3.6.5", () => {
+Deno.test("assessCluster warns about the lease bug in etcd 3.6.0 to 3.6.4, and recommends 3.6.5", () => {
   for (const version of ["3.6.0", "3.6.4"]) {
     const found = judgeCluster({ members: [{ ...HEALTHY, version }], isFull: false, trial: 5 });
     const finding = found.find(({ check }) => check === "version");
@@ -68,7 +68,7 @@ Deno.test("judgeCluster warns about the lease bug in etcd 3.6.0 to 3.6.4, and re
   }
 });
 
-Deno.test("judgeCluster lists the checks that it skips when etcd restricts Status to root", () => {
+Deno.test("assessCluster lists the checks that it skips when etcd restricts Status to root", () => {
   const members = ["a", "b", "c"].map((endpoint) => ({ endpoint, clusterId: "abc", hasLeader: true }));
   deepEqual(
     judgeCluster({ members, isFull: false, trial: 5 }).map(({ check, verdict }) => `${check} ${verdict}`),
@@ -76,7 +76,7 @@ Deno.test("judgeCluster lists the checks that it skips when etcd restricts Statu
   );
 });
 
-Deno.test("judgeCluster looks at the room that there is", () => {
+Deno.test("assessCluster checks the database size", () => {
   deepEqual(complaints({ members: [{ dbBytes: 1_900 * MB, dbBytesInUse: 1_900 * MB }, {}, {}] }), [
     "space warn",
   ]);
@@ -85,10 +85,10 @@ Deno.test("judgeCluster looks at the room that there is", () => {
   deepEqual(complaints({ members: [{ errors: ["memberID:1 alarm:NOSPACE"] }, {}, {}] }), ["errors warn"]);
 });
 
-Deno.test("judgeCluster judges the trial, and says what rights are missing", () => {
+Deno.test("assessCluster reports the write test and missing permissions", () => {
   deepEqual(complaints({ trial: DOWN }), ["trial fail"]);
   deepEqual(complaints({ trial: 900 }), ["trial warn"]);
   const denied = new EtcdFault("permission denied", { ambiguous: false, reason: "denied" });
   const [finding] = judgeCluster({ members: [], isFull: undefined, trial: denied }).slice(-1);
-  equal(finding?.advice, "give the user read and write rights below --etcd-prefix");
+  equal(finding?.advice, "grant the user read and write permission on --etcd-prefix");
 });

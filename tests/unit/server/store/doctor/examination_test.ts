@@ -1,6 +1,6 @@
 /**
- * Examinations of a real directory through calls that a test lets lie: statfs and the mount table, locks that
- * do not exclude, writes that fail.
+ * Directory checks against a real directory, with stubbed system calls that simulate other file systems,
+ * broken locks and failing writes.
  *
  * @module
  */
@@ -24,7 +24,7 @@ import { temporaryDirectory } from "../../../../support/daemon.ts";
 
 const NOW_MS = Date.UTC(2026, 6, 1);
 
-/** The real calls, but for those that a test replaces. */
+/** Returns the real system calls with some replaced by stubs. */
 function lying(libc: Libc, lies: Partial<ExaminationCalls>): ExaminationCalls {
   return new Proxy(libc, {
     get(target, key) {
@@ -37,7 +37,7 @@ function lying(libc: Libc, lies: Partial<ExaminationCalls>): ExaminationCalls {
 }
 
 function options(calls: ExaminationCalls, directory: string): ExaminationOptions {
-  const rival = () => ({ told: "refused" }) as const;
+  const rival: ExaminationOptions["rival"] = () => ({ told: "refused" });
   const limits = { connectionsMax: 100 };
   return { calls, directory, limits, wallMs: NOW_MS, rival };
 }
@@ -59,10 +59,10 @@ const GOOD = {
   clock: "ok",
 };
 
-Deno.test("examineDirectory finds a good directory good, and leaves nothing in it", () => {
+Deno.test("checkDirectory passes a healthy directory and leaves no files behind", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
-  // Of the process there are more, which other tests have.
+  // Other tests in this process have descriptors open too.
   const open = new Set<number>();
   const noted = (fd: number) => (open.add(fd), fd);
   const calls = lying(libc, {
@@ -77,25 +77,25 @@ Deno.test("examineDirectory finds a good directory good, and leaves nothing in i
   deepEqual(verdicts(examineDirectory(options(libc, `${directory.path}/link`))), GOOD);
 });
 
-Deno.test("examineDirectory judges what the kernel tells of the file system", () => {
+Deno.test("checkDirectory evaluates the file system information from the kernel", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const told = (type: bigint, flags = 0n) => () => {
     const words = new BigUint64Array(32);
-    // Type, free blocks, inodes (all, free), bytes of a block, flags.
+    // Type, free blocks, inodes (total, free), block size, flags.
     for (const [at, value] of [[0, type], [4, 1n], [5, 9n], [6, 8n], [9, 4_096n], [10, flags]] as const) {
       words[at] = value;
     }
     return readStatfs(words);
   };
-  // The mount table says what it really is; one that is not told leaves the magic number alone.
+  // The mount table would reveal the real type. Without it, only the magic number counts.
   const openForReading = (path: string) =>
     path.startsWith("/proc") ? -ERRNO.ENOENT : libc.openForReading(path);
   const examine = (lies: Partial<ExaminationCalls>) =>
     examineDirectory(options(lying(libc, lies), directory.path));
   const nfs = examine({ fileSystem: told(0x6969n), openForReading });
   deepEqual(verdicts(nfs), { ...GOOD, "file system": "fail", mount: "skip", "free space": "warn" });
-  // The field is wider than the number, and 32-bit numbers with a high bit are extended by some kernels.
+  // Some kernels sign-extend a 32-bit magic number into the wider field.
   match(examine({ fileSystem: told(0xffff_ffff_ff53_4d42n), openForReading })[0]!.text, /^cifs is a network/);
   deepEqual(verdicts(examine({ fileSystem: told(0xef53n, 1n) })).mount, "fail");
   deepEqual(verdicts(examine({ fileSystem: () => -ERRNO.ENOSYS })), {
@@ -106,7 +106,7 @@ Deno.test("examineDirectory judges what the kernel tells of the file system", ()
   });
 });
 
-Deno.test("examineDirectory stops at what is no directory", () => {
+Deno.test("checkDirectory stops if the path is not a directory", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const missing = examineDirectory(options(libc, `${directory.path}/none`));
@@ -114,25 +114,25 @@ Deno.test("examineDirectory stops at what is no directory", () => {
     check: "directory",
     verdict: "fail",
     text: `cannot open ${directory.path}/none: ENOENT`,
-    advice: `make it: mkdir -p ${directory.path}/none`,
+    advice: `create it: mkdir -p ${directory.path}/none`,
   }]);
   Deno.writeTextFileSync(`${directory.path}/file`, "");
-  match(examineDirectory(options(libc, `${directory.path}/file`))[0]!.text, /no directory/);
+  match(examineDirectory(options(libc, `${directory.path}/file`))[0]!.text, /not a directory/);
 });
 
-Deno.test("examineDirectory advises on why the directory cannot be opened", () => {
+Deno.test("checkDirectory gives advice when the directory cannot be opened", () => {
   using libc = Libc.open();
   const adviceOn = (errno: number) => {
     const calls = lying(libc, { openForReading: () => -errno });
     return examineDirectory({ ...options(libc, "/locks"), calls })[0]!.advice!;
   };
   match(adviceOn(ERRNO.EIO), /kernel log/);
-  match(adviceOn(ERRNO.EMFILE), /limit of open files/);
-  match(adviceOn(ERRNO.ESTALE), /mount it again/);
+  match(adviceOn(ERRNO.EMFILE), /open file limit/);
+  match(adviceOn(ERRNO.ESTALE), /remount it/);
   match(adviceOn(ERRNO.ELOOP), /--directory/);
 });
 
-Deno.test("examineDirectory compares the clock with a ledger that is there", () => {
+Deno.test("checkDirectory compares the clock with an existing ledger", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   Deno.mkdirSync(`${directory.path}/.distrilock`);
@@ -147,7 +147,7 @@ Deno.test("examineDirectory compares the clock with a ledger that is there", () 
   equal(clock(), "ok", "what cannot be read is told by whoever opens it");
 });
 
-Deno.test("tryDirectory tells every way in which locks fail to exclude", () => {
+Deno.test("probeDirectory detects each kind of broken locking", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const path = `${directory.path}/trial`;
@@ -160,16 +160,16 @@ Deno.test("tryDirectory tells every way in which locks fail to exclude", () => {
     return findings;
   };
   const locks = (lies: Partial<FileCalls>) => tried(lies).find(({ check }) => check === "locks");
-  // Locks of one process do not conflict, as classic record locks do not.
-  deepEqual(locks({ tryLock: () => 0 })?.text, "two descriptors were given the same lock");
+  // Like classic record locks, locks within one process do not conflict.
+  deepEqual(locks({ tryLock: () => 0 })?.text, "two descriptors were granted the same lock");
   match(locks({ tryLock: () => -ERRNO.ENOLCK })?.text ?? "", /cannot lock: ENOLCK/);
   match(locks({ tryLock: () => -ERRNO.EOPNOTSUPP })?.text ?? "", /cannot lock: EOPNOTSUPP/);
-  match(locks({ conflicting: () => LOCK_UNLOCK })?.text ?? "", /not told of/);
-  match(locks({ conflicting: () => LOCK_READ })?.text ?? "", /not told of/);
-  // Unlocking that does not unlock.
+  match(locks({ conflicting: () => LOCK_UNLOCK })?.text ?? "", /does not report a held lock/);
+  match(locks({ conflicting: () => LOCK_READ })?.text ?? "", /does not report a held lock/);
+  // Unlock succeeds but has no effect.
   const tryLock: FileCalls["tryLock"] = (fd, type, start, length) =>
     type === LOCK_UNLOCK ? 0 : libc.tryLock(fd, type, start, length);
-  match(locks({ tryLock })?.text ?? "", /was let go cannot be taken: EAGAIN/);
+  match(locks({ tryLock })?.text ?? "", /released lock cannot be acquired again: EAGAIN/);
   const rivals = (answer: ReturnType<Parameters<typeof tryDirectory>[2]>) =>
     tried({}, () => answer).find(({ check }) => check === "two processes")?.verdict;
   equal(rivals({ told: "refused" }), "ok");
@@ -178,7 +178,7 @@ Deno.test("tryDirectory tells every way in which locks fail to exclude", () => {
   equal(rivals({ told: "nothing", text: "no permission" }), "skip");
 });
 
-Deno.test("tryDirectory holds the lock while the rival tries", () => {
+Deno.test("probeDirectory holds the lock while the second process tries to take it", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   let asked = 0;
@@ -192,7 +192,7 @@ Deno.test("tryDirectory holds the lock while the rival tries", () => {
   equal(asked, 1);
 });
 
-Deno.test("tryDirectory tells which call fails", () => {
+Deno.test("probeDirectory reports which call failed", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const path = `${directory.path}/trial`;
@@ -200,7 +200,7 @@ Deno.test("tryDirectory tells which call fails", () => {
     const findings = tryDirectory(lying(libc, lies), path, () => ({ told: "refused" }));
     return findings.find(({ check }) => check === "writing")?.text;
   };
-  equal(failing({ open: () => -ERRNO.EROFS }), "cannot make a file: EROFS");
+  equal(failing({ open: () => -ERRNO.EROFS }), "cannot create a file: EROFS");
   const open: FileCalls["open"] = (path, mode) => mode === "existing" ? -ERRNO.ESTALE : libc.open(path, mode);
   equal(failing({ open }), "cannot open a file: ESTALE");
   equal(failing({ write: () => -ERRNO.ENOSPC }), "cannot write a file: ENOSPC");
@@ -209,7 +209,7 @@ Deno.test("tryDirectory tells which call fails", () => {
   deepEqual([...Deno.readDirSync(directory.path)], []);
 });
 
-Deno.test("admitDirectory refuses what fails unless it is forced, and logs what is doubtful", () => {
+Deno.test("checkDirectoryAtStartup throws on failures unless forced, and logs warnings", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const lines: string[] = [];
@@ -221,7 +221,7 @@ Deno.test("admitDirectory refuses what fails unless it is forced, and logs what 
   const [line = "", ...others] = lines.splice(0);
   deepEqual(others, []);
   const { event, verdict, check } = JSON.parse(line);
-  deepEqual([event, verdict, check], ["directory.doubtful", "warn", "clock"]);
+  deepEqual([event, verdict, check], ["directory.check_warning", "warn", "clock"]);
   const broken = lying(libc, { tryLock: () => 0 });
   throws(
     () => admitDirectory({ ...examined, calls: broken, log: SILENT_LOG, force: false }),
@@ -233,7 +233,7 @@ Deno.test("admitDirectory refuses what fails unless it is forced, and logs what 
   deepEqual(lines.map((each) => JSON.parse(each).verdict), ["fail"]);
 });
 
-Deno.test("admitDirectory does not advise --force for a directory that is closed to the daemon", () => {
+Deno.test("checkDirectoryAtStartup does not suggest --force for an inaccessible directory", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const examined = { ...options(libc, directory.path), log: SILENT_LOG, force: false };
@@ -245,7 +245,7 @@ Deno.test("admitDirectory does not advise --force for a directory that is closed
   }
 });
 
-Deno.test("admitDirectory lets a daemon go on after a restart while the disk is full, and warns", () => {
+Deno.test("checkDirectoryAtStartup only warns about a full disk, so that a daemon can restart", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const lines: string[] = [];
@@ -254,5 +254,5 @@ Deno.test("admitDirectory lets a daemon go on after a restart while the disk is 
   const open: FileCalls["open"] = (path, mode) =>
     mode === "create-new" ? -ERRNO.ENOSPC : libc.open(path, mode);
   admitDirectory({ ...examined, calls: lying(libc, { open }), log, force: false });
-  deepEqual(lines.map((line) => JSON.parse(line).text), ["cannot make a file: ENOSPC"]);
+  deepEqual(lines.map((line) => JSON.parse(line).text), ["cannot create a file: ENOSPC"]);
 });

@@ -1,5 +1,5 @@
 /**
- * What facts about a directory mean: made-up facts, every verdict.
+ * Covers every verdict of the directory checks with synthetic inputs.
  *
  * @module
  */
@@ -24,7 +24,7 @@ function mount(type: string, options: readonly string[] = ["rw"]): Mount {
   return { type, point: "/srv", source: "/dev/sdb1", options };
 }
 
-Deno.test("judgeType takes local file systems, refuses the others, and doubts what it does not know", () => {
+Deno.test("assessFileSystem accepts local types, rejects unsafe ones and warns about unknown ones", () => {
   // Magic numbers as statfs(2) lists them.
   const cases: readonly [number, string | undefined, Verdict][] = [
     [0xef53, "ext4", "ok"],
@@ -63,7 +63,7 @@ Deno.test("judgeType takes local file systems, refuses the others, and doubts wh
   match(judgeType(0x65735546, mount("fuse.sshfs")).text, /FUSE/);
 });
 
-Deno.test("judgeMount refuses what is read-only, and doubts what does not sync", () => {
+Deno.test("assessMount rejects read-only mounts and warns about unsafe sync options", () => {
   equal(judgeMount(mount("ext4", ["rw", "noatime"]), false).verdict, "ok");
   equal(judgeMount(mount("ext4", ["ro", "noatime"]), false).verdict, "fail");
   equal(judgeMount(mount("ext4"), true).verdict, "fail");
@@ -76,7 +76,7 @@ Deno.test("judgeMount refuses what is read-only, and doubts what does not sync",
   equal(judgeMount(mount("ext4", ["rw", "errors=remount-ro", "barrier=1"]), false).verdict, "ok");
 });
 
-Deno.test("judgeWriting says what to change for each kind of failure", () => {
+Deno.test("assessWriting gives advice for each kind of failure", () => {
   equal(judgeWriting(undefined).verdict, "ok");
   const advice = (errno: number, worst = "fail") => {
     const finding = judgeWriting({ verb: "make", errno });
@@ -85,26 +85,26 @@ Deno.test("judgeWriting says what to change for each kind of failure", () => {
   };
   match(advice(ERRNO.EACCES), /chown/);
   match(advice(ERRNO.EROFS), /chown/);
-  // Locks on names that have a file are possible.
-  match(advice(ERRNO.ENOSPC, "warn"), /make room/);
-  match(advice(ERRNO.EDQUOT, "warn"), /make room/);
-  match(advice(ERRNO.EMFILE), /limit of open files/);
+  // Names that already have a lock file can still be locked.
+  match(advice(ERRNO.ENOSPC, "warn"), /free up disk space/);
+  match(advice(ERRNO.EDQUOT, "warn"), /free up disk space/);
+  match(advice(ERRNO.EMFILE), /open file limit/);
   match(advice(ERRNO.EIO), /kernel log/);
 });
 
-Deno.test("judgeDescriptors wants nine tenths of the connections that the limits name", () => {
+Deno.test("assessDescriptors requires enough descriptors for 90% of the connection limit", () => {
   const wanted = { connectionsMax: 1_000 };
   deepEqual(
     [191, 192, 5_495, 5_496, Infinity].map((hard) => judgeDescriptors(hard, wanted).verdict),
     ["fail", "warn", "warn", "ok", "ok"],
   );
-  // What is advised is enough.
+  // The suggested limit passes the check.
   const { advice = "" } = judgeDescriptors(1_000, wanted);
   const [, number] = /limit to (\d+)/.exec(advice) ?? [];
   equal(judgeDescriptors(Number(number), wanted).verdict, "ok");
 });
 
-Deno.test("judgeSpace warns when room or inodes run out", () => {
+Deno.test("assessSpace warns when disk space or inodes run low", () => {
   equal(judgeSpace(16 * MIB, 1_000).verdict, "ok");
   for (
     const [bytes, inodes, text] of [
@@ -119,7 +119,7 @@ Deno.test("judgeSpace warns when room or inodes run out", () => {
   deepEqual(judgeSpace(20 * 1024 * MIB, Infinity), { check: "free space", verdict: "ok", text: "20 GiB" });
 });
 
-Deno.test("judgeClock compares the clock with the ledger, and with when the program was made", () => {
+Deno.test("assessClock compares the clock with the ledger and the earliest plausible date", () => {
   const now = CLOCK_START_MS + 300 * DAY_MS;
   equal(judgeClock(now, undefined).verdict, "ok");
   equal(judgeClock(now, now - DAY_MS).verdict, "ok");
@@ -131,7 +131,7 @@ Deno.test("judgeClock compares the clock with the ledger, and with when the prog
   match(unset.text, /1970-01-01/);
 });
 
-Deno.test("findMount finds a mount by its id, with optional fields or none", () => {
+Deno.test("findMount finds a mount by id, with or without optional fields", () => {
   const table = [
     "22 27 0:21 / /proc rw,relatime - proc proc rw",
     "27 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw,errors=remount-ro",
@@ -156,7 +156,7 @@ Deno.test("findMount finds a mount by its id, with optional fields or none", () 
   equal(findMount(table, 37), undefined, "a line that the kernel would not write");
 });
 
-Deno.test("findings are told by lines, and weighed by the worst one", () => {
+Deno.test("findings are formatted as lines and summarized by the worst verdict", () => {
   const [good, bad] = [
     { check: "mount", verdict: "ok", text: "rw" },
     { check: "file system", verdict: "fail", text: "nfs", advice: "move" },

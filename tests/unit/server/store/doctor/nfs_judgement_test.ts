@@ -1,5 +1,5 @@
 /**
- * What facts about an NFS mount mean; every verdict that is not ok says what to change.
+ * Checks of NFS mount settings. Every finding that is not `ok` must include advice.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { judgeNfs, judgeServerClock, judgeTwin } from "../../../../../server/sto
 
 const HOST = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
 
-/** As in the mountinfo of a good mount, with some options in place of others. */
+/** Returns the settings of a healthy mount, with some options overridden. */
 function facts(options: readonly string[], more: Partial<NfsFacts> = {}): NfsFacts {
   const mount = { type: "nfs4", point: "/srv/locks", source: "nas:/locks", options: ["rw", ...options] };
   return { mount, leaseMs: 90_000, recoversLostLocks: false, host: HOST, ...more };
@@ -24,7 +24,7 @@ function faults(found: NfsFacts): Record<string, string> {
   return Object.fromEntries(bad.map(({ check, verdict }) => [check, verdict]));
 }
 
-Deno.test("judgeNfs takes NFS 4.1 and 4.2 that ask the server, and refuses whatever does not", () => {
+Deno.test("assessNfs accepts only NFS 4.1 and 4.2 with server-side locks", () => {
   const cases: readonly (readonly [string, NfsFacts, Record<string, string>])[] = [
     ["4.2", facts(GOOD), {}],
     ["4.1", facts(["vers=4.1", "hard", "local_lock=none"]), {}],
@@ -51,7 +51,7 @@ Deno.test("judgeNfs takes NFS 4.1 and 4.2 that ask the server, and refuses whate
   for (const [what, found, wanted] of cases) deepEqual(faults(found), wanted, what);
 });
 
-Deno.test("judgeTwin refuses a host that the server takes for another one", () => {
+Deno.test("assessDuplicateHost fails if another host has the same client identity", () => {
   equal(judgeTwin(HOST, undefined).verdict, "ok");
   const twin = { ...HOST, address: "10.0.0.4", daemon: "app3[7]", since: 1, written: 2 };
   const { verdict, text, advice } = judgeTwin(HOST, twin);
@@ -60,15 +60,15 @@ Deno.test("judgeTwin refuses a host that the server takes for another one", () =
   match(advice ?? "", /nfs_client\/identifier/);
 });
 
-Deno.test("judgeServerClock warns of clocks that are seconds apart, either way", () => {
+Deno.test("assessServerClock warns about seconds of skew in either direction", () => {
   equal(judgeServerClock(1_500).verdict, "ok");
   equal(judgeServerClock(-1_500).verdict, "ok");
-  match(judgeServerClock(60_000).text, /60000 ms behind this one/);
-  match(judgeServerClock(-60_000).text, /60000 ms ahead of this one/);
+  match(judgeServerClock(60_000).text, /60000 ms behind this host/);
+  match(judgeServerClock(-60_000).text, /60000 ms ahead of this host/);
   equal(judgeServerClock(-60_000).verdict, "warn");
 });
 
-Deno.test("leaseMsOf finds the lease time of the mount at a point, with odd characters or not", () => {
+Deno.test("leaseMsOf finds a mount point's lease time, even with escaped characters", () => {
   const block = (point: string, seconds: number) =>
     `device nas:/locks mounted on ${point} with fstype nfs4 statvers=1.1\n\topts:\trw,vers=4.2\n\tnfsv4:\tbm0=0x1,sessions,lease_time=${seconds},lease_expired=0\n`;
   const text = "device proc mounted on /proc with fstype proc\n" + block("/srv/a", 90) +

@@ -1,5 +1,5 @@
-// Trying out an NFS mount, on local files: who else is in the roster, whether one of them is taken for this
-// host, and the time of the server.
+// The live NFS checks, run on local files: other daemons in the roster, duplicate client identities, and the
+// server's clock.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../ffi/libc.ts";
@@ -22,20 +22,20 @@ const MOUNT = {
   options: ["rw", "vers=4.2", "hard"],
 };
 
-/** A roster in a directory, and a host that looks at it. */
+/** A roster in a temporary directory, and a host that probes it. */
 class Bench implements Disposable {
   readonly #directory = temporaryDirectory();
   readonly #libc = Libc.open();
   readonly files = new FaultyFiles(this.#libc);
   readonly #calls = directCalls(this.files, { bootMs: () => 0 });
   nowMs = BENCH_START_MS;
-  /** What the clock of the server is ahead. */
+  /** How far the server's clock is ahead. */
   serverAheadMs = 0;
   sleptMs = 0;
-  /** What happens while the trial sleeps. */
+  /** Runs whenever the probe sleeps. */
   meanwhile = () => {};
 
-  /** Enters a daemon into the roster. */
+  /** Registers a daemon in the roster. */
   enter(daemon: string, host: HostIdentity) {
     const entry = new Registration({ daemon, host, wallMs: () => this.nowMs, onTwin: () => {} });
     const roster = new Roster(new DirectFiles(this.#calls), `${this.#directory.path}/roster`);
@@ -44,7 +44,7 @@ class Bench implements Disposable {
     return { sign, close: () => roster.close() };
   }
 
-  /** A daemon that wrote and whose lock is not there: it was killed, or its lock is what the server freed. */
+  /** Adds a roster entry without a lock, as if the daemon was killed or the server dropped its lock. */
   leave(daemon: string, host: HostIdentity): void {
     const entry = new Registration({ daemon, host, wallMs: () => this.nowMs, onTwin: () => {} });
     const text = entry.text().padEnd(511) + "\n";
@@ -78,7 +78,7 @@ class Bench implements Disposable {
   }
 }
 
-Deno.test("tryNfs finds nobody in a directory that is new, makes nothing there, and looks at the clock of the server", () => {
+Deno.test("probeNfs finds no peers in a new directory, leaves no files, and checks the server's clock", () => {
   using bench = new Bench();
   const verdicts = { "other hosts": "ok", "two daemons": "skip", "server clock": "ok" };
   deepEqual(bench.verdicts(), verdicts);
@@ -88,13 +88,13 @@ Deno.test("tryNfs finds nobody in a directory that is new, makes nothing there, 
   deepEqual(bench.verdicts(), { ...verdicts, "server clock": "warn" });
 });
 
-Deno.test("tryNfs sees daemons that live, and refuses one on a host that the server takes for this one", () => {
+Deno.test("probeNfs sees live daemons and rejects a duplicate client identity", () => {
   using bench = new Bench();
   const other = bench.enter("app4[1]", { ...TWIN, hostname: "app4" });
   const same = bench.enter("app3[2]", ME);
   const good = bench.tried();
   equal(good["other hosts"]?.verdict, "ok");
-  match(good["two daemons"]?.text ?? "", /app4\[1\], app3\[2\] are seen/);
+  match(good["two daemons"]?.text ?? "", /app4\[1\], app3\[2\] are visible/);
   const twin = bench.enter("app3[3]", TWIN);
   equal(bench.tried()["other hosts"]?.verdict, "fail");
   equal(bench.sleptMs, 0, "its lock is seen: nothing is to be waited for");
@@ -102,7 +102,7 @@ Deno.test("tryNfs sees daemons that live, and refuses one on a host that the ser
   equal(bench.tried()["other hosts"]?.verdict, "ok");
 });
 
-Deno.test("tryNfs watches a twin whose lock is not seen, until it writes or should have", () => {
+Deno.test("probeNfs watches a duplicate host without a lock until its heartbeat arrives or is overdue", () => {
   using bench = new Bench();
   bench.leave("app3[3]", TWIN);
   equal(bench.tried()["other hosts"]?.verdict, "ok", "it does not write any more");
@@ -122,13 +122,13 @@ Deno.test("tryNfs watches a twin whose lock is not seen, until it writes or shou
   equal(bench.sleptMs, 0, "nobody waits for one that wrote long ago");
 });
 
-Deno.test("tryNfs says that a roster cannot be read", () => {
+Deno.test("probeNfs reports an unreadable roster", () => {
   using bench = new Bench();
   bench.enter("app4[1]", { ...TWIN, hostname: "app4" }).close();
   bench.files.fail({ errno: ERRNO.EACCES, kind: "open" });
   const { "other hosts": found } = bench.tried();
   equal(found?.verdict, "fail");
   match(found.text, /roster: EACCES/);
-  match(found.advice ?? "", /the right to read and write/);
+  match(found.advice ?? "", /read and write permission/);
   deepEqual(bench.files.openDescriptors, []);
 });

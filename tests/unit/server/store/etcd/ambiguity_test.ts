@@ -1,6 +1,6 @@
 /**
- * Transactions whose answers are lost, that are lost themselves, or that are carried out long after they were
- * given up: the suite of all stores has to come out the same, and nothing may be left behind.
+ * Transactions that are dropped, lose their response, or are applied long after they timed out. The shared
+ * store suite must give the same results under these faults, and leave no keys behind.
  *
  * @module
  */
@@ -16,27 +16,27 @@ import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 import { sampleOf } from "../../../../support/short_run.ts";
 
-/** One transaction of three has a fate, by the dice of a seed. */
+/** Injects a fault into one in three transactions, chosen by a seeded generator. */
 function fated(seed: number, fates: readonly [Fate, ...Fate[]], stage: FakeEtcdStage): () => Fate {
   const random = randomFrom(seed);
   return () => {
-    // What was held back is carried out when others have been since.
+    // Apply delayed transactions after others have overtaken them.
     if (random(6) === 0) stage.etcd.deliver();
     return random(3) === 0 ? oneOf(random, fates) : "fine";
   };
 }
 
 const FATES: Readonly<Record<string, readonly [Fate, ...Fate[]]>> = {
-  "lost answers": ["answer-lost"],
+  "lost responses": ["answer-lost"],
   "lost requests": ["request-lost"],
   "late requests": ["late"],
-  "all of that, and refusals": ["answer-lost", "late", "request-lost", "busy"],
+  "all faults, including rejections": ["answer-lost", "late", "request-lost", "busy"],
 };
 
 for (const [what, fates] of Object.entries(FATES)) {
   for (const seed of sampleOf([1, 2])) {
-    Deno.test(`EtcdStore comes out the same when transactions meet ${what}, seed ${seed}`, async () => {
-      // Each has a cluster of its own, and mostly waits.
+    Deno.test(`EtcdStore passes the store suite with ${what}, seed ${seed}`, async () => {
+      // The scenarios can run concurrently: each has its own cluster and is mostly idle.
       const plays = Object.entries(STORE_SCENARIOS).map(async ([name, scenario]) => {
         try {
           await using stage = new FakeEtcdStage();
@@ -64,7 +64,7 @@ async function endAll(stage: FakeEtcdStage): Promise<void> {
   await stage.settle();
 }
 
-Deno.test("[I-4] [I-5] EtcdStore makes no lock of an acquire that is carried out when its lock was released long ago", async () => {
+Deno.test("[I-4] [I-5] EtcdStore ignores a delayed acquire that reaches etcd after its lock was released", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX z -> +a1");
   let isFirst = true;
@@ -78,7 +78,7 @@ Deno.test("[I-4] [I-5] EtcdStore makes no lock of an acquire that is carried out
   await playOnStores(stage, "b 1 EX wait 0 -> +b1");
 });
 
-Deno.test("[I-4] EtcdStore leaves nothing of an acquire that is cancelled while it is under way", async () => {
+Deno.test("[I-4] EtcdStore leaves no keys of an acquire cancelled in flight", async () => {
   for (const fate of ["fine", "answer-lost", "late"] as const) {
     await using stage = new FakeEtcdStage();
     await playOnStores(stage, "a 1 EX z -> +a1");
@@ -91,7 +91,7 @@ Deno.test("[I-4] EtcdStore leaves nothing of an acquire that is cancelled while 
     const home = stage.home("a");
     const session = "a" as SessionId;
     home.acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: Infinity }, 0);
-    // It is sent by now, and not answered.
+    // The transaction is now in flight.
     for (let turn = 0; turn < 10; turn++) await Promise.resolve();
     ok(!isFirst);
     home.cancel(session, 3, 2, 0);
@@ -103,7 +103,7 @@ Deno.test("[I-4] EtcdStore leaves nothing of an acquire that is cancelled while 
   }
 });
 
-Deno.test("EtcdStore tells who holds at once also beside others that write to the cluster, when it has cleaned up what was not there", async () => {
+Deno.test("EtcdStore serves reads promptly after a no-op delete on a cluster with other writers", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1");
   const a = stage.home("a");
@@ -122,7 +122,7 @@ Deno.test("EtcdStore tells who holds at once also beside others that write to th
   deepEqual(said(stage), ["converted a5", "described a9"]);
 });
 
-Deno.test("[I-4] EtcdStore leaves no lock of an acquire whose answer was lost just before etcd was full", async () => {
+Deno.test("[I-4] EtcdStore leaves no lock if an acquire's response is lost just before etcd fills up", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX z -> +a1");
   let sent = 0;
@@ -135,7 +135,7 @@ Deno.test("[I-4] EtcdStore leaves no lock of an acquire whose answer was lost ju
   deepEqual(stage.etcd.keys("t/h/x"), []);
 });
 
-Deno.test("EtcdStore: while etcd is full one session asks for all that wait to be opened, and then all open", async () => {
+Deno.test("EtcdStore retries only one new session while etcd is full, then opens them all", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const asked: string[] = [];
   stage.etcd.fate = ({ then }) => (asked.push(...JSON.stringify(then).match(/t\/s\/s\d+/) ?? []), "full");
@@ -150,7 +150,7 @@ Deno.test("EtcdStore: while etcd is full one session asks for all that wait to b
   deepEqual(stage.etcd.keys("t/s/").length, 20);
 });
 
-Deno.test("[I-15] EtcdStore leaves no lock and no wait of an acquire that filled etcd up, which etcd refuses and carries out", async () => {
+Deno.test("[I-15] EtcdStore cleans up an acquire that etcd both rejects and applies as it fills up", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX z -> +a1\nb 1 EX y -> +b1");
   const session = "a" as SessionId;
@@ -166,7 +166,7 @@ Deno.test("[I-15] EtcdStore leaves no lock and no wait of an acquire that filled
 
 for (const isDone of [false, true]) {
   Deno.test(
-    `[P-38] [I-1] [I-7] [I-17] EtcdStore: a lock keeps the mode that its client was told in time while etcd was silent, when the convert was ${
+    `[P-38] [I-1] [I-7] [I-17] EtcdStore keeps the mode reported to the client during an outage, when the convert was ${
       isDone ? "" : "not "
     }carried out`,
     async () => {
@@ -188,7 +188,7 @@ for (const isDone of [false, true]) {
           deepEqual(said(stage), [isWeaker ? "converted a2" : "refused a2 STORE_UNAVAILABLE"], how);
           const mode = isWeaker ? to : from;
           deepEqual(a.holdingsOf(session), { locks: [{ ...before, mode }], waiting: [] }, how);
-          // At first it takes no puts.
+          // etcd rejects puts at first.
           stage.etcd.fate = () => "full";
           stage.etcd.isDown = false;
           await pass(stage, 1_000);
@@ -208,7 +208,7 @@ for (const isDone of [false, true]) {
   );
 }
 
-Deno.test("[I-6] [I-15] EtcdStore renews and releases a lock whose weaker mode a full etcd does not take", async () => {
+Deno.test("[I-6] [I-15] EtcdStore renews and releases a lock whose downgrade a full etcd rejects", async () => {
   for (const [from, to, isDone] of [["EX", "PR", false], ["PR", "EX", true]] as const) {
     for (const end of ["release", "room"] as const) {
       await using stage = new FakeEtcdStage();
@@ -240,7 +240,9 @@ Deno.test("[I-6] [I-15] EtcdStore renews and releases a lock whose weaker mode a
   }
 });
 
-/** Has etcd carry out a conversion of `a1` from PR to EX, and be silent until that is refused. */
+/**
+ * Makes etcd apply a conversion of `a1` from PR to EX, but not respond until the conversion has timed out.
+ */
 async function refuseDoneConversion(stage: FakeEtcdStage): Promise<void> {
   await playOnStores(stage, "a 1 PR ttl 9000 -> +a1");
   stage.etcd.fate = (transaction) => {
@@ -254,7 +256,7 @@ async function refuseDoneConversion(stage: FakeEtcdStage): Promise<void> {
 }
 
 for (const verb of ["cancelled", "drained"] as const) {
-  Deno.test(`[P-31] [I-6] EtcdStore takes a refused conversion back that is ${verb} meanwhile`, async () => {
+  Deno.test(`[P-31] [I-6] EtcdStore rolls back a refused conversion that is ${verb} in the meantime`, async () => {
     await using stage = new FakeEtcdStage();
     await refuseDoneConversion(stage);
     const [a, session] = [stage.home("a"), "a" as SessionId];
@@ -268,7 +270,7 @@ for (const verb of ["cancelled", "drained"] as const) {
   });
 }
 
-Deno.test("[I-6] EtcdStore renews a lock that got its weaker mode unanswered, just before etcd was full", async () => {
+Deno.test("[I-6] EtcdStore renews a lock whose downgrade response was lost just before etcd filled up", async () => {
   await using stage = new FakeEtcdStage();
   await refuseDoneConversion(stage);
   const isLowered = () => stage.etcd.keys("t/h/").join() !== strong;
@@ -286,7 +288,7 @@ Deno.test("[I-6] EtcdStore renews a lock that got its weaker mode unanswered, ju
   deepEqual(said(stage), ["renewed a3"]);
 });
 
-Deno.test("[P-38] [I-1] EtcdStore keeps the mode of a lock whose convert is cancelled while an earlier one is made good", async () => {
+Deno.test("[P-38] [I-1] EtcdStore keeps the mode if a convert is cancelled while an earlier one is being reconciled", async () => {
   await using stage = new FakeEtcdStage();
   await refuseDoneConversion(stage);
   const [a, session] = [stage.home("a"), "a" as SessionId];
@@ -306,7 +308,7 @@ Deno.test("[P-38] [I-1] EtcdStore keeps the mode of a lock whose convert is canc
   await playOnStores(stage, "b 1 EX wait 0 -> -b1 BUSY");
 });
 
-Deno.test("[P-38] [I-1] EtcdStore does not refuse a weaker mode that a late transaction may still give a lock", async () => {
+Deno.test("[P-38] [I-1] EtcdStore does not refuse a downgrade that a delayed transaction may still apply", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1");
   let sent = 0;
@@ -319,7 +321,7 @@ Deno.test("[P-38] [I-1] EtcdStore does not refuse a weaker mode that a late tran
   await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1\nb off 1 -> =b1\nb 2 EX -> +b2");
 });
 
-Deno.test("[I-1] EtcdStore shows the weaker mode of a lock as soon as others may share it", async () => {
+Deno.test("[I-1] EtcdStore reports a downgrade as soon as others may share the lock", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1");
   const [store, session] = [stage.home("a"), "a" as SessionId];
@@ -333,7 +335,7 @@ Deno.test("[I-1] EtcdStore shows the weaker mode of a lock as soon as others may
   deepEqual([...shown], ["PR"]);
 });
 
-Deno.test("[P-38] [I-1] EtcdStore answers a convert from PR to CW only when no late transaction can change the mode", async () => {
+Deno.test("[P-38] [I-1] EtcdStore responds to a PR to CW convert only once delayed transactions are fenced", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1");
   let sent = 0;
@@ -348,13 +350,13 @@ Deno.test("[P-38] [I-1] EtcdStore answers a convert from PR to CW only when no l
 });
 
 for (const refusal of ["busy", "denied"] as const) {
-  /** Has etcd refuse the next transactions, after those with the fates `first`. */
+  /** Applies the faults in `first`, then makes etcd reject the following transactions. */
   const refuse = ({ etcd }: FakeEtcdStage, ...first: Fate[]) => {
     const fates = [...first, ...Array<Fate>(4).fill(refusal)];
     etcd.fate = () => fates.shift() ?? "fine";
   };
 
-  Deno.test(`[P-38] [I-1] EtcdStore tells the mode that etcd has when a lost answer is followed by refusals (${refusal})`, async () => {
+  Deno.test(`[P-38] [I-1] EtcdStore reports the stored mode when rejections follow a lost response (${refusal})`, async () => {
     await using stage = new FakeEtcdStage();
     await playOnStores(stage, "a 1 PR -> +a1");
     refuse(stage, "answer-lost");
@@ -364,7 +366,7 @@ for (const refusal of ["busy", "denied"] as const) {
     await playOnStores(stage, "a off 1 -> =a1\nb 1 EX -> +b1");
   });
 
-  Deno.test(`[P-31] [I-4] EtcdStore takes a cancelled conversion back that etcd refuses to delete at first (${refusal})`, async () => {
+  Deno.test(`[P-31] [I-4] EtcdStore withdraws a cancelled conversion although etcd rejects the first delete (${refusal})`, async () => {
     await using stage = new FakeEtcdStage();
     await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 2 ->");
     refuse(stage);
@@ -374,7 +376,7 @@ for (const refusal of ["busy", "denied"] as const) {
     await playOnStores(stage, "b off 1 -> =b1\nc 1 PR wait 0 -> +c1");
   });
 
-  Deno.test(`[P-59] EtcdStore closes the value at a release that etcd refuses at first (${refusal})`, async () => {
+  Deno.test(`[P-59] EtcdStore closes the value block although etcd rejects the first release (${refusal})`, async () => {
     await using stage = new FakeEtcdStage();
     await playOnStores(stage, "a 1 EX -> +a1");
     stage.home("a").setValue({ session: "a" as SessionId, request: 2, lock: 1, value: "v" }, 0);
@@ -392,25 +394,25 @@ for (const refusal of ["busy", "denied"] as const) {
   });
 }
 
-Deno.test("EtcdStore tells clients and the log that etcd is overloaded, as long as it says so", async () => {
+Deno.test("EtcdStore reports an etcd overload to clients and the log while it lasts", async () => {
   const logged: unknown[] = [];
   await using stage = new FakeEtcdStage({
     log: { ...SILENT_LOG, error: (...line) => void logged.push(line) },
   });
   await playOnStores(stage, "a 1 EX -> +a1");
   const [a, session] = [stage.home("a"), "a" as SessionId];
-  const cases = [[2, "busy", "too many requests"], [3, "request-lost", "etcd does not answer"]] as const;
+  const cases = [[2, "busy", "too many requests"], [3, "request-lost", "etcd is not responding"]] as const;
   for (const [request, fate, why] of cases) {
     stage.etcd.fate = () => fate;
     a.acquire({ session, request, names: [`n${request}`], mode: "EX", waitMs: 0 }, stage.nowMs);
     await pass(stage, 2_000);
     const messages = stage.effects.splice(0).map((effect) => effect.type === "refused" && effect.message);
-    deepEqual(messages, [`Cannot lock n${request} in EX: ${why}`]);
+    deepEqual(messages, [`Cannot lock "n${request}" in EX mode: ${why}.`]);
   }
-  deepEqual(logged, [["etcd.refuses", { error: "too many requests" }]]);
+  deepEqual(logged, [["etcd.request_rejected", { error: "too many requests" }]]);
 });
 
-Deno.test("EtcdStore counts no request that it has refused while etcd is silent", async () => {
+Deno.test("EtcdStore does not count requests that it refused during an outage", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\nb 2 EX y -> +b2");
   await playOnStores(stage, "a conv 1 EX as 2 wait 100 ->\na 3 EX y wait 100 ->");
@@ -424,7 +426,7 @@ Deno.test("EtcdStore counts no request that it has refused while etcd is silent"
   deepEqual(counts(), [{ locks: 1, waits: 0 }, 1, 0]);
 });
 
-Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time while etcd is silent, also when it was done in the last moment", async () => {
+Deno.test("[P-38] [I-17] EtcdStore times out a conversion during an outage, even if it was granted at the last moment", async () => {
   for (const renews of [false, true]) {
     for (const isFree of [false, true]) {
       await using stage = new FakeEtcdStage();
@@ -432,7 +434,7 @@ Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time whil
       const [a, session] = [stage.home("a"), "a" as SessionId];
       const before = a.holdingsOf(session).locks;
       stage.etcd.fate = (transaction) => {
-        // The release hands over to the conversion, and no daemon hears of that.
+        // The release promotes the conversion, but no daemon sees the event.
         if (isFree && !stage.etcd.isDown) stage.etcd.transact(transaction);
         stage.etcd.isDown = true;
         stage.etcd.cut();
@@ -454,7 +456,7 @@ Deno.test("[P-38] [I-17] EtcdStore: a conversion that waits is over in time whil
   }
 });
 
-Deno.test("[I-1] EtcdStore answers a convert from PR to CW when etcd has decided it, since neither mode could be relied on before", async () => {
+Deno.test("[I-1] EtcdStore waits for etcd on a PR to CW convert, because neither mode is safe to report", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1");
   stage.etcd.isDown = true;
@@ -466,7 +468,7 @@ Deno.test("[I-1] EtcdStore answers a convert from PR to CW when etcd has decided
   deepEqual(said(stage), ["converted a2"]);
 });
 
-Deno.test("[P-59] EtcdStore lets no late copy of a value overwrite a newer one", async () => {
+Deno.test("[P-59] EtcdStore does not let a delayed write overwrite a newer value", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1");
   let count = 0;
@@ -476,7 +478,7 @@ Deno.test("[P-59] EtcdStore lets no late copy of a value overwrite a newer one",
   await playOnStores(stage, 'a end ->\nb 1 EX -> +b1 "new"?');
 });
 
-Deno.test("[P-59] EtcdStore lets no late copy of a value overwrite one from after a full database", async () => {
+Deno.test("[P-59] EtcdStore does not let a delayed write overwrite a value set after etcd was full", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1");
   let count = 0;

@@ -2,7 +2,7 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { CallLimiter, CALLS_MAX } from "../../../../../server/store/etcd/background.ts";
 import { turnsPass } from "../../../../support/stage_steps.ts";
 
-Deno.test("CallLimiter lets so many work at a time, the others in their order, also behind one that fails", async () => {
+Deno.test("CallLimiter limits concurrency and runs queued calls in order, even after a failure", async () => {
   const turns = new CallLimiter(CALLS_MAX);
   const begun: number[] = [];
   const ends: PromiseWithResolvers<void>[] = [];
@@ -38,7 +38,7 @@ Deno.test("CallLimiter lets so many work at a time, the others in their order, a
   deepEqual(order, [...order.keys()]);
 });
 
-/** Has calls wait while the limit is reached, and returns their names in the order of their turns. */
+/** Queues calls on a saturated limiter, and returns their names in execution order. */
 async function turnsOf(
   calls: readonly { readonly name: string; readonly isNew?: boolean }[],
 ): Promise<string[]> {
@@ -55,7 +55,7 @@ async function turnsOf(
   return order;
 }
 
-Deno.test("CallLimiter has calls that begin something new wait behind those that go on with it", async () => {
+Deno.test("CallLimiter runs continuing calls before new ones", async () => {
   const order = await turnsOf([
     { name: "new 1", isNew: true },
     { name: "new 2", isNew: true },
@@ -65,7 +65,7 @@ Deno.test("CallLimiter has calls that begin something new wait behind those that
   deepEqual(order, ["release 1", "release 2", "new 1", "new 2"]);
 });
 
-Deno.test("[P-86] CallLimiter makes new calls although others never cease to wait", async () => {
+Deno.test("[P-86] CallLimiter does not starve new calls", async () => {
   const renewals = Array.from({ length: 1_000 }, (_, index) => ({ name: `renewal ${index}` }));
   const order = await turnsOf([...renewals, { name: "new", isNew: true }]);
   ok(order.indexOf("new") < 10, `it was number ${order.indexOf("new")}`);

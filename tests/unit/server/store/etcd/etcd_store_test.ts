@@ -1,6 +1,6 @@
 /**
- * What locks cost, and waits that are granted, cancelled or over in the same moment.
- * `tests/support/store_scenario.ts` tells how to read the scenarios.
+ * The cost of operations, and races between grants, cancels and timeouts. See
+ * `tests/support/store_scenario.ts` for the scenario syntax.
  *
  * @module
  */
@@ -30,9 +30,9 @@ async function cost(stage: FakeEtcdStage, scenario: string): Promise<number> {
   return stage.etcd.transactions - before;
 }
 
-Deno.test("EtcdStore takes one transaction for an acquire that nobody is in the way of, and one for its release", async () => {
+Deno.test("EtcdStore uses one transaction each for an uncontended acquire and its release", async () => {
   await using stage = new FakeEtcdStage();
-  // The first one makes the session as well.
+  // The first acquire also creates the session.
   await playOnStores(stage, "a 1 EX z -> +a1\nb 1 PR z wait 0 -> -b1 BUSY");
   const costs = [
     await cost(stage, "a 2 EX -> +a2"),
@@ -46,7 +46,7 @@ Deno.test("EtcdStore takes one transaction for an acquire that nobody is in the 
   deepEqual(costs, [1, 1, 1, 1, 1, 1, 0]);
 });
 
-Deno.test("EtcdStore takes one transaction to wait, and the one of the release to hand over, to several at once", async () => {
+Deno.test("EtcdStore queues in one transaction, and grants several waiters in the release transaction", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 NL -> +b1\nc 1 NL -> +c1\nd 1 NL -> +d1");
   const costs = [
@@ -60,7 +60,7 @@ Deno.test("EtcdStore takes one transaction to wait, and the one of the release t
   deepEqual(costs, [1, 1, 1, 1, 1, 1]);
 });
 
-Deno.test("EtcdStore writes the labels of a lock once, and tells them at each of its names", async () => {
+Deno.test("EtcdStore stores a lock's labels once and reports them for each name", async () => {
   await using stage = new FakeEtcdStage();
   const [session, other] = ["a", "b"] as [SessionId, SessionId];
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX z -> +b1");
@@ -70,7 +70,7 @@ Deno.test("EtcdStore writes the labels of a lock once, and tells them at each of
   await stage.settle();
   const values = [...stage.etcd.entries.values()].map(({ value }) => value);
   equal(values.filter((value) => value.includes("billing")).length, 1);
-  // The other daemon has to list everything anew.
+  // Force the other daemon to resync from a listing.
   stage.etcd.cut();
   stage.etcd.compact();
   stage.effects = [];
@@ -84,9 +84,9 @@ Deno.test("EtcdStore writes the labels of a lock once, and tells them at each of
   ]);
 });
 
-Deno.test("EtcdStore wakes its daemon when a wait ends sooner than anything else that is due", async () => {
+Deno.test("EtcdStore wakes the daemon when a wait timeout becomes the earliest deadline", async () => {
   let dueMs = Infinity;
-  // A daemon looks then, and not before the time that it has found.
+  // Like a daemon, read the next deadline only when woken.
   const wake = () => queueMicrotask(() => dueMs = stage.stores[0]?.nextDueMs ?? 0);
   await using stage: FakeEtcdStage = new FakeEtcdStage({ daemons: 1, wake });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX wait 100 ->");
@@ -97,7 +97,7 @@ Deno.test("EtcdStore wakes its daemon when a wait ends sooner than anything else
 
 const CROWD = 300;
 
-Deno.test("[I-15] EtcdStore grants a crowd what became free, a few at a time and each once", async () => {
+Deno.test("[I-15] EtcdStore promotes many waiters once each, with limited concurrency", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores;
   await playOnStores(stage, "holder 1 EX -> +holder1");
@@ -114,7 +114,7 @@ Deno.test("[I-15] EtcdStore grants a crowd what became free, a few at a time and
     most = Math.max(most, ++asked - (stage.etcd.transactions - before));
     return "fine";
   };
-  // By hand, so that nobody hands over.
+  // Delete the key directly, so that no release promotes the waiters.
   const key = "t/h/x\x004holder.1";
   stage.etcd.transact({ when: [], then: [{ do: "delete", key }], otherwise: [] });
   for (let turns = 0; (store?.lockCount ?? 0) < CROWD && turns < CROWD; turns++) await breathe();
@@ -123,7 +123,7 @@ Deno.test("[I-15] EtcdStore grants a crowd what became free, a few at a time and
   ok(most <= 64, `${most} at a time`);
 });
 
-Deno.test("[I-15] EtcdStore is not taken in by what is below a longer prefix that looks like a lock of ours", async () => {
+Deno.test("[I-15] EtcdStore ignores lock-like keys under a longer prefix", async () => {
   await using stage = new FakeEtcdStage();
   const value = JSON.stringify({ names: ["x"], sinceMs: 1, clock: "other", atMs: 1 });
   const keys = ["t/h/h/x\x004other.1", "t/h/w/x\x004other.2", "t/w/w/x\x004other.3"];
@@ -144,7 +144,7 @@ Deno.test("[I-15] EtcdStore is not taken in by what is below a longer prefix tha
   deepEqual(said(stage), ["granted c1", "lost b1 store"]);
 });
 
-Deno.test("[I-15] EtcdStore: a lock or wait of several names ends with any of its keys", async () => {
+Deno.test("[I-15] EtcdStore ends a multi-name lock or wait when any of its keys is deleted", async () => {
   for (const name of ["p", "q"]) {
     await using stage = new FakeEtcdStage();
     const remove = async (key: string) => {
@@ -159,7 +159,7 @@ Deno.test("[I-15] EtcdStore: a lock or wait of several names ends with any of it
   }
 });
 
-Deno.test("EtcdStore takes a value with a field of another type for none, and answers", async () => {
+Deno.test("EtcdStore ignores a stored value with a wrongly typed field", async () => {
   const client = { name: "n", host: "h", pid: 1 };
   const moment = { clock: "c", atMs: 1, sinceMs: 1 };
   const terms = { ttlMs: 9, maxHoldMs: 9, atLeastMs: 9, everyMs: 9, lifeMs: 9, waitMs: 9, token: 1 };
@@ -196,12 +196,10 @@ Deno.test("EtcdStore takes a value with a field of another type for none, and an
   deepEqual(said(stage), ["described a3", "explained a4", "listed a2"]);
 });
 
-/**
- * How many turns of the event loop later something comes, and how late daemons hear of what happened in etcd.
- */
+/** Timings to try: a delay in event loop iterations, and the watch lag. */
 const TIMES = [0, 20].flatMap((lagMs) => [0, 1, 2, 3, 4, 5, 6, 7].map((turns) => ({ turns, lagMs })));
 
-Deno.test("[I-4] EtcdStore leaves nothing of a wait that was granted while its timeout was looked at, and cancelled meanwhile", async () => {
+Deno.test("[I-4] EtcdStore leaves no keys when a grant, a timeout and a cancel race", async () => {
   for (const { turns, lagMs } of TIMES) {
     await using stage = new FakeEtcdStage();
     stage.etcd.lagMs = lagMs;
@@ -219,7 +217,7 @@ Deno.test("[I-4] EtcdStore leaves nothing of a wait that was granted while its t
   }
 });
 
-Deno.test("[I-7] EtcdStore knows in which mode a lock is whose conversion was done while its timeout was looked at", async () => {
+Deno.test("[I-7] EtcdStore tracks the lock's mode when a conversion races its timeout", async () => {
   for (const { turns, lagMs } of TIMES) {
     await using stage = new FakeEtcdStage();
     stage.etcd.lagMs = lagMs;
@@ -240,7 +238,7 @@ Deno.test("[I-7] EtcdStore knows in which mode a lock is whose conversion was do
   }
 });
 
-Deno.test("[P-38] EtcdStore tells a conversion whose wait ends during the release of its lock of a timeout", async () => {
+Deno.test("[P-38] EtcdStore times out a conversion whose lock is being released", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 7 wait 100 ->");
   stage.etcd.turnsOf = () => 50;
@@ -252,7 +250,7 @@ Deno.test("[P-38] EtcdStore tells a conversion whose wait ends during the releas
   deepEqual(said(stage), ["refused a7 TIMEOUT", "released a8"]);
 });
 
-Deno.test("[P-31] [I-7] EtcdStore does not take a conversion back that was done, when it is sent again and cancelled", async () => {
+Deno.test("[P-31] [I-7] EtcdStore does not roll back a completed conversion that is retried and cancelled", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 PR -> +a1\na conv 1 EX as 7 -> ~a7 EX");
   const session = "a" as SessionId;
@@ -263,14 +261,14 @@ Deno.test("[P-31] [I-7] EtcdStore does not take a conversion back that was done,
   deepEqual(effects, ["converted", "ended"]);
   stage.effects = [];
   await playOnStores(stage, "b 1 PR wait 0 -> -b1 BUSY");
-  // Nor does it take a lock for held whose release is on its way.
+  // A lock whose release is in flight does not count as held.
   stage.home(session).release({ session, request: 9, lock: 1 }, 0);
   stage.home(session).convert({ session, request: 10, lock: 1, mode: "EX", waitMs: Infinity }, 0);
   await stage.settle();
   deepEqual(said(stage), ["refused a10 NOT_HELD", "released a9"]);
 });
 
-Deno.test("[P-59] EtcdStore gives no value that was removed before its daemon heard of that", async () => {
+Deno.test("[P-59] EtcdStore does not return a deleted value that is still in the mirror", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1\na set 1 one -> =a1 set\nb 1 EX z -> +b1\na set 1 -> =a1 set");
   stage.etcd.lagMs = 20;
@@ -280,11 +278,11 @@ Deno.test("[P-59] EtcdStore gives no value that was removed before its daemon he
   deepEqual(stage.etcd.keys("t/v/"), []);
 });
 
-Deno.test("[P-27] [I-4] EtcdStore grants nothing to a wait that is over while etcd does not take it back", async () => {
+Deno.test("[P-27] [I-4] EtcdStore does not grant an expired wait whose withdrawal is stalled", async () => {
   for (const daemons of [1, 3]) await playOver(daemons);
 });
 
-Deno.test("[P-27] EtcdStore: a wait lasts as long as was asked for, though its daemon's machine has stood still", async () => {
+Deno.test("[P-27] EtcdStore honours the full wait timeout after the daemon's host was suspended", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   await playOnStores(stage, "a 1 EX -> +a1");
   stage.hosts[1]!.zeroMs -= 60_000;
@@ -310,7 +308,7 @@ async function playOver(daemons: number): Promise<void> {
     await turnsPass(5);
   }
   deepEqual(said(stage), ["refused b1 TIMEOUT"]);
-  // Its client has not heard that, and asks again.
+  // The client missed the response and retries.
   deepEqual(stage.home("b").holdingsOf("b" as SessionId).waiting, []);
   const again = { request: 1, names: ["x"], mode: "EX", waitMs: 100 } as const;
   stage.home("b").acquire({ session: "b" as SessionId, ...again }, stage.nowMs);
@@ -328,7 +326,7 @@ async function playOver(daemons: number): Promise<void> {
 }
 
 for (const verb of ["renew", "verify"] as const) {
-  Deno.test(`[I-7] EtcdStore: a lock is held whatever step its conversion is at, when asked to ${verb}`, async () => {
+  Deno.test(`[I-7] EtcdStore treats a lock as held at every step of its conversion (${verb})`, async () => {
     for (let count = 0; count < 40; count += 2) {
       await using stage = new FakeEtcdStage();
       await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 7 ->");
@@ -344,7 +342,7 @@ for (const verb of ["renew", "verify"] as const) {
 
 for (const [from, to] of [["PR", "EX"], ["EX", "PR"]] as const) {
   for (const why of ["cancelled", "draining"] as const) {
-    Deno.test(`[I-7] EtcdStore does not carry out a convert from ${from} to ${to} later that ended before its turn: ${why}`, async () => {
+    Deno.test(`[I-7] EtcdStore drops a convert from ${from} to ${to} that ended while queued: ${why}`, async () => {
       await using stage = new FakeEtcdStage({ daemons: 1 });
       await playOnStores(stage, `a 1 ${from} -> +a1`);
       const [session, store] = ["a" as SessionId, stage.home("a")];
@@ -364,7 +362,7 @@ for (const [from, to] of [["PR", "EX"], ["EX", "PR"]] as const) {
   }
 }
 
-Deno.test("[P-45] EtcdStore releases a hundred locks in a few transactions, and hands over what others wait for", async () => {
+Deno.test("[P-45] EtcdStore releases a hundred locks in a few transactions and promotes their waiters", async () => {
   await using stage = new FakeEtcdStage();
   const ids = Array.from({ length: 100 }, (_, index) => index + 1);
   await playOnStores(stage, ids.map((id) => `a ${id} EX n${id} -> +a${id}`).join("\n"));
@@ -386,7 +384,7 @@ for (
     "32 of 62 slots": { names: slotNames("x", 62), slots: 62, take: 32 },
   })
 ) {
-  Deno.test(`[P-32] [P-104] EtcdStore grants ${what} to a request that may wait, at once or when they are free`, async () => {
+  Deno.test(`[P-32] [P-104] EtcdStore grants ${what} to a waiting request, immediately or once they are free`, async () => {
     await using stage = new FakeEtcdStage();
     const [a, b] = ["a", "b"] as SessionId[];
     ok(a && b);
@@ -404,7 +402,7 @@ for (
   });
 }
 
-Deno.test("[P-86] EtcdStore: a session that releases a thousand locks holds no renewal of another one up", async () => {
+Deno.test("[P-86] EtcdStore does not delay renewals while another session releases a thousand locks", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
   const [a, b] = ["a", "b"] as [SessionId, SessionId];
@@ -427,7 +425,7 @@ Deno.test("[P-86] EtcdStore: a session that releases a thousand locks holds no r
   equal(store.lockCount, 1);
 });
 
-Deno.test("[P-104] EtcdStore: of requests at the same moment with different numbers of slots one has the name", async () => {
+Deno.test("[P-104] EtcdStore grants only one of concurrent requests with different slot counts", async () => {
   for (const [one, other] of [[undefined, 3], [3, undefined], [1, 4], [4, 1], [2, 3]] as const) {
     for (const mode of ["EX", "PR", "NL"] as const) {
       for (const waitMs of [0, Infinity]) {
@@ -456,7 +454,7 @@ Deno.test("[P-104] EtcdStore: of requests at the same moment with different numb
   }
 });
 
-Deno.test("[P-86] EtcdStore: who tries a name holds nobody up, neither others that try it nor those that share it", async () => {
+Deno.test("[P-86] EtcdStore does not let a try-lock delay other try-locks or shared locks", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 PR -> +a1\nb 1 EX z -> +b1\nc 1 EX y -> +c1");
   for (let request = 2; request <= 101; request++) {
@@ -470,7 +468,7 @@ Deno.test("[P-86] EtcdStore: who tries a name holds nobody up, neither others th
   equal(answers.length, 101);
 });
 
-Deno.test("EtcdStore answers reads of a session whose acquire was refused since etcd is full", async () => {
+Deno.test("EtcdStore serves reads for a session whose acquire failed on a full database", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [session, store] = ["a" as SessionId, stage.home("a")];
   stage.etcd.fate = () => "full";
@@ -486,7 +484,7 @@ Deno.test("EtcdStore answers reads of a session whose acquire was refused since 
   await stage.settle();
 });
 
-Deno.test("[P-86] EtcdStore: a thousand reads take a few calls, and none when their client has left", async () => {
+Deno.test("[P-86] EtcdStore serves a thousand reads with a few calls, and none after a disconnect", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [a, b] = ["a", "b"] as [SessionId, SessionId];
   const read = async (session: SessionId) => {
@@ -504,7 +502,7 @@ Deno.test("[P-86] EtcdStore: a thousand reads take a few calls, and none when th
 });
 
 slowTest(
-  "[P-86] EtcdStore holds a client up that has tens of thousands of unanswered commands, until it is answered",
+  "[P-86] EtcdStore applies backpressure at tens of thousands of outstanding commands",
   async () => {
     await using stage = new FakeEtcdStage({ daemons: 1 });
     const [store] = stage.stores as [EtcdStore];
@@ -516,7 +514,7 @@ slowTest(
     }
     await stage.settle();
     stage.effects = [];
-    // Nobody has to stop who renews all its locks at once, and waits for another.
+    // Renewing all locks at once while waiting for another must not trigger backpressure.
     for (let request = 2; request <= 10_001; request++) store.renew({ session: a, request, lock: 1 });
     equal(store.backlogOf(a), undefined);
     for (let request = 2; !store.backlogOf(b) && request < 100_000; request++) store.who(b, request, "x");
@@ -533,7 +531,7 @@ slowTest(
 );
 
 slowTest(
-  "[P-86] EtcdStore holds a client up whose commands are refused, and still wait behind another",
+  "[P-86] EtcdStore counts timed-out commands that are still queued towards backpressure",
   async () => {
     await using stage = new FakeEtcdStage({ daemons: 1 });
     await playOnStores(stage, "a 1 PR -> +a1");
@@ -554,7 +552,7 @@ slowTest(
   },
 );
 
-Deno.test("[P-86] EtcdStore holds nobody up for the reads of a session that has ended", async () => {
+Deno.test("[P-86] EtcdStore does not count an ended session's reads towards backpressure", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store, a, b] = [stage.stores[0] as EtcdStore, "a" as SessionId, "b" as SessionId];
   for (const session of [a, b]) store.openSession(session, undefined, 0, { graceMs: 0, account: "eve" });
@@ -565,7 +563,7 @@ Deno.test("[P-86] EtcdStore holds nobody up for the reads of a session that has 
   await stage.settle();
 });
 
-slowTest("[P-86] EtcdStore does not hold a client up whose conversions wait for others", async () => {
+slowTest("[P-86] EtcdStore does not count waiting conversions towards backpressure", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store] = stage.stores as [EtcdStore];
   const [a, b] = ["a", "b"] as [SessionId, SessionId];
@@ -579,7 +577,7 @@ slowTest("[P-86] EtcdStore does not hold a client up whose conversions wait for 
   await stage.settle();
 });
 
-Deno.test("[P-43] EtcdStore does not carry out later what it has refused, since etcd was silent, before its turn", async () => {
+Deno.test("[P-43] EtcdStore never executes a command that timed out while queued", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const a = "a" as SessionId;
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -597,7 +595,7 @@ Deno.test("[P-43] EtcdStore does not carry out later what it has refused, since 
   equal(stage.etcd.transactions - before, 2, "the renewal that was under way, and its fence");
 });
 
-Deno.test("[P-86] EtcdStore asks etcd once for many breaks of a name that nobody holds", async () => {
+Deno.test("[P-86] EtcdStore shares one etcd call among many breaks of a free name", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
   const before = stage.etcd.transactions;
@@ -609,10 +607,10 @@ Deno.test("[P-86] EtcdStore asks etcd once for many breaks of a name that nobody
   equal(stage.etcd.transactions - before, 1);
 });
 
-Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers", async () => {
+Deno.test("[P-43] EtcdStore does not time out queued renewals while etcd is responding", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   let look = await renewMany(stage, 100);
-  // One more turn of calls, which etcd answers.
+  // Let etcd respond to one more round of calls.
   stage.nowMs = 4_500;
   look();
   look = holdTransactions(stage);
@@ -624,7 +622,7 @@ Deno.test("[P-43] EtcdStore lets renewals wait for their turn while etcd answers
   deepEqual(said(stage).map((each) => each.split(" ")[0]), Array(100).fill("renewed"));
 });
 
-Deno.test("[P-43] EtcdStore refuses renewals that have waited for their turn for a minute", async () => {
+Deno.test("[P-43] EtcdStore times out renewals that have been queued for a minute", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   let look = await renewMany(stage, 700);
   for (stage.nowMs = 2_000; stage.nowMs <= 62_000; stage.nowMs += 4_000) {
@@ -640,7 +638,7 @@ Deno.test("[P-43] EtcdStore refuses renewals that have waited for their turn for
   equal(answers.length, 700);
 });
 
-Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before their turn", async () => {
+Deno.test("[P-86] EtcdStore drops the queued breaks of an ended session", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1");
   const [store, session] = [stage.home("a"), "a" as SessionId];
@@ -651,7 +649,7 @@ Deno.test("[P-86] EtcdStore drops the breaks of a session that has ended before 
   equal(store.locksOf("b" as SessionId), 1);
 });
 
-/** Has session `a` of the first store ask for locks, and returns that store. */
+/** Requests locks from session `a` on the first store, and returns that store. */
 function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
   store.openSession(session, undefined, 0);
@@ -659,7 +657,7 @@ function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | 
   return { store, session };
 }
 
-/** Has a session take locks and renew them all. Their calls wait as {@link holdTransactions} says. */
+/** Acquires `count` locks and renews them all, with the renewals stalled by {@link holdTransactions}. */
 async function renewMany(stage: FakeEtcdStage, count: number): Promise<() => void> {
   const wishes = Array.from({ length: count }, (_, index) => {
     return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 600_000 } as const;
@@ -683,7 +681,7 @@ function holdTransactions({ etcd }: FakeEtcdStage): () => void {
   };
 }
 
-/** Has a thousand deadlines handled, as by a daemon: in several turns. */
+/** Processes a thousand deadlines over several ticks, as a daemon would. */
 async function tickAll(stage: FakeEtcdStage): Promise<void> {
   for (let turn = 0; turn < 10; turn++) {
     await turnsPass(2);
@@ -691,7 +689,7 @@ async function tickAll(stage: FakeEtcdStage): Promise<void> {
   }
 }
 
-Deno.test("[P-86] EtcdStore has no more work with unsent acquires once their session has ended", async () => {
+Deno.test("[P-86] EtcdStore discards the unsent acquires of an ended session", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "b 1 EX -> +b1");
   let looks = 0;
@@ -703,7 +701,9 @@ Deno.test("[P-86] EtcdStore has no more work with unsent acquires once their ses
   equal(looks, 0);
 });
 
-/** Has `a` hold the names 1 to 100 for as many owners, each but the last of which waits for the next name. */
+/**
+ * Builds a wait chain in session `a`: 100 owners hold one name each, and all but the last wait for the next.
+ */
 async function chainOfOwners(stage: FakeEtcdStage) {
   const { store, session } = askMany(stage, []);
   const ask = (request: number, owner: number, name: number) => {
@@ -720,7 +720,7 @@ async function chainOfOwners(stage: FakeEtcdStage) {
   return ask;
 }
 
-Deno.test("[P-33] [P-86] EtcdStore leaves the search for a long circle to the daemon of the wait", async () => {
+Deno.test("[P-33] [P-86] EtcdStore leaves a long deadlock search to the waiter's own daemon", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const ask = await chainOfOwners(stage);
   const searches = await countCalls(Mirror.prototype, "search", async () => {
@@ -730,10 +730,10 @@ Deno.test("[P-33] [P-86] EtcdStore leaves the search for a long circle to the da
   deepEqual([said(stage), searches], [["refused a200 DEADLOCK"], 1]);
 });
 
-Deno.test("[I-9] EtcdStore refuses a wait that others take for a victim, behind one that a long search has refused", async () => {
+Deno.test("[I-9] EtcdStore refuses a deadlock victim even if a long search has already broken the cycle", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const ask = await chainOfOwners(stage);
-  // The withdrawal of the first one is under way when the second one begins to wait.
+  // The first wait is still being withdrawn when the second starts.
   let count = 0;
   stage.etcd.turnsOf = () => ++count === 2 ? 200 : 0;
   ask(200, 100, 1);
@@ -743,7 +743,7 @@ Deno.test("[I-9] EtcdStore refuses a wait that others take for a victim, behind 
   deepEqual(said(stage), ["refused a200 DEADLOCK", "refused a201 DEADLOCK"]);
 });
 
-Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited for its turn", async () => {
+Deno.test("[P-27] EtcdStore does not send an acquire that was cancelled while queued", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
@@ -757,13 +757,13 @@ Deno.test("[P-27] EtcdStore sends no acquire that was cancelled while it waited 
   look();
   await stage.settle();
   equal(store.lockCount, 1);
-  // Those that were sent at once, and what takes them back.
+  // Only the acquires that were sent immediately, and their withdrawals.
   ok(stage.etcd.transactions - before <= 2 * SESSION_CALLS_MAX, `${stage.etcd.transactions - before} calls`);
 });
 
 for (const isFree of [true, false]) {
   const what = isFree ? "is being granted" : "waits";
-  Deno.test(`[I-4] [I-9] EtcdStore leaves nothing of an acquire that ${what} when its cancel is answered, or it is asked for again`, async () => {
+  Deno.test(`[I-4] [I-9] EtcdStore removes an acquire that ${what} before confirming its cancel or sending a new acquire`, async () => {
     for (let turns = 0; turns < 6; turns++) {
       await using stage = new FakeEtcdStage({ daemons: 1 });
       const [store, session] = [stage.home("a"), "a" as SessionId];
@@ -784,13 +784,13 @@ for (const isFree of [true, false]) {
   });
 }
 
-Deno.test("[P-31] EtcdStore lets no acquire overtake the cancel of a wait that was granted as its time ended", async () => {
+Deno.test("[P-31] EtcdStore orders an acquire after the cancel of a wait that was granted at its timeout", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const [store, session] = [stage.home("a"), "a" as SessionId];
   await playOnStores(stage, "b 1 EX -> +b1\na 1 EX wait 50 ->");
   store.release({ session: "b" as SessionId, request: 2, lock: 1 }, 0);
   await steps(50);
-  // The release is on its way. Those that follow are slow, so that the try could overtake them.
+  // The release is in flight. Slow down the following deletes, so that the try-lock could overtake them.
   stage.etcd.turnsOf = ({ then }) => then.some((step) => step.do === "put") ? 0 : 10;
   store.tick(stage.nowMs = 50);
   store.cancel(session, 2, 1, 50);
@@ -799,7 +799,7 @@ Deno.test("[P-31] EtcdStore lets no acquire overtake the cancel of a wait that w
   deepEqual(said(stage), ["cancelled a2", "granted a1", "granted a3", "released b2"]);
 });
 
-/** Returns how many calls etcd had answered from now on when an effect for a session came. */
+/** Counts the etcd calls that complete before the session's next effect. */
 async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number> {
   const before = stage.etcd.transactions;
   stage.effects = [];
@@ -808,7 +808,7 @@ async function callsUntil(stage: FakeEtcdStage, session: string): Promise<number
 }
 
 for (const what of ["acquires", "releases", "cancels"]) {
-  Deno.test(`[P-86] EtcdStore locks a path before hundreds of ${what} of paths beside it`, async () => {
+  Deno.test(`[P-86] EtcdStore locks a path without waiting for hundreds of ${what} of sibling paths`, async () => {
     await using stage = new FakeEtcdStage({ daemons: 1 });
     const store = stage.stores[0]!;
     const [eve, ann] = ["eve", "ann"] as [SessionId, SessionId];
@@ -831,7 +831,7 @@ for (const what of ["acquires", "releases", "cancels"]) {
   });
 }
 
-Deno.test("[P-86] EtcdStore holds nobody up for a cancelled try that waits behind hundreds of its session", async () => {
+Deno.test("[P-86] EtcdStore does not delay others for a cancelled try-lock in a busy session", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const wishes = Array.from(
     { length: 500 },
@@ -877,7 +877,7 @@ Deno.test("[P-86] EtcdStore renews a lock before hundreds of resumes of one clie
   await stage.settle();
 });
 
-Deno.test("[I-14] EtcdStore grants all of hundreds of waits that become free at once", async () => {
+Deno.test("[I-14] EtcdStore grants hundreds of waiters that are unblocked at once", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const store = stage.stores[0]!;
   const [holder, eve, ann] = ["holder", "eve", "ann"] as [SessionId, SessionId, SessionId];
@@ -892,7 +892,7 @@ Deno.test("[I-14] EtcdStore grants all of hundreds of waits that become free at 
   equal(store.lockCount, 400);
 });
 
-Deno.test("[I-17] EtcdStore blames neither a request itself nor a silence when it is decided too late", async () => {
+Deno.test("[I-17] EtcdStore reports a late grant as a slow etcd, not as a conflict or an outage", async () => {
   for (const fate of ["answer-lost", "request-lost"] as const) {
     await using stage = new FakeEtcdStage({ daemons: 1 });
     await playOnStores(stage, "a 1 EX y -> +a1\nb 1 EX z -> +b1");
@@ -911,12 +911,12 @@ Deno.test("[I-17] EtcdStore blames neither a request itself nor a silence when i
     await stage.settle();
     match(
       stage.effects.find((effect) => effect.type === "refused")?.message ?? "",
-      /has not decided in time/,
+      /is slow or overloaded/,
     );
   }
 });
 
-Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their turn, until etcd is silent", async () => {
+Deno.test("[P-86] [I-17] EtcdStore does not poll queued requests while etcd is responding", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   const wishes = Array.from({ length: 100 }, (_, index) => {
     return { names: [`x${index}`], mode: "EX", waitMs: Infinity } as const;
@@ -928,7 +928,7 @@ Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their
   await breathe();
   stage.nowMs = 5_000;
   stage.tick();
-  // One more turn of calls.
+  // Let etcd respond to one more round of calls.
   look();
   const lookAgain = holdTransactions(stage);
   await breathe();
@@ -944,13 +944,13 @@ Deno.test("[P-86] [I-17] EtcdStore has no work with requests that wait for their
 });
 
 const RELEASES_OF_ALL = {
-  "spares many busy locks, as each copy does": "2_000 + copy, 0, { stays: () => true }",
-  "is told of many waits": "2_000 + copy, 0, { stays: [].includes.bind([...Array(5_000).keys()]) }",
+  "spares many busy locks, as each copy does": "2_000 + copy, 0, { isRetained: () => true }",
+  "is told of many waits": "2_000 + copy, 0, { isRetained: [].includes.bind([...Array(5_000).keys()]) }",
   "follows many others, of which each releases one lock": "2 + copy",
 };
 for (const [what, parameters] of Object.entries(RELEASES_OF_ALL)) {
-  Deno.test(`[P-86] EtcdStore keeps little for a releaseAll that ${what}`, async () => {
-    // In a process of its own, which can collect its garbage.
+  Deno.test(`[P-86] EtcdStore retains little memory for a releaseAll that ${what}`, async () => {
+    // Run in a subprocess that can force garbage collection.
     const program = `
     import { FakeEtcdStage } from "${import.meta.resolve("../../../../support/store_stage.ts")}";
     await using stage = new FakeEtcdStage({ daemons: 1 });
@@ -974,7 +974,7 @@ for (const [what, parameters] of Object.entries(RELEASES_OF_ALL)) {
   });
 }
 
-Deno.test("[P-27] EtcdStore ends no wait early whose grant has to wait for a late lease", async () => {
+Deno.test("[P-27] EtcdStore does not time out early while a grant waits for a lease renewal", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
   stage.etcd.renews = false;
@@ -990,7 +990,7 @@ Deno.test("[P-27] EtcdStore ends no wait early whose grant has to wait for a lat
   deepEqual(said(stage), ["granted a2"]);
 });
 
-Deno.test("[P-86] EtcdStore looks first where a wait for several names was blocked before", async () => {
+Deno.test("[P-86] EtcdStore checks a multi-name waiter's previous blockers first", async () => {
   await using stage = new FakeEtcdStage();
   const names = Array.from({ length: 20 }, (_, index) => `x${index}`);
   const wait = { names: [...names, "z"], mode: "PR", waitMs: Infinity } as const;
@@ -1001,11 +1001,11 @@ Deno.test("[P-86] EtcdStore looks first where a wait for several names was block
     store.release({ session, request: 99, lock: 1 });
     return stage.settle();
   });
-  // A few times at each place of each wait; not once more for each of its names.
+  // The number of checks is linear in each waiter's names, not quadratic.
   ok(looks < 5 * 10 * names.length, `${looks}`);
 });
 
-Deno.test("[P-86] EtcdStore searches no conversions for a release whose mode stays held", async () => {
+Deno.test("[P-86] EtcdStore does not scan conversions on a release whose mode stays held", async () => {
   await using stage = new FakeEtcdStage();
   const wishes = (mode: "NL" | "CR" | "CW", count: number) =>
     Array(count).fill({ names: ["x"], mode, waitMs: 0 });
@@ -1023,7 +1023,7 @@ Deno.test("[P-86] EtcdStore searches no conversions for a release whose mode sta
   await stage.settle();
 });
 
-Deno.test("[P-45] EtcdStore answers a releaseAll after one that is under way, and counts no lock twice", async () => {
+Deno.test("[P-45] EtcdStore responds to overlapping releaseAll commands in order, and counts each lock once", async () => {
   await using stage = new FakeEtcdStage();
   const { store, session } = askMany(stage, Array(3).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
   await stage.settle();
@@ -1036,7 +1036,7 @@ Deno.test("[P-45] EtcdStore answers a releaseAll after one that is under way, an
   ]]);
 });
 
-Deno.test("[P-15] EtcdStore starts though long pages of keys are not answered in time", async () => {
+Deno.test("[P-15] EtcdStore starts even if large pages of the listing time out", async () => {
   const calls = new FakeEtcd().calls();
   const late = new EtcdFault("the operation timed out", { ambiguous: true, reason: "failed" });
   const list: EtcdCalls["list"] = (query) => query.limit > 100 ? Promise.reject(late) : calls.list(query);

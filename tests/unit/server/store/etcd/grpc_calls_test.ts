@@ -10,12 +10,12 @@ import { within } from "../../../../support/eventually.ts";
 
 const header = (clusterId: bigint, revision: number) => ({ clusterId, revision: BigInt(revision) });
 
-Deno.test("ClusterIdentity lets a member be behind, and a majority come further", () => {
+Deno.test("ClusterIdentity accepts a lagging member and an advancing revision", () => {
   const identity = new ClusterIdentity(() => {
     throw new Error("it is the same cluster");
   });
   identity.check(header(7n, 10), 0);
-  // A watch of a member that has not heard of all yet, and an answer that overtook another one.
+  // A watch on a lagging member, and responses that arrive out of order.
   identity.check(header(7n, 5));
   identity.check(header(7n, 9), 8);
   identity.check(header(7n, 10), 10);
@@ -25,11 +25,11 @@ Deno.test("ClusterIdentity lets a member be behind, and a majority come further"
   identity.check();
 });
 
-Deno.test("ClusterIdentity tells once of a cluster with another id, or of a majority that went back, and does not forget it", () => {
+Deno.test("ClusterIdentity reports a changed id or a revision rollback once, and keeps failing", () => {
   for (
-    const [answer, words] of [[header(8n, 11), /has id 8, and had 7/], [
+    const [answer, words] of [[header(8n, 11), /id changed from 7 to 8/], [
       header(7n, 9),
-      /revision 9, and was at 10/,
+      /revision went back from 10 to 9/,
     ]] as const
   ) {
     let told = 0;
@@ -42,10 +42,10 @@ Deno.test("ClusterIdentity tells once of a cluster with another id, or of a majo
   }
 });
 
-/** An empty frame of settings, with which each side of HTTP/2 begins (RFC 9113 section 3.4). */
+/** An empty SETTINGS frame, which each side of HTTP/2 sends first (RFC 9113 section 3.4). */
 const SETTINGS = Uint8Array.of(0, 0, 0, 4, 0, 0, 0, 0, 0);
 
-Deno.test("a connection to a member ends soon after its last call", async () => {
+Deno.test("an idle connection to a member is closed", async () => {
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = listener.addr as Deno.NetAddr;
   const calls = new GrpcCalls({ endpoints: [`http://127.0.0.1:${port}`], callMs: 200 });
@@ -62,7 +62,7 @@ Deno.test("a connection to a member ends soon after its last call", async () => 
   calls.close();
 });
 
-Deno.test("deferDestroyOnGoaway has a connection destroyed after the event of its farewell, and else at once", async () => {
+Deno.test("deferDestroyOnGoaway defers destroy() only during a GOAWAY event", async () => {
   const happened: unknown[] = [];
   const ended = Promise.withResolvers<void>();
   const session = Object.assign(new EventEmitter(), {
@@ -71,7 +71,7 @@ Deno.test("deferDestroyOnGoaway has a connection destroyed after the event of it
       if (why === "farewell") ended.resolve();
     },
   }) as unknown as Http2Session & { destroy(why: string): void };
-  // As the library does.
+  // Imitate connect-node.
   session.on("goaway", () => session.destroy("farewell"));
   deferDestroyOnGoaway(session);
   session.destroy("before");

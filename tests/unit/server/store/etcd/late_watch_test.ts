@@ -1,6 +1,6 @@
 /**
- * A daemon hears of a change twice: by the answer to its transaction, and by its watch, which may be far
- * behind. What the watch tells late must not be taken for the present.
+ * A daemon learns of a change twice: from the transaction's response, and from its watch, which can lag far
+ * behind. These tests check that late watch events are not mistaken for the current state.
  *
  * @module
  */
@@ -18,7 +18,7 @@ import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 const [A, B] = ["a", "b"] as [SessionId, SessionId];
 const TRY_SLOT = { names: slotNames("x", 2), slots: 2, take: 1, waitMs: 0 };
 
-/** A stage whose watches are held back after a scenario. Its commands resolve to what was said. */
+/** A stage that pauses its watches after an initial scenario. Commands resolve to the emitted effects. */
 class LateStage extends FakeEtcdStage {
   /** The last effect of the last command. */
   last: StoreEffect | undefined;
@@ -47,7 +47,7 @@ class LateStage extends FakeEtcdStage {
     return await this.#said();
   }
 
-  /** Has the answer to the next transaction lost. */
+  /** Drops the response to the next transaction. */
   loseAnswer(): void {
     let count = 0;
     this.etcd.fate = () => count++ === 0 ? "answer-lost" : "fine";
@@ -61,13 +61,13 @@ class LateStage extends FakeEtcdStage {
     }
   }
 
-  /** Tells only the daemon of one session of all that has happened. */
+  /** Delivers the pending watch events to one session's daemon only. */
   tellOnly(session: SessionId): void {
     let watch = 0;
     this.etcd.tell(() => this.stores[watch++] === this.home(session) ? Infinity : 0);
   }
 
-  /** Has a session break the lock on x, and waits for the answer. */
+  /** Breaks the lock on x from a session, and waits for the response. */
   async break(session: SessionId, onBroken = () => {}): Promise<void> {
     const token = this.etcd.entries.get(this.etcd.keys("t/h/x")[0]!)!.created;
     this.home(session).break({ session, request: 80, name: "x", token, reason: "hangs" }, this.nowMs);
@@ -87,7 +87,7 @@ class LateStage extends FakeEtcdStage {
     return await this.#said();
   }
 
-  /** Waits until these things were said. */
+  /** Waits until the given effects have been emitted. */
   async until(...words: string[]): Promise<void> {
     const heard: string[] = [];
     await eventually(words.join(), () => {
@@ -104,7 +104,7 @@ class LateStage extends FakeEtcdStage {
   }
 }
 
-Deno.test("[I-1] EtcdStore takes no earlier conversion of a lock for the one that waits", async () => {
+Deno.test("[I-1] EtcdStore does not mistake an earlier conversion for the waiting one", async () => {
   await using stage = await LateStage.after("a 1 NL -> +a1\nb 1 NL -> +b1");
   deepEqual(await stage.convert(A, 2, "EX"), ["converted a2"]);
   deepEqual(await stage.convert(A, 3, "NL"), ["converted a3"]);
@@ -114,7 +114,7 @@ Deno.test("[I-1] EtcdStore takes no earlier conversion of a lock for the one tha
   await playOnStores(stage, "b off 2 -> =b2, ~a4 EX\na off 1 -> =a1\nb 3 EX wait 0 -> +b3");
 });
 
-Deno.test("[I-9] EtcdStore refuses no conversion for the circle of an earlier one", async () => {
+Deno.test("[I-9] EtcdStore does not refuse a conversion for an earlier conversion's deadlock", async () => {
   await using stage = await LateStage.after("a 1 PR -> +a1\nb 1 PR -> +b1\nb conv 1 EX as 2 ->");
   deepEqual(await stage.convert(A, 2, "EX"), []);
   stage.home(A).cancel(A, 3, 2, 0);
@@ -125,7 +125,7 @@ Deno.test("[I-9] EtcdStore refuses no conversion for the circle of an earlier on
   await playOnStores(stage, "b off 1 -> =b1, ~a4 EX");
 });
 
-Deno.test("[I-17] EtcdStore refuses a conversion under its own id, not that of an earlier one", async () => {
+Deno.test("[I-17] EtcdStore refuses a conversion with its own request id", async () => {
   await using stage = await LateStage.after("a 1 PR -> +a1\nb 1 PR -> +b1\na conv 1 EX as 2 ->");
   stage.home(A).cancel(A, 3, 2, 0);
   await stage.until("cancelled a3");
@@ -133,7 +133,7 @@ Deno.test("[I-17] EtcdStore refuses a conversion under its own id, not that of a
   await stage.until("refused a4 BUSY");
 });
 
-Deno.test("[P-59] EtcdStore grants the newest value, also when the answer to the acquire was lost", async () => {
+Deno.test("[P-59] EtcdStore grants the latest value even if the acquire response was lost", async () => {
   await using stage = await LateStage.after(
     'a 1 EX -> +a1\na set 1 old -> =a1 set\na off 1 -> =a1\nb 1 EX -> +b1 "old"',
   );
@@ -146,7 +146,7 @@ Deno.test("[P-59] EtcdStore grants the newest value, also when the answer to the
 });
 
 for (const answer of ["arrives", "is lost"]) {
-  Deno.test(`[P-59] EtcdStore converts with a value that its daemon has not heard of (the answer ${answer})`, async () => {
+  Deno.test(`[P-59] EtcdStore returns a value not yet in the mirror on conversion (the response ${answer})`, async () => {
     await using stage = await LateStage.after("a 1 NL -> +a1\nb 1 EX -> +b1");
     stage.home(B).setValue({ session: B, request: 2, lock: 1, value: "new" }, 0);
     await stage.release(B, 1);
@@ -157,7 +157,7 @@ for (const answer of ["arrives", "is lost"]) {
   });
 }
 
-Deno.test("[P-50] EtcdStore tells of locks and waits that began and ended in a compacted part of the history", async () => {
+Deno.test("[P-50] EtcdStore reports locks and waits that started and ended in compacted history", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
   deepEqual(await stage.acquire(A, 2), ["granted a2"]);
   deepEqual(await stage.acquire(A, 3, { names: ["y"] }), []);
@@ -168,12 +168,12 @@ Deno.test("[P-50] EtcdStore tells of locks and waits that began and ended in a c
   await stage.until("lost a2 store", "refused a3 CANCELLED");
 });
 
-Deno.test("[I-15] EtcdStore answers a conversion that came back to its mode in a compacted part of the history", async () => {
+Deno.test("[I-15] EtcdStore completes a conversion back to an earlier mode in compacted history", async () => {
   await using stage = await LateStage.after("a 1 EX -> +a1\nb 1 NL -> +b1");
   deepEqual(await stage.convert(A, 2, "NL"), ["converted a2"]);
   deepEqual(await stage.acquire(B, 2), ["granted b2"]);
   deepEqual(await stage.convert(A, 3, "EX"), []);
-  // Only the daemon of b catches up, and converts the lock with its release.
+  // Only b's daemon catches up, and its release promotes the conversion.
   stage.tellOnly(B);
   deepEqual(await stage.release(B, 2), ["released b90"]);
   stage.etcd.cut();
@@ -181,7 +181,7 @@ Deno.test("[I-15] EtcdStore answers a conversion that came back to its mode in a
   await stage.until("converted a3");
 });
 
-Deno.test("[I-17] EtcdStore ends a wait in time that was granted while its watch is silent", async () => {
+Deno.test("[I-17] EtcdStore times out a wait that was granted while the watch is stalled", async () => {
   await using stage = await LateStage.after("b 1 EX -> +b1\na 1 EX wait 1000 ->");
   await stage.release(B, 1);
   await pass(stage, 2_000);
@@ -191,9 +191,9 @@ Deno.test("[I-17] EtcdStore ends a wait in time that was granted while its watch
 });
 
 for (const isTaken of [false, true]) {
-  Deno.test(`[I-15] EtcdStore leaves nothing of a lock that was broken before its acquire was repeated (${isTaken ? "taken" : "free"})`, async () => {
+  Deno.test(`[I-15] EtcdStore leaves no keys of a lock broken before its acquire was retried (${isTaken ? "taken" : "free"})`, async () => {
     await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
-    // The answer is lost, and so is all else of a until the break is done.
+    // Drop the response, and all of a's other transactions until the break has completed.
     let count = 0;
     stage.etcd.fate = (transaction) => {
       return !JSON.stringify(transaction).includes("t/s/a")
@@ -214,16 +214,16 @@ for (const isTaken of [false, true]) {
   });
 }
 
-Deno.test("[P-44] EtcdStore tells of a break whose holder has left at once, as those of HTTP do", async () => {
+Deno.test("[P-44] EtcdStore confirms a break even if the holder's session ends immediately, as over HTTP", async () => {
   await using stage = await LateStage.after("a 1 EX -> +a1\nb 1 EX y -> +b1");
   const { lease } = stage.etcd.entries.get("t/s/a")!;
   await stage.break(B, () => stage.etcd.endLease(lease));
 });
 
-Deno.test("[P-104] EtcdStore refuses no try for a slot while one is free", async () => {
+Deno.test("[P-104] EtcdStore grants a semaphore try-lock while a slot is free", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
   deepEqual(await stage.acquire(B, 2, TRY_SLOT), ["granted b2"]);
-  // The revision of the answer is one of which no watch tells.
+  // The response carries a revision that the watch never delivers.
   stage.etcd.transact({ when: [], then: [{ do: "put", key: "other", value: "" }], otherwise: [] });
   deepEqual(await stage.acquire(A, 2, TRY_SLOT), []);
   stage.etcd.isHeldBack = false;
@@ -231,13 +231,14 @@ Deno.test("[P-104] EtcdStore refuses no try for a slot while one is free", async
   await stage.until("granted a2");
 });
 
-Deno.test("[I-7] EtcdStore leaves no wait of a conversion that is done when it is sent again", async () => {
+Deno.test("[I-7] EtcdStore leaves no conversion key when the retry succeeds immediately", async () => {
   await using stage = await LateStage.after("a 1 EX -> +a1\nb 1 NL -> +b1");
   const { etcd } = stage;
   const [holder = ""] = etcd.keys("t/h/x\x004");
   let count = 0;
   etcd.fate = () => {
-    // The first copy waits. Before the second one the holder goes, and after it etcd hears nothing.
+    // The first attempt is queued. The blocker releases before the retry, and nothing reaches etcd after the
+    // retry.
     if (++count === 1) return "answer-lost";
     if (count === 2) etcd.transact({ when: [], then: [remove(holder)], otherwise: [] });
     return etcd.keys("t/h/x\x005").length > 0 ? "request-lost" : "fine";
@@ -250,14 +251,14 @@ Deno.test("[I-7] EtcdStore leaves no wait of a conversion that is done when it i
   deepEqual([etcd.keys("t/h/"), waits], [["t/h/x\x005b.1"], []]);
 });
 
-Deno.test("[P-30] EtcdStore takes another number of slots for a name that was just released", async () => {
+Deno.test("[P-30] EtcdStore accepts a different slot count for a name that was just released", async () => {
   await using stage = await LateStage.after("a 1 EX -> +a1");
   deepEqual(await stage.release(A, 1), ["released a90"]);
   const heard = await stage.acquire(A, 2, { names: slotNames("x", 5), slots: 5, take: 1 });
   deepEqual([...heard, ...await stage.catchUp()], ["granted a2"]);
 });
 
-Deno.test("[I-15] EtcdStore grants any of several names when a conversion has taken the first that was free", async () => {
+Deno.test("[I-15] EtcdStore grants an any-of request when a conversion takes the first free name", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 NL -> +b1\nb 2 EX -> +b2\nb 3 EX y -> +b3");
   deepEqual(await stage.acquire(A, 2, { names: ["x", "y"], take: 1 }), []);
   stage.tellOnly(A);
@@ -269,7 +270,7 @@ Deno.test("[I-15] EtcdStore grants any of several names when a conversion has ta
   await stage.until("granted a2");
 });
 
-Deno.test("[P-39] EtcdStore grants no waiter before a conversion of which it has not heard", async () => {
+Deno.test("[P-39] EtcdStore does not grant a waiter ahead of a conversion missing from the mirror", async () => {
   await using stage = await LateStage.after("a 1 PW -> +a1\nb 1 CR -> +b1\nb 2 PR ->");
   deepEqual(await stage.convert(B, 3, "EX"), []);
   deepEqual(await stage.release(A, 1), ["released a90"]);
@@ -277,7 +278,7 @@ Deno.test("[P-39] EtcdStore grants no waiter before a conversion of which it has
   deepEqual(stage.home(B).holdingsOf(B).locks.map(({ lock, mode }) => `${lock} ${mode}`), ["1 EX"]);
 });
 
-Deno.test("[P-59] EtcdStore calls a value valid as long as its writer lives, and no longer", async () => {
+Deno.test("[P-59] EtcdStore reports an open value as valid only while its writer is alive", async () => {
   for (const [mode, isDead] of [["PR", true], ["CR", true], ["CR", false]] as const) {
     await using stage = await LateStage.after(`a 1 EX z -> +a1\nb 1 ${isDead ? "PW" : "NL"} -> +b1`);
     if (!isDead) await stage.acquire(B, 2, { mode: "PW" });
@@ -294,7 +295,7 @@ Deno.test("[P-59] EtcdStore calls a value valid as long as its writer lives, and
 });
 
 for (const how of ["acquire", "convert"]) {
-  Deno.test(`[P-59] EtcdStore takes a writer that releases during a grant in CR for no dead one (${how})`, async () => {
+  Deno.test(`[P-59] EtcdStore keeps a value valid if its writer releases during a CR grant (${how})`, async () => {
     await using stage = await LateStage.after("a 1 NL -> +a1\nb 1 PW -> +b1");
     stage.home(B).setValue({ session: B, request: 2, lock: 1, value: "good" }, 0);
     await stage.until("value-set b2");
@@ -311,7 +312,7 @@ for (const how of ["acquire", "convert"]) {
   });
 }
 
-Deno.test("[I-9] EtcdStore finds the same victim of a circle in a list of all keys as by events", async () => {
+Deno.test("[I-9] EtcdStore picks the same deadlock victim from a listing as from events", async () => {
   await using stage = await LateStage.after(`
     a 1 PR x owner o -> +a1
     b 1 PR x owner o -> +b1
@@ -324,7 +325,7 @@ Deno.test("[I-9] EtcdStore finds the same victim of a circle in a list of all ke
   await stage.until("refused b2 DEADLOCK");
 });
 
-Deno.test("[I-4] EtcdStore leaves no slot to a request that was refused while its answer was lost and its watch silent", async () => {
+Deno.test("[I-4] EtcdStore frees the slot of a request refused after a lost response and a stalled watch", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1");
   stage.setPatience(1);
   stage.loseAnswer();
@@ -337,7 +338,7 @@ Deno.test("[I-4] EtcdStore leaves no slot to a request that was refused while it
   deepEqual(stage.etcd.keys("t/h/x"), []);
 });
 
-Deno.test("[P-104] EtcdStore grants a try the slot whose release it has not heard of", async () => {
+Deno.test("[P-104] EtcdStore grants a try-lock a slot whose release is not yet in the mirror", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
   for (const request of [2, 3]) {
     deepEqual(await stage.acquire(B, request, TRY_SLOT), [`granted b${request}`]);
@@ -353,24 +354,24 @@ Deno.test("[P-104] EtcdStore grants a try the slot whose release it has not hear
   deepEqual(await stage.catchUp(), ["granted a2"]);
 });
 
-Deno.test("[P-44] EtcdStore breaks a lock of several slots once", async () => {
+Deno.test("[P-44] EtcdStore breaks a multi-slot lock once", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
   await stage.acquire(A, 2, { ...TRY_SLOT, names: slotNames("x", 3), slots: 3, take: 3 });
   await stage.catchUp();
   const before = stage.etcd.transactions;
   await stage.break(B);
-  // Two of them have the watch catch up.
+  // Two of the transactions are barrier writes.
   equal(stage.etcd.transactions - before, 3);
   deepEqual(stage.etcd.keys("t/n/").map((key) => stage.etcd.entries.get(key)!.lease > 0), [true]);
 });
 
-Deno.test("[P-39] EtcdStore converts at once what has a short wait and an owner that waits for nothing", async () => {
+Deno.test("[P-39] EtcdStore converts immediately if the timeout is short and the owner has no other waits", async () => {
   await using stage = await LateStage.after("a 1 PR owner o -> +a1\nb 1 EX ->");
   stage.home(A).convert({ session: A, request: 2, lock: 1, mode: "EX", waitMs: 100 }, 0);
   await stage.until("converted a2");
 });
 
-Deno.test("[P-43] EtcdStore keeps a renewal of which the daemon that grants the conversion has not heard", async () => {
+Deno.test("[P-43] EtcdStore preserves a renewal that the daemon granting a conversion has not seen", async () => {
   await using stage = await LateStage.after("a 1 PR ttl 1500 -> +a1\nb 1 PR -> +b1\na conv 1 EX as 2 ->");
   stage.home(A).renew({ session: A, request: 3, lock: 1, ttlMs: 60_000 }, 0);
   await stage.until("renewed a3");

@@ -4,10 +4,10 @@ import { LeaseRenewal } from "../../../../../server/store/etcd/sessions.ts";
 
 const TERMS = { leaseMs: 9_000 };
 
-/** A renewal whose streams are in the hands of the test. */
+/** A LeaseRenewal whose streams the test controls. */
 class Bench {
   nowMs = 0;
-  /** What was asked and told, in order. */
+  /** The requests and callbacks so far, in order. */
   said: string[] = [];
   readonly streams: KeepAliveListener[] = [];
   readonly renewal: LeaseRenewal;
@@ -44,7 +44,7 @@ class Bench {
   }
 }
 
-Deno.test("LeaseRenewal asks three times within a lease, over one stream, and counts from when it asked", () => {
+Deno.test("LeaseRenewal renews three times per lease on one stream, and counts from the send time", () => {
   const bench = new Bench();
   bench.renewal.add(1, 0, TERMS);
   bench.renewal.add(2, 1_000, TERMS);
@@ -59,7 +59,7 @@ Deno.test("LeaseRenewal asks three times within a lease, over one stream, and co
   deepEqual(bench.said, ["1 closed"]);
 });
 
-Deno.test("LeaseRenewal asks again after a member did not know the lease: a new leader may not know it yet", () => {
+Deno.test("LeaseRenewal retries a lease that was not found, because a new leader may not know it yet", () => {
   const bench = new Bench();
   bench.renewal.add(1, 0, TERMS);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
@@ -70,7 +70,7 @@ Deno.test("LeaseRenewal asks again after a member did not know the lease: a new 
   bench.renewal.close();
 });
 
-Deno.test("LeaseRenewal gives a stream up that does not answer in time, and asks anew; late answers do not count", () => {
+Deno.test("LeaseRenewal replaces a stalled stream and ignores its late responses", () => {
   const bench = new Bench();
   bench.renewal.add(1, 0, TERMS);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
@@ -81,7 +81,7 @@ Deno.test("LeaseRenewal gives a stream up that does not answer in time, and asks
   bench.renewal.close();
 });
 
-Deno.test("LeaseRenewal opens a stream again that ended, after a rest", () => {
+Deno.test("LeaseRenewal reopens a closed stream after a backoff", () => {
   const bench = new Bench();
   bench.renewal.add(1, 0, TERMS);
   bench.at(3_000);
@@ -91,7 +91,7 @@ Deno.test("LeaseRenewal opens a stream again that ended, after a rest", () => {
   bench.renewal.close();
 });
 
-Deno.test("LeaseRenewal keeps a stream that works through many renewals, but not one that trickles", () => {
+Deno.test("LeaseRenewal keeps a busy stream but replaces one that barely progresses", () => {
   for (const [answerMs, streams] of [[5, 1], [50, 2]] as const) {
     const bench = new Bench();
     for (let lease = 1; lease <= 400; lease++) bench.renewal.add(lease, lease / 1_000, TERMS);

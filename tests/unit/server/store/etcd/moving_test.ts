@@ -1,5 +1,5 @@
 /**
- * Sessions that move to another daemon. `tests/support/store_scenario.ts` tells how to read the scenarios.
+ * Session takeover by another daemon. See `tests/support/store_scenario.ts` for the scenario syntax.
  *
  * @module
  */
@@ -16,7 +16,7 @@ import { CLOCKS_APART_MS, EtcdStage, FakeEtcdStage } from "../../../../support/s
 
 const LEASE_MS = 10_000;
 
-Deno.test("[P-15] [I-5] EtcdStore moves a session to another daemon with its locks, waits and conversions, and shuts the old one out", async () => {
+Deno.test("[P-15] [I-5] EtcdStore takes over a session's locks, waits and conversions, and fences the old daemon", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = stage.stores;
   ok(one && two);
@@ -41,7 +41,7 @@ Deno.test("[P-15] [I-5] EtcdStore moves a session to another daemon with its loc
   deepEqual([adopted.graceMs, adopted.client], [5_000, { name: "a" }]);
   await stage.settle();
   deepEqual(said(stage), ["session-gone a"], "the old daemon hangs up, and nothing is lost");
-  // Each daemon tells the time by its own wall clock.
+  // Each daemon reports times by its own wall clock.
   const locks = before.locks.map((lock) =>
     lock.expires === undefined ? lock : { ...lock, expires: lock.expires + CLOCKS_APART_MS }
   );
@@ -63,7 +63,7 @@ Deno.test("[P-15] [I-5] EtcdStore moves a session to another daemon with its loc
   );
 });
 
-Deno.test("[P-15] EtcdStore tells a session that moves of a slot that it lost, by its name and with the reason", async () => {
+Deno.test("[P-15] EtcdStore reports a lost slot with its name and reason after a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = stage.stores;
   ok(one && two);
@@ -81,7 +81,7 @@ Deno.test("[P-15] EtcdStore tells a session that moves of a slot that it lost, b
   deepEqual(adopted.lost, [{ lock: 2, name: "x", token, reason: "broken", why: "host is gone" }]);
 });
 
-Deno.test("[P-53] EtcdStore tells a holder that moves who has begun to wait for its lock before", async () => {
+Deno.test("[P-53] EtcdStore sends yield notices for existing waiters after a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(
@@ -96,7 +96,7 @@ Deno.test("[P-53] EtcdStore tells a holder that moves who has begun to wait for 
   deepEqual(said(stage), ["yield a1", "yield a3"]);
 });
 
-Deno.test("[P-86] EtcdStore searches a queue once for a session that moves, however many waits it has there", async () => {
+Deno.test("[P-86] EtcdStore scans a queue once per takeover, however many waits the session has there", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   const waits = Array.from({ length: 50 }, (_, index) => `a ${index + 1} PR ->`);
@@ -109,7 +109,7 @@ Deno.test("[P-86] EtcdStore searches a queue once for a session that moves, howe
   ok(searches < 10, `${searches}`);
 });
 
-Deno.test("[I-15] EtcdStore grants a session what became free while no daemon had it", async () => {
+Deno.test("[I-15] EtcdStore grants a lock that became free while no daemon served the session", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(
@@ -117,7 +117,7 @@ Deno.test("[I-15] EtcdStore grants a session what became free while no daemon ha
     "b 1 EX -> +b1\na 1 EX ->\na 2 PR y -> +a2\nb 2 PR y -> +b2\na conv 2 EX as 7 ->",
   );
   one.leaveSession("a" as SessionId);
-  // By hand, so that nobody hands over.
+  // Delete the key directly, so that no release promotes the waiter.
   stage.etcd.transact({
     when: [],
     then: [{ do: "delete", key: "t/h/x\x004b.1" }, { do: "delete", key: "t/h/y\x005b.2" }],
@@ -129,7 +129,7 @@ Deno.test("[I-15] EtcdStore grants a session what became free while no daemon ha
   deepEqual(said(stage), ["converted a7", "granted a1", "lost b1 store", "lost b2 store"]);
 });
 
-Deno.test("[I-15] EtcdStore: a wait that is over blocks nobody for long when no daemon has its session", async () => {
+Deno.test("[I-15] EtcdStore deletes an expired wait of a session that no daemon serves", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = openAtFirst(stage);
   await playOnStores(stage, "b 1 EX -> +b1\na 1 EX wait 1000 ->\nc 1 EX ->");
@@ -141,7 +141,7 @@ Deno.test("[I-15] EtcdStore: a wait that is over blocks nobody for long when no 
   deepEqual(said(stage), ["granted c1"]);
 });
 
-Deno.test("[I-15] EtcdStore: a conversion that is over blocks nobody for long when no daemon has its session", async () => {
+Deno.test("[I-15] EtcdStore deletes an expired conversion of a session that no daemon serves", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = openAtFirst(stage);
   await playOnStores(stage, "b 1 PR -> +b1\na 1 PR -> +a1\na conv 1 EX as 7 wait 1000 ->\nc 1 PR ->");
@@ -153,7 +153,7 @@ Deno.test("[I-15] EtcdStore: a conversion that is over blocks nobody for long wh
   deepEqual(said(stage), ["granted c1"]);
 });
 
-Deno.test("[P-38] EtcdStore: a release does not carry out a conversion that is over when no daemon has its session", async () => {
+Deno.test("[P-38] EtcdStore does not promote an expired conversion of a session that no daemon serves", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = openAtFirst(stage);
   await playOnStores(stage, "b 1 PR -> +b1\na 1 PR -> +a1\na conv 1 EX as 7 wait 1000 ->\nc 1 PR ->");
@@ -165,7 +165,7 @@ Deno.test("[P-38] EtcdStore: a release does not carry out a conversion that is o
   deepEqual(said(stage), ["granted c1"]);
 });
 
-Deno.test("[I-15] EtcdStore grants a session what became free, also when it tried so for the session before that left and came back", async () => {
+Deno.test("[I-15] EtcdStore promotes a waiter whose session left and returned during an earlier promotion", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = stage.stores;
   ok(one);
@@ -175,9 +175,9 @@ Deno.test("[I-15] EtcdStore grants a session what became free, also when it trie
   const gives = (text: string) => /"put","key":"t\/h\/x/.test(text);
   let tries = 0;
   stage.etcd.fate = ({ then }) => gives(JSON.stringify(then)) && ++tries > 0 ? "request-lost" : "fine";
-  // By hand, so that nobody hands over.
+  // Delete the key directly, so that no release promotes the waiter.
   stage.etcd.transact({ when: [], then: [{ do: "delete", key: "t/h/x\x004b.1" }], otherwise: [] });
-  // It goes on trying, and rests longer each time: now for longer than the move takes.
+  // Let the promotion's backoff grow longer than the takeover takes.
   await eventually("it rests", () => tries > 6);
   one.leaveSession("a" as SessionId);
   ok(await adopt(one, "d1"));
@@ -186,7 +186,7 @@ Deno.test("[I-15] EtcdStore grants a session what became free, also when it trie
   deepEqual(said(stage), ["granted a1", "lost b1 store"]);
 });
 
-Deno.test("[P-25] [I-5] EtcdStore makes no lock of an acquire that ended before its session moved, but of one that never got through", async () => {
+Deno.test("[P-25] [I-5] EtcdStore refuses a retry of an ended acquire after a takeover, but grants one that never reached etcd", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(
@@ -208,7 +208,7 @@ Deno.test("[P-25] [I-5] EtcdStore makes no lock of an acquire that ended before 
     a 3 EX y       -> -a3 NOT_HELD
     a 4 EX y       -> -a4 NOT_HELD`;
   await playOnStores(stage, ended);
-  // It has not reached etcd when its session moves on; the next one has.
+  // This acquire has not reached etcd when the session moves, but the next one has.
   stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes("t/h/z") ? "request-lost" : "fine";
   const wish = { session: "a" as SessionId, mode: "EX", waitMs: Infinity } as const;
   two.acquire({ ...wish, request: 5, names: ["z"] }, 50);
@@ -222,7 +222,7 @@ Deno.test("[P-25] [I-5] EtcdStore makes no lock of an acquire that ended before 
 });
 
 const A = "a" as SessionId;
-/** Ways in which lock 1 of session a, with a `ttl` of 900 ms, begins to end. */
+/** Ways to start ending lock 1 of session a, whose TTL is 900 ms. */
 const ENDS: Readonly<Record<string, (store: EtcdStore, stage: FakeEtcdStage) => void>> = {
   release: (store) => store.release({ session: A, request: 2, lock: 1 }),
   releaseAll: (store) => store.releaseAll(A, 2),
@@ -236,7 +236,7 @@ const ENDS: Readonly<Record<string, (store: EtcdStore, stage: FakeEtcdStage) => 
 for (const [how, end] of Object.entries(ENDS)) {
   for (const hasMoved of [false, true]) {
     const when = hasMoved ? `${how}, after a move` : how;
-    Deno.test(`[P-25] [I-5] EtcdStore grants no copy of an acquire while etcd deletes its lock (${when})`, async () => {
+    Deno.test(`[P-25] [I-5] EtcdStore refuses a retried acquire while its lock is being deleted (${when})`, async () => {
       await using stage = new FakeEtcdStage();
       const [one, two] = openAtFirst(stage);
       await playOnStores(stage, "a 1 EX x ttl 900 -> +a1");
@@ -253,7 +253,7 @@ for (const [how, end] of Object.entries(ENDS)) {
   }
 }
 
-Deno.test("[P-25] EtcdStore repeats the grant of a wait that a release was refused for", async () => {
+Deno.test("[P-25] EtcdStore repeats the grant of a request whose early release was refused", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(
     stage,
@@ -266,7 +266,7 @@ Deno.test("[P-25] EtcdStore repeats the grant of a wait that a release was refus
   );
 });
 
-Deno.test("[P-59] EtcdStore tells a session that was granted while nobody heard it, and that moved, of the value too", async () => {
+Deno.test("[P-59] EtcdStore includes the value when repeating a missed grant after a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [, two] = openAtFirst(stage);
   await playOnStores(
@@ -283,7 +283,7 @@ Deno.test("[P-59] EtcdStore tells a session that was granted while nobody heard 
   await playOnStores(stage, `a 1 EX -> +a1 "text"`);
 });
 
-Deno.test("[P-59] EtcdStore repeats a conversion after a move with the value that its holder has set", async () => {
+Deno.test("[P-59] EtcdStore returns the holder's own value for a conversion retried after a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [, two] = openAtFirst(stage);
   const conversion = `a conv 1 EX as 7 -> ~a7 EX "own"`;
@@ -294,7 +294,7 @@ Deno.test("[P-59] EtcdStore repeats a conversion after a move with the value tha
   await playOnStores(stage, conversion);
 });
 
-Deno.test("[P-23] [P-35] [P-38] EtcdStore ends holds and waits in their time at a daemon whose clock says another", async () => {
+Deno.test("[P-23] [P-35] [P-38] EtcdStore expires locks and waits on time on a daemon with a different clock", async () => {
   for (const there of [1, 0]) {
     await using stage = new FakeEtcdStage();
     const [one, two] = [stage.stores[1 - there], stage.stores[there]];
@@ -329,7 +329,7 @@ Deno.test("[P-23] [P-35] [P-38] EtcdStore ends holds and waits in their time at 
   }
 });
 
-Deno.test("[P-35] [I-12] EtcdStore ends no hold early at another daemon, though etcd was slow to grant it", async () => {
+Deno.test("[P-35] [I-12] EtcdStore does not shorten a maximum hold after a slow grant and a takeover", async () => {
   await using stage = new FakeEtcdStage({ daemons: 2 });
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX y -> +a1");
@@ -348,7 +348,7 @@ Deno.test("[P-35] [I-12] EtcdStore ends no hold early at another daemon, though 
   await playOnStores(stage, "at 31400 -> ?a2 100\nat 31600 -> !a2 max-hold");
 });
 
-Deno.test("[P-35] [I-12] EtcdStore ends no hold early, wherever it stalls while it takes a session over", async () => {
+Deno.test("[P-35] [I-12] EtcdStore does not shorten a maximum hold if it stalls during a takeover", async () => {
   for (let stallAt = 0, readings = 1; stallAt < readings; stallAt++) {
     await using stage = new FakeEtcdStage({ daemons: 2 });
     const [one, two] = openAtFirst(stage);
@@ -365,11 +365,11 @@ Deno.test("[P-35] [I-12] EtcdStore ends no hold early, wherever it stalls while 
   }
 });
 
-Deno.test("[P-35] [I-12] EtcdStore ends a hold when its holder was told, though others heard of the grant sooner", async () => {
+Deno.test("[P-35] [I-12] EtcdStore counts a maximum hold from when the holder was notified", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "b 1 EX -> +b1\na 1 EX x hold 30000 ->");
-  // The daemon of the waiter hears of the grant 4 s late.
+  // The waiter's daemon sees the grant 4 s late.
   stage.etcd.deaf = 0;
   stage.home("b").release({ session: "b" as SessionId, request: 2, lock: 1 }, stage.nowMs);
   await breathe();
@@ -388,7 +388,7 @@ Deno.test("[P-35] [I-12] EtcdStore ends a hold when its holder was told, though 
   await playOnStores(stage, "at 24000 -> ?a1 10000\nat 33900 ->\nat 34100 -> !a1 max-hold");
 });
 
-Deno.test("[P-18] [I-12] EtcdStore renews a session, and vouches for it, by the lease of the daemon that opened it", async () => {
+Deno.test("[P-18] [I-12] EtcdStore keeps the lease duration of the daemon that opened the session", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await using longer = new EtcdStage({ daemons: 2, leaseMs: 6 * LEASE_MS, calls: () => stage.etcd.calls() });
   const [[one], two] = [openAtFirst(stage), longer.stores[1] as EtcdStore];
@@ -400,11 +400,11 @@ Deno.test("[P-18] [I-12] EtcdStore renews a session, and vouches for it, by the 
   await eventually("a renewal", () => two.validForMs("a" as SessionId, longer.nowMs) === 14_500);
 });
 
-Deno.test("EtcdStore lets a daemon that is paused while its session moves change nothing any more", async () => {
+Deno.test("EtcdStore fences a daemon that was paused during a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
-  // Sent before the move, carried out after it.
+  // Sent before the takeover, but reaches etcd after it.
   stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes("run-1") ? "fine" : "late";
   one.acquire({ session: "a" as SessionId, request: 2, names: ["y"], mode: "EX", waitMs: Infinity }, 0);
   one.release({ session: "a" as SessionId, request: 3, lock: 1 });
@@ -420,7 +420,7 @@ Deno.test("EtcdStore lets a daemon that is paused while its session moves change
   equal(stage.etcd.leases.size, 1, "it is not its to end");
 });
 
-Deno.test("EtcdStore changes nothing of a session that its client resumed elsewhere, though it was not told yet", async () => {
+Deno.test("EtcdStore cannot modify a session that was resumed elsewhere without its knowledge", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -437,7 +437,7 @@ Deno.test("EtcdStore changes nothing of a session that its client resumed elsewh
   deepEqual(stage.etcd.keys("t/h/"), ["t/h/x\x004a.1"]);
 });
 
-Deno.test("EtcdStore leaves a session with a grace to other daemons when its own ends, and no other", async () => {
+Deno.test("EtcdStore hands off only sessions with a grace period on shutdown", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = stage.stores;
   ok(one && two);
@@ -452,7 +452,7 @@ Deno.test("EtcdStore leaves a session with a grace to other daemons when its own
   equal(two.holdingsOf("a" as SessionId).locks.length, 1);
 });
 
-Deno.test("EtcdStore gives up a session with a grace when etcd does not answer in time, and leaves it with its locks for another daemon", async () => {
+Deno.test("EtcdStore hands off a session with a grace period, and its locks, when etcd times out", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   const [one, two] = openAtFirst(stage);
   await playOnStores(
@@ -461,7 +461,7 @@ Deno.test("EtcdStore gives up a session with a grace when etcd does not answer i
   );
   stage.etcd.isDown = true;
   stage.etcd.cut();
-  // Nobody looks before a message comes: that must be enough.
+  // No timer fires here, so the check on the next message must be enough.
   stage.nowMs += LEASE_MS;
   one.checkSession("a" as SessionId, stage.nowMs);
   deepEqual(stage.effects.map((effect) => effect.type === "session-gone" && effect.isResumable), [true]);
@@ -473,7 +473,7 @@ Deno.test("EtcdStore gives up a session with a grace when etcd does not answer i
   deepEqual([locks.map(({ lock }) => lock), waiting], [[1, 3], [2, 7]]);
 });
 
-Deno.test("[P-15] EtcdStore takes a session over also when the first answer to that is lost", async () => {
+Deno.test("[P-15] EtcdStore completes a takeover whose first response is lost", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -485,11 +485,12 @@ Deno.test("[P-15] EtcdStore takes a session over also when the first answer to t
   deepEqual(two.holdingsOf("a" as SessionId).locks.map(({ lock }) => lock), [1]);
   deepEqual(await adopt(one, "d1", 5), {
     code: "BAD_REQUEST",
-    message: "Cannot resume the session: the id 5 is not above 5, that of its last resume",
+    message: "Cannot resume the session: request id 5 must be greater than 5, the last resume id.",
+    lastResumeId: 5,
   });
 });
 
-Deno.test("[I-1] [I-12] EtcdStore vouches for no session whose lease ends while it is taken over", async () => {
+Deno.test("[I-1] [I-12] EtcdStore does not resume a session whose lease expires during the takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->");
@@ -497,7 +498,7 @@ Deno.test("[I-1] [I-12] EtcdStore vouches for no session whose lease ends while 
   const [lease] = [...stage.etcd.entries.values()].flatMap(({ key, lease }) =>
     key === "t/s/a" ? [lease] : []
   );
-  // In time to be taken over, too late to be renewed.
+  // The lease lasts long enough for the takeover, but not for the renewal.
   const moves = (text: string) => text.includes("run-1");
   stage.etcd.fate = ({ then }) => {
     if (moves(JSON.stringify(then))) setImmediate(() => setImmediate(() => stage.etcd.endLease(lease ?? 0)));
@@ -509,7 +510,7 @@ Deno.test("[I-1] [I-12] EtcdStore vouches for no session whose lease ends while 
   deepEqual(stage.etcd.keys("t/h/"), ["t/h/x\x004b.1"]);
 });
 
-Deno.test("EtcdStore keeps nothing of a session that it took over and could not renew", async () => {
+Deno.test("EtcdStore drops a session whose lease it cannot renew after a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -525,7 +526,7 @@ Deno.test("EtcdStore keeps nothing of a session that it took over and could not 
   equal(two.lockCount, 1);
 });
 
-Deno.test("[P-16] EtcdStore takes a session over whose lease a new leader does not know yet", async () => {
+Deno.test("[P-16] EtcdStore takes over a session whose lease a new leader does not know yet", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -539,7 +540,7 @@ Deno.test("[P-16] EtcdStore takes a session over whose lease a new leader does n
   deepEqual(two.holdingsOf("a" as SessionId).locks.map(({ lock }) => lock), [1]);
 });
 
-Deno.test("[P-15] EtcdStore says nothing of a conversion that waits when its session moves a second time", async () => {
+Deno.test("[P-15] EtcdStore sends no response for a waiting conversion on a second takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "b 1 PR -> +b1\na 1 PR -> +a1\na conv 1 EX as 7 ->");
@@ -552,7 +553,7 @@ Deno.test("[P-15] EtcdStore says nothing of a conversion that waits when its ses
   deepEqual(said(stage), []);
 });
 
-Deno.test("[P-16] EtcdStore has all daemons know of a resume at the daemon that has the session", async () => {
+Deno.test("[P-16] EtcdStore makes a local resume visible to all daemons", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -560,7 +561,8 @@ Deno.test("[P-16] EtcdStore has all daemons know of a resume at the daemon that 
   await stage.settle();
   deepEqual(await adopt(two, "d1", 6), {
     code: "BAD_REQUEST",
-    message: "Cannot resume the session: the id 6 is not above 7, that of its last resume",
+    message: "Cannot resume the session: request id 6 must be greater than 7, the last resume id.",
+    lastResumeId: 7,
   });
   deepEqual(said(stage), [], "it stays where it is");
   await playOnStores(stage, "a off 1 -> =a1");
@@ -568,7 +570,7 @@ Deno.test("[P-16] EtcdStore has all daemons know of a resume at the daemon that 
   ok(adopted && "graceMs" in adopted);
 });
 
-Deno.test("[P-16] EtcdStore takes a session back for a resume that it has recorded before it let it go", async () => {
+Deno.test("[P-16] EtcdStore takes a session back for a resume that it recorded before the handoff", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -578,7 +580,7 @@ Deno.test("[P-16] EtcdStore takes a session back for a resume that it has record
   ok(adopted && "graceMs" in adopted);
 });
 
-Deno.test("[P-15] [I-12] EtcdStore does not take a session back that it is about to end in etcd", async () => {
+Deno.test("[P-15] [I-12] EtcdStore does not resume a session that it is removing from etcd", async () => {
   await using stage = new FakeEtcdStage();
   const [one] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -590,7 +592,7 @@ Deno.test("[P-15] [I-12] EtcdStore does not take a session back that it is about
   equal(adopted, undefined);
 });
 
-Deno.test("[P-16] [P-86] EtcdStore records many resumes of a session together", async () => {
+Deno.test("[P-16] [P-86] EtcdStore batches concurrent resumes of a session", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -599,16 +601,16 @@ Deno.test("[P-16] [P-86] EtcdStore records many resumes of a session together", 
   const first = resume(1);
   await eventually("the first is sent", () => stage.etcd.transactions > before);
   const others = Array.from({ length: 99 }, (_, index) => resume(index + 2));
-  // Only the last one is told all locks of the session.
+  // Only the latest resume succeeds and receives the session's locks.
   await first;
   const faults = await Promise.all(others) as (Fault | undefined)[];
   deepEqual(faults.map((fault) => fault?.code), [...Array(98).fill("BAD_REQUEST"), undefined]);
   equal(stage.etcd.transactions - before, 2);
   const refusal = await adopt(two, "d1", 99);
-  match(refusal && "message" in refusal ? refusal.message : "", /not above 100/);
+  match(refusal && "message" in refusal ? refusal.message : "", /must be greater than 100/);
 });
 
-Deno.test("[P-15] EtcdStore knows at a resume that the session was elsewhere, also when it has heard nothing of that", async () => {
+Deno.test("[P-15] EtcdStore detects on resume that the session has moved, even without a watch event", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -627,7 +629,7 @@ Deno.test("[P-15] EtcdStore knows at a resume that the session was elsewhere, al
   deepEqual(one.holdingsOf(session).locks.map(({ lock }) => lock), [2]);
 });
 
-Deno.test("[P-15] EtcdStore lets a session be resumed where it is also when etcd is full, and says why nowhere else", async () => {
+Deno.test("[P-15] EtcdStore allows only local resumes when etcd is full", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   await playOnStores(stage, "a 1 EX -> +a1");
@@ -638,7 +640,7 @@ Deno.test("[P-15] EtcdStore lets a session be resumed where it is also when etcd
   match(refusal && "message" in refusal ? refusal.message : "", /full/);
 });
 
-/** Two daemons, the first of which has the session `a`. */
+/** Returns two daemons, with session `a` open on the first. */
 function openAtFirst(stage: FakeEtcdStage): [EtcdStore, EtcdStore] {
   const [one, two] = stage.stores;
   ok(one && two);
@@ -648,7 +650,7 @@ function openAtFirst(stage: FakeEtcdStage): [EtcdStore, EtcdStore] {
 }
 
 for (const then of ["fine", "full"] as const) {
-  Deno.test(`[P-43] [I-12] a late copy of a renewal does not undo a longer ttl (then etcd is ${then})`, async () => {
+  Deno.test(`[P-43] [I-12] a delayed renewal does not undo a longer TTL (then etcd is ${then})`, async () => {
     await using stage = new FakeEtcdStage();
     const [, two] = openAtFirst(stage);
     await playOnStores(stage, "a 1 EX ttl 900 -> +a1");
@@ -664,7 +666,7 @@ for (const then of ["fine", "full"] as const) {
   });
 }
 
-Deno.test("[P-100] a late copy of a renewal does not undo the release of a lock that is kept", async () => {
+Deno.test("[P-100] a delayed renewal does not undo a release during a minimum hold", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   const session = "a" as SessionId;
@@ -682,7 +684,7 @@ Deno.test("[P-100] a late copy of a renewal does not undo the release of a lock 
   deepEqual([...adopted.kept?.keys() ?? []], [1]);
 });
 
-Deno.test("[P-100] [P-50] the break of a lock that is kept is no loss of a session that moves", async () => {
+Deno.test("[P-100] [P-50] breaking a released lock in its minimum hold reports no loss after a takeover", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   const session = "a" as SessionId;
@@ -698,7 +700,7 @@ Deno.test("[P-100] [P-50] the break of a lock that is kept is no loss of a sessi
   deepEqual([adopted.lost, adopted.kept?.size], [[], 0]);
 });
 
-Deno.test("[P-100] [P-55] a least hold that ends early with its session is told as lost", async () => {
+Deno.test("[P-100] [P-55] a minimum hold cut short by the end of its session is reported as lost", async () => {
   await using stage = new FakeEtcdStage();
   const [one, two] = openAtFirst(stage);
   const [session, heard] = ["a" as SessionId, [] as string[]];

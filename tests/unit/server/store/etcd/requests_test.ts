@@ -14,21 +14,21 @@ function isFree(comparisons: readonly Comparison[], key: string): boolean {
   );
 }
 
-Deno.test("[P-22] Layout.free is false for exactly the modes that conflict, all 36 pairs, in one range", () => {
+Deno.test("[P-22] Layout.free rejects exactly the conflicting modes with one range, for all 36 pairs", () => {
   for (const wanted of MODES) {
     const free = LAYOUT.free("h", "a/b", wanted);
     equal(free.length, wanted === "NL" ? 0 : 1);
     for (const held of MODES) {
       const key = LAYOUT.request("h", "a/b", held, "s.1");
       equal(isFree(free, key), compatible(wanted, held), `${wanted} beside ${held}`);
-      // Names that begin with this one, and sections beside this one, are no matter.
+      // Longer names with the same prefix, and other sections, do not conflict.
       equal(isFree(free, LAYOUT.request("h", "a/b/c", held, "s.1")), true);
       equal(isFree(free, LAYOUT.request("w", "a/b", held, "s.1")), true);
     }
   }
 });
 
-Deno.test("Layout.free passes over the keys that are one's own, and over no others", () => {
+Deno.test("Layout.free ignores only the request's own keys", () => {
   const own = ["CW", "EX", "PR"].map((mode) => LAYOUT.request("h", "x", mode as "CW", "s.1"));
   const free = LAYOUT.free("h", "x", "EX", own);
   for (const key of own) {
@@ -38,7 +38,7 @@ Deno.test("Layout.free passes over the keys that are one's own, and over no othe
   equal(isFree(free, LAYOUT.request("h", "x", "PW", "s.1")), false);
 });
 
-Deno.test("Layout.parse reads what it wrote, and nothing else", () => {
+Deno.test("Layout.parse round-trips its own keys and rejects others", () => {
   for (const section of ["h", "w", "c"] as const) {
     for (const mode of MODES) {
       const id = "hq-2_v.7";
@@ -54,7 +54,7 @@ Deno.test("Layout.parse reads what it wrote, and nothing else", () => {
   }
 });
 
-/** Sendings by letters, and which of them may go, in the order in which they may. */
+/** Names transactions by letter, and records the order in which they become ready to send. */
 class Order {
   readonly order = new SendOrder();
   readonly gone: string[] = [];
@@ -75,7 +75,7 @@ class Order {
   }
 }
 
-Deno.test("[I-16] SendOrder lets go at once what conflicts with nothing before it, and the rest in order", async () => {
+Deno.test("[I-16] SendOrder sends compatible transactions immediately and conflicting ones in order", async () => {
   const order = new Order();
   await order.enter("a", "x", "PR");
   await order.enter("b", "x", "PR");
@@ -91,7 +91,7 @@ Deno.test("[I-16] SendOrder lets go at once what conflicts with nothing before i
   deepEqual(order.gone, ["a", "b", "e", "c", "d"]);
 });
 
-Deno.test("SendOrder lets one of several names go when nothing is before it at any of them", async () => {
+Deno.test("SendOrder sends a multi-name transaction once all of its names are clear", async () => {
   const order = new Order();
   await order.enter("a", "x", "EX");
   await order.enter("b", "y", "EX");
@@ -105,7 +105,7 @@ Deno.test("SendOrder lets one of several names go when nothing is before it at a
   deepEqual(order.gone, ["a", "b", "c", "d"]);
 });
 
-Deno.test("[I-16] SendOrder sends exactly what no earlier one conflicts with, whatever comes and leaves", async () => {
+Deno.test("[I-16] SendOrder sends exactly the unblocked transactions under random operations", async () => {
   const step = fc.record({
     names: fc.subarray(["x", "y", "z"], { minLength: 1 }),
     mode: fc.constantFrom(...MODES),
@@ -130,7 +130,7 @@ Deno.test("[I-16] SendOrder sends exactly what no earlier one conflicts with, wh
   }));
 });
 
-Deno.test("[P-86] SendOrder ends the wait of one that leaves before its turn, and not that of the next", async () => {
+Deno.test("[P-86] SendOrder wakes a transaction that leaves early, but not its successor", async () => {
   const order = new SendOrder();
   const all = [1, 2, 3].map((): Sending => ({ names: ["x", "y"], mode: "EX" }));
   const ended: number[] = [];
@@ -141,7 +141,7 @@ Deno.test("[P-86] SendOrder ends the wait of one that leaves before its turn, an
   deepEqual(ended, [1, 2]);
 });
 
-Deno.test("[P-86] SendOrder looks at each of many a few times, not once for each other one", () => {
+Deno.test("[P-86] SendOrder does linear work for a long queue", () => {
   const order = new SendOrder();
   let looks = 0;
   const all = Array.from({ length: 500 }, (_, index): Sending => ({
@@ -155,8 +155,8 @@ Deno.test("[P-86] SendOrder looks at each of many a few times, not once for each
   ok(looks < 10 * all.length, `${looks}`);
 });
 
-Deno.test("[P-86] SendOrder keeps nothing of those that have left, though a name is never without one", async () => {
-  // In a process of its own, which can collect its garbage.
+Deno.test("[P-86] SendOrder does not leak memory on a name that is always busy", async () => {
+  // Run in a subprocess that can force garbage collection.
   const program = `
     import { SendOrder } from "${import.meta.resolve("../../../../../server/store/etcd/requests.ts")}";
     const order = new SendOrder();

@@ -1,6 +1,6 @@
 /**
- * Sessions on an etcd that cannot be reached, that gives their leases away, that is full, or that has
- * forgotten. `tests/support/store_scenario.ts` tells how to read the scenarios.
+ * Sessions when etcd is unreachable, full or compacted, or expires their leases. See
+ * `tests/support/store_scenario.ts` for the scenario syntax.
  *
  * @module
  */
@@ -15,7 +15,7 @@ import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 const LEASE_MS = 10_000;
 
-Deno.test("[I-17] EtcdStore answers in time when etcd does not: tries, waits, releases, reads", async () => {
+Deno.test("[I-17] EtcdStore responds on time to try-locks, waits, releases and reads during an outage", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: 60_000 });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1");
   stage.etcd.isDown = true;
@@ -32,9 +32,9 @@ Deno.test("[I-17] EtcdStore answers in time when etcd does not: tries, waits, re
   await pass(stage, 1_000);
   deepEqual(said(stage), [
     "refused a2 STORE_UNAVAILABLE",
-    // Nobody is known to be in its way, so what it waited for is an answer.
+    // No blocker is known, so the failure is attributed to etcd.
     "refused a3 STORE_UNAVAILABLE",
-    // The holder of which it knows may be gone.
+    // The holder in the stale mirror may be gone.
     "refused a5 STORE_UNAVAILABLE",
   ]);
   equal(a.available, false);
@@ -48,12 +48,12 @@ Deno.test("[I-17] EtcdStore answers in time when etcd does not: tries, waits, re
   stage.etcd.isDown = false;
   await pass(stage, 5_000);
   await stage.settle();
-  // The release goes through in the end; what was refused is held by nobody.
+  // The release is eventually applied, and the refused requests hold nothing.
   deepEqual(stage.etcd.keys("t/h/"), ["t/h/y\x004b.1"]);
   deepEqual(stage.etcd.keys("t/w/"), []);
 });
 
-Deno.test("[I-15] EtcdStore ends a session that waits when etcd is away for two leases, so that its client can go elsewhere", async () => {
+Deno.test("[I-15] EtcdStore ends a waiting session after an outage of two lease periods", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->");
   stage.etcd.isDown = true;
@@ -68,7 +68,7 @@ Deno.test("[I-15] EtcdStore ends a session that waits when etcd is away for two 
   deepEqual([...stage.etcd.keys("t/h/"), ...stage.etcd.keys("t/w/")], []);
 });
 
-Deno.test("[I-15] EtcdStore ends a session that waits also when etcd was full before it went away", async () => {
+Deno.test("[I-15] EtcdStore ends a waiting session even if etcd was full before the outage", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->");
   stage.etcd.fate = () => "full";
@@ -80,7 +80,7 @@ Deno.test("[I-15] EtcdStore ends a session that waits also when etcd was full be
   equal(stage.home("b").trouble, undefined);
 });
 
-Deno.test("[I-17] EtcdStore ends waits in time while etcd is silent, however often they are cancelled", async () => {
+Deno.test("[I-17] EtcdStore ends waits on time during an outage, despite repeated cancels", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: 60_000 });
   await playOnStores(stage, "a 1 PR -> +a1\nb 1 PR -> +b1");
   stage.etcd.isDown = true;
@@ -97,7 +97,7 @@ Deno.test("[I-17] EtcdStore ends waits in time while etcd is silent, however oft
   ]);
 });
 
-Deno.test("[P-51] EtcdStore gives a drain nothing to wait for in a session whose only request was refused", async () => {
+Deno.test("[P-51] EtcdStore does not delay a drain for a session whose only request was refused", async () => {
   await using stage = new FakeEtcdStage();
   stage.etcd.isDown = true;
   const [a, session] = [stage.home("a"), "a" as SessionId];
@@ -108,7 +108,7 @@ Deno.test("[P-51] EtcdStore gives a drain nothing to wait for in a session whose
 });
 
 for (const end of ["ends", "is suspended"]) {
-  Deno.test(`[P-13] EtcdStore frees more locks than etcd deletes at once when their session ${end}`, async () => {
+  Deno.test(`[P-13] EtcdStore frees more locks than fit in one transaction when their session ${end}`, async () => {
     await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
     stage.etcd.operationsMax = 32;
     for (let id = 1; id <= 40; id++) await playOnStores(stage, `a ${id} EX n${id} -> +a${id}`);
@@ -121,7 +121,7 @@ for (const end of ["ends", "is suspended"]) {
   });
 }
 
-Deno.test("[P-106] EtcdStore stays unavailable while etcd lets its user delete, but not read", async () => {
+Deno.test("[P-106] EtcdStore stays unavailable while its etcd user can delete but not read", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX -> +a1");
   stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes('"get"') ? "denied" : "fine";
@@ -132,7 +132,7 @@ Deno.test("[P-106] EtcdStore stays unavailable while etcd lets its user delete, 
 });
 
 for (const [when, scenario] of [["before", "a 1 NL y -> +a1\na off 1 -> =a1"], ["never", ""]]) {
-  Deno.test(`[I-15] EtcdStore ends a session that asks in vain for longer than a lease (it has locked ${when})`, async () => {
+  Deno.test(`[I-15] EtcdStore ends a session whose requests fail for longer than a lease (it has locked ${when})`, async () => {
     await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
     await playOnStores(stage, `b 1 EX z -> +b1\nb off 1 -> =b1\n${scenario}`);
     const store = stage.home("a");
@@ -149,7 +149,7 @@ for (const [when, scenario] of [["before", "a 1 NL y -> +a1\na off 1 -> =a1"], [
   });
 }
 
-Deno.test("[I-6] EtcdStore needs a few transactions for each request of a session whose answers were lost together", async () => {
+Deno.test("[I-6] EtcdStore recovers from many lost responses with a few transactions per request", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1");
   const COUNT = 100;
@@ -164,7 +164,7 @@ Deno.test("[I-6] EtcdStore needs a few transactions for each request of a sessio
   ok(sent < 5 * COUNT, `${sent} transactions`);
 });
 
-Deno.test("EtcdStore tells nothing of locks while the member hangs from which it hears of them", async () => {
+Deno.test("EtcdStore serves no reads while the watched member is stalled", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX y -> +a1");
   stage.etcd.isDown = true;
@@ -176,8 +176,8 @@ Deno.test("EtcdStore tells nothing of locks while the member hangs from which it
   deepEqual(said(stage), ["described a2"]);
 });
 
-Deno.test("EtcdStore grants new sessions that come at once what they try or wait for, while etcd answers one call after the other", async () => {
-  // The last of those that wait has its turn after 7 s.
+Deno.test("EtcdStore grants a burst of new sessions their locks while etcd responds serially", async () => {
+  // The last waiter is served after 7 s.
   for (const [count, waitMs] of [[60, 0], [120, 30_000]] as const) {
     const etcd = new FakeEtcd();
     let last: Promise<unknown> = Promise.resolve();
@@ -211,7 +211,7 @@ Deno.test("EtcdStore grants new sessions that come at once what they try or wait
   }
 });
 
-Deno.test("EtcdStore tells holders that their locks are lost before their leases can be given away, and waits keep their places", async () => {
+Deno.test("EtcdStore reports locks as lost before their lease can expire, and keeps waiters queued", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1\na 2 EX y ->\nb 2 PR z -> +b2");
   await pass(stage, 20_000);
@@ -223,7 +223,7 @@ Deno.test("EtcdStore tells holders that their locks are lost before their leases
   await pass(stage, LEASE_MS * 0.4);
   deepEqual(said(stage), ["lost a1 store", "lost b1 store", "lost b2 store"]);
   deepEqual(stage.stores.map((store) => store.lockCount), [0, 0, 0]);
-  // The leases have survived, say since the members elected a leader anew.
+  // The leases have survived, as they do after a leader election.
   stage.etcd.isDown = false;
   await pass(stage, 5_000);
   await stage.settle();
@@ -231,7 +231,7 @@ Deno.test("EtcdStore tells holders that their locks are lost before their leases
   deepEqual(stage.etcd.keys("t/h/"), ["t/h/y\x004a.2"]);
 });
 
-Deno.test("EtcdStore grants no lock to a session that may lose it at once, since its lease is not renewed in time", async () => {
+Deno.test("EtcdStore withholds grants while a session's lease renewal is overdue", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX -> +a1\na off 1 -> =a1");
   stage.etcd.renews = false;
@@ -245,7 +245,7 @@ Deno.test("EtcdStore grants no lock to a session that may lose it at once, since
   deepEqual(said(stage), ["granted a2"]);
 });
 
-Deno.test("[P-18] EtcdStore.validForMs is what is left of the lease, and of the grace, and never ends sooner than was said", async () => {
+Deno.test("[P-18] EtcdStore.validForMs returns the remaining lease plus grace period, and never retracts it", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   const a = stage.home("a");
   const validForMs = () => a.validForMs("a" as SessionId, stage.nowMs);
@@ -289,7 +289,7 @@ Deno.test("[P-18] EtcdStore.validForMs is what is left of the lease, and of the 
   ok(said() > LEASE_MS / 2, "its lease lives again");
 });
 
-Deno.test("[P-18] EtcdStore counts a lease from the attempt that may have made it, when that was not answered", async () => {
+Deno.test("[P-18] EtcdStore counts lease validity from the first attempt if its response was lost", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   const [session, names] = ["a" as SessionId, ["x"]];
   const a = stage.home(session);
@@ -306,7 +306,7 @@ Deno.test("[P-18] EtcdStore counts a lease from the attempt that may have made i
 });
 
 for (const what of ["lease is gone", "key was deleted by hand"]) {
-  Deno.test(`EtcdStore ends a session whose ${what}, and gives what it had to others`, async () => {
+  Deno.test(`EtcdStore ends a session whose ${what}, and grants its locks to waiters`, async () => {
     await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
     await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->\na 2 EX y -> +a2\nc 1 EX z -> +c1\na 3 EX z ->");
     const [lease] = stage.etcd.leases.keys();
@@ -320,13 +320,13 @@ for (const what of ["lease is gone", "key was deleted by hand"]) {
       "granted b1",
       "lost a1 store",
       "lost a2 store",
-      // Its wait is not refused: a client asks for it again in its next session.
+      // The wait gets no refusal, because the client retries it in its next session.
       "session-gone a",
     ]);
   });
 }
 
-Deno.test("[I-11] EtcdStore keeps in etcd why locks ended for the last ones of a session only", async () => {
+Deno.test("[I-11] EtcdStore keeps only a session's most recent loss notes", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX y -> +a1");
   const session = "a" as SessionId;
@@ -342,7 +342,7 @@ Deno.test("[I-11] EtcdStore keeps in etcd why locks ended for the last ones of a
   equal(stage.etcd.keys("t/n/").length, 20);
 });
 
-Deno.test("EtcdStore lets locks go when etcd is full, and says so to those who want one", async () => {
+Deno.test("EtcdStore allows releases but refuses acquires when etcd is full", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->\nb 2 EX y -> +b2\nb 4 EX u -> +b4");
   stage.etcd.fate = () => "full";
@@ -357,7 +357,7 @@ Deno.test("EtcdStore lets locks go when etcd is full, and says so to those who w
   stage.home("c").acquire({ session: "c" as SessionId, request: 1, names: ["z"], mode: "EX", waitMs: 0 }, 0);
   await pass(stage, 5_000);
   const [refusal] = stage.effects;
-  match(refusal?.type === "refused" ? refusal.message : "", /^Cannot lock z .*full/, "a new session, too");
+  match(refusal?.type === "refused" ? refusal.message : "", /^Cannot lock "z" .*full/, "a new session, too");
   stage.effects = [];
   stage.etcd.fate = () => "fine";
   await stage.settle();
@@ -365,7 +365,7 @@ Deno.test("EtcdStore lets locks go when etcd is full, and says so to those who w
   equal(b.trouble, undefined);
 });
 
-Deno.test("[I-6] EtcdStore renews locks when etcd is full, but not with a longer ttl", async () => {
+Deno.test("[I-6] EtcdStore renews locks when etcd is full, but not with a longer TTL", async () => {
   await using stage = new FakeEtcdStage();
   const [a, session] = [stage.home("a"), "a" as SessionId];
   for (const [request, name] of [[1, "x"], [2, "y"]] as const) {
@@ -384,7 +384,7 @@ Deno.test("[I-6] EtcdStore renews locks when etcd is full, but not with a longer
 });
 
 for (const verb of ["renew", "verify", "setValue"] as const) {
-  Deno.test(`[P-43] EtcdStore: a lock that ends while etcd does not answer is not held, when asked to ${verb}`, async () => {
+  Deno.test(`[P-43] EtcdStore treats a lock that expires during an outage as not held (${verb})`, async () => {
     await using stage = new FakeEtcdStage();
     const [a, session] = [stage.home("a"), "a" as SessionId];
     a.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 1_000 }, 0);
@@ -401,13 +401,13 @@ for (const verb of ["renew", "verify", "setValue"] as const) {
   });
 }
 
-Deno.test("EtcdStore finds its way back after etcd cut its streams, and after it forgot the past", async () => {
+Deno.test("EtcdStore recovers from closed streams and from compaction", async () => {
   for (const forgets of [false, true]) {
     await using stage = new FakeEtcdStage();
     await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->\nc 1 EX ->");
     stage.etcd.isDown = true;
     stage.etcd.cut();
-    // Somebody else changes what there is: a goes, b is granted, a third of them comes.
+    // Change the state externally: a's lock is removed, b is granted, and a third request arrives.
     stage.etcd.isDown = false;
     const wait = stage.etcd.entries.get("t/w/x\x004b.1");
     ok(wait);
@@ -432,7 +432,7 @@ Deno.test("EtcdStore finds its way back after etcd cut its streams, and after it
   }
 });
 
-Deno.test("[I-15] EtcdStore knows a lock that was granted and converted while etcd forgot the past, and lets others share it", async () => {
+Deno.test("[I-15] EtcdStore shares a lock that was granted and converted in compacted history", async () => {
   await using stage = new FakeEtcdStage();
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX ->\nc 1 PR ->");
   stage.etcd.cut();
@@ -454,7 +454,7 @@ Deno.test("[I-15] EtcdStore knows a lock that was granted and converted while et
   deepEqual(said(stage), ["granted b1", "granted c1", "lost a1 store"]);
 });
 
-Deno.test("[I-15] EtcdStore answers a wait that was granted and taken away before its daemon heard of either", async () => {
+Deno.test("[I-15] EtcdStore responds to a wait that was granted and lost before its daemon saw either", async () => {
   for (const names of ["x", "x,y"]) {
     await using stage = new FakeEtcdStage();
     await playOnStores(stage, `a 1 EX x -> +a1\nb 1 EX ${names} ->\nc 1 EX x ->`);
@@ -480,10 +480,10 @@ Deno.test("[I-15] EtcdStore answers a wait that was granted and taken away befor
   }
 });
 
-Deno.test("[I-4] EtcdStore does not grant what was taken away while its session was not to be relied on", async () => {
+Deno.test("[I-4] EtcdStore does not grant a lock that was lost while its session was suspended", async () => {
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX y -> +a1");
-  // Its lease was not renewed in time, and lives: what it is given meanwhile it has when that is known.
+  // The lease is overdue but still alive, so grants are withheld until a renewal succeeds.
   stage.nowMs = LEASE_MS;
   const wish = { session: "a" as SessionId, mode: "EX", waitMs: Infinity } as const;
   stage.home("a").acquire({ ...wish, request: 2, names: ["x"] }, LEASE_MS);
@@ -497,7 +497,7 @@ Deno.test("[I-4] EtcdStore does not grant what was taken away while its session 
   deepEqual(said(stage), ["granted a3"]);
 });
 
-Deno.test("[P-29] EtcdStore refuses the wait that is one too many, not those before it", async () => {
+Deno.test("[P-29] EtcdStore refuses only the wait that exceeds the limit", async () => {
   await using stage = new FakeEtcdStage({ limits: { waitersPerSessionMax: 1, locksPerSessionMax: 3 } });
   const [store] = stage.stores;
   ok(store);
@@ -512,7 +512,7 @@ Deno.test("[P-29] EtcdStore refuses the wait that is one too many, not those bef
   await playOnStores(stage, "b off 1 -> =b1, +a2");
 });
 
-Deno.test("[P-15] EtcdStore ends a session whose bye waits, rather than leave it to other daemons", async () => {
+Deno.test("[P-15] EtcdStore ends a session with a pending bye instead of handing it off", async () => {
   await using stage = new FakeEtcdStage();
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
   store.openSession(session, undefined, 0, { graceMs: 30_000, digest: "d1" });

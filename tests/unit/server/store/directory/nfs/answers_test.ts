@@ -1,5 +1,5 @@
-// Answers of workers that come in an order which only several workers make: the test says what each of them
-// answered, and when.
+// Result orderings that only concurrent workers produce. Each test scripts the workers' results and their
+// timing.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { AnswerBench as Bench, BELIEF, SESSION } from "../../../../../support/answer_bench.ts";
 import { type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
@@ -10,14 +10,14 @@ import { LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/claims.ts";
 import { silenceMsMax } from "../../../../../../server/store/directory/nfs/belief.ts";
 
-Deno.test("what was asked for under a claim that is lost is not granted, though a worker says so later", () => {
+Deno.test("a late grant under a lost claim is ignored", () => {
   const bench = new Bench();
   bench.acquire(1, "CR");
   bench.courier.answer("admit", bench.granted(1));
   bench.tick();
   bench.acquire(2, "CW");
   bench.tick(BELIEF.beatMs);
-  bench.courier.answer("beat", { type: "beaten", proofs: ["lost"] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   bench.courier.answer("admit", bench.granted(2));
   bench.tick();
   deepEqual(bench.said(), ["granted 1", "lost 1"]);
@@ -34,7 +34,7 @@ Deno.test("what was asked for under a claim that is lost is not granted, though 
   deepEqual(bench.said(), ["granted 2"]);
 });
 
-Deno.test("an answer wakes the daemon once, and is heard in its turn", () => {
+Deno.test("a result wakes the daemon once and is delivered in the next batch", () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   equal(bench.store.nextDueMs > 0 || bench.woken === 0, true);
@@ -46,30 +46,30 @@ Deno.test("an answer wakes the daemon once, and is heard in its turn", () => {
   deepEqual(bench.said(), ["granted 1"]);
 });
 
-Deno.test("a descriptor that its worker has closed is no loss: the worker tells why", () => {
+Deno.test("a heartbeat on a closed descriptor does not count as a loss", () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   bench.courier.answer("admit", bench.granted(1));
   bench.tick(BELIEF.beatMs);
-  bench.courier.answer("beat", { type: "beaten", proofs: ["closed"] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: ["closed"] });
   bench.tick();
   deepEqual(bench.said(), ["granted 1"]);
   bench.tick(BELIEF.believedMs);
   deepEqual(bench.said(), ["lost 1"], "but no proof either");
 });
 
-Deno.test("locks are kept by beats while the lane of their name hangs, and requests of other lanes are answered", () => {
+Deno.test("while one worker hangs, heartbeats keep its locks and other workers keep serving", () => {
   const bench = new Bench();
   bench.acquire(1, "CR");
   bench.courier.answer("admit", bench.granted(1));
   bench.tick();
-  // A server in its grace time answers reads, and no new lock.
+  // During its grace period, an NFS server serves reads but no new locks.
   bench.acquire(2, "PW");
   for (let ms = 0; ms < 6 * BELIEF.leaseMs; ms += 250) {
     bench.tick(250);
-    if (bench.courier.open.some(({ errand }) => errand.operation.op === "beat")) {
-      equal(bench.courier.find("beat").lane, bench.courier.lanes);
-      bench.courier.answer("beat", { type: "beaten", proofs: [bench.nowMs] });
+    if (bench.courier.open.some(({ errand }) => errand.operation.op === "heartbeat")) {
+      equal(bench.courier.find("heartbeat").lane, bench.courier.lanes);
+      bench.courier.answer("heartbeat", { type: "heartbeat", proofs: [bench.nowMs] });
     }
   }
   deepEqual(bench.said(), ["granted 1"]);
@@ -78,7 +78,7 @@ Deno.test("locks are kept by beats while the lane of their name hangs, and reque
   deepEqual(bench.said(), ["granted 2"]);
 });
 
-Deno.test("[P-18] DirectoryStore.validForMs is what is left of the belief in the locks of a session, as far as later grants will have as much", () => {
+Deno.test("[P-18] validForMs is the remaining validity of a session's locks, capped by that of future grants", () => {
   const bench = new Bench();
   const validForMs = () => bench.store.validForMs(SESSION, bench.nowMs);
   const promisedMs = silenceMsMax(BELIEF);
@@ -93,18 +93,18 @@ Deno.test("[P-18] DirectoryStore.validForMs is what is left of the belief in the
   );
   bench.tick(BELIEF.beatMs);
   equal(validForMs(), promisedMs);
-  // The server is away: what was said first was that the word ends then, and it does not end sooner.
+  // The server is unavailable. The validity must not end earlier than first promised.
   bench.tick(BELIEF.beatMs);
   equal(validForMs(), BELIEF.believedMs - 2 * BELIEF.beatMs);
   ok(validForMs() < promisedMs);
-  bench.courier.answer("beat", { type: "beaten", proofs: [bench.nowMs] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: [bench.nowMs] });
   bench.tick();
   equal(validForMs(), promisedMs);
   bench.nowMs += 2 * BELIEF.leaseMs;
   ok(validForMs() < 0, "also when nobody has noticed yet");
 });
 
-Deno.test("[P-18] nothing is granted that would not stand for as long as clients were told", () => {
+Deno.test("[P-18] no lock is granted with less validity than clients were promised", () => {
   const bench = new Bench();
   const staleMs = BELIEF.believedMs - silenceMsMax(BELIEF);
   for (const [request, ageMs] of [[1, staleMs], [2, staleMs + 1]] as const) {
@@ -121,7 +121,7 @@ Deno.test("[P-18] nothing is granted that would not stand for as long as clients
   deepEqual(bench.said(), ["granted 2"]);
 });
 
-Deno.test("[P-18] a lock of several names is not granted when one of them was proven too long ago", () => {
+Deno.test("[P-18] a multi-name lock is not granted if one name's proof is stale", () => {
   const bench = new Bench();
   const names = ["x", "y"];
   bench.store.acquire({ session: SESSION, request: 1, names, mode: "EX", waitMs: Infinity }, bench.nowMs);
@@ -137,7 +137,7 @@ Deno.test("[P-18] a lock of several names is not granted when one of them was pr
   deepEqual(bench.said(), ["granted 1"]);
 });
 
-Deno.test("closing ends the workers, also when they do not answer", async () => {
+Deno.test("close terminates unresponsive workers", async () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   const closed = bench.store.close();
@@ -149,12 +149,12 @@ Deno.test("closing ends the workers, also when they do not answer", async () => 
   ok(bench.courier.ended);
 });
 
-Deno.test("[I-6] a beat that was asked of a claim before it was lost says nothing of the next one", () => {
+Deno.test("[I-6] a heartbeat for a lost claim does not affect its successor", () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   bench.courier.answer("admit", bench.granted(1));
   bench.tick(BELIEF.beatMs);
-  // The lane of the name finds the loss out before the lane of beats does.
+  // The name's worker detects the loss before the heartbeat worker does.
   for (const request of [50, 51]) bench.store.verify({ session: SESSION, request, lock: 1 }, bench.nowMs);
   for (const _request of [50, 51]) bench.courier.answer("verify", { type: "lost" });
   bench.tick();
@@ -164,26 +164,26 @@ Deno.test("[I-6] a beat that was asked of a claim before it was lost says nothin
   bench.courier.answer("drop", { type: "done" });
   bench.courier.answer("admit", bench.granted(2));
   bench.tick();
-  bench.courier.answer("beat", { type: "beaten", proofs: ["lost"] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   bench.tick();
   deepEqual(bench.said(), ["granted 2"]);
   equal(bench.beliefMs, BELIEF.believedMs);
 });
 
-Deno.test("a beat that is answered after the release of the lock loses nothing", () => {
+Deno.test("a heartbeat result after the release reports no loss", () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   bench.courier.answer("admit", bench.granted(1));
   bench.tick(BELIEF.beatMs);
   bench.release(1);
-  bench.courier.answer("beat", { type: "beaten", proofs: ["lost"] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   bench.tick();
   deepEqual(bench.said(), ["granted 1", "released 101"]);
   deepEqual(bench.reports, []);
   ok(!bench.open.includes("drop"));
 });
 
-Deno.test("a proof that is answered after a later one takes nothing of a belief away", () => {
+Deno.test("an out-of-order proof does not shorten the validity", () => {
   const bench = new Bench();
   bench.acquire(1, "CR");
   bench.courier.answer("admit", bench.granted(1));
@@ -192,20 +192,20 @@ Deno.test("a proof that is answered after a later one takes nothing of a belief 
   bench.acquire(2, "CR");
   bench.tick(100);
   bench.courier.answer("admit", bench.granted(1, beatMs + 50));
-  bench.courier.answer("beat", { type: "beaten", proofs: [beatMs] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: [beatMs] });
   bench.tick();
   equal(bench.beliefMs, BELIEF.believedMs - 50, "the beat began before the read under the second grant");
   bench.tick(BELIEF.beatMs);
   const laterMs = bench.bootMs;
   bench.acquire(3, "CR");
-  bench.courier.answer("beat", { type: "beaten", proofs: [laterMs] });
+  bench.courier.answer("heartbeat", { type: "heartbeat", proofs: [laterMs] });
   bench.tick();
   bench.courier.answer("admit", bench.granted(1, laterMs - 50));
   bench.tick();
   equal(bench.beliefMs, BELIEF.believedMs);
 });
 
-Deno.test("[P-50] a machine that slept for longer than a belief lasts has lost its locks when it wakes", () => {
+Deno.test("[P-50] locks are lost after a suspend that outlasts their validity", () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   bench.courier.answer("admit", bench.granted(1));
@@ -215,7 +215,7 @@ Deno.test("[P-50] a machine that slept for longer than a belief lasts has lost i
   deepEqual(bench.said(), ["granted 1", "lost 1"]);
 });
 
-Deno.test("what is not held is not proven, and nothing is remembered of it", () => {
+Deno.test("unheld names get no heartbeats and keep no state", () => {
   const bench = new Bench();
   bench.acquire(1, "EX");
   bench.store.cancel(SESSION, 90, 1, bench.nowMs);
@@ -233,7 +233,7 @@ Deno.test("what is not held is not proven, and nothing is remembered of it", () 
     for (const op of ["settle", "note", "sign"] as const) {
       if (bench.open.includes(op)) bench.courier.answer(op, { type: "done" });
     }
-    ok(!bench.open.includes("beat"));
+    ok(!bench.open.includes("heartbeat"));
   }
   deepEqual(bench.reports, []);
   bench.release(4);
@@ -241,7 +241,7 @@ Deno.test("what is not held is not proven, and nothing is remembered of it", () 
   equal(bench.claims?.size, 0);
 });
 
-Deno.test("a roster that cannot be signed is told once for each reason, and is no reason to stop", () => {
+Deno.test("a roster write failure is logged once per cause and is not fatal", () => {
   const bench = new Bench();
   const sign = (message?: string) => {
     bench.tick(BELIEF.beatMs);
@@ -253,7 +253,7 @@ Deno.test("a roster that cannot be signed is told once for each reason, and is n
   deepEqual(["full", "full", "EIO", undefined, "full"].map(sign), [["full"], [], ["EIO"], [], ["full"]]);
 });
 
-Deno.test("two waiters in compatible modes do not ask in turn for what another host holds", () => {
+Deno.test("two compatible waiters do not busy-poll a name that another host holds", () => {
   for (const modes of [["PW", "CR"], ["CR", "PW"], ["PR", "CR"]] as const) {
     const bench = new Bench();
     modes.forEach((mode, index) => bench.acquire(index + 1, mode));
@@ -267,7 +267,7 @@ Deno.test("two waiters in compatible modes do not ask in turn for what another h
     };
     answerAll();
     ok(asked <= 4, `${modes}: ${asked} asked before the first retry`);
-    // At the retry each of them is asked for again.
+    // The retry sends an admission for each waiter.
     const before = asked;
     bench.tick(NFS_RETRY_MS_MAX);
     answerAll();
@@ -281,7 +281,7 @@ Deno.test("two waiters in compatible modes do not ask in turn for what another h
   }
 });
 
-Deno.test("[I-11] a name that was let go of before its holder was noted is forgotten", () => {
+Deno.test("[I-11] a name released before its holder note is written keeps no state", () => {
   const bench = new Bench();
   bench.tick(1_000);
   bench.courier.answer("sign", { type: "signed", peers: [] });
@@ -296,7 +296,7 @@ Deno.test("[I-11] a name that was let go of before its holder was noted is forgo
   equal(bench.claims?.size, 0);
 });
 
-Deno.test("two waiters do not ask in turn when the one before them, in a stronger mode, gave up", () => {
+Deno.test("two waiters do not busy-poll after a stronger waiter ahead of them gives up", () => {
   const bench = new Bench();
   (["EX", "PR", "CR"] as const).forEach((mode, index) => bench.acquire(index + 1, mode));
   bench.courier.answer("admit", { type: "outside" });
@@ -311,7 +311,7 @@ Deno.test("two waiters do not ask in turn when the one before them, in a stronge
   ok(asked <= 4, `${asked} asked before the first retry`);
 });
 
-Deno.test("a waiter for several names pauses between its tries, whichever mode has waited before it", () => {
+Deno.test("a multi-name waiter backs off between attempts, whatever mode waited before it", () => {
   const modes = MODES.filter((mode) => mode !== "NL");
   for (const [before, mode] of modes.flatMap((one) => modes.map((other) => [one, other] as const))) {
     using bench = new StoreBench();
@@ -331,7 +331,7 @@ Deno.test("a waiter for several names pauses between its tries, whichever mode h
 });
 
 const LIST = { prefix: "", after: "", limit: 1, shows: () => true };
-/** Requests that cost a worker time, of a session that has the lock 1. */
+/** Requests that need a worker, sent by a session that holds lock 1. */
 const FLOODS: Record<string, (store: DirectoryStore, command: Command) => void> = {
   list: (store, { session, request }) => store.list(session, request, LIST),
   who: (store, { session, request }) => store.who(session, request, "polite", 0),
@@ -366,7 +366,7 @@ for (const [what, ask] of Object.entries(FLOODS)) {
   });
 }
 
-Deno.test("[P-86] [I-11] on NFS a session with thousands of questions is not read, and late ones are not sent", async () => {
+Deno.test("[P-86] [I-11] on NFS, a session with thousands of queries is paused, and timed-out queries are dropped", async () => {
   using bench = new StoreBench();
   const daemon = bench.daemon({ over: "nfs" });
   const { store, courier } = daemon;
@@ -414,7 +414,7 @@ Deno.test("[P-60] on NFS the responses to reads wait while the connection is con
   equal(daemon.effects.length, 1);
 });
 
-Deno.test("on NFS a stop frees the names whose releases still wait for their worker", async () => {
+Deno.test("on NFS, shutdown completes queued releases", async () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ over: "nfs" }), bench.daemon({ over: "nfs" })];
   for (let lock = 1; lock < 10; lock++) one.grant(lock, "EX", { name: `n${lock}`, graceMs: 5_000 });
@@ -423,7 +423,7 @@ Deno.test("on NFS a stop frees the names whose releases still wait for their wor
   for (let lock = 1; lock < 10; lock++) other.grant(lock, "EX", { name: `n${lock}` });
 });
 
-/** Lets the worker perform so many operations, each in `ms` milliseconds. */
+/** Runs the given number of worker operations, each taking `ms`. */
 function perform(bench: StoreBench, daemon: BenchDaemon, count: number, ms = 0): void {
   daemon.courier!.cutOff = false;
   for (let step = 0; step < count; step++) {
@@ -480,7 +480,7 @@ for (const end of ["session", "daemon"]) {
   });
 }
 
-Deno.test("[I-6] [P-86] on NFS a client with more names than can be proven costs no other its lock", () => {
+Deno.test("[I-6] [P-86] on NFS, a client with too many names to heartbeat does not cost others their locks", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon({ over: "nfs" });
   for (let lock = 1; lock < 700; lock++) daemon.grant(lock, "CR", { name: `n${lock}` });
@@ -491,7 +491,7 @@ Deno.test("[I-6] [P-86] on NFS a client with more names than can be proven costs
   ok(daemon.holds(1, "polite"));
 });
 
-Deno.test("[I-6] [P-86] on NFS many sessions with one name keep it beside a session with hundreds", () => {
+Deno.test("[I-6] [P-86] on NFS, many single-lock sessions keep their locks alongside a session with hundreds", () => {
   for (const account of ["", "other"]) {
     using bench = new StoreBench();
     const daemon = bench.daemon({ over: "nfs" });
@@ -502,13 +502,13 @@ Deno.test("[I-6] [P-86] on NFS many sessions with one name keep it beside a sess
     bench.pass(1_000);
     while (bench.nowMs < 30_000) {
       const last = daemon.courier!.work(1) ? daemon.courier!.performed.at(-1) : undefined;
-      daemon.store.tick(bench.nowMs += 10 * (last?.op === "beat" ? last.descriptors.length : 1));
+      daemon.store.tick(bench.nowMs += 10 * (last?.op === "heartbeat" ? last.descriptors.length : 1));
     }
     equal(daemon.store.lockCount, 400);
   }
 });
 
-Deno.test("[I-18] [P-18] on NFS a slow resume keeps the locks that were proven first, and vouches for less", () => {
+Deno.test("[I-18] [P-18] on NFS, a slow resume keeps its earliest locks and reports a shorter validity", () => {
   using bench = new StoreBench();
   const [one, other] = [
     bench.daemon({ over: "nfs", saves: true }),
@@ -524,7 +524,7 @@ Deno.test("[I-18] [P-18] on NFS a slow resume keeps the locks that were proven f
   equal(other.store.validForMs(SESSION, bench.nowMs), BELIEF.believedMs - 4_000);
 });
 
-Deno.test("[I-18] on NFS a name that another program has taken lets no other lock of a resume expire", () => {
+Deno.test("[I-18] on NFS, a name locked by another program does not make a resume's other locks expire", () => {
   using bench = new StoreBench();
   const [one, other] = [
     bench.daemon({ over: "nfs", saves: true }),
@@ -541,7 +541,7 @@ Deno.test("[I-18] on NFS a name that another program has taken lets no other loc
   deepEqual([other.holds(1), other.holds(2)], [false, true]);
 });
 
-Deno.test("[I-18] on NFS sessions that resume together share the work on the journals, and each goes on once", () => {
+Deno.test("[I-18] on NFS, concurrent resumes are batched and each session is restored once", () => {
   using bench = new StoreBench();
   const start = () => bench.daemon({ over: "nfs", saves: true });
   const [one, other, third] = [start(), start(), start()];
@@ -563,7 +563,7 @@ Deno.test("[I-18] on NFS sessions that resume together share the work on the jou
   deepEqual(resumeAt(third), ["s7"]);
 });
 
-Deno.test("on NFS a try of a free name is not BUSY when its turn comes too late", () => {
+Deno.test("on NFS, a try-lock on a free name that times out in the queue is not BUSY", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon({ over: "nfs" });
   daemon.courier!.cutOff = true;

@@ -1,4 +1,4 @@
-// How long a proof is believed, for every lease time that is served.
+// Lease validity for every supported lease time.
 import { equal, ok } from "node:assert/strict";
 import {
   beliefOf,
@@ -6,15 +6,12 @@ import {
   silenceMsMax,
 } from "../../../../../../server/store/directory/nfs/belief.ts";
 
-/** Clocks may differ by this in rate (docs/internals/guarantees.md), and each of two may be the one that is off. */
+/** The maximum clock drift (docs/internals/guarantees.md), which applies to either clock. */
 const RATE_OFF = 0.01;
-/**
- * Between the end of a belief and the moment at which its holder has heard of it, in milliseconds: generous
- * on one network.
- */
+/** The time allowed for notifying a holder that its claim has expired. Generous for a local network. */
 const NEWS_MS = 500;
 
-Deno.test("[I-12] beliefOf ends a belief before the lease, with clocks that differ and a holder that hears of it late", () => {
+Deno.test("[I-12] a claim expires before the lease, allowing for clock drift and a late notification", () => {
   for (let leaseMs = LEASE_MS_LEAST; leaseMs <= 600_000; leaseMs += 500) {
     const { believedMs, beatMs } = beliefOf(leaseMs);
     ok(believedMs * (1 + 2 * RATE_OFF) + NEWS_MS <= leaseMs, `${leaseMs} ms`);
@@ -22,10 +19,10 @@ Deno.test("[I-12] beliefOf ends a belief before the lease, with clocks that diff
   }
 });
 
-Deno.test("[I-12] silenceMsMax is over before a belief whose next proof failed, however long ago the last one was", () => {
+Deno.test("[I-12] silenceMsMax elapses before a claim expires, whenever its heartbeat fails", () => {
   for (let leaseMs = LEASE_MS_LEAST; leaseMs <= 600_000; leaseMs += 500) {
     const belief = beliefOf(leaseMs);
-    // A proof is as old as a beat, and a round late, when the daemon speaks last.
+    // Worst case: at the daemon's last message, the proof is one heartbeat interval plus one check old.
     const oldMs = belief.beatMs + belief.beatMs / 5;
     ok(oldMs + silenceMsMax(belief) <= belief.believedMs + 1e-6);
     ok(silenceMsMax(belief) > 0, `${leaseMs} ms`);

@@ -1,5 +1,4 @@
-// The end of the line to the file server, on local files: what an operation may do, whatever the main thread
-// believed when it sent it.
+// The NFS worker's logic, on local files. Operations must be safe even if the main thread's view was stale.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
@@ -31,7 +30,7 @@ class Host {
     return this.host.perform({ op: "admit", name, mode, union, graceMs: 0, tells: false });
   }
 
-  /** Raises the claim; answers with the token of the grant. */
+  /** Upgrades the claim, and returns the grant's token. */
   grant(mode: Mode, union = mode): number {
     const answer = this.admit(mode, union);
     ok(answer.type === "granted", JSON.stringify(answer));
@@ -61,12 +60,12 @@ function play(scene: (one: Host, other: Host) => void): void {
   }
 }
 
-Deno.test("[I-1] settling lets a claim shrink and never grow, between any two modes", () => {
+Deno.test("[I-1] settle only ever downgrades a claim, for every mode pair", () => {
   for (const held of MODES) {
     for (const union of MODES) {
       play((one, other) => {
         one.grant(held);
-        // What was to raise the claim failed meanwhile, and the main thread does not know that yet.
+        // The upgrade has failed, and the main thread does not know yet.
         one.settle(union);
         const stays = covers(held, union) ? union : held;
         for (const wanted of MODES) {
@@ -79,7 +78,7 @@ Deno.test("[I-1] settling lets a claim shrink and never grow, between any two mo
   }
 });
 
-Deno.test("[P-58] what was let go is not verified, though the file still counts its token", () => {
+Deno.test("[P-58] a released lock fails verification even though its token is still current", () => {
   play((one) => {
     const token = one.grant("EX");
     ok(one.verified("EX", token));
@@ -91,7 +90,7 @@ Deno.test("[P-58] what was let go is not verified, though the file still counts 
   });
 });
 
-Deno.test("[P-59] a value is set under a claim that keeps other writers out, and under no other", () => {
+Deno.test("[P-59] setting a value requires a claim that excludes other writers", () => {
   play((one, other) => {
     const set = (text: string) => one.host.perform({ op: "value", name, text }).type;
     equal(set("a"), "lost");
@@ -105,7 +104,7 @@ Deno.test("[P-59] a value is set under a claim that keeps other writers out, and
   });
 });
 
-Deno.test("[I-2] a host whose disk is full gives no token, keeps what it holds, lets go of it, and goes on when there is room again", () => {
+Deno.test("[I-2] on a full disk, a host issues no tokens, keeps and releases its locks, and later recovers", () => {
   play((one, other) => {
     const before = one.grant("PR");
     one.files.fail({ errno: ERRNO.ENOSPC, kind: "write", times: Infinity });
@@ -122,7 +121,7 @@ Deno.test("[I-2] a host whose disk is full gives no token, keeps what it holds, 
 });
 
 for (const aheadMs of [0, 120_000, -120_000]) {
-  Deno.test(`[I-6] a lock keeps its time at a host whose clock is ${aheadMs} ms ahead, whatever the server's says`, () => {
+  Deno.test(`[I-6] a lock keeps its expiry on a host whose clock is ${aheadMs} ms ahead, whatever the server's clock`, () => {
     using directory = temporaryDirectory();
     using libc = Libc.open();
     Deno.mkdirSync(`${directory.path}/${PRIVATE_DIRECTORY}`);
@@ -153,7 +152,7 @@ for (const aheadMs of [0, 120_000, -120_000]) {
       entries: [["s", null, { graceMs: 9_000, sinceMs }], ["s", 1, lock]],
     });
     sign();
-    // The server's clock is set, and later its answers are slow.
+    // The server's clock steps, and later its responses are slow.
     serverEpochMs = 2 * BENCH_START_MS;
     sign();
     delayMs = 3_000;

@@ -1,4 +1,4 @@
-// Real workers, on a directory that is not there: what they answer, and what is heard of one that breaks.
+// Real worker threads on a nonexistent directory: results and crash reporting.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Libc } from "../../../../../../ffi/libc.ts";
 import {
@@ -15,7 +15,7 @@ function setup(more: Partial<WorkerSetup> = {}): WorkerSetup {
   return { directory: "/nowhere/at/all", lane: 0, run: 1, libc: libc.path, limits, ...more };
 }
 
-Deno.test("WorkerCourier has each lane perform what was sent on it, in order", async () => {
+Deno.test("ThreadPool runs each worker's jobs in order", async () => {
   const calls: string[] = [];
   const courier = new WorkerCourier(setup(), {
     lanes: 2,
@@ -32,19 +32,19 @@ Deno.test("WorkerCourier has each lane perform what was sent on it, in order", a
     [0, { op: "admit", name: "x", mode: "EX", union: "EX", graceMs: 0, tells: true }],
     [0, { op: "drop", name: "x" }],
     [1, { op: "sign", text: "{}" }],
-    [2, { op: "beat", descriptors: [1_000_000] }],
+    [2, { op: "heartbeat", descriptors: [1_000_000] }],
     [0, { op: "close" }],
   ];
   operations.forEach(([lane, operation], id) => courier.send(lane, { id, operation }));
   await within("all answers", all.promise);
   deepEqual(heard.filter((one) => one.startsWith("0")), ["0 0 refused", "0 1 done", "0 4 done"]);
-  deepEqual(heard.filter((one) => !one.startsWith("0")).sort(), ["1 2 refused", "2 3 beaten"]);
+  deepEqual(heard.filter((one) => !one.startsWith("0")).sort(), ["1 2 refused", "2 3 heartbeat"]);
   ok(calls.includes("open ok"), "a file that is not there is what was to be found out");
   ok(calls.includes("read failed"), `${calls}`);
   courier.end();
 });
 
-Deno.test("WorkerCourier tells of a worker that breaks", async () => {
+Deno.test("ThreadPool reports a crashed worker", async () => {
   const broken = Promise.withResolvers<unknown>();
   const courier = new WorkerCourier(setup({ libc: "/nowhere/libc.so.6" }), {
     lanes: 1,
@@ -52,11 +52,11 @@ Deno.test("WorkerCourier tells of a worker that breaks", async () => {
     onCall: () => {},
   });
   const error = await within("the word of it", broken.promise);
-  match(String(error), /worker \d of the store has ended: .*Cannot open the C library/);
+  match(String(error), /NFS worker \d crashed: .*Cannot open the C library/);
   courier.end();
 });
 
-Deno.test("checkWorkersAllowed says which permission is missing", async () => {
+Deno.test("checkWorkersAllowed names the missing permission", async () => {
   const module = new URL("../../../../../../server/store/directory/nfs/calls.ts", import.meta.url).href;
   const code = `import { checkWorkersAllowed } from ${JSON.stringify(module)}; checkWorkersAllowed();`;
   const run = async (...permissions: string[]) => {
@@ -71,6 +71,6 @@ Deno.test("checkWorkersAllowed says which permission is missing", async () => {
   equal((await run("--allow-read")).exit, 0);
   match(
     (await run()).text,
-    /Cannot serve a directory on NFS: no permission to read the program.*--allow-read=/,
+    /Cannot serve a directory on NFS: the workers need permission to read .* to --allow-read/,
   );
 });

@@ -1,5 +1,4 @@
-// File calls past the page cache, on calls that say what the test wants: what is asked of them, and what a
-// proof is worth.
+// Direct I/O and lock proofs, tested against fake system calls.
 import { deepEqual, equal } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { LOCK_UNLOCK, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
@@ -8,7 +7,7 @@ import { type DirectCalls, DirectFiles } from "../../../../../../server/store/di
 const FD = 7;
 const LINE = new Uint8Array(8);
 
-/** Calls that take a second each, all answer the same, and are written down. */
+/** Fake calls that are logged, take one second each, and all return the same result. */
 class SlowCalls implements DirectCalls {
   nowMs = 0;
   answer = FD;
@@ -42,7 +41,7 @@ function bench(): { calls: SlowCalls; files: DirectFiles } {
   return { calls, files: new DirectFiles(calls) };
 }
 
-Deno.test("DirectFiles opens every file past the page cache, and looks at the directory anew before it says that one is missing", () => {
+Deno.test("DirectFiles always uses O_DIRECT, and refreshes the directory before reporting a missing file", () => {
   const { calls, files } = bench();
   equal(files.open("/d/x", "open-or-create"), FD);
   equal(files.open("/d/x", "create-new"), FD);
@@ -53,7 +52,7 @@ Deno.test("DirectFiles opens every file past the page cache, and looks at the di
   equal(files.open("/d/x", "existing"), -ERRNO.EACCES);
 });
 
-Deno.test("DirectFiles dates a proof from when the read began, since the server may have answered any time after that", () => {
+Deno.test("DirectFiles dates a proof from the start of the read", () => {
   const { calls, files } = bench();
   equal(files.provenMs(FD), -Infinity);
   files.read(FD, LINE, 0);
@@ -71,7 +70,7 @@ Deno.test("DirectFiles dates a proof from when the read began, since the server 
   equal(files.provenMs(FD), -Infinity, "the next file with that number is another one");
 });
 
-Deno.test("DirectFiles.prove tells a lock that is lost from a descriptor that is closed", () => {
+Deno.test("DirectFiles.prove distinguishes a lost lock from a closed descriptor", () => {
   const { calls, files } = bench();
   for (const errno of [ERRNO.EIO, ERRNO.ESTALE]) {
     calls.answer = -errno;
@@ -81,7 +80,7 @@ Deno.test("DirectFiles.prove tells a lock that is lost from a descriptor that is
   equal(files.prove(FD, LINE), "closed");
 });
 
-Deno.test("DirectFiles finds a descriptor broken by any call under it, until it is closed", () => {
+Deno.test("DirectFiles marks a descriptor as broken after any call reports a loss, until it is closed", () => {
   const calls = {
     tryLock: (files: DirectFiles) => files.tryLock(FD, LOCK_UNLOCK, 0, 0),
     read: (files: DirectFiles) => files.read(FD, LINE, 0),

@@ -1,5 +1,5 @@
-// What a daemon on NFS does when its file server does not answer, or has forgotten its locks. Here the worker
-// is in this thread, and time is a number.
+// A daemon whose NFS server is unresponsive or has dropped its locks, with an in-thread worker and a fake
+// clock.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { FileCalls } from "../../../../../../ffi/file_calls.ts";
 import { forgetfulFiles } from "../../../../../support/forgetful_files.ts";
@@ -25,10 +25,10 @@ function cut(daemon: BenchDaemon, isCut = true): void {
 }
 
 function beats(daemon: BenchDaemon): number {
-  return daemon.courier?.performed.filter(({ op }) => op === "beat").length ?? 0;
+  return daemon.courier?.performed.filter(({ op }) => op === "heartbeat").length ?? 0;
 }
 
-Deno.test("[P-50] a daemon that is cut off believes in its locks as long as the last proof allows, and not longer", () => {
+Deno.test("[P-50] a partitioned daemon keeps its locks exactly until the last proof expires", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(NFS);
   daemon.grant(1, "EX");
@@ -46,7 +46,7 @@ Deno.test("[P-50] a daemon that is cut off believes in its locks as long as the 
   daemon.check();
 });
 
-Deno.test("a daemon whose server answers keeps its locks by one read and one check of each in a quarter of the lease time", () => {
+Deno.test("each lock costs one read and one check per quarter of the lease time", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(NFS);
   daemon.grant(1, "EX");
@@ -59,7 +59,7 @@ Deno.test("a daemon whose server answers keeps its locks by one read and one che
   ok(perBeat <= 6, `${perBeat} calls a beat: a read and a check for each of two names, two for the roster`);
 });
 
-Deno.test("[I-17] requests end in time with STORE_UNAVAILABLE while the server is away, and at once when it has been for long", () => {
+Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fail fast in a long one", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(NFS);
   daemon.grant(1, "EX");
@@ -96,7 +96,7 @@ Deno.test("[I-17] requests end in time with STORE_UNAVAILABLE while the server i
   daemon.grant(8, "EX", { name: "new" });
 });
 
-Deno.test("[P-27] what is done after the request was refused is undone", () => {
+Deno.test("[P-27] an operation that completes after its request was refused is rolled back", () => {
   using bench = new StoreBench();
   const [daemon, other] = [bench.daemon(NFS), bench.daemon(NFS)];
   daemon.grant(1, "PR");
@@ -110,9 +110,9 @@ Deno.test("[P-27] what is done after the request was refused is undone", () => {
   for (const name of ["x", "y", "z"]) other.grant(name.charCodeAt(0), "EX", { name });
 });
 
-Deno.test("a grant whose proof is too old when it is told is none: a try is refused, a wait goes on", () => {
+Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait continues", () => {
   using bench = new StoreBench();
-  // The server answers the read after the lock, but only when the belief that it gives has ended.
+  // The read after the lock succeeds, but only after its proof has expired.
   const late = {
     ...NFS,
     wrap: (calls: FileCalls) => ({
@@ -138,7 +138,7 @@ Deno.test("a grant whose proof is too old when it is told is none: a try is refu
   bench.until(() => daemon.holds(3), beatMs);
 });
 
-Deno.test("[P-50] a claim that the server has forgotten ends its locks with the next proof, and is never taken again for them", () => {
+Deno.test("[P-50] the next heartbeat detects a dropped claim, which is never silently reacquired", () => {
   using bench = new StoreBench();
   const [daemon, other] = [bench.daemon(NFS), bench.daemon(NFS)];
   const token = daemon.grant(1, "EX");
@@ -154,7 +154,7 @@ Deno.test("[P-50] a claim that the server has forgotten ends its locks with the 
   ok(daemon.grant(2, "EX") > token);
 });
 
-Deno.test("[P-50] a lock that the server forgot unseen is found out by whatever is asked next, and nothing of it is taken again", () => {
+Deno.test("[P-50] any operation detects a dropped claim, which is never silently reacquired", () => {
   const asks: Record<string, (daemon: BenchDaemon) => void> = {
     "another grant under the same claim": (daemon) => daemon.acquire(3, "CR", { session: "t" }),
     "a stronger claim": (daemon) => daemon.acquire(3, "PW", { session: "t" }),
@@ -175,7 +175,7 @@ Deno.test("[P-50] a lock that the server forgot unseen is found out by whatever 
     if (what === "a weaker claim") daemon.grant(2, "PW", { session: "t" });
     bench.pass(10);
     forget();
-    // Somebody has it meanwhile, and gives it back: asking for the lock again will work.
+    // Another client acquires and releases the lock, so reacquiring it would succeed.
     const between = other.grant(1, "EX");
     other.release(1);
     ask(daemon);
@@ -188,7 +188,7 @@ Deno.test("[P-50] a lock that the server forgot unseen is found out by whatever 
   }
 });
 
-Deno.test("who and explain answer within a second while the server is away", () => {
+Deno.test("who and explain respond within a second during an outage", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon(NFS);
   daemon.grant(1, "EX");
@@ -204,7 +204,7 @@ Deno.test("who and explain answer within a second while the server is away", () 
   ok(daemon.holds(1), "that nobody answers is no proof of a loss");
 });
 
-Deno.test("[P-40] who and explain call no name free while the server is away", () => {
+Deno.test("[P-40] who and explain report no name as free during an outage", () => {
   using bench = new StoreBench();
   const [holder, daemon] = [bench.daemon(NFS), bench.daemon(NFS)];
   holder.grant(1, "EX");
@@ -212,14 +212,14 @@ Deno.test("[P-40] who and explain call no name free while the server is away", (
   daemon.store.who("s" as SessionId, 10, "x", bench.nowMs);
   daemon.store.explain("s" as SessionId, 11, "x", bench.nowMs);
   bench.pass(1_000);
-  const refusal = "STORE_UNAVAILABLE Cannot tell who holds x: the file server does not answer";
+  const refusal = 'STORE_UNAVAILABLE Cannot determine who holds lock "x": the NFS server is not responding.';
   deepEqual(daemon.effects.map((one) => one.type === "refused" && `${one.code} ${one.message}`), [
     refusal,
     refusal,
   ]);
 });
 
-/** Lets a round trip of 10 ms to the file server pass for a daemon. */
+/** Advances a daemon by one NFS round trip of 10 ms. */
 function roundTrip(bench: StoreBench, daemon: BenchDaemon): void {
   cut(daemon);
   bench.pass(10);
@@ -229,7 +229,7 @@ function roundTrip(bench: StoreBench, daemon: BenchDaemon): void {
 }
 
 for (const others of ["keep all others", "pass each on among themselves"]) {
-  Deno.test(`[I-15] [P-104] behind a slow server a wait gets a slot, though clients of another daemon ${others}`, () => {
+  Deno.test(`[I-15] [P-104] with a slow server, a waiter gets a slot although clients of another daemon ${others}`, () => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
     const names = slotNames("t", 16);
@@ -241,7 +241,7 @@ for (const others of ["keep all others", "pass each on among themselves"]) {
     for (let trips = 0; !other.holds(1); trips++) {
       ok(trips < 200, "it is granted");
       roundTrip(bench, other);
-      // Seldom, so that no wait note is there by chance.
+      // Infrequently, so that no wait note is present by chance.
       if (held !== names || trips % 40 !== 39) continue;
       for (const name of names) one.wait(++id, "EX", { name });
       for (let lock = id - 31; lock <= id - 16; lock++) if (one.holds(lock)) one.release(lock);
@@ -250,7 +250,7 @@ for (const others of ["keep all others", "pass each on among themselves"]) {
   });
 }
 
-Deno.test("[I-12] each grace is waited for, however many locks a host has granted since the last one", () => {
+Deno.test("[I-12] every grace period is honoured, however many grants came since the previous one", () => {
   for (let between = 0; between < 16; between++) {
     using bench = new StoreBench();
     const server = forgetfulFiles(bench.libc);
@@ -269,7 +269,7 @@ Deno.test("[I-12] each grace is waited for, however many locks a host has grante
 });
 
 for (const graceMs of [0, 100]) {
-  Deno.test(`[I-12] a waiter with a grace of ${graceMs} ms inherits no longer one, and shortens none of a holder`, () => {
+  Deno.test(`[I-12] a waiter with a ${graceMs} ms grace period neither inherits a longer one nor shortens a holder's`, () => {
     using bench = new StoreBench();
     const daemon = bench.daemon(NFS);
     daemon.grant(1, "PR", GRACED);
@@ -283,7 +283,7 @@ for (const graceMs of [0, 100]) {
   });
 }
 
-Deno.test("a waiter whose host died does not keep away tries that come seldom", () => {
+Deno.test("a dead host's wait note does not block infrequent try-locks", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
   one.grant(1, "EX");
@@ -291,7 +291,7 @@ Deno.test("a waiter whose host died does not keep away tries that come seldom", 
   other.kill();
   one.release(1);
   one.acquire(2, "EX");
-  // So long that the file is closed.
+  // Long enough for the idle file to be closed.
   for (let ms = 0; ms < 60_000; ms += beatMs) {
     bench.nowMs += beatMs;
     bench.pass(1);
@@ -299,7 +299,7 @@ Deno.test("a waiter whose host died does not keep away tries that come seldom", 
   one.grant(3, "EX");
 });
 
-/** Lets a millisecond pass in which the file server does one operation for each daemon. */
+/** Advances one millisecond, in which the server completes one operation per daemon. */
 function slowly(bench: StoreBench): void {
   for (const daemon of bench.daemons) {
     cut(daemon, false);
@@ -310,7 +310,7 @@ function slowly(bench: StoreBench): void {
 }
 
 for (const [count, take, holdMs] of [[1, undefined, 100], [8, undefined, 10], [16, 10, 10]] as const) {
-  Deno.test(`[I-15] two hosts take turns whose clients lock ${take ?? count} of ${count} names again and again`, () => {
+  Deno.test(`[I-15] two hosts alternate when their clients repeatedly lock ${take ?? count} of ${count} names`, () => {
     using bench = new StoreBench();
     const names = Array.from({ length: count }, (_, index) => `n${index}`);
     const clients = [0, 1].map(() => ({ daemon: bench.daemon(NFS), id: 0, sinceMs: 0, heldMs: 0 }));
@@ -332,7 +332,7 @@ for (const [count, take, holdMs] of [[1, undefined, 100], [8, undefined, 10], [1
   });
 }
 
-Deno.test("[I-15] [P-104] behind a slow server the waits for a slot are granted in their order", () => {
+Deno.test("[I-15] [P-104] with a slow server, semaphore waiters are granted in order", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
   const names = slotNames("t", 8);
@@ -349,7 +349,7 @@ Deno.test("[I-15] [P-104] behind a slow server the waits for a slot are granted 
   other.check();
 });
 
-Deno.test("[I-2] daemons whose ledger was deleted go on with the same new one", () => {
+Deno.test("[I-2] daemons switch to the same new ledger after theirs is deleted", () => {
   using bench = new StoreBench();
   const one = bench.daemon(NFS);
   one.grant(1, "EX", { name: "held" });
@@ -364,10 +364,10 @@ Deno.test("[I-2] daemons whose ledger was deleted go on with the same new one", 
 });
 
 for (const fault of ["deleted", "stale"]) {
-  Deno.test(`[I-18] an idle file that is ${fault} spoils no try, who or resume`, () => {
+  Deno.test(`[I-18] an idle file that is ${fault} does not break try-lock, who or resume`, () => {
     using bench = new StoreBench();
     const [locked, stale] = [new Set<number>(), new Set<number>()];
-    // So answers a file that was deleted before a restart of the server. A new one may have its inode number.
+    // This is how a file deleted before a server restart behaves. A new file may reuse its inode number.
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
       close: (fd) => (stale.delete(fd), calls.close(fd)),
@@ -392,7 +392,7 @@ for (const fault of ["deleted", "stale"]) {
   });
 }
 
-Deno.test("[P-40] other hosts learn who holds, however long a grant or conversion waits for the server", () => {
+Deno.test("[P-40] other hosts see the holder, however long a grant or conversion waits for the server", () => {
   using bench = new StoreBench();
   const [daemon, other] = [bench.daemon({ ...NFS, saves: true }), bench.daemon(NFS)];
   daemon.grant(1, "NL", { ...GRACED, name: "z" });

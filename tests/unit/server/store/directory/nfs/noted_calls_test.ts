@@ -1,4 +1,4 @@
-// Calls of a worker that are written down, over real files.
+// Metrics samples for a worker's system calls, on real files.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { Libc } from "../../../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
@@ -7,7 +7,7 @@ import type { CallNote } from "../../../../../../server/store/directory/nfs/call
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { directCalls } from "../../../../../support/inline_courier.ts";
 
-Deno.test("notedCalls writes every call down once, with its outcome and its time, and passes on what it answers", () => {
+Deno.test("instrumentCalls records each call's outcome and duration once, and forwards its result", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   let nowMs = 0;

@@ -1,4 +1,4 @@
-// The ledger of a directory on NFS: what becomes of it when its descriptor fails, or its locks are forgotten.
+// The ledger on NFS, when its descriptor fails or the server drops its locks.
 import { deepEqual, equal, notEqual, ok, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
@@ -14,7 +14,7 @@ import { slowTest } from "../../../../../support/short_run.ts";
 
 const base = (ledger: PatientLedger) => ledger.reserve((from) => from);
 
-Deno.test("PatientLedger is opened anew, unnoticed, when its locks were forgotten, and never goes back", () => {
+Deno.test("ReopeningLedger reopens transparently after losing its locks, and tokens keep increasing", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const { calls, forget } = forgetfulFiles(libc);
@@ -42,7 +42,7 @@ Deno.test("PatientLedger is opened anew, unnoticed, when its locks were forgotte
   deepEqual(files.openDescriptors, []);
 });
 
-Deno.test("PatientLedger says once what keeps failing, leaves nothing open, and works when it is mended", () => {
+Deno.test("ReopeningLedger reports a persistent failure once, leaks no descriptor, and recovers", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const files = new FaultyFiles(libc);
@@ -69,7 +69,7 @@ Deno.test("PatientLedger says once what keeps failing, leaves nothing open, and 
   ledger.close();
 });
 
-Deno.test("[I-12] PatientLedger gives up a slot that was forgotten, before it is used beside another daemon that has it", () => {
+Deno.test("[I-12] ReopeningLedger stops using a lost slot that another daemon has acquired", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const { calls, forget } = forgetfulFiles(libc);
@@ -84,7 +84,7 @@ Deno.test("[I-12] PatientLedger gives up a slot that was forgotten, before it is
   const { slot } = ledger;
   forget();
   equal(other.slot, slot);
-  // No server forgets sooner.
+  // No server drops locks sooner than this.
   bootMs = LEASE_MS_LEAST;
   notEqual(ledger.slot, slot);
   equal(other.slot, slot);
@@ -92,7 +92,7 @@ Deno.test("[I-12] PatientLedger gives up a slot that was forgotten, before it is
 });
 
 slowTest(
-  "PatientLedger waits for the transactions of other hosts, but only once for one that has stopped",
+  "ReopeningLedger waits for other hosts' transactions, but only once for a stalled host",
   () => {
     using directory = temporaryDirectory();
     using libc = Libc.open();

@@ -1,4 +1,4 @@
-// Daemons in the roster of a directory, and hosts that a server takes for one.
+// The roster, and detection of hosts with the same NFS client identity.
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
@@ -24,7 +24,7 @@ class Files extends FaultyFiles {
   }
 }
 
-Deno.test("Roster gives each daemon a place of its own, tells the others, and frees it at the end", () => {
+Deno.test("Roster gives each daemon a slot, lists the others, and frees the slot on close", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const files = new Files(libc);
@@ -46,7 +46,7 @@ Deno.test("Roster gives each daemon a place of its own, tells the others, and fr
   deepEqual(files.openDescriptors, []);
 });
 
-Deno.test("Roster takes a place again after the server forgot its lock", () => {
+Deno.test("Roster reacquires a slot after the server drops its lock", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const { calls, forget } = forgetfulFiles(libc);
@@ -64,7 +64,7 @@ Deno.test("Roster takes a place again after the server forgot its lock", () => {
   deepEqual(files.openDescriptors, []);
 });
 
-Deno.test("Roster refuses what does not fit, says what fails, and is full some day", () => {
+Deno.test("Roster reports oversized entries, I/O errors and a full roster", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const files = new Files(libc);
@@ -76,13 +76,13 @@ Deno.test("Roster refuses what does not fit, says what fails, and is full some d
   files.heal();
   const others = Array.from({ length: PLACES - 1 }, () => new Roster(files, `${directory.path}/roster`));
   for (const other of others) other.sign("{}");
-  throws(() => new Roster(files, `${directory.path}/roster`).sign("{}"), /64 daemons stand in it/);
+  throws(() => new Roster(files, `${directory.path}/roster`).sign("{}"), /limit of 64 daemons is reached/);
   for (const fd of files.openDescriptors) files.close(fd);
 });
 
 const HOST: HostIdentity = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
 
-Deno.test("areTwins tells two hosts of one name, unless an identifier tells them apart or they are one", () => {
+Deno.test("identitiesCollide detects distinct hosts with the same name and identifier", () => {
   equal(areTwins(HOST, HOST), false, "two daemons of one host");
   equal(areTwins(HOST, { ...HOST, bootId: "b2" }), true);
   equal(areTwins(HOST, { ...HOST, address: "10.0.0.4" }), true, "two network namespaces of one kernel");
@@ -90,7 +90,7 @@ Deno.test("areTwins tells two hosts of one name, unless an identifier tells them
   equal(areTwins(HOST, { ...HOST, bootId: "b2", hostname: "app4" }), false);
 });
 
-Deno.test("Registration sends the later of two living twins away, and nobody for a dead one", () => {
+Deno.test("Registration stops the newer of two colliding daemons, and ignores dead ones", () => {
   const twins: string[] = [];
   let wallMs = 100;
   const entry = (daemon: string, host: HostIdentity) =>
@@ -113,6 +113,6 @@ Deno.test("Registration sends the later of two living twins away, and nobody for
   deepEqual([...new Set(twins)], ["two for one"]);
 });
 
-Deno.test("parseRosterText takes nothing else for an entry", () => {
+Deno.test("parseRosterEntry rejects malformed entries", () => {
   for (const text of ["", "{", "{}", `{"daemon":1}`, "[]"]) equal(parseRosterText(text), undefined, text);
 });

@@ -1,5 +1,5 @@
-// Two daemons on NFS whose workers go at different speeds, whose calls fail, and that die at any time. The
-// judge knows only what clients were told: what one of them may believe in is given to no other.
+// A randomized test of two NFS daemons with uneven worker speeds, failing calls and crashes. The checker sees
+// only responses, and asserts that no lock a client may rely on is granted to another client.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
@@ -14,7 +14,7 @@ const RUNS = 100;
 const STEPS = 300;
 const LANES = 4;
 const GRACE_MS = 5_000;
-/** The wall clocks of the bench differ a little, so a client gives up that much earlier. */
+/** Clients give up this much early, because the test's wall clocks differ slightly. */
 const MARGIN_MS = 50;
 
 /** A lock as its client knows it. */
@@ -28,9 +28,9 @@ interface Held {
 /** A session with one lock and one request at a time. */
 interface Client {
   readonly session: SessionId;
-  /** Undefined after the death of its daemon. */
+  /** Undefined after the session's daemon has crashed. */
   daemon?: BenchDaemon | undefined;
-  /** The end of its grace; Infinity while it is served. */
+  /** When the grace period expires, or Infinity while connected. */
   untilMs: number;
   lock?: Held | undefined;
   asked?: { readonly request: number; readonly ttlMs?: number | undefined } | undefined;
@@ -39,7 +39,7 @@ interface Client {
 class Run implements Disposable {
   readonly #bench = new StoreBench();
   readonly #random: Random;
-  /** The living daemons, and for each worker one in how many steps it takes. */
+  /** The running daemons, with a speed per worker: it runs in one of every n steps. */
   readonly #daemons = new Map<BenchDaemon, number[]>();
   readonly #clients: Client[] = [];
   readonly #granted: { name: string; mode: Mode; token: number }[] = [];
@@ -47,7 +47,7 @@ class Run implements Disposable {
   readonly #modes: readonly [Mode, ...Mode[]];
   readonly #hasFaults: boolean;
   #id = 0;
-  /** How many locks went on at another daemon. */
+  /** The number of locks restored on another daemon. */
   continued = 0;
 
   constructor(seed: number) {
@@ -80,7 +80,7 @@ class Run implements Disposable {
     else if (client.untilMs === Infinity && !client.asked) this.#ask(client, client.daemon);
   }
 
-  /** Lets all waits run out, and checks that every request has its answer. */
+  /** Lets all waits time out, and checks that every request got a response. */
   finish(): void {
     for (let second = 0; second < 10; second++) {
       this.#bench.nowMs += 1_000;
@@ -108,7 +108,7 @@ class Run implements Disposable {
     this.#daemons.set(daemon, Array.from({ length: LANES }, () => oneOf(this.#random, [1, 1, 2, 10])));
   }
 
-  /** Has some calls in a row refused, as by a server whose export is gone for a moment. */
+  /** Fails several consecutive calls, as if the export were briefly unavailable. */
   #fail({ calls }: BenchDaemon): void {
     calls.fail({ errno: ERRNO.EACCES, from: 1 + this.#random(8), times: oneOf(this.#random, [1, 5, 30]) });
   }
@@ -220,7 +220,7 @@ class Run implements Disposable {
   }
 }
 
-Deno.test("[I-1] [I-18] on NFS no order of workers and deaths gives a name to two holders", () => {
+Deno.test("[I-1] [I-18] on NFS, no interleaving of workers and crashes grants a name twice", () => {
   const { random } = Math;
   let continued = 0;
   for (let seed = 1; seed <= runsOf(RUNS); seed++) {

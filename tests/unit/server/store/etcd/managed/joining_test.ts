@@ -13,7 +13,7 @@ const CLUSTER: ManagedCluster = {
   tls: undefined,
 };
 
-/** A cluster that notes what it is asked for. */
+/** A fake cluster that records membership calls. */
 class Fake implements Membership {
   readonly asked: string[] = [];
   members: ClusterMember[];
@@ -51,7 +51,7 @@ function joinOnce(membership: Membership) {
   return { waited, members: join(CLUSTER, { membership, waits, signal: abort.signal }) };
 }
 
-Deno.test("join removes what the member was before, and comes in as a new one", async () => {
+Deno.test("join removes the host's previous member and adds a new one", async () => {
   const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2"], ["c", "10.0.0.3"]);
   const { members } = joinOnce(fake);
   deepEqual(await members, [
@@ -62,57 +62,57 @@ Deno.test("join removes what the member was before, and comes in as a new one", 
   deepEqual(fake.asked, ["remove c", "add http://10.0.0.3:2380"]);
 });
 
-Deno.test("join only comes in where it has never been, and names those who have not started yet", async () => {
+Deno.test("join removes nothing for a new host, and names members that have not started", async () => {
   const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2", ""]);
   const { members } = joinOnce(fake);
   deepEqual((await members).map(({ name }) => name), ["10.0.0.1", "member-b", "10.0.0.3:2379"]);
   deepEqual(fake.asked, ["add http://10.0.0.3:2380"]);
 });
 
-Deno.test("join says what it waits for, and whom the hosts do not name", async () => {
+Deno.test("join reports why it is waiting, and lists members missing from --etcd-managed", async () => {
   const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2"], ["d", "10.0.0.4"]);
   fake.add = () => Promise.reject(new EtcdFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
   const { members, waited } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waited, [
-    "the other members to take this one in: unhealthy cluster; it has members that --etcd-managed does not name: " +
-    "http://10.0.0.4:2380 (etcdctl member remove d)",
+    "the cluster to add this member: unhealthy cluster. The cluster has members that are not in --etcd-managed: " +
+    "http://10.0.0.4:2380 (etcdctl member remove d).",
   ]);
 });
 
-Deno.test("join advises no new cluster once members have answered, though the next one is down", async () => {
+Deno.test("join does not suggest --bootstrap once any member has responded", async () => {
   const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
   const fail = () => Promise.reject(new EtcdFault("no", { ambiguous: true, reason: "failed" }));
   fake.add = () => (fake.list = fail)();
   const [abort, waited] = [new AbortController(), [] as string[]];
   const waits = (reason: string) => void (waited.push(reason) === 2 && abort.abort());
   await rejects(join(CLUSTER, { membership: fake, waits, signal: abort.signal }), { name: "AbortError" });
-  deepEqual(waited.map((reason) => reason.includes("start one that is down")), [true, true]);
+  deepEqual(waited.map((reason) => reason.includes("Start any that are down")), [true, true]);
 });
 
-Deno.test("join says which role its user lacks", async () => {
+Deno.test("join reports the role that its user lacks", async () => {
   const fake = new Fake(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
   fake.add = () => Promise.reject(new EtcdFault("denied", { ambiguous: false, reason: "denied" }));
   const { members, waited } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waited, [
-    "the other members to take this one in: denied; for this start, want an --etcd-user that has the role root",
+    "the cluster to add this member: denied. Joining requires an --etcd-user with the root role.",
   ]);
 });
 
-Deno.test("join says what to do when there has never been a cluster", async () => {
+Deno.test("join suggests --bootstrap if there may never have been a cluster", async () => {
   const fake = new Fake();
   fake.list = () => Promise.reject(new EtcdFault("nobody there", { ambiguous: true, reason: "failed" }));
   const { members, waited } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waited, [
-    "the other members to take this one in: nobody there; if there has never been a cluster, and only then, start all hosts with --bootstrap",
+    "the cluster to add this member: nobody there. Only if the cluster has never existed, start all hosts with --bootstrap.",
   ]);
 });
 
-Deno.test("[I-1] mayFound does not take a member for one without a past that has just started again", async () => {
+Deno.test("[I-1] mayBootstrap does not mistake a restarting member for one without history", async () => {
   const member = { id: 1, peerURLs: ["http://127.0.0.1:2380"], name: "a" };
-  // What etcd says while it goes through its log, and then.
+  // etcd's responses during and after log replay.
   const lists = [[member], [member], [{ ...member, clientURLs: ["http://127.0.0.1:2379"] }]];
   await using server = Deno.serve({ hostname: "127.0.0.1", port: 0, onListen() {} }, ({ url }) => {
     equal(new URL(url).pathname, MEMBERS_PATH);

@@ -11,7 +11,7 @@ function open(directory: string, libc: Libc): MemberDirectory {
   return new MemberDirectory({ hosts: [self], self, directory, bootstrap: false, tls: undefined }, libc);
 }
 
-/** Starts a process that sleeps under another name. It gets that name only after `onSpawn`. */
+/** Starts a sleeping process that takes the given name only after `onSpawn` has run. */
 async function startSleeper(
   directory: string,
   name: string,
@@ -28,34 +28,37 @@ async function startSleeper(
   return child;
 }
 
-/** When a process was started, as the kernel has it. */
+/** Returns a process's start time from /proc. */
 function startOf(pid: number): string {
   const [, fields = ""] = Deno.readTextFileSync(`/proc/${pid}/stat`).split(") ");
   return fields.split(" ")[19] ?? "";
 }
 
-Deno.test("MemberDirectory belongs to one at a time", () => {
+Deno.test("MemberDirectory is locked by one daemon at a time", () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
   {
     using _one = open(place.path, libc);
     throws(() => open(place.path, libc), (error) => {
       ok(error instanceof MemberError);
-      equal(error.message, `Cannot run a member of etcd in "${place.path}": another daemon does`);
+      equal(
+        error.message,
+        `Cannot run etcd: another daemon is using "${place.path}". Stop it, or use another directory.`,
+      );
       return true;
     });
   }
   using _next = open(place.path, libc);
 });
 
-Deno.test("[I-2] MemberDirectory does not overlook data that was restored one level too high", () => {
+Deno.test("[I-2] MemberDirectory detects data restored one level too high", () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
   Deno.mkdirSync(`${place.path}/member/wal`, { recursive: true });
-  throws(() => open(place.path, libc), /there is data in \S+\/member, want it in \S+\/etcd\/member$/);
+  throws(() => open(place.path, libc), /misplaced data in \S+\/member\. Move it to \S+\/etcd\/member\.$/);
 });
 
-Deno.test("MemberDirectory knows a past by the log of what was decided, and clears the rest", () => {
+Deno.test("MemberDirectory detects history by the write-ahead log, and clears data without one", () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
   using directory = open(place.path, libc);
@@ -71,7 +74,7 @@ Deno.test("MemberDirectory knows a past by the log of what was decided, and clea
   throws(() => directory.clear());
 });
 
-Deno.test("MemberDirectory ends the etcd that its predecessor left", async () => {
+Deno.test("MemberDirectory terminates an orphaned etcd", async () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
   let left;
@@ -86,7 +89,7 @@ Deno.test("MemberDirectory ends the etcd that its predecessor left", async () =>
   equal(await after.endOrphan(), undefined);
 });
 
-/** Says which port it has, and ends its first thread; another one keeps the port. */
+/** A script that prints its port and exits its main thread, while another thread keeps the port open. */
 const HEADLESS = `
 import ctypes, socket, threading, time
 open("/proc/self/comm", "w").write("etcd")
@@ -100,7 +103,7 @@ const PYTHON = hasPython();
 if (!PYTHON) console.log("skipped: an etcd that ends thread by thread: there is no python3");
 
 Deno.test({
-  name: "MemberDirectory waits for the last thread of the etcd that its predecessor left: it has the ports",
+  name: "MemberDirectory waits for all of an orphan's threads to exit",
   ignore: !PYTHON,
   async fn() {
     using place = temporaryDirectory();
@@ -121,7 +124,7 @@ Deno.test({
   },
 });
 
-Deno.test("MemberDirectory ends no process that is another one, by name or by its start", async () => {
+Deno.test("MemberDirectory spares a process with a different name or start time", async () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
   const other = await startSleeper(place.path, "other");
@@ -139,7 +142,7 @@ Deno.test("MemberDirectory ends no process that is another one, by name or by it
   }
 });
 
-Deno.test("MemberDirectory writes through no symbolic link", () => {
+Deno.test("MemberDirectory does not write through a symbolic link", () => {
   using place = temporaryDirectory();
   using libc = Libc.open();
   Deno.writeTextFileSync(`${place.path}/precious`, "kept");
