@@ -35,7 +35,7 @@ export function onAbort(signal: AbortSignal | undefined, run: () => void): () =>
 }
 
 /** Returns a child controller that aborts when `signal` does. Abort the child to remove its listener. */
-export function abortingWith(signal: AbortSignal | undefined): AbortController {
+export function childController(signal: AbortSignal | undefined): AbortController {
   const controller = new AbortController();
   if (signal?.aborted) controller.abort(signal.reason);
   else onAbort(controller.signal, onAbort(signal, () => controller.abort(signal!.reason)));

@@ -39,7 +39,7 @@ export function dialer({ webSocket, ca, unref }: DialOptions): Dial {
     const { socketOpener } = await import("./transport/sockets.ts").catch((cause) => {
       throw unsupported(`this runtime does not support TCP sockets: ${cause.message}`, cause);
     });
-    return socketOpener(address, { ca: presentText(ca), unref, signal });
+    return socketOpener(address, { ca: resolveCertificates(ca), unref, signal });
   };
 }
 
@@ -47,7 +47,7 @@ export function dialer({ webSocket, ca, unref }: DialOptions): Dial {
 export type Certificates = string | (() => string);
 
 /** Returns the PEM string, calling `certificates` if it is a function. */
-export function presentText(certificates: Certificates | undefined): string | undefined {
+export function resolveCertificates(certificates: Certificates | undefined): string | undefined {
   const text = typeof certificates === "function" ? certificates() : certificates;
   if (!Object(text).then) return text;
   Promise.resolve(text).catch(() => {});

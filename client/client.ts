@@ -4,24 +4,24 @@
  * @module
  */
 import { keepingAlive } from "./clock.ts";
-import { ConnectionError, LockError, LockLostError, LockTimeoutError, thrownHere } from "./errors.ts";
+import { ConnectionError, LockError, LockLostError, LockTimeoutError, withCallerStack } from "./errors.ts";
 import { backoffMs, type Failover, pause, type SessionWait } from "./failover.ts";
 import { lead, LEAD_OPTIONS, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
-import { type AcquireOptions, ANSWER_MS, checkedOptions, type Lock, refusingGenerator } from "./lock.ts";
+import { type AcquireOptions, checkedOptions, type Lock, rejectGenerators, RESPONSE_MS } from "./lock.ts";
 import { parseDuration } from "./protocol/duration.ts";
 import { BREAK_LOCKS_MAX, LIFE_MS_MAX } from "./protocol/limits.ts";
 import type {
-  AnswerByOperation,
   DaemonStatus,
   Done,
   ExplainedName,
   Guarantee,
   Labels,
-  ListAnswer,
+  ListResponse,
   NameReport,
   NameState,
   Operation,
   Party,
+  ResponseByOperation,
   SessionState,
 } from "./protocol/messages.ts";
 import type { Session } from "./session.ts";
@@ -130,43 +130,43 @@ export class Requester {
     // Copy the options, because the caller may mutate them before the lock is granted.
     options = { ...checkedOptions(options) };
     // The remaining options become request fields, and validation rejects unknown fields.
-    const { wait, signal, onYield, onExpiring, renew: _renews, ...asked } = options;
+    const { wait, signal, onYield, onExpiring, renew: _renews, ...requestFields } = options;
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
-      ...asked,
+      ...requestFields,
       ...(typeof names === "object" ? { names: Array.isArray(names) ? [...names] : names } : { name: names }),
-      reason: asked.reason ?? this.#defaults.reason,
-      labels: asked.labels ?? this.#defaults.labels,
-      owner: asked.owner ?? this.#defaults.owner,
+      reason: requestFields.reason ?? this.#defaults.reason,
+      labels: requestFields.labels ?? this.#defaults.labels,
+      owner: requestFields.owner ?? this.#defaults.owner,
       yield: onYield ? true : undefined,
     };
     const { clock } = this.#failover;
     const startMs = clock.now();
-    const turn = this.#failover.nextTurn();
+    const sequence = this.#failover.nextSequence();
     // Pass an invalid `wait` through unchanged, so that validation reports it.
     const isTimed = typeof wait === "number" && wait > 0;
     const isWaiting = wait === undefined || isTimed;
     const left = () => isTimed ? Math.max(0, Math.ceil(startMs + wait - clock.now())) : wait;
-    let [hasMoved, tryEndsMs] = [false, startMs + (isWaiting ? 0 : ANSWER_MS)];
+    let [hasFailedOver, tryEndsMs] = [false, startMs + (isWaiting ? 0 : RESPONSE_MS)];
     for (let leftMs = wait, failures = 0;; leftMs = left()) {
       // Avoid `await` when a session exists, so that requests are sent in call order.
       let session = this.#failover.current;
       if (session === undefined) {
         const limitMs = Math.max(0, tryEndsMs - clock.now());
         session = await (isWaiting
-          ? this.#session({ signal, turn, limitMs: Math.max(leftMs ?? Infinity, limitMs) })
-          : this.#failover.session({ signal, turn, limitMs }));
+          ? this.#session({ signal, sequence, limitMs: Math.max(leftMs ?? Infinity, limitMs) })
+          : this.#failover.session({ signal, sequence, limitMs }));
         leftMs = left();
       }
       // Time spent reconnecting must not shift the schedule of a periodic job.
-      const overdue = asked.every === undefined
-        ? asked.overdue
-        : Math.round((asked.overdue ?? 0) + clock.now() - startMs);
+      const overdue = requestFields.every === undefined
+        ? requestFields.overdue
+        : Math.round((requestFields.overdue ?? 0) + clock.now() - startMs);
       const timed = { ...fields, overdue, wait: leftMs };
       try {
         return await session.locks.acquire(timed, options);
       } catch (error) {
-        if (!isRefusal(error, options)) throw error;
+        if (!isRequestError(error, options)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockTimeoutError({ ...error, code: "TIMEOUT", message: error.message });
         }
@@ -181,18 +181,20 @@ export class Requester {
           });
         }
         // The store outage that ended the previous session may be ongoing, so keep retrying.
-        if (hasMoved && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
+        if (hasFailedOver && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
           const pauseMs = Math.min(backoffMs(failures++, Math.random()), left() ?? Infinity);
           await keepingAlive(clock, pause(clock, pauseMs, signal));
           continue;
         }
         // Retry in a new session if this session has ended or its server is draining.
-        const isMoved = error.code === "DRAINING" ||
+        const shouldFailOver = error.code === "DRAINING" ||
           (error instanceof ConnectionError && session.end !== undefined);
-        if (!isMoved || !this.#failover.hasLeft(session)) throw error;
+        if (!shouldFailOver || !this.#failover.hasLeft(session)) throw error;
         // Being this far past the deadline means that the process stalled, so allow one final attempt.
-        if (!hasMoved && clock.now() > startMs + (wait ?? 0) + ANSWER_MS) tryEndsMs = clock.now() + ANSWER_MS;
-        hasMoved = true;
+        if (!hasFailedOver && clock.now() > startMs + (wait ?? 0) + RESPONSE_MS) {
+          tryEndsMs = clock.now() + RESPONSE_MS;
+        }
+        hasFailedOver = true;
       }
     }
   }
@@ -212,7 +214,7 @@ export class Requester {
       checkCallbacks({}, arguments[2]);
       return await this.acquire(names, { ...checkedOptions(options), wait: 0 });
     } catch (error) {
-      if (isRefusal(error, options) && error.code === "BUSY") return null;
+      if (isRequestError(error, options) && error.code === "BUSY") return null;
       throw error;
     }
   }
@@ -242,7 +244,7 @@ export class Requester {
     ...rest: [Body<T>] | [AcquireOptions, Body<T>]
   ): Promise<Awaited<T>> {
     const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    return await runHolding(await this.acquire(names, options), refusingGenerator(body));
+    return await runHolding(await this.acquire(names, options), rejectGenerators(body));
   }
 
   /**
@@ -277,10 +279,10 @@ export class Requester {
     try {
       lock = await this.acquire(name, { ...options, every: everyMs });
     } catch (error) {
-      if (isRefusal(error, options) && error.done) return { ran: false, done: error.done };
+      if (isRequestError(error, options) && error.done) return { ran: false, done: error.done };
       throw error;
     }
-    return { ran: true, result: await runHolding(lock, refusingGenerator(body), () => lock.markDone()) };
+    return { ran: true, result: await runHolding(lock, rejectGenerators(body), () => lock.markDone()) };
   }
 
   /** Waits for a session, and throws LockTimeoutError if the caller's `wait` expires first. */
@@ -290,7 +292,7 @@ export class Requester {
     try {
       return await this.#failover.session(wait);
     } catch (error) {
-      if (!isRefusal(error, wait) || !(error instanceof ConnectionError) || clock.now() < untilMs) {
+      if (!isRequestError(error, wait) || !(error instanceof ConnectionError) || clock.now() < untilMs) {
         throw error;
       }
       throw new LockTimeoutError({ code: "TIMEOUT", message: error.message, cause: error });
@@ -299,7 +301,7 @@ export class Requester {
 }
 
 /** Whether `error` came from this request. An abort reason can also be a LockError, from another request. */
-function isRefusal(error: unknown, options: Pick<AcquireOptions, "signal">): error is LockError {
+function isRequestError(error: unknown, options: Pick<AcquireOptions, "signal">): error is LockError {
   return error instanceof LockError && error !== options.signal?.reason;
 }
 
@@ -330,7 +332,7 @@ export async function runHolding<T>(
     // `instanceof` fails across realms in Jest.
     const isAborted = Object(error).name === "AbortError" && lock.signal.aborted;
     await lock[Symbol.asyncDispose]();
-    throw isAborted ? thrownHere(lock.signal.reason) : error;
+    throw isAborted ? withCallerStack(lock.signal.reason) : error;
   }
   try {
     await finish?.();
@@ -338,7 +340,7 @@ export async function runHolding<T>(
   } catch (error) {
     await lock[Symbol.asyncDispose]();
     if (error instanceof LockError) error.result = result;
-    throw error instanceof LockLostError ? thrownHere(error) : error;
+    throw error instanceof LockLostError ? withCallerStack(error) : error;
   }
   return result;
 }
@@ -468,7 +470,7 @@ export class Client extends Requester implements AsyncDisposable {
     const parties: Party[] = [];
     for (let beganMs: number;;) {
       try {
-        const { broken } = await ask(this.#failover, "break", { name, token, slot, reason });
+        const { broken } = await sendRequest(this.#failover, "break", { name, token, slot, reason });
         parties.push(...broken);
         beganMs ??= this.now() ?? 0;
         // Locks are broken oldest first. Stop at locks granted since this call began, because readers that
@@ -494,7 +496,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
    */
   async who(name: string): Promise<NameReport> {
-    const { id: _id, ok: _ok, ...report } = await ask(this.#failover, "who", { name });
+    const { id: _id, ok: _ok, ...report } = await sendRequest(this.#failover, "who", { name });
     return report as NameReport;
   }
 
@@ -512,7 +514,7 @@ export class Client extends Requester implements AsyncDisposable {
     const { prefix } = checkedOptions(options, ["prefix"]);
     let after: string | null | undefined;
     do {
-      const page: ListAnswer = await ask(this.#failover, "list", { prefix, after });
+      const page: ListResponse = await sendRequest(this.#failover, "list", { prefix, after });
       yield* page.names;
       after = page.next;
     } while (after !== null);
@@ -525,7 +527,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws the same errors as {@link who}.
    */
   async explain(name: string): Promise<readonly ExplainedName[]> {
-    return (await ask(this.#failover, "explain", { name })).names;
+    return (await sendRequest(this.#failover, "explain", { name })).names;
   }
 
   /**
@@ -539,9 +541,9 @@ export class Client extends Requester implements AsyncDisposable {
     const pending: NamedParty[] = [];
     for await (const listed of this.list({ prefix })) {
       // `list` truncates the holders and waiters of each name, so fetch the rest with `who`.
-      const isWhole = listed.heldCount === listed.held.length &&
+      const isComplete = listed.heldCount === listed.held.length &&
         listed.waitingCount === listed.waiting.length;
-      const { name, held: holders, waiting } = isWhole ? listed : await this.who(listed.name);
+      const { name, held: holders, waiting } = isComplete ? listed : await this.who(listed.name);
       held.push(...holders.map((party) => ({ ...party, name })));
       pending.push(...waiting.map((party) => ({ ...party, name })));
     }
@@ -583,7 +585,7 @@ export class Client extends Requester implements AsyncDisposable {
   lead(name: string, options: LeadOptions, body: TermBody): Promise<void>;
   async lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
     const [options = {}, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    await lead(this, name, checkedOptions<LeadOptions>(options, LEAD_OPTIONS), refusingGenerator(body));
+    await lead(this, name, checkedOptions<LeadOptions>(options, LEAD_OPTIONS), rejectGenerators(body));
   }
 
   /**
@@ -666,7 +668,7 @@ export class Administrator {
   async *sessions(): AsyncGenerator<SessionState, void, undefined> {
     let after: string | null | undefined;
     do {
-      const page: AnswerByOperation["sessions"] = await ask(this.#failover, "sessions", { after });
+      const page: ResponseByOperation["sessions"] = await sendRequest(this.#failover, "sessions", { after });
       yield* page.sessions;
       after = page.next;
     } while (after !== null);
@@ -679,18 +681,18 @@ export class Administrator {
    * @throws {LockError} `SESSION_GONE` when there is no such session.
    */
   async kick(session: string, reason: string): Promise<void> {
-    await ask(this.#failover, "kick", { session, reason });
+    await sendRequest(this.#failover, "kick", { session, reason });
   }
 
   /** Returns the status of the daemon. */
   async status(): Promise<DaemonStatus> {
-    const { id: _id, ok: _ok, ...status } = await ask(this.#failover, "status", {});
+    const { id: _id, ok: _ok, ...status } = await sendRequest(this.#failover, "status", {});
     return status as DaemonStatus;
   }
 
   /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */
   async drain(): Promise<number> {
-    return (await ask(this.#failover, "drain", {})).closesIn;
+    return (await sendRequest(this.#failover, "drain", {})).closesIn;
   }
 }
 
@@ -701,17 +703,17 @@ const READS: ReadonlySet<Operation> = new Set(["who", "explain", "list", "sessio
  * Sends a request on any available session. Reads are retried in a new session if theirs ends. A request that
  * timed out is never sent later.
  */
-async function ask<O extends Operation>(
+async function sendRequest<O extends Operation>(
   failover: Failover,
   op: O,
   fields: object,
-): Promise<AnswerByOperation[O]> {
+): Promise<ResponseByOperation[O]> {
   for (;;) {
     // A draining server still serves reads.
     const session = failover.current ?? failover.sessions.find(({ isConnected }) => isConnected) ??
       await failover.session();
     const { id, answer } = session.requests.send(op, fields, (answer) => answer);
-    const stop = failover.whileAway(session, (error) => session.requests.fail(id, error));
+    const stop = failover.onDisconnectTimeout(session, (error) => session.requests.fail(id, error));
     try {
       return await answer;
     } catch (error) {

@@ -21,11 +21,11 @@ export interface Clock {
 
 /** Awaits a promise and keeps the process alive until it settles. */
 export async function keepingAlive<T>(clock: Clock, promise: Promise<T>): Promise<T> {
-  const letGo = clock.hold?.();
+  const releaseHold = clock.hold?.();
   try {
     return await promise;
   } finally {
-    letGo?.();
+    releaseHold?.();
   }
 }
 
@@ -38,7 +38,7 @@ const AHEAD_MS_MAX = 100;
 const SLICE_MS = 2_000;
 
 /** Returns a monotonic clock that includes suspended time, which it detects from the wall clock. */
-export function countingSleep(monotonic: () => number, wall: () => number): () => number {
+export function suspendAwareClock(monotonic: () => number, wall: () => number): () => number {
   let sleptMs = 0;
   let aheadMs = wall() - monotonic();
   return () => {
@@ -55,7 +55,7 @@ export function countingSleep(monotonic: () => number, wall: () => number): () =
   };
 }
 
-const now = countingSleep(() => performance.now(), () => Date.now());
+const now = suspendAwareClock(() => performance.now(), () => Date.now());
 
 function after(ms: number, run: () => void, isIdle = false): () => void {
   const dueMs = now() + ms;

@@ -85,7 +85,7 @@ export interface ConnectOptions {
 }
 
 /** Internal options for the CLI, and dependencies that tests replace. */
-export interface ConnectParts {
+export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit: true | undefined;
   readonly dial: Dial;
@@ -125,7 +125,7 @@ export function connect(
 export async function connectWith(
   urls: string | URL | readonly (string | URL)[],
   options: ConnectOptions,
-  parts: Partial<ConnectParts>,
+  parts: Partial<ConnectInternals>,
 ): Promise<Client> {
   // `String` joins arrays with commas. Split only before a scheme, because a URL may itself contain commas.
   const list = String(urls ?? "");
@@ -136,18 +136,18 @@ export async function connectWith(
   const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
     options,
   );
-  const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...ofDialer } = more;
-  checkTime("connectTimeoutMs", connectTimeoutMs, 1, CONNECT_MS_MAX);
-  if (grace !== undefined && grace !== 0) checkTime("grace", grace, GRACE_MS_MIN, LIFE_MS_MAX);
+  const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...dialerOptions } = more;
+  checkDuration("connectTimeoutMs", connectTimeoutMs, 1, CONNECT_MS_MAX);
+  if (grace !== undefined && grace !== 0) checkDuration("grace", grace, GRACE_MS_MIN, LIFE_MS_MAX);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
-  const { dial, end } = await openDialer(ofDialer, clock);
+  const { dial, end } = await openDialer(dialerOptions, clock);
   const opening = Failover.open({
     servers,
     dial: parts.dial ?? dial,
     clock,
     random: parts.random ?? Math.random,
-    introduction: { client: { name, host, pid }, accessKey, graceMs: grace || undefined, visit: parts.visit },
+    helloFields: { client: { name, host, pid }, accessKey, graceMs: grace || undefined, visit: parts.visit },
     connectTimeoutMs,
     reconnect,
     onClosed: end,
@@ -178,8 +178,8 @@ async function openDialer(
   return startWorker(clock, { worker, ca, failure });
 }
 
-function checkTime(what: string, ms: number, min: number, max: number): void {
+function checkDuration(option: string, ms: number, min: number, max: number): void {
   if (typeof ms === "number" && ms >= min && ms <= max) return;
   const shown = typeof ms === "string" ? `"${ms}"` : ms;
-  throw new RangeError(`Invalid ${what}: expected a number from ${min} to ${max} ms, got ${shown}.`);
+  throw new RangeError(`Invalid ${option}: expected a number from ${min} to ${max} ms, got ${shown}.`);
 }

@@ -16,20 +16,20 @@
 import { onAbort } from "./abort.ts";
 import type { Clock } from "./clock.ts";
 import { ConnectionError, errorFrom, LockError, sentence } from "./errors.ts";
-import { checkRequest, decodeServerMessage, encodeRequest, isAnswerTo } from "./protocol/codec.ts";
+import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "./protocol/codec.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
-import { SILENT_BEATS_MAX } from "./protocol/limits.ts";
+import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
 import type {
-  Answer,
-  AnswerByOperation,
-  CancelAnswer,
+  CancelResponse,
   Operation,
+  ResponseByOperation,
   ServerMessage,
+  ServerResponse,
 } from "./protocol/messages.ts";
 import type { OpenTransport, Renewer, Transport, TransportEvents } from "./transport/transport.ts";
 
 /** Message prefix for connection failures. */
-export const BROKEN = "Connection lost";
+export const CONNECTION_LOST = "Connection lost";
 
 /** Connection callbacks. They must not throw. */
 export interface ConnectionListener {
@@ -42,10 +42,10 @@ export interface ConnectionListener {
 export class Connection implements TransportEvents {
   readonly #listener: ConnectionListener;
   #transport: Transport | undefined;
-  #isOver = false;
+  #isClosed = false;
   /** Why the connection failed. Undefined while it is healthy and after a deliberate `close`. */
   error: ConnectionError | undefined;
-  #wasHeard = true;
+  #hasReceived = true;
   #silentBeats = 0;
   #stopBeats = () => {};
   #resolveEnded!: () => void;
@@ -62,16 +62,16 @@ export class Connection implements TransportEvents {
     try {
       this.#transport = await openTransport(this);
     } catch (error) {
-      this.#isOver = true;
+      this.#isClosed = true;
       this.#resolveEnded();
       throw error;
     }
-    if (this.#isOver) this.#transport.close();
+    if (this.#isClosed) this.#transport.close();
   }
 
   /** Whether the connection failed because of a heartbeat timeout. */
   get wasSilent(): boolean {
-    return this.#silentBeats === SILENT_BEATS_MAX;
+    return this.#silentBeats === MISSED_BEATS_MAX;
   }
 
   /** The renewal worker. Defined only with `liveness: "process"`. */
@@ -81,7 +81,7 @@ export class Connection implements TransportEvents {
 
   /** Sends a frame; returns false when the connection has ended. */
   send(frame: string): boolean {
-    if (this.#isOver) return false;
+    if (this.#isClosed) return false;
     this.#transport!.send(frame);
     return true;
   }
@@ -91,70 +91,70 @@ export class Connection implements TransportEvents {
    * Counting intervals instead of elapsed time lets a client that was suspended read its buffered input
    * before it blames the server.
    */
-  watch(clock: Clock, beatMs: number, ask: () => void): void {
-    if (this.#isOver) return;
+  startHeartbeat(clock: Clock, beatMs: number, ask: () => void): void {
+    if (this.#isClosed) return;
     // Worker renewals also count as traffic, because a busy thread may run timers before the worker's
     // messages.
     const confirmedMs = this.renewer?.confirmedMs("session");
     this.#stopBeats = clock.after(beatMs, () => {
-      this.#silentBeats = this.#wasHeard || confirmedMs !== this.renewer?.confirmedMs("session")
+      this.#silentBeats = this.#hasReceived || confirmedMs !== this.renewer?.confirmedMs("session")
         ? 0
         : this.#silentBeats + 1;
-      this.#wasHeard = false;
-      if (this.#silentBeats === SILENT_BEATS_MAX) {
-        return this.#break(`no response from the server for ${SILENT_BEATS_MAX * beatMs} ms`);
+      this.#hasReceived = false;
+      if (this.#silentBeats === MISSED_BEATS_MAX) {
+        return this.#fail(`no response from the server for ${MISSED_BEATS_MAX * beatMs} ms`);
       }
-      this.watch(clock, beatMs, ask);
+      this.startHeartbeat(clock, beatMs, ask);
       if (this.#silentBeats === 1) ask();
     });
   }
 
-  unwatch(): void {
+  stopHeartbeat(): void {
     this.#stopBeats();
   }
 
   /** Flushes queued frames and closes the connection, with no further listener calls. Idempotent. */
   close(): void {
-    this.#isOver = true;
+    this.#isClosed = true;
     this.#stopBeats();
     this.#transport?.close();
   }
 
   onMessage(text: string): void {
-    if (this.#isOver) return;
-    this.#wasHeard = true;
+    if (this.#isClosed) return;
+    this.#hasReceived = true;
     const message = decodeServerMessage(text);
     if (message === undefined) {
       // Proxies return these statuses while the server is down (RFC 9110, 15.6), so the error is retryable.
       const status = /^HTTP\/1\.[01] (50[234])\b/.exec(text)?.[1];
       if (status) {
-        return this.#break(`a proxy responded with HTTP status ${status}`, { code: "UNREACHABLE" });
+        return this.#fail(`a proxy responded with HTTP status ${status}`, { code: "UNREACHABLE" });
       }
-      return this.#break("the server does not speak this protocol", { code: "UNSUPPORTED" });
+      return this.#fail("the server does not speak this protocol", { code: "UNSUPPORTED" });
     }
     if (message === "ignored") return;
     if (!("push" in message) && !message.ok && message.id === null) {
       // An error without a request id is fatal, and the server closes the connection next.
-      return this.#break(message.error.message, { code: message.error.code });
+      return this.#fail(message.error.message, { code: message.error.code });
     }
     this.#listener.onMessage(this, message);
   }
 
   onClose(cause: Error | undefined): void {
-    this.#break(cause?.message ?? "the server closed the connection", { cause });
+    this.#fail(cause?.message ?? "the server closed the connection", { cause });
     this.#resolveEnded();
   }
 
-  #break(why: string, more: { readonly code?: ErrorCode; readonly cause?: unknown } = {}): void {
-    if (this.#isOver) return;
-    this.error = new ConnectionError(sentence(`${BROKEN}: ${why}`), { ...more, detail: why });
+  #fail(why: string, more: { readonly code?: ErrorCode; readonly cause?: unknown } = {}): void {
+    if (this.#isClosed) return;
+    this.error = new ConnectionError(sentence(`${CONNECTION_LOST}: ${why}`), { ...more, detail: why });
     this.close();
     this.#listener.onBroken(this, this.error);
   }
 }
 
 /** A request that was sent. */
-export interface Asked<T> {
+export interface SentRequest<T> {
   readonly id: number;
   /** Resolves to the value that the `read` callback derives from the response. */
   readonly answer: Promise<T>;
@@ -169,13 +169,20 @@ const UNREAD_MAX = 500;
  * Operations that the client may also run in the background. They keep the process alive only if a caller
  * awaits them with `keepingAlive`, whereas other requests always do.
  */
-const OWN: ReadonlySet<Operation> = new Set(["hello", "ping", "acquire", "convert", "renew", "cancel"]);
-const TIMES = ["wait", "ttl", "maxHold", "atLeast", "every", "grace"];
+const BACKGROUND_OPERATIONS: ReadonlySet<Operation> = new Set([
+  "hello",
+  "ping",
+  "acquire",
+  "convert",
+  "renew",
+  "cancel",
+]);
+const DURATION_FIELDS = ["wait", "ttl", "maxHold", "atLeast", "every", "grace"];
 
 interface Pending {
   readonly op: Operation;
   /** Position in the send order, or undefined while the request is queued. */
-  place: number | undefined;
+  position: number | undefined;
   /** Whether the request was ever written to a connection, so that a server may have received it. */
   wasWritten?: boolean;
   isWithdrawn?: boolean;
@@ -187,13 +194,13 @@ interface Pending {
    * Identifies the lock property (mode, TTL or value) that the request sets and a later request may
    * overwrite.
    */
-  readonly subject: string | undefined;
+  readonly conflictKey: string | undefined;
   /** Creation time on the monotonic clock. */
-  readonly madeMs: number;
+  readonly createdMs: number;
   /** Captures the caller's stack trace. */
   readonly call: Error;
   /** Resolves the request. Returns false if the response is malformed. */
-  accept(answer: Answer): boolean;
+  accept(answer: ServerResponse): boolean;
   reject(error: unknown): void;
 }
 
@@ -212,7 +219,7 @@ export class Requests {
   #sentCount = 0;
   /** Number of sent requests that the server has read, inferred from its responses. */
   #readCount = 0;
-  #isAskingForRead = false;
+  #isProbing = false;
   #lastId: number;
   #end: ConnectionError | undefined;
 
@@ -234,44 +241,44 @@ export class Requests {
   send<O extends Operation, T>(
     op: O,
     fields: object,
-    read: (answer: AnswerByOperation[O]) => T,
+    read: (answer: ResponseByOperation[O]) => T,
     connection?: Connection,
-  ): Asked<T> {
+  ): SentRequest<T> {
     const id = ++this.#lastId;
     const call = new Error();
     if (this.#end !== undefined) return { id, answer: Promise.reject(errorFrom(this.#end, call)) };
     const request = checkRequest(inWholeMs({ id, op, ...fields }));
     if ("fault" in request) return { id, answer: Promise.reject(new LockError(request)) };
     const frame = encodeRequest(request);
-    const letGo = OWN.has(op) ? undefined : this.#clock.hold?.();
+    const releaseHold = BACKGROUND_OPERATIONS.has(op) ? undefined : this.#clock.hold?.();
     const answer = new Promise<T>((resolve, reject) => {
       this.#pending.set(id, {
         op,
-        place: undefined,
+        position: undefined,
         frame: connection === undefined ? frame : undefined,
-        subject: subjectOf(op, fields),
-        madeMs: this.#clock.now(),
+        conflictKey: conflictKeyOf(op, fields),
+        createdMs: this.#clock.now(),
         call,
         accept(answer) {
-          if (!isAnswerTo(op, answer)) return false;
-          letGo?.();
+          if (!isResponseTo(op, answer)) return false;
+          releaseHold?.();
           resolve(read(answer));
           return true;
         },
         reject(error) {
-          letGo?.();
+          releaseHold?.();
           // All requests share the error that ended the session, so copy it with this caller's stack trace.
           reject(error instanceof ConnectionError ? errorFrom(error, call) : error);
         },
       });
     });
-    if (connection === undefined) this.#pass(id);
+    if (connection === undefined) this.#enqueue(id);
     else connection.send(frame);
     return { id, answer };
   }
 
   /** Sends a request, or queues it. */
-  #pass(id: number): void {
+  #enqueue(id: number): void {
     const { op } = this.#pending.get(id)!;
     if (op === "ping" || op === "bye") return this.#sendNow(id);
     (op === "renew" ? this.#renewals : this.#others).add(id);
@@ -281,7 +288,7 @@ export class Requests {
   #sendQueued(): void {
     for (const queue of [this.#renewals, this.#others]) {
       for (const id of queue) {
-        if (this.#sentCount - this.#readCount >= UNREAD_MAX) return this.#askForRead();
+        if (this.#sentCount - this.#readCount >= UNREAD_MAX) return this.#probeProgress();
         queue.delete(id);
         this.#sendNow(id);
       }
@@ -294,24 +301,24 @@ export class Requests {
     if (pending === undefined) return;
     // Do not resend a cancelled acquire: it could be granted, and a minimum hold would outlast the cancel.
     if (pending.isNew && pending.isWithdrawn) return this.fail(id);
-    pending.place = ++this.#sentCount;
-    const lateMs = Math.floor(this.#clock.now() - pending.madeMs);
-    const frame = lateMs > 0 ? sentLate(pending.frame!, lateMs) : pending.frame!;
+    pending.position = ++this.#sentCount;
+    const lateMs = Math.floor(this.#clock.now() - pending.createdMs);
+    const frame = lateMs > 0 ? adjustForDelay(pending.frame!, lateMs) : pending.frame!;
     if (this.#write(frame)) pending.wasWritten = true;
   }
 
   /** Pings to learn how far the server has read, since blocked acquires produce no responses. */
-  #askForRead(): void {
-    if (this.#isAskingForRead) return;
-    this.#isAskingForRead = true;
+  #probeProgress(): void {
+    if (this.#isProbing) return;
+    this.#isProbing = true;
     void this.ask("ping", {}).catch(() => {}).then(() => {
-      this.#isAskingForRead = false;
+      this.#isProbing = false;
       this.#sendQueued();
     });
   }
 
   /** Sends a request and resolves to its response. */
-  ask<O extends Operation>(op: O, fields: object): Promise<AnswerByOperation[O]> {
+  ask<O extends Operation>(op: O, fields: object): Promise<ResponseByOperation[O]> {
     return this.send(op, fields, (answer) => answer).answer;
   }
 
@@ -320,8 +327,8 @@ export class Requests {
    * settled, which is immediate if the request was never sent.
    */
   withdraw<T>(
-    { id, answer }: Asked<T>,
-  ): Promise<[PromiseSettledResult<CancelAnswer | void>, PromiseSettledResult<T>]> {
+    { id, answer }: SentRequest<T>,
+  ): Promise<[PromiseSettledResult<CancelResponse | void>, PromiseSettledResult<T>]> {
     const pending = this.#pending.get(id);
     if (pending) pending.isWithdrawn = true;
     const cancel = pending && !pending.wasWritten ? this.fail(id) : this.ask("cancel", { request: id });
@@ -335,7 +342,7 @@ export class Requests {
 
   /** Returns how many requests the server has read, capped at the position of request `id` if given. */
   readCount(id = 0): number {
-    return Math.min(this.#readCount, this.#pending.get(id)?.place ?? Infinity);
+    return Math.min(this.#readCount, this.#pending.get(id)?.position ?? Infinity);
   }
 
   /** Whether flow control is holding a request back. See {@link UNREAD_MAX}. */
@@ -350,8 +357,8 @@ export class Requests {
 
   /** Whether a conversion of this lock is pending. */
   isConverting(lock: number): boolean {
-    const wanted = subjectOf("convert", { lock });
-    return [...this.#pending.values()].some(({ subject }) => subject === wanted);
+    const convertKey = conflictKeyOf("convert", { lock });
+    return [...this.#pending.values()].some(({ conflictKey }) => conflictKey === convertKey);
   }
 
   /** Whether a request is still pending. */
@@ -367,21 +374,21 @@ export class Requests {
    * - A request that could overwrite the effect of a later request is rejected.
    * - A cancelled acquire is rejected unless it is `held`.
    */
-  repeat(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
+  resend(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
     this.#renewals.clear();
     this.#others.clear();
     this.#sentCount = this.#readCount;
     const all = [...this.#pending];
-    const lastIds = new Map(all.map(([id, { subject }]) => [subject, id]));
+    const lastIds = new Map(all.map(([id, { conflictKey }]) => [conflictKey, id]));
     for (const [id, pending] of all) {
-      const { op, frame, subject, call } = pending;
-      pending.place = waiting.has(id) ? this.#readCount : undefined;
+      const { op, frame, conflictKey, call } = pending;
+      pending.position = waiting.has(id) ? this.#readCount : undefined;
       if (frame === undefined || waiting.has(id)) continue;
       // A later convert also supersedes a set, because another client may have written between two
       // conversions.
-      const later = subject === undefined ? [] : [subject, subject.replace("set", "convert")];
+      const later = conflictKey === undefined ? [] : [conflictKey, conflictKey.replace("set", "convert")];
       pending.isNew = op === "acquire" && !held.has(id);
-      if (!later.some((each) => lastIds.get(each)! > id)) this.#pass(id);
+      if (!later.some((each) => lastIds.get(each)! > id)) this.#enqueue(id);
       else {
         const message = `The ${op} request was superseded by a later request.`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));
@@ -390,14 +397,14 @@ export class Requests {
   }
 
   /** Dispatches a response. Returns false, leaving the request pending, if the response is malformed. */
-  answered(answer: Answer): boolean {
+  onResponse(answer: ServerResponse): boolean {
     const id = answer.id!;
     const pending = this.#pending.get(id);
     if (pending === undefined) return true;
     if (answer.ok && !pending.accept(answer)) return false;
     this.#pending.delete(id);
     if (!answer.ok) pending.reject(errorFrom(answer.error, pending.call));
-    this.#readCount = Math.max(this.#readCount, pending.place ?? 0);
+    this.#readCount = Math.max(this.#readCount, pending.position ?? 0);
     this.#sendQueued();
     return true;
   }
@@ -419,14 +426,14 @@ export class Requests {
 
 /** Rounds durations up, because callers may compute fractions and the protocol requires integers. */
 function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
-  for (const field of TIMES) {
+  for (const field of DURATION_FIELDS) {
     const ms = request[field];
     if (typeof ms === "number") request[field] = Math.ceil(ms);
   }
   return request;
 }
 
-function subjectOf(
+function conflictKeyOf(
   op: Operation,
   fields: { lock?: number; ttl?: number; value?: string },
 ): string | undefined {
@@ -435,7 +442,7 @@ function subjectOf(
 }
 
 /** Adjusts `wait` and `overdue` for a request that is sent `lateMs` after the call. */
-function sentLate(frame: string, lateMs: number): string {
+function adjustForDelay(frame: string, lateMs: number): string {
   const request = JSON.parse(frame);
   // Keep `wait` above 0, so that the request fails with `TIMEOUT` rather than `BUSY`.
   if (request.wait > 0) request.wait = Math.max(1, request.wait - lateMs);
@@ -450,9 +457,9 @@ export async function isSettledFirst(
 ): Promise<boolean> {
   const present = signals.filter((signal) => !!signal);
   if (present.length === 0) return true;
-  let tell!: () => void;
-  const aborted = new Promise<void>((resolve) => tell = resolve);
-  const unlisten = present.map((signal) => onAbort(signal, tell));
+  let notify!: () => void;
+  const aborted = new Promise<void>((resolve) => notify = resolve);
+  const unlisten = present.map((signal) => onAbort(signal, notify));
   try {
     if (!present.some(({ aborted }) => aborted)) await Promise.race([promise, aborted]);
   } catch {

@@ -96,7 +96,7 @@ export class LockLostError extends LockError {
     reason: LossReason,
     { why, cause }: LossDetails = {},
   ) {
-    const state = `${LOSS_TEXTS[reason] ?? reason}${why === undefined ? "" : `: ${why}`}`;
+    const state = `${LOSS_DESCRIPTIONS[reason] ?? reason}${why === undefined ? "" : `: ${why}`}`;
     super({ code: "NOT_HELD", message: sentence(`Lock "${lock.name}" was lost: ${state}`), cause });
     this.lockName = lock.name;
     this.token = lock.token;
@@ -124,7 +124,7 @@ export class ConnectionError extends LockError {
   }
 }
 
-const LOSS_TEXTS: { readonly [R in LossReason]: string } = {
+const LOSS_DESCRIPTIONS: { readonly [R in LossReason]: string } = {
   store: "the store no longer guarantees it",
   broken: "an administrator broke it",
   expired: "its TTL expired",
@@ -153,7 +153,7 @@ export function errorFrom(body: ErrorBody, { stack = "" }: Error): LockError {
  * Recaptures the stack trace at the call site. A loss is detected in a timer or socket callback, whose stack
  * does not help the user.
  */
-export function thrownHere(error: Error): Error {
+export function withCallerStack(error: Error): Error {
   (Error as { captureStackTrace?(error: Error): void }).captureStackTrace?.(error);
   return error;
 }

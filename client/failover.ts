@@ -20,18 +20,18 @@
  *
  * @module
  */
-import { abortingWith, onAbort } from "./abort.ts";
+import { childController, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
-import { BROKEN } from "./connection.ts";
+import { CONNECTION_LOST } from "./connection.ts";
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
 import { type ErrorCode, isErrorCode } from "./protocol/codes.ts";
-import type { HelloAnswer } from "./protocol/messages.ts";
+import type { HelloResponse } from "./protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
 import type { OpenTransport } from "./transport/transport.ts";
-import { StatusBoard, type WatchListener } from "./watch.ts";
+import { StatusEmitter, type WatchListener } from "./watch.ts";
 
 /** Minimum remaining time that justifies another round of connection attempts. */
 export const ROUND_MS_MIN = 100;
@@ -46,19 +46,19 @@ const RESUME_MS_MAX = 1_000;
  * How long to wait for a server before trying the next in parallel, and for the last server before starting a
  * new round. A resume may give each server the longer time, because a new hello cancels the previous hello.
  */
-export const NEXT_MS = 1_000;
+export const HEAD_START_MS = 1_000;
 const ROUND_MS = 5_000;
 /**
  * How long a slow attempt continues in the background. With a dead name server, each DNS lookup takes 5 to 20
  * s.
  */
-const BESIDE_MS = 20_000;
+const BACKGROUND_ATTEMPT_MS = 20_000;
 /** How long a clustered daemon tries to write a request to etcd before rejecting the request. */
 const RECORD_MS = 5_000;
 /** Browsers allow only one pending WebSocket handshake per server (RFC 6455, 4.1). */
 const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 /** Internal abort reason that cancels the remaining attempts once one has succeeded. */
-const FOUND = new ConnectionError(BROKEN);
+const FOUND = new ConnectionError(CONNECTION_LOST);
 
 export interface FailoverOptions {
   /** The servers, at least one, in the order in which they are tried. */
@@ -68,7 +68,7 @@ export interface FailoverOptions {
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
   /** Client details sent in the hello of each session. */
-  readonly introduction: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
+  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
   /** Total connection timeout across all servers. */
   readonly connectTimeoutMs: number;
   /** If false, the client closes when its first session ends. */
@@ -81,8 +81,8 @@ export interface SessionWait {
   /** Time limit in milliseconds; at most `connectTimeoutMs`. */
   readonly limitMs?: number;
   readonly signal?: AbortSignal | undefined;
-  /** Position among the waiting callers. Defaults to last. See {@link Failover.nextTurn}. */
-  readonly turn?: number;
+  /** Position among the waiting callers. Defaults to last. See {@link Failover.nextSequence}. */
+  readonly sequence?: number;
 }
 
 /** A live session and its server. */
@@ -95,7 +95,7 @@ interface Entry {
    * Servers with an unanswered resume request. A paused server may process the request much later, and take
    * over the session when its current daemon restarts.
    */
-  readonly asked: Set<URL>;
+  readonly pendingResumes: Set<URL>;
 }
 
 /** The latest connection error for each server. */
@@ -105,22 +105,22 @@ type Failures = Map<URL, ConnectionError>;
 type Opening = Map<URL, AbortController>;
 
 /** Tracks which servers might own a session during a resume. */
-interface Doubt {
+interface ResumeState {
   /** Servers that received a resume request and may have taken over the session. */
-  readonly mayHave: Set<URL>;
+  readonly candidates: Set<URL>;
   /** Whether the session's previous server has responded with `SESSION_GONE`. */
   isGoneAtHome: boolean;
 }
 
 interface Waiter {
-  readonly turn: number;
+  readonly sequence: number;
   /** Receives undefined on timeout or when the client closes. */
   resolve(session: Session | undefined): void;
   reject(reason: unknown): void;
 }
 
 /** A watch that is restarted in each new session. */
-interface StandingWatch {
+interface PersistentWatch {
   readonly prefix: string;
   readonly listener: WatchListener;
   /** The session in which the watch is running or starting. */
@@ -131,12 +131,12 @@ interface StandingWatch {
 
 /** Keeps one client connected to one of its servers. */
 export class Failover implements SessionEvents {
-  readonly status: StatusBoard = new StatusBoard();
+  readonly status: StatusEmitter = new StatusEmitter();
   readonly clock: Clock;
   readonly #options: FailoverOptions;
   readonly #entries = new Map<Session, Entry>();
   readonly #waiters = new Set<Waiter>();
-  readonly #watches = new Set<StandingWatch>();
+  readonly #watches = new Set<PersistentWatch>();
   readonly #tasks = new Set<Promise<void>>();
   readonly #closing = new AbortController();
   /** Aborted when the application calls `close`. */
@@ -148,11 +148,11 @@ export class Failover implements SessionEvents {
   #next = 0;
   /** Failed rounds since the last stable connection. Determines the backoff delay. */
   #rounds = 0;
-  #turns = 0;
+  #lastSequence = 0;
   /** Why the last round of the search failed. */
   #failure: ConnectionError | undefined;
   #end: ConnectionError | undefined;
-  #shutting: Promise<void> | undefined;
+  #shutdownPromise: Promise<void> | undefined;
   #resolveClosed!: (error: ConnectionError | null) => void;
 
   /** Resolves to null after `close`, or to the error that shut the client down. Never rejects. */
@@ -171,7 +171,7 @@ export class Failover implements SessionEvents {
    */
   static async open(options: FailoverOptions, signal: AbortSignal): Promise<Failover> {
     const failover = new Failover(options);
-    const search = abortingWith(signal);
+    const search = childController(signal);
     const untilMs = options.clock.now() + options.connectTimeoutMs;
     try {
       await failover.#search(search, untilMs);
@@ -188,7 +188,7 @@ export class Failover implements SessionEvents {
   }
 
   /** The hello response of the most recent session. */
-  get hello(): HelloAnswer {
+  get hello(): HelloResponse {
     return this.#last!.hello;
   }
 
@@ -216,14 +216,16 @@ export class Failover implements SessionEvents {
    * @throws {ConnectionError} on timeout.
    * @throws `signal.reason` if `signal` aborts.
    */
-  async session({ limitMs = Infinity, signal, turn = Infinity }: SessionWait = {}): Promise<Session> {
+  async session({ limitMs = Infinity, signal, sequence = Infinity }: SessionWait = {}): Promise<Session> {
     signal?.throwIfAborted();
     if (this.#end !== undefined) throw this.#unreachable(0);
     if (this.#current !== undefined) return this.#current.session;
     let waiter!: Waiter;
-    const promise = new Promise<Session | undefined>((resolve, reject) => waiter = { turn, resolve, reject });
+    const promise = new Promise<Session | undefined>((resolve, reject) =>
+      waiter = { sequence, resolve, reject }
+    );
     const ms = Math.min(limitMs, this.#options.connectTimeoutMs);
-    const cancel = this.#afterSilence(ms, () => waiter.resolve(undefined));
+    const cancel = this.#startTimeout(ms, () => waiter.resolve(undefined));
     const unlisten = onAbort(signal, () => waiter.reject(signal!.reason));
     this.#waiters.add(waiter);
     try {
@@ -238,18 +240,18 @@ export class Failover implements SessionEvents {
   }
 
   /** Returns the next sequence number, which keeps requests in call order when they move to a new session. */
-  nextTurn(): number {
-    return ++this.#turns;
+  nextSequence(): number {
+    return ++this.#lastSequence;
   }
 
   /**
    * Checks `session` every `connectTimeoutMs` and calls `giveUp` if it is disconnected. Returns a cancel
    * function.
    */
-  whileAway(session: Session, giveUp: (error: ConnectionError) => void): () => void {
+  onDisconnectTimeout(session: Session, giveUp: (error: ConnectionError) => void): () => void {
     const ms = this.#options.connectTimeoutMs;
     let cancel = this.clock.after(ms, () => {
-      if (session.isConnected) cancel = this.whileAway(session, giveUp);
+      if (session.isConnected) cancel = this.onDisconnectTimeout(session, giveUp);
       else giveUp(this.#unreachable(ms));
     });
     return () => cancel();
@@ -265,7 +267,7 @@ export class Failover implements SessionEvents {
    */
   async watch(prefix: string, listener: WatchListener): Promise<() => void> {
     const session = this.current ?? await this.session();
-    const watch: StandingWatch = { prefix, listener, session, id: undefined };
+    const watch: PersistentWatch = { prefix, listener, session, id: undefined };
     this.#watches.add(watch);
     try {
       const id = await session.watch(prefix, listener);
@@ -289,22 +291,22 @@ export class Failover implements SessionEvents {
    */
   close(): Promise<void> {
     this.#quitting.abort();
-    return this.#shut(new ConnectionError("Session ended: the client was closed."), null);
+    return this.#shutDownOnce(new ConnectionError("Session ended: the client was closed."), null);
   }
 
   onDetached(session: Session, error: ConnectionError): void {
     const entry = this.#entries.get(session);
     if (entry === undefined || this.#end !== undefined) return;
-    this.#tellDisconnected(entry, error, true);
-    const search = abortingWith(this.#closing.signal);
+    this.#emitDisconnected(entry, error, true);
+    const search = childController(this.#closing.signal);
     this.#run(this.#resume(entry, search).finally(() => search.abort()));
   }
 
   onDraining(session: Session, closesInMs: number): void {
     const entry = this.#entries.get(session);
     if (entry === undefined || this.#end !== undefined) return;
-    this.status.tell({ type: "draining", ...placeOf(entry), closesInMs });
-    if (entry === this.#current && this.#options.reconnect) this.#leave(entry);
+    this.status.emit({ type: "draining", ...statusFields(entry), closesInMs });
+    if (entry === this.#current && this.#options.reconnect) this.#failOver(entry);
   }
 
   onEnded(session: Session, error: ConnectionError): void {
@@ -317,31 +319,31 @@ export class Failover implements SessionEvents {
       const rest = pause(this.clock, STOP_MS_MAX, this.#quitting.signal);
       this.#run(rest.then(() => session.close(error)));
     }
-    this.#tellDisconnected(entry, error, false);
-    if (!this.#options.reconnect) return void this.#shut(error, error);
-    if (entry === this.#current) this.#leave(entry);
+    this.#emitDisconnected(entry, error, false);
+    if (!this.#options.reconnect) return void this.#shutDownOnce(error, error);
+    if (entry === this.#current) this.#failOver(entry);
   }
 
   onReleaseFailed({ name }: Lock, error: LockError): void {
-    this.status.tell({ type: "release-failed", name, error });
+    this.status.emit({ type: "release-failed", name, error });
   }
 
   /** Stops using the current session and searches for a new one, starting with the next server. */
-  #leave({ address }: Entry): void {
+  #failOver({ address }: Entry): void {
     const { servers } = this.#options;
     this.#next = (servers.indexOf(address) + 1) % servers.length;
     this.#current = undefined;
-    this.#run(this.#comeBack());
+    this.#run(this.#reconnect());
   }
 
-  async #comeBack(): Promise<void> {
-    const search = abortingWith(this.#closing.signal);
+  async #reconnect(): Promise<void> {
+    const search = childController(this.#closing.signal);
     try {
-      if (this.#rounds > 0) await this.#rest(this.#delayMs(this.#rounds), search.signal);
+      if (this.#rounds > 0) await this.#backOff(this.#delayMs(this.#rounds), search.signal);
       await this.#search(search);
     } catch (error) {
       if (!(error instanceof ConnectionError)) throw error;
-      void this.#shut(error, error);
+      void this.#shutDownOnce(error, error);
     } finally {
       search.abort();
     }
@@ -363,22 +365,22 @@ export class Failover implements SessionEvents {
       const first = this.#next;
       for (let index = 0; index < servers.length; index++) {
         const address = servers[(first + index) % servers.length]!;
-        const patienceMs = index < servers.length - 1 ? NEXT_MS : ROUND_MS;
-        const aloneMs = Math.min(roundMs / servers.length, patienceMs);
+        const headStartMsMax = index < servers.length - 1 ? HEAD_START_MS : ROUND_MS;
+        const headStartMs = Math.min(roundMs / servers.length, headStartMsMax);
         try {
           return await this.#attempt(
-            { address, aloneMs, search, failures, opening },
-            (open, signal) => this.#enter({ address, search, needsStore }, open, signal),
+            { address, headStartMs, search, failures, opening },
+            (open, signal) => this.#openSession({ address, search, needsStore }, open, signal),
           );
         } catch (error) {
           if (search.signal.reason === FOUND) return;
           if (search.signal.aborted || !(error instanceof ConnectionError)) throw error;
         }
       }
-      const error = together(failures);
+      const error = combineFailures(failures);
       const leftMs = untilMs - this.clock.now();
-      const isVain = [...failures.values()].every((failure) => isLasting(failure, !!this.#last));
-      if (isVain || leftMs < ROUND_MS_MIN) throw error;
+      const isHopeless = [...failures.values()].every((failure) => isPermanent(failure, !!this.#last));
+      if (isHopeless || leftMs < ROUND_MS_MIN) throw error;
       this.#failure = error;
       const delayMs = Math.min(this.#delayMs(this.#rounds), leftMs / 2);
       await this.#retryAfter(delayMs, error, search.signal);
@@ -390,7 +392,7 @@ export class Failover implements SessionEvents {
    * Opens a session and makes it current. With `needsStore`, skips a server whose store is unavailable, since
    * another server may be healthy ([P-106]).
    */
-  async #enter(
+  async #openSession(
     { address, search, needsStore }: {
       readonly address: URL;
       readonly search: AbortController;
@@ -399,7 +401,7 @@ export class Failover implements SessionEvents {
     openTransport: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
-    const options = { ...this.#options.introduction, clock: this.clock, events: this };
+    const options = { ...this.#options.helloFields, clock: this.clock, events: this };
     const session = await Session.open(openTransport, options, signal);
     if (signal.aborted || (needsStore && session.hello.storeAway)) {
       this.#run(session.close(FOUND));
@@ -410,16 +412,16 @@ export class Failover implements SessionEvents {
     const entry = { session, address, sinceMs: this.clock.now(), asked: new Set<URL>() };
     this.#entries.set(session, entry);
     this.#current = entry;
-    this.#tellConnected(entry, false);
+    this.#emitConnected(entry, false);
     for (const watch of this.#watches) void this.#moveWatch(watch, session);
     this.#failure = undefined;
-    const waiters = [...this.#waiters].sort((one, other) => one.turn < other.turn ? -1 : 1);
+    const waiters = [...this.#waiters].sort((one, other) => one.sequence < other.sequence ? -1 : 1);
     for (const waiter of waiters) waiter.resolve(session);
     // Replay state changes that occurred before the session was registered in `#entries`.
     if (session.end !== undefined) this.onEnded(session, session.end);
     else if (session.isDraining) this.onDraining(session, 0);
     else if (!session.isConnected) {
-      this.onDetached(session, new ConnectionError(`${BROKEN}.`));
+      this.onDetached(session, new ConnectionError(`${CONNECTION_LOST}.`));
     }
   }
 
@@ -434,7 +436,7 @@ export class Failover implements SessionEvents {
     const others = servers.filter((address) => address !== home);
     // With the directory store, another daemon can take over only after the home daemon exits, so try home
     // first.
-    const places = isCluster && session.wasSilent ? [...others, home] : [home, ...others];
+    const addresses = isCluster && session.wasSilent ? [...others, home] : [home, ...others];
     // Other daemons may not know the session until its first request is written to etcd. Giving up before
     // then could leave a lock granted to an abandoned session.
     const knownMs = this.clock.now() + (session.locks.size === 0 && !session.isIdle ? RECORD_MS : 0);
@@ -445,40 +447,40 @@ export class Failover implements SessionEvents {
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
-    const doubt: Doubt = { mayHave: new Set(entry.asked), isGoneAtHome: false };
+    const resumeState: ResumeState = { candidates: new Set(entry.pendingResumes), isGoneAtHome: false };
     // Each hello cancels the previous one. Double the timeout after an unanswered hello so a slow cluster can
     // finish.
     let slowMs = 0;
     for (let round = rounds;; round++) {
-      for (const address of places) {
+      for (const address of addresses) {
         if (session.end !== undefined) return;
         // Reserve time for a second round, but allow for slow responses after all servers have stalled.
         const leftMs = session.remainingMs();
-        const shareMs = Math.min(Math.max(leftMs / (places.length + 1), NEXT_MS), ROUND_MS);
-        const aloneMs = Math.max(shareMs, Math.min(slowMs, leftMs * 2 / 3));
+        const shareMs = Math.min(Math.max(leftMs / (addresses.length + 1), HEAD_START_MS), ROUND_MS);
+        const headStartMs = Math.max(shareMs, Math.min(slowMs, leftMs * 2 / 3));
         try {
           return await this.#attempt(
-            { address, aloneMs, search, failures, opening },
+            { address, headStartMs, search, failures, opening },
             async (open, signal) => {
-              await this.#resumeAt(entry, { address, doubt, knownMs }, open, signal);
+              await this.#resumeAt(entry, { address, resumeState, knownMs }, open, signal);
               search.abort(FOUND);
               entry.address = address;
               entry.sinceMs = this.clock.now();
-              this.#tellConnected(entry, true);
+              this.#emitConnected(entry, true);
             },
           );
         } catch (error) {
           // An earlier attempt has succeeded, or the client is closed.
           if (search.signal.aborted) return;
           if (!(error instanceof ConnectionError)) throw error;
-          if (isCluster && session.isArriving) slowMs = 2 * aloneMs;
+          if (isCluster && session.isHandshaking) slowMs = 2 * headStartMs;
         }
       }
-      const error = together(failures);
+      const error = combineFailures(failures);
       // An idle session has nothing to lose, so replace it with a new session on any server. A cluster is the
       // exception: etcd may have stored a request that the daemon rejected, and only a resume reveals that
       // ([P-15]).
-      if (reconnect && session.isIdle && !isCluster) session.over(error);
+      if (reconnect && session.isIdle && !isCluster) session.terminate(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
     }
@@ -489,37 +491,37 @@ export class Failover implements SessionEvents {
    * `knownMs`, every daemon in a cluster is authoritative.
    */
   async #resumeAt(
-    { session, address: home, asked }: Entry,
-    { address, doubt, knownMs }: { address: URL; doubt: Doubt; knownMs: number },
+    { session, address: home, pendingResumes }: Entry,
+    { address, resumeState, knownMs }: { address: URL; resumeState: ResumeState; knownMs: number },
     open: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
-    const { mayHave } = doubt;
+    const { candidates } = resumeState;
     try {
       await session.resume(async (events) => {
         const transport = await open(events);
-        asked.add(address);
-        if (!doubt.isGoneAtHome) mayHave.add(address);
+        pendingResumes.add(address);
+        if (!resumeState.isGoneAtHome) candidates.add(address);
         return transport;
       }, signal);
-      asked.delete(address);
+      pendingResumes.delete(address);
     } catch (error) {
-      const failure = refusal(address, error);
-      if (failure.code === "STORE_UNAVAILABLE") mayHave.add(address);
+      const failure = connectError(address, error);
+      if (failure.code === "STORE_UNAVAILABLE") candidates.add(address);
       if (failure.code !== "SESSION_GONE") throw error;
       const { message, sessionUnknown } = error as LockError;
-      asked.delete(address);
-      mayHave.delete(address);
+      pendingResumes.delete(address);
+      candidates.delete(address);
       // Another daemon on the same directory may have taken over the session without its response reaching
       // us.
       const isFinal = session.hello.guarantee === "quorum"
         ? address === home || this.clock.now() >= knownMs
-        : address === home && !(mayHave.size > 0 && sessionUnknown);
-      if (isFinal) session.over(failure, message);
+        : address === home && !(candidates.size > 0 && sessionUnknown);
+      if (isFinal) session.terminate(failure, message);
       if (address === home) {
         // The session may have been kicked before a restart, so stop waiting for unresponsive servers.
-        doubt.isGoneAtHome = true;
-        mayHave.clear();
+        resumeState.isGoneAtHome = true;
+        candidates.clear();
       }
       throw error;
     }
@@ -534,9 +536,9 @@ export class Failover implements SessionEvents {
    * @throws the reason why the search was aborted.
    */
   async #attempt(
-    { address, aloneMs, search, failures, opening }: {
+    { address, headStartMs, search, failures, opening }: {
       readonly address: URL;
-      readonly aloneMs: number;
+      readonly headStartMs: number;
       readonly search: AbortController;
       readonly failures: Failures;
       readonly opening: Opening;
@@ -544,29 +546,29 @@ export class Failover implements SessionEvents {
     work: (openTransport: OpenTransport, signal: AbortSignal) => Promise<void>,
   ): Promise<void> {
     search.signal.throwIfAborted();
-    const controller = abortingWith(search.signal);
+    const controller = childController(search.signal);
     const { signal } = controller;
     // Keep the previous error if this attempt is too short for a timeout to be informative.
-    if (aloneMs >= NEXT_MS) failures.delete(address);
+    if (headStartMs >= HEAD_START_MS) failures.delete(address);
     const fail = (failure: ConnectionError) => {
       if (failure.code !== "UNREACHABLE" || !failures.has(address)) failures.set(address, failure);
       return failure;
     };
     let stop = () => {};
     const silence = new Promise<never>((_resolve, reject) =>
-      stop = this.#afterSilence(aloneMs, () => {
-        const why = `no response within ${Math.round(aloneMs)} ms`;
-        const message = `Cannot connect to ${shownAddress(address)}: ${why}.`;
+      stop = this.#startTimeout(headStartMs, () => {
+        const why = `no response within ${Math.round(headStartMs)} ms`;
+        const message = `Cannot connect to ${formatAddress(address)}: ${why}.`;
         reject(fail(new ConnectionError(message, { code: "UNREACHABLE" })));
       })
     );
-    const cancel = this.clock.after(aloneMs + BESIDE_MS, () => controller.abort());
+    const cancel = this.clock.after(headStartMs + BACKGROUND_ATTEMPT_MS, () => controller.abort());
     const attempt = (async () => {
       try {
         const open = await this.#options.dial(address, signal);
-        await work(IS_BROWSER ? replacing(open, { opening, address, controller }) : open, signal);
+        await work(IS_BROWSER ? abortingPrevious(open, { opening, address, controller }) : open, signal);
       } catch (error) {
-        throw signal.aborted ? signal.reason : fail(refusal(address, error));
+        throw signal.aborted ? signal.reason : fail(connectError(address, error));
       } finally {
         cancel();
         controller.abort();
@@ -580,16 +582,16 @@ export class Failover implements SessionEvents {
    * Calls `giveUp` after `ms` and returns a cancel function. A late timer means that the event loop was
    * blocked and a response may be unread, so the timeout is then extended by one second.
    */
-  #afterSilence(ms: number, giveUp: () => void): () => void {
+  #startTimeout(ms: number, giveUp: () => void): () => void {
     const lateMs = this.clock.now() + ms + LATE_MS;
     let cancel = this.clock.after(ms, () => {
       if (this.clock.now() < lateMs) giveUp();
-      else cancel = this.clock.after(NEXT_MS, giveUp);
+      else cancel = this.clock.after(HEAD_START_MS, giveUp);
     });
     return () => cancel();
   }
 
-  async #moveWatch(watch: StandingWatch, session: Session): Promise<void> {
+  async #moveWatch(watch: PersistentWatch, session: Session): Promise<void> {
     const { prefix, listener, session: before, id: idBefore } = watch;
     if (before === session) return;
     watch.session = session;
@@ -600,7 +602,7 @@ export class Failover implements SessionEvents {
       const id = await session.watch(
         prefix,
         listener,
-        () => listener.tell({ push: "resync", watch: 0, seq: 0 }),
+        () => listener.onPush({ push: "resync", watch: 0, seq: 0 }),
       );
       if (watch.session !== session) return;
       watch.id = id;
@@ -613,8 +615,8 @@ export class Failover implements SessionEvents {
   }
 
   /** Shuts the client down once. Requests fail with `error`, and `closed` resolves to `reason`. */
-  #shut(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
-    return this.#shutting ??= this.#shutDown(error, reason);
+  #shutDownOnce(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
+    return this.#shutdownPromise ??= this.#shutDown(error, reason);
   }
 
   async #shutDown(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
@@ -628,7 +630,7 @@ export class Failover implements SessionEvents {
     await Promise.all([...ended, ...this.#tasks]);
     this.#options.onClosed();
     this.#resolveClosed(reason);
-    this.status.tell({ type: "closed", error: reason });
+    this.status.emit({ type: "closed", error: reason });
   }
 
   /** Runs a background task, which {@link close} waits for. */
@@ -636,7 +638,7 @@ export class Failover implements SessionEvents {
     const watched = task.catch((cause: unknown) => {
       const message = "Internal client error. See the cause for details.";
       const error = new ConnectionError(message, { code: "INTERNAL", cause });
-      void this.#shut(error, error);
+      void this.#shutDownOnce(error, error);
     }).finally(() => this.#tasks.delete(watched));
     this.#tasks.add(watched);
   }
@@ -647,27 +649,27 @@ export class Failover implements SessionEvents {
 
   /** Reports that all servers failed, and waits before the next round. */
   async #retryAfter(delayMs: number, error: ConnectionError, signal: AbortSignal): Promise<void> {
-    this.status.tell({ type: "retrying", error, delayMs });
-    await this.#rest(delayMs, signal);
+    this.status.emit({ type: "retrying", error, delayMs });
+    await this.#backOff(delayMs, signal);
   }
 
   /** Sleeps between rounds, but wakes within a second if a request is waiting for a session. */
-  async #rest(delayMs: number, signal: AbortSignal): Promise<void> {
+  async #backOff(delayMs: number, signal: AbortSignal): Promise<void> {
     for (let leftMs = delayMs; leftMs > 0; leftMs -= RESUME_MS_MAX) {
       await pause(this.clock, Math.min(leftMs, RESUME_MS_MAX), signal);
       if (this.#waiters.size > 0) return;
     }
   }
 
-  #tellConnected(entry: Entry, resumed: boolean): void {
+  #emitConnected(entry: Entry, resumed: boolean): void {
     if (entry === this.#current) this.#last = entry.session;
-    this.status.tell({ type: "connected", ...placeOf(entry), resumed });
+    this.status.emit({ type: "connected", ...statusFields(entry), resumed });
   }
 
-  #tellDisconnected(entry: Entry, error: ConnectionError, resumable: boolean): void {
+  #emitDisconnected(entry: Entry, error: ConnectionError, resumable: boolean): void {
     // Count a short-lived connection as a failure, so that a flapping server also triggers backoff.
     this.#rounds = this.clock.now() - entry.sinceMs >= BACKOFF_MS_MAX ? 0 : this.#rounds + 1;
-    this.status.tell({ type: "disconnected", ...placeOf(entry), error, resumable });
+    this.status.emit({ type: "disconnected", ...statusFields(entry), error, resumable });
   }
 
   /** Creates the "no session" error. Call it on the request path so the stack trace includes the caller. */
@@ -675,8 +677,8 @@ export class Failover implements SessionEvents {
     if (this.#end !== undefined) return new ConnectionError(this.#end.message, this.#end);
     const { code = "UNREACHABLE", message } = this.#failure ?? {};
     const why = message === undefined ? "" : ` ${message}`;
-    const told = `No server was available within ${Math.round(ms)} ms.${why}`;
-    return new ConnectionError(told, { code, cause: this.#failure });
+    const text = `No server was available within ${Math.round(ms)} ms.${why}`;
+    return new ConnectionError(text, { code, cause: this.#failure });
   }
 }
 
@@ -715,7 +717,7 @@ export async function pause(clock: Clock, ms: number, signal: AbortSignal | unde
 }
 
 /** Wraps `open` to abort any pending handshake with the same address, which would block it in a browser. */
-function replacing(
+function abortingPrevious(
   open: OpenTransport,
   { opening, address, controller }: { opening: Opening; address: URL; controller: AbortController },
 ): OpenTransport {
@@ -731,17 +733,17 @@ function replacing(
 }
 
 /** Returns the fields that identify a session in status events. */
-function placeOf({ address, session }: Entry): { readonly server: string; readonly session: string } {
-  return { server: shownAddress(address), session: session.hello.session };
+function statusFields({ address, session }: Entry): { readonly server: string; readonly session: string } {
+  return { server: formatAddress(address), session: session.hello.session };
 }
 
 /** Formats an address for display. Omits the query string, which may contain secrets. */
-export function shownAddress({ protocol, host, pathname }: URL): string {
+export function formatAddress({ protocol, host, pathname }: URL): string {
   return `${protocol}//${host}${pathname}`;
 }
 
 /** Error codes for which retrying the connection cannot help. */
-export const LASTING_CODES: ReadonlySet<ErrorCode> = new Set([
+export const PERMANENT_CODES: ReadonlySet<ErrorCode> = new Set([
   "UNSUPPORTED",
   "UNAUTHENTICATED",
   "DENIED",
@@ -753,13 +755,13 @@ export const LASTING_CODES: ReadonlySet<ErrorCode> = new Set([
  * access key may be mid-rotation or a proxy may be responding during an outage. For such a client, only
  * `UNSUPPORTED` from the server itself is permanent.
  */
-function isLasting({ code, cause }: ConnectionError, wasIn: boolean): boolean {
-  if (!wasIn) return LASTING_CODES.has(code);
+function isPermanent({ code, cause }: ConnectionError, hasConnected: boolean): boolean {
+  if (!hasConnected) return PERMANENT_CODES.has(code);
   return code === "UNSUPPORTED" && cause instanceof LockError && !(cause instanceof ConnectionError);
 }
 
 /** Wraps the error of a failed connection attempt with the server address. */
-export function refusal(address: URL, error: unknown): ConnectionError {
+export function connectError(address: URL, error: unknown): ConnectionError {
   // The application's `accessKey` callback can throw any value.
   const { code, name, message = String(error) } = Object(error);
   const detail = error instanceof ConnectionError ? error.detail : undefined;
@@ -770,15 +772,15 @@ export function refusal(address: URL, error: unknown): ConnectionError {
   const advice = isSilent && address.protocol === "distrilock:"
     ? " Use distrilocks:// if the server requires TLS."
     : "";
-  return new ConnectionError(`Cannot connect to ${shownAddress(address)}: ${why}${advice}`, {
+  return new ConnectionError(`Cannot connect to ${formatAddress(address)}: ${why}${advice}`, {
     code: isErrorCode(code) && !isSilent ? code : "UNREACHABLE",
     cause: error,
   });
 }
 
 /** Combines per-server errors. The code and cause come from the first server that responded. */
-function together(failures: Failures): ConnectionError {
+function combineFailures(failures: Failures): ConnectionError {
   const all = [...failures.values()];
-  const telling = all.find(({ code }) => code !== "UNREACHABLE") ?? all[0];
-  return new ConnectionError(all.map(({ message }) => message).join(" "), telling);
+  const primary = all.find(({ code }) => code !== "UNREACHABLE") ?? all[0];
+  return new ConnectionError(all.map(({ message }) => message).join(" "), primary);
 }

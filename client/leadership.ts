@@ -16,12 +16,12 @@
  *
  * @module
  */
-import { abortingWith, checkWhenRead, onAbort } from "./abort.ts";
+import { checkWhenRead, childController, onAbort } from "./abort.ts";
 import { IDLE_CLOCK, RUNTIME_CLOCK } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
 import { ConnectionError, LockError } from "./errors.ts";
 import { backoffMs, pause } from "./failover.ts";
-import { type AcquireOptions, ANSWER_MS, type Lock, ON_RELEASE } from "./lock.ts";
+import { type AcquireOptions, type Lock, ON_RELEASE, RESPONSE_MS } from "./lock.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
 import type { ClientProfile, EventName, Guarantee, NameReport } from "./protocol/messages.ts";
 import type { Watch, WatchOptions } from "./watch.ts";
@@ -71,7 +71,7 @@ export type TermBody = (term: Term) => unknown;
 const TERM_MS_MIN = 1_000;
 
 /** Acquire errors for which retrying cannot help. */
-const LASTING_CODES: ReadonlySet<ErrorCode> = new Set(["BAD_REQUEST", "DENIED", "UNSUPPORTED", "DEADLOCK"]);
+const PERMANENT_CODES: ReadonlySet<ErrorCode> = new Set(["BAD_REQUEST", "DENIED", "UNSUPPORTED", "DEADLOCK"]);
 
 /** The part of `Client` that elections use. */
 interface ElectionClient {
@@ -89,7 +89,7 @@ export async function lead(
   { value: reason, signal, ...options }: LeadOptions,
   body: TermBody,
 ): Promise<void> {
-  const ending = abortingWith(signal);
+  const ending = childController(signal);
   let failure: ConnectionError | null = null;
   const closed = closedSignal(client);
   const end = () => ending.abort(failure = closed.reason);
@@ -137,8 +137,8 @@ async function campaign(
     } catch (error) {
       if (signal.aborted) break;
       // Always retry connection errors. If one is permanent, the client closes itself, which aborts `signal`.
-      const isPassing = error instanceof LockError && !LASTING_CODES.has(error.code);
-      if (!isPassing && !(error instanceof ConnectionError)) throw error;
+      const isTransient = error instanceof LockError && !PERMANENT_CODES.has(error.code);
+      if (!isTransient && !(error instanceof ConnectionError)) throw error;
       await pause(RUNTIME_CLOCK, backoffMs(failures, Math.random()), signal);
     }
   }
@@ -178,7 +178,7 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
     // After an abort, wait only briefly. If the server is unreachable, the release is sent on reconnect.
     if (
       await isSettledFirst(released, ending) ||
-      await isSettledFirst(released, AbortSignal.timeout(ANSWER_MS))
+      await isSettledFirst(released, AbortSignal.timeout(RESPONSE_MS))
     ) await released;
   }
 }
@@ -196,10 +196,10 @@ export interface Leader {
 }
 
 /** Polling interval for a leader on another daemon, whose events do not reach this client. */
-const LOOK_MS = 1_000;
+const POLL_MS = 1_000;
 
 /** Events that concern only waiters, and so cannot change the leader. */
-const WAITS: ReadonlySet<EventName> = new Set(["waiting", "gave-up"]);
+const WAITER_EVENTS: ReadonlySet<EventName> = new Set(["waiting", "gave-up"]);
 
 /** See `Client.leader`. */
 export async function* leader(
@@ -209,13 +209,13 @@ export async function* leader(
 ): AsyncGenerator<Leader | null, void, undefined> {
   const watch = client.watch(name, options);
   let isOver = false;
-  let hasNews = false;
+  let hasChanged = false;
   let wake = () => {};
   const reading = (async () => {
     for await (const event of watch) {
       // The watch matches by prefix, so skip other names as well as waiter events.
-      if (event.event !== "resync" && (event.name !== name || WAITS.has(event.event))) continue;
-      hasNews = true;
+      if (event.event !== "resync" && (event.name !== name || WAITER_EVENTS.has(event.event))) continue;
+      hasChanged = true;
       wake();
     }
   })().finally(() => {
@@ -224,21 +224,23 @@ export async function* leader(
   });
   reading.catch(() => {});
   try {
-    let told: Leader | null | undefined;
+    let reported: Leader | null | undefined;
     const { signal } = options;
     // An abort must end the stream even while the server is unreachable.
     if (await isSettledFirst(watch.ready, signal)) await watch.ready;
     while (!isOver && !signal?.aborted) {
-      hasNews = false;
-      const finding = leaderNow(client, name);
+      hasChanged = false;
+      const finding = fetchLeader(client, name);
       if (!await isSettledFirst(finding, signal)) break;
       const found = await finding;
-      if (found !== undefined && (told === undefined || termOf(found) !== termOf(told))) yield told = found;
-      if (hasNews || isOver) continue;
-      const news = new Promise<void>((resolve) => wake = resolve);
-      const isTold = client.guarantee === "quorum" && found !== undefined;
-      const cancel = isTold ? () => {} : IDLE_CLOCK.after(LOOK_MS, wake);
-      await news;
+      if (found !== undefined && (reported === undefined || termOf(found) !== termOf(reported))) {
+        yield reported = found;
+      }
+      if (hasChanged || isOver) continue;
+      const changed = new Promise<void>((resolve) => wake = resolve);
+      const isPushed = client.guarantee === "quorum" && found !== undefined;
+      const cancel = isPushed ? () => {} : IDLE_CLOCK.after(POLL_MS, wake);
+      await changed;
       cancel();
     }
     await reading;
@@ -253,14 +255,14 @@ function termOf(leader: Leader | null): string {
 }
 
 /** Returns the leader, or null when there is none; undefined while no server or store can be reached. */
-async function leaderNow(client: ElectionClient, name: string): Promise<Leader | null | undefined> {
+async function fetchLeader(client: ElectionClient, name: string): Promise<Leader | null | undefined> {
   let report: NameReport;
   try {
     report = await client.who(name);
   } catch (error) {
     // If the client has closed, the watch reports that error.
-    const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
-    if (isPassing || error instanceof ConnectionError) return undefined;
+    const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
+    if (isTransient || error instanceof ConnectionError) return undefined;
     throw error;
   }
   const { held, outsideHolder } = report;

@@ -24,7 +24,7 @@ export interface LeaseOptions {
   /** The time from which the lease is counted. */
   readonly sinceMs: number;
   /** When the request was sent, if the lease may have started before `sinceMs`. */
-  readonly askedMs?: number;
+  readonly requestedMs?: number;
   /** Lifetime from the start or the last renewal. If absent, the lease needs no renewal. */
   readonly ttlMs?: number | undefined;
   /** Maximum lifetime, regardless of renewals. */
@@ -50,17 +50,17 @@ interface Deadline {
 }
 
 /** The deadline that a pending TTL change would set. */
-export type AskedLife = Deadline;
+export type PendingTtl = Deadline;
 
 /** Renews the lease of one lock or one session, until it expires or is stopped. */
 export class Lease {
   readonly #options: LeaseOptions;
-  readonly #hold: Deadline | undefined;
+  readonly #maxHold: Deadline | undefined;
   /** A lower bound on when the server's maximum hold expires. */
-  #provenMs: number;
-  #life: Deadline | undefined;
+  #holdEndMsMin: number;
+  #ttl: Deadline | undefined;
   /** Pending TTL changes. The server may already have applied them, so the shortest limits the lease. */
-  readonly #asked = new Set<AskedLife>();
+  readonly #pendingTtls = new Set<PendingTtl>();
   #renewalMs = Infinity;
   #isRenewing = false;
   /** Why the last renewal failed. */
@@ -69,10 +69,10 @@ export class Lease {
   #disarm = () => {};
 
   constructor(options: LeaseOptions) {
-    const { sinceMs, askedMs = sinceMs, ttlMs, maxHoldMs } = this.#options = options;
-    this.#provenMs = askedMs + (maxHoldMs ?? Infinity);
-    if (maxHoldMs !== undefined) this.#hold = deadline(sinceMs, maxHoldMs, "max-hold");
-    if (ttlMs !== undefined) this.#live(sinceMs, ttlMs);
+    const { sinceMs, requestedMs = sinceMs, ttlMs, maxHoldMs } = this.#options = options;
+    this.#holdEndMsMin = requestedMs + (maxHoldMs ?? Infinity);
+    if (maxHoldMs !== undefined) this.#maxHold = deadline(sinceMs, maxHoldMs, "max-hold");
+    if (ttlMs !== undefined) this.#resetTtl(sinceMs, ttlMs);
     this.#arm();
   }
 
@@ -83,7 +83,7 @@ export class Lease {
     // Read the clock first. In the other order, a stall between the two reads would hide the worker's latest
     // renewals.
     const nowMs = this.#options.clock.now();
-    this.look();
+    this.syncRenewals();
     const leftMs = Math.min(...this.#deadlines().map(endOf)) - nowMs;
     if (leftMs > 0) return leftMs;
     // The expiry timer may not have fired yet if the event loop is busy.
@@ -93,66 +93,73 @@ export class Lease {
 
   /** The shortest TTL that an automatic renewal may yield. Undefined if there is no automatic renewal. */
   get renewedLifeMs(): number | undefined {
-    const lifeMs = Math.min(this.#life?.lifeMs ?? Infinity, ...[...this.#asked].map((one) => one.lifeMs));
+    const lifeMs = Math.min(
+      this.#ttl?.lifeMs ?? Infinity,
+      ...[...this.#pendingTtls].map((one) => one.lifeMs),
+    );
     return this.#options.renews && lifeMs < Infinity ? lifeMs : undefined;
   }
 
   /** Whether a renewal is due or in flight. */
   get isStale(): boolean {
-    this.look();
+    this.syncRenewals();
     return this.#renewalMs <= this.#options.clock.now();
   }
 
   /** Applies renewals that the worker thread has completed. */
-  look(): void {
+  syncRenewals(): void {
     const confirmedMs = this.#options.confirmedMs();
-    if (this.#life !== undefined && confirmedMs > this.#life.sinceMs) {
-      this.#live(confirmedMs, this.#life.lifeMs);
+    if (this.#ttl !== undefined && confirmedMs > this.#ttl.sinceMs) {
+      this.#resetTtl(confirmedMs, this.#ttl.lifeMs);
     }
     // The new TTL counts from the TTL change or the worker's renewal, whichever the server processes last.
-    for (const asked of this.#asked) asked.sinceMs = Math.max(asked.sinceMs, confirmedMs);
+    for (const pendingTtl of this.#pendingTtls) {
+      pendingTtl.sinceMs = Math.max(pendingTtl.sinceMs, confirmedMs);
+    }
   }
 
   /** Records that a renewal is being sent. Returns the pending deadline if the renewal sets a TTL. */
-  renewing(ttlMs: number | undefined): AskedLife | undefined {
+  renewing(ttlMs: number | undefined): PendingTtl | undefined {
     // Ignore a TTL that request validation will reject after rounding it up.
     if (ttlMs === undefined || !(Math.ceil(ttlMs) >= LIFE_MS_MIN)) return undefined;
-    const asked = deadline(this.#options.clock.now(), ttlMs, "expired");
-    this.#asked.add(asked);
+    const pendingTtl = deadline(this.#options.clock.now(), ttlMs, "expired");
+    this.#pendingTtls.add(pendingTtl);
     this.#arm();
-    return asked;
+    return pendingTtl;
   }
 
   /** Records that the renewal sent at `sentMs` succeeded. `leftMs` is the server's `expiresIn`. */
-  renewed(sentMs: number, asked?: AskedLife, leftMs: number = Infinity): void {
-    this.look();
-    if (asked !== undefined) this.#asked.delete(asked);
+  renewed(sentMs: number, pendingTtl?: PendingTtl, leftMs: number = Infinity): void {
+    this.syncRenewals();
+    if (pendingTtl !== undefined) this.#pendingTtls.delete(pendingTtl);
     this.#cause = undefined;
-    const lifeMs = asked?.lifeMs ?? this.#life?.lifeMs;
+    const lifeMs = pendingTtl?.lifeMs ?? this.#ttl?.lifeMs;
     // A renewal that was resent after a resume may predate the last successful renewal.
-    const isNews = asked !== undefined || sentMs >= (this.#life?.sinceMs ?? sentMs);
-    if (lifeMs !== undefined && isNews) this.#live(Math.max(sentMs, asked?.sinceMs ?? sentMs), lifeMs);
-    const hold = this.#hold;
+    const isCurrent = pendingTtl !== undefined || sentMs >= (this.#ttl?.sinceMs ?? sentMs);
+    if (lifeMs !== undefined && isCurrent) {
+      this.#resetTtl(Math.max(sentMs, pendingTtl?.sinceMs ?? sentMs), lifeMs);
+    }
+    const hold = this.#maxHold;
     // The server measured `leftMs` between `sentMs` and now. Clamp the known deadline to the range this
     // implies.
-    if (leftMs < Infinity) this.#provenMs = Math.max(this.#provenMs, sentMs + leftMs);
+    if (leftMs < Infinity) this.#holdEndMsMin = Math.max(this.#holdEndMsMin, sentMs + leftMs);
     // The server counts `maxHold` from the grant, and the grant response may have been delayed.
     if (hold !== undefined && leftMs < (lifeMs ?? Infinity)) {
-      this.#provenMs = Math.min(this.#provenMs, this.#options.clock.now() + leftMs);
-      hold.sinceMs = this.#provenMs - hold.lifeMs;
+      this.#holdEndMsMin = Math.min(this.#holdEndMsMin, this.#options.clock.now() + leftMs);
+      hold.sinceMs = this.#holdEndMsMin - hold.lifeMs;
     }
     this.#arm();
   }
 
   /** Records that a renewal failed. */
-  notRenewed(cause: unknown, asked?: AskedLife): void {
-    this.look();
-    if (asked !== undefined) this.#asked.delete(asked);
+  renewalFailed(cause: unknown, pendingTtl?: PendingTtl): void {
+    this.syncRenewals();
+    if (pendingTtl !== undefined) this.#pendingTtls.delete(pendingTtl);
     const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
-    const { sinceMs = Infinity, lifeMs = Infinity } = this.#life ?? {};
+    const { sinceMs = Infinity, lifeMs = Infinity } = this.#ttl ?? {};
     // The server may or may not have applied the new TTL, so assume the shorter of the two ([P-43]).
-    if (isUnsure && asked !== undefined && asked.lifeMs < lifeMs) {
-      this.#live(Math.min(asked.sinceMs, sinceMs + lifeMs - asked.lifeMs), asked.lifeMs);
+    if (isUnsure && pendingTtl !== undefined && pendingTtl.lifeMs < lifeMs) {
+      this.#resetTtl(Math.min(pendingTtl.sinceMs, sinceMs + lifeMs - pendingTtl.lifeMs), pendingTtl.lifeMs);
     }
     this.#cause = cause;
     this.#arm();
@@ -160,15 +167,15 @@ export class Lease {
 
   /** Handles an `expiring` push: renews if the renewal timer is late, and otherwise warns the holder once. */
   expiring(): void {
-    this.look();
+    this.syncRenewals();
     const [next] = this.#deadlines().sort((one, other) => endOf(one) - endOf(other));
-    if (next === this.#life && this.#isDue()) void this.#renew();
+    if (next === this.#ttl && this.#isDue()) void this.#renew();
     else if (next !== undefined) this.#warn(next);
   }
 
   /** Renews without waiting for the timer, which browsers throttle to once a minute in hidden tabs. */
   renewIfDue(): void {
-    this.look();
+    this.syncRenewals();
     if (!this.#isStopped && this.#isDue()) void this.#renew();
   }
 
@@ -186,13 +193,13 @@ export class Lease {
   }
 
   /** Restarts the TTL at `sinceMs`. */
-  #live(sinceMs: number, lifeMs: number): void {
-    this.#life = deadline(sinceMs, lifeMs, "expired");
+  #resetTtl(sinceMs: number, lifeMs: number): void {
+    this.#ttl = deadline(sinceMs, lifeMs, "expired");
     this.#renewalMs = this.#options.renews ? sinceMs + lifeMs / 3 : Infinity;
   }
 
   #deadlines(): Deadline[] {
-    return [this.#hold, this.#life, ...this.#asked].filter((one) => one !== undefined);
+    return [this.#maxHold, this.#ttl, ...this.#pendingTtls].filter((one) => one !== undefined);
   }
 
   #arm(): void {
@@ -211,11 +218,11 @@ export class Lease {
   #wake(): void {
     if (this.#isStopped) return;
     const nowMs = this.#options.clock.now();
-    this.look();
-    const over = this.#deadlines().find((one) => endOf(one) <= nowMs);
-    if (over !== undefined) {
+    this.syncRenewals();
+    const expired = this.#deadlines().find((one) => endOf(one) <= nowMs);
+    if (expired !== undefined) {
       this.stop();
-      return this.#options.lose(over.reason, this.#cause);
+      return this.#options.lose(expired.reason, this.#cause);
     }
     for (const one of this.#deadlines()) if (warningOf(one) <= nowMs) this.#warn(one);
     if (this.#isDue()) void this.#renew();
@@ -243,8 +250,8 @@ export class Lease {
     } finally {
       this.#isRenewing = false;
       // Wait a third of the remaining time, so that failed or partial renewals do not cause a tight loop.
-      if (this.#life !== undefined) {
-        const { sinceMs, lifeMs } = this.#life;
+      if (this.#ttl !== undefined) {
+        const { sinceMs, lifeMs } = this.#ttl;
         this.#renewalMs = startedMs + (sinceMs + lifeMs - startedMs) / 3;
       }
       this.#arm();

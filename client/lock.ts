@@ -15,7 +15,7 @@
  */
 import { checkWhenRead } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
-import { type Asked, isSettledFirst, type Requests } from "./connection.ts";
+import { isSettledFirst, type Requests, type SentRequest } from "./connection.ts";
 import {
   ConnectionError,
   LockError,
@@ -23,19 +23,19 @@ import {
   LockTimeoutError,
   type LossDetails,
   sentence,
-  thrownHere,
+  withCallerStack,
 } from "./errors.ts";
 import { Lease, type LeaseOptions, STOP_MS_MAX } from "./lease.ts";
 import type {
-  AnswerByOperation,
-  GrantAnswer,
+  GrantResponse,
   Guarantee,
-  HelloAnswer,
+  HelloResponse,
   Labels,
   LossReason,
   Operation,
   Party,
   Push,
+  ResponseByOperation,
   ValueBlock,
 } from "./protocol/messages.ts";
 import type { Mode, ModeName } from "./protocol/modes.ts";
@@ -277,7 +277,7 @@ export const ON_RELEASE: WeakMap<Lock, () => void> = new WeakMap();
 
 /** The part of `Session` that locks depend on. */
 export interface LockSession {
-  readonly hello: Pick<HelloAnswer, "session">;
+  readonly hello: Pick<HelloResponse, "session">;
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
@@ -292,9 +292,9 @@ export interface LockSession {
   /** Returns the time left on the validity lease, and expires the lease if none is left. */
   validMs(): number;
   /** Whether either lease is overdue for renewal, for example after a process stall. */
-  needsProof(): boolean;
+  needsPing(): boolean;
   /** Pings the server to renew both leases. */
-  prove(): Promise<void>;
+  ping(): Promise<void>;
   /** Cancels a failed acquire if the session has ended only locally, so that it cannot block the retry. */
   abandon(request: number): void;
   /** Reports that the release of a disposed lock failed. */
@@ -304,9 +304,9 @@ export interface LockSession {
 /** Customizes `console.log` output in Node, Deno and Bun. */
 const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 
-/** Total duration and retry interval of {@link SessionLock.insist}. */
-const INSIST_MS = 30_000;
-const INSIST_PAUSE_MS = 500;
+/** Total duration and retry interval of {@link SessionLock.retryOnOutage}. */
+const STORE_RETRY_MS = 30_000;
+const STORE_RETRY_INTERVAL_MS = 500;
 
 /** A {@link Lock}, with the methods that only its session may call. */
 class SessionLock implements Lock {
@@ -319,7 +319,7 @@ class SessionLock implements Lock {
   readonly guarantee: Guarantee;
   readonly id: number;
   /** While a release is in flight: the loss reasons that would mean the lock was lost before the release. */
-  readonly earlierEnds: Set<LossReason> = new Set();
+  readonly lossesBeforeRelease: Set<LossReason> = new Set();
   // Mutable state uses private fields so that the lock still works after `Object.freeze`.
   #mode: Mode;
   #expires: number | undefined;
@@ -330,15 +330,15 @@ class SessionLock implements Lock {
   readonly #controller = new AbortController();
   #held = true;
   /** True if the lock expired on the client's clock, in which case the server may still consider it held. */
-  #isForsaken = false;
+  #isExpiredLocally = false;
   #released: Promise<void> | undefined;
   /** Yield notices that arrived before the caller received the lock. Undefined after `handOver`. */
-  #earlyWishes: Party[] | undefined = [];
+  #earlyYields: Party[] | undefined = [];
   /** Cancels the delayed release scheduled by {@link lapse}. */
   #stopRelease = () => {};
 
   constructor(
-    grant: GrantAnswer,
+    grant: GrantResponse,
     locks: Locks,
     options: AcquireOptions,
     times: Pick<LeaseOptions, "sinceMs" | "askedMs">,
@@ -367,7 +367,7 @@ class SessionLock implements Lock {
       renew: () => this.#renew(),
       warn: () => this.warn(),
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,
-      lose: (reason, cause) => this.#over(reason, cause),
+      lose: (reason, cause) => this.#expire(reason, cause),
     });
     // Check for expiry whenever the signal is read, in case timers are delayed.
     checkWhenRead(this.signal, () => void this.held);
@@ -414,7 +414,7 @@ class SessionLock implements Lock {
 
   assertHeld(): void {
     if (this.held) return;
-    throw this.signal.aborted ? thrownHere(this.signal.reason) : new LockError({
+    throw this.signal.aborted ? withCallerStack(this.signal.reason) : new LockError({
       code: "NOT_HELD",
       message: `Lock "${this.name}" was already released.`,
     });
@@ -425,14 +425,14 @@ class SessionLock implements Lock {
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
-    const asked = requests.send("convert", { lock: this.id, mode, wait }, (answer) => {
+    const pending = requests.send("convert", { lock: this.id, mode, wait }, (answer) => {
       this.#converted(answer);
       if (answer.value) this.values.set(this.name, answer.value);
       else this.values.delete(this.name);
     });
-    const withdraw = () => requests.withdraw(asked);
-    const end = await endOfWait(this.#session, asked, { wait, signal, withdraw });
-    if (end === undefined) await keepingAlive(this.#session.clock, this.#heeding(asked.answer));
+    const withdraw = () => requests.withdraw(pending);
+    const end = await waitOrCancel(this.#session, pending, { wait, signal, withdraw });
+    if (end === undefined) await keepingAlive(this.#session.clock, this.#detectLoss(pending.answer));
     // If the conversion completed before the cancel arrived, report success.
     else if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
     // The process may have stalled since the response was sent, and the lock may have expired meanwhile.
@@ -446,7 +446,7 @@ class SessionLock implements Lock {
 
   async verify(): Promise<boolean> {
     try {
-      if (this.held) await this.insist(() => this.#ask("verify", {}));
+      if (this.held) await this.retryOnOutage(() => this.#request("verify", {}));
     } catch (error) {
       if (this.held) throw error;
     }
@@ -455,27 +455,30 @@ class SessionLock implements Lock {
 
   async setValue(text: string): Promise<void> {
     this.assertHeld();
-    await this.#ask("set", { value: text });
+    await this.#request("set", { value: text });
   }
 
   async markDone(): Promise<void> {
     this.assertHeld();
-    await this.insist(() => this.#ask("set", { done: true })).catch((error) => {
+    await this.retryOnOutage(() => this.#request("set", { done: true })).catch((error) => {
       this.assertHeld();
       throw error;
     });
   }
 
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */
-  async insist(ask: () => Promise<void>): Promise<void> {
+  async retryOnOutage(send: () => Promise<void>): Promise<void> {
     const { clock } = this.#session;
-    for (const untilMs = clock.now() + INSIST_MS;;) {
+    for (const untilMs = clock.now() + STORE_RETRY_MS;;) {
       try {
-        return await ask();
+        return await send();
       } catch (error) {
-        const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
-        if (!isPassing || clock.now() >= untilMs) throw error;
-        await keepingAlive(clock, new Promise<void>((resolve) => clock.after(INSIST_PAUSE_MS, resolve)));
+        const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
+        if (!isTransient || clock.now() >= untilMs) throw error;
+        await keepingAlive(
+          clock,
+          new Promise<void>((resolve) => clock.after(STORE_RETRY_INTERVAL_MS, resolve)),
+        );
         if (!this.held) throw error;
       }
     }
@@ -483,8 +486,8 @@ class SessionLock implements Lock {
 
   release(): Promise<void> {
     const isLost = this.signal.aborted;
-    if (isLost) thrownHere(this.signal.reason);
-    if (this.#released === undefined) this.releasing(isLost ? this.#releaseLost() : this.#releaseThere());
+    if (isLost) withCallerStack(this.signal.reason);
+    if (this.#released === undefined) this.markReleasing(isLost ? this.#releaseLost() : this.#sendRelease());
     return this.#released!;
   }
 
@@ -517,7 +520,7 @@ class SessionLock implements Lock {
    * Delegates automatic renewal to the worker on the current connection. If the lock should not be renewed,
    * stops the renewals that the worker started when it saw the grant.
    */
-  confide(): void {
+  delegateRenewal(): void {
     const { renewer } = this.#session;
     const lifeMs = this.#held ? this.#lease.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
@@ -543,8 +546,8 @@ class SessionLock implements Lock {
   /** Marks the lock as lost and aborts its signal, unless the lock was released first. */
   lose(reason: LossReason, details: LossDetails = {}): void {
     this.#stopRelease();
-    this.#isForsaken = false;
-    if (!this.#held && !this.earlierEnds.has(reason)) return;
+    this.#isExpiredLocally = false;
+    if (!this.#held && !this.lossesBeforeRelease.has(reason)) return;
     this.#end();
     this.#controller.abort(new LockLostError(this, reason, details));
   }
@@ -555,23 +558,23 @@ class SessionLock implements Lock {
    */
   lapse(cause?: unknown): void {
     if (!this.#held) return;
-    this.#over("store", cause);
+    this.#expire("store", cause);
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
   /** Records that a release was sent. If the request fails, `release` can be called again. */
-  releasing(answer: Promise<unknown>): void {
+  markReleasing(answer: Promise<unknown>): void {
     this.#stopRelease();
     this.#end();
     // The lock and any validity lease were unexpired at this point, so a later expiry is not a loss.
-    const isVouched = this.#session.validMs() < Infinity;
-    this.earlierEnds.add("broken").add("session");
-    if (!isVouched) this.earlierEnds.add("store");
+    const hasValidityLease = this.#session.validMs() < Infinity;
+    this.lossesBeforeRelease.add("broken").add("session");
+    if (!hasValidityLease) this.lossesBeforeRelease.add("store");
     this.#released = answer.then(() => {}, (error) => {
       // The session has ended, which also releases the lock.
       if (error instanceof ConnectionError) return;
       this.#released = undefined;
-      this.earlierEnds.clear();
+      this.lossesBeforeRelease.clear();
       throw error;
     }).then(() => this.signal.throwIfAborted());
     // Avoid an unhandled rejection if the caller does not await the release.
@@ -580,16 +583,16 @@ class SessionLock implements Lock {
   }
 
   /** Records that a cancel released the lock. */
-  withdrawn(): void {
-    this.#isForsaken = false;
+  markCancelled(): void {
+    this.#isExpiredLocally = false;
     if (!this.#held) return;
     this.#end();
     this.#released = Promise.resolve();
   }
 
   /** Collects the worker's renewals before they are discarded with the connection. */
-  look(): void {
-    this.#lease.look();
+  syncRenewals(): void {
+    this.#lease.syncRenewals();
   }
 
   /** Handles an `expiring` push from the server. */
@@ -606,7 +609,7 @@ class SessionLock implements Lock {
   /** Delivers a yield notice: `by` is waiting for this lock. */
   yieldTo(by: Party): void {
     const { onYield } = this.#listeners;
-    if (this.#earlyWishes !== undefined) this.#earlyWishes.push(by);
+    if (this.#earlyYields !== undefined) this.#earlyYields.push(by);
     else if (this.#held && onYield) queueMicrotask(() => onYield(this, by));
   }
 
@@ -615,8 +618,8 @@ class SessionLock implements Lock {
    * caller has not received yet.
    */
   handOver(): this {
-    for (const by of this.#earlyWishes!) this.#session.clock.after(0, () => this.yieldTo(by));
-    this.#earlyWishes = undefined;
+    for (const by of this.#earlyYields!) this.#session.clock.after(0, () => this.yieldTo(by));
+    this.#earlyYields = undefined;
     return this;
   }
 
@@ -631,22 +634,22 @@ class SessionLock implements Lock {
   }
 
   /** Marks the lock as lost because it expired on the client's clock. */
-  #over(reason: LossReason, cause: unknown): void {
+  #expire(reason: LossReason, cause: unknown): void {
     this.lose(reason, { cause });
-    this.#isForsaken = true;
+    this.#isExpiredLocally = true;
   }
 
   /** Sends a request about the lock. */
-  async #ask<O extends Operation>(
+  async #request<O extends Operation>(
     op: O,
     fields: object,
-    read: (answer: AnswerByOperation[O]) => void = () => {},
+    read: (answer: ResponseByOperation[O]) => void = () => {},
   ): Promise<void> {
-    await this.#heeding(this.#session.requests.send(op, { lock: this.id, ...fields }, read).answer);
+    await this.#detectLoss(this.#session.requests.send(op, { lock: this.id, ...fields }, read).answer);
   }
 
   /** Awaits a response, and reports `NOT_HELD` or the end of the session as a lost lock. */
-  async #heeding(answer: Promise<void>): Promise<void> {
+  async #detectLoss(answer: Promise<void>): Promise<void> {
     try {
       await answer;
     } catch (error) {
@@ -654,44 +657,44 @@ class SessionLock implements Lock {
         this.#locks.forget(this.id);
         this.lose("expired", { cause: error });
       } else if (!(error instanceof ConnectionError)) throw error;
-      throw this.signal.aborted ? thrownHere(this.signal.reason) : error;
+      throw this.signal.aborted ? withCallerStack(this.signal.reason) : error;
     }
   }
 
   async #renew(ttl?: number): Promise<void> {
     const sentMs = this.#session.clock.now();
     const { renewedLifeMs } = this.#lease;
-    const asked = this.#lease.renewing(ttl);
+    const pending = this.#lease.renewing(ttl);
     // Give the worker the shorter TTL now, because the event loop may be blocked when the response arrives.
-    if (this.#lease.renewedLifeMs !== renewedLifeMs) this.confide();
+    if (this.#lease.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
     try {
-      await this.#ask("renew", { ttl }, ({ expires, expiresIn }) => {
+      await this.#request("renew", { ttl }, ({ expires, expiresIn }) => {
         if (!this.#held) return;
         this.#expires = expires;
-        this.#lease.renewed(sentMs, asked, expiresIn);
-        if (asked !== undefined) this.confide();
+        this.#lease.renewed(sentMs, pending, expiresIn);
+        if (pending !== undefined) this.delegateRenewal();
       });
     } catch (error) {
-      this.#lease.notRenewed(error, asked);
-      if (asked !== undefined) this.confide();
+      this.#lease.renewalFailed(error, pending);
+      if (pending !== undefined) this.delegateRenewal();
       throw error;
     }
   }
 
   async #releaseLost(): Promise<void> {
     // The server may still consider the lock held. Release it so that waiters need not wait for expiry.
-    if (this.#isForsaken) {
-      await this.#releaseThere().catch((error) => {
+    if (this.#isExpiredLocally) {
+      await this.#sendRelease().catch((error) => {
         if (!(error instanceof LockError)) throw error;
       });
     }
     throw this.signal.reason;
   }
 
-  async #releaseThere(): Promise<void> {
+  async #sendRelease(): Promise<void> {
     // Runs synchronously on the response, so that a disconnect right afterwards is not reported as a loss.
     const end = () => {
-      this.#isForsaken = false;
+      this.#isExpiredLocally = false;
       this.#locks.forget(this.id);
     };
     try {
@@ -708,14 +711,14 @@ class SessionLock implements Lock {
  * How long to wait for a response after `wait` expires: 1 s for the server ([I-17] in
  * `docs/internals/guarantees.md`) and 1 s for the network.
  */
-export const ANSWER_MS = 2_000;
+export const RESPONSE_MS = 2_000;
 
 /** The locks of one session, by id. Acquires locks and routes server pushes to them. */
 export class Locks {
   readonly session: LockSession;
   readonly #locks = new Map<number, SessionLock>();
   /** Ids of recent `releaseAll` requests, including all that are still pending. */
-  #releasesOfAll: number[] = [];
+  #releaseAllIds: number[] = [];
 
   constructor(session: LockSession) {
     this.session = session;
@@ -732,9 +735,9 @@ export class Locks {
 
   /** Returns the milliseconds until the first of the held locks is lost, unless it is renewed. */
   remainingMs(): number {
-    let leastMs = Infinity;
-    for (const lock of this.#locks.values()) leastMs = Math.min(leastMs, lock.remaining() || Infinity);
-    return leastMs;
+    let minMs = Infinity;
+    for (const lock of this.#locks.values()) minMs = Math.min(minMs, lock.remaining() || Infinity);
+    return minMs;
   }
 
   /**
@@ -751,31 +754,31 @@ export class Locks {
     const { clock, requests } = this.session;
     const sentMs = clock.now();
     let isLate = false;
-    const { id, answer } = requests.send("acquire", fields, (grant: GrantAnswer) => {
+    const { id, answer } = requests.send("acquire", fields, (grant: GrantResponse) => {
       const nowMs = clock.now();
       // Counting from `sentMs` charges the wait to the lease. A renewal restores the TTL but not `maxHold`,
       // hence the tighter threshold for `maxHold`.
-      isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsProof();
+      isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsPing();
       const lock = new SessionLock(grant, this, options, {
         sinceMs: isLate ? nowMs : sentMs,
-        askedMs: sentMs,
+        requestedMs: sentMs,
       });
       this.#locks.set(lock.id, lock);
-      if (this.#releasesOfAll.some((request) => id < request && requests.has(request))) {
+      if (this.#releaseAllIds.some((request) => id < request && requests.has(request))) {
         // The pending `releaseAll` also frees this lock ([P-45]), so the caller must never receive it.
         isLate = true;
         void lock.release();
       }
-      lock.confide();
+      lock.delegateRenewal();
       return lock;
     });
     // After a long wait, the client cannot tell when the lock was granted. Renew it to learn the remaining
     // time from a known starting point.
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
     confirmed.catch(() => this.session.abandon(id));
-    const asked = { id, answer: confirmed };
-    const withdraw = () => this.#withdraw(asked);
-    const end = await endOfWait(this.session, asked, { wait: fields.wait, signal, withdraw });
+    const pending = { id, answer: confirmed };
+    const withdraw = () => this.#withdraw(pending);
+    const end = await waitOrCancel(this.session, pending, { wait: fields.wait, signal, withdraw });
     if (end === undefined) return (await keepingAlive(clock, confirmed)).handOver();
     throw end.reason;
   }
@@ -787,13 +790,13 @@ export class Locks {
     const { id: request, answer } = this.session.requests.send("releaseAll", {}, ({ released }) => {
       for (const [id, lock] of this.#locks) {
         if (id >= request) continue;
-        lock.withdrawn();
+        lock.markCancelled();
         this.forget(id);
       }
       return released;
     });
-    this.#releasesOfAll = [...this.#releasesOfAll.filter((id) => this.session.requests.has(id)), request];
-    for (const lock of this.#locks.values()) if (lock.held) lock.releasing(answer);
+    this.#releaseAllIds = [...this.#releaseAllIds.filter((id) => this.session.requests.has(id)), request];
+    for (const lock of this.#locks.values()) if (lock.held) lock.markReleasing(answer);
     return answer;
   }
 
@@ -815,7 +818,7 @@ export class Locks {
   }
 
   /** Reconciles the locks after a resume. Any lock that the server does not list has ended. */
-  onResumed({ locks: held = [], lost = [] }: HelloAnswer): void {
+  onResumed({ locks: held = [], lost = [] }: HelloResponse): void {
     const heldById = new Map(held.map((each) => [each.lock, each]));
     for (const [id, lock] of this.#locks) {
       const now = heldById.get(id);
@@ -828,7 +831,7 @@ export class Locks {
         this.forget(id);
       } else if (lock.held) lock.resumed(now);
     }
-    this.forEach((lock) => lock.confide());
+    this.forEach((lock) => lock.delegateRenewal());
   }
 
   forEach(run: (lock: SessionLock) => void): void {
@@ -847,20 +850,20 @@ export class Locks {
   }
 
   /** Cancels an acquire, and releases the lock if it was already granted. */
-  async #withdraw(asked: Asked<SessionLock>): Promise<void> {
-    const [cancel, result] = await this.session.requests.withdraw(asked);
-    this.forget(asked.id);
+  async #withdraw(pending: SentRequest<SessionLock>): Promise<void> {
+    const [cancel, result] = await this.session.requests.withdraw(pending);
+    this.forget(pending.id);
     if (result.status === "rejected") return;
     // A successful cancel also releases the lock on the server.
-    if (cancel.status === "fulfilled") result.value.withdrawn();
+    if (cancel.status === "fulfilled") result.value.markCancelled();
     else await result.value[Symbol.asyncDispose]();
   }
 
   /** Confirms a delayed grant by renewing the lock and, if necessary, the session's leases. */
   async #confirmed(lock: SessionLock): Promise<SessionLock> {
     try {
-      if (this.session.needsProof()) await this.session.prove();
-      await lock.insist(() => lock.renew());
+      if (this.session.needsPing()) await this.session.ping();
+      await lock.retryOnOutage(() => lock.renew());
       lock.assertHeld();
       return lock;
     } catch (error) {
@@ -878,7 +881,7 @@ export class Locks {
  * the caller should await the response. On timeout or abort, calls `withdraw` and resolves to the error to
  * throw. After an abort, the result includes the outcome of `withdraw` if it arrived in time.
  */
-async function endOfWait<T>(
+async function waitOrCancel<T>(
   session: LockSession,
   { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
   { wait, signal, withdraw }: ConvertOptions & { readonly withdraw?: () => Promise<T> },
@@ -888,21 +891,21 @@ async function endOfWait<T>(
   let stop = () => {};
   // Extend the deadline while the server is making progress on a backlog. This applies to `wait: 0`, and to a
   // request held back by flow control until the server has read it. An abort stops the extensions.
-  const awaitsTurn = wait === 0 || requests.isQueued(id);
-  const look = (readBefore: number) => {
-    const readCount = awaitsTurn ? requests.readCount(wait === 0 ? undefined : id) : 0;
+  const canExtend = wait === 0 || requests.isQueued(id);
+  const poll = (readBefore: number) => {
+    const readCount = canExtend ? requests.readCount(wait === 0 ? undefined : id) : 0;
     // Never time out on the first poll: the event loop may have been blocked with the response still unread.
     if (readCount === readBefore || (readBefore >= 0 && signal?.aborted)) overdue.abort();
-    else stop = clock.after(ANSWER_MS / 2, () => look(readCount));
+    else stop = clock.after(RESPONSE_MS / 2, () => poll(readCount));
   };
-  if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + ANSWER_MS / 2, () => look(-1));
+  if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + RESPONSE_MS / 2, () => poll(-1));
   try {
     if (await keepingAlive(clock, isSettledFirst(answer, signal, overdue.signal))) return undefined;
     const withdrawn = withdraw?.();
     if (signal?.aborted) {
       // Await the cancel like a `wait: 0` request, but not beyond the original deadline.
       const isConfirmed = withdrawn && session.isConnected &&
-        !await endOfWait(session, { answer: withdrawn }, { wait: 0, signal: overdue.signal });
+        !await waitOrCancel(session, { answer: withdrawn }, { wait: 0, signal: overdue.signal });
       return { reason: signal.reason, withdrawn: isConfirmed ? await withdrawn : undefined };
     }
   } finally {
@@ -943,7 +946,7 @@ export function checkedOptions<T>(options: T, known?: readonly (keyof T & string
 }
 
 /** Wraps `body` to throw a TypeError if it returns a generator, which would run only after the release. */
-export function refusingGenerator<A, T>(body: (held: A) => T): (held: A) => T {
+export function rejectGenerators<A, T>(body: (held: A) => T): (held: A) => T {
   return (held) => {
     const result = body(held);
     if (!/ (Async)?Generator]$/.test(Object.prototype.toString.call(result))) return result;

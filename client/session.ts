@@ -30,8 +30,8 @@ import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Lease } from "./lease.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
 import { isErrorCode } from "./protocol/codes.ts";
-import { SILENT_BEATS_MAX } from "./protocol/limits.ts";
-import type { ClientProfile, HelloAnswer, Push, Resume, ServerMessage } from "./protocol/messages.ts";
+import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
+import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "./protocol/messages.ts";
 import { PROTOCOL_VERSION } from "./protocol/version.ts";
 import type { LeaseId, OpenTransport, Renewer } from "./transport/transport.ts";
 import type { WatchListener } from "./watch.ts";
@@ -76,11 +76,11 @@ export class Session implements ConnectionListener, LockSession {
   readonly #connections = new Set<Connection>();
   #connection: Connection | undefined;
   /** The connection that is waiting for its hello response. */
-  #arriving: Connection | undefined;
+  #handshaking: Connection | undefined;
   #helloId = 0;
-  #hello: HelloAnswer | undefined;
+  #hello: HelloResponse | undefined;
   /** Server time minus the client's monotonic time. */
-  #aheadMs: number | undefined;
+  #serverOffsetMs: number | undefined;
   #identity: Resume | undefined;
   /** The session lease. Undefined if there is no grace period and heartbeats are disabled. */
   #lease: Lease | undefined;
@@ -113,7 +113,7 @@ export class Session implements ConnectionListener, LockSession {
   ): Promise<Session> {
     const session = new Session(options);
     const { client, graceMs: grace, visit } = options;
-    await session.#greet(openTransport, { client, grace, visit }, signal);
+    await session.#handshake(openTransport, { client, grace, visit }, signal);
     return session;
   }
 
@@ -126,17 +126,19 @@ export class Session implements ConnectionListener, LockSession {
    * @throws `signal.reason` if `signal` aborts.
    */
   async resume(openTransport: OpenTransport, signal: AbortSignal): Promise<void> {
-    await this.#greet(openTransport, { resume: this.#identity! }, signal);
+    await this.#handshake(openTransport, { resume: this.#identity! }, signal);
   }
 
   /** The most recent hello response. */
-  get hello(): HelloAnswer {
+  get hello(): HelloResponse {
     return this.#hello!;
   }
 
   /** Estimated server time in Unix milliseconds, or undefined if the server does not report its time. */
   get serverMs(): number | undefined {
-    return this.#aheadMs === undefined ? undefined : Math.round(this.clock.now() + this.#aheadMs);
+    return this.#serverOffsetMs === undefined
+      ? undefined
+      : Math.round(this.clock.now() + this.#serverOffsetMs);
   }
 
   /** Credentials for resuming the session. Undefined without a grace period. */
@@ -154,8 +156,8 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /** Whether a hello is awaiting its response. */
-  get isArriving(): boolean {
-    return this.#arriving !== undefined;
+  get isHandshaking(): boolean {
+    return this.#handshaking !== undefined;
   }
 
   /** Whether there are no locks and no pending requests, which a cluster might already have granted. */
@@ -183,15 +185,15 @@ export class Session implements ConnectionListener, LockSession {
     return validMs;
   }
 
-  needsProof(): boolean {
+  needsPing(): boolean {
     return this.validMs() === 0 || !!this.#lease?.isStale || !!this.#validity?.isStale;
   }
 
-  async prove(): Promise<void> {
+  async ping(): Promise<void> {
     const sentMs = this.clock.now();
     await this.requests.send("ping", {}, (answer) => {
-      this.#hearTime(answer);
-      this.#proved(sentMs, answer.validFor);
+      this.#syncServerTime(answer);
+      this.#extendLeases(sentMs, answer.validFor);
     }).answer;
   }
 
@@ -211,10 +213,10 @@ export class Session implements ConnectionListener, LockSession {
   /**
    * Starts a watch and resolves to its id. Calls `onStarted` on the response, before delivering any event.
    */
-  watch(prefix: string, listener: WatchListener, onBegun?: () => void): Promise<number> {
+  watch(prefix: string, listener: WatchListener, onStarted?: () => void): Promise<number> {
     return this.requests.send("watch", { prefix }, ({ id }) => {
       this.#watches.set(id, { prefix, listener });
-      onBegun?.();
+      onStarted?.();
       return id;
     }).answer;
   }
@@ -230,7 +232,7 @@ export class Session implements ConnectionListener, LockSession {
     const connection = this.#connection;
     this.#connection = undefined;
     // Notify holders first, because the `bye` lets other clients acquire their locks.
-    this.#leave(error);
+    this.#endLocally(error);
     if (connection !== undefined) {
       connection.send(JSON.stringify({ id: this.#helloId, op: "bye" }));
       // Let the server close the connection, which signals that the session has ended. If the client closed
@@ -242,7 +244,7 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /** Ends the session and closes its connection without a `bye`. `why` appears in each `LockLostError`. */
-  over(error: ConnectionError, why?: string): void {
+  terminate(error: ConnectionError, why?: string): void {
     if (this.#end !== undefined) return;
     this.#connection?.close();
     this.#connection = undefined;
@@ -253,11 +255,11 @@ export class Session implements ConnectionListener, LockSession {
    * Ends the session on the client's initiative. The server may keep the session until {@link close}, so
    * locks with a release in flight count as released rather than lost.
    */
-  #leave(error: ConnectionError, why?: string): void {
+  #endLocally(error: ConnectionError, why?: string): void {
     if (this.#end !== undefined) return;
-    this.locks.forEach(({ earlierEnds }) => earlierEnds.clear());
+    this.locks.forEach(({ lossesBeforeRelease }) => lossesBeforeRelease.clear());
     // No more pings will be sent, so silence no longer indicates a dead server.
-    this.#connection?.unwatch();
+    this.#connection?.stopHeartbeat();
     this.#lose(error, why);
   }
 
@@ -268,54 +270,54 @@ export class Session implements ConnectionListener, LockSession {
     this.locks.loseAll({ cause: error, why });
     this.#watches.clear();
     this.requests.end(error);
-    this.#arriving?.close();
-    this.#arriving = undefined;
+    this.#handshaking?.close();
+    this.#handshaking = undefined;
     if (this.#hello !== undefined) this.#options.events.onEnded(this, error);
   }
 
   onMessage(connection: Connection, message: ServerMessage): void {
-    if (connection !== this.#connection && connection !== this.#arriving) return;
+    if (connection !== this.#connection && connection !== this.#handshaking) return;
     if ("push" in message) return this.#onPush(message);
     // The server may reject a watch that was resent after a resume.
     if (!message.ok) this.#watches.get(message.id!)?.listener.end(new LockError(message.error));
-    if (this.requests.answered(message)) {
+    if (this.requests.onResponse(message)) {
       // Browsers throttle timers in hidden tabs, and the server does not ping an active client. Use each
       // response as a chance to renew.
       this.#lease?.renewIfDue();
       return this.#validity?.renewIfDue();
     }
     connection.close();
-    this.over(gone("the server sent a malformed response", "UNSUPPORTED"));
+    this.terminate(sessionEnded("the server sent a malformed response", "UNSUPPORTED"));
   }
 
   onBroken(connection: Connection, error: ConnectionError): void {
-    if (connection === this.#arriving) {
-      this.#arriving = undefined;
+    if (connection === this.#handshaking) {
+      this.#handshaking = undefined;
       return this.requests.fail(this.#helloId, error);
     }
     if (connection !== this.#connection) return;
     // Collect the worker's renewals now, because they are discarded with the connection.
-    this.#lease?.look();
-    this.#validity?.look();
-    this.locks.forEach((lock) => lock.look());
+    this.#lease?.syncRenewals();
+    this.#validity?.syncRenewals();
+    this.locks.forEach((lock) => lock.syncRenewals());
     this.#connection = undefined;
     this.wasSilent = connection.wasSilent;
     // Resuming is pointless after a protocol mismatch, or for an idle session on a draining server.
     const isDone = error.code === "UNSUPPORTED" || (this.isDraining && this.isIdle);
-    if (this.#identity === undefined || isDone) this.over(error);
+    if (this.#identity === undefined || isDone) this.terminate(error);
     else {
       // An in-flight release may already have succeeded. From now on, only a break proves that the lock was
       // lost first.
-      this.locks.forEach(({ earlierEnds }) => {
-        earlierEnds.delete("session");
-        earlierEnds.delete("store");
+      this.locks.forEach(({ lossesBeforeRelease }) => {
+        lossesBeforeRelease.delete("session");
+        lossesBeforeRelease.delete("store");
       });
       this.#options.events.onDetached(this, error);
     }
   }
 
   /** Sends the hello over a new connection. */
-  async #greet(openTransport: OpenTransport, fields: object, signal: AbortSignal): Promise<void> {
+  async #handshake(openTransport: OpenTransport, fields: object, signal: AbortSignal): Promise<void> {
     const accessKey = await currentAccessKey(this.#options.accessKey, signal);
     const connection = new Connection(this);
     this.#connections.add(connection);
@@ -332,22 +334,22 @@ export class Session implements ConnectionListener, LockSession {
       // If the connection has already failed, the hello would never get a response.
       if (connection.error !== undefined) throw connection.error;
       // Only one concurrent resume attempt may win, and the server honours the newest hello ([P-16]).
-      const isElsewhere = gone("it was resumed on another connection");
-      if (this.#connection !== undefined) throw isElsewhere;
-      this.#arriving?.close();
-      this.requests.fail(this.#helloId, isElsewhere);
-      this.#arriving = connection;
+      const supersededError = sessionEnded("it was resumed on another connection");
+      if (this.#connection !== undefined) throw supersededError;
+      this.#handshaking?.close();
+      this.requests.fail(this.#helloId, supersededError);
+      this.#handshaking = connection;
       // Register pending acquires before the hello, because a grant can immediately follow its response.
       if (connection.renewer) this.requests.announceTo(connection.renewer);
       const sentMs = this.clock.now();
       const hello = { version: PROTOCOL_VERSION, accessKey, ...fields };
-      const welcome = (answer: HelloAnswer) => this.#welcomed(connection, answer, sentMs);
-      const { id, answer } = this.requests.send("hello", hello, welcome, connection);
+      const onHello = (answer: HelloResponse) => this.#onHello(connection, answer, sentMs);
+      const { id, answer } = this.requests.send("hello", hello, onHello, connection);
       this.#helloId = helloId = id;
       await answer;
     } catch (error) {
       if (error instanceof LockError && !(error instanceof ConnectionError)) this.refusal = error;
-      if (this.#arriving === connection) this.#arriving = undefined;
+      if (this.#handshaking === connection) this.#handshaking = undefined;
       connection.close();
       await connection.ended;
       throw error;
@@ -357,20 +359,20 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /** Handles a successful hello response and makes `connection` the active connection. */
-  #welcomed(connection: Connection, hello: HelloAnswer, sentMs: number): void {
+  #onHello(connection: Connection, hello: HelloResponse, sentMs: number): void {
     const isNew = this.#hello === undefined;
-    this.#arriving = undefined;
+    this.#handshaking = undefined;
     this.refusal = undefined;
     this.#connection?.close();
     this.#connection = connection;
     this.#hello = hello;
-    this.#hearTime(hello);
+    this.#syncServerTime(hello);
     const { session, secret, grace, heartbeatMs, validFor } = hello;
     if (grace !== undefined) {
       // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
       // session lease handles this.
-      const beatMs = Math.min(heartbeatMs || Infinity, grace / SILENT_BEATS_MAX ** 2);
-      connection.watch(this.clock, beatMs, () => this.#showLife());
+      const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2);
+      connection.startHeartbeat(this.clock, beatMs, () => this.#sendHeartbeat());
     }
     if (isNew) {
       if (secret !== undefined) this.#identity = { session, secret };
@@ -384,34 +386,34 @@ export class Session implements ConnectionListener, LockSession {
         if (!this.locks.has(id) && !this.requests.has(id)) this.#cancel(id);
       }
       // Resend before reporting losses: a listener may send new requests, and ids must increase.
-      this.requests.repeat(waiting, held);
+      this.requests.resend(waiting, held);
       // Resubscribe, because a different or restarted daemon does not know the watches.
       for (const [id, { prefix }] of this.#watches) {
         connection.send(JSON.stringify({ id, op: "watch", prefix }));
       }
-      this.#proved(sentMs, validFor);
+      this.#extendLeases(sentMs, validFor);
       this.locks.onResumed(hello);
     }
     if (this.#lease !== undefined) this.renewer?.keep("session", this.#lease.renewedLifeMs!);
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
   }
 
-  #beginLeases({ grace, heartbeatMs, validFor }: HelloAnswer, sinceMs: number): void {
+  #beginLeases({ grace, heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
     const begin = (id: LeaseId, ttlMs: number | undefined, lose: (cause: unknown) => void) =>
       ttlMs === undefined ? undefined : new Lease({
         clock: this.clock,
         sinceMs,
         ttlMs,
         renews: true,
-        renew: () => this.prove(),
+        renew: () => this.ping(),
         warn: () => this.locks.forEach((lock) => lock.warn()),
         confirmedMs: () => this.renewer?.confirmedMs(id) ?? -Infinity,
         lose: (_reason, cause) => lose(cause),
       });
-    const lifeMs = grace ?? (heartbeatMs ? SILENT_BEATS_MAX * heartbeatMs : undefined);
+    const lifeMs = grace ?? (heartbeatMs ? MISSED_BEATS_MAX * heartbeatMs : undefined);
     this.#lease = begin("session", lifeMs, () => {
       const why = this.refusal?.message ?? `no response from the server for ${lifeMs} ms`;
-      this.#leave(gone(why), why);
+      this.#endLocally(sessionEnded(why), why);
     });
     this.#validity = begin("validity", validFor, (cause) => this.locks.forEach((lock) => lock.lapse(cause)));
   }
@@ -419,20 +421,20 @@ export class Session implements ConnectionListener, LockSession {
   /**
    * Extends both leases after a successful ping sent at `sentMs`. `validFor` is the server's guarantee in ms.
    */
-  #proved(sentMs: number, validFor: number = 0): void {
+  #extendLeases(sentMs: number, validFor: number = 0): void {
     this.#lease?.renewed(sentMs);
     // Backdate the renewal if `validFor` is shorter than the lease's original duration.
     this.#validity?.renewed(sentMs + validFor - this.#validity.renewedLifeMs!);
     this.validMs();
   }
 
-  #hearTime({ now }: Pick<HelloAnswer, "now">): void {
-    if (now !== undefined) this.#aheadMs = now - this.clock.now();
+  #syncServerTime({ now }: Pick<HelloResponse, "now">): void {
+    if (now !== undefined) this.#serverOffsetMs = now - this.clock.now();
   }
 
   /** Sends a ping and ignores errors, since the heartbeat monitor detects a missing response. */
-  #showLife(): void {
-    this.prove().catch(() => {});
+  #sendHeartbeat(): void {
+    this.ping().catch(() => {});
   }
 
   #onPush(push: Push): void {
@@ -443,24 +445,24 @@ export class Session implements ConnectionListener, LockSession {
         this.locks.onPush(push);
         break;
       case "ping":
-        this.#showLife();
+        this.#sendHeartbeat();
         break;
       case "event":
       case "resync":
-        this.#watches.get(push.watch)?.listener.tell(push);
+        this.#watches.get(push.watch)?.listener.onPush(push);
         break;
       case "draining":
         this.isDraining = true;
         this.#options.events.onDraining(this, push.closesIn);
         break;
       case "closing":
-        this.over(gone(`closed by the server: ${push.reason}`), push.reason);
+        this.terminate(sessionEnded(`closed by the server: ${push.reason}`), push.reason);
         break;
     }
   }
 }
 
-function gone(why: string, code: "SESSION_GONE" | "UNSUPPORTED" = "SESSION_GONE"): ConnectionError {
+function sessionEnded(why: string, code: "SESSION_GONE" | "UNSUPPORTED" = "SESSION_GONE"): ConnectionError {
   return new ConnectionError(sentence(`Session ended: ${why}`), { code });
 }
 
@@ -471,10 +473,10 @@ async function currentAccessKey(
 ): Promise<string | undefined> {
   // `toString` handles a `Buffer` from a key file that was read without an encoding.
   if (typeof accessKey !== "function") return accessKey?.toString().trim();
-  const asked = new Promise<string | undefined>((resolve) => resolve(accessKey())).catch((cause) => {
+  const pendingKey = new Promise<string | undefined>((resolve) => resolve(accessKey())).catch((cause) => {
     // Hide a distrilock error code, which would be mistaken for the server's response to the hello.
     throw isErrorCode(cause?.code) ? new Error(cause.message, { cause }) : cause;
   });
-  if (!await isSettledFirst(asked, signal)) throw signal.reason;
-  return (await asked)?.toString().trim();
+  if (!await isSettledFirst(pendingKey, signal)) throw signal.reason;
+  return (await pendingKey)?.toString().trim();
 }

@@ -120,8 +120,8 @@ export abstract class EventStream<T>
   protected values: T[] = [];
   #isEnded = false;
   #error: unknown;
-  #tellNews!: () => void;
-  #news = new Promise<void>((resolve) => this.#tellNews = resolve);
+  #notify!: () => void;
+  #changed = new Promise<void>((resolve) => this.#notify = resolve);
 
   /**
    * Resolves to the next event.
@@ -134,7 +134,7 @@ export abstract class EventStream<T>
       if (this.values.length > 0) return { value: this.values.shift()!, done: false };
       if (this.#error !== undefined) throw this.#error;
       if (this.#isEnded) return { value: undefined, done: true };
-      await this.#news;
+      await this.#changed;
     }
   }
 
@@ -143,7 +143,7 @@ export abstract class EventStream<T>
     this.values = [];
     if (!this.#isEnded) {
       this.end();
-      this.leave();
+      this.unsubscribe();
     }
     return Promise.resolve({ value: undefined, done: true });
   }
@@ -173,24 +173,24 @@ export abstract class EventStream<T>
   }
 
   /** @internal Unsubscribes from the event source. */
-  protected abstract leave(): void;
+  protected abstract unsubscribe(): void;
 
   #wake(): void {
-    this.#tellNews();
-    this.#news = new Promise((resolve) => this.#tellNews = resolve);
+    this.#notify();
+    this.#changed = new Promise((resolve) => this.#notify = resolve);
   }
 }
 
 /** Listens to a watch. */
 export interface WatchListener {
   /** Handles a lock event or a resync notice. */
-  tell(push: EventPush | ResyncPush): void;
+  onPush(push: EventPush | ResyncPush): void;
   /** Called when no more events will come. */
   end(error: LockError): void;
 }
 
 /** Starts a watch, and resolves to a function that stops it; rejected when the watch is refused. */
-export type BeginWatch = (prefix: string, listener: WatchListener) => Promise<() => void>;
+export type StartWatch = (prefix: string, listener: WatchListener) => Promise<() => void>;
 
 /**
  * Streams the events of all names that begin with a prefix, in the order in which they happened.
@@ -203,7 +203,7 @@ export type BeginWatch = (prefix: string, listener: WatchListener) => Promise<()
  * ```
  */
 export class Watch extends EventStream<WatchedEvent> {
-  readonly #begun: Promise<() => void>;
+  readonly #started: Promise<() => void>;
   readonly #unlisten: () => void;
 
   /**
@@ -213,13 +213,16 @@ export class Watch extends EventStream<WatchedEvent> {
   readonly ready: Promise<void>;
 
   /** @internal */
-  constructor(begin: BeginWatch, prefix: string, { signal }: WatchOptions = {}) {
+  constructor(begin: StartWatch, prefix: string, { signal }: WatchOptions = {}) {
     super();
     this.#unlisten = onAbort(signal, () => void this.return());
-    this.#begun = begin(prefix, { tell: (push) => this.#tell(push), end: (error) => this.#over(error) });
-    this.ready = this.#begun.then(() => {});
+    this.#started = begin(prefix, {
+      onPush: (push) => this.#onPush(push),
+      end: (error) => this.#fail(error),
+    });
+    this.ready = this.#started.then(() => {});
     // {@link next} reports the error, too.
-    this.ready.catch((error) => this.#over(error));
+    this.ready.catch((error) => this.#fail(error));
     if (signal?.aborted) void this.return();
   }
 
@@ -229,13 +232,13 @@ export class Watch extends EventStream<WatchedEvent> {
   }
 
   /** @internal */
-  protected override leave(): void {
+  protected override unsubscribe(): void {
     this.#unlisten();
     // Do not await, since the server may be unreachable. `ready` already reports startup errors.
-    this.#begun.then((stop) => stop(), () => {});
+    this.#started.then((stop) => stop(), () => {});
   }
 
-  #tell(push: EventPush | ResyncPush): void {
+  #onPush(push: EventPush | ResyncPush): void {
     const { length } = this.values;
     if (length > WATCH_EVENTS_MAX) return;
     // A full buffer ends with one resync event that stands for all dropped events.
@@ -244,9 +247,9 @@ export class Watch extends EventStream<WatchedEvent> {
     this.push({ event, name, party, ...(reason === undefined ? {} : { reason }) });
   }
 
-  #over(error: LockError): void {
+  #fail(error: LockError): void {
     this.end(error);
-    this.leave();
+    this.unsubscribe();
   }
 }
 
@@ -272,32 +275,32 @@ export class StatusStream extends EventStream<StatusEvent> {
   }
 
   /** @internal */
-  tell(event: StatusEvent): void {
+  emit(event: StatusEvent): void {
     if (this.values.length === STATUS_EVENTS_MAX) this.values.shift();
     this.push(event);
     if (event.type === "closed") this.end();
   }
 
   /** @internal */
-  protected override leave(): void {
+  protected override unsubscribe(): void {
     this.#streams.delete(this);
   }
 }
 
 /** Broadcasts connection events to all status streams of a client. */
-export class StatusBoard {
+export class StatusEmitter {
   readonly #streams = new Set<StatusStream>();
   #last: ClosedEvent | undefined;
 
   /** Opens a stream of future events. If the client is closed, the stream yields only the `closed` event. */
   open(): StatusStream {
     const stream = new StatusStream(this.#streams);
-    if (this.#last !== undefined) this.tell(this.#last);
+    if (this.#last !== undefined) this.emit(this.#last);
     return stream;
   }
 
-  tell(event: StatusEvent): void {
-    for (const stream of this.#streams) stream.tell(event);
+  emit(event: StatusEvent): void {
+    for (const stream of this.#streams) stream.emit(event);
     if (event.type !== "closed") return;
     this.#last = event;
     this.#streams.clear();

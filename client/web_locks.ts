@@ -25,16 +25,16 @@ import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import type { Party } from "./protocol/messages.ts";
 import type { Mode } from "./protocol/modes.ts";
-import { lockNameFault, lockNameOf, textOf } from "./protocol/names.ts";
+import { escapeLockName, lockNameFault, unescapeLockName } from "./protocol/names.ts";
 
 /** The modes of the Web Locks API. */
 export type WebLockMode = "exclusive" | "shared";
 
 /** Non-standard options for metadata and expiry. */
-type MoreOptions = Pick<AcquireOptions, "reason" | "labels" | "ttl" | "maxHold">;
+type ExtraOptions = Pick<AcquireOptions, "reason" | "labels" | "ttl" | "maxHold">;
 
 /** The standard request options, plus `reason`, `labels`, `ttl` and `maxHold` from `Client.acquire`. */
-export interface WebLockOptions extends MoreOptions {
+export interface WebLockOptions extends ExtraOptions {
   /** Default `exclusive`. */
   readonly mode?: WebLockMode | undefined;
   /** If true and the lock is busy, calls the callback with null instead of waiting. */
@@ -122,7 +122,7 @@ const MODES = { exclusive: "EX", shared: "PR" } as const satisfies Record<WebLoc
  * Maps distrilock modes to Web Locks modes for `query()`. A mode that blocks shared locks counts as
  * exclusive. NL blocks nothing and is omitted.
  */
-const SHOWN_AS: Readonly<Record<Mode, WebLockMode | undefined>> = {
+const WEB_MODES: Readonly<Record<Mode, WebLockMode | undefined>> = {
   NL: undefined,
   CR: "shared",
   PR: "shared",
@@ -196,11 +196,11 @@ export class WebLocks {
   async query(): Promise<WebLockSnapshot> {
     const { held, pending } = await this.#client.query(this.#prefix);
     const converting = held.flatMap((party) =>
-      party.convertingTo === undefined ? [] : this.#shown(party, party.convertingTo)
+      party.convertingTo === undefined ? [] : this.#toInfo(party, party.convertingTo)
     );
     return {
-      held: held.flatMap((party) => this.#shown(party, party.mode)),
-      pending: [...converting, ...pending.flatMap((party) => this.#shown(party, party.mode))],
+      held: held.flatMap((party) => this.#toInfo(party, party.mode)),
+      pending: [...converting, ...pending.flatMap((party) => this.#toInfo(party, party.mode))],
     };
   }
 
@@ -209,16 +209,16 @@ export class WebLocks {
   }
 
   /** Converts a holder or waiter to a `query()` entry. Returns an empty array for NL. */
-  #shown({ name: lockName, ...party }: NamedParty, mode: Mode): WebLockInfo[] {
-    const shown = SHOWN_AS[mode];
+  #toInfo({ name: lockName, ...party }: NamedParty, mode: Mode): WebLockInfo[] {
+    const shown = WEB_MODES[mode];
     if (shown === undefined) return [];
     const rest = lockName.slice(this.#prefix.length);
-    return [{ name: textOf(rest) ?? rest, mode: shown, clientId: party.session, lockName, party }];
+    return [{ name: unescapeLockName(rest) ?? rest, mode: shown, clientId: party.session, lockName, party }];
   }
 
   #acquire(request: WebLockRequest<unknown>, stealMs: number): Promise<Lock | null> {
     const { name, mode, ifAvailable, steal, signal, more } = request;
-    const lockName = this.#prefix + lockNameOf(name);
+    const lockName = this.#prefix + escapeLockName(name);
     const fault = lockNameFault(lockName);
     if (fault !== undefined) throw notSupported(`"${lockName}"`, fault);
     const queue = this.#behindSteal.get(lockName);
@@ -286,7 +286,7 @@ interface WebLockRequest<C> extends NameAndMode {
   readonly ifAvailable: boolean;
   readonly steal: boolean;
   readonly signal: AbortSignal | undefined;
-  readonly more: MoreOptions;
+  readonly more: ExtraOptions;
   readonly callback: C;
 }
 
@@ -295,27 +295,27 @@ interface WebLockRequest<C> extends NameAndMode {
  * (`TypeError`), then option rules (`NotSupportedError`). The acquire checks for an aborted signal last.
  */
 function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
-  if (args.length < 2) throw wrong(`expected at least 2 arguments, got ${args.length}`);
+  if (args.length < 2) throw invalidRequest(`expected at least 2 arguments, got ${args.length}`);
   // Web IDL converts arguments in order and options alphabetically. A symbol throws here, as required.
   const name = `${args[0]}`;
   const given = args.length === 2 ? undefined : args[1];
   const isObject = typeof given === "object" || typeof given === "function";
-  if (given !== undefined && !isObject) throw wrong("the options are not an object");
+  if (given !== undefined && !isObject) throw invalidRequest("the options are not an object");
   const options = (given ?? {}) as Readonly<Record<string, unknown>>;
   const ifAvailable = Boolean(options.ifAvailable);
   const { mode: modeGiven } = options;
   const mode = modeGiven === undefined ? "exclusive" : `${modeGiven}`;
   if (mode !== "exclusive" && mode !== "shared") {
-    throw wrong(`mode must be "exclusive" or "shared", got "${mode}"`);
+    throw invalidRequest(`mode must be "exclusive" or "shared", got "${mode}"`);
   }
   const { signal } = options;
   if (signal !== undefined && !(signal instanceof AbortSignal)) {
-    throw wrong("the signal is not an AbortSignal");
+    throw invalidRequest("the signal is not an AbortSignal");
   }
   const steal = Boolean(options.steal);
   const { reason, labels, ttl, maxHold } = options as WebLockOptions;
   const callback = args.length === 2 ? args[1] : args[2];
-  if (typeof callback !== "function") throw wrong("the callback is not a function");
+  if (typeof callback !== "function") throw invalidRequest("the callback is not a function");
   const fault = name.startsWith("-")
     ? "names must not start with a hyphen"
     : steal && ifAvailable
@@ -330,7 +330,7 @@ function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
   return { name, mode, ifAvailable, steal, signal, more, callback: callback as C };
 }
 
-function wrong(why: string): TypeError {
+function invalidRequest(why: string): TypeError {
   return new TypeError(`Invalid lock request: ${why}.`);
 }
 
@@ -348,8 +348,8 @@ function domException(name: string, message: string, cause?: unknown): DOMExcept
 }
 
 /** Bounds of the polling interval for holders that block a steal. */
-const LOOK_MS_MIN = 5;
-const LOOK_MS_MAX = 200;
+const POLL_MS_MIN = 5;
+const POLL_MS_MAX = 200;
 
 /**
  * Takes an exclusive lock from its holders on this daemon, ahead of all waiters.
@@ -362,7 +362,7 @@ const LOOK_MS_MAX = 200;
  * has not responded 2 s later.
  * @throws {LockError} if the server rejects a step, for example with `DENIED` without the `break` permission.
  */
-async function stealLock(client: Client, name: string, waitMs: number, more: MoreOptions): Promise<Lock> {
+async function stealLock(client: Client, name: string, waitMs: number, more: ExtraOptions): Promise<Lock> {
   const untilMs = RUNTIME_CLOCK.now() + waitMs;
   const lock = await client.acquire(name, { ...more, mode: "NL", wait: waitMs });
   const attempt = new AbortController();
@@ -383,7 +383,7 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Mor
 
 /** Repeatedly breaks all other holders of `lock.name` until `signal` aborts. */
 async function breakOthers(client: Client, lock: Lock, signal: AbortSignal): Promise<void> {
-  for (let lookMs = LOOK_MS_MIN; !signal.aborted; lookMs = Math.min(2 * lookMs, LOOK_MS_MAX)) {
+  for (let pollMs = POLL_MS_MIN; !signal.aborted; pollMs = Math.min(2 * pollMs, POLL_MS_MAX)) {
     const { held, outsideHolder } = await client.who(lock.name);
     const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
     // A holder whose daemon has exited, and which has not resumed its session, can be broken from here.
@@ -392,7 +392,7 @@ async function breakOthers(client: Client, lock: Lock, signal: AbortSignal): Pro
     for (const token of new Set(others.map(({ token }) => token))) {
       if (token !== undefined && !signal.aborted) await breakToken(client, lock.name, token);
     }
-    await pause(RUNTIME_CLOCK, lookMs, signal);
+    await pause(RUNTIME_CLOCK, pollMs, signal);
   }
 }
 

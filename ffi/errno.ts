@@ -135,6 +135,6 @@ export function lockRefused(errno: number): boolean {
  * `/sys/devices/system/cpu/online` on a second thread's first allocation and some machines lack that file.
  * Waiting for another thread can leave EAGAIN from futex(2).
  */
-export function isToRepeat(failure: number, isFirst: boolean, stray: number = ERRNO.ENOENT): boolean {
+export function shouldRetry(failure: number, isFirst: boolean, stray: number = ERRNO.ENOENT): boolean {
   return failure === -ERRNO.EINTR || (failure === -stray && isFirst);
 }

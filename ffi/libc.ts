@@ -25,7 +25,7 @@
  */
 import { assert } from "../server/runtime/assert.ts";
 import type { OutputCalls } from "../server/runtime/log.ts";
-import { ERRNO, errnoClass, isToRepeat } from "./errno.ts";
+import { ERRNO, errnoClass, shouldRetry } from "./errno.ts";
 import {
   type FileCalls,
   type FileStatus,
@@ -152,7 +152,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   readonly #errnoAt: Deno.PointerValue;
   readonly #errno = new Int32Array(1);
   readonly #time = new Uint32Array(4);
-  #ahead: ReturnType<typeof readAhead> | undefined;
+  #clockOffsets: ReturnType<typeof readClockOffsets> | undefined;
   readonly #flock = new Int32Array(FLOCK_WORDS);
   readonly #unlockAll = new Int32Array(FLOCK_WORDS);
   readonly #statx = new Uint32Array(STATX_WORDS);
@@ -165,7 +165,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     this.#library = library;
     this.#call = library.symbols;
     this.#errnoAt = library.symbols.__errno_location();
-    describeLock(this.#unlockAll, LOCK_UNLOCK, 0, LOCK_TO_END);
+    encodeFlock(this.#unlockAll, LOCK_UNLOCK, 0, LOCK_TO_END);
   }
 
   /**
@@ -198,13 +198,13 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   tryLock(fd: number, type: LockType, start: number, length: number): number {
-    describeLock(this.#flock, type, start, length);
-    return this.#repeated(() => this.#call.fcntl(fd, F_OFD_SETLK, this.#flock));
+    encodeFlock(this.#flock, type, start, length);
+    return this.#retrying(() => this.#call.fcntl(fd, F_OFD_SETLK, this.#flock));
   }
 
   conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number {
-    const failure = this.#repeated(() => {
-      describeLock(this.#flock, type, start, length);
+    const failure = this.#retrying(() => {
+      encodeFlock(this.#flock, type, start, length);
       return this.#call.fcntl(fd, F_OFD_GETLK, this.#flock);
     });
     return failure < 0 ? failure : (this.#flock[0] as number) & 0xffff;
@@ -221,25 +221,25 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {
     assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a non-negative safe integer");
-    return this.#repeated(() => this.#call.pread(fd, into, BigInt(into.length), BigInt(offset)));
+    return this.#retrying(() => this.#call.pread(fd, into, BigInt(into.length), BigInt(offset)));
   }
 
   write(fd: number, from: Uint8Array<ArrayBuffer>, offset: number): number {
     assert(Number.isSafeInteger(offset) && offset >= 0, "an offset is a non-negative safe integer");
-    return this.#repeated(() => this.#call.pwrite(fd, from, BigInt(from.length), BigInt(offset)));
+    return this.#retrying(() => this.#call.pwrite(fd, from, BigInt(from.length), BigInt(offset)));
   }
 
   sync(fd: number): number {
-    return this.#repeated(() => this.#call.fsync(fd));
+    return this.#retrying(() => this.#call.fsync(fd));
   }
 
   links(fd: number): number {
-    const failure = this.#describeFile(fd, STATX_LINKS);
+    const failure = this.#statFile(fd, STATX_LINKS);
     return failure < 0 ? failure : this.#statx[4] as number;
   }
 
   status(fd: number, into: FileStatus): number {
-    const failure = this.#describeFile(fd, STATX_STATUS);
+    const failure = this.#statFile(fd, STATX_STATUS);
     if (failure < 0) return failure;
     const words = this.#statx;
     into.links = words[4] as number;
@@ -260,10 +260,10 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     const identity = () => `${this.#statx.subarray(8, 10)} ${this.#statx.subarray(34, 36)}`;
     // Refresh the directory's attributes first. The kernel trusts cached entries until it sees them change.
     let failure =
-      this.#describePath(path.slice(0, path.lastIndexOf("/") + 1), STATX_LINKS, AT_STATX_FORCE_SYNC) ||
-      this.#describePath(path, STATX_INODE);
+      this.#statPath(path.slice(0, path.lastIndexOf("/") + 1), STATX_LINKS, AT_STATX_FORCE_SYNC) ||
+      this.#statPath(path, STATX_INODE);
     const named = identity();
-    failure ||= this.#describeFile(fd, STATX_INODE);
+    failure ||= this.#statFile(fd, STATX_INODE);
     if (failure < 0) return errnoClass(-failure) === "gone" ? 0 : failure;
     return Number(identity() === named);
   }
@@ -273,7 +273,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    * clock.
    */
   changedMs(fd: number): number {
-    const failure = this.#describeFile(fd, STATX_CHANGED);
+    const failure = this.#statFile(fd, STATX_CHANGED);
     return failure < 0 ? failure : milliseconds(this.#statx.subarray(28, 31));
   }
 
@@ -297,11 +297,11 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   close(fd: number): number {
     // Fails for files that cannot have locks, which is harmless.
     this.#call.fcntl(fd, F_OFD_SETLK, this.#unlockAll);
-    return this.#answer(this.#call.close(fd));
+    return this.#resultOrErrno(this.#call.close(fd));
   }
 
   unlink(path: string): number {
-    return this.#setPath(path) ? this.#answer(this.#call.unlink(this.#path)) : -ERRNO.ENAMETOOLONG;
+    return this.#setPath(path) ? this.#resultOrErrno(this.#call.unlink(this.#path)) : -ERRNO.ENAMETOOLONG;
   }
 
   /** Creates a directory, with the owner and group of its parent. Returns 0, or a negative error number. */
@@ -311,7 +311,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     const fd = this.openForReading(path);
     if (fd < 0) return fd;
     const owner = this.#ownerOf(`${path}/..`);
-    if (owner) this.#give(fd, owner, DIRECTORY_MODE);
+    if (owner) this.#setOwner(fd, owner, DIRECTORY_MODE);
     return this.close(fd);
   }
 
@@ -339,20 +339,20 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   /** Returns the properties of the file system of an open file or directory, or a negative error number. */
   fileSystem(fd: number): FileSystem | number {
     const words = new BigUint64Array(STATFS_WORDS);
-    const failure = this.#repeated(() => this.#call.fstatfs(fd, words));
+    const failure = this.#retrying(() => this.#call.fstatfs(fd, words));
     return failure < 0 ? failure : readStatfs(words);
   }
 
   /** Reads a soft and hard resource limit with getrlimit(2). */
   readLimit(resource: number, into: BigUint64Array<ArrayBuffer>): number {
     assert(into.length === 2, "a limit is a soft and a hard number");
-    return this.#answer(this.#call.getrlimit(resource, into));
+    return this.#resultOrErrno(this.#call.getrlimit(resource, into));
   }
 
   /** Sets a soft and hard resource limit with setrlimit(2). */
   writeLimit(resource: number, from: BigUint64Array<ArrayBuffer>): number {
     assert(from.length === 2, "a limit is a soft and a hard number");
-    return this.#answer(this.#call.setrlimit(resource, from));
+    return this.#resultOrErrno(this.#call.setrlimit(resource, from));
   }
 
   /**
@@ -361,22 +361,22 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    */
   bootMs(): number {
     assert(this.#call.clock_gettime(CLOCK_BOOTTIME, this.#time) === 0, "the kernel has that clock");
-    return milliseconds(this.#time) - this.#aheadMs.boottime;
+    return milliseconds(this.#time) - this.#clockOffsetsMs.boottime;
   }
 
   /** Like {@link bootMs}, but excludes suspend, as `performance.now()` does. */
   monotonicMs(): number {
     assert(this.#call.clock_gettime(CLOCK_MONOTONIC, this.#time) === 0, "the kernel has that clock");
-    return milliseconds(this.#time) - this.#aheadMs.monotonic;
+    return milliseconds(this.#time) - this.#clockOffsetsMs.monotonic;
   }
 
-  get #aheadMs(): ReturnType<typeof readAhead> {
-    return this.#ahead ??= readAhead(this);
+  get #clockOffsetsMs(): ReturnType<typeof readClockOffsets> {
+    return this.#clockOffsets ??= readClockOffsets(this);
   }
 
   isWritable(fd: number, waitMs: number): boolean {
     // A `struct pollfd`. A failure counts as writable, like a closed pipe: the write reports it.
-    return this.#repeated(() => this.#call.poll(Int32Array.of(fd, POLLOUT), 1n, Math.ceil(waitMs))) !== 0;
+    return this.#retrying(() => this.#call.poll(Int32Array.of(fd, POLLOUT), 1n, Math.ceil(waitMs))) !== 0;
   }
 
   /**
@@ -385,9 +385,9 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    */
   writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number {
     this.#setPath(`/proc/self/fd/${fd}`);
-    const own = this.#answer(this.#call.open(this.#path, OPEN_ALWAYS | O_RDWR, 0));
+    const own = this.#resultOrErrno(this.#call.open(this.#path, OPEN_ALWAYS | O_RDWR, 0));
     if (own < 0) return own;
-    const written = this.#answer(this.#call.write(own, from, BigInt(from.length)));
+    const written = this.#resultOrErrno(this.#call.write(own, from, BigInt(from.length)));
     this.close(own);
     return written === -ERRNO.EAGAIN ? 0 : written;
   }
@@ -395,7 +395,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   /** Sends a signal to a process. `Deno.kill` would require unrestricted `--allow-run`. */
   kill(pid: number, signal: number): number {
     assert(pid > 0, "the pid is positive, so it is not a process group");
-    return this.#answer(this.#call.kill(pid, signal));
+    return this.#resultOrErrno(this.#call.kill(pid, signal));
   }
 
   /**
@@ -417,7 +417,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    * the kernel's default). `bufferBytes` roughly caps the kernel buffer in each direction. Deno does not
    * expose descriptors, so this uses the first socket bound to `port`. Returns whether it succeeded.
    */
-  tuneSocket(port: number, deafMs: number, bufferBytes?: number): boolean {
+  tuneSocket(port: number, userTimeoutMs: number, bufferBytes?: number): boolean {
     const address = new Uint8Array(ADDRESS_BYTES);
     const view = new DataView(address.buffer);
     for (let fd = 0; fd < SOCKET_FD_MAX; fd++) {
@@ -426,7 +426,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
       if (![AF_INET, AF_INET6].includes(view.getUint16(0, true))) continue;
       const more = [
         [IPPROTO_TCP, TCP_NODELAY, 1],
-        [IPPROTO_TCP, TCP_USER_TIMEOUT, deafMs],
+        [IPPROTO_TCP, TCP_USER_TIMEOUT, userTimeoutMs],
         // The kernel doubles these (socket(7)).
         ...bufferBytes
           ? [SO_SNDBUF, SO_RCVBUF].map((name) => [SOL_SOCKET, name, bufferBytes / 2] as const)
@@ -440,16 +440,16 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /** Makes a call, retrying on EINTR. Returns its result or a negative errno. */
-  #repeated(call: () => number): number {
+  #retrying(call: () => number): number {
     for (let isFirst = true;; isFirst = false) {
       const result = call();
       if (result !== -1) return result;
       const failure = this.#failure();
-      if (!isToRepeat(failure, isFirst)) return failure;
+      if (!shouldRetry(failure, isFirst)) return failure;
     }
   }
 
-  #answer(result: number): number {
+  #resultOrErrno(result: number): number {
     return result === -1 ? this.#failure() : result;
   }
 
@@ -465,7 +465,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    * Calls statx(2) on a descriptor. Fails unless the file system provides all requested fields, because a
    * missing link count would read as 0, meaning unlinked.
    */
-  #describeFile(fd: number, mask: number): number {
+  #statFile(fd: number, mask: number): number {
     if (this.#call.statx(fd, NO_PATH, AT_EMPTY_PATH, mask, this.#statx) === -1) return this.#failure();
     return ((this.#statx[0] as number) & mask) === mask ? 0 : -ERRNO.EOPNOTSUPP;
   }
@@ -485,8 +485,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     if (!this.#setPath(path)) return -ERRNO.ENAMETOOLONG;
     const all = OPEN_ALWAYS | this.#platform.openNoFollow | flags;
     for (let isFirst = true;; isFirst = false) {
-      const fd = this.#answer(this.#call.open(this.#path, all, FILE_MODE));
-      if (!isToRepeat(fd, isFirst, ERRNO.EAGAIN)) return fd;
+      const fd = this.#resultOrErrno(this.#call.open(this.#path, all, FILE_MODE));
+      if (!shouldRetry(fd, isFirst, ERRNO.EAGAIN)) return fd;
     }
   }
 
@@ -509,30 +509,30 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   #create(path: string, flags: number): number {
     const directory = path.slice(0, path.lastIndexOf("/") + 1);
     const owner = this.#ownerOf(directory);
-    const isGiven = owner && (owner.isForGroup || owner.user !== this.#call.geteuid());
-    if (!isGiven) return this.#open(path, flags);
-    const unnamed = `${directory}.new-${Math.random().toString(36).slice(2)}`;
-    const fd = this.#open(unnamed, flags);
+    const changesOwner = owner && (owner.isForGroup || owner.user !== this.#call.geteuid());
+    if (!changesOwner) return this.#open(path, flags);
+    const tempPath = `${directory}.new-${Math.random().toString(36).slice(2)}`;
+    const fd = this.#open(tempPath, flags);
     if (fd < 0) return fd;
-    this.#give(fd, owner, FILE_MODE);
-    this.#setPath(unnamed);
+    this.#setOwner(fd, owner, FILE_MODE);
+    this.#setPath(tempPath);
     const failure = this.#setPath(path, this.#newPath)
-      ? this.#answer(this.#call.link(this.#path, this.#newPath))
+      ? this.#resultOrErrno(this.#call.link(this.#path, this.#newPath))
       : -ERRNO.ENAMETOOLONG;
-    this.unlink(unnamed);
+    this.unlink(tempPath);
     if (failure === 0) return fd;
     this.close(fd);
     // The file system has no hard links.
     return failure === -ERRNO.EPERM || failure === -ERRNO.EOPNOTSUPP ? this.#open(path, flags) : failure;
   }
 
-  #describePath(path: string, mask: number, flags = 0): number {
+  #statPath(path: string, mask: number, flags = 0): number {
     if (!this.#setPath(path || ".")) return -ERRNO.ENAMETOOLONG;
-    return this.#answer(this.#call.statx(AT_FDCWD, this.#path, flags, mask, this.#statx));
+    return this.#resultOrErrno(this.#call.statx(AT_FDCWD, this.#path, flags, mask, this.#statx));
   }
 
   #ownerOf(directory: string): Owner | undefined {
-    if (this.#describePath(directory, STATX_OWNER) < 0) return undefined;
+    if (this.#statPath(directory, STATX_OWNER) < 0) return undefined;
     const [user = 0, group = 0, mode = 0] = this.#statx.subarray(5, 8);
     // A public directory such as /tmp is group-writable, but not meant to be shared with its group.
     const isPublic = (mode & (S_ISGID | S_ISVTX | S_IWOTH)) === (S_ISVTX | S_IWOTH);
@@ -540,10 +540,10 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   /** Changes the owner and group of a new file, if this user may: only root can change the owner. */
-  #give(fd: number, { user, group, isForGroup, inherited }: Owner, ownerMode: number): void {
-    const isGiven = this.#call.fchown(fd, user, group) !== -1 ||
+  #setOwner(fd: number, { user, group, isForGroup, inherited }: Owner, ownerMode: number): void {
+    const changesOwner = this.#call.fchown(fd, user, group) !== -1 ||
       (isForGroup && this.#call.fchown(fd, SAME_USER, group) !== -1);
-    if (!isGiven || !isForGroup) return;
+    if (!changesOwner || !isForGroup) return;
     const isDirectory = ownerMode === DIRECTORY_MODE;
     this.#call.fchmod(fd, ownerMode | ownerMode >> 3 | (isDirectory ? inherited : 0));
   }
@@ -563,7 +563,7 @@ interface Owner {
  * Writes a `struct flock` for the bytes `[start, start + length)`; length 0 = to infinity. Its 32-bit words:
  * type and whence (16 bits each), padding, start (2), length (2), process id, padding.
  */
-function describeLock(words: Int32Array, type: LockType, start: number, length: number): void {
+function encodeFlock(words: Int32Array, type: LockType, start: number, length: number): void {
   assert(Number.isSafeInteger(start) && start >= 0, "a lock starts at a non-negative safe integer");
   assert(Number.isSafeInteger(length) && length >= 0, "the length of a lock is a non-negative safe integer");
   words[0] = type;
@@ -664,7 +664,7 @@ export function libcCandidates(arch: string): readonly string[] {
 export type KernelTextCalls = Pick<Libc, "openForReading" | "read" | "close">;
 
 /** Returns this process's clock offsets from the host, in milliseconds. See time_namespaces(7). */
-function readAhead(libc: KernelTextCalls): { readonly boottime: number; readonly monotonic: number } {
+function readClockOffsets(libc: KernelTextCalls): { readonly boottime: number; readonly monotonic: number } {
   const text = readKernelText(libc, "/proc/self/timens_offsets") ?? "";
   const aheadMs = (clock: string) => {
     const [, seconds = 0, nanoseconds = 0] = new RegExp(`^${clock} +(-?\\d+) +(\\d+)$`, "m").exec(text) ?? [];
@@ -759,8 +759,8 @@ export function descriptorLimit(libc: LimitCalls): { readonly soft: number; read
 export function raiseDescriptorLimit(libc: LimitCalls): number {
   const { soft, hard } = descriptorLimit(libc);
   if (soft === hard) return soft;
-  const wanted = hard === Infinity ? 2n ** 64n - 1n : BigInt(hard);
-  return libc.writeLimit(RESOURCE_DESCRIPTORS, BigUint64Array.of(wanted, wanted)) < 0 ? soft : hard;
+  const target = hard === Infinity ? 2n ** 64n - 1n : BigInt(hard);
+  return libc.writeLimit(RESOURCE_DESCRIPTORS, BigUint64Array.of(target, target)) < 0 ? soft : hard;
 }
 
 const SOL_SOCKET = 1;

@@ -18,14 +18,14 @@ import { dirname } from "node:path";
 import process from "node:process";
 import { getHeapStatistics } from "node:v8";
 import type { Fault } from "../client/protocol/codes.ts";
-import { SILENT_BEATS_MAX } from "../client/protocol/limits.ts";
+import { MISSED_BEATS_MAX } from "../client/protocol/limits.ts";
 import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { assert } from "./runtime/assert.ts";
-import { type Clock, epochMsOf, SYSTEM_CLOCK, TurnClock } from "./runtime/clock.ts";
+import { BatchClock, type Clock, epochMsOf, SYSTEM_CLOCK } from "./runtime/clock.ts";
 import { Timers } from "./runtime/deadlines.ts";
 import {
   defaultConnectionsMax,
@@ -37,36 +37,36 @@ import {
   planLocks,
 } from "./runtime/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
-import { randomText } from "./runtime/random_text.ts";
-import { orSay } from "./runtime/system_error.ts";
+import { randomString } from "./runtime/random_string.ts";
+import { withErrorContext } from "./runtime/system_error.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
-import type { Dialects } from "./api/conversation.ts";
-import { LegacyConversation } from "./api/compat/original.ts";
-import { NativeConversation } from "./api/native.ts";
-import { TextConversation } from "./api/compat/godistlock.ts";
-import { admitDirectory } from "./store/doctor/directory.ts";
-import type { Answerer } from "./api/rest/request.ts";
+import type { Protocols } from "./api/protocol_handler.ts";
+import { LegacyHandler } from "./api/compat/original.ts";
+import { NativeHandler } from "./api/native.ts";
+import { TextHandler } from "./api/compat/godistlock.ts";
+import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
+import type { RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
-import type { HttpParts, OperationParts } from "./api/rest/context.ts";
+import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, History } from "./observe/history.ts";
-import { type MetricSources, type ProcessFigures, renderMetrics } from "./observe/metrics.ts";
+import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
-import { CountedCalls, LockTally, StoreTally } from "./observe/tallies.ts";
+import { CountedCalls, LockCounters, StoreCounters } from "./observe/counters.ts";
 import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
 import { Administration } from "./session/administration.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
-import { ENDED } from "./store/directory/journal.ts";
+import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
-import { clientLimits, lookAtNfs, openStore } from "./store/directory/open_store.ts";
+import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
 import { secretOf } from "./store/directory/saved_sessions.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { Store, StoreEffect } from "./store/store.ts";
-import { joinInProcess } from "./net/in_process.ts";
+import { connectInProcess } from "./net/in_process.ts";
 import { Connections } from "./net/connections.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
 import { SOCKET_BUFFER_BYTES } from "./net/socket.ts";
@@ -76,13 +76,13 @@ import { Scheduler } from "./runtime/scheduler.ts";
 /** Longest delay of the daemon's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;
 /** How long shutdown waits for peers to disconnect and for the store to finish pending work. */
-const FAREWELL_MS = 2_000;
+const STOP_TIMEOUT_MS = 2_000;
 /** Long enough for random session ids to be unique across all daemons. */
 const SESSION_ID_BYTES = 12;
 /** Long enough for session secrets to be unguessable. */
 const SECRET_BYTES = 16;
 /** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
-const WORD_BYTES = 12;
+const STREAM_ID_BYTES = 12;
 const KEY_SECRET_BYTES = 32;
 
 /** A daemon's injected dependencies. */
@@ -91,7 +91,7 @@ export interface DaemonOptions {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   /** Additional session observers, such as tracing. Metrics are always collected. */
-  readonly onlookers?: readonly Observer[] | undefined;
+  readonly extraObservers?: readonly Observer[] | undefined;
   readonly clock?: Clock;
   /**
    * Called on an internal error or a disk failure. The callback should exit the process without returning, so
@@ -101,7 +101,7 @@ export interface DaemonOptions {
   /** Opens the etcd store. Injected so that programs that embed the daemon do not load gRPC. */
   readonly openEtcdStore?: typeof openEtcdStore;
   /** Creates the HTTP routes, and is injected for the same reason. Without it, only WebSockets are served. */
-  readonly createApp?: (parts: HttpParts) => Pick<HttpApp, "answer">;
+  readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "answer">;
 }
 
 /** A running daemon. */
@@ -114,17 +114,17 @@ export class Daemon {
   readonly #resources: DisposableStack;
   readonly #connections: Connections;
   readonly #ports: Ports;
-  readonly #dialects: Dialects;
+  readonly #protocols: Protocols;
   readonly #poll = new IoPoll();
   readonly #reloads = new Reloads();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
   /** Whether the timer is suspended until the event loop has polled for I/O. */
-  #isResting = false;
-  #isWoken = false;
+  #isAwaitingPoll = false;
+  #isWakeScheduled = false;
   #drained: { readonly promise: Promise<void>; resolve(): void } | undefined;
   #stopped: Promise<void> | undefined;
-  readonly #gone = Promise.withResolvers<void>();
+  readonly #stopCompleted = Promise.withResolvers<void>();
 
   private constructor(
     config: Config,
@@ -155,7 +155,7 @@ export class Daemon {
       onBroken,
     });
     const administration = this.#administration(config);
-    this.#dialects = makeDialects(opened, administration);
+    this.#protocols = createProtocols(opened, administration);
     const app = options.createApp?.({
       sessions,
       administration,
@@ -166,18 +166,18 @@ export class Daemon {
       limits,
       log: throttled,
       batch: (work) => this.#connections.batch(work),
-      operation: this.#operation(),
+      monitoring: this.#monitoring(),
       apiKey: config.apiKey,
-      newWord: () => randomText(WORD_BYTES),
+      newStreamId: () => randomString(STREAM_ID_BYTES),
       keySecret: store.savesSessions
         ? secretOf(store.guarantee === "nfs" ? new DirectFiles(opened.libc) : opened.libc, config.directory)
         : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES)),
     });
     this.#ports = new Ports(config, {
       connections: this.#connections,
-      dialects: this.#dialects,
+      protocols: this.#protocols,
       gate: sessions.gate,
-      answer: app?.answer ?? NOT_FOUND,
+      answer: app?.handle ?? NOT_FOUND,
     });
     this.#addReloads(config);
   }
@@ -205,9 +205,9 @@ export class Daemon {
       const { heartbeatMs } = opened.limits;
       // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
       // client may stall indefinitely.
-      const deafMs = heartbeatMs && Math.max(60_000, SILENT_BEATS_MAX * heartbeatMs);
+      const peerTimeoutMs = heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * heartbeatMs);
       const ports = started.#ports.numbers;
-      for (const port of ports) opened.libc.tuneSocket(port, deafMs, SOCKET_BUFFER_BYTES);
+      for (const port of ports) opened.libc.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES);
       if (ports.length > 0) {
         await started.#poll.open().catch((error) => options.log.warn("daemon.io_poll_failed", { error }));
       }
@@ -221,7 +221,7 @@ export class Daemon {
 
   /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
   join(events: TransportEvents): Transport {
-    return joinInProcess(this.#connections, this.#dialects.native, events);
+    return connectInProcess(this.#connections, this.#protocols.native, events);
   }
 
   /** The reload function of each component, by name. On failure it throws and keeps the previous state. */
@@ -245,7 +245,7 @@ export class Daemon {
       this.#drained = Promise.withResolvers<void>();
       const timer = setTimeout(this.#drained.resolve, drainTimeoutMs);
       this.#connections.batch(() => sessions.drain(drainTimeoutMs, isFinal));
-      const ending = [...sessions.all()].filter((session) => !sessions.staysToTheEnd(session));
+      const ending = [...sessions.all()].filter((session) => !sessions.survivesDrain(session));
       const locks = ending.reduce((sum, { id }) => sum + store.countsOf(id).locks, 0);
       this.#log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
       await this.#drained.promise;
@@ -259,7 +259,7 @@ export class Daemon {
 
   /** Resolves when the daemon has stopped, for any reason. */
   get stopped(): Promise<void> {
-    return this.#gone.promise;
+    return this.#stopCompleted.promise;
   }
 
   /** Stops without draining: closes every session and frees all resources. Idempotent. */
@@ -271,36 +271,36 @@ export class Daemon {
     const { sessions, store } = this.#opened;
     this.#log.info("daemon.stopping", { sessions: sessions.size, locks: store.lockCount });
     const empty = this.#connections.close();
-    this.#connections.batch(() => sessions.hangUp("connected"));
-    let patience: ReturnType<typeof setTimeout> | undefined;
-    const late = new Promise<void>((resolve) => patience = setTimeout(resolve, FAREWELL_MS));
+    this.#connections.batch(() => sessions.disconnect("connected"));
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    const timedOut = new Promise<void>((resolve) => timer = setTimeout(resolve, STOP_TIMEOUT_MS));
     let isSettled = !store.settled;
     const settled = store.settled?.().then(() => isSettled = true);
-    await Promise.race([Promise.all([empty, this.#ports.settled(), settled]), late]);
-    clearTimeout(patience);
-    if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: FAREWELL_MS });
+    await Promise.race([Promise.all([empty, this.#ports.settled(), settled]), timedOut]);
+    clearTimeout(timer);
+    if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
     // Keep the ports bound until now. A replacement daemon that started earlier would tell resuming clients
     // that their sessions are gone.
     this.#ports.close();
     this.#connections.batch(() => this.#connections.destroyAll());
     await this.#ports.stop();
-    this.#connections.batch(() => sessions.hangUp("all"));
+    this.#connections.batch(() => sessions.disconnect("all"));
     clearTimeout(this.#timer);
     this.#timer = undefined;
     await store.close();
     await this.#poll.close();
     // Ignores later wake-ups.
-    this.#isWoken = true;
+    this.#isWakeScheduled = true;
     this.#resources.dispose();
     this.#log.info("daemon.stopped");
-    this.#gone.resolve();
+    this.#stopCompleted.resolve();
   }
 
   /** Completes a finished drain, and arms the daemon's single timer for the next deadline. */
   #afterBatch(): void {
     const { store, timers, sessions } = this.#opened;
     if (this.#drained && sessions.isDrained()) this.#drained.resolve();
-    if (this.#stopped || this.#isResting) return;
+    if (this.#stopped || this.#isAwaitingPoll) return;
     const dueMs = Math.min(timers.nextMs(), store.nextDueMs);
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
@@ -321,9 +321,9 @@ export class Daemon {
     if (this.#timerDueMs > this.#clock.now()) return;
     clearTimeout(this.#timer);
     this.#timerDueMs = Infinity;
-    this.#isResting = true;
+    this.#isAwaitingPoll = true;
     await this.#poll.next();
-    this.#isResting = false;
+    this.#isAwaitingPoll = false;
     this.#afterBatch();
   }
 
@@ -338,10 +338,10 @@ export class Daemon {
 
   /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
   #wake(): void {
-    if (this.#isWoken) return;
-    this.#isWoken = true;
+    if (this.#isWakeScheduled) return;
+    this.#isWakeScheduled = true;
     queueMicrotask(() => {
-      this.#isWoken = false;
+      this.#isWakeScheduled = false;
       this.#connections.batch(() => this.#tick());
     });
   }
@@ -352,17 +352,17 @@ export class Daemon {
     if (tlsCert !== null) this.#reloads.add("tls", () => this.#ports.reloadCertificate());
     if (!reloadAccessKeys) return;
     this.#reloads.add("access-keys", () => {
-      const hasOtherRules = reloadAccessKeys();
+      const haveRulesChanged = reloadAccessKeys();
       this.#connections.batch(() => {
-        sessions.endWithdrawn();
+        sessions.terminateRevoked();
         // Watchers need a resync, because they missed events for names that have just become readable [P-62].
-        if (hasOtherRules) sessions.watches.missed(sessions.clock.now());
+        if (haveRulesChanged) sessions.watches.missed(sessions.clock.now());
       });
     });
   }
 
   /** Builds the data sources for the health and metrics endpoints. */
-  #operation(): OperationParts {
+  #monitoring(): Monitoring {
     const { store, storeKind, sessions, limits, locks, operations, audit } = this.#opened;
     const readiness = () => {
       return readinessChecks({ store, sessions, refusal: () => this.#connections.refusal });
@@ -378,7 +378,7 @@ export class Daemon {
       audit: audit.counts,
       reloads: this.#reloads.counts,
       ready: () => isHealthy(readiness()),
-      process: () => processFigures(epochMsOf(this.#clock) / 1_000),
+      process: () => processStats(epochMsOf(this.#clock) / 1_000),
     };
     return { readiness, metrics: () => renderMetrics(sources) };
   }
@@ -401,8 +401,8 @@ export class Daemon {
 
   #logReady({ directory, etcd, etcdPrefix }: Config): void {
     this.#log.info("daemon.ready", {
-      tcp: shownAddress(this.addresses.tcp),
-      http: shownAddress(this.addresses.http),
+      tcp: formatAddress(this.addresses.tcp),
+      http: formatAddress(this.addresses.http),
       ...(etcd ? { etcd, etcdPrefix } : { directory: Deno.realPathSync(directory) }),
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
@@ -412,24 +412,24 @@ export class Daemon {
   }
 }
 
-function shownAddress(address: Deno.NetAddr | null): string | null {
+function formatAddress(address: Deno.NetAddr | null): string | null {
   if (!address) return null;
   const { hostname, port } = address;
   return hostname.includes(":") ? `[${hostname}]:${port}` : `${hostname}:${port}`;
 }
 
-function processFigures(startSeconds: number): ProcessFigures {
+function processStats(startSeconds: number): ProcessStats {
   const { user, system } = process.cpuUsage();
   return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
 }
 
 /** The HTTP handler used when `createApp` is not given. */
-const NOT_FOUND: Answerer = () => Promise.resolve({ status: 404, headers: {} });
+const NOT_FOUND: RequestHandler = () => Promise.resolve({ status: 404, headers: {} });
 
 /** An open store with its sessions and their dependencies. */
 interface OpenedStore {
   readonly libc: Libc;
-  readonly clock: TurnClock;
+  readonly clock: BatchClock;
   readonly serverName: string;
   /** The configured limits, lowered to fit the available memory and file descriptors. */
   readonly limits: Limits;
@@ -442,8 +442,8 @@ interface OpenedStore {
   readonly audit: NonNullable<DaemonOptions["audit"]>;
   /** Undefined without an access key file. On an AccessKeysFileError the previous keys stay in effect. */
   readonly reloadAccessKeys: (() => boolean) | undefined;
-  readonly locks: LockTally;
-  readonly operations: StoreTally;
+  readonly locks: LockCounters;
+  readonly operations: StoreCounters;
 }
 
 /**
@@ -455,21 +455,21 @@ function openStoreFor(
   options: DaemonOptions & Pick<EtcdStoreOptions, "wake">,
   resources: DisposableStack,
 ): OpenedStore {
-  const { log, onlookers = [], audit = auditInLog(log) } = options;
-  const clock = new TurnClock(options.clock ?? SYSTEM_CLOCK);
+  const { log, extraObservers = [], audit = auditInLog(log) } = options;
+  const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
   const { directory, etcd, accessKeys } = config;
   const libc = resources.use(Libc.open(config.libc ?? undefined));
   if (!etcd) prepareDirectory(config, libc, log, clock);
   const timers = new Timers(() => clock.running.now());
-  const facts = etcd ? undefined : lookAtNfs(libc, directory);
+  const facts = etcd ? undefined : detectNfs(libc, directory);
   const { plan, limits: fitted } = fitLimits(config, libc);
   const limits = { ...fitted, ...clientLimits(config.limits, facts?.leaseMs, log) };
   // `Deno.hostname()` would require an additional permission.
   const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   const serverName = config.serverName ?? host ?? "distrilock";
   const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
-  const locks = new LockTally(new NameClasses(config.metricClasses ?? []));
-  const operations = new StoreTally();
+  const locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
+  const operations = new StoreCounters();
   const effects = (effect: StoreEffect) => sessions.deliver(effect);
   const parts = { ...options, effects, clock, timers, limits, daemon: `${serverName}[${Deno.pid}]`, libc };
   const open = (): Store => {
@@ -491,7 +491,7 @@ function openStoreFor(
       report,
       directory,
       calls,
-      onCall: operations.note.bind(operations),
+      onCall: operations.record.bind(operations),
       keepFiles,
       sole,
     });
@@ -502,17 +502,17 @@ function openStoreFor(
     timers,
     clock,
     gate: keys?.gate ?? OPEN_GATE,
-    newId: () => randomText(SESSION_ID_BYTES),
-    newSecret: () => randomText(SECRET_BYTES),
+    newId: () => randomString(SESSION_ID_BYTES),
+    newSecret: () => randomString(SECRET_BYTES),
     limits,
     keepMsMax: config.limits.graceMsMax,
     audit: throttledAudit(audit, resources.use(new Throttle())),
-    observer: observers(locks, ...onlookers),
+    observer: observers(locks, ...extraObservers),
   });
   const reloadAccessKeys = keys && (() => keys.reload());
   const storeKind = etcd ? "etcd" : "directory";
-  const told = { timers, store, storeKind, sessions, audit, reloadAccessKeys, locks, operations };
-  return { libc, clock, serverName, limits, plan, ...told };
+  const components = { timers, store, storeKind, sessions, audit, reloadAccessKeys, locks, operations };
+  return { libc, clock, serverName, limits, plan, ...components };
 }
 
 /** Lowers the configured limits to fit the memory and file descriptors of this process. */
@@ -539,7 +539,7 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
     return isDeep && make(dirname(path)) === 0 ? libc.makeDirectory(path) : failure;
   };
   if (make(directory) < 0) {
-    orSay(
+    withErrorContext(
       `Cannot create the directory ${JSON.stringify(directory)}`,
       () => Deno.mkdirSync(directory, { recursive: true, mode: 0o700 }),
     );
@@ -547,11 +547,14 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
   // Report a failure to create the subdirectory only after the directory checks, which give better advice.
   const own = `${directory}/${PRIVATE_DIRECTORY}`;
   const failure = libc.makeDirectory(own);
-  admitDirectory({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
+  checkDirectoryAtStartup({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
   if (failure < 0 && failure !== -ERRNO.EEXIST) {
-    orSay(`Cannot create the directory ${JSON.stringify(own)}`, () => Deno.mkdirSync(own, { mode: 0o700 }));
+    withErrorContext(
+      `Cannot create the directory ${JSON.stringify(own)}`,
+      () => Deno.mkdirSync(own, { mode: 0o700 }),
+    );
   }
-  libc.makeDirectory(`${own}/${ENDED}`);
+  libc.makeDirectory(`${own}/${TOMBSTONE_DIRECTORY}`);
 }
 
 /** Logs directory failures, and strips the directory's path from the error that clients receive. */
@@ -575,10 +578,10 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
   };
 }
 
-function makeDialects(
+function createProtocols(
   { serverName, limits, sessions }: OpenedStore,
   administration: Administration,
-): Dialects {
+): Protocols {
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;
   const options = {
     sessions,
@@ -588,9 +591,9 @@ function makeDialects(
     heartbeatMs,
   };
   return {
-    native: (wire) => new NativeConversation(options, wire),
-    text: (wire) => new TextConversation({ sessions, textSilenceMs }, wire),
-    legacy: (wire, access) => new LegacyConversation({ sessions, access }, wire),
+    native: (channel) => new NativeHandler(options, channel),
+    text: (channel) => new TextHandler({ sessions, textSilenceMs }, channel),
+    legacy: (channel, access) => new LegacyHandler({ sessions, access }, channel),
   };
 }
 

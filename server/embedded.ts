@@ -10,7 +10,7 @@ import { type ConnectOptions, connectWith } from "../client/connect.ts";
 import type { OpenTransport } from "../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "./runtime/clock.ts";
 import { createLog, SILENT_LOG } from "./runtime/log.ts";
-import { runtimeFault } from "./runtime/system_error.ts";
+import { checkDenoVersion } from "./runtime/system_error.ts";
 import { readConfig } from "./config/config.ts";
 import type { Daemon } from "./daemon.ts";
 
@@ -61,8 +61,8 @@ export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" |
  * @throws {LockError} with the code `BAD_REQUEST` for an invalid name.
  */
 export async function openDirectory(directory: string, options: DirectoryOptions = {}): Promise<Client> {
-  if (runtimeFault() && !Deno.build.standalone) {
-    throw new Error(`Cannot open ${directory}: ${runtimeFault()}`);
+  if (checkDenoVersion() && !Deno.build.standalone) {
+    throw new Error(`Cannot open ${directory}: ${checkDenoVersion()}`);
   }
   const { name, host, reason, labels } = options;
   const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
@@ -70,11 +70,11 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   // would change the meaning of `symlink/..`.
   const path = /^[^/]/.test(directory) ? `${Deno.cwd()}/${directory}` : directory;
   const daemon = await startPortless(path, options, onBroken);
-  const dial = () => Promise.resolve(openerFor(daemon, broken));
+  const dial = () => Promise.resolve(transportFactory(daemon, broken));
   // The daemon stops when its only client disconnects, so there is nothing to reconnect to.
-  const introduction = { name, host, reason, labels, reconnect: false, unref: true };
+  const connectOptions = { name, host, reason, labels, reconnect: false, unref: true };
   try {
-    return await connectWith(ADDRESS, introduction, { dial });
+    return await connectWith(ADDRESS, connectOptions, { dial });
   } catch (error) {
     await daemon.stop();
     throw error;
@@ -82,18 +82,18 @@ export async function openDirectory(directory: string, options: DirectoryOptions
 }
 
 /** Returns a factory for the in-process transport. Closing the transport stops the daemon. */
-function openerFor(daemon: Daemon, broken: Promise<never>): OpenTransport {
+function transportFactory(daemon: Daemon, broken: Promise<never>): OpenTransport {
   return (events) => {
-    let isOver = false;
+    let isClosed = false;
     const end = (cause: Error | undefined) => {
-      if (!isOver) events.onClose(cause);
-      isOver = true;
+      if (!isClosed) events.onClose(cause);
+      isClosed = true;
     };
     // After an internal error the daemon's state cannot be trusted, so only disconnect the client. The kernel
     // keeps the locks until the process exits, which preserves mutual exclusion.
     broken.catch((cause) => end(new Error(`the lock table has failed (${cause})`, { cause })));
     const onClose = () => void daemon.stop().then(() => end(undefined), end);
-    return Promise.resolve(daemon.join({ onMessage: (text) => isOver || events.onMessage(text), onClose }));
+    return Promise.resolve(daemon.join({ onMessage: (text) => isClosed || events.onMessage(text), onClose }));
   };
 }
 

@@ -8,7 +8,7 @@ import { type Command, EXIT_CODES } from "../client/cli/command.ts";
 import { run } from "../client/cli/main.ts";
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
-  const fault = (await import("./runtime/system_error.ts")).runtimeFault();
+  const fault = (await import("./runtime/system_error.ts")).checkDenoVersion();
   // A compiled binary cannot switch runtimes, so `serve` only logs a warning there.
   if (fault && !Deno.build.standalone) {
     console.error(`distrilock: Cannot run: ${fault}.`);
@@ -22,7 +22,7 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
       name: "serve",
       operands: "",
       summary: "Run the server (the default command)",
-      about: `Runs the lock server. Locks are stored in a directory, or in etcd for high availability.
+      description: `Runs the lock server. Locks are stored in a directory, or in etcd for high availability.
 
 Every option can also be set in the environment or in the --config file: --http-address becomes DISTRILOCK_HTTP_ADDRESS or "httpAddress". Flags override the environment, which overrides the file. TIME is in seconds unless it has a unit: 500ms, 30s, 5m, 2h, 1d.`,
       options,
@@ -33,7 +33,7 @@ Every option can also be set in the environment or in the --config file: --http-
       name: "doctor",
       operands: "",
       summary: "Check that a directory or etcd cluster is safe for locks",
-      about:
+      description:
         `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions and free space, and writes a test key with a lease. Exits with 1 if a check fails.
 
 The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
@@ -50,7 +50,7 @@ The server runs the same checks at startup, except for the test with a second pr
       name: "access-key",
       operands: "new|hash|check …",
       summary: "Generate, hash or check access keys",
-      about:
+      description:
         `"new SUBJECT RULE… [expires:DATE]" generates an access key. It prints the secret key to standard error, and the entry for the server's --access-keys file to standard output.
 
 "hash SUBJECT RULE… [expires:DATE]" prints the entry for an existing key, read from standard input.
@@ -88,7 +88,7 @@ async function loadAgentCommands(): Promise<readonly Command[]> {
       name: "mcp",
       operands: "",
       summary: "Run an MCP server that lets coding agents claim files",
-      about:
+      description:
         `Runs a Model Context Protocol server on standard input and output. Add it to each coding agent's configuration so that agents can claim files before editing them and see each other's claims. Claims are released when the agent exits. With --server, they expire 30 s after a crash or SIGKILL.
 
 By default, claims are stored in .git/distrilock and no lock server is needed.`,
@@ -103,7 +103,7 @@ By default, claims are stored in .git/distrilock and no lock server is needed.`,
       name: "guard",
       operands: "[PATH…]",
       summary: "Check whether another agent has claimed a path",
-      about:
+      description:
         `Exits with 0 if every PATH is unclaimed or claimed by the calling agent. Exits with 2 and names the holder if someone else has claimed a PATH, a parent directory, or anything under it. Does not create claims.`,
       options: [
         {
@@ -129,8 +129,8 @@ By default, claims are stored in .git/distrilock and no lock server is needed.`,
 const [first = "serve", second, ...rest] = Deno.args;
 if (first === "doctor" && second === "--rival") {
   // Internal mode: `doctor` spawns this second process to test mutual exclusion.
-  const { playRival } = await import("./cli/doctor.ts");
-  console.log(JSON.stringify(playRival(rest)));
+  const { probeLock } = await import("./cli/doctor.ts");
+  console.log(JSON.stringify(probeLock(rest)));
 } else {
   const isServe = first.startsWith("-") && !["--help", "-h", "--version"].includes(first);
   const args = isServe ? ["serve", ...Deno.args] : [first, ...Deno.args.slice(1)];

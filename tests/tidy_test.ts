@@ -1,6 +1,6 @@
 import { ok } from "node:assert/strict";
 import { checkLinks, checkVersions } from "./tidy/documents.ts";
-import { checkCircles, checkFloors, checkPackages } from "./tidy/imports.ts";
+import { checkCycles, checkLayers, checkPackages } from "./tidy/imports.ts";
 import { checkRulesExist, checkRulesHaveTests } from "./tidy/rules.ts";
 import {
   checkCommentWidths,
@@ -10,12 +10,18 @@ import {
 } from "./tidy/shape.ts";
 import type { SourceFile } from "./tidy/source_file.ts";
 import { readTree } from "./tidy/tree.ts";
-import { checkClocks, checkConsole, checkConstructs, checkPurity, checkUnfinished } from "./tidy/words.ts";
+import {
+  checkClocks,
+  checkConsole,
+  checkConstructs,
+  checkPurity,
+  checkUnfinished,
+} from "./tidy/banned_code.ts";
 
 /** `tests/tidy/*_test.ts` verifies that each check detects a violation. */
 const CHECKS: Readonly<Record<string, (files: readonly SourceFile[]) => string[]>> = {
-  "imports respect the layers": checkFloors,
-  "there are no import cycles": checkCircles,
+  "imports respect the layers": checkLayers,
+  "there are no import cycles": checkCycles,
   "only approved packages are imported": checkPackages,
   "decision logic is pure": checkPurity,
   "the client uses a monotonic clock": checkClocks,

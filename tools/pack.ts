@@ -75,11 +75,11 @@ export async function packClient(directory: string): Promise<string> {
   try {
     const compiled = `${scratch}/compiled.tgz`;
     // Source maps would embed the build directory.
-    const how = ["pack", "--allow-dirty", "--no-source-maps", "--output", compiled];
-    const said = await run(Deno.execPath(), how, `${ROOT}client`);
+    const packArgs = ["pack", "--allow-dirty", "--no-source-maps", "--output", compiled];
+    const log = await run(Deno.execPath(), packArgs, `${ROOT}client`);
     // If an exported type needs inference, `deno pack` omits all declarations but still succeeds.
-    if (/^error\[/m.test(said)) {
-      throw new Error(`Cannot pack the client: a type is missing\n${said}`);
+    if (/^error\[/m.test(log)) {
+      throw new Error(`Cannot pack the client: a type is missing\n${log}`);
     }
     await run("tar", ["xzf", compiled], scratch);
     const built = `${scratch}/package`;
@@ -103,7 +103,7 @@ async function finish(directory: string): Promise<void> {
     if (isDirectory) await finish(path);
     if (!/\.(?:js|d\.ts)$/.test(name)) continue;
     const text = await Deno.readTextFile(path);
-    const finished = name.endsWith(".js") ? nameWorkers(text) : nameLibraries(moveComments(text));
+    const finished = name.endsWith(".js") ? rewriteWorkerUrls(text) : addLibReferences(moveComments(text));
     // An empty declaration file, such as a worker entry point's, is not a module.
     await Deno.writeTextFile(path, finished.trim() ? finished : "export {};\n");
   }
@@ -113,7 +113,7 @@ async function finish(directory: string): Promise<void> {
  * Rewrites worker URLs to `.js`, because the compiler only rewrites imports. Also drops the `node:` prefix
  * from `worker_threads`, so that bundlers recognize the Worker class.
  */
-function nameWorkers(code: string): string {
+function rewriteWorkerUrls(code: string): string {
   if (!code.includes("import.meta.url")) return code;
   return code.replace(`new URL("./distrilock_worker.ts",`, `new URL("./distrilock_worker.js",`)
     .replace(`from "node:worker_threads"`, `from "worker_threads"`);
@@ -128,7 +128,7 @@ function moveComments(declarations: string): string {
 }
 
 /** Adds `lib` references so that the declarations compile in projects with an older target. */
-function nameLibraries(declarations: string): string {
+function addLibReferences(declarations: string): string {
   if (!/\bAsyncDisposable\b|\bSymbol\.asyncDispose\b/.test(declarations)) return declarations;
   return `/// <reference lib="es2020" />\n/// <reference lib="esnext.disposable" />\n${declarations}`;
 }
@@ -166,9 +166,9 @@ async function addCommonJs(built: string): Promise<void> {
 async function run(program: string, args: readonly string[], cwd: string): Promise<string> {
   const command = new Deno.Command(program, { args: [...args], cwd, stdin: "null", env: { NO_COLOR: "1" } });
   const { success, stdout, stderr } = await command.output();
-  const said = [stdout, stderr].map((bytes) => new TextDecoder().decode(bytes)).join("\n");
-  if (success) return said;
-  throw new Error(`Cannot pack the client: ${program} ${args[0]} failed\n${said}`);
+  const log = [stdout, stderr].map((bytes) => new TextDecoder().decode(bytes)).join("\n");
+  if (success) return log;
+  throw new Error(`Cannot pack the client: ${program} ${args[0]} failed\n${log}`);
 }
 
 if (import.meta.main) console.log(await packClient(`${ROOT}dist`));

@@ -9,22 +9,29 @@
  * @module
  */
 import { existsSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { abortingWith, onAbort } from "../abort.ts";
+import { childController, onAbort } from "../abort.ts";
 import { dialer } from "../address.ts";
 import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
-import { backoffMs, LASTING_CODES, NEXT_MS, pause, refusal, ROUND_MS_MIN } from "../failover.ts";
+import { backoffMs, connectError, HEAD_START_MS, pause, PERMANENT_CODES, ROUND_MS_MIN } from "../failover.ts";
 import type { Lock } from "../lock.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
-import type { HelloAnswer, Resume, ServerMessage } from "../protocol/messages.ts";
+import type { HelloResponse, Resume, ServerMessage } from "../protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../protocol/version.ts";
-import { EXIT_CODES, UsageError, type Words } from "./command.ts";
+import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { acquireLock, withSignals } from "./lock.ts";
 import { type LockPlan, readLockPlan } from "./lock_options.ts";
-import { durationText, printData, process, quoteNames, tell } from "./output.ts";
-import { connectTo, inTime, REACH_MS, readServers, type Servers, tellIfSlow } from "./session.ts";
+import { durationText, printData, printMessage, process, quoteNames } from "./output.ts";
+import {
+  connectTo,
+  LOCK_CONNECT_TIMEOUT_MS,
+  readServers,
+  reportIfSlow,
+  type Servers,
+  withCloseTimeout,
+} from "./session.ts";
 
 /** `--ttl` doubles as the grace period, so it has the same minimum. */
 const TTL_MS_MIN = 1_000;
@@ -32,21 +39,21 @@ const TTL_MS_MIN = 1_000;
  * The initial TTL, extended to `--ttl` after the grant. If the CLI is killed while waiting, its detached
  * session stays queued and may be granted a lock that nobody has the key to release.
  */
-const UNCLAIMED_MS = 10_000;
+const INITIAL_TTL_MS = 10_000;
 
 /** Waits for a lock and exits without releasing it. */
-export async function acquire(words: Words): Promise<number> {
-  const ttlMs = words.duration("ttl", LIFE_MS_MAX) ?? 0;
+export async function acquire(args: ParsedArgs): Promise<number> {
+  const ttlMs = args.duration("ttl", LIFE_MS_MAX) ?? 0;
   if (ttlMs < TTL_MS_MIN) {
     throw new UsageError(
       "Option --ttl is required and must be at least 1s.",
     );
   }
-  const plan = readLockPlan(words, ["distrilock acquire"]);
-  const servers = readServers(words);
-  const keyFile = words.text("key-file");
+  const plan = readLockPlan(args, ["distrilock acquire"]);
+  const servers = readServers(args);
+  const keyFile = args.text("key-file");
   const { isQuiet } = plan;
-  if (keyFile !== undefined) await tellIfSlow(beginKeyFile(keyFile, servers), { ...servers, isQuiet });
+  if (keyFile !== undefined) await reportIfSlow(createKeyFile(keyFile, servers), { ...servers, isQuiet });
   let isAcquired = false;
   try {
     return await withSignals(plan, async ({ waiting: signal }) => {
@@ -63,7 +70,7 @@ export async function acquire(words: Words): Promise<number> {
         // session.
         return EXIT_CODES.ok;
       } catch (error) {
-        await inTime(client.close());
+        await withCloseTimeout(client.close());
         throw error;
       }
     });
@@ -76,7 +83,7 @@ export async function acquire(words: Words): Promise<number> {
 /** Acquires the lock with the short initial TTL, then renews it for the full `ttlMs`. */
 async function take(
   client: Client,
-  { plan, ttlMs, ...how }: {
+  { plan, ttlMs, ...options }: {
     readonly plan: LockPlan;
     readonly ttlMs: number;
     readonly servers: Servers;
@@ -89,14 +96,14 @@ async function take(
         `${durationText(client.grace)} (set by --grace-max, and lower on NFS).`,
     );
   }
-  const times = { ...plan.times, ttlMs: Math.min(ttlMs, UNCLAIMED_MS) };
-  const lock = await acquireLock(client, { ...plan, times }, how);
+  const times = { ...plan.times, ttlMs: Math.min(ttlMs, INITIAL_TTL_MS) };
+  const lock = await acquireLock(client, { ...plan, times }, options);
   const renewed = lock.renew(ttlMs);
   // After a timeout or a signal, nothing awaits this promise, and it rejects when the client closes.
   renewed.catch(() => {});
-  const silence = AbortSignal.timeout(how.servers.connectTimeoutMs ?? REACH_MS);
-  if (await isSettledFirst(renewed, how.signal, silence)) return await renewed.then(() => lock);
-  how.signal.throwIfAborted();
+  const timeout = AbortSignal.timeout(options.servers.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS);
+  if (await isSettledFirst(renewed, options.signal, timeout)) return await renewed.then(() => lock);
+  options.signal.throwIfAborted();
   throw new ConnectionError(
     `Cannot confirm lock ${
       quoteNames(lock.names)
@@ -124,13 +131,15 @@ function keyText(client: Client, lock: Lock): string {
 }
 
 /** Resets the lock's TTL. */
-export async function renew(words: Words): Promise<number> {
-  const key = readKey(words);
+export async function renew(args: ParsedArgs): Promise<number> {
+  const key = readKey(args);
   if (key === undefined) {
-    tell(`Cannot renew the lock: ${noKeyText(words)}. The lock was never acquired or is already released.`);
+    printMessage(
+      `Cannot renew the lock: ${noKeyText(args)}. The lock was never acquired or is already released.`,
+    );
     return EXIT_CODES.lost;
   }
-  const found = await withSession(key, readServers(words), async ({ requests, hello: { locks = [] } }) => {
+  const found = await withSession(key, readServers(args), async ({ requests, hello: { locks = [] } }) => {
     for (const { lock } of locks) await requests.ask("renew", { lock });
     return locks.length > 0;
   });
@@ -138,27 +147,27 @@ export async function renew(words: Words): Promise<number> {
 }
 
 /** Releases the lock and deletes its key file. */
-export async function release(words: Words): Promise<number> {
-  const key = readKey(words);
+export async function release(args: ParsedArgs): Promise<number> {
+  const key = readKey(args);
   if (key === undefined) {
-    tell(`Nothing to release: ${noKeyText(words)}.`);
+    printMessage(`Nothing to release: ${noKeyText(args)}.`);
     return EXIT_CODES.ok;
   }
   let wasHeld = false;
-  const giveBack = async ({ requests, hello: { locks = [] } }: ResumedSession) => {
+  const releaseAll = async ({ requests, hello: { locks = [] } }: ResumedSession) => {
     // Remember across retries: if only the release response was lost, the retry finds no lock.
     wasHeld ||= locks.length > 0;
     // Unlike `bye`, `releaseAll` responds only once other clients can acquire the lock.
     await requests.ask("releaseAll", {});
     await requests.ask("bye", {}).catch((error) => {
       // The lock is already released. If the daemon or store is unavailable, the empty session just expires.
-      const isPassing = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
-      if (!isPassing && !(error instanceof ConnectionError)) throw error;
+      const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
+      if (!isTransient && !(error instanceof ConnectionError)) throw error;
     });
     return wasHeld;
   };
-  const found = await withSession(key, readServers(words), giveBack, { mayBeGone: () => wasHeld });
-  const keyFile = words.text("key-file");
+  const found = await withSession(key, readServers(args), releaseAll, { mayBeGone: () => wasHeld });
+  const keyFile = args.text("key-file");
   // Keep an unrecognized key: its lock may be on other daemons or belong to another subject [P-83].
   if (keyFile !== undefined && found !== "unknown") removeKeyFile(keyFile);
   return found === "held" ? EXIT_CODES.ok : EXIT_CODES.lost;
@@ -177,11 +186,11 @@ async function withSession(
   let session: ResumedSession;
   for (let round = 0;; round++) {
     try {
-      session = await tellIfSlow(resume(key, servers), servers);
+      session = await reportIfSlow(resume(key, servers), servers);
     } catch (error) {
       if (!(error instanceof LockError) || error.code !== "SESSION_GONE") throw error;
       if (mayBeGone()) return "held";
-      tell(UNKNOWN);
+      printMessage(UNKNOWN);
       return "unknown";
     }
     try {
@@ -191,13 +200,15 @@ async function withSession(
       // Another command with the same key took the session over.
       if (!(error instanceof ConnectionError) || round === TAKEOVERS_MAX) throw error;
     } finally {
-      session.leave();
+      session.disconnect();
     }
     await pause(RUNTIME_CLOCK, backoffMs(round, Math.random()), undefined);
   }
   const isKnown = session.hello.session === key.session;
   const [loss] = session.hello.lost ?? [];
-  tell(loss !== undefined ? new LockLostError(loss, loss.reason, loss).message : isKnown ? ENDED : UNKNOWN);
+  printMessage(
+    loss !== undefined ? new LockLostError(loss, loss.reason, loss).message : isKnown ? ENDED : UNKNOWN,
+  );
   return isKnown ? "ended" : "unknown";
 }
 
@@ -207,7 +218,7 @@ async function withSession(
  * @throws {LockError} if the existing file's lock is still held or cannot be checked. Overwriting the key
  * would make that lock impossible to release.
  */
-async function beginKeyFile(path: string, servers: Servers): Promise<void> {
+async function createKeyFile(path: string, servers: Servers): Promise<void> {
   const key = findKey(readKeyFile(path));
   if (key !== undefined && await isHeld(key, servers)) {
     const message = `Cannot replace --key-file ${path}: its lock is still held. Release it first.`;
@@ -228,7 +239,7 @@ async function beginKeyFile(path: string, servers: Servers): Promise<void> {
 async function isHeld(key: Resume, servers: Servers): Promise<boolean> {
   try {
     const session = await resume(key, servers);
-    session.leave();
+    session.disconnect();
     return (session.hello.locks ?? []).length > 0;
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
@@ -252,7 +263,7 @@ function removeKeyFile(path: string): void {
   try {
     if (isFile(path)) rmSync(path, { force: true });
   } catch (error) {
-    tell(keyFileError("remove", path, error).message);
+    printMessage(keyFileError("remove", path, error).message);
   }
 }
 
@@ -273,8 +284,8 @@ function isFile(path: string): boolean {
  * Reads the lock key from `--key-file`, or else from the environment. Returns undefined for a missing or
  * empty file, which is what a failed `acquire` leaves.
  */
-function readKey(words: Words): Resume | undefined {
-  const path = words.text("key-file");
+function readKey(args: ParsedArgs): Resume | undefined {
+  const path = args.text("key-file");
   // An empty path usually comes from an unset variable. Treating it as a missing file would silently leave
   // the lock held.
   if (path === "") throw new UsageError("Invalid --key-file: the path is empty.");
@@ -298,8 +309,8 @@ function readKey(words: Words): Resume | undefined {
   );
 }
 
-function noKeyText(words: Words): string {
-  const path = words.text("key-file") ?? "";
+function noKeyText(args: ParsedArgs): string {
+  const path = args.text("key-file") ?? "";
   return existsSync(path) ? `there is no key in ${path}` : `there is no file ${path}`;
 }
 
@@ -318,7 +329,7 @@ const ENDED = "The lock is no longer held: it expired, was released, or its sess
 const UNKNOWN =
   `${ENDED} Alternatively, it was acquired on another server or with another subject's access key.`;
 
-const SILENT = new ConnectionError("Timed out waiting for a response.", { code: "UNREACHABLE" });
+const TIMED_OUT = new ConnectionError("Timed out waiting for a response.", { code: "UNREACHABLE" });
 
 /** Retry limit for when concurrent commands with the same key take the session from each other. */
 const TAKEOVERS_MAX = 10;
@@ -329,31 +340,33 @@ const TAKEOVERS_MAX = 10;
  * @throws {LockError} `SESSION_GONE` if the daemons use the directory store and none has the session.
  */
 async function resume(key: Resume, servers: Servers): Promise<ResumedSession> {
-  const { addresses, connectTimeoutMs = REACH_MS } = servers;
+  const { addresses, connectTimeoutMs = LOCK_CONNECT_TIMEOUT_MS } = servers;
   const untilMs = RUNTIME_CLOCK.now() + connectTimeoutMs;
   let refused: LockError | undefined;
   for (let round = 0;; round++) {
     const failures: LockError[] = [];
     for (const address of addresses) {
       const leftMs = untilMs - RUNTIME_CLOCK.now();
-      const silence = abortingWith(AbortSignal.timeout(Math.max(1, Math.round(leftMs / addresses.length))));
+      const timeout = childController(
+        AbortSignal.timeout(Math.max(1, Math.round(leftMs / addresses.length))),
+      );
       // The lock could expire while one daemon hangs, so move on quickly and double the timeout each round.
-      const aloneMs = Math.min(NEXT_MS * 2 ** round, leftMs);
-      const next = addresses.length > 1 ? setTimeout(() => silence.abort(SILENT), aloneMs) : undefined;
+      const attemptMs = Math.min(HEAD_START_MS * 2 ** round, leftMs);
+      const next = addresses.length > 1 ? setTimeout(() => timeout.abort(TIMED_OUT), attemptMs) : undefined;
       try {
-        return await resumeAt(address, { key, servers, signal: silence.signal });
+        return await resumeAt(address, { key, servers, signal: timeout.signal });
       } catch (error) {
-        failures.push(refusal(address, error));
+        failures.push(connectError(address, error));
       } finally {
         clearTimeout(next);
       }
     }
     // An authentication error is more useful to report than an unreachable daemon or an unknown session.
     refused = failures.find(({ code }) => code === "UNAUTHENTICATED") ?? refused;
-    const passing = failures.find(({ code }) => code !== "SESSION_GONE" && !LASTING_CODES.has(code));
-    if (passing === undefined) throw refused ?? failures[0];
+    const transientError = failures.find(({ code }) => code !== "SESSION_GONE" && !PERMANENT_CODES.has(code));
+    if (transientError === undefined) throw refused ?? failures[0];
     const leftMs = untilMs - RUNTIME_CLOCK.now();
-    if (leftMs < ROUND_MS_MIN) throw refused ?? passing;
+    if (leftMs < ROUND_MS_MIN) throw refused ?? transientError;
     await pause(RUNTIME_CLOCK, Math.min(backoffMs(round, Math.random()), leftMs / 2), undefined);
   }
 }
@@ -376,7 +389,7 @@ async function resumeAt(address: URL, options: ResumeOptions): Promise<ResumedSe
       await session.open(address, options);
       return session;
     } catch (error) {
-      session.leave();
+      session.disconnect();
       const lastResumeId = error instanceof LockError ? error.lastResumeId : undefined;
       if (lastResumeId === undefined || tries === TAKEOVERS_MAX) throw error;
       lastId = lastResumeId;
@@ -389,7 +402,7 @@ class ResumedSession implements ConnectionListener {
   readonly requests: Requests;
   readonly #connection = new Connection(this);
   /** Set by `open`. */
-  hello!: HelloAnswer;
+  hello!: HelloResponse;
 
   constructor(lastId: number) {
     this.requests = new Requests(RUNTIME_CLOCK, (frame) => this.#connection.send(frame), lastId);
@@ -401,8 +414,8 @@ class ResumedSession implements ConnectionListener {
    */
   async open(address: URL, { key, servers: { accessKey, ca }, signal }: ResumeOptions): Promise<void> {
     onAbort(signal, () => {
-      this.leave();
-      this.requests.end(SILENT);
+      this.disconnect();
+      this.requests.end(TIMED_OUT);
     });
     await this.#connection.open(await dialer({ ca })(address, signal));
     const hello = { version: PROTOCOL_VERSION, accessKey: accessKey() };
@@ -418,12 +431,12 @@ class ResumedSession implements ConnectionListener {
   }
 
   /** Closes the connection, leaving the session detached for its grace period. */
-  leave(): void {
+  disconnect(): void {
     this.#connection.close();
   }
 
   onMessage(_connection: Connection, message: ServerMessage): void {
-    if (!("push" in message)) this.requests.answered(message);
+    if (!("push" in message)) this.requests.onResponse(message);
   }
 
   onBroken(_connection: Connection, error: ConnectionError): void {

@@ -17,7 +17,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { isatty } from "node:tty";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { EXIT_CODES, UsageError } from "./command.ts";
-import { process, tell } from "./output.ts";
+import { printMessage, process } from "./output.ts";
 
 /** A program and its arguments. */
 type CommandLine = readonly [string, ...string[]];
@@ -26,21 +26,21 @@ export interface ChildOptions {
   /** Overrides for the inherited environment. `undefined` removes a variable. */
   readonly environment: Readonly<Record<string, string | undefined>>;
   /** A `NAME=value` entry of `environment` that identifies descendants, even in other sessions. */
-  readonly mark: string;
+  readonly marker: string;
   /** Signals that the command should inherit as ignored. */
   readonly ignored: readonly NodeJS.Signals[];
 }
 
 /** Poll interval while waiting for subprocesses that outlived the command. */
-const STEPS_MS = 50;
+const SUBPROCESS_POLL_MS = 50;
 /** How long the CLI waits before it prints what it is waiting for. */
-export const PATIENCE_MS = 2_000;
+export const WAIT_NOTICE_MS = 2_000;
 
 /** A running command. */
 export class Child {
   /** Undefined if `spawn` threw. */
   #process: ChildProcess | undefined;
-  readonly #mark: string;
+  readonly #marker: string;
   readonly #hasOwnSession = !hasTerminal();
   readonly #groupProbe = new SignalProbe(false);
   readonly #sessionProbe = this.#hasOwnSession ? new SignalProbe(true) : undefined;
@@ -50,9 +50,9 @@ export class Child {
   readonly #received = new Map<NodeJS.Signals, "all" | "group" | "self">();
   /** Signals that the command had a handler for, and so may have forwarded to its own children. */
   readonly #handled = new Set<NodeJS.Signals>();
-  #steps: readonly ProcessRow[] = [];
-  #hasEnded = false;
-  #endedBy: NodeJS.Signals | undefined;
+  #subprocesses: readonly ProcessInfo[] = [];
+  #hasExited = false;
+  #exitSignal: NodeJS.Signals | undefined;
   /** Start time by pid from the last scan, so that orphans without the marker variable stay tracked. */
   #known = new Map<number, number>();
 
@@ -60,26 +60,26 @@ export class Child {
    * Resolves to the exit code once the command exits or fails to start. If a signal sent to the CLI
    * terminated the command, also waits for the command's foreground subprocesses. Never rejects.
    */
-  readonly ended: Promise<number>;
+  readonly exited: Promise<number>;
 
   /** Starts the command with the CLI's standard streams and environment. */
-  constructor(command: CommandLine, { environment, mark, ignored }: ChildOptions) {
+  constructor(command: CommandLine, { environment, marker, ignored }: ChildOptions) {
     // Deno has no default search path when PATH is unset. A shell does, like execvp(3).
     const PATH = searchPath();
     const needsShell = ignored.length > 0 || PATH === undefined;
-    const [program, ...args] = needsShell ? ignoring(ignored, command) : command;
-    this.#mark = mark;
-    this.ended = new Promise((resolve) => {
+    const [program, ...args] = needsShell ? withIgnoredSignals(ignored, command) : command;
+    this.#marker = marker;
+    this.exited = new Promise((resolve) => {
       const end = async (exitCode: number) => {
-        this.#hasEnded = true;
-        this.#endedBy = WATCHED_SIGNALS.find((signal) => exitCodeOfSignal(signal) === exitCode);
-        if (this.#endedBy) await this.#awaitSteps(this.#endedBy);
+        this.#hasExited = true;
+        this.#exitSignal = WATCHED_SIGNALS.find((signal) => exitCodeOfSignal(signal) === exitCode);
+        if (this.#exitSignal) await this.#awaitSubprocesses(this.#exitSignal);
         this.#groupProbe.stop();
         this.#sessionProbe?.stop();
         resolve(exitCode);
       };
       const fail = (error: NodeJS.ErrnoException) => {
-        tell(`Cannot run "${command[0]}": ${directoryFault() ?? startFault(command[0], error)}.`);
+        printMessage(`Cannot run "${command[0]}": ${directoryFault() ?? startFault(command[0], error)}.`);
         void end(error.code === "ENOENT" ? EXIT_CODES.notFound : EXIT_CODES.notExecutable);
       };
       try {
@@ -116,11 +116,11 @@ export class Child {
     if (this.#undecided.has(signal)) return;
     this.#undecided.add(signal);
     const probes = [this.#sessionProbe, this.#groupProbe];
-    const [isForAll, isForGroup] = await Promise.all(probes.map((probe) => probe?.hasSpread(signal)));
+    const [isForAll, isForGroup] = await Promise.all(probes.map((probe) => probe?.wasSignalled(signal)));
     this.#received.set(signal, isForAll ? "all" : isForGroup ? "group" : "self");
     this.#undecided.delete(signal);
     const { pid, session } = this;
-    if (pid === undefined || (this.#hasEnded && this.#steps.length === 0)) return;
+    if (pid === undefined || (this.#hasExited && this.#subprocesses.length === 0)) return;
     if (signalsOf(pid, "SigCgt").includes(signal)) this.#handled.add(signal);
     // Match flock(1), where the command and its subprocesses would be in the signalled group.
     if (session !== undefined && this.#received.get(signal) === "group") {
@@ -128,18 +128,19 @@ export class Child {
       // A stopped process cannot exit until it is continued. timeout(1) does the same.
       if (!signal.startsWith("SIGUSR")) send(-session, "SIGCONT");
     }
-    if (this.#hasEnded) this.#passToSteps(signal);
+    if (this.#hasExited) this.#signalSubprocesses(signal);
     else if (this.#hasMissed(session ?? readProcess(`${pid}`)?.group, signal)) send(pid, signal);
   }
 
   /** Whether `signal` missed `group`. Some commands, such as timeout(1), create their own process group. */
   #hasMissed(group: number | undefined, signal: NodeJS.Signals): boolean {
-    const whom = this.#received.get(signal);
-    return whom === "self" || (whom === "group" && group !== (this.session ?? readProcess("self")?.group));
+    const target = this.#received.get(signal);
+    return target === "self" ||
+      (target === "group" && group !== (this.session ?? readProcess("self")?.group));
   }
 
-  #passToSteps(signal: NodeJS.Signals): void {
-    const missed = this.#findSteps().filter(({ group }) => this.#hasMissed(group, signal));
+  #signalSubprocesses(signal: NodeJS.Signals): void {
+    const missed = this.#findSubprocesses().filter(({ group }) => this.#hasMissed(group, signal));
     // Signal whole groups where possible, to include processes forked since the scan.
     for (const target of new Set(missed.map(({ pid, group }) => this.#hasOwnSession ? -group : pid))) {
       send(target, signal);
@@ -148,76 +149,80 @@ export class Child {
   }
 
   /** Waits for subprocesses: a signalled shell exits at once, while its current child may keep running. */
-  async #awaitSteps(signal: NodeJS.Signals): Promise<void> {
-    if (this.#findSteps().length === 0) return;
+  async #awaitSubprocesses(signal: NodeJS.Signals): Promise<void> {
+    if (this.#findSubprocesses().length === 0) return;
     // When both processes are signalled, the command's exit event can precede the CLI's signal event.
-    if (!this.#received.has(signal)) await delay(SPREAD_MS);
-    else if (!this.#handled.has(signal)) this.#passToSteps(signal);
+    if (!this.#received.has(signal)) await delay(SIGNAL_DELIVERY_MS);
+    else if (!this.#handled.has(signal)) this.#signalSubprocesses(signal);
     if (!this.#received.has(signal) && !this.#undecided.has(signal)) return;
-    const patience = setTimeout(() => {
-      const pids = this.#steps.map(({ pid }) => pid).join(" ");
-      tell(`The command exited. Waiting for its subprocesses ${pids}, which will receive further signals.`);
-    }, PATIENCE_MS);
-    for (let [step] = this.#steps; step; [step] = this.#steps) {
-      await delay(STEPS_MS);
-      const now = readProcess(`${step.pid}`);
-      if (now?.session !== step.session || now.isZombie) this.#findSteps();
+    const noticeTimer = setTimeout(() => {
+      const pids = this.#subprocesses.map(({ pid }) => pid).join(" ");
+      printMessage(
+        `The command exited. Waiting for its subprocesses ${pids}, which will receive further signals.`,
+      );
+    }, WAIT_NOTICE_MS);
+    for (let [subprocess] = this.#subprocesses; subprocess; [subprocess] = this.#subprocesses) {
+      await delay(SUBPROCESS_POLL_MS);
+      const now = readProcess(`${subprocess.pid}`);
+      if (now?.session !== subprocess.session || now.isZombie) this.#findSubprocesses();
     }
-    clearTimeout(patience);
+    clearTimeout(noticeTimer);
   }
 
   /**
    * Finds the foreground subprocesses left in the session after a signal terminated the command. Background
    * jobs are recognized by the signals they ignore: INT and QUIT for `&` in a script, HUP for nohup(1).
    */
-  #findSteps(): readonly ProcessRow[] {
-    const signal = this.#endedBy;
+  #findSubprocesses(): readonly ProcessInfo[] {
+    const signal = this.#exitSignal;
     if (signal === undefined) return [];
     const own = this.session ?? readProcess("self")?.session;
     const isBackground = (pid: number) => {
       // A known foreground subprocess stays tracked even if it starts ignoring signals during cleanup.
-      if (signal === "SIGTERM" || this.#steps.some((step) => step.pid === pid)) return false;
+      if (signal === "SIGTERM" || this.#subprocesses.some((subprocess) => subprocess.pid === pid)) {
+        return false;
+      }
       const ignored = signalsOf(pid, "SigIgn");
       return ignored.includes(signal) && (signal !== "SIGINT" || ignored.includes("SIGQUIT"));
     };
-    const rows = this.family.flatMap((pid) => readProcess(`${pid}`) ?? []);
-    return this.#steps = rows.filter(({ pid, session }) => session === own && !isBackground(pid));
+    const rows = this.processTree.flatMap((pid) => readProcess(`${pid}`) ?? []);
+    return this.#subprocesses = rows.filter(({ pid, session }) => session === own && !isBackground(pid));
   }
 
   /** Sends a signal to the command and all its descendants. */
-  signalFamily(signal: NodeJS.Signals): void {
+  signalTree(signal: NodeJS.Signals): void {
     const { session } = this;
     // The scan follows parent links, so it must precede the kill. Stop the group now because the scan is
     // slow.
     if (session !== undefined && signal === "SIGKILL") send(-session, "SIGSTOP");
-    const family = this.#family();
+    const processTree = this.#scanTree();
     // Signalling the group is atomic, so it also reaches processes forked since the scan.
     if (session !== undefined) send(-session, signal);
-    for (const { pid, group } of family) if (group !== session) send(pid, signal);
+    for (const { pid, group } of processTree) if (group !== session) send(pid, signal);
   }
 
   /** The pids of the command and its descendants that are still running. */
-  get family(): readonly number[] {
-    return this.#family().map(({ pid }) => pid);
+  get processTree(): readonly number[] {
+    return this.#scanTree().map(({ pid }) => pid);
   }
 
-  #family(): readonly Pick<ProcessRow, "pid" | "group">[] {
+  #scanTree(): readonly Pick<ProcessInfo, "pid" | "group">[] {
     const child = this.#process?.pid;
     if (child === undefined) return [];
     const rows = allProcesses();
     if (rows === undefined) {
       // Without /proc, signal 0 is the only way to check whether the group still exists.
-      const isLeft = this.#hasOwnSession ? send(-child, 0) : !this.#hasEnded;
-      return isLeft ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
+      const isAlive = this.#hasOwnSession ? send(-child, 0) : !this.#hasExited;
+      return isAlive ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
     }
     // Processes older than the CLI cannot have the marker. Skipping their environment halves the scan time.
     const ownStart = rows.find(({ pid }) => pid === process.pid)?.startedAt ?? 0;
-    const isRoot = ({ pid, session, startedAt }: ProcessRow) =>
-      (pid === child && !this.#hasEnded) || session === this.session || this.#known.get(pid) === startedAt ||
-      (startedAt >= ownStart && hasVariable(pid, this.#mark));
-    const family = familyOf(rows, isRoot).filter(({ pid }) => pid !== process.pid);
-    this.#known = new Map(family.map(({ pid, startedAt }) => [pid, startedAt]));
-    return family;
+    const isRoot = ({ pid, session, startedAt }: ProcessInfo) =>
+      (pid === child && !this.#hasExited) || session === this.session || this.#known.get(pid) === startedAt ||
+      (startedAt >= ownStart && hasVariable(pid, this.#marker));
+    const processTree = processTreeOf(rows, isRoot).filter(({ pid }) => pid !== process.pid);
+    this.#known = new Map(processTree.map(({ pid, startedAt }) => [pid, startedAt]));
+    return processTree;
   }
 }
 
@@ -255,8 +260,8 @@ export function toolPath(): string {
 function startFault(program: string, { code, message }: NodeJS.ErrnoException): string {
   if (code !== "ENOENT") return code ?? message;
   if (/\s/.test(program)) return "command not found. To run a shell command line, use sh -c '…'";
-  const isThere = program.includes("/") && existsSync(program);
-  return isThere ? "the interpreter in its #! line was not found" : "command not found";
+  const exists = program.includes("/") && existsSync(program);
+  return exists ? "the interpreter in its #! line was not found" : "command not found";
 }
 
 /** Returns the shell's exit code for termination by a signal: 128 plus the signal number. */
@@ -286,16 +291,16 @@ export function send(pid: number | undefined, signal: NodeJS.Signals | 0): boole
  * Wraps a command so that it starts with `signals` ignored. Neither Node nor Deno supports this, so a shell
  * sets the traps and then execs the command. The shell does not interpret the arguments.
  */
-function ignoring(signals: readonly NodeJS.Signals[], command: CommandLine): CommandLine {
+function withIgnoredSignals(signals: readonly NodeJS.Signals[], command: CommandLine): CommandLine {
   const traps = signals.map((signal) => `trap '' ${signal.slice("SIG".length)}; `).join("");
-  return ["/bin/sh", "-c", `${traps}exec "$@"`, "sh", ...lostVariables(command[0]), ...command];
+  return ["/bin/sh", "-c", `${traps}exec "$@"`, "sh", ...restoreVariablesPrefix(command[0]), ...command];
 }
 
 /**
  * Returns an `env NAME=value…` prefix that restores the variables a shell drops because their names are not
  * valid identifiers, such as exported bash functions or `discovery.type`.
  */
-function lostVariables(program: string): string[] {
+function restoreVariablesPrefix(program: string): string[] {
   const lost = Object.entries(process.env).filter(([name]) => !SHELL_NAME.test(name));
   // env(1) would parse a program name containing "=" as an assignment.
   return lost.length === 0 || program.includes("=") ? [] : ["env", ...lost.map((pair) => pair.join("="))];
@@ -304,13 +309,13 @@ function lostVariables(program: string): string[] {
 const SHELL_NAME = /^[A-Za-z_]\w*$/;
 
 /** A process's raw arguments and environment: NUL-terminated strings, decoded as one character per byte. */
-export interface StartBytes {
+export interface RawInvocation {
   readonly cmdline: string;
   readonly environ: string;
 }
 
 /** Reads the CLI's raw arguments and environment. Returns undefined without `/proc`. */
-export function readStartBytes(): StartBytes | undefined {
+export function readRawInvocation(): RawInvocation | undefined {
   try {
     const read = (file: string) => readFileSync(`/proc/self/${file}`, "latin1");
     return { cmdline: read("cmdline"), environ: read("environ") };
@@ -327,14 +332,14 @@ export function readStartBytes(): StartBytes | undefined {
  * @param command The trailing arguments of the CLI's own command line.
  * @throws {UsageError} if an argument was altered and the original bytes are unavailable.
  */
-export function withExactBytes(command: CommandLine, start: StartBytes | undefined): CommandLine {
+export function withExactBytes(command: CommandLine, start: RawInvocation | undefined): CommandLine {
   const isChanged = command.some((word) => word.includes("\ufffd"));
   if (start === undefined) {
     if (!isChanged) return command;
     throw new UsageError(`Cannot run "${command[0]}": arguments must be valid UTF-8 on this system.`);
   }
   const isPlain = (bytes: string) => isUtf8(Buffer.from(bytes, "latin1"));
-  const variables = splitAtZeros(start.environ).flatMap((bytes) => {
+  const variables = splitAtNul(start.environ).flatMap((bytes) => {
     const [, name = "", value = ""] = /^(.*?)=(.*)$/s.exec(bytes) ?? [];
     return isPlain(value) || !SHELL_NAME.test(name) ? [] : [{ name, value }];
   });
@@ -344,12 +349,12 @@ export function withExactBytes(command: CommandLine, start: StartBytes | undefin
     'word() { distrilock_word=$(printf %b "$1."); distrilock_word=${distrilock_word%.}; }',
     ...variables.map(({ name, value }) => `word '${escaped(value)}'; export ${name}="$distrilock_word"`),
   ];
-  const words = splitAtZeros(start.cmdline).slice(-command.length).map((bytes, index) => {
+  const words = splitAtNul(start.cmdline).slice(-command.length).map((bytes, index) => {
     if (isPlain(bytes)) return quoted(command[index] ?? "");
     script.push(`word '${escaped(bytes)}'; distrilock_${index}="$distrilock_word"`);
     return `"$distrilock_${index}"`;
   });
-  script.push(["exec", ...lostVariables(command[0]).map(quoted), ...words].join(" "));
+  script.push(["exec", ...restoreVariablesPrefix(command[0]).map(quoted), ...words].join(" "));
   // Split the script because execve(2) limits each argument to 128 KiB.
   const parts = script.join("\n").match(/.{1,30000}/gsu) ?? [];
   return ["/bin/sh", "-c", 'IFS=; eval "$*"', "sh", ...parts];
@@ -359,7 +364,7 @@ function quoted(text: string): string {
   return `'${text.replaceAll("'", "'\\''")}'`;
 }
 
-function splitAtZeros(text: string): readonly string[] {
+function splitAtNul(text: string): readonly string[] {
   return text.split("\0").slice(0, -1);
 }
 
@@ -372,7 +377,7 @@ function escaped(bytes: string): string {
 }
 
 /** A process, as described by `/proc/PID/stat`. */
-export interface ProcessRow {
+export interface ProcessInfo {
   readonly pid: number;
   /** The executable name, truncated to 15 bytes. */
   readonly program: string;
@@ -388,7 +393,7 @@ export interface ProcessRow {
 }
 
 /** Lists all processes. Returns undefined without `/proc`. */
-export function allProcesses(): readonly ProcessRow[] | undefined {
+export function allProcesses(): readonly ProcessInfo[] | undefined {
   let names: readonly string[];
   try {
     names = readdirSync("/proc");
@@ -403,7 +408,7 @@ export function allProcesses(): readonly ProcessRow[] | undefined {
 const STAT_LINE = Buffer.alloc(2_048);
 
 /** Reads a process by pid or `"self"`. Returns undefined if `/proc` has no such entry. */
-export function readProcess(name: string): ProcessRow | undefined {
+export function readProcess(name: string): ProcessInfo | undefined {
   try {
     // On Deno, `readFileSync` takes twice as long.
     const fd = openSync(`/proc/${name}/stat`, "r");
@@ -428,7 +433,7 @@ export function readProcess(name: string): ProcessRow | undefined {
  * equal(parseStat("42 (a ) b) S 7 40 39 34816 40 4194304 0")?.parent, 7);
  * ```
  */
-export function parseStat(line: string): ProcessRow | undefined {
+export function parseStat(line: string): ProcessInfo | undefined {
   const [, pid, program = "", state = "", numbers = ""] = /^(\d+) \((.*)\) (\S) (.*)$/s.exec(line) ?? [];
   if (pid === undefined) return undefined;
   const [parent = 0, group = 0, session = 0, terminal = 0, ...more] = numbers.split(" ").map(Number);
@@ -448,18 +453,18 @@ export function hasVariable(pid: number, variable: string): boolean {
 }
 
 /** Returns the live processes matching `isRoot`, their descendants, and members of sessions they lead. */
-export function familyOf(
-  rows: readonly ProcessRow[],
-  isRoot: (row: ProcessRow) => boolean,
-): readonly ProcessRow[] {
-  const family = new Set(rows.filter(isRoot).map(({ pid }) => pid));
-  for (let before = -1; before < family.size;) {
-    before = family.size;
+export function processTreeOf(
+  rows: readonly ProcessInfo[],
+  isRoot: (row: ProcessInfo) => boolean,
+): readonly ProcessInfo[] {
+  const processTree = new Set(rows.filter(isRoot).map(({ pid }) => pid));
+  for (let before = -1; before < processTree.size;) {
+    before = processTree.size;
     for (const { pid, parent, session } of rows) {
-      if (family.has(parent) || family.has(session)) family.add(pid);
+      if (processTree.has(parent) || processTree.has(session)) processTree.add(pid);
     }
   }
-  return rows.filter(({ pid, isZombie }) => family.has(pid) && !isZombie);
+  return rows.filter(({ pid, isZombie }) => processTree.has(pid) && !isZombie);
 }
 
 const WATCHED_SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"] as const;
@@ -501,9 +506,9 @@ function signalsOf(pid: number | "self", field: "SigIgn" | "SigCgt"): readonly N
 }
 
 /** Time allowed for a signal to reach the probe: service managers signal a unit's processes one by one. */
-const SPREAD_MS = 100;
+const SIGNAL_DELIVERY_MS = 100;
 /** How far the probe's exit event may precede the CLI's own event for the same signal. */
-const EARLY_MS = 1_000;
+const EARLY_EXIT_MS = 1_000;
 
 /**
  * Detects whether a signal was sent only to the CLI or to other processes too. A terminal signals its
@@ -515,7 +520,7 @@ const EARLY_MS = 1_000;
 export class SignalProbe {
   readonly #hasOwnSession: boolean;
   #process: ChildProcess;
-  /** The signal that killed the previous `cat`, kept until `hasSpread` consumes it. */
+  /** The signal that killed the previous `cat`, kept until `wasSignalled` consumes it. */
   #end: { readonly signal: NodeJS.Signals; readonly atMs: number } | undefined;
   #isStopped = false;
 
@@ -525,11 +530,11 @@ export class SignalProbe {
   }
 
   /** Resolves to whether the probe also got a signal that the CLI just received. */
-  async hasSpread(signal: NodeJS.Signals): Promise<boolean> {
+  async wasSignalled(signal: NodeJS.Signals): Promise<boolean> {
     const probe = this.#process;
-    const isKnown = this.#end?.signal === signal && RUNTIME_CLOCK.now() - this.#end.atMs < EARLY_MS;
+    const isKnown = this.#end?.signal === signal && RUNTIME_CLOCK.now() - this.#end.atMs < EARLY_EXIT_MS;
     if (!isKnown) {
-      await delay(SPREAD_MS);
+      await delay(SIGNAL_DELIVERY_MS);
       if (probe.exitCode === null && probe.signalCode === null && probe.pid !== undefined) {
         // Echo a byte through `cat`. A pending signal kills it before it can reply.
         await new Promise<void>((resolve) => {

@@ -34,7 +34,7 @@ export interface OptionSpec {
 }
 
 /** What the parser needs to know about a command. */
-export interface WordsSpec {
+export interface ArgsSpec {
   readonly name: string;
   /**
    * Positional arguments in usage syntax: `[PREFIX]` is optional, `NAME…` repeats, `a|b` is a choice, and `--
@@ -45,21 +45,21 @@ export interface WordsSpec {
   readonly options: readonly OptionSpec[];
 }
 
-export interface Command extends WordsSpec {
+export interface Command extends ArgsSpec {
   /** One line, for the list of commands. */
   readonly summary: string;
   /** The description in `--help`, with blank lines between paragraphs. */
-  readonly about: string;
+  readonly description: string;
   readonly examples: readonly (readonly [line: string, purpose: string])[];
   /**
    * Runs the command and resolves to its exit code (undefined means 0). `args` are the unparsed arguments.
    * Not called for `--help`.
    */
-  run(words: Words, args: readonly string[]): Promise<number | void>;
+  run(parsed: ParsedArgs, args: readonly string[]): Promise<number | void>;
 }
 
 /** Returns a command's options plus `--help`, and `--help-all` if it has advanced options. */
-export function optionsOf({ options }: WordsSpec): readonly OptionSpec[] {
+export function optionsOf({ options }: ArgsSpec): readonly OptionSpec[] {
   const all = [...options, { name: "help", short: "h", help: "Show this help" }];
   if (!options.some(({ isAdvanced }) => isAdvanced)) return all;
   return [...all, { name: "help-all", help: "Show all options, including limits and tuning" }];
@@ -114,7 +114,7 @@ export class UsageError extends Error {
 }
 
 /** Command-line arguments, parsed and validated against a command's specification. */
-export class Words {
+export class ParsedArgs {
   readonly #values = new Map<string, readonly string[]>();
   /** Positional arguments. */
   readonly operands: readonly string[];
@@ -122,12 +122,12 @@ export class Words {
   readonly tail: readonly string[] | undefined;
 
   /** @throws {UsageError} if the arguments do not match `spec`. */
-  constructor(args: readonly string[], spec: WordsSpec) {
+  constructor(args: readonly string[], spec: ArgsSpec) {
     // For TEXT and PATH operands, which may start with a dash, `--` only marks the end of the options.
     const end = /TEXT|PATH/.test(spec.operands) ? -1 : args.indexOf("--");
     this.tail = end < 0 ? undefined : args.slice(end + 1);
     const options = optionsOf(spec);
-    if (end < 0 && spec.operands.includes("-- CMD")) checkDashes(spec, args);
+    if (end < 0 && spec.operands.includes("-- CMD")) checkCommandSeparator(spec, args);
     const { tokens, positionals } = parseArgs({
       args: end < 0 ? [...args] : args.slice(0, end),
       options: Object.fromEntries(options.map(({ name, short, value }) => [name, {
@@ -191,10 +191,13 @@ export class Words {
 }
 
 /** Detects a missing `--`, which would turn the command into lock names and its flags into CLI options. */
-function checkDashes({ name }: WordsSpec, [lock = "", program = "", ...rest]: readonly string[]): void {
+function checkCommandSeparator(
+  { name }: ArgsSpec,
+  [lock = "", program = "", ...rest]: readonly string[],
+): void {
   if (!/^\w/.test(lock) || !/^[\w./]/.test(program) || rest.includes("--help")) return;
-  const meant = ["distrilock", name, lock, "--", program, ...rest].join(" ");
-  throw new UsageError(`Missing -- before the command. Try: ${meant}`);
+  const suggestion = ["distrilock", name, lock, "--", program, ...rest].join(" ");
+  throw new UsageError(`Missing -- before the command. Try: ${suggestion}`);
 }
 
 interface OptionToken {
@@ -204,17 +207,17 @@ interface OptionToken {
 }
 
 function checkedValue(option: OptionSpec, { rawName, value, inlineValue }: OptionToken): string {
-  const { value: wanted, choices = wanted === undefined ? ["true", "false"] : undefined } = option;
-  if (wanted === undefined && value === undefined) return "true";
+  const { value: expected, choices = expected === undefined ? ["true", "false"] : undefined } = option;
+  if (expected === undefined && value === undefined) return "true";
   // Treat "--reason --server x" as a missing value. "--reason=--server" passes such a value explicitly.
   if (value === undefined || (inlineValue === false && value.startsWith("--"))) {
-    throw new UsageError(`Option ${rawName} requires a value (${wanted}).`);
+    throw new UsageError(`Option ${rawName} requires a value (${expected}).`);
   }
   if (choices === undefined || choices.includes(value)) return value;
   throw new UsageError(`Invalid ${rawName} ${JSON.stringify(value)}: expected one of ${choices.join(", ")}.`);
 }
 
-function checkOperands(spec: WordsSpec, { operands, tail }: Words): void {
+function checkOperands(spec: ArgsSpec, { operands, tail }: ParsedArgs): void {
   const { name, operands: usage } = spec;
   const kinds = operandKinds(spec);
   const missing = kinds[operands.length];
@@ -240,22 +243,22 @@ function checkOperands(spec: WordsSpec, { operands, tail }: Words): void {
 }
 
 /** Returns the positional placeholders of a usage string, such as `["NAME", "[TEXT]"]`. */
-export function operandKinds({ operands }: WordsSpec): readonly string[] {
+export function operandKinds({ operands }: ArgsSpec): readonly string[] {
   return operands.replace(/ ?(?:\[OPTION|--).*/, "").match(/\S+/g) ?? [];
 }
 
 function unknownOption(
   rawName: string,
-  spec: WordsSpec,
+  spec: ArgsSpec,
   options: readonly OptionSpec[],
 ): UsageError {
   const { name, operands } = spec;
-  const meant = nearest(rawName, options.map(({ name }) => `--${name}`));
-  const wanted = insteadOf(rawName, spec);
-  const hint = wanted !== undefined
-    ? ` Use ${wanted}.`
-    : meant !== undefined
-    ? ` Did you mean ${meant}?`
+  const suggestion = closestMatch(rawName, options.map(({ name }) => `--${name}`));
+  const expected = suggestReplacement(rawName, spec);
+  const hint = expected !== undefined
+    ? ` Use ${expected}.`
+    : suggestion !== undefined
+    ? ` Did you mean ${suggestion}?`
     : operands.includes("[TEXT]")
     ? " Put -- before a value that starts with a dash."
     : "";
@@ -263,7 +266,7 @@ function unknownOption(
 }
 
 /** Suggests a replacement for a flock(1) or Consul option, or for an option placed before the command. */
-function insteadOf(option: string, { name, operands }: WordsSpec): string | undefined {
+function suggestReplacement(option: string, { name, operands }: ArgsSpec): string | undefined {
   if (name === "serve" && option === "--server") {
     return 'it after the command name, as in "distrilock ls --server URL"';
   }
@@ -277,7 +280,7 @@ function insteadOf(option: string, { name, operands }: WordsSpec): string | unde
 }
 
 /** A suggestion may differ from the input by one edit per this many letters. */
-const LETTERS_PER_MISTAKE = 2;
+const LETTERS_PER_EDIT = 2;
 
 /**
  * Returns the closest match for a mistyped word, or undefined if no candidate is similar.
@@ -289,23 +292,23 @@ const LETTERS_PER_MISTAKE = 2;
  * equal(nearest("--steal", ["--reason", "--server"]), undefined);
  * ```
  */
-export function nearest(word: string, words: readonly string[]): string | undefined {
+export function closestMatch(word: string, words: readonly string[]): string | undefined {
   const { length } = word.replace(/^-+/, "");
-  const mistakesMax = Math.max(1, Math.floor(length / LETTERS_PER_MISTAKE));
-  const [likely] = words.map((known) => ({ known, mistakes: mistakesBetween(word, known) }))
-    .filter(({ mistakes }) => mistakes <= mistakesMax)
+  const distanceMax = Math.max(1, Math.floor(length / LETTERS_PER_EDIT));
+  const [likely] = words.map((known) => ({ known, mistakes: editDistance(word, known) }))
+    .filter(({ mistakes: distance }) => distance <= distanceMax)
     .sort((one, other) => one.mistakes - other.mistakes);
-  const begun = words.filter((known) => length > 1 && known.startsWith(word));
-  return likely?.known ?? (begun.length === 1 ? begun[0] : undefined);
+  const prefixMatches = words.filter((known) => length > 1 && known.startsWith(word));
+  return likely?.known ?? (prefixMatches.length === 1 ? prefixMatches[0] : undefined);
 }
 
 /** Returns the Levenshtein distance between two strings. */
-function mistakesBetween(one: string, other: string): number {
+function editDistance(one: string, other: string): number {
   let row = Array.from({ length: other.length + 1 }, (_, column) => column);
   for (const [line, letter] of [...one].entries()) {
     const next = [line + 1];
-    for (const [column, wanted] of [...other].entries()) {
-      const changed = row[column]! + (letter === wanted ? 0 : 1);
+    for (const [column, expected] of [...other].entries()) {
+      const changed = row[column]! + (letter === expected ? 0 : 1);
       next.push(Math.min(changed, row[column + 1]! + 1, next[column]! + 1));
     }
     row = next;

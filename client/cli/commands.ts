@@ -52,7 +52,7 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
   },
 ];
 
-const ASK_OPTIONS = [OUTPUT_OPTION, ...SERVER_OPTIONS];
+const QUERY_OPTIONS = [OUTPUT_OPTION, ...SERVER_OPTIONS];
 
 const WAIT_OPTIONS: readonly OptionSpec[] = [
   { name: "no-wait", short: "n", help: "Fail immediately if the lock is unavailable" },
@@ -72,7 +72,7 @@ const SLOT_OPTION: OptionSpec = {
   value: "N",
   help: "Match only this semaphore slot; different slots can have the same token",
 };
-const WHY_OPTION: OptionSpec = {
+const AUDIT_REASON_OPTION: OptionSpec = {
   name: "reason",
   value: "TEXT",
   help: "Explanation sent to the affected client and recorded in the audit log",
@@ -170,7 +170,7 @@ export const COMMANDS: readonly Command[] = [
     name: "lock",
     operands: "NAME… [OPTION…] -- CMD [ARG…]",
     summary: "Run a command while holding a lock",
-    about:
+    description:
       `Waits for the lock, runs CMD without a shell, and releases the lock when CMD exits. Multiple names are acquired atomically. Standard streams, signals and the exit code (128+n for signal n) are passed through.
 
 CMD receives DISTRILOCK_NAME, DISTRILOCK_TOKEN, DISTRILOCK_MODE and DISTRILOCK_SESSION, plus DISTRILOCK_SLOT and DISTRILOCK_EXPIRES (Unix time in milliseconds) where they apply. Multiple names are sorted and space-separated, with their tokens in the same order.
@@ -203,7 +203,7 @@ If the lock is lost or about to expire, CMD and its subprocesses are terminated 
     name: "once",
     operands: "NAME --every TIME [OPTION…] -- CMD [ARG…]",
     summary: "Run a command once per interval across all hosts",
-    about:
+    description:
       `Runs CMD under a lock unless it has already succeeded (exited with 0) on any host within the --every interval. A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run and takes over if it fails.
 
 The server keeps the completion record across restarts. Do not use NAME for anything else.`,
@@ -227,7 +227,7 @@ The server keeps the completion record across restarts. Do not use NAME for anyt
     name: "lead",
     operands: "NAME [OPTION…] -- CMD [ARG…]",
     summary: "Run a command on one elected host, with failover",
-    about:
+    description:
       `Start this on several hosts. One becomes the leader and runs CMD while the others stand by. If leadership is lost, CMD is terminated. If CMD exits, leadership passes to the next host. In both cases this host rejoins the queue and restarts CMD when it is re-elected.
 
 Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be started.`,
@@ -264,7 +264,7 @@ Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be
     name: "acquire",
     operands: "NAME… --ttl TIME [OPTION…]",
     summary: "Acquire a lock and keep it after exiting",
-    about:
+    description:
       `Waits for the lock and exits with 0, leaving it held until you run "release" or the TTL expires. Use this to hold a lock across CI steps or service hooks. For a single command, prefer "lock".
 
 Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the fencing token) as shell assignments to --key-file or standard output. "renew" and "release" need the lock key, the same servers, and an access key for the same subject.`,
@@ -298,7 +298,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "renew",
     operands: "",
     summary: "Renew a lock taken with acquire",
-    about:
+    description:
       "Resets the lock's TTL to the --ttl passed to acquire. Exits with 76 if the lock is no longer held.",
     options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
     examples: [["distrilock renew --key-file deploy.key", "Renew before a long CI step"]],
@@ -308,7 +308,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "release",
     operands: "",
     summary: "Release a lock taken with acquire",
-    about:
+    description:
       "Releases the lock and deletes the key file. Exits with 76 if the lock was already lost, which means that some work may have run unprotected. If the servers do not recognize the key, the file is kept because the lock may be on another server. Does nothing if the file is missing or empty.",
     options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
     examples: [["distrilock release --key-file deploy.key", "Last step of a CI job, even if the job failed"]],
@@ -318,8 +318,9 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "ls",
     operands: "[PREFIX]",
     summary: "List locks that have holders or waiters",
-    about: "Lists the server's locks with their holders and waiters, optionally filtered by name prefix.",
-    options: ASK_OPTIONS,
+    description:
+      "Lists the server's locks with their holders and waiters, optionally filtered by name prefix.",
+    options: QUERY_OPTIONS,
     examples: [
       ["distrilock ls invoice/", "List locks under invoice/"],
       ["distrilock ls -o jsonl | jq -r 'select(.waitingCount > 0).name'", "List locks that have waiters"],
@@ -330,9 +331,9 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "who",
     operands: "NAME",
     summary: "Show a lock's holders and waiters",
-    about:
+    description:
       "Shows who holds or is waiting for a lock, for how long, and why. Includes holders in other servers or programs that share the lock directory, with their identity if they recorded it.",
-    options: ASK_OPTIONS,
+    options: QUERY_OPTIONS,
     examples: [
       ["distrilock who deploy", "Show who is deploying"],
       ["distrilock who deploy -o json | jq .held[].token", "Get the holder's fencing token"],
@@ -343,9 +344,9 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "explain",
     operands: "NAME",
     summary: "Show what is blocking a lock",
-    about:
+    description:
       "Shows a lock's holders and queue, marking what blocks each waiter with ←. Then does the same for any locks that those holders are waiting for. With -o jsonl, prints one line per lock.",
-    options: ASK_OPTIONS,
+    options: QUERY_OPTIONS,
     examples: [["distrilock explain invoice/42", "Find out why a request is still waiting"]],
     run: explain,
   },
@@ -353,9 +354,9 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "watch",
     operands: "[PREFIX]",
     summary: "Stream lock events",
-    about:
+    description:
       "Prints events for locks that start with PREFIX until interrupted: waiting, granted, converted, released, lost, broken and gave-up. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.",
-    options: ASK_OPTIONS,
+    options: QUERY_OPTIONS,
     examples: [
       ["distrilock watch invoice/", "Watch locks under invoice/"],
       ["distrilock watch -o jsonl >>/var/log/locks.jsonl", "Log all events with timestamps"],
@@ -366,11 +367,11 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     name: "value",
     operands: "NAME [TEXT]",
     summary: "Get or set the value stored with a lock",
-    about:
+    description:
       `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, the value is invalid: it is still printed, but the exit code is 76.
 
 With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_MAX} bytes; '' deletes the value) and releases the lock. Exits with 75 if the lock is not acquired in time.`,
-    options: [...WAIT_OPTIONS, ...ASK_OPTIONS],
+    options: [...WAIT_OPTIONS, ...QUERY_OPTIONS],
     examples: [
       ["distrilock value import", "Read the last import's checkpoint"],
       ["distrilock value import 'page 7'", "Save a checkpoint"],
@@ -381,7 +382,7 @@ With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_M
     name: "verify",
     operands: "[NAME --token N]",
     summary: "Check whether a lock is still held",
-    about:
+    description:
       `Exits with 0 if NAME is held with fencing token N, and with 76 if not. Without arguments, checks the locks of the enclosing "distrilock lock" command.
 
 The lock can be lost right after the check. For full protection, have the resource you write to check the fencing token.`,
@@ -396,9 +397,9 @@ The lock can be lost right after the check. For full protection, have the resour
     name: "sessions",
     operands: "",
     summary: "List client sessions",
-    about:
+    description:
       "Lists the server's sessions, including this command's own. A detached session has lost its connection and can be resumed until its grace period expires.",
-    options: ASK_OPTIONS,
+    options: QUERY_OPTIONS,
     examples: [[
       "distrilock sessions -o jsonl | jq -r 'select(.locks > 10).client.host'",
       "Find hosts with a session that holds more than 10 locks",
@@ -409,9 +410,9 @@ The lock can be lost right after the check. For full protection, have the resour
     name: "status",
     operands: "",
     summary: "Show server status",
-    about:
+    description:
       "Shows the server's version, uptime, guarantee level and usage counts. Add -o wide to include its limits.",
-    options: ASK_OPTIONS,
+    options: QUERY_OPTIONS,
     examples: [["distrilock status -o json | jq .counts.waiters", "Count waiting requests"]],
     run: status,
   },
@@ -419,9 +420,9 @@ The lock can be lost right after the check. For full protection, have the resour
     name: "break",
     operands: "NAME --token N --reason TEXT",
     summary: "Force-release another client's lock",
-    about:
+    description:
       'Force-releases the locks on NAME that have this fencing token and notifies their holders. Use it when a holder is dead or stuck. Get the token from "distrilock who". If the lock has changed hands since, nothing is released and the exit code is 76. With -o json, prints the former holders.',
-    options: [TOKEN_OPTION, SLOT_OPTION, WHY_OPTION, ...ASK_OPTIONS],
+    options: [TOKEN_OPTION, SLOT_OPTION, AUDIT_REASON_OPTION, ...QUERY_OPTIONS],
     examples: [["distrilock break deploy --token 1805 --reason 'app3 crashed'", "Free a dead host's lock"]],
     run: breakLock,
   },
@@ -429,9 +430,9 @@ The lock can be lost right after the check. For full protection, have the resour
     name: "kick",
     operands: "SESSION --reason TEXT",
     summary: "Terminate another client's session",
-    about:
+    description:
       'Terminates a session, releases its locks, cancels its pending requests and notifies the client. Get the session id from "distrilock sessions". Exits with 76 if the session does not exist.',
-    options: [WHY_OPTION, ...ASK_OPTIONS],
+    options: [AUDIT_REASON_OPTION, ...QUERY_OPTIONS],
     examples: [["distrilock kick hq2v7m1x --reason 'stuck since noon'", "Remove a stuck client"]],
     run: kick,
   },
@@ -439,9 +440,9 @@ The lock can be lost right after the check. For full protection, have the resour
     name: "drain",
     operands: "",
     summary: "Shut the server down gracefully",
-    about:
+    description:
       "The server stops accepting sessions and granting locks, then exits once all locks are released or its --drain-timeout expires. This command returns immediately. With -o json, prints the remaining milliseconds as closesIn.",
-    options: ASK_OPTIONS,
+    options: QUERY_OPTIONS,
     examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
   },

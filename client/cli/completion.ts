@@ -14,7 +14,7 @@ export function completion(others: readonly Command[]): Command {
     name: "completion",
     operands: "bash|zsh|fish",
     summary: "Print a shell completion script",
-    about: "Prints a script that adds tab completion for commands, options and option values.",
+    description: "Prints a script that adds tab completion for commands, options and option values.",
     options: [],
     examples: [
       ['eval "$(distrilock completion bash)"', "bash: add this line to ~/.bashrc"],

@@ -18,7 +18,7 @@ import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK, STEADY_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
 import { ConnectionError, LockError, LockLostError } from "../errors.ts";
-import { LASTING_CODES, shownAddress } from "../failover.ts";
+import { formatAddress, PERMANENT_CODES } from "../failover.ts";
 import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
 import { textFault } from "../protocol/text.ts";
@@ -26,38 +26,44 @@ import type { StatusStream } from "../watch.ts";
 import {
   Child,
   exitCodeOfSignal,
-  PATIENCE_MS,
-  readStartBytes,
+  readRawInvocation,
   SignalWatch,
+  WAIT_NOTICE_MS,
   withExactBytes,
 } from "./child.ts";
-import { EXIT_CODE_BY_ERROR, EXIT_CODES, UsageError, type Words } from "./command.ts";
+import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLockPlan } from "./lock_options.ts";
-import { allTold, describe, durationText, holderText, quoteNames, tell } from "./output.ts";
-import { inTime, REACH_MS, readServers, type Servers, withClientOf } from "./session.ts";
+import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
+import {
+  LOCK_CONNECT_TIMEOUT_MS,
+  readServers,
+  type Servers,
+  withClientOf,
+  withCloseTimeout,
+} from "./session.ts";
 import { Supervisor, Watchdog } from "./supervisor.ts";
 
 /** Default connect timeout of `once`. It is long because nobody is there to retry a scheduled job. */
-const ONCE_PATIENCE_MS = 3_600_000;
+const ONCE_CONNECT_TIMEOUT_MS = 3_600_000;
 /** Retry interval while the store is unavailable. */
-const STORE_PAUSE_MS = 2_000;
+const STORE_RETRY_MS = 2_000;
 /** A daemon whose store is unavailable rejects new requests within this time. */
 const REFUSAL_MS_MAX = 10_000;
 
 /** Runs a command unless it has already succeeded within the interval. */
-export async function once(words: Words): Promise<number> {
-  if (words.text("every") !== undefined) return await lock(words);
+export async function once(args: ParsedArgs): Promise<number> {
+  if (args.text("every") !== undefined) return await lock(args);
   throw new UsageError(
     "Missing --every TIME, the interval between runs.",
   );
 }
 
 /** Runs a command while holding a lock. */
-export async function lock(words: Words): Promise<number> {
+export async function lock(args: ParsedArgs): Promise<number> {
   const startMs = STEADY_CLOCK.now();
-  const plan = readLockPlan(words);
-  const command = withExactBytes(plan.command, readStartBytes());
-  const servers = readServers(words);
+  const plan = readLockPlan(args);
+  const command = withExactBytes(plan.command, readRawInvocation());
+  const servers = readServers(args);
   return await withSignals(
     plan,
     (signals) =>
@@ -69,44 +75,44 @@ export async function lock(words: Words): Promise<number> {
 }
 
 /** Runs a command whenever this host is the leader. */
-export async function lead(words: Words): Promise<number> {
-  const value = words.text("value");
+export async function lead(args: ParsedArgs): Promise<number> {
+  const value = args.text("value");
   const fault = value === undefined ? undefined : textFault(value);
   if (fault !== undefined) throw new UsageError(`Invalid --value: ${fault}.`);
-  const plan = readLockPlan(words);
-  const command = withExactBytes(plan.command, readStartBytes());
-  const servers = readServers(words);
+  const plan = readLockPlan(args);
+  const command = withExactBytes(plan.command, readRawInvocation());
+  const servers = readServers(args);
   const { names: [name = ""], labels } = plan;
   const ending = new AbortController();
   let exitCode: number = EXIT_CODES.ok;
   return await withSignals(plan, async (signals) => {
     await withClientOf(servers, connectOptions(plan, signals), async (client) => {
       signals.waiting.throwIfAborted();
-      const patience = setTimeout(() => void tellHolder(client, [name]), PATIENCE_MS);
+      const noticeTimer = setTimeout(() => void reportHolder(client, [name]), WAIT_NOTICE_MS);
       let isLeading = false;
-      const leaveIfTold = () => {
+      const resignIfSignalled = () => {
         // Do not resign while leading: subprocesses may still need the lock after the command has exited.
         if (isLeading || !signals.waiting.aborted) return;
         ending.abort();
         // Closing the client withdraws the request without waiting for a cancel response.
         void client.close();
       };
-      onAbort(signals.waiting, leaveIfTold);
-      void tellRefusals(client.status());
+      onAbort(signals.waiting, resignIfSignalled);
+      void reportConnectErrors(client.status());
       await client.lead(name, { value, labels, signal: ending.signal }, async ({ lock }) => {
-        clearTimeout(patience);
+        clearTimeout(noticeTimer);
         isLeading = true;
         const code = await runHolding({ client, lock, plan, command, servers, signals }).finally(() => {
           isLeading = false;
-          leaveIfTold();
+          resignIfSignalled();
         });
         exitCode = code ?? EXIT_CODES.unreachable;
-        if (code === undefined || signals.haveEnded(code) || NOT_RUN.has(code)) return ending.abort();
+        if (code === undefined || signals.requestedExit(code) || NOT_RUN.has(code)) return ending.abort();
         if (lock.signal.aborted) return;
         // Omit code 76, which may come from the supervisor terminating the command before the lease expired.
         const how = code === EXIT_CODES.lost ? "exited" : `exited with ${code}`;
-        tell(`The command ${how}. It will restart when this host is re-elected.`);
-      }).finally(() => clearTimeout(patience));
+        printMessage(`The command ${how}. It will restart when this host is re-elected.`);
+      }).finally(() => clearTimeout(noticeTimer));
     });
     signals.waiting.throwIfAborted();
     return exitCode;
@@ -117,13 +123,13 @@ export async function lead(words: Words): Promise<number> {
  * Reports a persistent connection error, such as a revoked access key, once per outage. Otherwise a standby
  * that can never take over would retry silently.
  */
-async function tellRefusals(status: StatusStream): Promise<void> {
-  let isTold = false;
+async function reportConnectErrors(status: StatusStream): Promise<void> {
+  let isReported = false;
   for await (const event of status) {
-    if (event.type === "connected") isTold = false;
-    if (event.type !== "retrying" || isTold || !LASTING_CODES.has(event.error.code)) continue;
-    isTold = true;
-    tell(`${event.error.message} Still trying.`);
+    if (event.type === "connected") isReported = false;
+    if (event.type !== "retrying" || isReported || !PERMANENT_CODES.has(event.error.code)) continue;
+    isReported = true;
+    printMessage(`${event.error.message} Still trying.`);
   }
 }
 
@@ -138,10 +144,10 @@ export async function withSignals(
   } catch (error) {
     if (error instanceof SignalDuringWait) return exitCodeOfSignal(error.signal);
     if (!(error instanceof LockError)) throw error;
-    return tellRefusal(error, plan);
+    return reportNotAcquired(error, plan);
   } finally {
     // Flush before removing the handlers, so that a signal during the flush cannot change the exit code.
-    await allTold();
+    await flushMessages();
     signals.stop();
   }
 }
@@ -153,7 +159,7 @@ function connectOptions(
   { times, everyMs, isQuiet }: LockPlan,
   { waiting }: CommandSignals,
 ): Parameters<typeof withClientOf>[1] {
-  const connectTimeoutMs = patienceOf(everyMs);
+  const connectTimeoutMs = defaultConnectTimeout(everyMs);
   // `once` is expected to wait out a daemon outage. Stay quiet, because cron mails any output.
   isQuiet ||= everyMs !== undefined;
   return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs, isQuiet };
@@ -171,16 +177,16 @@ export class CommandSignals {
   readonly ignored = this.#watch.ignored;
 
   /** Forwards signals to `child` until it exits. */
-  passTo(child: Child): void {
+  forwardTo(child: Child): void {
     this.#child = child;
-    void child.ended.then(() => this.#child = undefined);
+    void child.exited.then(() => this.#child = undefined);
   }
 
   /**
    * Whether a signal requested termination. SIGHUP counts only if the command's exit `code` shows that it
    * died of the signal, because many programs reload on SIGHUP.
    */
-  haveEnded(code: number): boolean {
+  requestedExit(code: number): boolean {
     return ["SIGINT", "SIGTERM", "SIGQUIT"].some((signal) => this.#received.has(signal as NodeJS.Signals)) ||
       (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
   }
@@ -219,24 +225,24 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
   const lifeMs = Math.min(client.sessionOf(lock)?.guaranteedMs ?? Infinity, ttlMs, maxHoldMs);
   const guaranteedMs = withoutMargin(lifeMs);
   const times = fittedTimes(run, guaranteedMs);
-  if (plan.onLost !== "ignore" && !isCertainEnough(run, times, guaranteedMs)) {
+  if (plan.onLost !== "ignore" && !isLeaseLongEnough(run, times, guaranteedMs)) {
     await lock[Symbol.asyncDispose]();
     return undefined;
   }
   // The marker's name includes the session, so nested `lock` commands do not overwrite each other's markers.
-  const family = `DISTRILOCK_IN_${Buffer.from(lock.session).toString("hex")}`;
-  const mark = `${family}=1`;
-  const environment = { ...servers.environment, ...environmentOf(lock), [family]: "1" };
+  const markerName = `DISTRILOCK_IN_${Buffer.from(lock.session).toString("hex")}`;
+  const marker = `${markerName}=1`;
+  const environment = { ...servers.environment, ...environmentOf(lock), [markerName]: "1" };
   const start = () => {
-    const child = new Child(command, { environment, mark, ignored: signals.ignored });
-    signals.passTo(child);
+    const child = new Child(command, { environment, marker, ignored: signals.ignored });
+    signals.forwardTo(child);
     const check = setTimeout(() => warnOfOtherStores(run), CHECKED_AFTER_MS);
-    void child.ended.then(() => clearTimeout(check));
+    void child.exited.then(() => clearTimeout(check));
     return child;
   };
   return plan.onLost === "ignore"
-    ? await runToItsEnd(run, start())
-    : await runGuarded(run, { times, mark, start });
+    ? await runUnsupervised(run, start())
+    : await runSupervised(run, { times, marker, start });
 }
 
 /** How long the command runs before the CLI checks that all `--server` addresses share a store. */
@@ -258,8 +264,8 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
     withClientOf(server, { reconnect: false }, async (client) => {
       // Verify afterwards, to rule out that the lock was released before the query.
       if (await isKnownAt(client, lock.name, lock.session) || !await lock.verify()) return;
-      tell(
-        `${shownAddress(address)} cannot see this lock and could grant it to another client. ` +
+      printMessage(
+        `${formatAddress(address)} cannot see this lock and could grant it to another client. ` +
           "All servers in --server must share a directory or an etcd cluster.",
       );
       // The check is best effort: ignore daemons that are unreachable or deny the query.
@@ -288,8 +294,8 @@ class SignalDuringWait extends Error {
 }
 
 /** Returns the default timeout for reaching a daemon and its store, in milliseconds. */
-function patienceOf(everyMs: number | undefined): number {
-  return everyMs === undefined ? REACH_MS : Math.min(everyMs, ONCE_PATIENCE_MS);
+function defaultConnectTimeout(everyMs: number | undefined): number {
+  return everyMs === undefined ? LOCK_CONNECT_TIMEOUT_MS : Math.min(everyMs, ONCE_CONNECT_TIMEOUT_MS);
 }
 
 /**
@@ -306,23 +312,23 @@ export async function acquireLock(
   },
 ): Promise<Lock> {
   const { wait: waitMs = Infinity, everyMs } = plan;
-  const reachMs = servers.connectTimeoutMs ?? patienceOf(everyMs);
+  const connectTimeoutMs = servers.connectTimeoutMs ?? defaultConnectTimeout(everyMs);
   // `once` routinely waits while another host runs the job. Stay quiet, because cron mails any output.
   const isQuiet = plan.isQuiet || (everyMs !== undefined && !isatty(2));
-  let passing: LockError | undefined;
-  let awaySinceMs = RUNTIME_CLOCK.now();
-  const tellWhy = () =>
-    passing?.code === "STORE_UNAVAILABLE"
-      ? tell(`${passing.message} Still trying.`)
-      : void tellHolder(client, plan.names);
-  const patience = isQuiet ? undefined : setTimeout(tellWhy, PATIENCE_MS);
+  let transientError: LockError | undefined;
+  let outageStartMs = RUNTIME_CLOCK.now();
+  const reportWait = () =>
+    transientError?.code === "STORE_UNAVAILABLE"
+      ? printMessage(`${transientError.message} Still trying.`)
+      : void reportHolder(client, plan.names);
+  const noticeTimer = isQuiet ? undefined : setTimeout(reportWait, WAIT_NOTICE_MS);
   try {
-    for (const askedMs = RUNTIME_CLOCK.now();;) {
-      const [nowMs, asker] = [RUNTIME_CLOCK.now(), client.session];
-      const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(askedMs + waitMs - nowMs));
+    for (const requestedMs = RUNTIME_CLOCK.now();;) {
+      const [nowMs, requestSession] = [RUNTIME_CLOCK.now(), client.session];
+      const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(requestedMs + waitMs - nowMs));
       try {
         const overdue = everyMs === undefined ? undefined : Math.round(STEADY_CLOCK.now() - startMs);
-        return await askForLock(client, { ...plan, wait }, { signal, overdue });
+        return await requestLock(client, { ...plan, wait }, { signal, overdue });
       } catch (thrown) {
         if (!(thrown instanceof LockError)) throw thrown;
         // A timeout caused by a connection failure is not contention, so `-E 0` must not hide it.
@@ -331,30 +337,35 @@ export async function acquireLock(
           : thrown;
         // Being blocked by our own earlier attempt, granted late and kept for `--at-least`, is not contention
         // either.
-        if (passing && error.blockedBy.some(({ session }) => session === client.session)) throw passing;
-        if (asker !== client.session && error.blockedBy.some(({ session }) => session === asker)) {
+        if (transientError && error.blockedBy.some(({ session }) => session === client.session)) {
+          throw transientError;
+        }
+        if (
+          requestSession !== client.session &&
+          error.blockedBy.some(({ session }) => session === requestSession)
+        ) {
           const message =
             `${error.message} The blocker is this command's previous session, which closed during the request.`;
           throw new LockError({ code: "SESSION_GONE", message });
         }
         // Retry a grant that expired in transit only once, since `--ttl` may be shorter than the round trip.
         const wasLate = error instanceof LockLostError && error.reason === "expired" &&
-          !(passing instanceof LockLostError);
-        const isPassing = error.code === "STORE_UNAVAILABLE" ||
+          !(transientError instanceof LockLostError);
+        const isTransient = error.code === "STORE_UNAVAILABLE" ||
           (error.code === "UNREACHABLE" && waitMs === 0);
         const refusedMs = RUNTIME_CLOCK.now();
         // Time spent in the queue does not count towards the outage timeout.
-        if (waitMs > 0 && (!passing || refusedMs - nowMs > REFUSAL_MS_MAX)) awaySinceMs = refusedMs;
+        if (waitMs > 0 && (!transientError || refusedMs - nowMs > REFUSAL_MS_MAX)) outageStartMs = refusedMs;
         // `--no-wait` still waits for the store to recover, because the lock may be free.
-        const untilMs = Math.min(awaySinceMs + reachMs, askedMs + (waitMs || Infinity));
-        if (!wasLate && (!isPassing || refusedMs >= untilMs)) throw error;
-        passing = error;
+        const untilMs = Math.min(outageStartMs + connectTimeoutMs, requestedMs + (waitMs || Infinity));
+        if (!wasLate && (!isTransient || refusedMs >= untilMs)) throw error;
+        transientError = error;
       }
-      await isSettledFirst(new Promise((resolve) => setTimeout(resolve, STORE_PAUSE_MS)), signal);
+      await isSettledFirst(new Promise((resolve) => setTimeout(resolve, STORE_RETRY_MS)), signal);
       signal.throwIfAborted();
     }
   } finally {
-    clearTimeout(patience);
+    clearTimeout(noticeTimer);
   }
 }
 
@@ -362,7 +373,7 @@ export async function acquireLock(
  * Sends one acquire request. If `signal` aborts, throws without sending a cancel: the caller closes the
  * client, which withdraws the request.
  */
-async function askForLock(
+async function requestLock(
   client: Client,
   plan: LockPlan,
   { signal, overdue }: { readonly signal: AbortSignal; readonly overdue: number | undefined },
@@ -379,7 +390,7 @@ async function askForLock(
   return await acquired;
 }
 
-async function tellHolder(client: Client, names: readonly string[]): Promise<void> {
+async function reportHolder(client: Client, names: readonly string[]): Promise<void> {
   try {
     const reports = await Promise.all(names.map((name) => client.who(name)));
     // After an outage, the response can arrive when the lock has already been granted.
@@ -392,23 +403,25 @@ async function tellHolder(client: Client, names: readonly string[]): Promise<voi
       : `"${report.name}", ${holderText(report, client.now())}`;
     const { DISTRILOCK_SESSION: own } = process.env;
     const isOwn = own !== undefined && report?.held.some(({ session }) => session === own);
-    tell(`Waiting for ${what}.${isOwn ? " Deadlock: an enclosing distrilock command holds this lock." : ""}`);
+    printMessage(
+      `Waiting for ${what}.${isOwn ? " Deadlock: an enclosing distrilock command holds this lock." : ""}`,
+    );
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
     // The lookup can fail (no read permission, or an outage) without affecting the pending acquire.
-    const isStoreAway = error.code === "STORE_UNAVAILABLE";
-    tell(isStoreAway ? `${error.message} Still trying.` : `Waiting for ${quoteNames(names)}.`);
+    const isStoreUnavailable = error.code === "STORE_UNAVAILABLE";
+    printMessage(isStoreUnavailable ? `${error.message} Still trying.` : `Waiting for ${quoteNames(names)}.`);
   }
 }
 
 /** Reports why the lock was not acquired, and returns the exit code. */
-function tellRefusal(error: LockError, { notAcquiredCode, isQuiet }: LockPlan): number {
+function reportNotAcquired(error: LockError, { notAcquiredCode, isQuiet }: LockPlan): number {
   const known = EXIT_CODE_BY_ERROR[error.code];
   const isRefused = known === EXIT_CODES.notAcquired;
   const code = isRefused ? notAcquiredCode : known;
   // A skipped run (`-E 0` or `once`) is a success. Print nothing, or cron would send mail from every host.
   const isExpected = code === EXIT_CODES.ok && !isatty(2);
-  if (!isExpected && !(isQuiet && isRefused)) tell(describe(error));
+  if (!isExpected && !(isQuiet && isRefused)) printMessage(describe(error));
   return code;
 }
 
@@ -416,7 +429,7 @@ function tellRefusal(error: LockError, { notAcquiredCode, isQuiet }: LockPlan): 
 function fittedTimes({ lock: { guarantee }, plan }: HeldRun, guaranteedMs: number): LockTimes {
   const times = fitToGuarantee(plan.times, { guarantee, guaranteedMs });
   if (times.killAfterMs < plan.times.killAfterMs && plan.onLost !== "ignore") {
-    tell(
+    printMessage(
       `With --grace 0, the command has only ${
         durationText(times.killAfterMs)
       } to exit if the connection is lost.`,
@@ -426,19 +439,19 @@ function fittedTimes({ lock: { guarantee }, plan }: HeldRun, guaranteedMs: numbe
 }
 
 /** Whether the lease leaves enough time to terminate the command. Servers may grant less than requested. */
-function isCertainEnough(
+function isLeaseLongEnough(
   { client, lock }: HeldRun,
   { graceMs, killAfterMs, leadMs }: LockTimes,
   guaranteedMs: number,
 ): boolean {
   if (client.grace === 0 && graceMs > 0) {
-    tell(
+    printMessage(
       "The server allows no grace period. After a disconnect, the lock may be released before the command has exited.",
     );
   }
   if (guaranteedMs > leadMs) return true;
   const certain = durationText(Math.floor(guaranteedMs));
-  tell(
+  printMessage(
     `The server guarantees lock ${
       quoteNames(lock.names)
     } for only ${certain}, too short to stop the command. ` +
@@ -462,17 +475,17 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
 /** How long to retry a release, unless a signal interrupts. Long enough to cover a daemon restart. */
 const RELEASE_MS = 10_000;
 /** Cap on the extra release time for failover in a cluster, which takes up to half the grace period. */
-const LEAVE_MS_MAX = 60_000;
+const FAILOVER_MS_MAX = 60_000;
 /** A healthy daemon responds within this time. */
-const ANSWER_MS = 1_000;
+const RESPONSE_MS = 1_000;
 
 /** Implements `--on-lost ignore`: reports a lost lock but lets the command finish. */
-async function runToItsEnd(run: HeldRun, child: Child): Promise<number> {
+async function runUnsupervised(run: HeldRun, child: Child): Promise<number> {
   const { lock } = run;
-  const tellLoss = () => tell((lock.signal.reason as Error).message);
-  if (lock.signal.aborted) tellLoss();
-  const unlisten = onAbort(lock.signal, tellLoss);
-  const code = await child.ended;
+  const reportLoss = () => printMessage((lock.signal.reason as Error).message);
+  if (lock.signal.aborted) reportLoss();
+  const unlisten = onAbort(lock.signal, reportLoss);
+  const code = await child.exited;
   unlisten();
   if (lock.held) await release(run, code);
   return code;
@@ -482,16 +495,16 @@ async function runToItsEnd(run: HeldRun, child: Child): Promise<number> {
  * Runs the command under a supervisor that terminates it before another client can acquire the lock. `mark`
  * is the environment variable that identifies the command's process tree.
  */
-async function runGuarded(
+async function runSupervised(
   run: HeldRun,
-  { times, mark, start }: {
+  { times, marker, start }: {
     readonly times: LockTimes;
-    readonly mark: string;
+    readonly marker: string;
     readonly start: () => Child;
   },
 ): Promise<number> {
   const { client, lock, signals } = run;
-  const watchdog = new Watchdog({ mark, killAfterMs: times.killAfterMs });
+  const watchdog = new Watchdog({ marker, killAfterMs: times.killAfterMs });
   const status = client.status();
   try {
     // Arm the watchdog first, because the CLI could be suspended right after starting the command.
@@ -500,28 +513,35 @@ async function runGuarded(
     signals.waiting.throwIfAborted();
     // The CLI may also have been suspended since the grant.
     if (lock.remaining() <= times.leadMs) {
-      tell(`The lock may have expired, so "${run.plan.command[0]}" was not started.`);
-      await Promise.all([watchdog.stop(), inTime(lock[Symbol.asyncDispose]())]);
+      printMessage(`The lock may have expired, so "${run.plan.command[0]}" was not started.`);
+      await Promise.all([watchdog.stop(), withCloseTimeout(lock[Symbol.asyncDispose]())]);
       return EXIT_CODES.lost;
     }
     const child = start();
     watchdog.watch(child);
-    const supervisor = new Supervisor({ lock, child, watchdog, clock: RUNTIME_CLOCK, tell, ...times });
+    const supervisor = new Supervisor({
+      lock,
+      child,
+      watchdog,
+      clock: RUNTIME_CLOCK,
+      report: printMessage,
+      ...times,
+    });
     void followConnection(status, lock, supervisor);
-    const code = await child.ended;
+    const code = await child.exited;
     // This process may have been suspended, and the watchdog may have ended the command.
     supervisor.check();
     supervisor.stop();
-    if (!supervisor.hasGivenUp && !watchdog.hasActed) {
+    if (!supervisor.hasTerminated && !watchdog.hasActed) {
       // Stop the watchdog now, so that it does not kill background processes during a slow release.
       const [isReleased] = await Promise.all([release(run, code), watchdog.stop()]);
       return isReleased ? code : EXIT_CODES.lost;
     }
-    if (supervisor.hasGivenUp) await supervisor.over;
+    if (supervisor.hasTerminated) await supervisor.terminated;
     // Wait for the watchdog: only it can still track processes whose parents it killed.
     await watchdog.stop();
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
-    await inTime(lock[Symbol.asyncDispose]());
+    await withCloseTimeout(lock[Symbol.asyncDispose]());
     return EXIT_CODES.lost;
   } finally {
     await status.return();
@@ -543,25 +563,25 @@ async function followConnection(
     if ("session" in event && event.session !== lock.session) continue;
     if (event.type === "disconnected" && event.resumable) {
       isDraining = false;
-      tell(`Lost the connection to ${event.server}. Reconnecting.`);
+      printMessage(`Lost the connection to ${event.server}. Reconnecting.`);
     } else if (event.type === "retrying" && event.error.code !== "SESSION_GONE") {
       const { code, message } = event.error;
       supervisor.refusal = code === "UNREACHABLE" ? undefined : message;
     } else if (event.type === "retrying" && isKnown) {
       // An unknown session may mean that the daemons do not share a store, which the operator needs to know.
       isKnown = false;
-      tell(event.error.message);
+      printMessage(event.error.message);
     } else if (event.type === "connected" && event.resumed) {
       supervisor.refusal = undefined;
-      if (!isDraining) supervisor.goesOn();
-      tell(`Reconnected to ${event.server}.${lock.signal.aborted ? "" : " The lock is still held."}`);
+      if (!isDraining) supervisor.clearDrainDeadline();
+      printMessage(`Reconnected to ${event.server}.${lock.signal.aborted ? "" : " The lock is still held."}`);
     } else if (event.type === "draining") {
       const soon = durationText(Math.ceil(event.closesInMs / 1_000) * 1_000);
-      tell(
+      printMessage(
         `${event.server} is shutting down. The command will be terminated and its lock released within ${soon}.`,
       );
       isDraining = true;
-      supervisor.endsIn(event.closesInMs);
+      supervisor.setDrainDeadline(event.closesInMs);
     }
   }
 }
@@ -572,34 +592,34 @@ async function followConnection(
  */
 async function release({ client, lock, plan, signals }: HeldRun, code: number): Promise<boolean> {
   const doneForMs = code === 0 ? plan.everyMs : undefined;
-  const leaveMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), LEAVE_MS_MAX) : 0;
+  const failoverMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), FAILOVER_MS_MAX) : 0;
   const names = quoteNames(lock.names);
   const isDone = doneForMs !== undefined;
   let isRecorded = !isDone;
-  const impatient = new AbortController();
+  const timeout = new AbortController();
   const released = (async () => {
     // An unrecorded run would be repeated, so keep trying for as long as the lock is held.
     if (isDone) await lock.markDone();
     isRecorded = true;
-    onAbort(AbortSignal.timeout(leaveMs + RELEASE_MS), () => impatient.abort());
+    onAbort(AbortSignal.timeout(failoverMs + RELEASE_MS), () => timeout.abort());
     await lock.release();
   })();
   // After a timeout or a signal, the CLI exits without awaiting this promise.
   released.catch(() => {});
   try {
     // Ignore signals briefly, so that a healthy daemon always gets to record the run.
-    const isQuick = await isSettledFirst(released, AbortSignal.timeout(ANSWER_MS));
-    if (isQuick || await isSettledFirst(released, signals.waiting, impatient.signal)) {
+    const isQuick = await isSettledFirst(released, AbortSignal.timeout(RESPONSE_MS));
+    if (isQuick || await isSettledFirst(released, signals.waiting, timeout.signal)) {
       await released;
       // Someone running the job by hand should know that the next scheduled run may be skipped.
       if (isDone && isatty(2)) {
-        tell(
+        printMessage(
           `Job ${names} is done and will be skipped for ${
             durationText(doneForMs)
           }. Use "distrilock lock" to run it anyway.`,
         );
       }
-    } else {tell(
+    } else {printMessage(
         `Cannot release ${names}: no server is responding. The lock will expire after the grace period.`,
       );}
     return true;
@@ -607,11 +627,13 @@ async function release({ client, lock, plan, signals }: HeldRun, code: number): 
     if (!(error instanceof LockError)) throw error;
     const isLost = error instanceof LockLostError;
     // Closing the session, which happens next, also releases the lock.
-    tell(isLost ? error.message : `${error.message} Lock ${names} will be released when its session closes.`);
+    printMessage(
+      isLost ? error.message : `${error.message} Lock ${names} will be released when its session closes.`,
+    );
     return !isLost;
   } finally {
     if (!isRecorded) {
-      tell(`Could not confirm that job ${names} was recorded as done. It may run again.`);
+      printMessage(`Could not confirm that job ${names} was recorded as done. It may run again.`);
     }
   }
 }

@@ -22,7 +22,7 @@ import {
 import type { Guarantee, Labels } from "../protocol/messages.ts";
 import { type Mode, parseMode } from "../protocol/modes.ts";
 import { textFault } from "../protocol/text.ts";
-import { EXIT_CODES, UsageError, type Words } from "./command.ts";
+import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { durationText } from "./output.ts";
 
 /** The parsed options of one run. */
@@ -58,40 +58,40 @@ export interface LockPlan {
  *
  * @throws {UsageError} if an argument is invalid.
  */
-export function readLockPlan(words: Words, tail: readonly string[] = words.tail ?? []): LockPlan {
-  const { operands } = words;
+export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.tail ?? []): LockPlan {
+  const { operands } = args;
   const [program, ...programArgs] = tail;
   // Strip the trailing slash that shell completion adds to directories.
-  const names = words.has("tree") ? operands.map((path) => path.replace(/\/+$/, "")) : operands;
+  const names = args.has("tree") ? operands.map((path) => path.replace(/\/+$/, "")) : operands;
   if (names.length > NAMES_PER_REQUEST_MAX) {
     throw new UsageError(`Cannot lock ${names.length} names: the maximum is ${NAMES_PER_REQUEST_MAX}.`);
   }
-  const twice = names.find((name, index) => names.indexOf(name) < index);
-  if (twice !== undefined) throw new UsageError(`Lock "${twice}" is listed twice.`);
+  const duplicate = names.find((name, index) => names.indexOf(name) < index);
+  if (duplicate !== undefined) throw new UsageError(`Lock "${duplicate}" is listed twice.`);
   if (!program) throw new UsageError("Missing command: specify the command to run after --.");
-  const onLost = (words.text("on-lost") ?? "term") as LockPlan["onLost"];
-  const time = (option: string, leastMs = 0) => {
-    const ms = words.duration(option, LIFE_MS_MAX);
-    if (ms === undefined || ms >= leastMs) return ms;
+  const onLost = (args.text("on-lost") ?? "term") as LockPlan["onLost"];
+  const time = (option: string, minMs = 0) => {
+    const ms = args.duration(option, LIFE_MS_MAX);
+    if (ms === undefined || ms >= minMs) return ms;
     throw new UsageError(
-      `Invalid --${option} ${words.text(option)}: expected at least ${durationText(leastMs)}.`,
+      `Invalid --${option} ${args.text(option)}: expected at least ${durationText(minMs)}.`,
     );
   };
   const everyMs = time("every", LIFE_MS_MIN);
   return {
     names,
-    mode: parseMode(words.text("mode") ?? "EX")!,
-    tree: words.has("tree"),
-    ...Object.fromEntries(["any", "slots", "take"].flatMap((option) => readCount(words, option))),
-    wait: readWait(words),
-    reason: readReason(words.text("reason"), program),
-    labels: readLabels(words.texts("label")),
-    notAcquiredCode: readExitCode(words.text("exit-code")),
-    isQuiet: words.has("quiet"),
+    mode: parseMode(args.text("mode") ?? "EX")!,
+    tree: args.has("tree"),
+    ...Object.fromEntries(["any", "slots", "take"].flatMap((option) => readCount(args, option))),
+    wait: readWait(args),
+    reason: readReason(args.text("reason"), program),
+    labels: readLabels(args.texts("label")),
+    notAcquiredCode: readExitCode(args.text("exit-code")),
+    isQuiet: args.has("quiet"),
     onLost,
     everyMs,
     times: fitTimes({
-      isGentle: onLost === "term",
+      isGraceful: onLost === "term",
       graceMs: time("grace"),
       killAfterMs: time("kill-after"),
       ttlMs: time("ttl"),
@@ -108,15 +108,15 @@ export function readLockPlan(words: Words, tail: readonly string[] = words.tail 
  *
  * @throws {UsageError} if `--wait` is invalid or combined with `--no-wait`.
  */
-export function readWait(words: Words): number | undefined {
-  const wait = words.duration("wait");
-  if (!words.has("no-wait")) return wait;
+export function readWait(args: ParsedArgs): number | undefined {
+  const wait = args.duration("wait");
+  if (!args.has("no-wait")) return wait;
   if (wait !== undefined) throw new UsageError("Cannot combine --no-wait (-n) with --wait (-w).");
   return 0;
 }
 
-function readCount(words: Words, option: string): [string, number][] {
-  const text = words.text(option);
+function readCount(args: ParsedArgs, option: string): [string, number][] {
+  const text = args.text(option);
   if (text === undefined) return [];
   const count = Number(text);
   if (Number.isInteger(count) && count >= 1 && count <= SLOTS_MAX) return [[option, count]];
@@ -169,14 +169,14 @@ const KILL_AFTER_MS_DEFAULT = 5_000;
  * The largest fraction of the grace period, TTL or maximum hold that the command may spend on cleanup. The
  * rest is needed for reconnects and for renewals, which are sent after a third of the time.
  */
-const CLEAN_UP_SHARE_MAX = 1 / 2;
+const CLEANUP_FRACTION_MAX = 1 / 2;
 /**
  * Minimum default ratio of the grace period to `--kill-after`. Detecting an unresponsive daemon takes half of
  * the grace period, and retrying its address takes up to another sixth.
  */
 const GRACE_FACTOR = 4;
 /** Time reserved for SIGKILL to take effect, as a fraction of the shortest time limit. */
-const RESERVE_SHARE = 1 / 20;
+const RESERVE_FRACTION = 1 / 20;
 const RESERVE_MS_MAX = 250;
 
 /** The time limits of a run, in milliseconds. */
@@ -198,7 +198,7 @@ export type GivenTimes =
   & { readonly [T in Exclude<keyof LockTimes, "leadMs">]?: number | undefined }
   & {
     /** Whether SIGTERM precedes SIGKILL. */
-    readonly isGentle: boolean;
+    readonly isGraceful: boolean;
     /** The interval of `once`. */
     readonly everyMs?: number | undefined;
   };
@@ -216,8 +216,8 @@ export type GivenTimes =
  *
  * @throws {UsageError} if a specified duration is too short or conflicts with another.
  */
-export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: GivenTimes): LockTimes {
-  const cleanUpMs = isGentle ? given.killAfterMs ?? 0 : 0;
+export function fitTimes({ isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: GivenTimes): LockTimes {
+  const cleanUpMs = isGraceful ? given.killAfterMs ?? 0 : 0;
   // On etcd, a lock outlives its daemon only by the grace period, which must therefore cover the minimum
   // hold.
   const graceMs = given.graceMs ?? Math.max(
@@ -226,32 +226,32 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
     cleanUpMs * GRACE_FACTOR,
     atLeastMs ?? 0,
   );
-  const lives = [
+  const lifetimes = [
     // `--grace 0` disables the grace period, so the minimum does not apply.
     { name: "grace", ms: graceMs || undefined, leastMs: GRACE_MS_MIN },
     { name: "ttl", ms: ttlMs, leastMs: LIFE_MS_MIN },
     { name: "max-hold", ms: maxHoldMs, leastMs: LIFE_MS_MIN },
   ];
-  for (const { name, ms = Infinity, leastMs } of lives) {
-    if (ms < leastMs) {
+  for (const { name, ms = Infinity, leastMs: minMs } of lifetimes) {
+    if (ms < minMs) {
       throw new UsageError(
-        `Invalid --${name} ${durationText(ms)}: expected at least ${durationText(leastMs)}.`,
+        `Invalid --${name} ${durationText(ms)}: expected at least ${durationText(minMs)}.`,
       );
     }
-    if (cleanUpMs <= ms * CLEAN_UP_SHARE_MAX) continue;
-    const most = durationText(Math.floor(ms * CLEAN_UP_SHARE_MAX));
-    const least = durationText(Math.floor(cleanUpMs / CLEAN_UP_SHARE_MAX));
+    if (cleanUpMs <= ms * CLEANUP_FRACTION_MAX) continue;
+    const maxKillAfter = durationText(Math.floor(ms * CLEANUP_FRACTION_MAX));
+    const minLifetime = durationText(Math.floor(cleanUpMs / CLEANUP_FRACTION_MAX));
     throw new UsageError(
       `Cannot use --kill-after ${durationText(cleanUpMs)} with --${name} ${durationText(ms)}: the command ` +
-        `could still be running when another client gets the lock. Lower --kill-after to ${most} or raise --${name} to ${least}.`,
+        `could still be running when another client gets the lock. Lower --kill-after to ${maxKillAfter} or raise --${name} to ${minLifetime}.`,
     );
   }
-  const shortestMs = Math.min(...lives.map(({ ms = Infinity }) => ms));
+  const shortestMs = Math.min(...lifetimes.map(({ ms = Infinity }) => ms));
   const fittingMs = Math.floor(
-    Math.min(KILL_AFTER_MS_DEFAULT, shortestMs * CLEAN_UP_SHARE_MAX, (graceMs || Infinity) / GRACE_FACTOR),
+    Math.min(KILL_AFTER_MS_DEFAULT, shortestMs * CLEANUP_FRACTION_MAX, (graceMs || Infinity) / GRACE_FACTOR),
   );
-  const killAfterMs = isGentle ? given.killAfterMs ?? fittingMs : 0;
-  const leadMs = killAfterMs + Math.min(RESERVE_MS_MAX, shortestMs * RESERVE_SHARE);
+  const killAfterMs = isGraceful ? given.killAfterMs ?? fittingMs : 0;
+  const leadMs = killAfterMs + Math.min(RESERVE_MS_MAX, shortestMs * RESERVE_FRACTION);
   return { graceMs, killAfterMs, ttlMs, maxHoldMs, atLeastMs, leadMs };
 }
 
@@ -260,12 +260,12 @@ export function fitTimes({ isGentle, ttlMs, maxHoldMs, atLeastMs, ...given }: Gi
  * third has elapsed since the daemon last renewed it, and the client refreshes after a third of the
  * remainder.
  */
-const VOUCHED_SHARE = 1 / 4;
+const STORE_LEASE_FRACTION = 1 / 4;
 /**
  * The equivalent bound when only heartbeats limit the session. It stays valid for three heartbeat intervals
  * after each message [P-17], and the client pings after the first.
  */
-const HEARD_SHARE = 3 / 5;
+const HEARTBEAT_LEASE_FRACTION = 3 / 5;
 
 /**
  * Shortens the cleanup time of a session without a grace period to fit the server's lease. Otherwise the
@@ -277,7 +277,10 @@ export function fitToGuarantee(
 ): LockTimes {
   const { graceMs, killAfterMs } = times;
   if (graceMs > 0) return times;
-  const leadMs = Math.min(times.leadMs, guaranteedMs * (guarantee === "local" ? HEARD_SHARE : VOUCHED_SHARE));
+  const leadMs = Math.min(
+    times.leadMs,
+    guaranteedMs * (guarantee === "local" ? HEARTBEAT_LEASE_FRACTION : STORE_LEASE_FRACTION),
+  );
   const reserveMs = Math.min(times.leadMs - killAfterMs, leadMs / 2);
   return { ...times, leadMs, killAfterMs: Math.min(killAfterMs, Math.floor(leadMs - reserveMs)) };
 }

@@ -6,18 +6,18 @@
 import { LockError } from "../errors.ts";
 import { SOFTWARE_VERSION } from "../protocol/version.ts";
 import {
+  closestMatch,
   type Command,
   EXIT_CODE_BY_ERROR,
   EXIT_CODES,
-  nearest,
   optionsOf,
   type OptionSpec,
+  ParsedArgs,
   UsageError,
-  Words,
 } from "./command.ts";
 import { COMMANDS } from "./commands.ts";
 import { completion } from "./completion.ts";
-import { allTold, describe, printData, tell } from "./output.ts";
+import { describe, flushMessages, printData, printMessage } from "./output.ts";
 
 /** Commands that are in the full binary but not in the npm package. */
 const DAEMON_COMMANDS: readonly string[] = ["serve", "doctor", "access-key", "mcp", "guard"];
@@ -36,30 +36,30 @@ export async function run(
     if (command === undefined) {
       const commands = [...await loadOthers(), ...COMMANDS];
       const all = [...commands, completion(commands)];
-      if (await printAbout(name, args, all)) return EXIT_CODES.ok;
+      if (await printHelpOrVersion(name, args, all)) return EXIT_CODES.ok;
       command = find(name, all);
     }
-    const words = new Words(args, command);
-    if (!words.requestsHelp) return await command.run(words, args) ?? EXIT_CODES.ok;
-    await printData(commandHelp(command, { showAll: words.has("help-all") }));
+    const parsed = new ParsedArgs(args, command);
+    if (!parsed.requestsHelp) return await command.run(parsed, args) ?? EXIT_CODES.ok;
+    await printData(commandHelp(command, { showAll: parsed.has("help-all") }));
     return EXIT_CODES.ok;
   } catch (error) {
     if (error instanceof UsageError) {
-      tell(
+      printMessage(
         `${error.message}\ndistrilock: See "distrilock ${command === undefined ? "" : `${name} `}--help".`,
       );
       return EXIT_CODES.usage;
     }
     if (!(error instanceof LockError)) throw error;
-    tell(describe(error));
+    printMessage(describe(error));
     return EXIT_CODE_BY_ERROR[error.code];
   } finally {
-    await allTold();
+    await flushMessages();
   }
 }
 
 /** Handles a request for the version or for help. Returns false for any other argument. */
-async function printAbout(
+async function printHelpOrVersion(
   word: string,
   [topic]: readonly string[],
   commands: readonly Command[],
@@ -79,9 +79,11 @@ function find(name: string, commands: readonly Command[]): Command {
       `Command "${name}" is not available in this client-only package. See the README to install the server.`,
     );
   }
-  const meant = name === "unlock" ? "release or break" : nearest(name, commands.map(({ name }) => name));
+  const suggestion = name === "unlock"
+    ? "release or break"
+    : closestMatch(name, commands.map(({ name }) => name));
   throw new UsageError(
-    `Unknown command "${name}".${meant === undefined ? "" : ` Did you mean ${meant}?`}`,
+    `Unknown command "${name}".${suggestion === undefined ? "" : ` Did you mean ${suggestion}?`}`,
   );
 }
 
@@ -111,7 +113,7 @@ the command it runs: 126 if not executable, 127 if not found, 128+n on signal n.
 
 /** Renders a command's help. Advanced options are listed only with `showAll`. */
 export function commandHelp(command: Command, { showAll = false } = {}): string {
-  const { name, operands, about, examples } = command;
+  const { name, operands, description, examples } = command;
   const groups = new Map<string, string[]>();
   for (const option of optionsOf(command)) {
     if (option.help === "" || (option.isAdvanced && !showAll)) continue;
@@ -121,7 +123,7 @@ export function commandHelp(command: Command, { showAll = false } = {}): string 
   const usage = `Usage: distrilock ${name} ${operands}`.trimEnd();
   return [
     operands.includes("[OPTION…]") ? usage : `${usage} [OPTION…]`,
-    ...about.split("\n\n").map((paragraph) => wrap(paragraph, WIDTH).join("\n")),
+    ...description.split("\n\n").map((paragraph) => wrap(paragraph, WIDTH).join("\n")),
     ...[...groups].map(([heading, lines]) => [heading, ...lines].join("\n")),
     ["Examples", ...examples.flatMap(([line, purpose]) => [`  # ${purpose}`, `  ${line}`])].join("\n"),
   ].join("\n\n") + "\n";

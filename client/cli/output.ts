@@ -11,7 +11,7 @@ import type { LockError } from "../errors.ts";
 import { MS_BY_UNIT } from "../protocol/duration.ts";
 import type { ExplainedName, NameReport, NameState, Party, PartyRef } from "../protocol/messages.ts";
 import { clientText } from "../protocol/text.ts";
-import { type OptionSpec, UsageError, type Words } from "./command.ts";
+import { type OptionSpec, type ParsedArgs, UsageError } from "./command.ts";
 
 /**
  * The global `process`. Importing `node:process` makes Node open the standard streams and set their pipes to
@@ -20,26 +20,26 @@ import { type OptionSpec, UsageError, type Words } from "./command.ts";
 export const process: NodeJS.Process = globalThis.process;
 
 /** Timeout for flushing stderr, whose reader may be stalled. */
-const TOLD_MS = 1_000;
+const FLUSH_TIMEOUT_MS = 1_000;
 /** Pipe writes up to this size are atomic on Linux. See pipe(7). */
 const PIPE_BUF = 4_096;
 /** Retry interval for writing to a full non-blocking pipe. */
-const FULL_MS = 20;
+const PIPE_RETRY_MS = 20;
 
 /** Resolves when all queued diagnostics have been written. */
-let told: Promise<void> = Promise.resolve();
+let pendingWrites: Promise<void> = Promise.resolve();
 
 /**
  * Queues a diagnostic for stderr, prefixed with the program name. Never blocks or throws, so that a stalled
  * reader (Ctrl-S, `less`) or a full disk cannot disrupt lock renewal or supervision.
  */
-export function tell(text: string): void {
-  told = told.then(() => write(2, `distrilock: ${text}\n`)).catch(() => {});
+export function printMessage(text: string): void {
+  pendingWrites = pendingWrites.then(() => write(2, `distrilock: ${text}\n`)).catch(() => {});
 }
 
 /** Waits for queued diagnostics to be written, up to a timeout. */
-export async function allTold(): Promise<void> {
-  await isSettledFirst(told, AbortSignal.timeout(TOLD_MS));
+export async function flushMessages(): Promise<void> {
+  await isSettledFirst(pendingWrites, AbortSignal.timeout(FLUSH_TIMEOUT_MS));
 }
 
 /**
@@ -49,7 +49,7 @@ export async function allTold(): Promise<void> {
  */
 export async function printData(text: string): Promise<boolean> {
   // Preserve ordering when stdout and stderr are the same terminal.
-  await allTold();
+  await flushMessages();
   try {
     await write(1, text);
     return true;
@@ -67,7 +67,7 @@ async function write(to: 1 | 2, text: string): Promise<void> {
       bytes = bytes.subarray(await writeSome(to, bytes));
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code !== "EAGAIN") throw error;
-      await new Promise((resolve) => setTimeout(resolve, FULL_MS));
+      await new Promise((resolve) => setTimeout(resolve, PIPE_RETRY_MS));
     }
   }
 }
@@ -81,7 +81,7 @@ async function writeSome(to: 1 | 2, bytes: Uint8Array): Promise<number> {
   return (await promisify(fsWrite)(to, piece)).bytesWritten;
 }
 
-export interface TableLook {
+export interface TableOptions {
   /** The daemon's current Unix time, used to show timestamps as ages. */
   readonly nowMs: number;
   /** Show every column without truncation. */
@@ -100,12 +100,12 @@ export const OUTPUT_OPTION: OptionSpec = {
 
 /** Prints the result of a command, as formatted by {@link resultText}. */
 export async function printResult(
-  words: Words,
-  found: unknown,
-  text: (look: TableLook) => string = () => "",
+  args: ParsedArgs,
+  result: unknown,
+  text: (options: TableOptions) => string = () => "",
   nowMs?: number,
 ): Promise<void> {
-  await printData(resultText(words, found, text, nowMs));
+  await printData(resultText(args, result, text, nowMs));
 }
 
 /**
@@ -113,15 +113,15 @@ export async function printResult(
  * element gets its own line. `nowMs` is the daemon's current time.
  */
 export function resultText(
-  words: Words,
-  found: unknown,
-  text: (look: TableLook) => string,
+  args: ParsedArgs,
+  result: unknown,
+  text: (options: TableOptions) => string,
   nowMs: number = Date.now(),
 ): string {
-  const form = words.text("output");
-  if (form === "json") return `${JSON.stringify(found, null, 2)}\n`;
+  const form = args.text("output");
+  if (form === "json") return `${JSON.stringify(result, null, 2)}\n`;
   if (form === "jsonl") {
-    const documents = Array.isArray(found) ? found : [found];
+    const documents = Array.isArray(result) ? result : [result];
     return documents.map((document) => `${JSON.stringify(document)}\n`).join("");
   }
   const isWide = form === "wide";
@@ -152,8 +152,8 @@ type PartyRow = { readonly [H in typeof PARTY_HEADINGS[number]]?: string | undef
  * Formats one row per holder and waiter, or an empty string if there are none. Fencing tokens are shown only
  * for a single lock or in wide format.
  */
-export function partyTable(states: readonly (NameState | NameReport)[], look: TableLook): string {
-  const { nowMs, isWide } = look;
+export function partyTable(states: readonly (NameState | NameReport)[], options: TableOptions): string {
+  const { nowMs, isWide } = options;
   const partyRow = (NAME: string, STATE: string, party: Party): PartyRow => ({
     NAME,
     STATE,
@@ -189,14 +189,14 @@ export function partyTable(states: readonly (NameState | NameReport)[], look: Ta
       ...moreRow(name, "waiting", waitingCount - waiting.length),
     ];
   });
-  return table(PARTY_HEADINGS, rows, look);
+  return table(PARTY_HEADINGS, rows, options);
 }
 
 /** Formats a table with headings, omitting empty columns. */
 export function table<H extends string>(
   headings: readonly H[],
   rows: readonly { readonly [heading in H]?: string | undefined }[],
-  { width }: TableLook,
+  { width }: TableOptions,
 ): string {
   const columns = headings.map((heading) => [heading, ...rows.map((row) => row[heading] ?? "")]);
   return layOut(columns.filter(([_heading, ...cells]) => cells.some((cell) => cell !== "")), width);
@@ -270,8 +270,8 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     };
     const rows = [
       ...held.map((party) => {
-        const wish = party.convertingTo && `wants ${party.convertingTo}${refsText(party.blockedBy)}`;
-        return heldRow(party, wish);
+        const conversion = party.convertingTo && `wants ${party.convertingTo}${refsText(party.blockedBy)}`;
+        return heldRow(party, conversion);
       }),
       ...moreRow(heldCount - held.length),
       ...(outside === null ? [] : [

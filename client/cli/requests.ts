@@ -11,7 +11,7 @@ import { SLOTS_MAX, VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/messages.ts";
 import { clientText, textFault } from "../protocol/text.ts";
 import type { WatchedEvent } from "../watch.ts";
-import { EXIT_CODES, UsageError, type Words } from "./command.ts";
+import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { readWait } from "./lock_options.ts";
 import {
   age,
@@ -20,52 +20,52 @@ import {
   layOut,
   partyTable,
   printData,
+  printMessage,
   printResult,
   process,
   table,
-  type TableLook,
-  tell,
+  type TableOptions,
 } from "./output.ts";
-import { ASKING, readServers, type Servers, withClient, withClientOf } from "./session.ts";
+import { QUERY_DEFAULTS, readServers, type Servers, withClient, withClientOf } from "./session.ts";
 
 /** Lists locks that have holders or waiters. */
-export async function ls(words: Words): Promise<void> {
-  const [prefix = ""] = words.operands;
-  await withClient(words, async (client) => {
-    const states = await gathered(client.list({ prefix }));
-    if (states.length === 0) tell("No active locks are visible to you.");
-    await printResult(words, states, (look) => partyTable(states, look), client.now());
+export async function ls(args: ParsedArgs): Promise<void> {
+  const [prefix = ""] = args.operands;
+  await withClient(args, async (client) => {
+    const states = await collect(client.list({ prefix }));
+    if (states.length === 0) printMessage("No active locks are visible to you.");
+    await printResult(args, states, (tableOptions) => partyTable(states, tableOptions), client.now());
   });
 }
 
 /** Shows the holders and waiters of one name. */
-export async function who(words: Words): Promise<void> {
-  const [name = ""] = words.operands;
-  await withClient(words, async (client) => {
+export async function who(args: ParsedArgs): Promise<void> {
+  const [name = ""] = args.operands;
+  await withClient(args, async (client) => {
     const report = await client.who(name);
-    tellIfFree(report);
-    await printResult(words, report, (look) => partyTable([report], look), client.now());
+    reportIfFree(report);
+    await printResult(args, report, (tableOptions) => partyTable([report], tableOptions), client.now());
   });
 }
 
 /** Shows what is blocking a lock. */
-export async function explain(words: Words): Promise<void> {
-  const [name = ""] = words.operands;
-  await withClient(words, async (client) => {
+export async function explain(args: ParsedArgs): Promise<void> {
+  const [name = ""] = args.operands;
+  await withClient(args, async (client) => {
     const names = await client.explain(name);
-    await printResult(words, names, ({ nowMs }) => explanationText(names, nowMs), client.now());
+    await printResult(args, names, ({ nowMs }) => explanationText(names, nowMs), client.now());
     // Only `who` reports path locks on the name's ancestors and descendants.
-    if (names[0]?.heldCount === 0) tellIfFree(await client.who(name));
+    if (names[0]?.heldCount === 0) reportIfFree(await client.who(name));
   });
 }
 
 /** If the lock is free, reports that along with the last completed `once` run. */
-function tellIfFree({ name, heldCount, waitingCount, outside, paths, done }: NameReport): void {
+function reportIfFree({ name, heldCount, waitingCount, outside, paths, done }: NameReport): void {
   if (heldCount + waitingCount > 0 || outside !== null || paths) return;
   const time = (ms: number) => new Date(ms).toISOString();
   const due = done?.due === undefined ? "" : `due ${time(done.due)}, `;
   const work = done ? ` Its last run was ${due}completed ${time(done.at)} by ${done.by}.` : "";
-  tell(`Lock "${name}" has no holders or waiters.${work}`);
+  printMessage(`Lock "${name}" has no holders or waiters.${work}`);
 }
 
 /** Reads a lock's value in NL mode, which does not conflict with any holder. */
@@ -74,15 +74,15 @@ function readValue(client: Client, name: string): Promise<ValueBlock | undefined
 }
 
 /** Lists the sessions, connected or detached. */
-export async function sessions(words: Words): Promise<void> {
-  await withClient(words, async (client) => {
-    const found = await gathered(client.administrator.sessions());
-    await printResult(words, found, (look) => sessionTable(found, look), client.now());
+export async function sessions(args: ParsedArgs): Promise<void> {
+  await withClient(args, async (client) => {
+    const found = await collect(client.administrator.sessions());
+    await printResult(args, found, (tableOptions) => sessionTable(found, tableOptions), client.now());
   });
 }
 
-function sessionTable(found: readonly SessionState[], look: TableLook): string {
-  const { nowMs, isWide } = look;
+function sessionTable(found: readonly SessionState[], tableOptions: TableOptions): string {
+  const { nowMs, isWide } = tableOptions;
   const rows = found.map(({ session, state, since, expires, locks, waits, client, transport }) => ({
     SESSION: session,
     STATE: state,
@@ -94,19 +94,19 @@ function sessionTable(found: readonly SessionState[], look: TableLook): string {
     TRANSPORT: isWide ? transport : "",
   }));
   const headings = ["SESSION", "STATE", "FOR", "ENDS", "LOCKS", "WAITS", "CLIENT", "TRANSPORT"] as const;
-  return table(headings, rows, look);
+  return table(headings, rows, tableOptions);
 }
 
-async function gathered<T>(items: AsyncIterable<T>): Promise<T[]> {
+async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
   const found = [];
   for await (const item of items) found.push(item);
   return found;
 }
 
 /** Shows the status of the daemon. */
-export async function status(words: Words): Promise<void> {
-  const found = await withClient(words, ({ administrator }) => administrator.status());
-  await printResult(words, found, ({ isWide, width }) => {
+export async function status(args: ParsedArgs): Promise<void> {
+  const found = await withClient(args, ({ administrator }) => administrator.status());
+  await printResult(args, found, ({ isWide, width }) => {
     const { counts, limits, uptime, draining, ...plain } = found;
     const rows = Object.entries({
       ...plain,
@@ -122,17 +122,17 @@ export async function status(words: Words): Promise<void> {
 }
 
 /** Prints lock events until the client closes or stdout is closed. */
-export async function watch(words: Words): Promise<void> {
-  const [prefix = ""] = words.operands;
-  const form = words.text("output");
+export async function watch(args: ParsedArgs): Promise<void> {
+  const [prefix = ""] = args.operands;
+  const form = args.text("output");
   if (form === "json") throw new UsageError("Cannot stream events with --output json. Use --output jsonl.");
   // Without a SIGUSR1 listener, Node would open a debugger port that any local user can connect to.
   process.on("SIGUSR1", () => {});
-  await withClientOf(readServers(words), { reconnect: true, visit: true }, async (client) => {
+  await withClientOf(readServers(args), { reconnect: true, visit: true }, async (client) => {
     const events = client.watch(prefix);
     await events.ready;
     if (form !== "jsonl") await printData(eventRow(["TIME", "EVENT", "NAME", "MODE", "CLIENT"]));
-    tell(`Watching ${prefix === "" ? "all locks" : `locks that start with "${prefix}"`}.`);
+    printMessage(`Watching ${prefix === "" ? "all locks" : `locks that start with "${prefix}"`}.`);
     for await (const event of events) {
       const time = new Date();
       if (!await printData(form === "jsonl" ? jsonLine(event, time) : tableLine(event, time))) break;
@@ -161,28 +161,30 @@ function eventRow(cells: readonly string[]): string {
 }
 
 /** Gets or sets a lock's value. */
-export async function value(words: Words): Promise<number> {
-  const [name = "", text] = words.operands;
-  if (text !== undefined) return await setValue(name, text, words);
-  if (words.text("wait") !== undefined || words.has("no-wait")) {
+export async function value(args: ParsedArgs): Promise<number> {
+  const [name = "", text] = args.operands;
+  if (text !== undefined) return await setValue(name, text, args);
+  if (args.text("wait") !== undefined || args.has("no-wait")) {
     throw new UsageError(
       "Options --wait and --no-wait apply only when setting a value. Reading never waits.",
     );
   }
-  const read = await withClient(words, (client) => readValue(client, name), { locks: true });
+  const read = await withClient(args, (client) => readValue(client, name), { locks: true });
   // A deleted value is represented as an empty string.
   const found = read?.valid && read.text === "" ? undefined : read;
-  await printResult(words, found ?? null, () => found === undefined ? "" : `${found.text}\n`);
+  await printResult(args, found ?? null, () => found === undefined ? "" : `${found.text}\n`);
   if (found === undefined) {
-    tell(`Lock "${name}" has no value.`);
+    printMessage(`Lock "${name}" has no value.`);
     return EXIT_CODES.nothing;
   }
-  if (!found.valid) tell(`The value of "${name}" is invalid: its writer died before it released the lock.`);
+  if (!found.valid) {
+    printMessage(`The value of "${name}" is invalid: its writer died before it released the lock.`);
+  }
   return found.valid ? EXIT_CODES.ok : EXIT_CODES.lost;
 }
 
-async function setValue(name: string, text: string, words: Words): Promise<number> {
-  const wait = readWait(words);
+async function setValue(name: string, text: string, args: ParsedArgs): Promise<number> {
+  const wait = readWait(args);
   const { length } = new TextEncoder().encode(text);
   if (length > VALUE_BYTES_MAX) {
     throw new UsageError(
@@ -196,29 +198,29 @@ async function setValue(name: string, text: string, words: Words): Promise<numbe
       `Cannot set the value of "${name}": the enclosing "distrilock lock" holds the lock, so waiting would deadlock.`,
     );
   }
-  await withClient(words, async (client) => {
+  await withClient(args, async (client) => {
     await client.request(name, { mode: "PW", wait, reason: "value" }, (lock) => lock.setValue(text));
   }, { locks: true });
   return EXIT_CODES.ok;
 }
 
 /** Checks whether a lock is still held. */
-export async function verify(words: Words): Promise<number> {
-  const locks = readKnownLocks(words);
-  const servers = readServers(words);
+export async function verify(args: ParsedArgs): Promise<number> {
+  const locks = readKnownLocks(args);
+  const servers = readServers(args);
   // Reconnect, so that a daemon restart that preserves the lock does not fail the job.
   return await withClientOf(servers, { reconnect: true, visit: true }, async (client) => {
     // A daemon sees at most one holder from other daemons that share its directory, so query those directly.
     const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
     for (const lock of locks) {
       const here = await isHeld(client, lock);
-      const answers = here
+      const results = here
         ? [here]
         : [here, ...await Promise.all(others.map((other) => isHeldAt(servers, other, lock)))];
-      if (answers.includes(true)) continue;
+      if (results.includes(true)) continue;
       const { name, token } = lock;
-      const isUnknown = answers.includes(undefined);
-      tell(
+      const isUnknown = results.includes(undefined);
+      printMessage(
         isUnknown
           ? `Cannot determine whether "${name}" is held with token ${token}: the server truncated the list of holders.`
           : `Lock "${name}" is not held with token ${token}.`,
@@ -230,8 +232,8 @@ export async function verify(words: Words): Promise<number> {
 }
 
 /** How many times `verify` polls when the list of holders is truncated. */
-const LOOKS_MAX = 10;
-const LOOK_MS = 500;
+const POLLS_MAX = 10;
+const POLL_MS = 500;
 
 interface KnownLock {
   readonly name: string;
@@ -244,10 +246,10 @@ interface KnownLock {
 async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promise<boolean | undefined> {
   const server = { ...servers, addresses: [address], connectTimeoutMs: undefined };
   try {
-    return await withClientOf(server, ASKING, (client) => isHeld(client, lock));
+    return await withClientOf(server, QUERY_DEFAULTS, (client) => isHeld(client, lock));
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
-    tell(error.message);
+    printMessage(error.message);
     return false;
   }
 }
@@ -257,31 +259,31 @@ async function isHeld(
   client: Client,
   { name, token, slot, session }: KnownLock,
 ): Promise<boolean | undefined> {
-  const isIt = (party?: Party) =>
+  const matches = (party?: Party) =>
     party?.token === token && (session ?? party.session) === party.session &&
     (slot === undefined || slot === (party.slot ?? 0));
-  for (let looks = 1;; looks++) {
+  for (let polls = 1;; polls++) {
     const { held, heldCount, outside, outsideHolder } = await client.who(name);
     // Trust another daemon's holder note only in single-holder modes. In shared modes it can be stale.
     const isSole = outsideHolder?.mode === outside && (outside === "EX" || outside === "PW");
-    if (held.some(isIt) || (isSole && isIt(outsideHolder))) return true;
+    if (held.some(matches) || (isSole && matches(outsideHolder))) return true;
     // Locks not yet resumed after a restart appear only in `list`, which may truncate them.
     const { value: listed } = await client.list({ prefix: name }).next();
     const all = listed?.name === name ? listed : { held, heldCount };
-    if (all.held.some(isIt)) return true;
+    if (all.held.some(matches)) return true;
     if (all.heldCount <= Math.max(all.held.length, held.length)) return false;
-    if (looks === LOOKS_MAX) return undefined;
-    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+    if (polls === POLLS_MAX) return undefined;
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
 }
 
 /** Returns the lock named in the arguments, or else the locks of the enclosing `distrilock lock`. */
 function readKnownLocks(
-  words: Words,
+  args: ParsedArgs,
 ): readonly KnownLock[] {
-  const [name] = words.operands;
-  const token = readToken(words);
-  const slot = readSlot(words);
+  const [name] = args.operands;
+  const token = readToken(args);
+  const slot = readSlot(args);
   if (name !== undefined && token !== undefined) return [{ name, token, slot }];
   if ((name ?? token ?? slot) !== undefined) {
     throw new UsageError("Pass both NAME and --token, or neither.");
@@ -296,18 +298,18 @@ function readKnownLocks(
 }
 
 /** Breaks the locks of another client. */
-export async function breakLock(words: Words): Promise<void> {
-  const { name, ...options } = readBreak(words);
+export async function breakLock(args: ParsedArgs): Promise<void> {
+  const { name, ...options } = readBreak(args);
   const broken = await atAnyDaemon(
-    words,
+    args,
     ["NOT_HELD", "STALE_TOKEN"],
     (client) => client.break(name, options),
   );
   for (const { mode, client, session, since } of broken) {
     const at = new Date(since).toISOString();
-    tell(`Broke lock "${name}" (${mode}), held by ${clientText(client, session)} since ${at}.`);
+    printMessage(`Broke lock "${name}" (${mode}), held by ${clientText(client, session)} since ${at}.`);
   }
-  await printResult(words, broken);
+  await printResult(args, broken);
 }
 
 /**
@@ -316,15 +318,15 @@ export async function breakLock(words: Words): Promise<void> {
  * connection errors and throws the most informative error.
  */
 async function atAnyDaemon<T>(
-  words: Words,
+  args: ParsedArgs,
   missing: readonly ErrorCode[],
   work: (client: Client) => Promise<T>,
 ): Promise<T> {
-  const servers = readServers(words);
+  const servers = readServers(args);
   const refusals: LockError[] = [];
   for (const address of servers.addresses) {
     try {
-      return await withClientOf({ ...servers, addresses: [address] }, ASKING, work);
+      return await withClientOf({ ...servers, addresses: [address] }, QUERY_DEFAULTS, work);
     } catch (error) {
       if (
         !(error instanceof ConnectionError || (error instanceof LockError && missing.includes(error.code)))
@@ -335,7 +337,9 @@ async function atAnyDaemon<T>(
     }
   }
   const last = refusals.find((error) => !(error instanceof ConnectionError)) ?? refusals.at(-1);
-  for (const error of refusals) if (error instanceof ConnectionError && error !== last) tell(error.message);
+  for (const error of refusals) {
+    if (error instanceof ConnectionError && error !== last) printMessage(error.message);
+  }
   throw last;
 }
 
@@ -344,32 +348,32 @@ async function atAnyDaemon<T>(
  *
  * @throws {UsageError} if an option is missing or invalid.
  */
-export function readBreak(words: Words): BreakOptions & { name: string } {
-  const [name = ""] = words.operands;
-  const token = readToken(words);
+export function readBreak(args: ParsedArgs): BreakOptions & { name: string } {
+  const [name = ""] = args.operands;
+  const token = readToken(args);
   if (token === undefined) {
     throw new UsageError(`Missing --token N. Run "distrilock who ${name}" to find the token.`);
   }
-  return { name, token, slot: readSlot(words), reason: readWhy(words) };
+  return { name, token, slot: readSlot(args), reason: readReason(args) };
 }
 
-function readSlot(words: Words): number | undefined {
-  const text = words.text("slot");
+function readSlot(args: ParsedArgs): number | undefined {
+  const text = args.text("slot");
   if (text === undefined) return undefined;
   if (/^\d+$/.test(text) && Number(text) < SLOTS_MAX) return Number(text);
   throw new UsageError(`Invalid --slot ${text}: expected an integer from 0 to ${SLOTS_MAX - 1}.`);
 }
 
-function readToken(words: Words): number | undefined {
-  const text = words.text("token");
+function readToken(args: ParsedArgs): number | undefined {
+  const text = args.text("token");
   if (text === undefined) return undefined;
   const number = /^\d+$/.test(text) ? Number(text) : 0;
   if (number >= 1 && Number.isSafeInteger(number)) return number;
   throw new UsageError(`Invalid --token ${text}: expected a positive integer.`);
 }
 
-function readWhy(words: Words): string {
-  const reason = words.text("reason");
+function readReason(args: ParsedArgs): string {
+  const reason = args.text("reason");
   if (!reason) throw new UsageError("Missing --reason TEXT, which is required for the audit log.");
   const fault = textFault(reason);
   if (fault !== undefined) throw new UsageError(`Invalid --reason: ${fault}.`);
@@ -377,27 +381,29 @@ function readWhy(words: Words): string {
 }
 
 /** Terminates another client's session. */
-export async function kick(words: Words): Promise<number> {
-  const [session = ""] = words.operands;
-  const reason = readWhy(words);
+export async function kick(args: ParsedArgs): Promise<number> {
+  const [session = ""] = args.operands;
+  const reason = readReason(args);
   try {
-    await atAnyDaemon(words, ["SESSION_GONE"], ({ administrator }) => administrator.kick(session, reason));
+    await atAnyDaemon(args, ["SESSION_GONE"], ({ administrator }) => administrator.kick(session, reason));
   } catch (error) {
     // Exit with 76 only for an unknown session, not for an unreachable daemon.
     if (!(error instanceof LockError) || error instanceof ConnectionError || error.code !== "SESSION_GONE") {
       throw error;
     }
-    tell(error.message);
+    printMessage(error.message);
     return EXIT_CODES.lost;
   }
-  tell(`Terminated session ${session}.`);
-  await printResult(words, { session });
+  printMessage(`Terminated session ${session}.`);
+  await printResult(args, { session });
   return EXIT_CODES.ok;
 }
 
 /** Starts a graceful shutdown of the daemon. */
-export async function drain(words: Words): Promise<void> {
-  const closesIn = await withClient(words, ({ administrator }) => administrator.drain());
-  tell(`The server is draining and will exit within ${durationText(Math.ceil(closesIn / 1_000) * 1_000)}.`);
-  await printResult(words, { closesIn });
+export async function drain(args: ParsedArgs): Promise<void> {
+  const closesIn = await withClient(args, ({ administrator }) => administrator.drain());
+  printMessage(
+    `The server is draining and will exit within ${durationText(Math.ceil(closesIn / 1_000) * 1_000)}.`,
+  );
+  await printResult(args, { closesIn });
 }

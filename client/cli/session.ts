@@ -12,42 +12,42 @@ import type { Client } from "../client.ts";
 import { type ConnectOptions, connectWith } from "../connect.ts";
 import { LockError } from "../errors.ts";
 import { textFault } from "../protocol/text.ts";
-import { UsageError, type Words } from "./command.ts";
-import { process, tell } from "./output.ts";
+import { type ParsedArgs, UsageError } from "./command.ts";
+import { printMessage, process } from "./output.ts";
 
 /** Connection defaults for one-off queries, which fail fast because a user is waiting. */
-export const ASKING = { reconnect: false, connectTimeoutMs: 2_000, visit: true } as const;
+export const QUERY_DEFAULTS = { reconnect: false, connectTimeoutMs: 2_000, visit: true } as const;
 /** Delay before a slow connection attempt is reported on a terminal. */
-const SILENCE_MS = 1_000;
+const SLOW_NOTICE_MS = 1_000;
 /** The delay without a terminal, long enough that a daemon restart does not trigger cron mail. */
-const UNATTENDED_SILENCE_MS = 10_000;
+const UNATTENDED_SLOW_NOTICE_MS = 10_000;
 /** Timeout for closing a connection, so that a network outage cannot keep the CLI from exiting. */
-const FAREWELL_MS = 1_000;
+const CLOSE_TIMEOUT_MS = 1_000;
 
 /**
  * Connects, runs `body` and always closes the client. A draining daemon accepts the connection unless `locks`
  * is set.
  */
 export async function withClient<T>(
-  words: Words,
+  args: ParsedArgs,
   body: (client: Client) => Promise<T>,
   { locks = false } = {},
 ): Promise<T> {
-  return await withClientOf(readServers(words), { ...ASKING, visit: !locks }, body);
+  return await withClientOf(readServers(args), { ...QUERY_DEFAULTS, visit: !locks }, body);
 }
 
 /**
  * Default connect timeout for locking commands. It covers a daemon restart, including the wait for holders to
  * release their locks (`--drain-timeout`).
  */
-export const REACH_MS = 60_000;
+export const LOCK_CONNECT_TIMEOUT_MS = 60_000;
 
 /** Connection options chosen by the command rather than by the user. */
 export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
     readonly visit?: boolean;
-    /** See {@link tellIfSlow}. */
+    /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
   };
 
@@ -61,7 +61,7 @@ export async function withClientOf<T>(
   try {
     return await body(client);
   } finally {
-    await inTime(client.close());
+    await withCloseTimeout(client.close());
   }
 }
 
@@ -72,7 +72,8 @@ export async function connectTo(
 ): Promise<Client> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
-  const name = process.env.USER || process.env.LOGNAME || ofUser(() => userInfo().username) || "distrilock";
+  const name = process.env.USER || process.env.LOGNAME || lookUpUser(() => userInfo().username) ||
+    "distrilock";
   const connecting = connectWith(addresses, {
     name: textFault(name) === undefined ? name : "distrilock",
     host: textFault(host) === undefined ? host : undefined,
@@ -80,25 +81,25 @@ export async function connectTo(
     accessKey,
     ca,
     ...options,
-    connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? REACH_MS,
+    connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS,
   }, { visit: visit || undefined });
-  return await (options.reconnect ? tellIfSlow(connecting, { addresses, isQuiet }) : connecting);
+  return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }
 
 /** Awaits a connection attempt and prints a notice if it is slow. `isQuiet` limits that to terminals. */
-export function tellIfSlow<T>(
-  reaching: Promise<T>,
+export function reportIfSlow<T>(
+  connecting: Promise<T>,
   { addresses, isQuiet }: Pick<Servers, "addresses"> & { readonly isQuiet?: boolean | undefined },
 ): Promise<T> {
-  if (isQuiet && !isatty(2)) return reaching;
+  if (isQuiet && !isatty(2)) return connecting;
   const where = addresses.map(({ href }) => href).join(" or ");
-  const tellSilence = () => tell(`No response yet from ${where}. Still trying.`);
-  const silence = setTimeout(tellSilence, isatty(2) ? SILENCE_MS : UNATTENDED_SILENCE_MS);
-  return reaching.finally(() => clearTimeout(silence));
+  const report = () => printMessage(`No response yet from ${where}. Still trying.`);
+  const timer = setTimeout(report, isatty(2) ? SLOW_NOTICE_MS : UNATTENDED_SLOW_NOTICE_MS);
+  return connecting.finally(() => clearTimeout(timer));
 }
 
 /** Runs a passwd lookup. Returns "" if the user has no entry, which is common in containers. */
-function ofUser(find: () => string): string {
+function lookUpUser(find: () => string): string {
   try {
     return find();
   } catch {
@@ -107,11 +108,11 @@ function ofUser(find: () => string): string {
 }
 
 /** Waits for a close or a release, but gives up silently after a short timeout. */
-export async function inTime(farewell: PromiseLike<void>): Promise<void> {
+export async function withCloseTimeout(closing: PromiseLike<void>): Promise<void> {
   let timer: ReturnType<typeof setTimeout> | undefined;
-  const late = new Promise<void>((resolve) => timer = setTimeout(resolve, FAREWELL_MS));
+  const late = new Promise<void>((resolve) => timer = setTimeout(resolve, CLOSE_TIMEOUT_MS));
   try {
-    await Promise.race([farewell, late]);
+    await Promise.race([closing, late]);
   } finally {
     clearTimeout(timer);
   }
@@ -148,16 +149,16 @@ export interface Servers {
  * @throws {UsageError} for an invalid address, or a file that is missing or invalid.
  * @throws {LockError} with the code `DENIED` for a file that this user may not read.
  */
-export function readServers(words: Words): Servers {
-  const connectTimeoutMs = words.duration("connect-timeout");
+export function readServers(args: ParsedArgs): Servers {
+  const connectTimeoutMs = args.duration("connect-timeout");
   if (connectTimeoutMs === 0) {
     throw new UsageError("Invalid --connect-timeout 0: expected a positive duration.");
   }
-  const server = words.text("server") ?? (process.env.DISTRILOCK_SERVER || undefined);
+  const server = args.text("server") ?? (process.env.DISTRILOCK_SERVER || undefined);
   // Ignore the settings file if a server was specified elsewhere, so that its access key is never sent there.
   const settings = server === undefined ? readSettings() : {};
   const path = (option: string, variable: keyof Settings) => {
-    const path = words.text(option) ?? (process.env[variable] || settings[variable]);
+    const path = args.text(option) ?? (process.env[variable] || settings[variable]);
     return path === undefined ? undefined : resolve(path);
   };
   const accessKeyFile = path("access-key-file", "DISTRILOCK_ACCESS_KEY_FILE");
@@ -190,9 +191,9 @@ function readAddresses(text: string): readonly URL[] {
 /** Reads the first settings file that exists. */
 function readSettings(): Settings {
   // System services that run as root have no HOME.
-  const home = process.env.HOME ?? ofUser(homedir);
+  const home = process.env.HOME ?? lookUpUser(homedir);
   const paths = [`${home}/.config/distrilock/client.env`, "/etc/distrilock/client.env"];
-  const path = paths.find(isThere);
+  const path = paths.find(exists);
   if (path === undefined) return {};
   return Object.fromEntries(
     readText("the settings file", path).split("\n").flatMap((line, index) => {
@@ -200,16 +201,16 @@ function readSettings(): Settings {
       const [, name, value] = /^(\w+)=([^\s"']+)\s*$/.exec(line) ?? [];
       if (SETTINGS.some((known) => known === name)) return [[name, value]];
       // Do not echo the line, which could contain a secret.
-      const wanted = SETTINGS.map((known) => `${known}=…`).join(" or ");
+      const expected = SETTINGS.map((known) => `${known}=…`).join(" or ");
       throw new UsageError(
-        `Invalid setting in ${path}, line ${index + 1}: expected ${wanted}, without quotes.`,
+        `Invalid setting in ${path}, line ${index + 1}: expected ${expected}, without quotes.`,
       );
     }),
   );
 }
 
 /** Whether a file exists. Also false if Deno's permissions deny reading it. */
-function isThere(path: string): boolean {
+function exists(path: string): boolean {
   try {
     return existsSync(path);
   } catch (error) {
@@ -232,10 +233,10 @@ function readText(what: string, path: string): string {
     return readFileSync(path, "utf8");
   } catch (error) {
     const { code, message } = error as NodeJS.ErrnoException;
-    const told = `Cannot read ${what} ${path}: ${code ?? message}.`;
-    if (code !== "EACCES") throw new UsageError(told, { cause: error });
+    const problem = `Cannot read ${what} ${path}: ${code ?? message}.`;
+    if (code !== "EACCES") throw new UsageError(problem, { cause: error });
     const remedy = "Configure a file that you can read in ~/.config/distrilock/client.env.";
-    throw new LockError({ code: "DENIED", message: `${told} ${remedy}`, cause: error });
+    throw new LockError({ code: "DENIED", message: `${problem} ${remedy}`, cause: error });
   }
 }
 

@@ -24,22 +24,22 @@ import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
 import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
-import { tell } from "./output.ts";
+import { printMessage } from "./output.ts";
 
 /** Bounds on the interval between lock checks. */
 const CHECK_MS_MIN = 20;
 const CHECK_MS_MAX = 60_000;
 /** Poll interval while waiting for the process tree to exit. */
-const LOOK_MS = 20;
+const POLL_MS = 20;
 /** How long to retry SIGKILL. Processes in uninterruptible sleep or owned by another user survive it. */
-const KILL_PATIENCE_MS = 5_000;
+const KILL_TIMEOUT_MS = 5_000;
 /** The watchdog is a fallback, so it fires after the supervisor by this fraction of the SIGKILL reserve. */
-const WATCHDOG_SHARE = 1 / 2;
+const WATCHDOG_FRACTION = 1 / 2;
 
 /** Allowance for the delay between the grant and the start of the command. */
-const HELD_SLACK_MS = 1_000;
+const MAX_HOLD_SLACK_MS = 1_000;
 /** The minimum fraction of `maxHoldMs` that remains after a short wait for the lock. */
-const HELD_SHARE = 0.99;
+const MAX_HOLD_FRACTION = 0.99;
 
 export interface SupervisorOptions
   extends Pick<LockTimes, "killAfterMs" | "leadMs">, Partial<Pick<LockTimes, "maxHoldMs">> {
@@ -48,47 +48,48 @@ export interface SupervisorOptions
   readonly watchdog: Pick<Watchdog, "feed" | "expire">;
   readonly clock: Clock;
   /** Prints a diagnostic. */
-  readonly tell: (text: string) => void;
+  readonly report: (text: string) => void;
 }
 
 /** Monitors a lock and terminates the command's process tree before the lease expires. */
 export class Supervisor {
   readonly #options: SupervisorOptions;
-  #resolveOver!: () => void;
+  #resolveTerminated!: () => void;
   readonly #onLoss = () => this.check();
   #stage: "watching" | "ending" | "killing" | "over" = "watching";
   /** Whether the supervisor has started terminating the command. */
-  hasGivenUp = false;
+  hasTerminated = false;
   /** The error message with which a daemon last rejected a reconnect. */
   refusal: string | undefined;
-  #mustEndMs = Infinity;
+  #drainDeadlineMs = Infinity;
   /** The approximate time at which the maximum hold expires. */
   readonly #heldUntilMs: number;
   /** The lease deadline as of the last check. `-Infinity` if the lock was lost before the first check. */
-  #certainUntilMs = -Infinity;
-  #killsUntilMs = Infinity;
+  #leaseDeadlineMs = -Infinity;
+  #killDeadlineMs = Infinity;
   #disarm = () => {};
   #disarmKill = () => {};
 
   /** Resolves when termination of the process tree is complete. Stays pending after a normal exit. */
-  readonly over: Promise<void> = new Promise((resolve) => this.#resolveOver = resolve);
+  readonly terminated: Promise<void> = new Promise((resolve) => this.#resolveTerminated = resolve);
 
   constructor(options: SupervisorOptions) {
     this.#options = options;
-    this.#heldUntilMs = options.clock.now() + withoutMargin(HELD_SHARE * (options.maxHoldMs ?? Infinity));
+    this.#heldUntilMs = options.clock.now() +
+      withoutMargin(MAX_HOLD_FRACTION * (options.maxHoldMs ?? Infinity));
     options.lock.signal.addEventListener("abort", this.#onLoss);
     this.check();
   }
 
   /** Sets a deadline `ms` from now, when a draining daemon will drop the lock regardless of its lease. */
-  endsIn(ms: number): void {
-    this.#mustEndMs = Math.min(this.#mustEndMs, this.#options.clock.now() + ms);
+  setDrainDeadline(ms: number): void {
+    this.#drainDeadlineMs = Math.min(this.#drainDeadlineMs, this.#options.clock.now() + ms);
     this.check();
   }
 
-  /** Cancels {@link endsIn} after the session has resumed on another daemon. */
-  goesOn(): void {
-    this.#mustEndMs = Infinity;
+  /** Cancels {@link setDrainDeadline} after the session has resumed on another daemon. */
+  clearDrainDeadline(): void {
+    this.#drainDeadlineMs = Infinity;
     this.check();
   }
 
@@ -97,13 +98,13 @@ export class Supervisor {
     if (this.#stage !== "watching") return;
     this.#disarm();
     const { lock, clock, leadMs, killAfterMs, watchdog } = this.#options;
-    if (lock.signal.aborted) return this.#giveUp((lock.signal.reason as Error).message);
+    if (lock.signal.aborted) return this.#terminate((lock.signal.reason as Error).message);
     const nowMs = clock.now();
-    this.#certainUntilMs = Math.min(nowMs + lock.remaining(), this.#mustEndMs);
-    const leftMs = this.#certainUntilMs - nowMs - leadMs;
-    if (leftMs <= 0) return this.#giveUp(this.#endingText());
+    this.#leaseDeadlineMs = Math.min(nowMs + lock.remaining(), this.#drainDeadlineMs);
+    const leftMs = this.#leaseDeadlineMs - nowMs - leadMs;
+    if (leftMs <= 0) return this.#terminate(this.#expiryReason());
     if (leftMs === Infinity) return;
-    watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_SHARE);
+    watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_FRACTION);
     const nextMs = Math.min(leftMs, Math.max(leftMs / 2, CHECK_MS_MIN), CHECK_MS_MAX);
     // If the CLI stalled after reading `nowMs`, the watchdog's deadline is too late. Recheck immediately.
     this.#disarm = clock.after(clock.now() > nowMs + CHECK_MS_MIN ? 0 : nextMs, () => this.check());
@@ -114,65 +115,65 @@ export class Supervisor {
     if (this.#stage === "watching") this.#finish();
   }
 
-  #endingText(): string {
-    if (this.#certainUntilMs === this.#mustEndMs) {
+  #expiryReason(): string {
+    if (this.#leaseDeadlineMs === this.#drainDeadlineMs) {
       return "The lock is about to expire: the server is shutting down.";
     }
     // A deadline well before the maximum hold means that the lease was not renewed.
-    const isHeldOut = this.#certainUntilMs >= this.#heldUntilMs - HELD_SLACK_MS;
-    return isHeldOut
+    const isMaxHoldReached = this.#leaseDeadlineMs >= this.#heldUntilMs - MAX_HOLD_SLACK_MS;
+    return isMaxHoldReached
       ? "The lock is about to expire: --max-hold is almost reached."
       : `The lock could not be renewed. ${this.refusal ?? "The server is not responding."}`;
   }
 
-  #giveUp(why: string): void {
+  #terminate(reason: string): void {
     // Reading the lock's state in `check` can fire its abort event and re-enter this method.
     if (this.#stage !== "watching") return;
-    const { clock, leadMs, tell, watchdog } = this.#options;
+    const { clock, leadMs, report, watchdog } = this.#options;
     const reserveMs = leadMs - this.#options.killAfterMs;
     // The lease deadline is fixed, so a late check shortens the cleanup time.
-    const leftMs = this.#certainUntilMs - reserveMs - clock.now();
+    const leftMs = this.#leaseDeadlineMs - reserveMs - clock.now();
     const killAfterMs = Math.max(0, Math.min(this.#options.killAfterMs, leftMs));
     this.#stage = "ending";
-    this.hasGivenUp = true;
-    tell(`${why} Terminating the command.`);
-    const isOursToAsk = watchdog.expire(killAfterMs + reserveMs * WATCHDOG_SHARE);
+    this.hasTerminated = true;
+    report(`${reason} Terminating the command.`);
+    const shouldSendTerm = watchdog.expire(killAfterMs + reserveMs * WATCHDOG_FRACTION);
     if (killAfterMs === 0) return this.#kill();
-    void isOursToAsk.then((isOurs) => {
+    void shouldSendTerm.then((isOurs) => {
       if (this.#stage !== "ending") return;
-      if (isOurs) this.#ask();
+      if (isOurs) this.#sendTerm();
       // Poll only after SIGTERM, so that the process scan does not use up the command's cleanup time.
-      this.#look();
+      this.#poll();
     });
     this.#disarmKill = clock.after(killAfterMs, () => this.#kill());
   }
 
-  #ask(): void {
-    this.#options.child.signalFamily("SIGTERM");
+  #sendTerm(): void {
+    this.#options.child.signalTree("SIGTERM");
     // A stopped process handles the signal only when it is continued.
-    this.#options.child.signalFamily("SIGCONT");
+    this.#options.child.signalTree("SIGCONT");
   }
 
   #kill(): void {
     this.#stage = "killing";
-    this.#killsUntilMs = this.#options.clock.now() + KILL_PATIENCE_MS;
-    this.#look();
+    this.#killDeadlineMs = this.#options.clock.now() + KILL_TIMEOUT_MS;
+    this.#poll();
   }
 
-  #look(): void {
+  #poll(): void {
     this.#disarm();
-    const { child, clock, tell } = this.#options;
-    if (this.#stage === "killing") child.signalFamily("SIGKILL");
-    const { family } = child;
-    if (family.length > 0 && clock.now() < this.#killsUntilMs) {
-      this.#disarm = clock.after(LOOK_MS, () => this.#look());
+    const { child, clock, report } = this.#options;
+    if (this.#stage === "killing") child.signalTree("SIGKILL");
+    const { processTree } = child;
+    if (processTree.length > 0 && clock.now() < this.#killDeadlineMs) {
+      this.#disarm = clock.after(POLL_MS, () => this.#poll());
       return;
     }
-    if (family.length > 0) {
-      tell(`Cannot kill processes ${family.join(" ")}. They are now running without the lock.`);
+    if (processTree.length > 0) {
+      report(`Cannot kill processes ${processTree.join(" ")}. They are now running without the lock.`);
     }
     this.#finish();
-    this.#resolveOver();
+    this.#resolveTerminated();
   }
 
   #finish(): void {
@@ -189,7 +190,7 @@ const KILLS_MAX = 20;
  * The watchdog stops scanning processes this long before SIGKILL is due. That is long enough for a scan to
  * finish on a busy host, but too short for pid reuse. Must be a multiple of 10.
  */
-const LAST_LOOK_MS = 1_000;
+const LAST_SCAN_MS = 1_000;
 
 /**
  * The watchdog script. Requires a POSIX shell, `timeout` and `grep -z` (GNU or BusyBox). Its arguments are
@@ -269,7 +270,7 @@ finish() {
     while clock; left=$((killat - now)); [ "$left" -gt 0 ] && hit 0; do
       # Busy-wait near the deadline, because forking sleep could overshoot it.
       if [ "$left" -gt 20 ]; then sleep 0.1; fi
-      if [ "$left" -gt ${LAST_LOOK_MS / 10} ]; then look; fi
+      if [ "$left" -gt ${LAST_SCAN_MS / 10} ]; then look; fi
     done
   fi
   hit STOP
@@ -291,7 +292,7 @@ while :; do
     124 | 137)
       # Keep scanning during cleanup, because the pid of an exited process can be reused.
       clock
-      if [ -n "$asked" ] && [ $((killat - now)) -gt ${2 * LAST_LOOK_MS / 10} ]; then look; continue; fi
+      if [ -n "$asked" ] && [ $((killat - now)) -gt ${2 * LAST_SCAN_MS / 10} ]; then look; continue; fi
       finish 'The process holding the lock stalled'
       ;;
     # A signal sent to the whole unit hit the inner shell before it set its traps.
@@ -319,7 +320,7 @@ export class Watchdog {
   readonly #ended: Promise<void>;
   readonly #armed: Promise<void>;
   /** Resolves to true if the CLI should send SIGTERM, or false if the watchdog sent it. */
-  readonly #isOursToAsk: Promise<boolean>;
+  readonly #shouldSendTerm: Promise<boolean>;
   readonly #killAfterMs: number;
   /** Whether the watchdog terminated the command because the CLI stalled. */
   hasActed = false;
@@ -332,10 +333,10 @@ export class Watchdog {
    * @param options.mark The `NAME=value` environment entry that identifies the command's process tree.
    * @param options.killAfterMs Delay between SIGTERM and SIGKILL. 0 skips SIGTERM.
    */
-  constructor({ mark, killAfterMs }: { readonly mark: string; readonly killAfterMs: number }) {
+  constructor({ marker, killAfterMs }: { readonly marker: string; readonly killAfterMs: number }) {
     this.#killAfterMs = killAfterMs;
     const graceTime = String(Math.floor(killAfterMs / 10));
-    this.#process = spawn("/bin/sh", ["-c", 'eval "$GUARD"', "distrilock-guard", mark, graceTime], {
+    this.#process = spawn("/bin/sh", ["-c", 'eval "$GUARD"', "distrilock-guard", marker, graceTime], {
       // Run in / with a clean environment, so that the watchdog neither blocks an unmount nor inherits a
       // marker.
       cwd: "/",
@@ -346,15 +347,15 @@ export class Watchdog {
     });
     this.#process.unref();
     this.#ended = new Promise((resolve) => {
-      const end = (why: string) => {
-        this.#fail(why);
+      const end = (reason: string) => {
+        this.#fail(reason);
         resolve();
       };
       this.#process.once("error", (error: NodeJS.ErrnoException) => end(error.code ?? error.message));
       this.#process.once("exit", () => end("unexpected exit"));
     });
     this.#armed = new Promise((resolve) => this.#process.stdout?.on("data", () => resolve()));
-    this.#isOursToAsk = new Promise((resolve) => {
+    this.#shouldSendTerm = new Promise((resolve) => {
       this.#process.stdout?.on("data", (words) => {
         const [answer] = /mine|yours/.exec(String(words)) ?? [];
         if (answer === "mine") this.hasActed = true;
@@ -368,7 +369,7 @@ export class Watchdog {
 
   /** Registers the command's pid, in case the command clears the marker from its environment. */
   watch({ pid, session }: Child): void {
-    if (pid !== undefined) this.#say(`${pid === session ? "group" : "command"} ${pid}`);
+    if (pid !== undefined) this.#send(`${pid === session ? "group" : "command"} ${pid}`);
   }
 
   /** Calls {@link feed} and waits until the watchdog acknowledges or exits. */
@@ -379,7 +380,7 @@ export class Watchdog {
 
   /** Resets the timer: SIGTERM in `ms` and SIGKILL `killAfterMs` later, unless fed again first. */
   feed(ms: number): void {
-    this.#endAfter(ms, ms + this.#killAfterMs);
+    this.#setDeadline(ms, ms + this.#killAfterMs);
   }
 
   /**
@@ -388,29 +389,29 @@ export class Watchdog {
    */
   expire(ms: number): Promise<boolean> {
     this.#isExpired = true;
-    this.#say("ask");
-    this.#endAfter(Math.min(ms - LAST_LOOK_MS, LAST_LOOK_MS / 2), ms);
-    return this.#isOursToAsk;
+    this.#send("ask");
+    this.#setDeadline(Math.min(ms - LAST_SCAN_MS, LAST_SCAN_MS / 2), ms);
+    return this.#shouldSendTerm;
   }
 
   /** Tells the watchdog to exit without signalling the command, and waits until it has exited. */
   async stop(): Promise<void> {
     if (this.#isOver) return;
-    this.#say("done");
+    this.#send("done");
     this.#isOver = true;
     this.#process.ref();
     this.#process.stdin?.end();
     await this.#ended;
   }
 
-  #endAfter(limitMs: number, killMs: number): void {
+  #setDeadline(limitMs: number, killMs: number): void {
     const uptime = uptimeMs();
     const killAt = uptime === undefined ? "" : Math.floor((uptime + killMs) / 10);
     // timeout(1) treats 0 as no timeout.
-    this.#say(`${(Math.max(1, limitMs) / 1_000).toFixed(3)} ${killAt}`);
+    this.#send(`${(Math.max(1, limitMs) / 1_000).toFixed(3)} ${killAt}`);
   }
 
-  #say(line: string): void {
+  #send(line: string): void {
     const { pid, stdin } = this.#process;
     if (this.#isOver || pid === undefined) return;
     stdin?.write(line + "\n");
@@ -418,13 +419,13 @@ export class Watchdog {
     send(-pid, "SIGCONT");
   }
 
-  #fail(why: string): void {
+  #fail(reason: string): void {
     if (this.#isOver) return;
     this.#isOver = true;
     // After `expire`, the watchdog is expected to exit.
     if (this.#isExpired) return;
-    tell(
-      `The watchdog failed (${why}). If distrilock is killed, the command will keep running without the lock.`,
+    printMessage(
+      `The watchdog failed (${reason}). If distrilock is killed, the command will keep running without the lock.`,
     );
   }
 }

@@ -24,26 +24,26 @@ import {
   WORD_BYTES_MAX,
 } from "./limits.ts";
 import type {
-  Answer,
-  AnswerByOperation,
   Checked,
   CheckedRequest,
   ClientProfile,
   CycleParty,
   Done,
-  ErrorAnswer,
+  ErrorResponse,
   Labels,
   Operation,
   Party,
   Push,
   Records,
+  ResponseByOperation,
   Resume,
   ServerMessage,
+  ServerResponse,
   Values,
 } from "./messages.ts";
 import { MODES, parseMode } from "./modes.ts";
 import { lockNameFault, lockPrefixFault } from "./names.ts";
-import { OPERATIONS, PUSHES, RECORDS, type Row, type Words } from "./operations.ts";
+import { type FieldSchema, OPERATIONS, type OperationSchema, PUSHES, RECORDS } from "./operations.ts";
 import { isAccessKeyText, textFault } from "./text.ts";
 import { PROTOCOL_VERSION } from "./version.ts";
 
@@ -98,13 +98,15 @@ export function parseObject(text: string): Fields | undefined {
 export function checkRequest(fields: Fields): CheckedRequest | RequestFault {
   const { id, op } = fields;
   if (!isWithin(id, 1, REQUEST_ID_MAX)) {
-    const message = `Invalid field "id": ${shown(id)} is not an integer from 1 to ${REQUEST_ID_MAX}.`;
+    const message = `Invalid field "id": ${formatValue(id)} is not an integer from 1 to ${REQUEST_ID_MAX}.`;
     return badRequest(null, message);
   }
-  if (typeof op !== "string") return badRequest(id, `Invalid field "op": ${shown(op)} is not a string.`);
+  if (typeof op !== "string") {
+    return badRequest(id, `Invalid field "op": ${formatValue(op)} is not a string.`);
+  }
   const reader = READERS.get(op);
   if (reader === undefined) {
-    return { fault: true, id, code: "UNSUPPORTED", message: `Unknown operation ${shown(op)}.` };
+    return { fault: true, id, code: "UNSUPPORTED", message: `Unknown operation ${formatValue(op)}.` };
   }
   try {
     return readRequest(reader, fields as Draft) as CheckedRequest;
@@ -141,15 +143,18 @@ export function encodeRequest(request: CheckedRequest): string {
 /** The compiled schema of a request or of a nested object. */
 interface Reader {
   readonly op: string;
-  readonly checks: ReadonlyMap<string, { readonly check: Check; readonly isRequired: boolean }>;
+  readonly checks: ReadonlyMap<string, { readonly check: Validator; readonly isRequired: boolean }>;
   readonly requiredCount: number;
   readonly defaults: Fields;
 }
 
-function readerOf(op: string, fields: Words, defaults: Fields = {}): Reader {
-  const checks = Object.entries(fields).map(([name, word]) => {
-    const isRequired = !word.endsWith("?") && !(name in defaults);
-    return [name, { check: CHECKS[word.replace("?", "") as keyof typeof CHECKS], isRequired }] as const;
+function readerOf(op: string, fields: FieldSchema, defaults: Fields = {}): Reader {
+  const checks = Object.entries(fields).map(([name, typeName]) => {
+    const isRequired = !typeName.endsWith("?") && !(name in defaults);
+    return [name, {
+      check: VALIDATORS[typeName.replace("?", "") as keyof typeof VALIDATORS],
+      isRequired,
+    }] as const;
   });
   const requiredCount = checks.filter(([, { isRequired }]) => isRequired).length;
   return { op, checks: new Map(checks), requiredCount, defaults };
@@ -191,7 +196,7 @@ function readFields({ op, checks, requiredCount }: Reader, fields: Draft, path =
   for (const name in fields) {
     if ((name === "id" || name === "op") && path === "") continue;
     const known = checks.get(name);
-    if (known === undefined) throw new FieldFault(path + shownBare(name), "no such field");
+    if (known === undefined) throw new FieldFault(path + formatUnquoted(name), "no such field");
     const value = fields[name];
     if (value === undefined) continue;
     if (known.isRequired) missing--;
@@ -254,9 +259,9 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
 }
 
 /** Validates `take` or `any` against the number of slots or names available. */
-function checkCount(field: string, count: number, most: number, things: string): void {
-  if (most === 0) throw new FieldFault(field, `requires a lock with ${things} to choose from`);
-  if (count > most) throw new FieldFault(field, `${count} exceeds the number of ${things} (${most})`);
+function checkCount(field: string, count: number, available: number, noun: string): void {
+  if (available === 0) throw new FieldFault(field, `requires a lock with ${noun} to choose from`);
+  if (count > available) throw new FieldFault(field, `${count} exceeds the number of ${noun} (${available})`);
   if (count > NAMES_PER_REQUEST_MAX) {
     throw new FieldFault(field, `${count} exceeds the maximum of ${NAMES_PER_REQUEST_MAX}`);
   }
@@ -272,20 +277,20 @@ class FieldFault extends Error {
 }
 
 /** Returns the normalized value, or throws a {@link FieldFault}. Undefined is always invalid. */
-type Check<T = unknown> = (value: unknown, field: string, op: string) => T;
+type Validator<T = unknown> = (value: unknown, field: string, op: string) => T;
 
 /** Validators for the request field types in {@link OPERATIONS}. */
-const CHECKS = {
+const VALIDATORS = {
   id: integer(1, REQUEST_ID_MAX),
   version(value, field) {
     if (isVersion(value)) return value;
-    throw new FieldFault(field, `${shown(value)} is not a version number`);
+    throw new FieldFault(field, `${formatValue(value)} is not a version number`);
   },
   accessKey(value, field) {
     if (typeof value === "string" && isAccessKeyText(value)) return value;
     // Never include the key in the message, because messages end up in logs.
-    const wanted = `1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters without spaces`;
-    throw new FieldFault(field, `expected ${wanted}`);
+    const expected = `1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters without spaces`;
+    throw new FieldFault(field, `expected ${expected}`);
   },
   profile: (value, field) => readObject<ClientProfile>(PROFILE, value, field),
   pid: integer(1, Number.MAX_SAFE_INTEGER),
@@ -299,7 +304,7 @@ const CHECKS = {
   },
   name: readName,
   names(value, field) {
-    if (!Array.isArray(value)) throw new FieldFault(field, `${shown(value)} is not an array`);
+    if (!Array.isArray(value)) throw new FieldFault(field, `${formatValue(value)} is not an array`);
     if (value.length < 1 || value.length > NAMES_PER_REQUEST_MAX) {
       throw new FieldFault(field, `expected 1 to ${NAMES_PER_REQUEST_MAX} names, got ${value.length}`);
     }
@@ -310,7 +315,7 @@ const CHECKS = {
   prefix(value, field) {
     const fault = typeof value === "string" ? lockPrefixFault(value) : "it is not a string";
     if (fault === undefined) return value as string;
-    throw new FieldFault(field, `${shown(value)} is not a valid name prefix: ${fault}`);
+    throw new FieldFault(field, `${formatValue(value)} is not a valid name prefix: ${fault}`);
   },
   limit: integer(1, LIST_NAMES_MAX),
   slots: integer(1, SLOTS_MAX),
@@ -320,7 +325,7 @@ const CHECKS = {
     if (mode !== undefined) return mode;
     throw new FieldFault(
       field,
-      `expected ${MODES.join(", ")}, shared, update or exclusive, got ${shown(value)}`,
+      `expected ${MODES.join(", ")}, shared, update or exclusive, got ${formatValue(value)}`,
     );
   },
   wait: integer(0, WAIT_MS_MAX, " (milliseconds)"),
@@ -335,37 +340,37 @@ const CHECKS = {
     return text()(value, field);
   },
   labels(value, field) {
-    if (!isFields(value)) throw new FieldFault(field, `${shown(value)} is not an object`);
+    if (!isFields(value)) throw new FieldFault(field, `${formatValue(value)} is not an object`);
     const entries = Object.entries(value);
     if (entries.length > LABELS_MAX) {
       throw new FieldFault(field, `expected at most ${LABELS_MAX} labels, got ${entries.length}`);
     }
     for (const [name, label] of entries) {
       readWord(name, field);
-      readWord(label, `${field}.${shownBare(name)}`);
+      readWord(label, `${field}.${formatUnquoted(name)}`);
     }
     return value as Labels;
   },
   flag(value, field) {
     if (typeof value === "boolean") return value;
-    throw new FieldFault(field, `${shown(value)} is not a boolean`);
+    throw new FieldFault(field, `${formatValue(value)} is not a boolean`);
   },
   value: readValue,
   true: readTrue,
-} satisfies { readonly [W in keyof Values]?: Check<Values[W]> };
+} satisfies { readonly [W in keyof Values]?: Validator<Values[W]> };
 
 const readWord = text(WORD_BYTES_MAX);
 
 function readName(value: unknown, field: string): string {
   const fault = typeof value === "string" ? lockNameFault(value) : "it is not a string";
   if (fault === undefined) return value as string;
-  throw new FieldFault(field, `${shown(value)} is not a valid lock name: ${fault}`);
+  throw new FieldFault(field, `${formatValue(value)} is not a valid lock name: ${fault}`);
 }
 
 /** Validates a lock value. Control characters are allowed, because values are not meant for display. */
 function readValue(value: unknown): string {
   if (typeof value !== "string" || !value.isWellFormed()) {
-    throw new FieldFault("value", `${shown(value)} is not a string`);
+    throw new FieldFault("value", `${formatValue(value)} is not a string`);
   }
   const { length } = new TextEncoder().encode(value);
   if (length <= VALUE_BYTES_MAX) return value;
@@ -378,7 +383,7 @@ function readTrue(value: unknown, field: string): true {
 }
 
 function readObject<T>(reader: Reader, value: unknown, field: string): T {
-  if (!isFields(value)) throw new FieldFault(field, `${shown(value)} is not an object`);
+  if (!isFields(value)) throw new FieldFault(field, `${formatValue(value)} is not an object`);
   readFields(reader, value as Draft, `${field}.`);
   return value as T;
 }
@@ -386,7 +391,7 @@ function readObject<T>(reader: Reader, value: unknown, field: string): T {
 function integer(min: number, max: number, unit = ""): (value: unknown, field: string) => number {
   return (value, field) => {
     if (isWithin(value, min, max)) return value;
-    throw new FieldFault(field, `${shown(value)} is not an integer from ${min} to ${max}${unit}`);
+    throw new FieldFault(field, `${formatValue(value)} is not an integer from ${min} to ${max}${unit}`);
   };
 }
 
@@ -396,7 +401,7 @@ function text(bytesMax?: number): (value: unknown, field: string) => string {
     if (value === undefined) throw new FieldFault(field, "a string is required");
     const fault = typeof value === "string" ? textFault(value, bytesMax) : "it is not a string";
     if (fault === undefined) return value as string;
-    throw new FieldFault(field, `${shown(value)} is not allowed: ${fault}`);
+    throw new FieldFault(field, `${formatValue(value)} is not allowed: ${fault}`);
   };
 }
 
@@ -416,7 +421,7 @@ export function isFields(value: unknown): value is Fields {
 const SHOWN_CHARACTERS_MAX = 48;
 
 /** Formats an untrusted value for an error message. Truncates strings and omits the contents of objects. */
-export function shown(value: unknown): string {
+export function formatValue(value: unknown): string {
   if (value === undefined) return "undefined";
   if (Array.isArray(value)) return "an array";
   if (typeof value === "object" && value !== null) return "an object";
@@ -426,13 +431,13 @@ export function shown(value: unknown): string {
   );
 }
 
-function shownBare(name: string): string {
-  return shown(name).slice(1, -1);
+function formatUnquoted(name: string): string {
+  return formatValue(name).slice(1, -1);
 }
 
 const PROFILE = readerOf("client", RECORDS.profile);
 const RESUME = readerOf("resume", { session: "session", secret: "secret" });
-const ROWS = Object.entries<Row>(OPERATIONS);
+const ROWS = Object.entries<OperationSchema>(OPERATIONS);
 const READERS = new Map(ROWS.map(([op, row]) => [op, readerOf(op, row.fields, row.defaults)]));
 
 /**
@@ -459,7 +464,7 @@ export function encodeMessage(message: ServerMessage): string {
 
 /**
  * Decodes a frame from the server. Returns the response or push, `"ignored"` for an unknown push type
- * ([P-9]), or undefined for an invalid frame. Unknown fields are allowed. Use {@link isAnswerTo} to validate
+ * ([P-9]), or undefined for an invalid frame. Unknown fields are allowed. Use {@link isResponseTo} to validate
  * a response against its request.
  *
  * Unknown error codes become `INTERNAL`, so that the request still settles.
@@ -480,10 +485,12 @@ export function decodeServerMessage(text: string): ServerMessage | "ignored" | u
     return isPush(fields) ? fields as unknown as Push : undefined;
   }
   if (fields.ok === false) return readError(fields);
-  return fields.ok === true && Number.isSafeInteger(fields.id) ? fields as unknown as Answer : undefined;
+  return fields.ok === true && Number.isSafeInteger(fields.id)
+    ? fields as unknown as ServerResponse
+    : undefined;
 }
 
-function readError({ id, error }: Fields): ErrorAnswer | undefined {
+function readError({ id, error }: Fields): ErrorResponse | undefined {
   if ((id !== null && !Number.isSafeInteger(id)) || !isFields(error)) return undefined;
   const { code, message, blockedBy, cycle, done, sessionUnknown, lastResumeId } = error;
   if (typeof code !== "string" || typeof message !== "string") return undefined;
@@ -503,11 +510,11 @@ function readError({ id, error }: Fields): ErrorAnswer | undefined {
 }
 
 /** Whether a response is a well-formed success response to `operation`. Extra fields are allowed. */
-export function isAnswerTo<O extends Operation>(
+export function isResponseTo<O extends Operation>(
   operation: O,
-  answer: Answer,
-): answer is AnswerByOperation[O] {
-  return answer.ok && ANSWERS.get(operation)!(answer);
+  answer: ServerResponse,
+): answer is ResponseByOperation[O] {
+  return answer.ok && RESPONSE_SHAPES.get(operation)!(answer);
 }
 
 /** A type check for one response field. */
@@ -534,29 +541,29 @@ const SHAPES: Readonly<Record<string, Shape>> = {
   numbers: isFields,
 };
 
-function shapeOf(word: string): Shape {
-  if (word.endsWith("?")) {
-    const is = shapeOf(word.slice(0, -1));
+function shapeOf(typeName: string): Shape {
+  if (typeName.endsWith("?")) {
+    const is = shapeOf(typeName.slice(0, -1));
     return (value) => value === undefined || is(value);
   }
-  if (word.endsWith("|null")) {
-    const is = shapeOf(word.slice(0, -5));
+  if (typeName.endsWith("|null")) {
+    const is = shapeOf(typeName.slice(0, -5));
     return (value) => value === null || is(value);
   }
-  if (word.endsWith("[]")) {
-    const is = shapeOf(word.slice(0, -2));
+  if (typeName.endsWith("[]")) {
+    const is = shapeOf(typeName.slice(0, -2));
     return (value) => Array.isArray(value) && value.every(is);
   }
-  if (word in RECORDS) return shapeOfFields(RECORDS[word as keyof Records]);
-  return SHAPES[word] ?? isText;
+  if (typeName in RECORDS) return shapeOfFields(RECORDS[typeName as keyof Records]);
+  return SHAPES[typeName] ?? isText;
 }
 
-function shapeOfFields(fields: Words): Shape {
-  const shapes = Object.entries(fields).map(([name, word]) => [name, shapeOf(word)] as const);
+function shapeOfFields(fields: FieldSchema): Shape {
+  const shapes = Object.entries(fields).map(([name, typeName]) => [name, shapeOf(typeName)] as const);
   return (value) => isFields(value) && shapes.every(([name, is]) => is(value[name]));
 }
 
-const ANSWERS = new Map(ROWS.map(([op, { answer }]) => [op, shapeOfFields(answer)]));
+const RESPONSE_SHAPES = new Map(ROWS.map(([op, { answer }]) => [op, shapeOfFields(answer)]));
 
 /** Type checks for {@link PUSHES}, keyed by push type. */
 const PUSH_SHAPES: ReadonlyMap<unknown, Shape> = new Map(

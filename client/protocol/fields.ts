@@ -8,10 +8,10 @@ import type { ErrorCode } from "./codes.ts";
 import type { Mode } from "./modes.ts";
 
 /** A type name in a schema, with an optional modifier. */
-export type Word = keyof Values | `${keyof Values}${"?" | "[]" | "[]?" | "|null"}`;
+export type FieldType = keyof Values | `${keyof Values}${"?" | "[]" | "[]?" | "|null"}`;
 
 /** Maps schema type names to TypeScript types. */
-export interface Values extends Records, Record<NumberWord, number>, Record<TextWord, string> {
+export interface Values extends Records, Record<NumberType, number>, Record<StringType, string> {
   flag: boolean;
   true: true;
   mode: Mode;
@@ -25,7 +25,7 @@ export interface Values extends Records, Record<NumberWord, number>, Record<Text
   eventName: EventName;
   cancelledState: CancelledState;
 }
-type NumberWord =
+type NumberType =
   | "id"
   | "token"
   | "time"
@@ -39,7 +39,7 @@ type NumberWord =
   | "slot"
   | "wait"
   | "life";
-type TextWord =
+type StringType =
   | "text"
   | "accessKey"
   | "session"
@@ -326,7 +326,7 @@ export interface ErrorBody {
 }
 
 /** An error response. `id` is null if the request id could not be parsed. */
-export interface ErrorAnswer {
+export interface ErrorResponse {
   readonly id: number | null;
   readonly ok: false;
   readonly error: ErrorBody;

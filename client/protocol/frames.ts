@@ -78,21 +78,21 @@ export class LineFrames {
     if (this.#fault !== undefined) return NO_LINES;
     const last = bytes.lastIndexOf(LF);
     if (last < 0) {
-      this.#keep(bytes);
+      this.#appendTail(bytes);
       return NO_LINES;
     }
     const lines: string[] = [];
     let start = 0;
     if (this.#tailBytes > 0) {
       start = bytes.indexOf(LF) + 1;
-      if (!this.#keep(bytes.subarray(0, start - 1))) return lines;
+      if (!this.#appendTail(bytes.subarray(0, start - 1))) return lines;
       this.#readEach(this.#tail.subarray(0, this.#tailBytes), lines);
       this.#tailBytes = 0;
       if (this.#tail.length > TAIL_BYTES_KEPT) this.#tail = NO_BYTES;
     }
     // Exclude the final LF, so that a block with no LF in it is exactly one line.
     if (start <= last && this.#fault === undefined) this.#read(bytes.subarray(start, last), lines);
-    if (this.#fault === undefined) this.#keep(bytes.subarray(last + 1));
+    if (this.#fault === undefined) this.#appendTail(bytes.subarray(last + 1));
     return lines;
   }
 
@@ -133,15 +133,15 @@ export class LineFrames {
   }
 
   /** Buffers part of a line. Returns false if the line exceeds the limit. */
-  #keep(bytes: Uint8Array): boolean {
+  #appendTail(bytes: Uint8Array): boolean {
     const length = this.#tailBytes + bytes.length;
     if (length >= this.#frameBytesMax) {
       this.#failTooLong();
       return false;
     }
     if (length > this.#tail.length) {
-      const room = Math.min(Math.max(length, this.#tail.length * 2, TAIL_BYTES_MIN), this.#frameBytesMax);
-      const grown = new Uint8Array(room);
+      const capacity = Math.min(Math.max(length, this.#tail.length * 2, TAIL_BYTES_MIN), this.#frameBytesMax);
+      const grown = new Uint8Array(capacity);
       grown.set(this.#tail.subarray(0, this.#tailBytes));
       this.#tail = grown;
     }

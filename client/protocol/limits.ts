@@ -78,4 +78,4 @@ export const SESSION_WORD_BYTES_MAX = 64;
 export const ACCESS_KEY_BYTES_MAX = 512;
 
 /** A peer is pinged after one silent heartbeat interval, and considered dead after this many. */
-export const SILENT_BEATS_MAX = 3;
+export const MISSED_BEATS_MAX = 3;

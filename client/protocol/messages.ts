@@ -9,7 +9,7 @@
  *
  * @module
  */
-import type { ErrorAnswer, Values } from "./fields.ts";
+import type { ErrorResponse, Values } from "./fields.ts";
 import type { ModeName } from "./modes.ts";
 import type { OPERATIONS, PUSHES } from "./operations.ts";
 
@@ -34,14 +34,14 @@ export type Request = {
 }[Operation];
 
 /** The success response of each operation. */
-export type AnswerByOperation = {
+export type ResponseByOperation = {
   readonly [O in Operation]:
     & { readonly id: number; readonly ok: true }
     & Shaped<typeof OPERATIONS[O]["answer"]>;
 };
 
 /** A success or error response. */
-export type Answer = AnswerByOperation[Operation] | ErrorAnswer;
+export type ServerResponse = ResponseByOperation[Operation] | ErrorResponse;
 
 /** Any message that the server sends without a request. */
 export type Push = {
@@ -49,7 +49,7 @@ export type Push = {
 }[keyof typeof PUSHES];
 
 /** Any message from the server. */
-export type ServerMessage = Answer | Push;
+export type ServerMessage = ServerResponse | Push;
 
 /** The object type for a schema. Fields whose type name ends in `?` are optional. */
 type Shaped<Fields> =
@@ -66,15 +66,15 @@ type Value<Word> = Word extends `${infer One}?` ? Value<One>
   : never;
 
 /** Response to a hello. */
-export type HelloAnswer = AnswerByOperation["hello"];
+export type HelloResponse = ResponseByOperation["hello"];
 /** Response to a ping. */
-export type PingAnswer = AnswerByOperation["ping"];
+export type PingResponse = ResponseByOperation["ping"];
 /** Response to an acquire, when the lock is granted. */
-export type GrantAnswer = AnswerByOperation["acquire"];
+export type GrantResponse = ResponseByOperation["acquire"];
 /** Response to a cancel. */
-export type CancelAnswer = AnswerByOperation["cancel"];
+export type CancelResponse = ResponseByOperation["cancel"];
 /** Response to a list. */
-export type ListAnswer = AnswerByOperation["list"];
+export type ListResponse = ResponseByOperation["list"];
 /** A lock event for a watch. */
 export type EventPush = Push & { readonly push: "event" };
 /** Notifies a watch that events were dropped. */

@@ -62,7 +62,7 @@ export function lockPrefixFault(prefix: string): string | undefined {
  * equal(lockNameOf("/etc/../a~20"), "~2fetc/~2e./a~7e20");
  * ```
  */
-export function lockNameOf(text: string): string {
+export function escapeLockName(text: string): string {
   if (TEXT_WITHOUT_ESCAPES.test(text)) return text;
   if (text === "") return EMPTY;
   return text.replace(TO_ESCAPE, escaped).replace(
@@ -71,15 +71,15 @@ export function lockNameOf(text: string): string {
   );
 }
 
-/** Like {@link lockNameFault}, applied after escaping with {@link lockNameOf}. Rejects the empty string. */
+/** Like {@link lockNameFault}, applied after escaping with {@link escapeLockName}. Rejects the empty string. */
 export function escapedNameFault(text: string): string | undefined {
-  const name = text && lockNameOf(text);
+  const name = text && escapeLockName(text);
   const fault = lockNameFault(name);
   return fault && name !== text ? `${fault} when it is escaped` : fault;
 }
 
 /**
- * The inverse of {@link lockNameOf}. Returns undefined if the name is not a canonical escaped form.
+ * The inverse of {@link escapeLockName}. Returns undefined if the name is not a canonical escaped form.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -88,12 +88,12 @@ export function escapedNameFault(text: string): string | undefined {
  * equal(textOf("~61"), undefined);
  * ```
  */
-export function textOf(lockName: string): string | undefined {
+export function unescapeLockName(lockName: string): string | undefined {
   const text = lockName === EMPTY
     ? ""
     : lockName.replace(ESCAPE, (_escape, four?: string, two?: string) =>
       String.fromCharCode(Number.parseInt(four ?? two!, 16)));
-  return lockNameOf(text) === lockName ? text : undefined;
+  return escapeLockName(text) === lockName ? text : undefined;
 }
 
 function escaped(character: string): string {

@@ -16,21 +16,21 @@
  * @module
  */
 import { LIST_NAMES_DEFAULT } from "./limits.ts";
-import type { Party, Records, Word } from "./fields.ts";
+import type { FieldType, Party, Records } from "./fields.ts";
 
 /** Maps field names to type names. */
-export type Words = Readonly<Record<string, Word>>;
+export type FieldSchema = Readonly<Record<string, FieldType>>;
 
 /** The schema of one operation. */
-export interface Row {
+export interface OperationSchema {
   /** Request fields other than `id` and `op`. Each type needs an entry in `VALIDATORS` in `codec.ts`. */
-  readonly fields: Words;
+  readonly fields: FieldSchema;
   /** Values for absent fields. */
   readonly defaults?: Readonly<Record<string, unknown>>;
   /** The required permission. Omitted for operations that affect only the caller's own session. */
   readonly right?: "read" | "acquire" | "break" | "admin";
   /** The fields of the response, besides `id` and `ok`. */
-  readonly answer: Words;
+  readonly answer: FieldSchema;
 }
 
 const NAME_STATE = {
@@ -40,13 +40,13 @@ const NAME_STATE = {
   heldCount: "count",
   waitingCount: "count",
   slots: "count?",
-} as const satisfies Words;
+} as const satisfies FieldSchema;
 const NAME_REPORT = {
   ...NAME_STATE,
   outside: "mode|null",
   outsideHolder: "party?",
   paths: "party[]?",
-} as const satisfies Words;
+} as const satisfies FieldSchema;
 
 /** All operations. */
 export const OPERATIONS = {
@@ -322,7 +322,7 @@ export const OPERATIONS = {
       closesIn: "ms",
     },
   },
-} as const satisfies Readonly<Record<string, Row>>;
+} as const satisfies Readonly<Record<string, OperationSchema>>;
 
 /** All messages that the server sends without a request. */
 export const PUSHES = {
@@ -362,7 +362,7 @@ export const PUSHES = {
   resync: { watch: "id", seq: "count" },
 } as const;
 
-const PARTY: { readonly [F in keyof Party]-?: Word } = {
+const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
   session: "text",
   request: "id",
   mode: "mode",
@@ -383,7 +383,7 @@ const PARTY: { readonly [F in keyof Party]-?: Word } = {
 };
 
 /** Schemas of the nested object types, used to validate responses and pushes. */
-export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Records[R]]-?: Word } } = {
+export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Records[R]]-?: FieldType } } = {
   server: { name: "text", version: "text" },
   connectionLimits: { frameBytesMax: "count", locksPerSessionMax: "count", waitersPerSessionMax: "count" },
   profile: { name: "text?", host: "text?", pid: "pid?" },

@@ -17,7 +17,7 @@ const CLOSE_MS_MAX = 1_000;
 /** Idle time before the kernel starts sending TCP keepalive probes. */
 const KEEP_ALIVE_MS = 15_000;
 /** Maximum response size. Large enough for a list of 1,000 names, while still bounding memory use. */
-const ANSWER_BYTES_MAX = 64 * 2 ** 20;
+const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
 
 const SOCKET_OPTIONS = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS } as const;
 
@@ -42,8 +42,10 @@ export function socketOpener(
 ): OpenTransport {
   const host = hostname.replace(/^\[|\]$/g, "");
   const address = { host, port: Number(port), ...SOCKET_OPTIONS };
-  const held = (socket: Socket) => unref ? socket.unref() : socket;
-  if (protocol === "distrilock:") return (events) => open(held(connect(address)), "connect", events, signal);
+  const applyUnref = (socket: Socket) => unref ? socket.unref() : socket;
+  if (protocol === "distrilock:") {
+    return (events) => open(applyUnref(connect(address)), "connect", events, signal);
+  }
   // Unlike Node, Deno accepts neither a Buffer nor a byte order mark. Also reject an empty string, which Node
   // treats as "trust all public CAs".
   const ca = given === undefined ? undefined : new TextDecoder().decode(Buffer.from(given));
@@ -67,8 +69,8 @@ export function socketOpener(
   // address.
   const name = isIP(host) === 0 ? { servername: host } : {};
   // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED=0 would switch the check off.
-  const how = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
-  return (events) => open(held(connectTls(how)), "secureConnect", events, signal);
+  const tlsOptions = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
+  return (events) => open(applyUnref(connectTls(tlsOptions)), "secureConnect", events, signal);
 }
 
 /** Waits for a socket to connect and wraps it in a transport. See {@link OpenTransport}. */
@@ -85,7 +87,8 @@ function open(
       reject(error);
     };
     const onAbort = () => fail(signal.reason);
-    const onError = (error: Error) => fail(isPassing(error) ? error : unsupported(judgement(error), error));
+    const onError = (error: Error) =>
+      fail(isTransient(error) ? error : unsupported(describeError(error), error));
     socket.once("error", onError);
     // A no-op once the promise has settled.
     socket.once(
@@ -103,30 +106,30 @@ function open(
 }
 
 /** Whether an error is a transient network failure, as opposed to a TLS or runtime permission error. */
-function isPassing({ code, name, message }: Error & { readonly code?: string }): boolean {
+function isTransient({ code, name, message }: Error & { readonly code?: string }): boolean {
   // Deno sets no error code for DNS failures or for EOF during the handshake.
   if (/^(UnexpectedEof|Connection\w+|TimedOut)$/.test(name) || /^failed to lookup/.test(message)) return true;
   return code !== undefined && /^E(?:AI_)?[A-Z0-9]+$/.test(code);
 }
 
 /** Returns the message of a permanent connection error, with a hint for common TLS mistakes. */
-function judgement({ code = "", message }: Error & { readonly code?: string }): string {
+function describeError({ code = "", message }: Error & { readonly code?: string }): string {
   // Node and Bun set error codes, whereas Deno only includes the rustls error name in the message.
-  const words = `${code} ${message}`;
-  if (/VERIFY|ISSUER|SELF_SIGNED|UnknownIssuer|BadSignature/.test(words)) {
+  const text = `${code} ${message}`;
+  if (/VERIFY|ISSUER|SELF_SIGNED|UnknownIssuer|BadSignature/.test(text)) {
     return `${message}; provide the CA certificate (--ca-file, ca)`;
   }
-  if (/CaUsedAsEndEntity|UnsupportedCertVersion/.test(words)) {
+  if (/CaUsedAsEndEntity|UnsupportedCertVersion/.test(text)) {
     return `${message}; the server needs a certificate with subjectAltName and basicConstraints=CA:FALSE`;
   }
   // The errors for a server that does not speak TLS.
-  const isPlain = /ALERT_PROTOCOL_VERSION|WRONG_VERSION_NUMBER|ProtocolVersion|corrupt message/.test(words);
+  const isPlain = /ALERT_PROTOCOL_VERSION|WRONG_VERSION_NUMBER|ProtocolVersion|corrupt message/.test(text);
   return isPlain ? "TLS is disabled or incompatible on the server; use distrilock:// for plain TCP" : message;
 }
 
 class TcpTransport implements Transport {
   readonly #socket: Duplex;
-  readonly #frames = new LineFrames(ANSWER_BYTES_MAX);
+  readonly #frames = new LineFrames(RESPONSE_BYTES_MAX);
   #closing: ReturnType<typeof setTimeout> | undefined;
 
   constructor(socket: Duplex, events: TransportEvents) {

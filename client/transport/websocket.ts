@@ -28,7 +28,7 @@ export type WebSocketMaker = new (url: string) => WebSocketLike;
 export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSocketMaker): OpenTransport {
   return (events) =>
     new Promise((resolve, reject) => {
-      const socket = new (webSocket ?? globalMaker(url))(url.href);
+      const socket = new (webSocket ?? globalWebSocket(url))(url.href);
       let isSettled = false;
       const fail = (error: unknown) => {
         if (isSettled) return;
@@ -53,7 +53,7 @@ export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSo
     });
 }
 
-function globalMaker(url: URL): WebSocketMaker {
+function globalWebSocket(url: URL): WebSocketMaker {
   if (typeof WebSocket !== "undefined") return WebSocket;
   const hint = "Use a distrilock:// address, Node 22 or later, or the webSocket option.";
   throw unsupported(`Cannot open ${url}: this runtime has no WebSocket. ${hint}`);

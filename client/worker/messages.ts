@@ -8,7 +8,7 @@ import type { LeaseId } from "../transport/transport.ts";
 export type ConnectionId = number;
 
 /** The messages to the worker. */
-export type Order =
+export type WorkerCommand =
   /** Open a connection to an address; `ca` as in `DialOptions`. */
   | { readonly do: "open"; readonly id: ConnectionId; readonly url: string; readonly ca: string | undefined }
   /** Abort the opening, or close the connection after sending what is queued. */
@@ -36,7 +36,7 @@ export type Order =
   | { readonly do: "share"; readonly memory: SharedArrayBuffer };
 
 /** The messages from the worker. */
-export type Report =
+export type WorkerReport =
   | { readonly is: "opened"; readonly id: ConnectionId }
   | { readonly is: "failed"; readonly id: ConnectionId; readonly error: PlainError }
   | { readonly is: "message"; readonly id: ConnectionId; readonly frame: string; readonly isLoss: boolean }
@@ -63,9 +63,9 @@ export interface Port<In, Out> {
 }
 
 /** The thread of a renewal worker. */
-export interface Thread extends Port<Report, Order> {
+export interface Thread extends Port<WorkerReport, WorkerCommand> {
   /** Calls `onError` when the thread has ended, or could not start. */
-  fail(onError: (error: Error) => void): void;
+  onFailure(onError: (error: Error) => void): void;
   /** Ends the thread. */
   end(): void;
 }

@@ -7,13 +7,13 @@
 import type { Dial, DialOptions } from "../address.ts";
 import type { Clock } from "../clock.ts";
 import { decodeServerMessage, encodeRequest } from "../protocol/codec.ts";
-import type { AnswerByOperation, PingAnswer } from "../protocol/messages.ts";
+import type { PingResponse, ResponseByOperation } from "../protocol/messages.ts";
 import type { LeaseId, Transport } from "../transport/transport.ts";
-import type { ConnectionId, Order, PlainError, Port, Report } from "./messages.ts";
+import type { ConnectionId, PlainError, Port, WorkerCommand, WorkerReport } from "./messages.ts";
 
 /** Runtime-specific dependencies of the worker. */
 export interface WorkerOptions {
-  readonly port: Port<Order, Report>;
+  readonly port: Port<WorkerCommand, WorkerReport>;
   readonly dialWith: (options: DialOptions) => Dial;
   /**
    * Must not count suspended time. If only the worker detected a suspend, its timestamps would overstate
@@ -23,7 +23,7 @@ export interface WorkerOptions {
 }
 
 /** One connection of the worker. */
-interface Held {
+interface WorkerConnection {
   readonly abort: AbortController;
   readonly renewals: Renewals;
   readonly slots: Map<LeaseId, number>;
@@ -33,114 +33,121 @@ interface Held {
 /** Executes commands from the main thread. */
 export class RenewalWorker {
   readonly #options: WorkerOptions;
-  readonly #connections = new Map<ConnectionId, Held>();
+  readonly #connections = new Map<ConnectionId, WorkerConnection>();
   #memory: BigInt64Array | undefined;
   /** A lower bound on the main thread's clock minus the worker's clock. */
   #offsetMs = -Infinity;
 
   constructor(options: WorkerOptions) {
     this.#options = options;
-    options.port.listen((order) => this.#take(order));
+    options.port.listen((command) => this.#execute(command));
   }
 
-  #take(order: Order): void {
+  #execute(command: WorkerCommand): void {
     // Message latency can only make the measured offset too small, so keep the maximum.
-    if ("nowMs" in order) this.#offsetMs = Math.max(this.#offsetMs, order.nowMs - this.#options.clock.now());
-    switch (order.do) {
+    if ("nowMs" in command) {
+      this.#offsetMs = Math.max(this.#offsetMs, command.nowMs - this.#options.clock.now());
+    }
+    switch (command.do) {
       case "share":
-        this.#memory = new BigInt64Array(order.memory);
+        this.#memory = new BigInt64Array(command.memory);
         break;
       case "open":
-        void this.#open(order);
+        void this.#open(command);
         break;
       case "close":
-        this.#close(order.id);
+        this.#close(command.id);
         break;
       case "send": {
-        const held = this.#connections.get(order.id);
-        held?.renewals.expect(order.frame);
-        held?.transport?.send(order.frame);
+        const connection = this.#connections.get(command.id);
+        connection?.renewals.expect(command.frame);
+        connection?.transport?.send(command.frame);
         break;
       }
       case "expect":
-        this.#connections.get(order.id)?.renewals.expect(order.frame);
+        this.#connections.get(command.id)?.renewals.expect(command.frame);
         break;
       case "keep":
-        this.#keep(order);
+        this.#keep(command);
         break;
       case "drop":
-        this.#drop(order.id, order.lease);
+        this.#drop(command.id, command.lease);
         break;
       case "ackLoss": {
-        const held = this.#connections.get(order.id);
-        if (held) held.renewals.unheardLosses--;
+        const connection = this.#connections.get(command.id);
+        if (connection) connection.renewals.unacknowledgedLosses--;
         break;
       }
     }
   }
 
-  async #open({ id, url, ca }: Order & { do: "open" }): Promise<void> {
+  async #open({ id, url, ca }: WorkerCommand & { do: "open" }): Promise<void> {
     const { clock, dialWith, port } = this.#options;
-    const held: Held = {
+    const connection: WorkerConnection = {
       abort: new AbortController(),
       renewals: new Renewals({
         // Convert to main-thread time immediately, because a later offset may include a suspend.
         clock: { now: () => clock.now() + this.#offsetMs, after: (ms, run) => clock.after(ms, run) },
-        send: (frame) => held.transport?.send(frame),
+        send: (frame) => connection.transport?.send(frame),
         confirm: (lease, sentMs) => this.#confirm(id, lease, sentMs),
       }),
       slots: new Map(),
       transport: undefined,
     };
-    this.#connections.set(id, held);
+    this.#connections.set(id, connection);
     try {
-      const openTransport = await dialWith({ ca })(new URL(url), held.abort.signal);
-      held.transport = await openTransport({
+      const openTransport = await dialWith({ ca })(new URL(url), connection.abort.signal);
+      connection.transport = await openTransport({
         onMessage: (frame) => {
-          const { unheardLosses } = held.renewals;
-          if (held.renewals.take(frame)) return;
-          port.post({ is: "message", id, frame, isLoss: held.renewals.unheardLosses > unheardLosses });
+          const { unacknowledgedLosses } = connection.renewals;
+          if (connection.renewals.onFrame(frame)) return;
+          port.post({
+            is: "message",
+            id,
+            frame,
+            isLoss: connection.renewals.unacknowledgedLosses > unacknowledgedLosses,
+          });
         },
-        onClose: (cause) => this.#ended(id, held, cause),
+        onClose: (cause) => this.#ended(id, connection, cause),
       });
       port.post({ is: "opened", id });
-      if (held.abort.signal.aborted) held.transport.close();
+      if (connection.abort.signal.aborted) connection.transport.close();
     } catch (error) {
       this.#connections.delete(id);
-      port.post({ is: "failed", id, error: plain(error) });
+      port.post({ is: "failed", id, error: serializeError(error) });
     }
   }
 
   #close(id: ConnectionId): void {
-    const held = this.#connections.get(id);
-    held?.abort.abort(new Error("The connection attempt was aborted."));
-    held?.renewals.end();
-    held?.transport?.close();
+    const connection = this.#connections.get(id);
+    connection?.abort.abort(new Error("The connection attempt was aborted."));
+    connection?.renewals.end();
+    connection?.transport?.close();
   }
 
-  #ended(id: ConnectionId, held: Held, cause: Error | undefined): void {
-    held.renewals.end();
+  #ended(id: ConnectionId, connection: WorkerConnection, cause: Error | undefined): void {
+    connection.renewals.end();
     // Report the close first, so that the main thread stops reading the slots before they are reused.
-    this.#options.port.post({ is: "closed", id, error: cause && plain(cause) });
-    for (const lease of [...held.slots.keys()]) this.#drop(id, lease);
+    this.#options.port.post({ is: "closed", id, error: cause && serializeError(cause) });
+    for (const lease of [...connection.slots.keys()]) this.#drop(id, lease);
     this.#connections.delete(id);
   }
 
-  #keep({ id, lease, lifeMs, slot }: Order & { do: "keep" }): void {
-    const held = this.#connections.get(id);
+  #keep({ id, lease, lifeMs, slot }: WorkerCommand & { do: "keep" }): void {
+    const connection = this.#connections.get(id);
     if (slot !== undefined) {
-      if (held === undefined) this.#options.port.post({ is: "dropped", slot });
-      else held.slots.set(lease, slot);
+      if (connection === undefined) this.#options.port.post({ is: "dropped", slot });
+      else connection.slots.set(lease, slot);
     }
-    held?.renewals.keep(lease, lifeMs);
+    connection?.renewals.keep(lease, lifeMs);
   }
 
   #drop(id: ConnectionId, lease: LeaseId): void {
-    const held = this.#connections.get(id);
-    held?.renewals.drop(lease);
-    const slot = held?.slots.get(lease);
+    const connection = this.#connections.get(id);
+    connection?.renewals.drop(lease);
+    const slot = connection?.slots.get(lease);
     if (slot === undefined) return;
-    held?.slots.delete(lease);
+    connection?.slots.delete(lease);
     this.#options.port.post({ is: "dropped", slot });
   }
 
@@ -153,7 +160,7 @@ export class RenewalWorker {
   }
 }
 
-function plain(error: unknown): PlainError {
+function serializeError(error: unknown): PlainError {
   const { code, message } = error as { readonly code?: unknown; readonly message?: unknown };
   return { message: String(message ?? error), code: typeof code === "string" ? code : undefined };
 }
@@ -183,7 +190,7 @@ export class Renewals {
    * Number of `lost` pushes that the main thread has not processed. Pings must not extend leases while this
    * is nonzero, because they do not cover locks that the server has already reported as lost ([P-18]).
    */
-  unheardLosses = 0;
+  unacknowledgedLosses = 0;
   readonly #options: RenewalsOptions;
   readonly #renewals = new Map<LeaseId, Renewal>();
   readonly #sent = new Map<number, { readonly lease: LeaseId; readonly sentMs: number }>();
@@ -227,15 +234,17 @@ export class Renewals {
   }
 
   /** Processes a server frame. Returns true if it was consumed, or false if it must go to the main thread. */
-  take(frame: string): boolean {
+  onFrame(frame: string): boolean {
     const message = decodeServerMessage(frame);
     // The client handles invalid messages.
     if (message === undefined || message === "ignored") return false;
     if ("push" in message) {
       // The main thread detects expiry on its own clock, so only other losses count.
-      if (message.push === "lost" && !["expired", "max-hold"].includes(message.reason)) this.unheardLosses++;
+      if (message.push === "lost" && !["expired", "max-hold"].includes(message.reason)) {
+        this.unacknowledgedLosses++;
+      }
       if (message.push !== "ping") return false;
-      this.#ask({ id: ++this.#lastId, op: "ping" });
+      this.#send({ id: ++this.#lastId, op: "ping" });
       return true;
     }
     if (message.id === null) return false;
@@ -254,8 +263,8 @@ export class Renewals {
     renewal.state = "idle";
     if (isOverdue) this.#renew(lease, renewal);
     if (!message.ok) return true;
-    if (typeof lease !== "number" && this.unheardLosses > 0) return true;
-    const { validFor = 0, expiresIn = Infinity } = message as PingAnswer & AnswerByOperation["renew"];
+    if (typeof lease !== "number" && this.unacknowledgedLosses > 0) return true;
+    const { validFor = 0, expiresIn = Infinity } = message as PingResponse & ResponseByOperation["renew"];
     // Backdate a renewal that grants less than the full duration.
     const leftMs = lease === "validity" ? validFor : Math.min(expiresIn, renewal.lifeMs);
     this.#options.confirm(lease, sentMs + leftMs - renewal.lifeMs);
@@ -276,12 +285,12 @@ export class Renewals {
     this.#arm(lease, renewal);
     const id = ++this.#lastId;
     this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });
-    if (typeof lease !== "number") return this.#ask({ id, op: "ping" });
+    if (typeof lease !== "number") return this.#send({ id, op: "ping" });
     renewal.state = "pending";
-    this.#ask({ id, op: "renew", lock: lease });
+    this.#send({ id, op: "renew", lock: lease });
   }
 
-  #ask(request: Parameters<typeof encodeRequest>[0]): void {
+  #send(request: Parameters<typeof encodeRequest>[0]): void {
     this.#options.send(encodeRequest(request));
   }
 }

@@ -3,10 +3,10 @@
  *
  * @module
  */
-import { type Certificates, type Dial, presentText } from "../address.ts";
+import { type Certificates, type Dial, resolveCertificates } from "../address.ts";
 import type { Clock } from "../clock.ts";
 import type { LeaseId, OpenTransport, Renewer, Transport, TransportEvents } from "../transport/transport.ts";
-import type { ConnectionId, Order, PlainError, Port, Report } from "./messages.ts";
+import type { ConnectionId, PlainError, Port, WorkerCommand, WorkerReport } from "./messages.ts";
 import { startThread } from "./thread.ts";
 
 export interface WorkerStart {
@@ -24,7 +24,7 @@ export function startWorker(
 ): { readonly dial: Dial; readonly end: () => void } {
   const thread = startThread(worker);
   const connections = new WorkerConnections(thread, clock, ca);
-  thread.fail((error) => connections.fail(failure(error)));
+  thread.onFailure((error) => connections.fail(failure(error)));
   return {
     dial: (address, signal) => Promise.resolve(connections.opener(address, signal)),
     end: () => thread.end(),
@@ -41,7 +41,7 @@ const NEVER = -(2n ** 62n);
 
 /** Opens connections through a renewal worker. */
 export class WorkerConnections {
-  readonly #port: Port<Report, Order>;
+  readonly #port: Port<WorkerReport, WorkerCommand>;
   readonly #clock: Clock;
   readonly #ca: Certificates | undefined;
   readonly #transports = new Map<ConnectionId, WorkerTransport>();
@@ -50,11 +50,11 @@ export class WorkerConnections {
   #lastId = 0;
   #failure: Error | undefined;
 
-  constructor(port: Port<Report, Order>, clock: Clock, ca?: Certificates) {
+  constructor(port: Port<WorkerReport, WorkerCommand>, clock: Clock, ca?: Certificates) {
     this.#port = port;
     this.#clock = clock;
     this.#ca = ca;
-    port.listen((report) => this.#take(report));
+    port.listen((report) => this.#onReport(report));
     // Absent in pages that are not cross-origin isolated.
     if (typeof SharedArrayBuffer === "undefined") return;
     const memory = new SharedArrayBuffer(SLOTS * BigInt64Array.BYTES_PER_ELEMENT);
@@ -69,7 +69,7 @@ export class WorkerConnections {
       new Promise((resolve, reject) => {
         signal.throwIfAborted();
         if (this.#failure !== undefined) throw this.#failure;
-        const ca = presentText(this.#ca);
+        const ca = resolveCertificates(this.#ca);
         const id = ++this.#lastId;
         const onAbort = () => {
           // Do not wait for the worker to confirm, since the worker itself may be unresponsive.
@@ -95,8 +95,8 @@ export class WorkerConnections {
     this.#transports.clear();
   }
 
-  post(order: Order): void {
-    this.#port.post(order);
+  post(command: WorkerCommand): void {
+    this.#port.post(command);
   }
 
   send(id: ConnectionId, frame: string): void {
@@ -117,12 +117,12 @@ export class WorkerConnections {
     return micros === NEVER ? -Infinity : Number(micros) / 1_000;
   }
 
-  #take(report: Report): void {
+  #onReport(report: WorkerReport): void {
     // Reuse a slot only after the worker confirms that it has stopped writing to it.
     if (report.is === "dropped") return void this.#freeSlots.push(report.slot);
     const transport = this.#transports.get(report.id);
     if (report.is === "failed" || report.is === "closed") this.#transports.delete(report.id);
-    transport?.take(report);
+    transport?.onReport(report);
   }
 }
 
@@ -184,7 +184,7 @@ class WorkerTransport implements Transport, Renewer {
   }
 
   /** Handles a message of the worker about this connection. */
-  take(report: Exclude<Report, { is: "dropped" }>): void {
+  onReport(report: Exclude<WorkerReport, { is: "dropped" }>): void {
     switch (report.is) {
       case "opened":
         this.#isOpen = true;

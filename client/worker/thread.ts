@@ -6,7 +6,7 @@
  */
 import process from "node:process";
 import { Worker } from "node:worker_threads";
-import type { Report, Thread } from "./messages.ts";
+import type { Thread, WorkerReport } from "./messages.ts";
 
 /**
  * Starts the worker from `script`, or from the bundled script by default. Load errors are reported through
@@ -14,15 +14,15 @@ import type { Report, Thread } from "./messages.ts";
  *
  * @throws {TypeError} if `script` is neither a URL nor a path.
  */
-export function startThread(program: string | URL | undefined): Thread {
-  const worker = program === undefined ? startOwn() : new Worker(placeOf(program));
+export function startThread(script: string | URL | undefined): Thread {
+  const worker = script === undefined ? startBundled() : new Worker(toWorkerLocation(script));
   return {
     post: (order) => worker.postMessage(order),
-    listen: (onMessage: (report: Report) => void) => void worker.on("message", onMessage),
-    fail(onError) {
+    listen: (onMessage: (report: WorkerReport) => void) => void worker.on("message", onMessage),
+    onFailure(onError) {
       worker.on("error", (error) => {
         // Each runtime words the "module not found" error differently.
-        const isMissing = program === undefined && /find module|module ?not ?found/i.test(String(error));
+        const isMissing = script === undefined && /find module|module ?not ?found/i.test(String(error));
         onError(isMissing ? notFound(error) : error);
       });
       // A worker can exit without an error event, which would leave the client waiting forever.
@@ -32,7 +32,7 @@ export function startThread(program: string | URL | undefined): Thread {
   };
 }
 
-function startOwn(): Worker {
+function startBundled(): Worker {
   try {
     // Workers inherit `--input-type`, which is invalid for a script file. Drop all flags in that case,
     // because some of the others cannot be passed to a worker explicitly.
@@ -53,6 +53,6 @@ function notFound(cause: unknown): TypeError {
 }
 
 /** Converts a `file:` string to a URL, because Node treats every string as a path. */
-function placeOf(program: string | URL): string | URL {
-  return String(program).startsWith("file:") ? new URL(program) : program;
+function toWorkerLocation(script: string | URL): string | URL {
+  return String(script).startsWith("file:") ? new URL(script) : script;
 }

@@ -33,7 +33,7 @@ export interface FencedOptions {
  * for that lock name.
  */
 export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Handler {
-  const lines = new Map<string, { last: Promise<unknown>; length: number }>();
+  const queues = new Map<string, { last: Promise<unknown>; length: number }>();
   return (request) => {
     const name = nameOf(request);
     if (name === undefined) return handler(request);
@@ -43,7 +43,7 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
     if (!/^\d{1,16}$/.test(header) || !Number.isSafeInteger(token)) {
       return problem(400, "BAD_REQUEST", `Fencing-Token must be an integer from 0 to 2^53 - 1: "${header}".`);
     }
-    const turn = async () => {
+    const checkAndHandle = async () => {
       try {
         await raise(name, token);
       } catch (error) {
@@ -52,17 +52,17 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
       }
       return await handler(request);
     };
-    const line = lines.get(name) ?? { last: Promise.resolve(), length: 0 };
-    if (line.length === REQUESTS_PER_NAME_MAX) {
+    const queue = queues.get(name) ?? { last: Promise.resolve(), length: 0 };
+    if (queue.length === REQUESTS_PER_NAME_MAX) {
       return problem(503, "LIMIT", `"${name}" has ${REQUESTS_PER_NAME_MAX} pending writes. Retry later.`);
     }
-    const response = line.last.then(turn);
+    const response = queue.last.then(checkAndHandle);
     // Errors reach the caller through `response`. The next request only waits for completion.
-    line.last = response.catch(() => {}).then(() => {
-      if (--line.length === 0) lines.delete(name);
+    queue.last = response.catch(() => {}).then(() => {
+      if (--queue.length === 0) queues.delete(name);
     });
-    line.length++;
-    lines.set(name, line);
+    queue.length++;
+    queues.set(name, queue);
     return response;
   };
 }

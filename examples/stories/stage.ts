@@ -26,11 +26,11 @@ export interface DaemonActor extends Actor {
 /** Owns the resources of one scenario. */
 export class Stage implements AsyncDisposable {
   readonly directory = Deno.makeTempDirSync({ prefix: "distrilock-story-" });
-  readonly #gone = new AsyncDisposableStack();
+  readonly #cleanup = new AsyncDisposableStack();
   readonly #start = performance.now();
 
   /** Prints a message with the elapsed time. */
-  tell(text: string): void {
+  log(text: string): void {
     console.log(`  ${Math.round(performance.now() - this.#start).toString().padStart(6)} ms  ${text}`);
   }
 
@@ -59,7 +59,7 @@ export class Stage implements AsyncDisposable {
 
   /** Connects a client. */
   async client(daemon: DaemonActor, options: ConnectOptions): Promise<Client> {
-    return this.#gone.use(await connect(daemon.url, options));
+    return this.#cleanup.use(await connect(daemon.url, options));
   }
 
   /** Starts a process that acquires and holds a lock. The process prints a line if it loses the lock. */
@@ -76,7 +76,7 @@ export class Stage implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await this.#gone.disposeAsync();
+    await this.#cleanup.disposeAsync();
     Deno.removeSync(this.directory, { recursive: true });
   }
 
@@ -96,7 +96,7 @@ export class Stage implements AsyncDisposable {
         if (!(error instanceof TypeError)) throw error;
       }
     };
-    this.#gone.defer(async () => {
+    this.#cleanup.defer(async () => {
       kill("SIGKILL");
       await child.status;
       await lines.return();

@@ -20,10 +20,10 @@ export const STORIES: readonly Story[] = [
       const [here, there] = [await stage.daemon(), await stage.daemon()];
       const { actor, token } = await stage.holder(here, "invoice/42");
       const next = (await stage.client(there, { name: "next" })).acquire("invoice/42");
-      stage.tell(`held with token ${token}; killing the holder with SIGKILL`);
+      stage.log(`held with token ${token}; killing the holder with SIGKILL`);
       actor.kill("SIGKILL");
       const lock = await next;
-      stage.tell(`granted at the other daemon with token ${lock.token}`);
+      stage.log(`granted at the other daemon with token ${lock.token}`);
       stage.expect(lock.token > token, "the token increased");
     },
   },
@@ -32,12 +32,12 @@ export const STORIES: readonly Story[] = [
     async play(stage) {
       const [here, there] = [await stage.daemon(), await stage.daemon()];
       const held = await (await stage.client(here, { name: "holder" })).acquire("invoice/42");
-      const told = new Promise((resolve) => held.signal.addEventListener("abort", resolve));
+      const notified = new Promise((resolve) => held.signal.addEventListener("abort", resolve));
       const next = (await stage.client(there, { name: "next" })).acquire("invoice/42");
       here.kill("SIGKILL");
       const lock = await next;
-      await told;
-      stage.tell(
+      await notified;
+      stage.log(
         `granted at the other daemon with token ${lock.token}; the old holder's signal is aborted: ${held.signal.aborted}`,
       );
       stage.expect(held.signal.reason instanceof LockLostError, "the old holder was notified");
@@ -52,18 +52,18 @@ export const STORIES: readonly Story[] = [
       const { actor, token } = await stage.holder(daemon, "invoice/42", 400);
       resource.write(1, token);
       actor.kill("SIGSTOP");
-      stage.tell(`the holder wrote with token ${token}, and is paused now`);
+      stage.log(`the holder wrote with token ${token}, and is paused now`);
       const lock = await (await stage.client(daemon, { name: "next" })).acquire("invoice/42");
       resource.write(2, lock.token);
-      stage.tell(`the lock expired; the next holder wrote with token ${lock.token}`);
+      stage.log(`the lock expired; the next holder wrote with token ${lock.token}`);
       actor.kill("SIGCONT");
-      stage.tell(`the old holder resumes and reports: ${await actor.nextLine()}`);
+      stage.log(`the old holder resumes and reports: ${await actor.nextLine()}`);
       let refused = false;
       try {
         resource.write(3, token);
       } catch (error) {
         if (!(error instanceof StaleTokenError)) throw error;
-        stage.tell(`its late write: ${error.message}`);
+        stage.log(`its late write: ${error.message}`);
         refused = true;
       }
       stage.expect(refused && resource.value === 2, "the late write was refused");
@@ -85,10 +85,10 @@ export const STORIES: readonly Story[] = [
         refusal instanceof LockError && refusal.code === "DRAINING",
         "the waiter received DRAINING",
       );
-      stage.tell(`the waiter received ${(refusal as LockError).code}; the lock is still held: ${lock.held}`);
+      stage.log(`the waiter received ${(refusal as LockError).code}; the lock is still held: ${lock.held}`);
       const elsewhere = (await stage.client(there, { name: "waiter" })).acquire("invoice/42");
       await lock.release();
-      stage.tell(`released; the other daemon granted the lock with token ${(await elsewhere).token}`);
+      stage.log(`released; the other daemon granted the lock with token ${(await elsewhere).token}`);
       stage.expect((await here.ended).code === 0, "the daemon exited with status 0");
     },
   },
@@ -100,7 +100,7 @@ export const STORIES: readonly Story[] = [
       const lost = new Promise((resolve) => lock.signal.addEventListener("abort", resolve));
       Deno.removeSync(`${stage.directory}/nightly.lck`);
       await lost;
-      stage.tell(`lost: ${(lock.signal.reason as Error).message}`);
+      stage.log(`lost: ${(lock.signal.reason as Error).message}`);
     },
   },
   {
@@ -114,14 +114,14 @@ export const STORIES: readonly Story[] = [
       const lock = await holder.acquire("invoice/42");
       await admin.break("invoice/42", { token: lock.token, reason: "the host is gone" });
       const next = await admin.acquire("invoice/42");
-      stage.tell(
+      stage.log(
         `broken; next token ${next.token}; the holder received: ${(lock.signal.reason as Error).message}`,
       );
       const late: unknown = await admin.break("invoice/42", { token: lock.token, reason: "again" }).catch((
         error: unknown,
       ) => error);
       stage.expect(late instanceof LockError && late.code === "STALE_TOKEN", "the late break was refused");
-      stage.tell(`the same break again: ${(late as LockError).code}`);
+      stage.log(`the same break again: ${(late as LockError).code}`);
     },
   },
   {
@@ -134,9 +134,9 @@ export const STORIES: readonly Story[] = [
       const waits = one.acquire("b");
       const refusal: unknown = await two.acquire("a").catch((error: unknown) => error);
       stage.expect(refusal instanceof LockError && refusal.code === "DEADLOCK", "the second one was refused");
-      stage.tell(`two: ${(refusal as LockError).message}`);
+      stage.log(`two: ${(refusal as LockError).message}`);
       await second.release();
-      stage.tell(`owner two releases b; owner one acquires it with token ${(await waits).token}`);
+      stage.log(`owner two releases b; owner one acquires it with token ${(await waits).token}`);
     },
   },
 ];

@@ -2,7 +2,7 @@
  * The native protocol (`docs/internals/protocol.md`), with one JSON object per frame.
  *
  * ```text
- *   NEW ──hello──▶ OPEN ──▶ OVER      [onClose, hangUp, bye]; from NEW too
+ *   NEW ──hello──▶ OPEN ──▶ OVER      [onClose, disconnect, bye]; from NEW too
  *    └──▶ RESUMING ──▲ └──▶ NEW        [resume]
  * ```
  *
@@ -19,7 +19,7 @@ import type {
   Checked,
   CheckedRequest,
   Guarantee,
-  HelloAnswer,
+  HelloResponse,
   Resume,
   ServerMessage,
 } from "../../client/protocol/messages.ts";
@@ -33,42 +33,42 @@ import { adoptSession, type ResumeOptions, type Sessions } from "../session/sess
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
 import {
+  type Channel,
+  clientProfile,
   CLOSE,
   type CloseCode,
-  type Conversation,
-  happeningText,
-  profileAt,
-  type Wire,
-} from "./conversation.ts";
+  lockEventJson,
+  type ProtocolHandler,
+} from "./protocol_handler.ts";
 
 export interface NativeOptions {
   readonly sessions: Sessions;
   readonly administration: Administration;
-  readonly server: HelloAnswer["server"];
-  readonly limits: HelloAnswer["limits"];
+  readonly server: HelloResponse["server"];
+  readonly limits: HelloResponse["limits"];
   /** Each side pings the other after this much silence. 0 disables heartbeats. */
   readonly heartbeatMs: number;
 }
 
-export class NativeConversation implements Conversation, SessionListener {
+export class NativeHandler implements ProtocolHandler, SessionListener {
   readonly heartbeatMs: number;
-  askMs: number;
+  pingIntervalMs: number;
   readonly #options: NativeOptions;
-  readonly #wire: Wire;
+  readonly #channel: Channel;
   #session: Session | undefined;
   /** Set in the RESUMING state, and resolved on leaving it. */
   #resuming: PromiseWithResolvers<void> | undefined;
-  #isOver = false;
-  #byeAnswered: Promise<void> | undefined;
+  #isClosed = false;
+  #byeResponded: Promise<void> | undefined;
 
-  constructor(options: NativeOptions, wire: Wire) {
-    this.heartbeatMs = this.askMs = options.heartbeatMs;
+  constructor(options: NativeOptions, channel: Channel) {
+    this.heartbeatMs = this.pingIntervalMs = options.heartbeatMs;
     this.#options = options;
-    this.#wire = wire;
+    this.#channel = channel;
   }
 
-  get introduced(): boolean {
-    return this.#session !== undefined || this.#byeAnswered !== undefined;
+  get isHandshakeDone(): boolean {
+    return this.#session !== undefined || this.#byeResponded !== undefined;
   }
 
   get backlog(): Promise<void> | undefined {
@@ -78,11 +78,11 @@ export class NativeConversation implements Conversation, SessionListener {
   receive(frame: string): void {
     // Any response, even to a ping, tells the client that its locks are valid. Check the store first.
     this.#session?.check();
-    if (this.#isOver) return;
+    if (this.#isClosed) return;
     const request = decodeRequest(frame);
     if ("fault" in request) this.#refuse(request.id, request.code, request.message);
     else if (request.op === "hello") this.#hello(request);
-    else if (this.#session) this.#carryOut(this.#session, request);
+    else if (this.#session) this.#execute(this.#session, request);
     else {
       const message = `Cannot ${request.op}: the first request on a connection must be hello.`;
       this.#refuse(request.id, "BAD_REQUEST", message);
@@ -91,36 +91,36 @@ export class NativeConversation implements Conversation, SessionListener {
 
   fail({ code, message }: Fault, close: CloseCode): void {
     this.#refuse(null, code, message);
-    this.#wire.close(close);
+    this.#channel.close(close);
   }
 
   ping(): void {
     this.#send({ push: "ping" });
   }
 
-  timeOut(afterMs: number): void {
+  onTimeout(afterMs: number): void {
     const expected = this.#session ? "heartbeat" : "hello";
     const message = `Connection timed out: no ${expected} within ${afterMs} ms.`;
     this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
   }
 
-  lastAnswers(): Promise<void> | undefined {
-    return this.#byeAnswered ?? this.#session?.lastAnswers();
+  pendingResponses(): Promise<void> | undefined {
+    return this.#byeResponded ?? this.#session?.finalResponses();
   }
 
-  ended(): void {
-    this.#isOver = true;
+  onClose(): void {
+    this.#isClosed = true;
     this.#endResuming();
-    this.#session?.leave(this);
+    this.#session?.detach(this);
     this.#session = undefined;
   }
 
   get unsentBytes(): number {
-    return this.#wire.unsentBytes;
+    return this.#channel.unsentBytes;
   }
 
-  hear(effect: Effect | WatchEffect): void {
-    if (effect.type === "event") this.#wire.send(eventFrame(effect));
+  onEffect(effect: Effect | WatchEffect): void {
+    if (effect.type === "event") this.#channel.send(eventFrame(effect));
     else this.#send(messageOf(effect, this.#options.sessions.store.guarantee));
   }
 
@@ -128,26 +128,26 @@ export class NativeConversation implements Conversation, SessionListener {
     this.#send({ push: "draining", closesIn });
   }
 
-  hangUp(reason?: string): void {
-    this.#isOver = true;
+  disconnect(reason?: string): void {
+    this.#isClosed = true;
     this.#session = undefined;
     if (reason !== undefined) this.#send({ push: "closing", reason });
-    this.#wire.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
+    this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
   #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
       this.#refuse(id, "UNSUPPORTED", message);
-      return this.#wire.close(CLOSE.protocol);
+      return this.#channel.close(CLOSE.protocol);
     }
     if (this.#session) {
       return this.#refuse(id, "BAD_REQUEST", "This connection already has a session.");
     }
     const { sessions } = this.#options;
-    const access = sessions.gate.identify(accessKey, this.#wire.peer);
+    const access = sessions.gate.authenticate(accessKey, this.#channel.peer);
     if (!isAccess(access)) {
-      return this.#wire.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
+      return this.#channel.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
     }
     if (resume) return this.#resume(id, resume, access);
     if (!this.#admit(id, access)) return;
@@ -155,59 +155,59 @@ export class NativeConversation implements Conversation, SessionListener {
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
       // Stay connected so that the client can retry without a grace period, unless the daemon is draining.
-      return refusal.code === "DRAINING" ? this.#wire.close(CLOSE.goingAway) : undefined;
+      return refusal.code === "DRAINING" ? this.#channel.close(CLOSE.goingAway) : undefined;
     }
-    const { transport } = this.#wire;
-    const profile = profileAt(this.#wire, client);
-    const options = { access, graceMs: grace, transport, isVisit: visit };
+    const { transport } = this.#channel;
+    const profile = clientProfile(this.#channel, client);
+    const options = { access, graceMs: grace, transport, isQueryOnly: visit };
     const session = this.#session = sessions.open(this, profile, options);
-    if (session) this.#welcome(id, session, { secret: session.secret?.tell() });
+    if (session) this.#sendHelloResponse(id, session, { secret: session.secret?.reveal() });
   }
 
   /** Applies the connection limits. If one is exceeded, rejects the hello, closes, and returns false. */
   #admit(id: number, { account }: Access, isResume = false): boolean {
-    const excess = this.#wire.admit(account, isResume);
-    if (!excess) return true;
-    this.#refuse(id, excess.code, excess.message);
-    this.#wire.close(CLOSE.policy);
+    const limitError = this.#channel.admit(account, isResume);
+    if (!limitError) return true;
+    this.#refuse(id, limitError.code, limitError.message);
+    this.#channel.close(CLOSE.policy);
     return false;
   }
 
   #resume(id: number, resume: Resume, access: Access): void {
-    const { transport } = this.#wire;
+    const { transport } = this.#channel;
     const options = { attempt: id, access, transport };
     this.#resuming = Promise.withResolvers();
     this.#options.sessions.confirm(resume, options, (fault) => {
       this.#endResuming();
-      if (this.#isOver) return;
+      if (this.#isClosed) return;
       if (fault) this.#refuse(id, fault.code, fault.message);
-      else this.#goOn(id, resume, options);
+      else this.#resumeOrAdopt(id, resume, options);
     });
   }
 
   /** Resumes a local session, or adopts the session from another daemon. */
-  #goOn(id: number, resume: Resume, options: ResumeOptions): void {
+  #resumeOrAdopt(id: number, resume: Resume, options: ResumeOptions): void {
     const { sessions } = this.#options;
     if (!this.#admit(id, options.access, sessions.resumable(resume, options) !== undefined)) return;
     const session = sessions.resume(this, resume, options);
     if (session && "code" in session) return this.#sendResumeFault(id, session);
-    if (session) return this.#resumed(id, this.#session = session);
-    const isWanted = () => !this.#isOver;
+    if (session) return this.#onResumed(id, this.#session = session);
+    const isWanted = () => !this.#isClosed;
     this.#resuming = Promise.withResolvers();
-    const isAsked = adoptSession(
+    const isLookupStarted = adoptSession(
       sessions,
       resume,
-      { ...options, listener: this, isWanted },
+      { ...options, listener: this, isConnected: isWanted },
       (found) => {
         this.#endResuming();
         if (found && "code" in found) this.#sendResumeFault(id, found);
         else if (!found) this.#refuseResume(id);
         // The connection closed during the lookup. Treat that as a disconnect right after the resume.
-        else if (this.#isOver) found.leave(this);
-        else this.#resumed(id, this.#session = found);
+        else if (this.#isClosed) found.detach(this);
+        else this.#onResumed(id, this.#session = found);
       },
     );
-    if (isAsked) return;
+    if (isLookupStarted) return;
     this.#endResuming();
     this.#refuseResume(id);
   }
@@ -217,37 +217,37 @@ export class NativeConversation implements Conversation, SessionListener {
    * an attacker cannot probe for sessions.
    */
   #refuseResume(id: number): void {
-    if (!this.#options.sessions.isLeaving) {
+    if (!this.#options.sessions.isShuttingDown) {
       const message = "Session not found. It has ended, or belongs to another server or store.";
       return this.#send({ id, ok: false, error: { code: "SESSION_GONE", message, sessionUnknown: true } });
     }
     this.#refuse(id, "DRAINING", "The server is shutting down. Retry, or use another server.");
-    this.#wire.close(CLOSE.goingAway);
+    this.#channel.close(CLOSE.goingAway);
   }
 
   #sendResumeFault(id: number, { code, message, lastResumeId }: Fault): void {
     this.#send({ id, ok: false, error: { code, message, lastResumeId } });
   }
 
-  #resumed(id: number, session: Session): void {
+  #onResumed(id: number, session: Session): void {
     const { sessions } = this.#options;
     const { locks: held, waiting } = sessions.store.holdingsOf(session.id);
     const locks = held.filter(({ lock }) => !sessions.kept.has(session.id, lock));
-    this.#welcome(id, session, { resumed: true, locks, waiting, lost: session.lost });
+    this.#sendHelloResponse(id, session, { resumed: true, locks, waiting, lost: session.lost });
     const { drainsInMs } = sessions;
-    if (drainsInMs !== undefined && !sessions.staysToTheEnd(session)) this.drain(drainsInMs);
+    if (drainsInMs !== undefined && !sessions.survivesDrain(session)) this.drain(drainsInMs);
   }
 
-  #welcome(
+  #sendHelloResponse(
     id: number,
     session: Session,
-    more: Pick<HelloAnswer, "secret" | "resumed" | "locks" | "waiting" | "lost">,
+    more: Pick<HelloResponse, "secret" | "resumed" | "locks" | "waiting" | "lost">,
   ): void {
     const { sessions, server, limits, heartbeatMs } = this.#options;
     const { graceMs, validForMs } = session;
     // Clients ping every third of the grace period or lease validity, but their timers can be throttled, as
     // in a background browser tab. Ping from this side at the halfway point as a fallback.
-    this.askMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
+    this.pingIntervalMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
     this.#send({
       id,
       ok: true,
@@ -266,20 +266,24 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   /** Handles connection-level and administrative requests, and forwards the rest to the session. */
-  #carryOut(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
+  #execute(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
     const { id } = request;
     switch (request.op) {
       case "ping":
         return this.#send({ id, ok: true, now: this.#wallMs, validFor: session.validForMs });
       case "bye": {
-        session.owe(id);
+        session.trackResponse(id);
         const end = () => {
           this.#session = undefined;
-          this.#isOver = true;
+          this.#isClosed = true;
           const { listener } = session;
-          this.#byeAnswered = this.#answerEnd(id, session.end(), () => this.#wire.close(CLOSE.normal));
+          this.#byeResponded = this.#respondAfterClose(
+            id,
+            session.end(),
+            () => this.#channel.close(CLOSE.normal),
+          );
           // Another connection may have resumed the session while the bye was deferred.
-          if (listener !== this) listener?.hangUp("the session was ended by a bye on another connection");
+          if (listener !== this) listener?.disconnect("the session was ended by a bye on another connection");
         };
         return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
       }
@@ -287,16 +291,16 @@ export class NativeConversation implements Conversation, SessionListener {
       case "kick":
       case "status":
       case "drain": {
-        const administrator = this.#options.administration.admit(session, request.op);
+        const administrator = this.#options.administration.authorize(session, request.op);
         if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
-        return this.#administrate(administrator, request);
+        return this.#executeAdmin(administrator, request);
       }
       default:
-        session.do(request);
+        session.execute(request);
     }
   }
 
-  #administrate(
+  #executeAdmin(
     administrator: Administrator,
     request: CheckedRequest & { readonly op: AdministrationVerb },
   ): void {
@@ -314,9 +318,13 @@ export class NativeConversation implements Conversation, SessionListener {
           );
         }
         if (kicked !== this.#session) {
-          const asker = this.#session;
-          asker?.owe(id);
-          return void this.#answerEnd(id, administrator.kick(request), () => asker?.owed.delete(id));
+          const requester = this.#session;
+          requester?.trackResponse(id);
+          return void this.#respondAfterClose(
+            id,
+            administrator.kick(request),
+            () => requester?.pendingResponses.delete(id),
+          );
         }
         // The client is kicking its own session, which closes this connection. Respond first.
         this.#send({ id, ok: true });
@@ -336,13 +344,17 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   /** Responds once the store has closed the session, or has failed to, and then calls `done`. */
-  #answerEnd(id: number, ended: ReturnType<Session["end"]>, done = () => {}): Promise<void> | undefined {
-    const answer = (fault: Fault | undefined) => {
+  #respondAfterClose(
+    id: number,
+    ended: ReturnType<Session["end"]>,
+    done = () => {},
+  ): Promise<void> | undefined {
+    const respond = (fault: Fault | undefined) => {
       if (fault) this.#refuse(id, fault.code, fault.message);
       else this.#send({ id, ok: true });
       done();
     };
-    return ended ? ended.then((fault) => this.#wire.defer(() => answer(fault))) : void answer(undefined);
+    return ended ? ended.then((fault) => this.#channel.defer(() => respond(fault))) : void respond(undefined);
   }
 
   #endResuming(): void {
@@ -355,12 +367,12 @@ export class NativeConversation implements Conversation, SessionListener {
   }
 
   #send(message: ServerMessage): void {
-    this.#wire.send(encodeMessage(message));
+    this.#channel.send(encodeMessage(message));
   }
 }
 
-export function eventFrame({ watch, seq, happening }: WatchEvent): string {
-  return `{"push":"event","watch":${watch},"seq":${seq},${happeningText(happening).slice(1)}`;
+export function eventFrame({ watch, seq, event }: WatchEvent): string {
+  return `{"push":"event","watch":${watch},"seq":${seq},${lockEventJson(event).slice(1)}`;
 }
 
 export function messageOf(

@@ -17,10 +17,10 @@ import {
 } from "../session/access_keys.ts";
 
 /** Runs the `new`, `hash` or `check` subcommand. */
-export async function accessKey([verb = "", ...words]: readonly string[]): Promise<void> {
-  if (verb === "check") return void await printData(checkAccessKeys(words[0]));
+export async function accessKey([verb = "", ...args]: readonly string[]): Promise<void> {
+  if (verb === "check") return void await printData(checkAccessKeys(args[0]));
   const accessKey = verb === "new" ? newAccessKey() : readFileSync(0, "utf8").trim();
-  const line = accessKeyLine(accessKey, words);
+  const line = accessKeyLine(accessKey, args);
   if (verb === "new") {
     // Omit the note when stderr is redirected: --access-key-file expects a file with only the key.
     const note = Deno.stderr.isTerminal()

@@ -5,18 +5,18 @@
  * @module
  */
 import { dirname } from "node:path";
-import { Words } from "../../client/cli/command.ts";
+import { ParsedArgs } from "../../client/cli/command.ts";
 import { OUTPUT_OPTION, resultText } from "../../client/cli/output.ts";
 import { errnoName, lockRefused } from "../../ffi/errno.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
-import { isOfSystem } from "../runtime/system_error.ts";
+import { isSystemError } from "../runtime/system_error.ts";
 import { type Config, configOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
-import { examineCluster } from "../store/doctor/etcd.ts";
-import { examineDirectory, examineLedger, type RivalAnswer } from "../store/doctor/directory.ts";
-import { type Finding, findingLines, worstOf } from "../store/doctor/finding.ts";
+import { checkCluster } from "../store/doctor/etcd.ts";
+import { checkDirectory, checkLedger, type SecondProcessResult } from "../store/doctor/directory.ts";
+import { type Finding, formatReport, worstOf } from "../store/doctor/finding.ts";
 
 /**
  * Runs `doctor`. Resolves to the text to print, and the exit code.
@@ -28,14 +28,14 @@ export async function runDoctor(
   env: ReadVariable,
 ): Promise<{ readonly text: string; readonly exitCode: number }> {
   const options = [OUTPUT_OPTION, ...configOptions()];
-  const words = new Words(argv, { name: "doctor", operands: "", options });
-  const config = configOf(words, env, Deno.readTextFileSync);
+  const args = new ParsedArgs(argv, { name: "doctor", operands: "", options });
+  const config = configOf(args, env, Deno.readTextFileSync);
   const { etcd, directory } = config;
   const findings = etcd ? await examineEtcd(config) : examine(config);
   const verdict = worstOf(findings);
   const report = { ...(etcd ? { etcd } : { directory }), verdict, findings };
   return {
-    text: resultText(words, report, () => findingLines(findings)),
+    text: resultText(args, report, () => formatReport(findings)),
     exitCode: verdict === "fail" ? 1 : 0,
   };
 }
@@ -45,7 +45,7 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   const { openCluster } = await import("../store/etcd/open_store.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
-    return await examineCluster(calls, config.etcdPrefix);
+    return await checkCluster(calls, config.etcdPrefix);
   } finally {
     calls.close();
   }
@@ -54,16 +54,16 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
 /** Checks a lock directory, creating it temporarily if it does not exist. */
 function examine({ directory, limits, libc: path }: Config): readonly Finding[] {
   using libc = Libc.open(path ?? undefined);
-  const rival = (path: string) => startRival(path, libc.path);
-  const made = makeDirectories(directory);
+  const rival = (path: string) => runLockProbe(path, libc.path);
+  const created = makeDirectories(directory);
   try {
     const wallMs = SYSTEM_CLOCK.wallMs();
-    const findings = examineDirectory({ calls: libc, directory, limits, wallMs, rival });
-    if (worstOf(findings) !== "fail") findings.push(...examineLedger(libc, directory, wallMs));
+    const findings = checkDirectory({ calls: libc, directory, limits, wallMs, rival });
+    if (worstOf(findings) !== "fail") findings.push(...checkLedger(libc, directory, wallMs));
     const text = `${directory} does not exist yet; the server will create it`;
-    return made.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
+    return created.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {
-    for (const path of made) Deno.removeSync(path);
+    for (const path of created) Deno.removeSync(path);
   }
 }
 
@@ -76,7 +76,7 @@ function makeDirectories(path: string, parents?: readonly string[]): readonly st
     Deno.mkdirSync(path, { mode: 0o700 });
     return [path, ...parents ?? []];
   } catch (error) {
-    if (!isOfSystem(error) && !(error instanceof Deno.errors.NotCapable)) throw error;
+    if (!isSystemError(error) && !(error instanceof Deno.errors.NotCapable)) throw error;
     const isDeep = error instanceof Deno.errors.NotFound && !parents && dirname(path) !== path;
     if (isDeep) return makeDirectories(path, makeDirectories(dirname(path)));
     for (const parent of parents ?? []) Deno.removeSync(parent);
@@ -88,9 +88,9 @@ function makeDirectories(path: string, parents?: readonly string[]): readonly st
  * Tests mutual exclusion by having a second process try to lock a file that this process holds. A missing
  * `--allow-run` permission is reported in the result instead of prompting.
  */
-function startRival(path: string, libcPath: string): RivalAnswer {
+function runLockProbe(path: string, libcPath: string): SecondProcessResult {
   if (Deno.permissions.querySync({ name: "run" }).state !== "granted") {
-    return { told: "nothing", text: "no permission to start another process (--allow-run)" };
+    return { result: "nothing", text: "no permission to start another process (--allow-run)" };
   }
   const main = new URL("../main.ts", import.meta.url).href;
   const program = Deno.build.standalone
@@ -103,20 +103,20 @@ function startRival(path: string, libcPath: string): RivalAnswer {
     stderr: "null",
   }).outputSync();
   try {
-    return JSON.parse(new TextDecoder().decode(stdout)) as RivalAnswer;
+    return JSON.parse(new TextDecoder().decode(stdout)) as SecondProcessResult;
   } catch (error) {
     if (!(error instanceof SyntaxError)) throw error;
-    return { told: "nothing", text: "the other process could not be started" };
+    return { result: "nothing", text: "the other process could not be started" };
   }
 }
 
 /** Entry point of the second process in the mutual exclusion test: tries to lock the whole file. */
-export function playRival([path = "", libcPath]: readonly string[]): RivalAnswer {
+export function probeLock([path = "", libcPath]: readonly string[]): SecondProcessResult {
   using calls = Libc.open(libcPath);
   const fd = calls.open(path, "existing");
-  if (fd < 0) return { told: "error", text: `open: ${errnoName(-fd)}` };
+  if (fd < 0) return { result: "error", text: `open: ${errnoName(-fd)}` };
   const answer = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
   calls.close(fd);
-  if (answer >= 0) return { told: "granted" };
-  return lockRefused(-answer) ? { told: "refused" } : { told: "error", text: errnoName(-answer) };
+  if (answer >= 0) return { result: "granted" };
+  return lockRefused(-answer) ? { result: "refused" } : { result: "error", text: errnoName(-answer) };
 }

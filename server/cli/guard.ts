@@ -5,18 +5,18 @@
  * @module
  */
 import { resolve } from "node:path";
-import { holderText, printData, tell } from "../../client/cli/output.ts";
+import { holderText, printData, printMessage } from "../../client/cli/output.ts";
 import type { Client } from "../../client/client.ts";
-import { UsageError, type Words } from "../../client/cli/command.ts";
-import { ASKING } from "../../client/cli/session.ts";
+import { type ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { QUERY_DEFAULTS } from "../../client/cli/session.ts";
 import { isAtOrAbove } from "../lock/paths.ts";
 import {
   absolutePath,
   describeLock,
+  exists,
   type Holders,
   holdersAround,
   isOwn,
-  isThere,
   lockOfPath,
   openClaims,
   repositoriesOf,
@@ -25,16 +25,16 @@ import {
 /** The exit code with which a hook blocks a coding agent's tool call. */
 const REFUSED = 2;
 
-export async function guard(words: Words): Promise<number> {
-  const isHook = words.has("hook");
+export async function guard(args: ParsedArgs): Promise<number> {
+  const isHook = args.has("hook");
   const paths = isHook
-    ? new Set(readHookPaths(await new Response(Deno.stdin.readable).text()).flatMap(readingsOf))
-    : words.operands;
+    ? new Set(readHookPaths(await new Response(Deno.stdin.readable).text()).flatMap(interpretationsOf))
+    : args.operands;
   const clients = new Map<string, Client>();
   let code = 0;
   try {
     for (const path of paths) {
-      const repositories = repositoriesOf(words, path);
+      const repositories = repositoriesOf(args, path);
       const [nearest] = repositories;
       if (nearest === undefined) {
         // Allow agents to write outside repositories (to their notes, for example), where nothing can be
@@ -46,19 +46,20 @@ export async function guard(words: Words): Promise<number> {
       let refusal: string | undefined;
       for (const repository of repositories) {
         const { root, directory } = repository;
-        if (words.text("server") === undefined && !isThere(directory)) continue;
-        const client = clients.get(root) ?? await openClaims(words, repository, { ...ASKING, name: "guard" });
+        if (args.text("server") === undefined && !exists(directory)) continue;
+        const client = clients.get(root) ??
+          await openClaims(args, repository, { ...QUERY_DEFAULTS, name: "guard" });
         clients.set(root, client);
         const lock = lockOfPath(repository, path);
         const claim = readClaim(client, await holdersAround(client, repository, lock));
         refusal ??= claim.refusal;
         isYours ||= claim.isYours;
       }
-      if (!isYours && words.has("claimed")) refusal ??= "claim it first";
+      if (!isYours && args.has("claimed")) refusal ??= "claim it first";
       const what = describeLock(nearest, lockOfPath(nearest, path));
       if (refusal !== undefined) {
         code = REFUSED;
-        tell(`Do not write to ${what}: ${refusal}.`);
+        printMessage(`Do not write to ${what}: ${refusal}.`);
       } else if (!isHook) await printData(`${what} is ${isYours ? "yours" : "free"}\n`);
     }
     return code;
@@ -68,7 +69,7 @@ export async function guard(words: Words): Promise<number> {
 }
 
 /** Returns both interpretations of a path: the kernel resolves `symlink/..`, but some tools collapse it. */
-function readingsOf(path: string): string[] {
+function interpretationsOf(path: string): string[] {
   return [absolutePath(Deno.cwd(), path), resolve(path)];
 }
 

@@ -14,7 +14,7 @@ import { hostname } from "node:os";
 import process from "node:process";
 import { z } from "zod";
 import type { Client } from "../../client/client.ts";
-import { UsageError, type Words } from "../../client/cli/command.ts";
+import { type ParsedArgs, UsageError } from "../../client/cli/command.ts";
 import { age } from "../../client/cli/output.ts";
 import { LockError } from "../../client/errors.ts";
 import type { Lock } from "../../client/lock.ts";
@@ -22,7 +22,7 @@ import { BLOCKED_BY_MAX, NAMES_PER_REQUEST_MAX, TEXT_BYTES_MAX } from "../../cli
 import type { NameState, Party } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
-import { distinct } from "../lock/answers.ts";
+import { distinct } from "../lock/responses.ts";
 import { compatible } from "../lock/mode.ts";
 import { isAtOrAbove, namesOfPaths } from "../lock/paths.ts";
 import {
@@ -92,8 +92,8 @@ const RELEASE = {
 type Extra = RequestHandlerExtra<ServerRequest, ServerNotification>;
 
 /** Runs the MCP server until stdin closes or a termination signal arrives. */
-export async function serveAgent(words: Words): Promise<void> {
-  const repository = findRepository(words);
+export async function serveAgent(args: ParsedArgs): Promise<void> {
+  const repository = findRepository(args);
   const server = new McpServer(
     { name: "distrilock", version: SOFTWARE_VERSION },
     { instructions: INSTRUCTIONS, capabilities: { logging: {} } },
@@ -103,11 +103,11 @@ export async function serveAgent(words: Words): Promise<void> {
   const open = () => {
     // The client name is set during MCP initialization, which precedes any tool call.
     const agent = server.server.getClientVersion()?.name ?? "agent";
-    return openClaims(words, repository, { ...options, name: asLine(agent.slice(0, 64)) });
+    return openClaims(args, repository, { ...options, name: asLine(agent.slice(0, 64)) });
   };
-  const claims = new Claims(repository, open, (news) => {
+  const claims = new Claims(repository, open, (notice) => {
     // Not all MCP clients show log messages, so the next tool response repeats the notice.
-    server.sendLoggingMessage({ level: "notice", data: news }).catch(() => {});
+    server.sendLoggingMessage({ level: "notice", data: notice }).catch(() => {});
   });
   addTools(server, claims);
   const ended = new Promise((end) => {
@@ -125,13 +125,13 @@ export async function serveAgent(words: Words): Promise<void> {
 }
 
 function addTools(server: McpServer, claims: Claims): void {
-  const answer = async (call: Promise<string>, { signal }: Extra) => {
-    const [said, isError] = await call.then(
+  const respond = async (call: Promise<string>, { signal }: Extra) => {
+    const [result, isError] = await call.then(
       (text) => [text, false] as const,
       ({ message }: Error) => [message, true] as const,
     );
     // The response to a cancelled call is discarded, so keep pending notices for the next call.
-    const text = signal.aborted ? said : claims.withNews(said);
+    const text = signal.aborted ? result : claims.withNotices(result);
     return { content: [{ type: "text" as const, text }], isError };
   };
   server.registerTool("claim", {
@@ -153,8 +153,8 @@ function addTools(server: McpServer, claims: Claims): void {
     const timer = setInterval(() => report(waitedMs += PROGRESS_MS), PROGRESS_MS);
     try {
       const mode = access === "write" ? "EX" : "PR";
-      const wish = { paths, names, reason, mode, waitMs: wait_seconds * 1_000, signal } as const;
-      return await answer(claims.claim(wish), extra);
+      const request = { paths, names, reason, mode, waitMs: wait_seconds * 1_000, signal } as const;
+      return await respond(claims.claim(request), extra);
     } finally {
       clearInterval(timer);
     }
@@ -167,16 +167,16 @@ function addTools(server: McpServer, claims: Claims): void {
         "Releases claims. Call it as soon as you finish with the files, so that others can continue.",
       inputSchema: z.strictObject(RELEASE),
     },
-    (input: z.infer<z.ZodObject<typeof RELEASE>>, extra: Extra) => answer(claims.release(input), extra),
+    (input: z.infer<z.ZodObject<typeof RELEASE>>, extra: Extra) => respond(claims.release(input), extra),
   );
   server.registerTool("claims", {
     title: "List current claims",
     description: "Lists the current claims in this repository with their holders, ages, reasons and waiters.",
     annotations: { readOnlyHint: true },
-  }, (extra: Extra) => answer(claims.list(), extra));
+  }, (extra: Extra) => respond(claims.list(), extra));
 }
 
-interface Wish {
+interface ClaimRequest {
   readonly paths: readonly string[];
   readonly names: readonly string[];
   readonly reason: string;
@@ -189,31 +189,31 @@ interface Wish {
 class Claims {
   readonly #repository: Repository;
   readonly #open: () => Promise<Client>;
-  readonly #tell: (news: string) => void;
+  readonly #notify: (notice: string) => void;
   readonly #owner = agentOwner();
   readonly #held = new Map<number, Lock>();
   /** The paths as originally claimed. A path that has since become a symlink maps to a different lock. */
   readonly #paths = new WeakMap<Lock, readonly string[]>();
   /** The latest undelivered notice for each claim. */
-  readonly #news = new Map<number, string>();
+  readonly #notices = new Map<number, string>();
   /** The last claim number. Lock ids are unsuitable because they restart in every session. */
   #count = 0;
   #client: Promise<Client> | undefined;
 
-  constructor(repository: Repository, open: () => Promise<Client>, tell: (news: string) => void) {
+  constructor(repository: Repository, open: () => Promise<Client>, notify: (notice: string) => void) {
     this.#repository = repository;
     this.#open = open;
-    this.#tell = tell;
+    this.#notify = notify;
   }
 
-  async claim(wish: Wish): Promise<string> {
-    const { paths, names, reason, mode, waitMs, signal } = wish;
+  async claim(request: ClaimRequest): Promise<string> {
+    const { paths, names, reason, mode, waitMs, signal } = request;
     if (paths.length + names.length === 0) return "Nothing was claimed: specify paths or names.";
     if (paths.some((path) => path.includes("*"))) {
       return "Nothing was claimed: patterns are not expanded. Claim the files, or their directory.";
     }
     try {
-      const locks = this.#locksOf(wish);
+      const locks = this.#locksOf(request);
       if (namesOfPaths(locks).length > NAMES_PER_REQUEST_MAX) {
         return "Nothing was claimed: too many paths, or paths nested too deeply. Claim a parent directory instead.";
       }
@@ -236,29 +236,29 @@ class Claims {
           // Waiters in other processes that share the directory are anonymous.
           const waiter = by.session === "unknown" ? "somebody" : who(by);
           const what = this.#describe(held.names);
-          const news = `${waiter} is waiting for ${what}${why(by)}. Release it as soon as you can.`;
+          const notice = `${waiter} is waiting for ${what}${why(by)}. Release it as soon as you can.`;
           // Notify at most once between tool responses, so that repeated waiters cannot flood the agent.
-          if (!this.#news.has(id)) this.#tell(news);
-          this.#news.set(id, news);
+          if (!this.#notices.has(id)) this.#notify(notice);
+          this.#notices.set(id, notice);
         },
       });
       this.#held.set(id, lock);
       this.#paths.set(lock, paths.map((path) => absolutePath(this.#repository.root, path)));
       lock.signal.addEventListener("abort", () => {
         if (!this.#held.delete(id)) return;
-        const news = `You lost claim ${id} on ${this.#describe(lock.names)}. Stop writing there.`;
-        this.#tell(news);
-        this.#news.set(id, news);
+        const notice = `You lost claim ${id} on ${this.#describe(lock.names)}. Stop writing there.`;
+        this.#notify(notice);
+        this.#notices.set(id, notice);
       });
       return `Claim ${id} is yours: ${this.#describe(lock.names)}. Release it as soon as you are done.`;
     } catch (error) {
       if (error instanceof UsageError) return `Nothing was claimed. ${error.message}`;
       if (!(error instanceof LockError)) throw error;
-      return await this.#refusal(error, wish);
+      return await this.#refusal(error, request);
     }
   }
 
-  #locksOf({ paths, names }: Pick<Wish, "paths" | "names">): string[] {
+  #locksOf({ paths, names }: Pick<ClaimRequest, "paths" | "names">): string[] {
     const repository = this.#repository;
     return [
       ...new Set([
@@ -285,7 +285,7 @@ class Claims {
       : "Nothing was released";
   }
 
-  #claimsOf({ paths, names }: Pick<Wish, "paths" | "names">): Lock[] {
+  #claimsOf({ paths, names }: Pick<ClaimRequest, "paths" | "names">): Lock[] {
     const held = [...this.#held.values()];
     const claimedAs = (path: string) =>
       held.filter((lock) => this.#paths.get(lock)?.includes(absolutePath(this.#repository.root, path)));
@@ -302,14 +302,14 @@ class Claims {
       await lock.release();
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
-      const news = `Claim ${id} on ${this.#describe(lock.names)} may still be blocking others. ` +
+      const notice = `Claim ${id} on ${this.#describe(lock.names)} may still be blocking others. ` +
         `Do not write there, and retry the release. ${error.message}`;
       // A lost claim already has its own notice.
-      if (this.#held.has(id)) this.#news.set(id, news);
+      if (this.#held.has(id)) this.#notices.set(id, notice);
       return [];
     }
     this.#held.delete(id);
-    this.#news.delete(id);
+    this.#notices.delete(id);
     return lock.names;
   }
 
@@ -318,7 +318,7 @@ class Claims {
     const states = await this.#states(client);
     const lines = states.flatMap(({ name, held, waiting, heldCount, waitingCount }) => {
       const shown = [
-        ...held.map((party) => `${this.#whose(party, client)}, ${since(party, client)}${why(party)}`),
+        ...held.map((party) => `${this.#holderText(party, client)}, ${since(party, client)}${why(party)}`),
         ...waiting.map((party) => `${who(party)} waits, ${since(party, client)}${why(party)}`),
       ].slice(0, LINES_PER_NAME_MAX);
       const more = Math.max(heldCount, held.length) + waitingCount - LINES_PER_NAME_MAX;
@@ -368,29 +368,29 @@ class Claims {
     });
   }
 
-  async #refusal({ code, blockedBy = [], message }: LockError, wish: Wish): Promise<string> {
+  async #refusal({ code, blockedBy = [], message }: LockError, request: ClaimRequest): Promise<string> {
     if (!["BUSY", "TIMEOUT", "DEADLOCK"].includes(code)) return `Nothing was claimed. ${message}`;
     const client = await this.#connected();
     if (blockedBy.length === 0 || blockedBy.some(({ daemon }) => daemon !== undefined)) {
       // The error lists few or none of the holders in other processes, so look them up.
       const found = await Promise.all(
-        this.#locksOf(wish).map((lock) => holdersAround(client, this.#repository, lock)),
+        this.#locksOf(request).map((lock) => holdersAround(client, this.#repository, lock)),
       );
       const holders = found.flatMap(({ holders }) => holders).filter(({ mode }) =>
-        !compatible(mode, wish.mode)
+        !compatible(mode, request.mode)
       );
       const waiters = blockedBy.filter(({ token }) => token === undefined);
       blockedBy = distinct([...holders, ...waiters]).slice(0, BLOCKED_BY_MAX);
     }
     const holders = blockedBy.map((party) => {
       const what = party.path === undefined ? "" : `${this.#describe([party.path])}: `;
-      return `${what}${this.#whose(party, client)}, ${since(party, client)}${why(party)}`;
+      return `${what}${this.#holderText(party, client)}, ${since(party, client)}${why(party)}`;
     });
     const advice = blockedBy.some((party) => this.#isMine(party, client))
       ? "You already hold part of this. Release that claim, then claim everything in one call."
       : code === "DEADLOCK"
       ? "Waiting would deadlock: the holder is waiting for you, or you are already waiting for this. Release your claims, then claim everything in one call."
-      : wish.waitMs === 0
+      : request.waitMs === 0
       ? "Work on something else, or retry with wait_seconds."
       : "It is still taken. Work on something else, and try again later.";
     const taken = holders.join("\n") || "Another program holds it or is waiting for it.";
@@ -401,7 +401,7 @@ class Claims {
     return names.map((name) => describeLock(this.#repository, name)).join(", ");
   }
 
-  #whose(party: Party, client: Client): string {
+  #holderText(party: Party, client: Client): string {
     if (this.#isMine(party, client)) return "you";
     return isThisProcess(party) ? "a claim that you lost, which expires soon" : who(party);
   }
@@ -414,9 +414,9 @@ class Claims {
   }
 
   /** Prepends the pending notices to a tool response and clears them. */
-  withNews(text: string): string {
-    const lines = [...this.#news.values(), text];
-    this.#news.clear();
+  withNotices(text: string): string {
+    const lines = [...this.#notices.values(), text];
+    this.#notices.clear();
     return lines.join("\n");
   }
 }

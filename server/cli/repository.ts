@@ -13,14 +13,14 @@ import { existsSync } from "node:fs";
 import { hostname } from "node:os";
 import { basename, dirname, isAbsolute, join, relative, resolve } from "node:path";
 import type { Client } from "../../client/client.ts";
-import { type ProcessRow, readProcess } from "../../client/cli/child.ts";
-import { type OptionSpec, UsageError, type Words } from "../../client/cli/command.ts";
+import { type ProcessInfo, readProcess } from "../../client/cli/child.ts";
+import { type OptionSpec, type ParsedArgs, UsageError } from "../../client/cli/command.ts";
 import { type ClientOptions, connectTo, readServers } from "../../client/cli/session.ts";
 import { LOCK_NAME_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameReport, Party } from "../../client/protocol/messages.ts";
-import { lockNameOf, textOf } from "../../client/protocol/names.ts";
+import { escapeLockName, unescapeLockName } from "../../client/protocol/names.ts";
 import { openDirectory } from "../embedded.ts";
-import { isBelow, isRelated } from "../lock/paths.ts";
+import { isRelated, isSubtreeName } from "../lock/paths.ts";
 import { HASHED_NAME, lockNameOf as lockOfFile, PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
 import { parseHolderNote } from "../store/directory/notes.ts";
 
@@ -50,69 +50,69 @@ export interface Repository {
 }
 
 /** Finds the repository containing the working directory, or falls back to the directory itself. */
-export function findRepository(words: Words): Repository {
+export function findRepository(args: ParsedArgs): Repository {
   const here = Deno.realPathSync(".");
-  return repositoryAt(words, rootsAbove(here)[0] ?? here);
+  return repositoryAt(args, rootsAbove(here)[0] ?? here);
 }
 
 /** Finds all repositories containing a path, innermost first. Any of them may have a claim on the path. */
-export function repositoriesOf(words: Words, path: string): Repository[] {
-  const here = findRepository(words);
+export function repositoriesOf(args: ParsedArgs, path: string): Repository[] {
+  const here = findRepository(args);
   const absolute = absolutePath(Deno.cwd(), path);
   // Also search from the parent: a symlink that points outside its repository is claimed by its own path.
-  const roots = new Set([absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each))));
+  const roots = new Set([absolute, dirname(absolute)].flatMap((each) => rootsAbove(resolveSymlinks(each))));
   if (targetIn(here, absolute)) roots.add(here.root);
   return [...roots].map((root) => {
-    const isInner = root.startsWith(`${here.root}/`) && isThere(join(here.root, ".git"));
-    return repositoryAt(words, root, { isSubmodule: isInner && !isTreeOf(here, root) });
+    const isInner = root.startsWith(`${here.root}/`) && exists(join(here.root, ".git"));
+    return repositoryAt(args, root, { isSubmodule: isInner && !isTreeOf(here, root) });
   });
 }
 
 /** Returns the repository's innermost worktree containing `path`, which may be a sibling or nested one. */
 export function treeOf(repository: Repository, path: string): Repository {
   const absolute = absolutePath(repository.root, path);
-  const trees = [absolute, dirname(absolute)].flatMap((each) => rootsAbove(withoutLinks(each)));
+  const trees = [absolute, dirname(absolute)].flatMap((each) => rootsAbove(resolveSymlinks(each)));
   return { ...repository, root: trees.find((tree) => isTreeOf(repository, tree)) ?? repository.root };
 }
 
 function isTreeOf({ root }: Repository, tree: string): boolean {
-  const gitOf = (top: string) => withoutLinks(sharedGitDirectory(top));
-  return isThere(join(root, ".git")) && gitOf(tree) === gitOf(root);
+  const gitOf = (top: string) => resolveSymlinks(sharedGitDirectory(top));
+  return exists(join(root, ".git")) && gitOf(tree) === gitOf(root);
 }
 
 /** Returns the worktree roots among `path` and its ancestors, innermost first. */
 function rootsAbove(path: string): string[] {
   const above = path === dirname(path) ? [] : rootsAbove(dirname(path));
-  return isThere(join(path, ".git")) ? [path, ...above] : above;
+  return exists(join(path, ".git")) ? [path, ...above] : above;
 }
 
 /** Describes the repository at `root`. Submodules ignore `--repository`, which names the superproject. */
-function repositoryAt(words: Words, root: string, { isSubmodule = false } = {}): Repository {
-  const isRepository = isThere(join(root, ".git"));
+function repositoryAt(args: ParsedArgs, root: string, { isSubmodule = false } = {}): Repository {
+  const isRepository = exists(join(root, ".git"));
   const git = isRepository ? sharedGitDirectory(root) : join(root, ".git");
-  const isShared = words.text("server") !== undefined || words.text("directory") !== undefined;
+  const isShared = args.text("server") !== undefined || args.text("directory") !== undefined;
   // The git directories `shop/.git`, `shop/.bare` and `shop.git` all yield the name `shop`.
   const own = basename(git).startsWith(".") ? basename(dirname(git)) : basename(git, ".git");
-  const given = isSubmodule ? undefined : words.text("repository");
+  const given = isSubmodule ? undefined : args.text("repository");
   const name = given ?? (isShared ? own || "root" : "repository");
   return {
     root,
     name,
     // Resolve lazily, because the agent may run `git init` before its first claim.
     get directory() {
-      return resolve(words.text("directory") ?? directoryOf(git));
+      return resolve(args.text("directory") ?? directoryOf(git));
     },
   };
 }
 
 /** The lock directory of a project that is not a git repository yet. */
-const BESIDE_GIT = ".distrilock";
+const FALLBACK_DIRECTORY = ".distrilock";
 
 /** Returns the lock directory for a git directory. A `.distrilock` that predates `git init` stays in use. */
 function directoryOf(git: string): string {
-  const [inside, beside] = [join(git, "distrilock"), join(dirname(git), BESIDE_GIT)];
-  const isOlder = basename(git) === ".git" && !isThere(inside) && existsSync(join(beside, PRIVATE_DIRECTORY));
-  return isOlder || !isThere(git) ? beside : inside;
+  const [inside, beside] = [join(git, "distrilock"), join(dirname(git), FALLBACK_DIRECTORY)];
+  const isOlder = basename(git) === ".git" && !exists(inside) && existsSync(join(beside, PRIVATE_DIRECTORY));
+  return isOlder || !exists(git) ? beside : inside;
 }
 
 /** Returns the git directory that all working trees of a repository share (gitrepository-layout(5)). */
@@ -121,10 +121,10 @@ function sharedGitDirectory(root: string): string {
   if (Deno.statSync(git).isDirectory) return git;
   const own = resolve(root, Deno.readTextFileSync(git).replace(/^gitdir: /, "").trim());
   const common = join(own, "commondir");
-  return isThere(common) ? resolve(own, Deno.readTextFileSync(common).trim()) : own;
+  return exists(common) ? resolve(own, Deno.readTextFileSync(common).trim()) : own;
 }
 
-export function isThere(path: string): boolean {
+export function exists(path: string): boolean {
   try {
     Deno.statSync(path);
     return true;
@@ -151,10 +151,10 @@ export function lockOfPath(repository: Repository, path: string, from: string = 
   const target = targetIn(repository, absolutePath(from, path));
   if (target === undefined) throw new UsageError(`Path "${path}" is outside the repository ${root}.`);
   for (let inside = relative(root, target) || "."; inside !== "."; inside = dirname(inside)) {
-    const lock = lockNameOf(`${name}/${inside}`);
+    const lock = escapeLockName(`${name}/${inside}`);
     if (lock.length <= LOCK_NAME_BYTES_MAX) return lock;
   }
-  return lockNameOf(name);
+  return escapeLockName(name);
 }
 
 /**
@@ -162,8 +162,8 @@ export function lockOfPath(repository: Repository, path: string, from: string = 
  * Returns undefined for any other path outside the worktree.
  */
 function targetIn({ root }: Repository, path: string): string | undefined {
-  const itself = join(withoutLinks(dirname(path)), basename(path));
-  return [withoutLinks(path), itself].find((target) => `${target}/`.startsWith(`${root}/`));
+  const itself = join(resolveSymlinks(dirname(path)), basename(path));
+  return [resolveSymlinks(path), itself].find((target) => `${target}/`.startsWith(`${root}/`));
 }
 
 /** The kernel's limit on symlinks followed per path. See path_resolution(7). */
@@ -176,11 +176,11 @@ const LINKS_MAX = 40;
 export function absolutePath(from: string, path: string): string {
   const parts = (isAbsolute(path) ? path : `${from}/${path}`).split("/");
   const ups = parts.lastIndexOf("..") + 1;
-  return resolve(ups > 0 ? withoutLinks(parts.splice(0, ups).join("/")) : "/", `./${parts.join("/")}`);
+  return resolve(ups > 0 ? resolveSymlinks(parts.splice(0, ups).join("/")) : "/", `./${parts.join("/")}`);
 }
 
 /** Like realpath(3), but allows missing targets, since writing through a dangling symlink creates one. */
-function withoutLinks(path: string): string {
+function resolveSymlinks(path: string): string {
   const parts = path.split("/").reverse();
   let real = isAbsolute(path) ? "/" : Deno.cwd();
   for (let links = 0; parts.length > 0;) {
@@ -215,7 +215,7 @@ function targetOf(path: string): string | undefined {
 
 /** Returns the lock name for a resource other than a file, such as a ticket or a port. */
 export function lockOfName({ name }: Repository, what: string): string {
-  return lockNameOf(`${name}:${what}`);
+  return escapeLockName(`${name}:${what}`);
 }
 
 /** Lists the locks that have a lock file. Without a server, this is the only way to find all claims. */
@@ -228,27 +228,27 @@ export async function locksWithFiles({ directory }: Repository): Promise<string[
   const locks = await Promise.all(
     files.map(({ name }) => HASHED_NAME.test(name) ? lockInFile(join(directory, name)) : lockOfFile(name)),
   );
-  return locks.filter((lock) => lock !== undefined).filter((lock) => !isBelow(lock));
+  return locks.filter((lock) => lock !== undefined).filter((lock) => !isSubtreeName(lock));
 }
 
 /** Reads the locked path from a lock file's holder note, polling briefly if the note is not written yet. */
 async function lockInFile(file: string): Promise<string | undefined> {
-  for (let restMs = UNKNOWN_MS;; restMs -= LOOK_MS) {
+  for (let remainingMs = HOLDER_NOTE_TIMEOUT_MS;; remainingMs -= POLL_MS) {
     try {
       const path = parseHolderNote(Deno.readFileSync(file))?.path;
       const ageMs = Date.now() - Number(Deno.statSync(file).mtime);
-      if (path !== undefined || restMs <= 0 || ageMs > UNKNOWN_MS) return path;
+      if (path !== undefined || remainingMs <= 0 || ageMs > HOLDER_NOTE_TIMEOUT_MS) return path;
     } catch (error) {
       if (isMissing(error) || error instanceof Deno.errors.PermissionDenied) return undefined;
       throw error;
     }
-    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
 }
 
 /** Converts a lock name back to a path or resource name for display, replacing control characters. */
 export function describeLock({ name }: Repository, lock: string): string {
-  const text = (textOf(lock) ?? lock).replace(/\p{C}/gu, "\u{fffd}");
+  const text = (unescapeLockName(lock) ?? lock).replace(/\p{C}/gu, "\u{fffd}");
   if (text === name) return "the whole repository";
   return text.startsWith(`${name}/`) || text.startsWith(`${name}:`) ? text.slice(name.length + 1) : text;
 }
@@ -259,15 +259,17 @@ export function describeLock({ name }: Repository, lock: string): string {
  * @throws {UsageError} if the directory is unusable, for example because another user owns it.
  */
 export async function openClaims(
-  words: Words,
+  args: ParsedArgs,
   { directory }: Repository,
   options: ClientOptions & { readonly name: string },
 ): Promise<Client> {
   // Ignore DISTRILOCK_SERVER: all agents must use the same store, and `distrilock lock` sets the variable for
   // its children.
-  if (words.text("server") !== undefined) return await connectTo(readServers(words), options);
+  if (args.text("server") !== undefined) return await connectTo(readServers(args), options);
   try {
-    if (words.text("directory") === undefined && basename(directory) === BESIDE_GIT && !isThere(directory)) {
+    if (
+      args.text("directory") === undefined && basename(directory) === FALLBACK_DIRECTORY && !exists(directory)
+    ) {
       // The .gitignore keeps `git stash -u` and `git clean` from deleting lock files after a later `git
       // init`.
       Deno.mkdirSync(directory, { recursive: true, mode: 0o700 });
@@ -280,8 +282,8 @@ export async function openClaims(
 }
 
 /** How long after a grant the holder note may take to become visible to other processes. */
-const UNKNOWN_MS = 400;
-const LOOK_MS = 50;
+const HOLDER_NOTE_TIMEOUT_MS = 400;
+const POLL_MS = 50;
 
 /** Who holds a lock. */
 export interface Holders {
@@ -293,13 +295,13 @@ export interface Holders {
 
 /** Returns a lock's holders, polling briefly if another process has not written its holder note yet. */
 export async function holdersOf(client: Client, lock: string): Promise<Holders> {
-  for (let restMs = UNKNOWN_MS;; restMs -= LOOK_MS) {
+  for (let remainingMs = HOLDER_NOTE_TIMEOUT_MS;; remainingMs -= POLL_MS) {
     const report = await client.who(lock);
     const { held, outside, outsideHolder } = report;
     const holders = [...held, ...(outsideHolder ? [outsideHolder] : [])];
     const isUnknown = outside !== null && outsideHolder === undefined;
-    if (!isUnknown || restMs <= 0) return { report, holders, isUnknown };
-    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+    if (!isUnknown || remainingMs <= 0) return { report, holders, isUnknown };
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
 }
 
@@ -334,7 +336,7 @@ export function agentOwner(): string {
 }
 
 /** Whether a process is the Node wrapper that launches Deno when npm's install scripts were skipped. */
-function startsDeno({ pid }: ProcessRow): boolean {
+function startsDeno({ pid }: ProcessInfo): boolean {
   try {
     const [program = "", script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
     return basename(program) === "node" && /\/deno$|\bdeno\/bin\.cjs$/.test(script);
@@ -351,12 +353,12 @@ export function isOwn({ client, owner }: Party): boolean {
 }
 
 /** Includes the start time because pids are not unique across containers on one host. */
-function idOf({ pid, startedAt }: ProcessRow): string {
+function idOf({ pid, startedAt }: ProcessInfo): string {
   return `agent ${pid}.${startedAt}`;
 }
 
 /** Lists this process's ancestors, starting with its parent. */
-function ancestors(): readonly ProcessRow[] {
+function ancestors(): readonly ProcessInfo[] {
   const found = [];
   for (let row = readProcess("self"); row && row.parent > 0;) {
     row = readProcess(String(row.parent));

@@ -7,20 +7,20 @@
  * @module
  */
 import { EXIT_CODES } from "../../client/cli/command.ts";
-import { durationText, printData, tell } from "../../client/cli/output.ts";
+import { durationText, printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { errnoName } from "../../ffi/errno.ts";
 import { Libc, LibcUnavailableError, unixAddress, UnsupportedPlatformError } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { LimitsError } from "../runtime/limits.ts";
 import { createLog, LineWriter, type Log, type LogFields, type LogOptions } from "../runtime/log.ts";
-import { isOfSystem, runtimeFault, TlsFilesError } from "../runtime/system_error.ts";
+import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
 import { type Config, managedCluster, readConfig } from "../config/config.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
-import { UnfitDirectoryError } from "../store/doctor/directory.ts";
+import { UnsupportedDirectoryError } from "../store/doctor/directory.ts";
 import { createApp } from "../api/rest/routes.ts";
-import { checkProgram, MemberDirectory } from "../store/etcd/managed/etcd_process.ts";
-import { checkAuthorities, MemberError } from "../store/etcd/managed/managed_cluster.ts";
+import { checkEtcdVersion, MemberDirectory } from "../store/etcd/managed/etcd_process.ts";
+import { checkCaBundle, MemberError } from "../store/etcd/managed/managed_cluster.ts";
 import { Member, Peers } from "../store/etcd/managed/member.ts";
 import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { loadTracing, type Tracing } from "../observe/tracing.ts";
@@ -28,7 +28,7 @@ import { AccessKeysFileError } from "../session/access_keys.ts";
 import { LedgerError } from "../store/directory/ledger.ts";
 
 /** Exit code after an internal error. */
-const EXIT_BROKEN = 70;
+const EXIT_INTERNAL_ERROR = 70;
 
 /**
  * Signals within this window count as one. Wrappers such as `deno task` and timeout(1) forward signals that
@@ -48,18 +48,18 @@ export async function serve(
   const tracing = await loadTracing(config.metricClasses ?? []);
   // Install handlers before reporting readiness, because a script may send a signal immediately afterwards.
   const signals = listenToSignals();
-  return await orTell(async () => {
+  return await reportStartErrors(async () => {
     const libc = Libc.open(config.libc ?? undefined);
     const output = new LineWriter(2, libc, SYSTEM_CLOCK);
     const write = (line: string) => void output.write(line);
-    const log = isForPeople(config)
+    const log = isInteractive(config)
       ? terminalLog(config, write)
       : createLog({ level: config.logLevel, write, clock: SYSTEM_CLOCK });
     const onBroken = (error: unknown) => {
       log.error("daemon.broken", { error });
-      Deno.exit(EXIT_BROKEN);
+      Deno.exit(EXIT_INTERNAL_ERROR);
     };
-    const warning = runtimeFault();
+    const warning = checkDenoVersion();
     if (warning) log.warn("daemon.old_runtime", { warning });
     if (argv.some((word) => /^--api-key(=|$)/.test(word))) {
       const warning =
@@ -74,7 +74,7 @@ export async function serve(
       ...(config.etcd && { openEtcdStore: (await import("../store/etcd/open_store.ts")).openEtcdStore }),
       log,
       audit,
-      onlookers: tracing ? [tracing] : [],
+      extraObservers: tracing ? [tracing] : [],
       onBroken,
     });
     audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
@@ -109,7 +109,7 @@ export async function serve(
  * @throws {UsageError} for an invalid configuration.
  */
 export async function doctor(argv: readonly string[]): Promise<number> {
-  return await orTell(async () => {
+  return await reportStartErrors(async () => {
     const { runDoctor } = await import("./doctor.ts");
     const { text, exitCode } = await runDoctor(argv, readEnvironment);
     await printData(text);
@@ -118,12 +118,12 @@ export async function doctor(argv: readonly string[]): Promise<number> {
 }
 
 /** Runs `start`, and turns a startup error into a message and exit code 69. */
-async function orTell(start: () => Promise<number>): Promise<number> {
+async function reportStartErrors(start: () => Promise<number>): Promise<number> {
   try {
     return await start();
   } catch (error) {
     if (!isStartError(error)) throw error;
-    tell(error.message);
+    printMessage(error.message);
     return EXIT_CODES.unreachable;
   }
 }
@@ -141,12 +141,12 @@ function isStartError(error: unknown): error is Error {
     MemberError,
     TlsFilesError,
     AccessKeysFileError,
-    UnfitDirectoryError,
+    UnsupportedDirectoryError,
     Deno.errors.AddrInUse,
     Deno.errors.AddrNotAvailable,
     Deno.errors.NotCapable,
   ];
-  return kinds.some((kind) => error instanceof kind) || isOfSystem(error);
+  return kinds.some((kind) => error instanceof kind) || isSystemError(error);
 }
 
 /** Reads an environment variable, treating it as unset if `--allow-env` does not cover it. */
@@ -197,7 +197,7 @@ function systemdNotifier(calls: Pick<Libc, "sendDatagram">, log: Log): (message:
 }
 
 /** Whether to log human-readable text instead of JSON. */
-function isForPeople({ logLevel }: Config): boolean {
+function isInteractive({ logLevel }: Config): boolean {
   return Deno.stderr.isTerminal() && logLevel !== "debug";
 }
 
@@ -206,17 +206,17 @@ function terminalLog(config: Config, writeLine: (line: string) => void): Log {
   const write = (text: string) => text && writeLine(`${text}\n`);
   return {
     debug() {},
-    info: (event, fields = {}) => write(newsText(event, fields, config)),
-    warn: (event, fields = {}) => write(`distrilock: warning: ${troubleText(event, fields)}`),
-    error: (event, fields = {}) => write(`distrilock: error: ${troubleText(event, fields)}`),
+    info: (event, fields = {}) => write(formatInfo(event, fields, config)),
+    warn: (event, fields = {}) => write(`distrilock: warning: ${formatProblem(event, fields)}`),
+    error: (event, fields = {}) => write(`distrilock: error: ${formatProblem(event, fields)}`),
   };
 }
 
-function newsText(event: string, fields: LogFields, { tlsCert }: Config): string {
+function formatInfo(event: string, fields: LogFields, { tlsCert }: Config): string {
   if (event === "daemon.draining" && fields.locks) {
-    const patience = durationText(Number(fields.drainTimeoutMs));
+    const timeout = durationText(Number(fields.drainTimeoutMs));
     const locks = fields.locks === 1 ? "1 lock is" : `${fields.locks} locks are`;
-    return `Waiting up to ${patience} until ${locks} released. Press Ctrl-C again to stop now.`;
+    return `Waiting up to ${timeout} until ${locks} released. Press Ctrl-C again to stop now.`;
   }
   if (event !== "daemon.ready") return "";
   const { tcp, http, directory, etcd } = fields;
@@ -232,7 +232,7 @@ function newsText(event: string, fields: LogFields, { tlsCert }: Config): string
   ].join("\n");
 }
 
-function troubleText(event: string, { check, text, advice, ...fields }: LogFields): string {
+function formatProblem(event: string, { check, text, advice, ...fields }: LogFields): string {
   const { warning, finding = warning } = fields;
   if (typeof finding === "string") return finding;
   if (typeof text === "string") return `${check}: ${text}${advice ? `; ${advice}` : ""}`;
@@ -246,7 +246,7 @@ function troubleText(event: string, { check, text, advice, ...fields }: LogField
 function tracedApp(tracing: Tracing): NonNullable<DaemonOptions["createApp"]> {
   return (parts) => {
     const app = createApp(parts);
-    return { answer: (request) => tracing.continue(request.headers, () => app.answer(request)) };
+    return { handle: (request) => tracing.continue(request.headers, () => app.handle(request)) };
   };
 }
 
@@ -257,7 +257,7 @@ function openAudit(
 ): Audit & { reopen?(): void; close?(): Promise<void> } {
   const clock = SYSTEM_CLOCK;
   if (config.auditLog === null) {
-    return auditInLog(isForPeople(config) ? log : createLog({ level: "info", write, clock }));
+    return auditInLog(isInteractive(config) ? log : createLog({ level: "info", write, clock }));
   }
   const output = config.auditLog === "-" ? new LineWriter(1, libc, clock) : undefined;
   return new AuditFile({ path: config.auditLog, output, log, clock });
@@ -270,11 +270,11 @@ async function startMember(
 ): Promise<Member | undefined> {
   const cluster = managedCluster(config);
   if (!cluster) return undefined;
-  await checkProgram();
+  await checkEtcdVersion();
   const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
   const { clusterOptions } = await import("../store/etcd/open_store.ts");
   const options = clusterOptions(config, config.limits.etcdCallMs, log);
-  checkAuthorities(options.tls?.().ca);
+  checkCaBundle(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];
   const own = new GrpcCalls({ ...options, endpoints: [ours] });
   return await Member.start(cluster, {
@@ -282,8 +282,8 @@ async function startMember(
     peers: new Peers(cluster),
     membership: new GrpcMembership({ ...options, endpoints: others }),
     async status() {
-      const [said] = await own.status();
-      return said && "hasLeader" in said ? said : undefined;
+      const [memberStatus] = await own.status();
+      return memberStatus && "hasLeader" in memberStatus ? memberStatus : undefined;
     },
     log,
     onBroken,

@@ -4,9 +4,9 @@
  *
  * @module
  */
-import { UsageError, Words } from "../../client/cli/command.ts";
+import { ParsedArgs, UsageError } from "../../client/cli/command.ts";
 import {
-  addressShare,
+  addressQuota,
   checkLimits,
   completeLimits,
   LIMIT_NAMES,
@@ -22,15 +22,15 @@ import {
 import {
   configOptions,
   flagOf,
-  type Form,
   isLoopback,
   LIMIT_KEYS,
   LIMIT_OPTIONS,
   type Option,
   OPTIONS,
+  type ValueFormat,
 } from "./options.ts";
 
-type Value<O> = O extends { readonly form: Form<infer T> }
+type Value<O> = O extends { readonly form: ValueFormat<infer T> }
   ? T | (O extends { readonly initial: string } ? never : null)
   : never;
 
@@ -65,16 +65,20 @@ export function readConfig(
   env: ReadVariable,
   readText: (path: string) => string,
 ): Config {
-  return configOf(new Words(argv, { name: "serve", operands: "", options: configOptions() }), env, readText);
+  return configOf(
+    new ParsedArgs(argv, { name: "serve", operands: "", options: configOptions() }),
+    env,
+    readText,
+  );
 }
 
 /** Like {@link readConfig}, but takes parsed arguments. */
-export function configOf(words: Words, env: ReadVariable, readText: (path: string) => string): Config {
+export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: string) => string): Config {
   const variable = (key: string) => `DISTRILOCK_${flagOf(key).slice(2).replaceAll("-", "_").toUpperCase()}`;
-  const path = words.text("config") ?? (env(variable("config")) || undefined);
+  const path = args.text("config") ?? (env(variable("config")) || undefined);
   const file = path === undefined ? undefined : readFile(path, readText);
-  const given = (key: string): Given | undefined => {
-    const flags = words.texts(flagOf(key).slice(2));
+  const given = (key: string): RawValue | undefined => {
+    const flags = args.texts(flagOf(key).slice(2));
     if (flags.length > 0) return { source: flagOf(key), texts: flags };
     const text = env(variable(key));
     return text ? { source: variable(key), texts: [text] } : file?.get(key);
@@ -83,7 +87,7 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
     Object.fromEntries(Object.entries(options).map(([key, option]) => [key, valueOf(option, given(key))]));
   const limits = read(LIMIT_OPTIONS);
   if (given("connectionsPerAddressMax") === undefined) {
-    limits.connectionsPerAddressMax = addressShare(limits.connectionsMax as number);
+    limits.connectionsPerAddressMax = addressQuota(limits.connectionsMax as number);
   }
   const config = {
     ...read(OPTIONS),
@@ -103,24 +107,24 @@ export function configOf(words: Words, env: ReadVariable, readText: (path: strin
 }
 
 /** An option's unparsed values, and where they came from for use in error messages. */
-interface Given {
+interface RawValue {
   readonly source: string;
   readonly texts: readonly string[];
 }
 
-function valueOf({ form, initial }: Option<unknown>, given: Given | undefined): unknown {
+function valueOf({ form, initial }: Option<unknown>, given: RawValue | undefined): unknown {
   if (given === undefined) return initial === undefined ? null : form.parse(initial);
   const text = form.isList ? given.texts.join(",") : given.texts.at(-1) ?? "";
   const value = form.parse(text);
-  if (value === undefined) throw unusable(given.source, text, form);
+  if (value === undefined) throw invalidValue(given.source, text, form);
   return value;
 }
 
-function unusable(source: string, value: unknown, { wanted }: Form<unknown>): UsageError {
-  return new UsageError(`Invalid value ${JSON.stringify(value)} for ${source}: expected ${wanted}.`);
+function invalidValue(source: string, value: unknown, { expected }: ValueFormat<unknown>): UsageError {
+  return new UsageError(`Invalid value ${JSON.stringify(value)} for ${source}: expected ${expected}.`);
 }
 
-function readFile(path: string, readText: (path: string) => string): ReadonlyMap<string, Given> {
+function readFile(path: string, readText: (path: string) => string): ReadonlyMap<string, RawValue> {
   const where = `config file ${JSON.stringify(path)}`;
   let parsed: unknown;
   try {
@@ -142,7 +146,7 @@ function readFile(path: string, readText: (path: string) => string): ReadonlyMap
       const { json = "string", isList } = form;
       const isArray = isList && Array.isArray(value) && value.every((item) => typeof item === "string");
       const isTime = json === "time" && ["string", "number"].includes(typeof value);
-      if (typeof value !== json && !isArray && !isTime) throw unusable(source, value, form);
+      if (typeof value !== json && !isArray && !isTime) throw invalidValue(source, value, form);
       return [key, { source, texts: isArray ? value : [String(value)] }];
     }),
   );
@@ -164,14 +168,14 @@ function checkPairs(config: Config): void {
 /** Checks that options of different stores are not mixed. */
 function checkStore(config: Config): void {
   const { etcd, etcdManaged: hosts } = config;
-  const stray = (...keys: (keyof typeof OPTIONS)[]) =>
+  const firstNonDefault = (...keys: (keyof typeof OPTIONS)[]) =>
     keys.find((key) => JSON.stringify(config[key]) !== JSON.stringify(valueOf(OPTIONS[key], undefined)));
   if (etcd && hosts) throw new UsageError("Cannot combine --etcd with --etcd-managed.");
-  const ofMember = hosts ? undefined : stray("etcdSelf", "etcdData", "bootstrap");
+  const ofMember = hosts ? undefined : firstNonDefault("etcdSelf", "etcdData", "bootstrap");
   if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
-  const ofCluster = etcd || hosts ? undefined : stray("etcdCert", "etcdUser");
+  const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
-  const ofDirectory = etcd || hosts ? stray("directory", "keepFiles", "sole", "force") : undefined;
+  const ofDirectory = etcd || hosts ? firstNonDefault("directory", "keepFiles", "sole", "force") : undefined;
   if (ofDirectory) {
     throw new UsageError(
       `Cannot use ${flagOf(ofDirectory)} with --etcd: it applies only to the directory store.`,

@@ -13,11 +13,11 @@ import { type ConfigurableLimit, LIMIT_NAMES, LIMIT_RULES } from "../runtime/lim
 import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
 import { NAME_CLASSES_MAX, type NameClassRule, parseNameClasses } from "../observe/name_classes.ts";
 
-export interface Form<T> {
+export interface ValueFormat<T> {
   /** The value's placeholder in help output. Empty for a boolean flag. */
   readonly placeholder: string;
   /** Describes valid values. Follows "expected" in error messages. */
-  readonly wanted: string;
+  readonly expected: string;
   /** The type in the config file, if not a string. "time" accepts a string or a number. */
   readonly json?: "number" | "boolean" | "time";
   /** A comma-separated list, which can also be written as repeated flags or as a JSON array. */
@@ -27,7 +27,7 @@ export interface Form<T> {
 }
 
 export interface Option<T> {
-  readonly form: Form<T>;
+  readonly form: ValueFormat<T>;
   /** The default, as it would be written on the command line. */
   readonly initial?: string;
   readonly help: string;
@@ -40,84 +40,84 @@ export interface ListenAddress {
   readonly port: number;
 }
 
-const ADDRESS: Form<ListenAddress | null> = {
+const ADDRESS: ValueFormat<ListenAddress | null> = {
   placeholder: "HOST:PORT",
-  wanted: "HOST:PORT, [IPV6]:PORT or off",
+  expected: "HOST:PORT, [IPV6]:PORT or off",
   parse: (text) => text === "off" ? null : parseAddress(text),
 };
 
-const PATH: Form<string> = {
+const PATH: ValueFormat<string> = {
   placeholder: "PATH",
-  wanted: "a path",
+  expected: "a path",
   parse: (text) => text === "" || text.includes("\0") ? undefined : text,
 };
 
-const SWITCH: Form<boolean> = {
+const SWITCH: ValueFormat<boolean> = {
   placeholder: "",
-  wanted: "true or false",
+  expected: "true or false",
   json: "boolean",
   parse: (text) => text === "true" ? true : text === "false" ? false : undefined,
 };
 
 /** A short human-readable string [P-14]. */
-const TEXT: Form<string> = {
+const TEXT: ValueFormat<string> = {
   placeholder: "TEXT",
-  wanted: `1 to ${TEXT_BYTES_MAX} bytes without control characters`,
+  expected: `1 to ${TEXT_BYTES_MAX} bytes without control characters`,
   parse(text) {
     const { length } = new TextEncoder().encode(text);
     return /^\P{Cc}+$/u.test(text) && length <= TEXT_BYTES_MAX ? text : undefined;
   },
 };
 
-const LEVEL: Form<LogLevel> = {
+const LEVEL: ValueFormat<LogLevel> = {
   placeholder: "LEVEL",
-  wanted: `one of ${LOG_LEVELS.join(", ")}`,
+  expected: `one of ${LOG_LEVELS.join(", ")}`,
   parse: (text) => LOG_LEVELS.find((level) => level === text),
 };
 
-const NAME_CLASSES: Form<readonly NameClassRule[]> = {
+const NAME_CLASSES: ValueFormat<readonly NameClassRule[]> = {
   placeholder: "PREFIX=CLASS,…",
-  wanted:
+  expected:
     `PREFIX=CLASS,… with unique prefixes and at most ${NAME_CLASSES_MAX} classes, named with a-z, 0-9, - and _`,
   isList: true,
   parse: parseNameClasses,
 };
 
 /** Values of the `Origin` header. Browsers send `null` for pages with an opaque origin. */
-const ORIGINS: Form<readonly string[]> = {
+const ORIGINS: ValueFormat<readonly string[]> = {
   placeholder: "ORIGIN",
-  wanted: "comma-separated origins such as https://app.example or http://localhost:8080",
+  expected: "comma-separated origins such as https://app.example or http://localhost:8080",
   isList: true,
   parse(text) {
     const origins = text === "" ? [] : text.split(",").map((origin) => origin.trim());
     // Reject wildcards such as https://*.example: origins are compared literally, so they would never match.
     const isOrigin = (origin: string) =>
-      origin === "null" || (/^https?:\/\/[^*]+$/.test(origin) && isUrlOf(origin));
+      origin === "null" || (/^https?:\/\/[^*]+$/.test(origin) && isNormalizedOrigin(origin));
     return origins.every(isOrigin) ? origins : undefined;
   },
 };
 
-const URLS: Form<readonly string[]> = {
+const URLS: ValueFormat<readonly string[]> = {
   placeholder: "URL,…",
-  wanted: "comma-separated URLs, either all http://HOST:PORT or all https://HOST:PORT",
+  expected: "comma-separated URLs, either all http://HOST:PORT or all https://HOST:PORT",
   isList: true,
   parse(text) {
     const urls = text.split(",").map((url) => url.trim().replace(/\/$/, ""));
     const [scheme = "http:"] = /^https?:/.exec(urls[0] ?? "") ?? [];
-    const isMember = (url: string) => url.startsWith(scheme) && isUrlOf(url.toLowerCase());
+    const isMember = (url: string) => url.startsWith(scheme) && isNormalizedOrigin(url.toLowerCase());
     return urls.every(isMember) ? urls : undefined;
   },
 };
 
-const MEMBER_HOST: Form<ListenAddress> = {
+const MEMBER_HOST: ValueFormat<ListenAddress> = {
   placeholder: "HOST",
-  wanted: "HOST or HOST:PORT",
+  expected: "HOST or HOST:PORT",
   parse: parseMemberHost,
 };
 
-const MEMBER_HOSTS: Form<readonly ListenAddress[]> = {
+const MEMBER_HOSTS: ValueFormat<readonly ListenAddress[]> = {
   placeholder: "HOST,…",
-  wanted: "a comma-separated list of distinct HOST or HOST:PORT entries",
+  expected: "a comma-separated list of distinct HOST or HOST:PORT entries",
   isList: true,
   parse(text) {
     const hosts = text.split(",").flatMap((host) => parseMemberHost(host.trim()) ?? []);
@@ -126,9 +126,9 @@ const MEMBER_HOSTS: Form<readonly ListenAddress[]> = {
   },
 };
 
-const PREFIX: Form<string> = {
+const PREFIX: ValueFormat<string> = {
   placeholder: "TEXT",
-  wanted: "1 to 100 characters from A–Z a–z 0–9 . _ - /, ending with a slash",
+  expected: "1 to 100 characters from A–Z a–z 0–9 . _ - /, ending with a slash",
   parse: (text) => /^[A-Za-z0-9._/-]{0,99}\/$/.test(text) ? text : undefined,
 };
 
@@ -203,9 +203,9 @@ export const LIMIT_KEYS = Object.fromEntries(
 /** The options for configurable limits, by option key. */
 export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fromEntries(
   LIMIT_NAMES.map((limit) => {
-    const [initial, least, most, help] = LIMIT_RULES[limit];
+    const [initial, min, max, help] = LIMIT_RULES[limit];
     const isTime = LIMIT_KEYS[limit] !== limit;
-    const form = isTime ? duration(least, most) : count(least, most);
+    const form = isTime ? duration(min, max) : count(min, max);
     const shown = !isTime ? `${initial}` : initial % 1_000 === 0 ? `${initial / 1_000}s` : `${initial}ms`;
     return [LIMIT_KEYS[limit], { form, initial: shown, help }];
   }),
@@ -269,30 +269,30 @@ export function isLoopback({ host }: ListenAddress): boolean {
   return host === "localhost" || host === "::1" || (isIPv4(host) && host.startsWith("127."));
 }
 
-function count(least: number, most: number): Form<number> {
+function count(min: number, max: number): ValueFormat<number> {
   return {
     placeholder: "N",
-    wanted: `an integer from ${least} to ${most}`,
+    expected: `an integer from ${min} to ${max}`,
     json: "number",
-    parse: (text) => within(/^\d{1,15}$/.test(text) ? Number(text) : undefined, least, most),
+    parse: (text) => within(/^\d{1,15}$/.test(text) ? Number(text) : undefined, min, max),
   };
 }
 
-function duration(leastMs: number, mostMs: number): Form<number> {
+function duration(minMs: number, maxMs: number): ValueFormat<number> {
   return {
     placeholder: "TIME",
-    wanted: `a duration such as 30, 500ms, 30s, 5m or 2h, from ${leastMs}ms to ${mostMs}ms`,
+    expected: `a duration such as 30, 500ms, 30s, 5m or 2h, from ${minMs}ms to ${maxMs}ms`,
     json: "time",
-    parse: (text) => within(parseDuration(text, mostMs), leastMs, mostMs),
+    parse: (text) => within(parseDuration(text, maxMs), minMs, maxMs),
   };
 }
 
-function within(value: number | undefined, least: number, most: number): number | undefined {
-  return value !== undefined && value >= least && value <= most ? value : undefined;
+function within(value: number | undefined, min: number, max: number): number | undefined {
+  return value !== undefined && value >= min && value <= max ? value : undefined;
 }
 
 /** Whether `text` is a normalized origin: only a scheme, a host and an optional port. */
-function isUrlOf(text: string): boolean {
+function isNormalizedOrigin(text: string): boolean {
   return URL.canParse(text) && new URL(text).origin === text;
 }
 

@@ -10,10 +10,10 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { SetValue } from "./commands.ts";
-import type { Conversion, Place } from "./request.ts";
+import type { Conversion, QueueEntry } from "./request.ts";
 
 /** One name in one mode, up for admission. An asynchronous result refers to this same object. */
-export type Candidate = Place | Conversion;
+export type Candidate = QueueEntry | Conversion;
 
 /**
  * The result of {@link Claims.admit}: a fencing token on success, `"outside"` if another process holds the
@@ -35,19 +35,19 @@ export interface Claims {
    * that daemon in its grace marks. Returns false if the lock is no longer held. Absent if locks do not
    * survive their daemon.
    */
-  reclaim?(place: Place, run: number, union: Mode, now: number): boolean | Fault;
+  reclaim?(entry: QueueEntry, run: number, union: Mode, now: number): boolean | Fault;
 
   /**
    * Protects the lock for its current grace period, which a renewal may have extended. Absent if every lock
    * is protected for the maximum grace period from the start.
    */
-  prolong?(place: Place): Fault | undefined;
+  extend?(place: QueueEntry): Fault | undefined;
 
   /**
    * Downgrades the claim on a name to exactly `union`, where NL releases it. Never fails. `isBulk` means that
    * many names are being released at once, so releasing an unused claim may be deferred briefly.
    */
-  settle(name: string, union: Mode, now: number, isOneOfMany?: boolean): void;
+  settle(name: string, union: Mode, now: number, isBulk?: boolean): void;
 
   /** Returns the value block read by the last successful {@link admit} of the name. */
   value(name: string): ValueBlock | undefined;
@@ -77,7 +77,7 @@ export interface Claims {
    * - Two waiters with compatible modes would take turns requesting the claim forever.
    * - A multi-name request would claim its other names and roll them back, waking their waiters each time.
    */
-  keptOut(candidate: Candidate): boolean;
+  isBlockedExternally(candidate: Candidate): boolean;
 
   /**
    * Registers a wait for a name held by another process. The implementation calls `LockTable.retry` when the

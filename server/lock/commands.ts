@@ -20,7 +20,7 @@ import type {
 import type { Mode } from "../../client/protocol/modes.ts";
 
 /** The parameters of a new session. */
-export interface SessionTerms {
+export interface SessionParams {
   /** How long the session survives a disconnect. With 0, it ends with its connection. */
   readonly graceMs: number;
   /** Hex-encoded SHA-256 of the resume secret. Absent if there is no grace period. */
@@ -81,7 +81,7 @@ export interface Command {
 }
 
 /** The request id of the daemon's internal commands, whose responses are dropped. Client ids start at 1. */
-export const OWN_REQUEST = 0;
+export const INTERNAL_REQUEST_ID = 0;
 
 /** A command that operates on a held lock. */
 export interface LockCommand extends Command {
@@ -101,9 +101,9 @@ export interface Release extends LockCommand {
 }
 
 /** Options for releasing all locks of a session. */
-export interface Spared {
+export interface ReleaseAllOptions {
   /** Selects the locks to leave in place, such as those still within their minimum hold. */
-  readonly stays?: (lock: number) => boolean;
+  readonly isRetained?: (lock: number) => boolean;
   /** How many of the retained locks to report as released. */
   readonly released?: number;
   /** The session has ended: all other locks are lost regardless of id, and their values are invalidated. */
@@ -212,7 +212,7 @@ export interface Expiring {
 }
 
 /** Notifies a holder that has opted in that another request is waiting for its lock. */
-export interface YieldWish {
+export interface YieldNotice {
   readonly type: "yield";
   readonly session: SessionId;
   readonly lock: number;
@@ -298,7 +298,7 @@ export type Effect =
   | Verified
   | ValueSet
   | Expiring
-  | YieldWish
+  | YieldNotice
   | Broken
   | Lost
   | Described
@@ -309,7 +309,7 @@ export type Effect =
 export type EffectSink = (effect: Effect) => void;
 
 /** A change to the holders or waiters of a name, delivered to watches. */
-export interface Happening {
+export interface LockEvent {
   readonly what: EventName;
   readonly name: string;
   readonly party: Party;

@@ -43,8 +43,8 @@ export function union(set: number): Mode {
 }
 
 /** Whether `held` is at least as strong as `requested`: it excludes every mode that `requested` excludes. */
-export function covers(held: Mode, wanted: Mode): boolean {
-  return (CONFLICTS[wanted] & ~CONFLICTS[held]) === 0;
+export function covers(held: Mode, requested: Mode): boolean {
+  return (CONFLICTS[requested] & ~CONFLICTS[held]) === 0;
 }
 
 /** Whether `mode` covers a mode of the set. */

@@ -5,8 +5,8 @@
  * | name | mode |
  * |---|---|
  * | `repo/src` | the requested mode |
- * | `repo/src/*`, its subtree | see {@link BELOW} |
- * | `repo/*`, the subtree of each ancestor | an intention mode, see {@link ABOVE} |
+ * | `repo/src/*`, its subtree | see {@link SUBTREE_MODE} |
+ * | `repo/*`, the subtree of each ancestor | an intention mode, see {@link ANCESTOR_MODE} |
  *
  * Locks on an ancestor and a descendant contend for the ancestor's subtree name. Siblings only share names in
  * intention modes, which are compatible. Clients cannot put `*` in a name, so a path lock conflicts with an
@@ -22,25 +22,39 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { Acquire } from "./commands.ts";
 
 /** The mode that a path lock takes on its own subtree. CR and CW remain intention modes. */
-const BELOW: Readonly<Record<Mode, Mode>> = { NL: "NL", CR: "CR", CW: "CW", PR: "PR", PW: "EX", EX: "EX" };
+const SUBTREE_MODE: Readonly<Record<Mode, Mode>> = {
+  NL: "NL",
+  CR: "CR",
+  CW: "CW",
+  PR: "PR",
+  PW: "EX",
+  EX: "EX",
+};
 /** The intention mode that a path lock takes on the subtree of each ancestor. */
-const ABOVE: Readonly<Record<Mode, Mode>> = { NL: "NL", CR: "CR", CW: "CW", PR: "CR", PW: "CW", EX: "CW" };
+const ANCESTOR_MODE: Readonly<Record<Mode, Mode>> = {
+  NL: "NL",
+  CR: "CR",
+  CW: "CW",
+  PR: "CR",
+  PW: "CW",
+  EX: "CW",
+};
 
-const EVERYTHING = "/*";
+const SUBTREE_SUFFIX = "/*";
 
 /** Returns the internal name that represents a path's subtree. */
-export function below(path: string): string {
-  return path + EVERYTHING;
+export function subtreeName(path: string): string {
+  return path + SUBTREE_SUFFIX;
 }
 
 /** Whether `name` is an internal subtree name rather than a client's lock name. */
-export function isBelow(name: string): boolean {
-  return name.endsWith(EVERYTHING);
+export function isSubtreeName(name: string): boolean {
+  return name.endsWith(SUBTREE_SUFFIX);
 }
 
 /** Returns the path of a subtree name. Other names are returned unchanged. */
-export function withoutBelow(name: string): string {
-  return isBelow(name) ? name.slice(0, -EVERYTHING.length) : name;
+export function withoutSubtreeSuffix(name: string): string {
+  return isSubtreeName(name) ? name.slice(0, -SUBTREE_SUFFIX.length) : name;
 }
 
 /** Lists a path's ancestors, nearest first. */
@@ -60,12 +74,12 @@ export function isAtOrAbove(path: string, other: string): boolean {
 /** Expands paths into all the names that a path lock must acquire. */
 export function namesOfPaths(paths: readonly string[]): string[] {
   const names = new Set(paths);
-  for (const path of paths) for (const each of [path, ...ancestors(path)]) names.add(below(each));
+  for (const path of paths) for (const each of [path, ...ancestors(path)]) names.add(subtreeName(each));
   return [...names];
 }
 
 /** Validates the paths of a lock. Returns a clause for an error message, or undefined if they are valid. */
-export function faultOfPaths(paths: readonly string[]): string | undefined {
+export function validatePaths(paths: readonly string[]): string | undefined {
   const path = paths.find((path) => path.endsWith("/") || path.includes("//"));
   if (path !== undefined) return `path "${path}" has an empty segment`;
   const count = namesOfPaths(paths).length;
@@ -74,17 +88,17 @@ export function faultOfPaths(paths: readonly string[]): string | undefined {
 }
 
 /** The fields of an acquire that determine its mode on each name. */
-type Wanted = Pick<Acquire, "mode" | "paths">;
+type ModeRequest = Pick<Acquire, "mode" | "paths">;
 
 /** Returns the mode in which a request acquires `name`. */
-export function modeAt({ mode, paths }: Wanted, name: string): Mode {
-  if (paths === undefined || !isBelow(name)) return mode;
-  return paths.includes(name.slice(0, -EVERYTHING.length)) ? BELOW[mode] : ABOVE[mode];
+export function modeAt({ mode, paths }: ModeRequest, name: string): Mode {
+  if (paths === undefined || !isSubtreeName(name)) return mode;
+  return paths.includes(name.slice(0, -SUBTREE_SUFFIX.length)) ? SUBTREE_MODE[mode] : ANCESTOR_MODE[mode];
 }
 
 /** Returns the requested path that `name` was derived from, or undefined for an ordinary lock. */
 export function pathAt({ paths }: Pick<Acquire, "paths">, name: string): string | undefined {
-  const directory = withoutBelow(name);
+  const directory = withoutSubtreeSuffix(name);
   return paths?.find((path) => path === directory) ?? paths?.find((path) => isAtOrAbove(directory, path));
 }
 
@@ -95,15 +109,15 @@ export function pathAt({ paths }: Pick<Acquire, "paths">, name: string): string 
 export function sortNames({ names, take }: Pick<Acquire, "names" | "take">): readonly string[] {
   if (names.length < 2 || take !== undefined) return names;
   const sorted = [...names].sort();
-  return [...sorted.filter((name) => !isBelow(name)), ...sorted.filter(isBelow)];
+  return [...sorted.filter((name) => !isSubtreeName(name)), ...sorted.filter(isSubtreeName)];
 }
 
 /** Returns the subtree names that a lock on `path` shares with locks on its ancestors and descendants. */
-export function meetingPoints(path: string): string[] {
-  return [path, ...ancestors(path)].map(below);
+export function enclosingSubtrees(path: string): string[] {
+  return [path, ...ancestors(path)].map(subtreeName);
 }
 
 /** Whether `path` is a proper ancestor or descendant of `other`. */
 export function isRelated(path: string, other: string): boolean {
-  return path !== other && !isBelow(path) && (isAtOrAbove(path, other) || isAtOrAbove(other, path));
+  return path !== other && !isSubtreeName(path) && (isAtOrAbove(path, other) || isAtOrAbove(other, path));
 }

@@ -22,7 +22,7 @@ export interface Queueable<P> {
 }
 
 /** An intrusive doubly linked list in arrival order. Adding and removing entries does not allocate. */
-export class PlaceList<P extends Queueable<P>> implements Iterable<P> {
+export class EntryList<P extends Queueable<P>> implements Iterable<P> {
   first: P | undefined = undefined;
   last: P | undefined = undefined;
   size = 0;
@@ -30,47 +30,47 @@ export class PlaceList<P extends Queueable<P>> implements Iterable<P> {
   #inserted: P | undefined;
 
   /** Appends an entry, which must not be in any list. */
-  push(place: P): void {
-    this.#link(place, this.last, undefined);
+  push(entry: P): void {
+    this.#link(entry, this.last, undefined);
   }
 
   /**
    * Inserts an entry in arrival order. New requests are appended in O(1). A search is only needed for a
    * request that is requeued after its claim failed, or restored after a restart.
    */
-  insert(place: P): void {
-    const { arrival } = place.request;
-    if (!this.last || this.last.request.arrival < arrival) return this.push(place);
+  insert(entry: P): void {
+    const { arrival } = entry.request;
+    if (!this.last || this.last.request.arrival < arrival) return this.push(entry);
     let before = this.#inserted;
     while (before && before.request.arrival >= arrival) before = before.previous;
     let after = before ? before.next : this.first;
     while (after && after.request.arrival < arrival) after = after.next;
-    this.#link(place, after?.previous, after);
-    this.#inserted = place;
+    this.#link(entry, after?.previous, after);
+    this.#inserted = entry;
   }
 
   /** Removes an entry, which must be in this list. */
-  remove(place: P): void {
-    if (place === this.#inserted) this.#inserted = place.previous;
-    if (place.previous) place.previous.next = place.next;
-    else this.first = place.next;
-    if (place.next) place.next.previous = place.previous;
-    else this.last = place.previous;
-    place.previous = place.next = undefined;
+  remove(entry: P): void {
+    if (entry === this.#inserted) this.#inserted = entry.previous;
+    if (entry.previous) entry.previous.next = entry.next;
+    else this.first = entry.next;
+    if (entry.next) entry.next.previous = entry.previous;
+    else this.last = entry.previous;
+    entry.previous = entry.next = undefined;
     this.size--;
   }
 
   *[Symbol.iterator](): Iterator<P> {
-    for (let place = this.first; place; place = place.next) yield place;
+    for (let entry = this.first; entry; entry = entry.next) yield entry;
   }
 
-  #link(place: P, before: P | undefined, after: P | undefined): void {
-    place.previous = before;
-    place.next = after;
-    if (before) before.next = place;
-    else this.first = place;
-    if (after) after.previous = place;
-    else this.last = place;
+  #link(entry: P, before: P | undefined, after: P | undefined): void {
+    entry.previous = before;
+    entry.next = after;
+    if (before) before.next = entry;
+    else this.first = entry;
+    if (after) after.previous = entry;
+    else this.last = entry;
     this.size++;
   }
 }
@@ -78,7 +78,7 @@ export class PlaceList<P extends Queueable<P>> implements Iterable<P> {
 /** The waiters of one name. */
 export class WaitQueue<P extends Queueable<P>> {
   readonly #single = listsByMode<P>();
-  readonly #several = listsByMode<P>();
+  readonly #multi = listsByMode<P>();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
   readonly #accounts = new Map<string, number>();
   /** The set of modes of all waiters. */
@@ -86,32 +86,32 @@ export class WaitQueue<P extends Queueable<P>> {
   /** The number of waiters. */
   size = 0;
   /** The number of multi-name waiters. */
-  severalSize = 0;
-  /** False if a blocker has left since the last search for grantable waiters. See {@link ended}. */
+  multiNameCount = 0;
+  /** False if a blocker has left since the last search for grantable waiters. See {@link blockerRemoved}. */
   isSearched = true;
 
   /** Adds a waiter in the order of its arrival. */
-  add(place: P): void {
-    this.#listOf(place).insert(place);
-    if (place.request.places.length > 1) this.severalSize++;
-    this.modes |= MODE_BIT[place.mode];
-    this.#counts[place.mode]++;
-    this.#countAccount(place, 1);
+  add(entry: P): void {
+    this.#listOf(entry).insert(entry);
+    if (entry.request.places.length > 1) this.multiNameCount++;
+    this.modes |= MODE_BIT[entry.mode];
+    this.#counts[entry.mode]++;
+    this.#countAccount(entry, 1);
     this.size++;
   }
 
   /** Removes a waiter. */
-  remove(place: P): void {
-    this.#listOf(place).remove(place);
-    if (place.request.places.length > 1) this.severalSize--;
-    if (--this.#counts[place.mode] === 0) this.modes &= ~MODE_BIT[place.mode];
-    this.#countAccount(place, -1);
+  remove(entry: P): void {
+    this.#listOf(entry).remove(entry);
+    if (entry.request.places.length > 1) this.multiNameCount--;
+    if (--this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
+    this.#countAccount(entry, -1);
     this.size--;
-    this.ended(place.mode);
+    this.blockerRemoved(entry.mode);
   }
 
   /** Records that a lock, conversion or wait in `mode` has left this name, which may unblock waiters. */
-  ended(mode: Mode): void {
+  blockerRemoved(mode: Mode): void {
     if (CONFLICTS[mode] & this.modes) this.isSearched = false;
   }
 
@@ -126,7 +126,7 @@ export class WaitQueue<P extends Queueable<P>> {
     if (conflicting === 0) return false;
     for (const other of MODES) {
       if ((conflicting & MODE_BIT[other]) === 0) continue;
-      for (const { first } of [this.#single[other], this.#several[other]]) {
+      for (const { first } of [this.#single[other], this.#multi[other]]) {
         if (first && first.request.arrival < arrival) return true;
       }
     }
@@ -139,15 +139,15 @@ export class WaitQueue<P extends Queueable<P>> {
    * The caller removes each waiter and may requeue it. That can unblock earlier waiters, so the caller must
    * repeat the search until it finds nothing.
    */
-  *free(held: () => number, passed: () => number, ready: (place: P) => boolean): Generator<P> {
-    if (this.severalSize > 0) return yield* this.#freeInOrder(held, passed, ready);
-    for (let next = this.#next(held(), passed()); next; next = this.#next(held(), passed())) yield next;
+  *grantable(held: () => number, skipped: () => number, ready: (entry: P) => boolean): Generator<P> {
+    if (this.multiNameCount > 0) return yield* this.#grantableInOrder(held, skipped, ready);
+    for (let next = this.#next(held(), skipped()); next; next = this.#next(held(), skipped())) yield next;
   }
 
-  #next(held: number, passed: number): P | undefined {
+  #next(held: number, skipped: number): P | undefined {
     let found: P | undefined;
     for (const mode of MODES) {
-      if ((this.modes & ~passed & MODE_BIT[mode]) === 0 || CONFLICTS[mode] & held) continue;
+      if ((this.modes & ~skipped & MODE_BIT[mode]) === 0 || CONFLICTS[mode] & held) continue;
       const head = this.#single[mode].first as P;
       if (found && found.request.arrival < head.request.arrival) continue;
       if (!this.conflictsBefore(mode, head.request.arrival)) found = head;
@@ -159,7 +159,7 @@ export class WaitQueue<P extends Queueable<P>> {
   *inOrder(modes = this.modes): Generator<P> {
     const heads: (P | undefined)[] = [];
     for (const mode of MODES) {
-      if (modes & MODE_BIT[mode]) heads.push(this.#single[mode].first, this.#several[mode].first);
+      if (modes & MODE_BIT[mode]) heads.push(this.#single[mode].first, this.#multi[mode].first);
     }
     for (;;) {
       let earliest = -1;
@@ -168,25 +168,25 @@ export class WaitQueue<P extends Queueable<P>> {
         const best = heads[earliest];
         if (!best || head.request.arrival < best.request.arrival) earliest = index;
       });
-      const place = heads[earliest];
-      if (!place) return;
-      heads[earliest] = place.next;
-      yield place;
+      const entry = heads[earliest];
+      if (!entry) return;
+      heads[earliest] = entry.next;
+      yield entry;
     }
   }
 
-  *#freeInOrder(
+  *#grantableInOrder(
     held: () => number,
-    passed: () => number,
-    ready: (place: P) => boolean,
+    skipped: () => number,
+    ready: (entry: P) => boolean,
   ): Generator<P> {
     let ahead = 0;
-    for (const place of this.inOrder()) {
-      const { mode } = place;
-      const free = (CONFLICTS[mode] & (held() | ahead)) === 0 && (passed() & MODE_BIT[mode]) === 0;
-      if (free && ready(place)) yield place;
+    for (const entry of this.inOrder()) {
+      const { mode } = entry;
+      const free = (CONFLICTS[mode] & (held() | ahead)) === 0 && (skipped() & MODE_BIT[mode]) === 0;
+      if (free && ready(entry)) yield entry;
       ahead |= MODE_BIT[mode];
-      if (allConflict(this.modes & ~passed(), held() | ahead)) return;
+      if (allConflict(this.modes & ~skipped(), held() | ahead)) return;
     }
   }
 
@@ -196,18 +196,18 @@ export class WaitQueue<P extends Queueable<P>> {
     else this.#accounts.delete(account);
   }
 
-  #listOf(place: P): PlaceList<P> {
-    return (place.request.places.length > 1 ? this.#several : this.#single)[place.mode];
+  #listOf(entry: P): EntryList<P> {
+    return (entry.request.places.length > 1 ? this.#multi : this.#single)[entry.mode];
   }
 }
 
-function listsByMode<P extends Queueable<P>>(): Readonly<Record<Mode, PlaceList<P>>> {
+function listsByMode<P extends Queueable<P>>(): Readonly<Record<Mode, EntryList<P>>> {
   return {
-    NL: new PlaceList(),
-    CR: new PlaceList(),
-    CW: new PlaceList(),
-    PR: new PlaceList(),
-    PW: new PlaceList(),
-    EX: new PlaceList(),
+    NL: new EntryList(),
+    CR: new EntryList(),
+    CW: new EntryList(),
+    PR: new EntryList(),
+    PW: new EntryList(),
+    EX: new EntryList(),
   };
 }

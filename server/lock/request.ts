@@ -27,19 +27,19 @@ import type { ClientProfile, ValueBlock } from "../../client/protocol/messages.t
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Timed } from "../runtime/deadlines.ts";
-import type { Shares } from "../runtime/shares.ts";
+import type { Quotas } from "../runtime/quotas.ts";
 import type { Acquire, SessionId } from "./commands.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
-import { PlaceList, WaitQueue } from "./queue.ts";
+import { EntryList, WaitQueue } from "./queue.ts";
 
 /** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
-export const WARNING_SHARE = 1 / 3;
+export const WARNING_FRACTION = 1 / 3;
 
 /** See the diagram above. */
 export type RequestState = "waiting" | "admitting" | "held" | "ended";
 
 /** A request's entry for one name. It is in either the holder list or the wait queue of its resource. */
-export class Place {
+export class QueueEntry {
   /** Fencing token; 0 until the claim is granted. */
   token = 0;
   /** The value block as of the grant or the last upward conversion. */
@@ -47,12 +47,12 @@ export class Place {
   /** Whether the holder has set a value that is not final yet. */
   valueOpen = false;
   /** Whether an asynchronous claim is in flight for this entry. */
-  asked = false;
+  isClaimPending = false;
   /** Whether the request ended or was rolled back while the claim was in flight. */
   orphan = false;
   /** Neighbours in the list. */
-  previous: Place | undefined = undefined;
-  next: Place | undefined = undefined;
+  previous: QueueEntry | undefined = undefined;
+  next: QueueEntry | undefined = undefined;
 
   constructor(
     readonly request: LockRequest,
@@ -73,7 +73,7 @@ export class Place {
 
   /** Whether the claim is granted or pending, which puts the entry in the holder list. */
   get reserved(): boolean {
-    return this.asked || this.token > 0;
+    return this.isClaimPending || this.token > 0;
   }
 }
 
@@ -87,7 +87,7 @@ export class LockRequest implements Timed {
   /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
   /** One entry per name, sorted. */
-  places: readonly Place[] = [];
+  places: readonly QueueEntry[] = [];
   /** When the wait began or, once held, when the lock was granted: monotonic milliseconds. */
   sinceMs: number;
   /** The next monotonic deadline, or Infinity: the wait timeout or, once held, the warning or the expiry. */
@@ -118,11 +118,11 @@ export class LockRequest implements Timed {
   }
 
   /** Computes the expiry and warning times after a grant or renewal. The request must not be in a heap. */
-  startLife(now: number): void {
+  resetExpiry(now: number): void {
     const { ttlMs, sinceMs, wanted: { maxHoldMs = Infinity } } = this;
     this.endsMs = Math.min(now + ttlMs, sinceMs + maxHoldMs);
     if (this.endsMs === Infinity) return;
-    this.dueMs = Math.max(now, this.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_SHARE);
+    this.dueMs = Math.max(now, this.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION);
   }
 
   /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
@@ -137,13 +137,13 @@ export class LockRequest implements Timed {
   }
 
   /** How many of the entries must be granted. */
-  get enough(): number {
+  get requiredCount(): number {
     return this.wanted.take ?? this.places.length;
   }
 
   /** The first entry. Most requests have no other. */
-  get place(): Place {
-    return this.places[0] as Place;
+  get place(): QueueEntry {
+    return this.places[0] as QueueEntry;
   }
 }
 
@@ -168,7 +168,7 @@ export class Conversion implements Timed {
 
   constructor(
     /** The held entry to convert. */
-    readonly place: Place,
+    readonly place: QueueEntry,
     /** The id of the convert, unique within its session. */
     readonly id: number,
     /** The new mode. */
@@ -210,12 +210,12 @@ export function requestOf(waiter: Waiter): LockRequest {
 }
 
 /** Returns the entries that a waiter is waiting on. */
-export function placesOf(waiter: Waiter): readonly Place[] {
+export function waitEntriesOf(waiter: Waiter): readonly QueueEntry[] {
   return waiter instanceof Conversion ? [waiter.place] : waiter.places;
 }
 
 /** A lock or wait restored from another daemon, as reported to observers. */
-export interface ContinuedRequest {
+export interface RestoredRequest {
   /** The id of its acquire or convert. */
   readonly request: number;
   readonly names: readonly string[];
@@ -257,10 +257,10 @@ export class SessionLocks {
     /** Whether the client tracks each lock's TTL itself. */
     readonly countsTtl = false,
     /** Counts {@link names} for all sessions. */
-    readonly used?: Shares,
+    readonly used?: Quotas,
   ) {}
 
-  continued(): ContinuedRequest[] {
+  restoredRequests(): RestoredRequest[] {
     const waiters = [...this.requests.values()].flatMap((request) =>
       [request, request.conversion ?? []].flat()
     );
@@ -280,7 +280,7 @@ export class SessionLocks {
     this.requests.set(request.id, request);
     this.names += request.wanted.names.length;
     // New requests were already checked, so only requests restored after a restart can exceed the quota.
-    this.used?.addPromised(this.account, request.wanted.names.length);
+    this.used?.forceAdd(this.account, request.wanted.names.length);
     addTo(this.requestsOfOwner, request.wanted.owner, request);
   }
 
@@ -293,14 +293,14 @@ export class SessionLocks {
   }
 
   /** Records that a request or conversion begins to wait. */
-  waits(waiter: Waiter): void {
+  addWait(waiter: Waiter): void {
     this.waiterCount++;
     this.waiting += namesOf(waiter);
     addTo(this.waitsOfOwner, requestOf(waiter).wanted.owner, waiter);
   }
 
   /** Records that a wait is over. */
-  waitedEnough(waiter: Waiter): void {
+  removeWait(waiter: Waiter): void {
     this.waiterCount--;
     this.waiting -= namesOf(waiter);
     removeFrom(this.waitsOfOwner, requestOf(waiter).wanted.owner, waiter);
@@ -326,7 +326,7 @@ function namesOf(waiter: Waiter): number {
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
 /** Up to this many holders are scanned linearly. Larger lists are indexed by mode. */
-const FEW = 64;
+const LINEAR_SCAN_MAX = 64;
 
 /** Holders or conversions grouped by mode, in insertion order. */
 type ByMode<T> = Record<Mode, Set<T>>;
@@ -339,7 +339,7 @@ type ByMode<T> = Record<Mode, Set<T>>;
  */
 export class Resource {
   /** The entries that reserve their mode, in grant order: HELD and ADMITTING requests, and orphans. */
-  readonly held: PlaceList<Place> = new PlaceList();
+  readonly held: EntryList<QueueEntry> = new EntryList();
   /** A bit mask of the modes in `held`. */
   heldModes = 0;
   /** Pending conversions in arrival order. They take priority over the queue. */
@@ -347,12 +347,12 @@ export class Resource {
   /** A bit mask of the target modes in `conversions`. */
   convertingModes = 0;
   /** The holders that have opted in to yield notices. Created lazily. */
-  yielding: Set<Place> | undefined = undefined;
+  yielding: Set<QueueEntry> | undefined = undefined;
   /** Created lazily, because most names are never contended. */
-  queue: WaitQueue<Place> | undefined = undefined;
+  queue: WaitQueue<QueueEntry> | undefined = undefined;
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
   /** Built on the first search of a long holder list. */
-  #heldByMode: ByMode<Place> | undefined;
+  #heldByMode: ByMode<QueueEntry> | undefined;
   /** The pending conversions, with an index by target mode. Created lazily. */
   #converting: { readonly all: Set<Conversion>; readonly byMode: ByMode<Conversion> } | undefined;
   /** The ADMITTING conversions. Created lazily. */
@@ -394,12 +394,12 @@ export class Resource {
   }
 
   /** Whether the entry conflicts with no holder, conversion or earlier waiter on this name. */
-  lets({ mode, request: { arrival } }: Place): boolean {
+  canGrant({ mode, request: { arrival } }: QueueEntry): boolean {
     return (CONFLICTS[mode] & this.modesAhead) === 0 && !this.queue?.conflictsBefore(mode, arrival);
   }
 
   /** Whether a new conversion conflicts with no other holder and no earlier conversion. */
-  letsConvert({ place, mode }: Conversion): boolean {
+  canConvert({ place, mode }: Conversion): boolean {
     return (CONFLICTS[mode] & (this.heldModesWithout(place) | this.convertingModes)) === 0;
   }
 
@@ -407,7 +407,7 @@ export class Resource {
    * Returns the oldest conversion that is not blocked by another holder or an earlier conversion, ignoring
    * conversions to the `skipped` modes.
    */
-  nextConversion(passed: number): Conversion | undefined {
+  nextConversion(skipped: number): Conversion | undefined {
     if (!this.#converting) return undefined;
     // There may be thousands, so check only the oldest of each mode: whatever blocks it also blocks the rest.
     // The exception is the sole holder of a mode, which does not block its own conversion.
@@ -419,14 +419,14 @@ export class Resource {
       }
     }
     const isFree = ({ state, mode, place, arrival }: Conversion) =>
-      place.resource === this && state === "waiting" && (passed & MODE_BIT[mode]) === 0 &&
+      place.resource === this && state === "waiting" && (skipped & MODE_BIT[mode]) === 0 &&
       (CONFLICTS[mode] & this.heldModesWithout(place)) === 0 &&
       this.conversionsIn(CONFLICTS[mode], arrival).next().done;
     return found.filter((one) => one !== undefined).sort((a, b) => a.arrival - b.arrival).find(isFree);
   }
 
   /** Returns the modes of all holders other than the given entry. */
-  heldModesWithout({ mode }: Place): number {
+  heldModesWithout({ mode }: QueueEntry): number {
     return this.#counts[mode] > 1 ? this.heldModes : this.heldModes & ~MODE_BIT[mode];
   }
 
@@ -444,13 +444,13 @@ export class Resource {
    * Yields the holders in any of `modes`. Long lists use an index, because a full scan for each of many
    * simultaneous timeouts would delay all later deadlines.
    */
-  *holdersIn(modes: number): Generator<Place> {
-    if (this.held.size <= FEW || (this.heldModes & ~modes) === 0) {
+  *holdersIn(modes: number): Generator<QueueEntry> {
+    if (this.held.size <= LINEAR_SCAN_MAX || (this.heldModes & ~modes) === 0) {
       for (const place of this.held) if (MODE_BIT[place.mode] & modes) yield place;
       return;
     }
     if (!this.#heldByMode) {
-      this.#heldByMode = noSets();
+      this.#heldByMode = emptyModeSets();
       for (const place of this.held) this.#heldByMode[place.mode].add(place);
     }
     for (const places of setsIn(this.#heldByMode, modes)) yield* places;
@@ -459,35 +459,37 @@ export class Resource {
   /** Yields the conversions to a set of modes that arrived before `arrival`, in their order. */
   *conversionsIn(modes: number, arrival = Infinity): Generator<Conversion> {
     if (!this.#converting) return;
-    const rests = setsIn(this.#converting.byMode, modes & this.convertingModes).map((set) => set.values());
-    const heads = rests.map((rest) => rest.next().value);
+    const iterators = setsIn(this.#converting.byMode, modes & this.convertingModes).map((set) =>
+      set.values()
+    );
+    const heads = iterators.map((rest) => rest.next().value);
     for (;;) {
       let first: Conversion | undefined;
       for (const head of heads) if (head && head.arrival < (first?.arrival ?? arrival)) first = head;
       if (!first) return;
       yield first;
       const index = heads.indexOf(first);
-      heads[index] = rests[index]!.next().value;
+      heads[index] = iterators[index]!.next().value;
     }
   }
 
   /** Adds an entry to the holder list, reserving its mode. */
-  hold(place: Place): void {
+  hold(place: QueueEntry): void {
     this.held.push(place);
     if (place.request.wanted.yieldNotice) (this.yielding ??= new Set()).add(place);
     this.#count(place);
   }
 
   /** Removes an entry from the holder list. */
-  drop(place: Place): void {
+  drop(place: QueueEntry): void {
     this.held.remove(place);
     this.yielding?.delete(place);
-    this.#discount(place);
+    this.#uncount(place);
   }
 
   /** Changes the mode of a held entry. */
-  change(place: Place, mode: Mode): void {
-    this.#discount(place);
+  change(place: QueueEntry, mode: Mode): void {
+    this.#uncount(place);
     place.mode = mode;
     this.#count(place);
   }
@@ -503,13 +505,13 @@ export class Resource {
   }
 
   /** Queues an entry in arrival order. */
-  enqueue(place: Place): void {
-    (this.queue ??= new WaitQueue<Place>()).add(place);
+  enqueue(place: QueueEntry): void {
+    (this.queue ??= new WaitQueue<QueueEntry>()).add(place);
   }
 
   /** Adds a conversion that has to wait. */
   addConversion(conversion: Conversion): void {
-    const { all, byMode } = this.#converting ??= { all: new Set(), byMode: noSets() };
+    const { all, byMode } = this.#converting ??= { all: new Set(), byMode: emptyModeSets() };
     this.conversions = all.add(conversion);
     byMode[conversion.mode].add(conversion);
     this.convertingModes |= MODE_BIT[conversion.mode];
@@ -518,7 +520,7 @@ export class Resource {
   /** Sets a conversion's state and updates the index of ADMITTING conversions. */
   setState(conversion: Conversion, state: Conversion["state"]): void {
     conversion.state = state;
-    if (state === "admitting") (this.#admitting ??= noSets())[conversion.mode].add(conversion);
+    if (state === "admitting") (this.#admitting ??= emptyModeSets())[conversion.mode].add(conversion);
     else this.#admitting?.[conversion.mode].delete(conversion);
   }
 
@@ -528,12 +530,12 @@ export class Resource {
     assert(converting && converting.all.delete(conversion), "a conversion is removed once");
     const sameMode = converting.byMode[conversion.mode];
     sameMode.delete(conversion);
-    this.queue?.ended(conversion.mode);
+    this.queue?.blockerRemoved(conversion.mode);
     if (sameMode.size === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
   }
 
   /** Returns the entries that reserve their mode but are not granted: ADMITTING requests and orphans. */
-  unanswered(): Place[] {
+  ungrantedReservations(): QueueEntry[] {
     const found = [];
     // The iterator is ten times slower, and there may be hundreds of thousands of holders.
     for (let place = this.held.first; place; place = place.next) {
@@ -543,27 +545,27 @@ export class Resource {
   }
 
   /** Yields the entries of ADMITTING and WAITING requests in arrival order. */
-  *undecided(): Generator<Place> {
+  *pendingEntries(): Generator<QueueEntry> {
     const waiting = this.queue?.inOrder() ?? [];
-    const admitting = this.unanswered().filter(({ orphan }) => !orphan);
+    const admitting = this.ungrantedReservations().filter(({ orphan }) => !orphan);
     if (admitting.length === 0) yield* waiting;
     else yield* [...admitting, ...waiting].sort((a, b) => a.request.arrival - b.request.arrival);
   }
 
-  #count(place: Place): void {
+  #count(place: QueueEntry): void {
     this.#heldByMode?.[place.mode].add(place);
     this.#counts[place.mode]++;
     this.heldModes |= MODE_BIT[place.mode];
   }
 
-  #discount(place: Place): void {
+  #uncount(place: QueueEntry): void {
     this.#heldByMode?.[place.mode].delete(place);
-    this.queue?.ended(place.mode);
+    this.queue?.blockerRemoved(place.mode);
     if (--this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
   }
 }
 
-function noSets<T>(): ByMode<T> {
+function emptyModeSets<T>(): ByMode<T> {
   return { NL: new Set(), CR: new Set(), CW: new Set(), PR: new Set(), PW: new Set(), EX: new Set() };
 }
 

@@ -8,7 +8,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX, SLOTS_MAX } from "../../client/protocol/limits.ts";
 import type { Acquire, Break } from "./commands.ts";
-import type { LockRequest, Place, Resource } from "./request.ts";
+import type { LockRequest, QueueEntry, Resource } from "./request.ts";
 
 const SLOT = /\*(\d+)$/;
 
@@ -31,7 +31,7 @@ export function withoutSlot(name: string): string {
 }
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
-export function named(
+export function publicName(
   name: string,
   { slots }: Pick<Acquire, "slots">,
 ): { readonly name: string; readonly slot?: number } {
@@ -94,7 +94,7 @@ export function isInSlot(name: string, slot: number | undefined): boolean {
 }
 
 /** Formats the target of a break for a message: `"a" with token 7`, or `slot 1 of "a" with token 7`. */
-export function breakText({ name, token, slot }: Break): string {
+export function describeBreak({ name, token, slot }: Break): string {
   return `${slot === undefined ? "" : `slot ${slot} of `}"${name}" with token ${token}`;
 }
 
@@ -102,29 +102,29 @@ export function breakText({ name, token, slot }: Break): string {
  * Returns one entry for each lock that a break targets, and a holder with a different token, if any. NL locks
  * are skipped, because they block nobody and merely share the token of other holders.
  */
-export function toBreak(
+export function findBreakTargets(
   resources: ReadonlyMap<string, Resource>,
   { name, token, slot }: Break,
-): { readonly meant: readonly Place[]; readonly other: Place | undefined } {
+): { readonly targets: readonly QueueEntry[]; readonly other: QueueEntry | undefined } {
   // Keyed by request, because a lock on several slots may have the same token in each.
-  const meant = new Map<LockRequest, Place>();
-  let other: Place | undefined;
+  const targets = new Map<LockRequest, QueueEntry>();
+  let other: QueueEntry | undefined;
   for (const resource of resourcesOf(resources, name)) {
     if (!isInSlot(resource.name, slot)) continue;
     for (const place of resource.held) {
-      if (meant.size === BREAK_LOCKS_MAX) break;
+      if (targets.size === BREAK_LOCKS_MAX) break;
       if (place.request.state !== "held" || place.orphan || place.mode === "NL") continue;
-      if (place.token === token) meant.set(place.request, place);
+      if (place.token === token) targets.set(place.request, place);
       else other ??= place;
     }
   }
-  return { meant: [...meant.values()], other };
+  return { targets: [...targets.values()], other };
 }
 
 /** Returns an error if the break is ambiguous because its token matches locks in several slots. */
-export function refuseBreak(command: Break, meant: readonly Place[]): Fault | undefined {
-  const slots = new Set(meant.map(({ resource }) => slotOf(resource.name)));
+export function refuseBreak(command: Break, targets: readonly QueueEntry[]): Fault | undefined {
+  const slots = new Set(targets.map(({ resource }) => slotOf(resource.name)));
   if (slots.size < 2) return undefined;
   const why = `the token matches slots ${[...slots].join(", ")}. Specify the slot.`;
-  return { code: "BAD_REQUEST", message: `Cannot break ${breakText(command)}: ${why}` };
+  return { code: "BAD_REQUEST", message: `Cannot break ${describeBreak(command)}: ${why}` };
 }

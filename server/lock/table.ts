@@ -16,9 +16,8 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
-import { Shares } from "../runtime/shares.ts";
+import { Quotas } from "../runtime/quotas.ts";
 import {
-  Answers,
   holdersToYield,
   locksToYield,
   type LockTableLimits,
@@ -30,35 +29,36 @@ import {
   refuseWait,
   refuseWaits,
   renewed,
-} from "./answers.ts";
+  Responder,
+} from "./responses.ts";
 import { type Admission, type Claims, TRY_ADMISSION_MS } from "./claims.ts";
 import {
   type Acquire,
   type Break,
   type Convert,
   type EffectSink,
-  type Happening,
+  INTERNAL_REQUEST_ID,
   type LockCommand,
-  OWN_REQUEST,
+  type LockEvent,
   type Release,
+  type ReleaseAllOptions,
   type Renew,
   type SessionId,
-  type SessionTerms,
+  type SessionParams,
   type SetValue,
-  type Spared,
 } from "./commands.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import {
   Conversion,
   LockRequest,
-  Place,
+  QueueEntry,
   Resource,
   SessionLocks,
   type Waiter,
-  WARNING_SHARE,
+  WARNING_FRACTION,
 } from "./request.ts";
-import { breakText, refuseSlots, toBreak, withoutSlot } from "./slots.ts";
+import { describeBreak, findBreakTargets, refuseSlots, withoutSlot } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
 
 /** Options of a lock table. */
@@ -72,13 +72,13 @@ export interface LockTableOptions {
 }
 
 /** The modes and the request that another process has just blocked, and that must not be retried yet. */
-interface Refused {
+interface Blocked {
   readonly modes: number;
   readonly request?: LockRequest | undefined;
 }
 
 /** The saved state of a lock or wait from a previous daemon. Times are monotonic, or Infinity. */
-export interface Continued {
+export interface RestoredState {
   /** One element per name, in order. A token of 0 means that the request was still waiting. */
   readonly places: readonly {
     readonly name: string;
@@ -99,12 +99,12 @@ export interface Continued {
 }
 
 /** Subtracted from a restored arrival number once per generation, so that older waits sort first. */
-const ARRIVALS_MAX = 2 ** 36;
+const GENERATION_OFFSET = 2 ** 36;
 /** The number of fractional tie-breakers for waits that different daemons gave the same arrival number. */
-const EQUALS_MAX = 2 ** 10;
-const NOTHING: Refused = { modes: 0 };
+const TIE_BREAKERS = 2 ** 10;
+const NONE_BLOCKED: Blocked = { modes: 0 };
 /** If more names than this are released at once, claims are released in batches in case the disk is slow. */
-const MANY_NAMES = 256;
+const BULK_THRESHOLD = 256;
 /** A queue with this many multi-name waiters is searched only after one of their blockers has gone. */
 const LONG_QUEUE = 64;
 
@@ -117,18 +117,18 @@ export class LockTable {
   lockCount = 0;
   readonly #claims: Claims;
   readonly #emit: EffectSink;
-  readonly #answers: Answers;
+  readonly #responder: Responder;
   readonly #limits: LockTableLimits;
   readonly #epochMs: () => number;
   readonly #deadlines: Deadlines<Waiter>;
   readonly #timers: Timers;
   /** Restored waits that have not been checked for deadlocks yet. */
   readonly #unchecked = new Set<LockRequest>();
-  readonly #nextCheck: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#checkMore(now) };
+  readonly #nextCheck: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#checkRestoredWaits(now) };
   /** Distinct names in use, per account. */
-  readonly #shares: Shares;
+  readonly #fileQuotas: Quotas;
   /** Names in use per account, counted once for each lock or wait. */
-  readonly #used: Shares;
+  readonly #lockQuotas: Quotas;
   /** The part of each account's lock count that is set aside for resumable sessions. See {@link reserve}. */
   protected readonly reserved: Map<string, number> = new Map();
   /** For each semaphore, the number of slots in use other than slot 0. */
@@ -140,11 +140,11 @@ export class LockTable {
     this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now));
     this.#claims = claims;
     this.#emit = effects;
-    this.#answers = new Answers(effects, { epochMs, world: claims });
+    this.#responder = new Responder(effects, { epochMs, claims: claims });
     this.#limits = limits;
     this.#epochMs = epochMs;
-    this.#shares = new Shares("lockFilesMax", limits.lockFilesMax ?? Infinity);
-    this.#used = new Shares("locksMax", limits.locksMax ?? Infinity);
+    this.#fileQuotas = new Quotas("lockFilesMax", limits.lockFilesMax ?? Infinity);
+    this.#lockQuotas = new Quotas("locksMax", limits.locksMax ?? Infinity);
   }
 
   /** The number of pending deadlines, for the invariants. */
@@ -153,17 +153,17 @@ export class LockTable {
   }
 
   /** Sets the callback for lock events. Pass undefined to remove it. */
-  watch(watcher: ((happening: Happening) => void) | undefined): void {
-    this.#answers.onHappening = watcher;
+  watch(watcher: ((event: LockEvent) => void) | undefined): void {
+    this.#responder.onEvent = watcher;
   }
 
   // Sessions
 
   /** Registers a session. */
-  openSession(id: SessionId, client?: ClientProfile, _now?: number, terms?: Partial<SessionTerms>): void {
+  openSession(id: SessionId, client?: ClientProfile, _now?: number, terms?: Partial<SessionParams>): void {
     assert(!this.sessions.has(id), "a session is opened once");
     const { graceMs, account, countsTtl } = terms ?? {};
-    this.sessions.set(id, new SessionLocks(id, client, graceMs, account, countsTtl, this.#used));
+    this.sessions.set(id, new SessionLocks(id, client, graceMs, account, countsTtl, this.#lockQuotas));
   }
 
   /**
@@ -177,21 +177,21 @@ export class LockTable {
     const requests = [...session.requests.values()];
     const touched = resourcesOfAll(requests);
     for (const request of requests) {
-      if (request.state !== "held") this.#answers.gaveUp(request, "session");
-      else if (!mayResume) this.#answers.happened("lost", request, "session");
+      if (request.state !== "held") this.#responder.gaveUp(request, "session");
+      else if (!mayResume) this.#responder.publish("lost", request, "session");
       if (request.conversion) this.#endConversion(request.conversion);
       this.#end(request, "died");
     }
-    const areMany = touched.size > MANY_NAMES;
-    for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
+    const isBulk = touched.size > BULK_THRESHOLD;
+    for (const resource of touched) this.#reevaluate(resource, now, NONE_BLOCKED, isBulk);
   }
 
   /** Sets aside `count` units of an account's `locksMax` quota for sessions that it may still resume. */
   protected reserve(account: string, count: number): void {
     const change = count - (this.reserved.get(account) ?? 0);
-    if (change < 0) this.#used.add(account, change);
+    if (change < 0) this.#lockQuotas.add(account, change);
     // Add units one at a time, so that only those beyond the quota count as overage.
-    for (let added = 0; added < change; added++) this.#used.addPromised(account);
+    for (let added = 0; added < change; added++) this.#lockQuotas.forceAdd(account);
     if (count > 0) this.reserved.set(account, count);
     else this.reserved.delete(account);
   }
@@ -206,27 +206,27 @@ export class LockTable {
    * Restores a lock or wait from a previous daemon. Returns false if the lock is no longer held, or an error
    * if it cannot be restored right now.
    */
-  protected continue(
+  protected restore(
     session: SessionLocks,
     wanted: Acquire,
-    before: Continued,
+    saved: RestoredState,
     now: number,
   ): boolean | Fault {
-    const { places, sinceMs, ttlMs, run } = before;
-    const fraction = (++this.#arrivals % EQUALS_MAX) / EQUALS_MAX;
-    const arrival = Math.floor(before.arrival) - before.generations * ARRIVALS_MAX + fraction;
+    const { places, sinceMs, ttlMs, run } = saved;
+    const fraction = (++this.#arrivals % TIE_BREAKERS) / TIE_BREAKERS;
+    const arrival = Math.floor(saved.arrival) - saved.generations * GENERATION_OFFSET + fraction;
     const request = new LockRequest(session, wanted, arrival, now);
     request.sinceMs = sinceMs;
     request.ttlMs = ttlMs;
     request.places = places.map(({ name, mode }) => {
-      return new Place(request, this.#resource(name, session.account), mode);
+      return new QueueEntry(request, this.#resource(name, session.account), mode);
     });
     session.highestId = Math.max(session.highestId, request.id);
     const isWait = places[0]?.token === 0;
     // Cap the deadline in case the wall clock was stepped back. Use the running clock, because the last
     // renewal may have happened after this batch started.
     const latestMs = Math.max(now, this.#timers.runningMs());
-    const endsMs = Math.min(before.endsMs, latestMs + (isWait ? wanted.waitMs : ttlMs));
+    const endsMs = Math.min(saved.endsMs, latestMs + (isWait ? wanted.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
       this.#wait(request, undefined, now);
@@ -246,7 +246,7 @@ export class LockTable {
         continue;
       }
       place.token = 0;
-      this.#giveBack(request, now);
+      this.#rollBack(request, now);
       for (const { resource } of request.places) this.#dropIfEmpty(resource);
       return isHeld;
     }
@@ -255,7 +255,7 @@ export class LockTable {
     const { maxHoldMs = Infinity } = wanted;
     const lastMs = sinceMs + maxHoldMs;
     request.endsMs = endsMs > lastMs - 1 ? lastMs : endsMs;
-    const warnedMs = request.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_SHARE;
+    const warnedMs = request.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION;
     request.dueMs = endsMs === Infinity ? Infinity : Math.max(now, warnedMs);
     session.add(request);
     this.lockCount++;
@@ -274,36 +274,36 @@ export class LockTable {
       if (request.state !== "waiting") continue;
       if (request.dueMs > now) this.#unchecked.add(request);
       else {
-        this.#answers.overdue(request);
-        this.#answers.gaveUp(request);
+        this.#responder.overdue(request);
+        this.#responder.gaveUp(request);
         this.#end(request, "died");
       }
     }
-    this.#checkMore(now);
+    this.#checkRestoredWaits(now);
   }
 
-  #checkMore(now: number): void {
+  #checkRestoredWaits(now: number): void {
     for (const request of this.#unchecked) {
       this.#unchecked.delete(request);
       const cycle = request.state === "waiting" ? findCycleThrough(request) : undefined;
       if (cycle) {
-        this.#answers.deadlocked(request, cycle);
-        this.#answers.gaveUp(request);
+        this.#responder.deadlocked(request, cycle);
+        this.#responder.gaveUp(request);
         this.#end(request, "died");
-        for (const { resource } of request.places) this.#resettle(resource, now);
+        for (const { resource } of request.places) this.#reevaluate(resource, now);
       }
-      if (this.#timers.isLate(now)) break;
+      if (this.#timers.isOverBudget(now)) break;
     }
     if (this.#unchecked.size > 0) this.#timers.set(this.#nextCheck, now);
   }
 
   /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
-  tellOfWaiters(id: SessionId): void {
-    this.#tellOf(this.sessions.get(id)?.requests.values());
+  resendYieldNotices(id: SessionId): void {
+    this.#sendYieldNotices(this.sessions.get(id)?.requests.values());
   }
 
-  #tellOf(locks: Iterable<LockRequest> | undefined): void {
-    for (const [holder, waiter] of locksToYield(locks)) this.#answers.yieldTo(holder, waiter);
+  #sendYieldNotices(locks: Iterable<LockRequest> | undefined): void {
+    for (const [holder, waiter] of locksToYield(locks)) this.#responder.notifyYield(holder, waiter);
   }
 
   // Commands
@@ -314,16 +314,16 @@ export class LockTable {
     const session = this.sessions.get(sessionId);
     if (!session) {
       const message = "Cannot lock: the session has ended. Open a new session.";
-      return this.#answers.refused(sessionId, id, { code: "SESSION_GONE", message });
+      return this.#responder.refused(sessionId, id, { code: "SESSION_GONE", message });
     }
-    if (id <= session.highestId || session.conversions.has(id)) return this.#repeat(session, wanted);
+    if (id <= session.highestId || session.conversions.has(id)) return this.#handleRetry(session, wanted);
     session.highestId = id;
-    const refusal = refuseLock(session, wanted, this.#limits, this.#used, this.reserved) ??
+    const refusal = refuseLock(session, wanted, this.#limits, this.#lockQuotas, this.reserved) ??
       this.#refuseNames(session, names) ??
       refuseSlots(this.resources, wanted, (name) => this.#slotted.has(name));
-    if (refusal) return this.#answers.refused(sessionId, id, refusal);
+    if (refusal) return this.#responder.refused(sessionId, id, refusal);
     const request = new LockRequest(session, wanted, ++this.#arrivals, now);
-    request.places = this.#placesFor(request);
+    request.places = this.#entriesFor(request);
     this.#decide(request, now);
   }
 
@@ -341,8 +341,8 @@ export class LockTable {
     }
     this.#end(held, how);
     this.#emit({ type: "released", session, request, lock });
-    this.#answers.happened("released", held);
-    for (const { resource } of held.places) this.#resettle(resource, now);
+    this.#responder.publish("released", held);
+    for (const { resource } of held.places) this.#reevaluate(resource, now);
   }
 
   /**
@@ -353,24 +353,24 @@ export class LockTable {
     id: SessionId,
     command: number,
     now: number,
-    { stays, released = 0, hasDied }: Spared = {},
+    { isRetained, released = 0, hasDied }: ReleaseAllOptions = {},
   ): void {
     const requests = [...this.sessions.get(id)?.requests.values() ?? []];
     const held = requests.filter((request) => {
-      return request.state === "held" && (hasDied || request.id < command) && !stays?.(request.id);
+      return request.state === "held" && (hasDied || request.id < command) && !isRetained?.(request.id);
     });
     for (const request of held) {
       this.#end(request, hasDied ? "died" : "released");
-      if (hasDied) this.#answers.happened("lost", request, "session");
-      else this.#answers.happened("released", request);
+      if (hasDied) this.#responder.publish("lost", request, "session");
+      else this.#responder.publish("released", request);
     }
     const ended = held.map((request) => request.id);
     // Emitted before the session's own waits are granted, so that its client does not count those as
     // released.
     this.#emit({ type: "released-all", session: id, request: command, locks: held.length + released, ended });
     const touched = resourcesOfAll(held);
-    const areMany = touched.size > MANY_NAMES;
-    for (const resource of touched) this.#resettle(resource, now, NOTHING, areMany);
+    const isBulk = touched.size > BULK_THRESHOLD;
+    for (const resource of touched) this.#reevaluate(resource, now, NONE_BLOCKED, isBulk);
   }
 
   /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
@@ -383,7 +383,7 @@ export class LockTable {
     const { requests, conversions } = held.session;
     const isUsed = requests.has(id) || conversions.has(id);
     const refusal = refuseConversion(held, command, { isUsed });
-    if (refusal) return this.#answers.refused(session, id, refusal);
+    if (refusal) return this.#responder.refused(session, id, refusal);
     if (!covers(place.mode, mode)) {
       return this.#convertUp(new Conversion(place, id, mode, waitMs, ++this.#arrivals, now), now);
     }
@@ -395,13 +395,13 @@ export class LockTable {
     const changes = place.mode !== mode;
     if (changes) place.resource.change(place, mode);
     if (changes) this.changed(held);
-    this.#answers.converted(id, place);
+    this.#responder.converted(id, place);
     if (!changes) return;
-    this.#answers.happened("converted", held);
+    this.#responder.publish("converted", held);
     // Converting to NL releases the claim. Commit first, because a lock still journaled in its old mode could
     // not be restored without that claim.
     if (mode === "NL") this.commit();
-    this.#resettle(place.resource, now);
+    this.#reevaluate(place.resource, now);
   }
 
   /** Renews a lock, but never beyond its `maxHold`. */
@@ -411,12 +411,12 @@ export class LockTable {
     const { ttlMs } = held;
     held.ttlMs = command.ttlMs ?? ttlMs;
     for (const place of held.places) {
-      const refusal = this.#claims.prolong?.(place);
+      const refusal = this.#claims.extend?.(place);
       if (!refusal) continue;
       held.ttlMs = ttlMs;
-      return this.#answers.refused(command.session, command.request, refusal);
+      return this.#responder.refused(command.session, command.request, refusal);
     }
-    this.startLife(held, now);
+    this.resetExpiry(held, now);
     this.changed(held);
     this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
   }
@@ -428,7 +428,7 @@ export class LockTable {
     const refusal = refuseValue(held, held.place.mode) ??
       this.#claims.setValue(command, held.place.resource.name);
     if (typeof refusal === "object") {
-      return this.#answers.refused(command.session, command.request, refusal);
+      return this.#responder.refused(command.session, command.request, refusal);
     }
     held.place.valueOpen = true;
     this.changed(held);
@@ -437,7 +437,7 @@ export class LockTable {
 
   /** Responds to a `set` command. Also called when an asynchronous write completes. */
   valueSet({ session, request, lock }: SetValue, refusal: Fault | undefined): void {
-    if (refusal) this.#answers.refused(session, request, refusal);
+    if (refusal) this.#responder.refused(session, request, refusal);
     else this.#emit({ type: "value-set", session, request, lock });
   }
 
@@ -458,9 +458,9 @@ export class LockTable {
     const conversion = session?.conversions.get(target);
     if (conversion) {
       const message = `The conversion of "${conversion.resource.name}" was cancelled.`;
-      this.#answers.refused(id, target, { code: "CANCELLED", message });
-      this.#giveUpConversion(conversion);
-      this.#resettle(conversion.resource, now);
+      this.#responder.refused(id, target, { code: "CANCELLED", message });
+      this.#abortConversion(conversion);
+      this.#reevaluate(conversion.resource, now);
       return "waiting";
     }
     const request = session?.requests.get(target);
@@ -473,9 +473,9 @@ export class LockTable {
     const was = request.state === "held" ? "held" : "waiting";
     if (was === "held") {
       this.#end(request, "released");
-      this.#answers.happened("released", request);
-    } else this.#giveUp(request, { code: "CANCELLED", message: "The request was cancelled." });
-    for (const { resource } of request.places) this.#resettle(resource, now);
+      this.#responder.publish("released", request);
+    } else this.#abortWait(request, { code: "CANCELLED", message: "The request was cancelled." });
+    for (const { resource } of request.places) this.#reevaluate(resource, now);
     return was;
   }
 
@@ -484,23 +484,26 @@ export class LockTable {
    *
    * @param abandoned The holders at dead daemons whose locks the caller has broken, or the error it hit.
    */
-  break(command: Break, now: number, left: readonly Party[] | Fault = []): void {
+  break(command: Break, now: number, abandoned: readonly Party[] | Fault = []): void {
     const { session, request, name, slot = 0, reason } = command;
-    const { meant, other } = toBreak(this.resources, command);
-    if ("code" in left) return this.#answers.refused(session, request, left);
-    if (meant.length + left.length === 0) {
+    const { targets, other } = findBreakTargets(this.resources, command);
+    if ("code" in abandoned) return this.#responder.refused(session, request, abandoned);
+    if (targets.length + abandoned.length === 0) {
       const [code, state] = !other
-        ? ["NOT_HELD", outsideText(slot > 0 ? undefined : this.#claims.outsideHolder(name))] as const
+        ? [
+          "NOT_HELD",
+          describeExternalHolder(slot > 0 ? undefined : this.#claims.outsideHolder(name)),
+        ] as const
         : ["STALE_TOKEN", `it is held with token ${other.token}`] as const;
-      const message = `Cannot break ${breakText(command)}: ${state}.`;
-      return this.#answers.refused(session, request, { code, message });
+      const message = `Cannot break ${describeBreak(command)}: ${state}.`;
+      return this.#responder.refused(session, request, { code, message });
     }
-    const parties = meant.map((place) => partyOf(place, this.#epochMs()));
-    parties.push(...left.slice(0, BREAK_LOCKS_MAX));
+    const parties = targets.map((place) => partyOf(place, this.#epochMs()));
+    parties.push(...abandoned.slice(0, BREAK_LOCKS_MAX));
     this.#emit({ type: "broken", session, request, parties });
-    this.#lose(meant, now, "broken", reason);
-    for (const party of left) this.#answers.onHappening?.({ what: "broken", name, party, reason });
-    if (left.length > 0) this.retry(name, now);
+    this.#lose(targets, now, "broken", reason);
+    for (const party of abandoned) this.#responder.onEvent?.({ what: "broken", name, party, reason });
+    if (abandoned.length > 0) this.retry(name, now);
   }
 
   // Callbacks from the Claims implementation
@@ -509,7 +512,7 @@ export class LockTable {
   retry(name: string, now: number): void {
     const queue = this.resources.get(name)?.queue;
     if (queue) queue.isSearched = false;
-    this.#resettle({ name }, now);
+    this.#reevaluate({ name }, now);
   }
 
   /** Revokes the locks on a name whose claim was lost, and notifies the holders. Waiters stay queued. */
@@ -520,31 +523,31 @@ export class LockTable {
     this.#lose(held, now, reason);
     // Requeue in arrival order rather than admission order, to preserve FIFO.
     for (const place of held.sort((a, b) => a.request.arrival - b.request.arrival)) {
-      const isGiven = place.request.state === "admitting" && !place.asked;
-      if (isGiven) this.#setBack(place, "outside", now);
+      const isClaimed = place.request.state === "admitting" && !place.isClaimPending;
+      if (isClaimed) this.#claimFailed(place, "outside", now);
     }
     this.retry(name, now);
   }
 
   /** Handles the result of an admission that returned `"later"`. */
-  admitted(what: Place | Conversion, answer: Exclude<Admission, "later">, now: number): void {
-    if (what instanceof Place) this.#placeAdmitted(what, answer, now);
-    else this.#conversionAdmitted(what, answer, now);
+  admitted(what: QueueEntry | Conversion, result: Exclude<Admission, "later">, now: number): void {
+    if (what instanceof QueueEntry) this.#entryAdmitted(what, result, now);
+    else this.#conversionAdmitted(what, result, now);
   }
 
   /** Refuses all waiters for a drain, except those of exempt sessions. Held locks are not affected. */
-  refuseWaiters(refusal: Fault, now: number, stays: (session: SessionId) => boolean = () => false): void {
+  refuseWaiters(refusal: Fault, now: number, isExempt: (session: SessionId) => boolean = () => false): void {
     for (const { id, requests, conversions } of this.sessions.values()) {
-      if (stays(id)) continue;
+      if (isExempt(id)) continue;
       for (const conversion of [...conversions.values()]) {
-        this.#answers.refused(id, conversion.id, refusal);
-        this.#giveUpConversion(conversion);
+        this.#responder.refused(id, conversion.id, refusal);
+        this.#abortConversion(conversion);
       }
       for (const request of [...requests.values()]) {
-        if (request.state !== "held") this.#giveUp(request, refusal);
+        if (request.state !== "held") this.#abortWait(request, refusal);
       }
     }
-    for (const resource of [...this.resources.values()]) this.#resettle(resource, now);
+    for (const resource of [...this.resources.values()]) this.#reevaluate(resource, now);
   }
 
   // Requests
@@ -553,27 +556,29 @@ export class LockTable {
     const held = this.lockOf({ session, lock });
     if (held) return held;
     const message = `Cannot ${verb} lock ${lock}: this session does not hold it.`;
-    this.#answers.refused(session, request, { code: "NOT_HELD", message });
+    this.#responder.refused(session, request, { code: "NOT_HELD", message });
     return undefined;
   }
 
   /** Handles a reused acquire id. A retry gets the original grant again, or shares the original's wait. */
-  #repeat(session: SessionLocks, wanted: Acquire): void {
-    const living = session.requests.get(wanted.request);
-    const refusal = refuseRepeat(wanted, living, { converts: session.conversions.has(wanted.request) });
+  #handleRetry(session: SessionLocks, wanted: Acquire): void {
+    const existing = session.requests.get(wanted.request);
+    const refusal = refuseRepeat(wanted, existing, {
+      isConversionId: session.conversions.has(wanted.request),
+    });
     session.highestId = Math.max(session.highestId, wanted.request);
-    if (refusal) return this.#answers.refused(session.id, wanted.request, refusal);
-    if (living?.state !== "held") return;
-    this.#answers.granted(living, false);
+    if (refusal) return this.#responder.refused(session.id, wanted.request, refusal);
+    if (existing?.state !== "held") return;
+    this.#responder.granted(existing, false);
     // Resend yield notices, which the client could not act on before it knew about the grant.
-    this.#tellOf([living]);
+    this.#sendYieldNotices([existing]);
   }
 
   /** Returns an error if the names that are not yet in use would exceed the account's lock file quota. */
   #refuseNames({ account }: SessionLocks, names: readonly string[]): Fault | undefined {
     let wanted = 0;
     for (const name of names) if (!this.resources.has(name)) wanted++;
-    const refusal = wanted > 0 ? this.#shares.refusal(account, wanted) : undefined;
+    const refusal = wanted > 0 ? this.#fileQuotas.refusal(account, wanted) : undefined;
     if (refusal === undefined) return undefined;
     return { code: "LIMIT", message: `Cannot lock "${names[0]}": too many open lock files; ${refusal}.` };
   }
@@ -584,22 +589,22 @@ export class LockTable {
       this.resources.set(name, resource = new Resource(name, account));
       this.#countSlot(name, 1);
       // New requests were already checked, so only requests restored after a restart can exceed the quota.
-      this.#shares.addPromised(account);
+      this.#fileQuotas.forceAdd(account);
     }
     return resource;
   }
 
-  #placesFor(request: LockRequest): Place[] {
+  #entriesFor(request: LockRequest): QueueEntry[] {
     const { session, wanted } = request;
     return sortNames(wanted).map((name) => {
-      return new Place(request, this.#resource(name, session.account), modeAt(wanted, name));
+      return new QueueEntry(request, this.#resource(name, session.account), modeAt(wanted, name));
     });
   }
 
   #dropIfEmpty(resource: Resource): void {
     if (!resource.empty) return;
     if (!this.resources.delete(resource.name)) return;
-    this.#shares.add(resource.account, -1);
+    this.#fileQuotas.add(resource.account, -1);
     this.#countSlot(resource.name, -1);
   }
 
@@ -614,24 +619,24 @@ export class LockTable {
   /** Grants, queues or refuses a new request. */
   #decide(request: LockRequest, now: number): void {
     const { session, places, id } = request;
-    const { enough } = request;
-    const isBlocked = enough === places.length
+    const { requiredCount } = request;
+    const isBlocked = requiredCount === places.length
       ? places.some(({ resource, mode }) => resource.blocks(mode))
-      : places.filter(({ resource, mode }) => !resource.blocks(mode)).length < enough;
+      : places.filter(({ resource, mode }) => !resource.blocks(mode)).length < requiredCount;
     const outcome = isBlocked ? undefined : this.#reserve(request, now);
     if (outcome === "granted") {
       this.#grant(request, now);
       // The grant may mean that an external holder has just left, which could unblock other waiters too.
-      for (const { resource } of places) if (resource.waiting > 0) this.#resettle(resource, now);
+      for (const { resource } of places) if (resource.waiting > 0) this.#reevaluate(resource, now);
     } else if (outcome === "later") this.#awaitClaims(request, now);
-    else if (outcome !== undefined && !(outcome instanceof Place)) {
-      this.#answers.refused(session.id, id, outcome);
-    } else if (request.wanted.waitMs === 0) this.#answers.blocked(request, "BUSY");
+    else if (outcome !== undefined && !(outcome instanceof QueueEntry)) {
+      this.#responder.refused(session.id, id, outcome);
+    } else if (request.wanted.waitMs === 0) this.#responder.blocked(request, "BUSY");
     else {
       const refusal = refuseWait(request, this.#limits);
       const cycle = refusal ? undefined : findCycle(request);
-      if (refusal) this.#answers.refused(session.id, id, refusal);
-      else if (cycle) this.#answers.deadlocked(request, cycle);
+      if (refusal) this.#responder.refused(session.id, id, refusal);
+      else if (cycle) this.#responder.deadlocked(request, cycle);
       else this.#wait(request, outcome, now);
     }
     for (const { resource } of places) this.#dropIfEmpty(resource);
@@ -641,19 +646,20 @@ export class LockTable {
    * Claims every name of a request, reserving all or none. If another process blocks a name, returns the
    * entry for that name.
    */
-  #reserve(request: LockRequest, now: number): "granted" | "later" | Fault | Place {
-    const { places, hasWaited, enough } = request;
-    if (enough < places.length) return this.#reserveSome(request, now);
-    const outside = (hasWaited || places.length > 1) && places.find((place) => this.#claims.keptOut(place));
+  #reserve(request: LockRequest, now: number): "granted" | "later" | Fault | QueueEntry {
+    const { places, hasWaited, requiredCount } = request;
+    if (requiredCount < places.length) return this.#reserveSome(request, now);
+    const outside = (hasWaited || places.length > 1) &&
+      places.find((place) => this.#claims.isBlockedExternally(place));
     if (outside) return outside;
     let later = false;
     for (const place of places) {
       const { resource, mode } = place;
       const admission = this.#claims.admit(place, union(resource.claimedModes | MODE_BIT[mode]), now);
       if (typeof admission === "number") place.token = admission;
-      else if (admission === "later") place.asked = later = true;
+      else if (admission === "later") place.isClaimPending = later = true;
       else {
-        this.#giveBack(request, now);
+        this.#rollBack(request, now);
         return admission === "outside" ? place : admission;
       }
       resource.hold(place);
@@ -666,13 +672,19 @@ export class LockTable {
    * the request, or returns a blocked entry if too few are free. `chosen` lists the leading entries that are
    * already reserved.
    */
-  #reserveSome(request: LockRequest, now: number, chosen: Place[] = []): "granted" | "later" | Fault | Place {
-    const { enough, wanted: { waitMs } } = request;
+  #reserveSome(
+    request: LockRequest,
+    now: number,
+    chosen: QueueEntry[] = [],
+  ): "granted" | "later" | Fault | QueueEntry {
+    const { requiredCount, wanted: { waitMs } } = request;
     const places = request.places.slice(chosen.length);
-    let outside = places.find((place) => this.#claims.keptOut(place)) ?? request.place;
-    const free = places.filter((place) => place.resource.lets(place) && !this.#claims.keptOut(place));
+    let outside = places.find((place) => this.#claims.isBlockedExternally(place)) ?? request.place;
+    const free = places.filter((place) =>
+      place.resource.canGrant(place) && !this.#claims.isBlockedExternally(place)
+    );
     for (const [index, place] of free.entries()) {
-      if (chosen.length + free.length - index < enough) break;
+      if (chosen.length + free.length - index < requiredCount) break;
       const { resource, mode } = place;
       const admission = this.#claims.admit(place, union(resource.claimedModes | MODE_BIT[mode]), now);
       if (admission === "outside") {
@@ -681,17 +693,17 @@ export class LockTable {
         continue;
       }
       if (typeof admission === "object") {
-        this.#giveBack(request, now);
+        this.#rollBack(request, now);
         return admission;
       }
       if (typeof admission === "number") place.token = admission;
-      else place.asked = true;
+      else place.isClaimPending = true;
       resource.hold(place);
-      if (chosen.push(place) < enough) continue;
+      if (chosen.push(place) < requiredCount) continue;
       request.places = chosen;
-      return chosen.some(({ asked }) => asked) ? "later" : "granted";
+      return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
     }
-    this.#giveBack(request, now);
+    this.#rollBack(request, now);
     return outside;
   }
 
@@ -699,16 +711,16 @@ export class LockTable {
    * Rolls back a request's reservations and gives it fresh entries. Entries with a pending claim stay behind
    * as orphans.
    */
-  #giveBack(request: LockRequest, now: number): void {
+  #rollBack(request: LockRequest, now: number): void {
     request.places = request.places.map((place) => {
       const { resource } = place;
       if (!place.reserved) return place;
-      if (place.asked) place.orphan = true;
+      if (place.isClaimPending) place.orphan = true;
       else resource.drop(place);
       this.#claims.settle(resource.name, union(resource.claimedModes), now);
-      return new Place(request, resource, place.mode);
+      return new QueueEntry(request, resource, place.mode);
     });
-    if (request.places.length < request.wanted.names.length) request.places = this.#placesFor(request);
+    if (request.places.length < request.wanted.names.length) request.places = this.#entriesFor(request);
   }
 
   /** WAITING or ADMITTING → HELD. */
@@ -725,10 +737,10 @@ export class LockTable {
     }
     request.session.add(request);
     this.lockCount++;
-    this.startLife(request, now);
+    this.resetExpiry(request, now);
     this.changed(request);
-    this.#answers.granted(request, true);
-    if (request.wanted.yieldNotice) this.#tellOf([request]);
+    this.#responder.granted(request, true);
+    if (request.wanted.yieldNotice) this.#sendYieldNotices([request]);
   }
 
   /** → ADMITTING: the request keeps its reservations while its claims are pending. */
@@ -741,30 +753,34 @@ export class LockTable {
   }
 
   /** → WAITING: queues a request. `outside` is the entry blocked by another process, if any. */
-  #wait(request: LockRequest, outside: Place | undefined, now: number): void {
+  #wait(request: LockRequest, outside: QueueEntry | undefined, now: number): void {
     request.state = "waiting";
     request.session.add(request);
-    request.session.waits(request);
+    request.session.addWait(request);
     for (const place of request.places) place.resource.enqueue(place);
     if (request.dueMs !== Infinity && request.heapIndex === -1) this.#deadlines.add(request);
     if (outside) this.#claims.awaitOutside(outside.resource.name, outside.mode, now);
     this.changed(request);
     if (request.hasWaited) return;
     request.hasWaited = true;
-    this.#answers.happened("waiting", request);
-    for (const place of request.places) this.#askToYield(place, place.mode);
+    this.#responder.publish("waiting", request);
+    for (const place of request.places) this.#notifyBlockers(place, place.mode);
   }
 
   /** Sends yield notices to the holders that block `waiter` from getting `mode`. */
-  #askToYield(waiter: Place, mode: Mode): void {
-    for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#answers.yieldTo(holder, waiter);
+  #notifyBlockers(waiter: QueueEntry, mode: Mode): void {
+    for (const holder of holdersToYield(waiter.resource, mode, waiter)) {
+      this.#responder.notifyYield(holder, waiter);
+    }
   }
 
   /** Sends yield notices because another daemon is waiting for `name` in `mode`. NL means no waiter. */
-  awaited(name: string, mode: Mode, now: number): void {
+  notifyExternalWait(name: string, mode: Mode, now: number): void {
     const resource = this.resources.get(name);
     if (!resource) return;
-    for (const holder of holdersToYield(resource, mode)) this.#answers.yieldToOutside(holder, mode, now);
+    for (const holder of holdersToYield(resource, mode)) {
+      this.#responder.notifyExternalYield(holder, mode, now);
+    }
   }
 
   /**
@@ -776,18 +792,18 @@ export class LockTable {
     assert(state !== "ended", "a request ends only once");
     if (conversion) {
       const message = `Cannot convert "${conversion.resource.name}": lock ${request.id} is no longer held.`;
-      this.#answers.refused(session.id, conversion.id, { code: "NOT_HELD", message });
+      this.#responder.refused(session.id, conversion.id, { code: "NOT_HELD", message });
       this.#endConversion(conversion);
     }
     this.#forget(request);
     if (state === "waiting") {
       for (const place of places) place.resource.queue?.remove(place);
-      return session.waitedEnough(request);
+      return session.removeWait(request);
     }
     if (state === "held") this.lockCount--;
     for (const place of places) {
       if (place.valueOpen) this.#closeValue(place, how);
-      if (place.asked) place.orphan = true;
+      if (place.isClaimPending) place.orphan = true;
       else place.resource.drop(place);
     }
   }
@@ -800,37 +816,37 @@ export class LockTable {
   }
 
   /** Refuses a waiting request. */
-  #giveUp(request: LockRequest, refusal: Fault): void {
-    this.#answers.refused(request.session.id, request.id, refusal);
-    this.#answers.gaveUp(request);
+  #abortWait(request: LockRequest, refusal: Fault): void {
+    this.#responder.refused(request.session.id, request.id, refusal);
+    this.#responder.gaveUp(request);
     this.#end(request, "died");
   }
 
   /** Finalizes the value that the entry's holder has set. */
-  #closeValue(place: Place, how: "released" | "died"): void {
+  #closeValue(place: QueueEntry, how: "released" | "died"): void {
     place.valueOpen = false;
     this.#claims.closeValue(place.resource.name, how);
   }
 
   /** Restarts a held lock's expiry timer from `now`. */
-  protected startLife(request: LockRequest, now: number): void {
+  protected resetExpiry(request: LockRequest, now: number): void {
     this.#deadlines.remove(request);
-    request.startLife(now);
+    request.resetExpiry(now);
     if (request.endsMs !== Infinity) this.#deadlines.add(request);
   }
 
   /** Handles the deadline of a wait or of a lock. */
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
-      this.#answers.timeIsOver(due, due.waitMs);
-      this.#giveUpConversion(due);
-      this.#resettle(due.resource, now);
+      this.#responder.timedOut(due, due.waitMs);
+      this.#abortConversion(due);
+      this.#reevaluate(due.resource, now);
     } else if (due.state === "held") this.#expireLock(due, now);
     else {
-      this.#answers.timeIsOver(due, due.wanted.waitMs);
-      this.#answers.gaveUp(due);
+      this.#responder.timedOut(due, due.wanted.waitMs);
+      this.#responder.gaveUp(due);
       this.#end(due, "died");
-      for (const { resource } of due.places) this.#resettle(resource, now);
+      for (const { resource } of due.places) this.#reevaluate(resource, now);
     }
   }
 
@@ -845,18 +861,22 @@ export class LockTable {
       const expiresInMs = Math.max(0, Math.round(endsMs - now));
       return this.#emit({ type: "expiring", session: session.id, lock: id, expiresInMs });
     }
-    if (request.isKept) return this.release({ session: session.id, request: OWN_REQUEST, lock: id }, now);
+    if (request.isKept) {
+      return this.release({ session: session.id, request: INTERNAL_REQUEST_ID, lock: id }, now);
+    }
     this.#lose([request.place], now, endsMs === sinceMs + maxHoldMs ? "max-hold" : "expired");
   }
 
   /** Revokes the locks that own these entries, including their other names. */
-  #lose(places: readonly Place[], now: number, reason: LossReason, why?: string): void {
+  #lose(places: readonly QueueEntry[], now: number, reason: LossReason, why?: string): void {
     const lost = places.filter(({ request, orphan }) => request.state === "held" && !orphan);
     for (const place of lost) {
       this.#end(place.request, "died");
-      this.#answers.lost(place, reason, why);
+      this.#responder.lost(place, reason, why);
     }
-    for (const resource of resourcesOfAll(lost.map(({ request }) => request))) this.#resettle(resource, now);
+    for (const resource of resourcesOfAll(lost.map(({ request }) => request))) {
+      this.#reevaluate(resource, now);
+    }
   }
 
   // Promotion of waiters
@@ -866,7 +886,7 @@ export class LockTable {
    * modes still held. Cascades to any other names that this affects. The `blocked` modes are skipped until
    * the next {@link retry}.
    */
-  #resettle({ name }: Pick<Resource, "name">, now: number, refused = NOTHING, isOneOfMany = false): void {
+  #reevaluate({ name }: Pick<Resource, "name">, now: number, blocked = NONE_BLOCKED, isBulk = false): void {
     const resource = this.resources.get(name);
     // An asynchronous claim may complete after the name has gone out of use.
     if (!resource) return this.#claims.settle(name, "NL", now);
@@ -874,12 +894,12 @@ export class LockTable {
     // Set iteration also visits the resources that the loop adds.
     for (const each of touched) {
       touched.delete(each);
-      const passed = each === resource ? refused : NOTHING;
+      const passed = each === resource ? blocked : NONE_BLOCKED;
       if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
-      if (each.queue?.size && !isSearchedInVain(each)) {
+      if (each.queue?.size && !canSkipSearch(each)) {
         this.#promoteWaiters(each, { now, passed, touched });
       }
-      this.#claims.settle(each.name, union(each.claimedModes), now, isOneOfMany);
+      this.#claims.settle(each.name, union(each.claimedModes), now, isBulk);
       this.#dropIfEmpty(each);
     }
   }
@@ -887,43 +907,44 @@ export class LockTable {
   /** Grants the next waiters of a name. Names that must be processed again are added to `touched`. */
   #promoteWaiters(
     resource: Resource,
-    { now, passed, touched }: { now: number; passed: Refused; touched: Set<Resource> },
+    { now, passed, touched }: { now: number; passed: Blocked; touched: Set<Resource> },
   ): void {
     let { modes } = passed;
     const tried = new Set([passed.request]);
-    const isKeptOut = (place: Place) => place.request.places.length > 1 && this.#claims.keptOut(place);
-    const isFree = (place: Place) =>
-      (place.resource === resource || place.resource.lets(place)) && !isKeptOut(place);
+    const isBlockedExternally = (place: QueueEntry) =>
+      place.request.places.length > 1 && this.#claims.isBlockedExternally(place);
+    const isFree = (place: QueueEntry) =>
+      (place.resource === resource || place.resource.canGrant(place)) && !isBlockedExternally(place);
     // An any-of request that is externally blocked here is still found through its other names' queues.
-    const ready = (place: Place) =>
+    const ready = (place: QueueEntry) =>
       !tried.has(place.request) && isFree(place) && hasEnough(place.request, isFree);
-    const touchOthers = (places: readonly Place[]) => {
+    const touchOthers = (places: readonly QueueEntry[]) => {
       // Deleting and re-adding moves each resource to the end of the work list.
       for (const { resource: other } of places) {
         touched.delete(other);
         if (other !== resource) touched.add(other);
       }
     };
-    const promote = (head: Place) => {
+    const promote = (head: QueueEntry) => {
       const { request } = head;
       const { places } = request;
       for (const place of places) place.resource.queue?.remove(place);
       const outcome = this.#reserve(request, now);
-      if (outcome instanceof Place) {
+      if (outcome instanceof QueueEntry) {
         for (const place of request.places) place.resource.enqueue(place);
         tried.add(request);
         this.#claims.awaitOutside(outcome.resource.name, outcome.mode, now);
-        const needsAll = request.enough === places.length;
-        const isRefusedHere = outcome.resource === resource && needsAll && isKeptOut(outcome);
+        const needsAll = request.requiredCount === places.length;
+        const isRefusedHere = outcome.resource === resource && needsAll && isBlockedExternally(outcome);
         if (request.places.length === 1 || isRefusedHere) modes |= MODE_BIT[head.mode];
         return;
       }
-      request.session.waitedEnough(request);
+      request.session.removeWait(request);
       if (outcome === "granted") this.#grant(request, now);
       else if (outcome === "later") this.#awaitClaims(request, now);
       else {
-        this.#answers.refused(request.session.id, request.id, outcome);
-        this.#answers.gaveUp(request);
+        this.#responder.refused(request.session.id, request.id, outcome);
+        this.#responder.gaveUp(request);
         this.#forget(request);
       }
       // Leaving the queues of names that it did not take may have unblocked the waiters behind this request.
@@ -933,7 +954,7 @@ export class LockTable {
     let found: number;
     do {
       found = 0;
-      for (const head of resource.queue?.free(() => resource.modesAhead, () => modes, ready) ?? []) {
+      for (const head of resource.queue?.grantable(() => resource.modesAhead, () => modes, ready) ?? []) {
         promote(head);
         found++;
       }
@@ -942,68 +963,70 @@ export class LockTable {
   }
 
   /** Handles the result of an entry's asynchronous claim. */
-  #placeAdmitted(place: Place, answer: Exclude<Admission, "later">, now: number): void {
-    assert(place.asked, "an admitted entry has a pending claim");
+  #entryAdmitted(place: QueueEntry, result: Exclude<Admission, "later">, now: number): void {
+    assert(place.isClaimPending, "an admitted entry has a pending claim");
     const { request, resource } = place;
-    place.asked = false;
+    place.isClaimPending = false;
     if (place.orphan) resource.drop(place);
-    else if (typeof answer !== "number") {
+    else if (typeof result !== "number") {
       resource.drop(place);
-      const mayChoose = answer === "outside" && request.wanted.take !== undefined;
-      return mayChoose ? this.#chooseAnother(place, now) : this.#setBack(place, answer, now);
+      const mayChoose = result === "outside" && request.wanted.take !== undefined;
+      return mayChoose ? this.#chooseAnother(place, now) : this.#claimFailed(place, result, now);
     } else {
-      place.token = answer;
-      if (!request.places.some(({ asked }) => asked)) this.#grant(request, now);
+      place.token = result;
+      if (!request.places.some(({ isClaimPending }) => isClaimPending)) this.#grant(request, now);
     }
-    this.#resettle(resource, now);
+    this.#reevaluate(resource, now);
   }
 
   /**
    * Replaces an externally blocked name of an ADMITTING any-of request with the next candidate. The search
    * continues where it stopped, because restarting from the first name might never reach the last.
    */
-  #chooseAnother(blocked: Place, now: number): void {
+  #chooseAnother(blocked: QueueEntry, now: number): void {
     const { request, resource, mode } = blocked;
-    const all = this.#placesFor(request);
+    const all = this.#entriesFor(request);
     const rest = all.slice(all.findIndex((place) => place.resource === request.places.at(-1)?.resource) + 1);
     const chosen = request.places.filter((place) => place !== blocked);
     request.places = [...chosen, ...rest];
     const outcome = rest.length > 0 ? this.#reserveSome(request, now, chosen) : blocked;
     if (typeof outcome === "object") {
-      return this.#setBack(blocked, outcome instanceof Place ? "outside" : outcome, now);
+      return this.#claimFailed(blocked, outcome instanceof QueueEntry ? "outside" : outcome, now);
     }
     if (outcome === "granted") this.#grant(request, now);
     const waits = request.wanted.waitMs > 0;
     if (waits) this.#claims.awaitOutside(resource.name, mode, now);
     if (resource.queue) resource.queue.isSearched = false;
-    this.#resettle(resource, now, { modes: waits ? MODE_BIT[mode] : 0 });
+    this.#reevaluate(resource, now, { modes: waits ? MODE_BIT[mode] : 0 });
     for (const place of all) this.#dropIfEmpty(place.resource);
   }
 
   /** Rolls back an ADMITTING request after one of its claims failed, then requeues or refuses it. */
-  #setBack(place: Place, answer: "outside" | Fault, now: number): void {
+  #claimFailed(place: QueueEntry, result: "outside" | Fault, now: number): void {
     const { request } = place;
-    const waits = answer === "outside" && request.wanted.waitMs > 0;
-    this.#giveBack(request, now);
+    const waits = result === "outside" && request.wanted.waitMs > 0;
+    this.#rollBack(request, now);
     // An any-of request is not marked as tried, so that it can try its other names immediately.
-    const tried = request.enough === request.places.length ? request : undefined;
+    const tried = request.requiredCount === request.places.length ? request : undefined;
     request.state = "waiting";
     if (waits) {
       this.#wait(request, place, now);
       // Conversions that were waiting for this request are now ahead of it, which may create a cycle.
       for (const { resource, mode } of request.places) {
-        for (const conversion of [...resource.conversionsIn(CONFLICTS[mode])]) this.#closesCircle(conversion);
+        for (const conversion of [...resource.conversionsIn(CONFLICTS[mode])]) {
+          this.#refuseIfDeadlocked(conversion);
+        }
       }
     } else {
-      if (answer === "outside") this.#answers.blocked(request, "BUSY");
-      else this.#answers.refused(request.session.id, request.id, answer);
-      this.#answers.gaveUp(request);
+      if (result === "outside") this.#responder.blocked(request, "BUSY");
+      else this.#responder.refused(request.session.id, request.id, result);
+      this.#responder.gaveUp(request);
       this.#forget(request);
     }
     for (const { resource } of request.places) {
       const modes = waits && resource === place.resource ? MODE_BIT[place.mode] : 0;
       if (resource.queue) resource.queue.isSearched = false;
-      this.#resettle(resource, now, { modes, request: tried });
+      this.#reevaluate(resource, now, { modes, request: tried });
     }
   }
 
@@ -1012,27 +1035,27 @@ export class LockTable {
   /** Converts to a stronger mode, queues the conversion, or refuses it. */
   #convertUp(conversion: Conversion, now: number): void {
     const { resource, request: { session }, id, waitMs } = conversion;
-    const isFree = resource.letsConvert(conversion);
-    if (!isFree && waitMs === 0) return this.#answers.blocked(conversion, "BUSY");
+    const isFree = resource.canConvert(conversion);
+    if (!isFree && waitMs === 0) return this.#responder.blocked(conversion, "BUSY");
     const subject = `Cannot convert "${resource.name}"`;
     const refusal = refuseWaits(session, { subject, limits: this.#limits });
-    if (!isFree && refusal) return this.#answers.refused(session.id, id, refusal);
+    if (!isFree && refusal) return this.#responder.refused(session.id, id, refusal);
     conversion.request.conversion = conversion;
     session.conversions.set(id, conversion);
-    session.waits(conversion);
+    session.addWait(conversion);
     resource.addConversion(conversion);
     // Even an unblocked conversion jumps ahead of the queue, which can create a cycle through another request
     // of the same owner.
-    if (this.#closesCircle(conversion)) return;
+    if (this.#refuseIfDeadlocked(conversion)) return;
     if (!isFree) {
       if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
       this.#conversionWaits(conversion);
-      return this.#askToYield(conversion.place, conversion.mode);
+      return this.#notifyBlockers(conversion.place, conversion.mode);
     }
     const admission = this.#admit(conversion, now);
     const mayWait = admission !== "outside" || waitMs === 0 || !refusal;
     this.#decideConversion(conversion, mayWait ? admission : refusal, now);
-    if (conversion.state === "ended") this.#resettle(resource, now);
+    if (conversion.state === "ended") this.#reevaluate(resource, now);
   }
 
   #admit(conversion: Conversion, now: number): Admission {
@@ -1050,28 +1073,28 @@ export class LockTable {
         this.#claims.awaitOutside(resource.name, mode, now);
       } else {
         resource.setState(conversion, "admitting");
-        request.session.waitedEnough(conversion);
+        request.session.removeWait(conversion);
         if (waitMs === 0) conversion.dueMs = now + TRY_ADMISSION_MS;
       }
       if (conversion.heapIndex === -1 && conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
       return;
     }
     if (typeof admission === "number") this.#endConversion(conversion);
-    else this.#giveUpConversion(conversion);
-    if (admission === "outside") return this.#answers.blocked(conversion, "BUSY");
-    if (typeof admission === "object") return this.#answers.refused(request.session.id, id, admission);
+    else this.#abortConversion(conversion);
+    if (admission === "outside") return this.#responder.blocked(conversion, "BUSY");
+    if (typeof admission === "object") return this.#responder.refused(request.session.id, id, admission);
     resource.change(place, mode);
     place.token = resource.newestToken(admission);
     place.value = this.#claims.value(resource.name);
     this.changed(request);
-    this.#answers.converted(id, place);
-    this.#answers.happened("converted", request);
-    if (request.wanted.yieldNotice) this.#tellOf([request]);
+    this.#responder.converted(id, place);
+    this.#responder.publish("converted", request);
+    if (request.wanted.yieldNotice) this.#sendYieldNotices([request]);
   }
 
   /** Grants the conversions that are no longer blocked, skipping those to the `blocked` modes. */
-  #promoteConversions(resource: Resource, now: number, refused: number): void {
-    let passed = refused;
+  #promoteConversions(resource: Resource, now: number, blocked: number): void {
+    let passed = blocked;
     for (;;) {
       const conversion = resource.nextConversion(passed);
       if (!conversion) return;
@@ -1082,44 +1105,44 @@ export class LockTable {
   }
 
   /** Handles the result of a conversion's asynchronous claim. */
-  #conversionAdmitted(conversion: Conversion, answer: Exclude<Admission, "later">, now: number): void {
+  #conversionAdmitted(conversion: Conversion, result: Exclude<Admission, "later">, now: number): void {
     const { state, mode, resource, request: { session } } = conversion;
     if (state === "admitting") {
       resource.setState(conversion, "waiting");
-      session.waits(conversion);
-      this.#decideConversion(conversion, answer, now);
+      session.addWait(conversion);
+      this.#decideConversion(conversion, result, now);
     }
     // Skip the mode only if the conversion is still waiting. If it was refused (`wait: 0`), no retry is
     // scheduled, so the conversions behind it must be tried now.
     const modes = conversion.state === "waiting" ? MODE_BIT[mode] : 0;
-    this.#resettle(resource, now, { modes });
+    this.#reevaluate(resource, now, { modes });
   }
 
   /** Refuses the conversion and returns true if it would deadlock. */
-  #closesCircle(conversion: Conversion): boolean {
+  #refuseIfDeadlocked(conversion: Conversion): boolean {
     const cycle = findCycle(conversion);
     if (!cycle) return false;
-    this.#answers.deadlocked(conversion, cycle);
-    this.#giveUpConversion(conversion);
+    this.#responder.deadlocked(conversion, cycle);
+    this.#abortConversion(conversion);
     return true;
   }
 
   /** Publishes the conversion's `waiting` event, at most once. */
   #conversionWaits(conversion: Conversion): void {
-    if (!conversion.hasWaited) this.#answers.happened("waiting", conversion.request);
+    if (!conversion.hasWaited) this.#responder.publish("waiting", conversion.request);
     conversion.hasWaited = true;
   }
 
   /** Removes an unsuccessful conversion and notifies watches. The lock stays held. */
-  #giveUpConversion(conversion: Conversion): void {
+  #abortConversion(conversion: Conversion): void {
     this.#endConversion(conversion);
-    if (conversion.hasWaited) this.#answers.happened("gave-up", conversion.request);
+    if (conversion.hasWaited) this.#responder.publish("gave-up", conversion.request);
   }
 
   /** Unlinks a conversion without changing the lock's mode. */
   #endConversion(conversion: Conversion): void {
     const { request, resource } = conversion;
-    if (conversion.state === "waiting") request.session.waitedEnough(conversion);
+    if (conversion.state === "waiting") request.session.removeWait(conversion);
     resource.setState(conversion, "ended");
     request.conversion = undefined;
     request.session.conversions.delete(conversion.id);
@@ -1129,7 +1152,7 @@ export class LockTable {
 }
 
 /** Explains why a break failed for a name that has no local holder. */
-function outsideText(holder: Party | undefined): string {
+function describeExternalHolder(holder: Party | undefined): string {
   if (!holder) return "it is not held on this server";
   const { client, session, daemon = "another server", keptUntil } = holder;
   const who = clientText(client, `session ${session}`);
@@ -1145,14 +1168,14 @@ function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
  * Whether a long queue can be skipped because no blocker has left since the last search. Without this check,
  * every path lock would scan all the waiters under each of its ancestors.
  */
-function isSearchedInVain({ queue, conversions }: Resource): boolean {
-  return !!queue?.isSearched && queue.severalSize >= LONG_QUEUE && conversions.size === 0;
+function canSkipSearch({ queue, conversions }: Resource): boolean {
+  return !!queue?.isSearched && queue.multiNameCount >= LONG_QUEUE && conversions.size === 0;
 }
 
 /** Whether enough of a request's entries are free to grant it. */
-function hasEnough(request: LockRequest, isFree: (place: Place) => boolean): boolean {
-  const { places, enough } = request;
-  if (enough < places.length) return places.filter(isFree).length >= enough;
+function hasEnough(request: LockRequest, isFree: (place: QueueEntry) => boolean): boolean {
+  const { places, requiredCount } = request;
+  if (requiredCount < places.length) return places.filter(isFree).length >= requiredCount;
   // Fast path: the entry that was blocked last time usually still is.
   const last = places[request.blockedAt];
   if (last && !isFree(last)) return false;

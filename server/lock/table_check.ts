@@ -6,7 +6,7 @@
  */
 import { assert } from "../runtime/assert.ts";
 import { blockersAt, blockersOf } from "./wait_graph.ts";
-import { LockRequest, type Place, type Resource, type SessionLocks, type Waiter } from "./request.ts";
+import { LockRequest, type QueueEntry, type Resource, type SessionLocks, type Waiter } from "./request.ts";
 import { compatible, MODE_BIT } from "./mode.ts";
 import type { LockTable } from "./table.ts";
 
@@ -16,19 +16,19 @@ import type { LockTable } from "./table.ts";
  */
 export function checkInvariants(
   table: LockTable,
-  waitsOutside: (name: string) => boolean = () => false,
+  isHeldExternally: (name: string) => boolean = () => false,
 ): void {
   let places = 0;
-  let dated = 0;
+  let deadlines = 0;
   let locks = 0;
   for (const session of table.sessions.values()) {
-    checkSession(session, waitsOutside);
+    checkSession(session, isHeldExternally);
     for (const request of session.requests.values()) {
       places += request.places.length;
       if (request.state === "held") locks++;
     }
     const waiters = [...session.requests.values(), ...session.conversions.values()];
-    dated += waiters.filter(({ heapIndex }) => heapIndex !== -1).length;
+    deadlines += waiters.filter(({ heapIndex }) => heapIndex !== -1).length;
   }
   for (const [name, resource] of table.resources) {
     assert(resource.name === name, "resources are keyed by name");
@@ -39,11 +39,11 @@ export function checkInvariants(
     places === 0,
     "resources and sessions have the same number of entries",
   );
-  assert(table.deadlineCount === dated, "every deadline belongs to an active request or conversion");
+  assert(table.deadlineCount === deadlines, "every deadline belongs to an active request or conversion");
   assert(table.lockCount === locks, "lockCount equals the number of held locks");
 }
 
-function checkSession(session: SessionLocks, waitsOutside: (name: string) => boolean): void {
+function checkSession(session: SessionLocks, isHeldExternally: (name: string) => boolean): void {
   let [waiting, names] = [0, 0];
   for (const [id, request] of session.requests) {
     assert(request.id === id && request.session === session, "requests are keyed by session and id");
@@ -59,7 +59,7 @@ function checkSession(session: SessionLocks, waitsOutside: (name: string) => boo
     } else checkDeadline(request);
     if (request.state !== "waiting") continue;
     waiting += request.wanted.names.length;
-    checkBlocked(request, request.places, waitsOutside);
+    checkBlocked(request, request.places, isHeldExternally);
   }
   for (const [id, conversion] of session.conversions) {
     const { request, place, state } = conversion;
@@ -72,7 +72,7 @@ function checkSession(session: SessionLocks, waitsOutside: (name: string) => boo
     checkDeadline(conversion);
     if (state !== "waiting") continue;
     waiting++;
-    checkBlocked(conversion, [place], waitsOutside);
+    checkBlocked(conversion, [place], isHeldExternally);
   }
   assert(names === session.names, "the session's name count matches its requests");
   checkOwners(session);
@@ -102,13 +102,13 @@ function checkDeadline({ dueMs, heapIndex }: Waiter): void {
 /** Checks that no wake-up was lost: every waiter is blocked by others. */
 function checkBlocked(
   waiter: Waiter,
-  places: readonly Place[],
-  waitsOutside: (name: string) => boolean,
+  places: readonly QueueEntry[],
+  isHeldExternally: (name: string) => boolean,
 ): void {
   const resources = places.map(({ resource }) => resource);
-  if (resources.some(({ name }) => waitsOutside(name))) return;
+  if (resources.some(({ name }) => isHeldExternally(name))) return;
   const orphans = resources.some(({ held }) => [...held].some(({ orphan }) => orphan));
-  const enough = waiter instanceof LockRequest ? waiter.enough : 1;
+  const enough = waiter instanceof LockRequest ? waiter.requiredCount : 1;
   const blocked = orphans ||
     (enough === places.length
       ? !blockersOf(waiter).next().done
@@ -121,18 +121,18 @@ function checkHeld(resource: Resource): number {
   const held = [...resource.held];
   assert(held.length === resource.held.size, "the holder list's size matches its entries");
   let modes = 0;
-  held.forEach((one, index) => {
-    modes |= MODE_BIT[one.mode];
-    assert(one.resource === resource, "an entry is listed on its own resource");
+  held.forEach((entry, index) => {
+    modes |= MODE_BIT[entry.mode];
+    assert(entry.resource === resource, "an entry is listed on its own resource");
     assert(
-      one.orphan || ["held", "admitting"].includes(one.request.state),
+      entry.orphan || ["held", "admitting"].includes(entry.request.state),
       "the holder list contains only held, admitting and orphaned entries",
     );
-    assert(!one.orphan || one.asked, "an orphan has a pending claim");
+    assert(!entry.orphan || entry.isClaimPending, "an orphan has a pending claim");
     for (const other of held.slice(index + 1)) {
       assert(
-        compatible(one.mode, other.mode),
-        `${resource.name} is not held in ${one.mode} and ${other.mode} at once`,
+        compatible(entry.mode, other.mode),
+        `${resource.name} is not held in ${entry.mode} and ${other.mode} at once`,
       );
     }
   });

@@ -18,34 +18,34 @@ import { anyConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
 import {
   Conversion,
   type LockRequest,
-  type Place,
-  placesOf,
+  type QueueEntry,
   requestOf,
   type Resource,
+  waitEntriesOf,
   type Waiter,
 } from "./request.ts";
 
 /** One step of a cycle: `waiter` waits for `blocker`, which belongs to the next step's waiter. */
 export interface CycleStep {
   readonly waiter: Waiter;
-  readonly blocker: Place;
+  readonly blocker: QueueEntry;
 }
 
-/** A cycle, or "too long" if the search was abandoned after {@link SEARCHED_MAX} steps. */
+/** A cycle, or "too long" if the search was abandoned after {@link SEARCH_STEPS_MAX} steps. */
 export type Cycle = readonly CycleStep[] | "too long";
 
 /** Bounds a search so that it cannot stall the daemon. A lock costs one step, and a wait costs three. */
-export const SEARCHED_MAX = 20_000;
+export const SEARCH_STEPS_MAX = 20_000;
 /** The lower limit for a restored wait that can only be in a cycle because of its queue position. */
-const SEARCHED_AGAIN_MAX = 1_000;
+const RESTORED_SEARCH_STEPS_MAX = 1_000;
 
 type Actor = LockRequest | string;
 
 interface Search {
   /** The step limit. */
-  readonly most?: number;
+  readonly stepsMax?: number;
   /** Selects waits to ignore because they are about to end. */
-  readonly isOver?: ((waiter: Waiter) => boolean) | undefined;
+  readonly isEnding?: ((waiter: Waiter) => boolean) | undefined;
 }
 
 /**
@@ -54,15 +54,20 @@ interface Search {
  * acquire holds nothing, so it never deadlocks. A conversion holds its lock, so it can deadlock even without
  * an owner.
  */
-export function findCycle(newcomer: Waiter, { most = SEARCHED_MAX, isOver }: Search = {}): Cycle | undefined {
+export function findCycle(
+  newcomer: Waiter,
+  { stepsMax = SEARCH_STEPS_MAX, isEnding }: Search = {},
+): Cycle | undefined {
   const { session, wanted: { owner = "" } } = requestOf(newcomer);
-  if (hasChoice(newcomer)) return undefined;
-  if (most < SEARCHED_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > most) return "too long";
+  if (isAnyOf(newcomer)) return undefined;
+  if (stepsMax < SEARCH_STEPS_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > stepsMax) {
+    return "too long";
+  }
   if (!canBeWaitedFor(newcomer)) return undefined;
   // Nobody waits behind a new request. A conversion passes others, so any wait of its actor may lead back.
   const waits = new Set([newcomer, ...newcomer instanceof Conversion ? waitsOf(newcomer.request) : []]);
-  const frontier = [...waits].filter((each) => !hasChoice(each) && !isOver?.(each));
-  return searchFrom(frontier, actorOf(requestOf(newcomer)), { most, isOver });
+  const frontier = [...waits].filter((each) => !isAnyOf(each) && !isEnding?.(each));
+  return searchFrom(frontier, actorOf(requestOf(newcomer)), { stepsMax, isEnding });
 }
 
 /**
@@ -72,12 +77,12 @@ export function findCycle(newcomer: Waiter, { most = SEARCHED_MAX, isOver }: Sea
 export function findCycleThrough(request: LockRequest): Cycle | undefined {
   const { places, wanted: { owner } } = request;
   // A single-name wait adds no dependency for later waiters in the same mode, who share all its blockers.
-  const isInTheWay = (place: Place) =>
-    isWanted(place) && (places.length > 1 || place.resource.queue?.modes !== MODE_BIT[place.mode]);
-  if (owner === undefined || hasChoice(request)) return undefined;
+  const blocksOthers = (place: QueueEntry) =>
+    isContended(place) && (places.length > 1 || place.resource.queue?.modes !== MODE_BIT[place.mode]);
+  if (owner === undefined || isAnyOf(request)) return undefined;
   if (canBeWaitedFor(request)) return searchFrom([request], actorOf(request));
-  if (!places.some(isInTheWay)) return undefined;
-  const cycle = searchFrom([request], actorOf(request), { most: SEARCHED_AGAIN_MAX });
+  if (!places.some(blocksOthers)) return undefined;
+  const cycle = searchFrom([request], actorOf(request), { stepsMax: RESTORED_SEARCH_STEPS_MAX });
   return cycle === "too long" ? undefined : cycle;
 }
 
@@ -85,23 +90,23 @@ export function findCycleThrough(request: LockRequest): Cycle | undefined {
 function searchFrom(
   frontier: Waiter[],
   goal: Actor,
-  { most = SEARCHED_MAX, isOver }: Search = {},
+  { stepsMax = SEARCH_STEPS_MAX, isEnding }: Search = {},
 ): Cycle | undefined {
   const seen = new Set<Actor>();
-  const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: Place }>();
+  const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>();
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
-    if (walk.count + frontier.length > most) return "too long";
+    if (walk.count + frontier.length > stepsMax) return "too long";
     for (const blocker of walk.of(waiter)) {
-      if (walk.count + frontier.length > most) return "too long";
+      if (walk.count + frontier.length > stepsMax) return "too long";
       const actor = actorOf(blocker.request);
       if (actor === goal) return trace({ waiter, blocker }, steps);
       if (seen.has(actor)) continue;
       seen.add(actor);
       for (const next of waitsOf(blocker.request)) {
-        if (hasChoice(next) || isOver?.(next)) continue;
+        if (isAnyOf(next) || isEnding?.(next)) continue;
         steps.set(next, { from: waiter, blocker });
-        if (frontier.push(next) > most) return "too long";
+        if (frontier.push(next) > stepsMax) return "too long";
       }
     }
   }
@@ -109,8 +114,8 @@ function searchFrom(
 }
 
 /** Whether this is an any-of request, for which a cycle through one name need not be a deadlock. */
-function hasChoice(waiter: Waiter): boolean {
-  return !(waiter instanceof Conversion) && waiter.enough < waiter.places.length;
+function isAnyOf(waiter: Waiter): boolean {
+  return !(waiter instanceof Conversion) && waiter.requiredCount < waiter.places.length;
 }
 
 /**
@@ -120,27 +125,27 @@ function hasChoice(waiter: Waiter): boolean {
  */
 function canBeWaitedFor(newcomer: Waiter): boolean {
   const { session, wanted: { owner } } = requestOf(newcomer);
-  const wantedNow = placesOf(newcomer);
-  if (newcomer instanceof Conversion && isConversionWanted(newcomer)) return true;
+  const requested = waitEntriesOf(newcomer);
+  if (newcomer instanceof Conversion && isConversionContended(newcomer)) return true;
   for (const { places } of (owner === undefined ? undefined : session.requestsOfOwner.get(owner)) ?? []) {
     for (const place of places) {
       if (place.request === newcomer || (newcomer instanceof Conversion && place === newcomer.place)) {
         continue;
       }
-      if (isWanted(place) || wantedNow.some(({ resource }) => resource === place.resource)) return true;
+      if (isContended(place) || requested.some(({ resource }) => resource === place.resource)) return true;
     }
   }
   return false;
 }
 
 /** Whether any waiter is blocked by the old or new mode of this conversion, the newest on its resource. */
-function isConversionWanted({ resource, place, mode }: Conversion): boolean {
+function isConversionContended({ resource, place, mode }: Conversion): boolean {
   const waiting = resource.queue?.modes ?? 0;
   if (anyConflict(MODE_BIT[place.mode] | MODE_BIT[mode], waiting)) return true;
   return resource.conversions.size > 1 && anyConflict(MODE_BIT[place.mode], resource.convertingModes);
 }
 
-function isWanted({ resource, mode, request: { conversion, state } }: Place): boolean {
+function isContended({ resource, mode, request: { conversion, state } }: QueueEntry): boolean {
   // A sole waiter blocks nobody, although its own mode appears in the queue's modes.
   if (state === "waiting" && resource.queue?.size === 1) return false;
   const modes = MODE_BIT[mode] | (conversion ? MODE_BIT[conversion.mode] : 0);
@@ -163,22 +168,22 @@ export function waitsOf(request: LockRequest): Iterable<Waiter> {
 
 function trace(
   last: CycleStep,
-  steps: Map<Waiter, { readonly from: Waiter; readonly blocker: Place }>,
+  steps: Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>,
 ): CycleStep[] {
-  const circle = [last];
+  const cycle = [last];
   for (let step = steps.get(last.waiter); step; step = steps.get(step.from)) {
-    circle.unshift({ waiter: step.from, blocker: step.blocker });
+    cycle.unshift({ waiter: step.from, blocker: step.blocker });
   }
-  return circle;
+  return cycle;
 }
 
 /**
  * Yields the entries that block a queued or new request: first the conflicting holders of all its names, then
  * the earlier waiters.
  */
-export function* blockersOf(waiter: Waiter): Generator<Place> {
+export function* blockersOf(waiter: Waiter): Generator<QueueEntry> {
   if (waiter instanceof Conversion) return yield* blockersOfConversion(waiter);
-  const others: Iterable<Place>[] = [];
+  const others: Iterable<QueueEntry>[] = [];
   for (const place of waiter.places) {
     let holders = 0;
     for (const blocker of blockersAt(place)) {
@@ -194,7 +199,7 @@ export function* blockersOf(waiter: Waiter): Generator<Place> {
 }
 
 /** Yields the entries that block a request on one name. */
-export function* blockersAt({ resource, mode, request }: Place): Generator<Place> {
+export function* blockersAt({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
   yield* conflictingHolders(resource, mode, request);
   for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
   if (!resource.queue || !anyConflict(MODE_BIT[mode], resource.queue.modes)) return;
@@ -204,7 +209,7 @@ export function* blockersAt({ resource, mode, request }: Place): Generator<Place
   }
 }
 
-function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<Place> {
+function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<QueueEntry> {
   yield* conflictingHolders(place.resource, mode, place.request);
   for (const earlier of place.resource.conversionsIn(CONFLICTS[mode], arrival)) yield earlier.place;
 }
@@ -213,12 +218,12 @@ function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<
 function* conflictingHolders(
   resource: Resource,
   mode: Mode,
-  but?: LockRequest,
-): Generator<Place> {
+  excluded?: LockRequest,
+): Generator<QueueEntry> {
   if ((CONFLICTS[mode] & resource.heldModes) === 0) return;
-  const admitting: Place[] = [];
+  const admitting: QueueEntry[] = [];
   for (const place of resource.holdersIn(CONFLICTS[mode])) {
-    if (place.orphan || place.request === but) continue;
+    if (place.orphan || place.request === excluded) continue;
     if (place.request.state === "held") yield place;
     else admitting.push(place);
   }
@@ -228,10 +233,10 @@ function* conflictingHolders(
 /** The state of a walk for one mode of one name. */
 interface Walk {
   /** The conflicting conversions or waiters that were not visited yet. */
-  readonly rest: Iterator<Conversion | Place>;
-  next: Conversion | Place | undefined;
+  readonly rest: Iterator<Conversion | QueueEntry>;
+  next: Conversion | QueueEntry | undefined;
   /** The first visited conversion's own lock, which was skipped then but may block later conversions. */
-  own: Place | undefined;
+  own: QueueEntry | undefined;
 }
 
 /**
@@ -246,12 +251,12 @@ class BlockerWalk {
   count = 0;
 
   /** Yields a waiter's blockers, except those already yielded for the same name and mode. */
-  *of(waiter: Waiter): Generator<Place> {
+  *of(waiter: Waiter): Generator<QueueEntry> {
     if (waiter instanceof Conversion) yield* this.#ofConversion(waiter);
     else for (const place of waiter.places) yield* this.#ofPlace(place);
   }
 
-  *#ofPlace({ resource, mode, request }: Place): Generator<Place> {
+  *#ofPlace({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
     const walks = this.#requests.getOrInsertComputed(resource, () => new Map());
     const isFirst = !walks.has(mode);
     const walk = walks.getOrInsertComputed(mode, () => begin(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
@@ -264,7 +269,7 @@ class BlockerWalk {
     yield* this.#before(walk, request.arrival);
   }
 
-  *#ofConversion({ resource, mode, place, arrival }: Conversion): Generator<Place> {
+  *#ofConversion({ resource, mode, place, arrival }: Conversion): Generator<QueueEntry> {
     const walks = this.#conversions.getOrInsertComputed(resource, () => new Map());
     const isFirst = !walks.has(mode);
     const walk = walks.getOrInsertComputed(mode, () => begin(resource.conversionsIn(CONFLICTS[mode])));
@@ -280,7 +285,7 @@ class BlockerWalk {
   }
 
   /** Yields the unvisited entries that arrived before `arrival`. */
-  *#before(walk: Walk, arrival: number): Generator<Place> {
+  *#before(walk: Walk, arrival: number): Generator<QueueEntry> {
     for (;;) {
       const { next } = walk;
       if (!next || (next instanceof Conversion ? next : next.request).arrival >= arrival) return;
@@ -291,7 +296,7 @@ class BlockerWalk {
   }
 }
 
-function begin(all: Iterable<Conversion | Place>): Walk {
+function begin(all: Iterable<Conversion | QueueEntry>): Walk {
   const rest = all[Symbol.iterator]();
   return { rest, next: rest.next().value, own: undefined };
 }

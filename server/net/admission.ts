@@ -11,7 +11,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { type Limits, spareConnections } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
-import { Shares } from "../runtime/shares.ts";
+import { Quotas } from "../runtime/quotas.ts";
 
 /** A connection of any protocol. */
 export interface Evictable {
@@ -31,12 +31,12 @@ export class Admission {
   /** The account of each active connection: its access key's subject, or else its address. */
   readonly #active = new Map<Evictable, string>();
   readonly #activeByAddress = new Map<string, number>();
-  readonly #activeBySubject: Shares;
+  readonly #activeBySubject: Quotas;
 
   constructor(limits: ConnectionLimits, log: Log) {
     this.#limits = limits;
     this.#log = log;
-    this.#activeBySubject = new Shares("--connections-max", limits.connectionsMax);
+    this.#activeBySubject = new Quotas("--connections-max", limits.connectionsMax);
   }
 
   /** The number of idle and active connections. */

@@ -8,7 +8,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { CLOSE, type Conversation } from "../api/conversation.ts";
+import { CLOSE, type ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import type { Limits } from "../runtime/limits.ts";
@@ -18,7 +18,7 @@ import { Admission, type Evictable } from "./admission.ts";
 import { type Liveness, LivenessMonitor } from "./liveness.ts";
 
 export interface Connection extends Evictable {
-  readonly conversation: Conversation;
+  readonly handler: ProtocolHandler;
   readonly liveness: Liveness;
   /** Starts writing the frames that were buffered during the batch. */
   flush(): void;
@@ -87,11 +87,11 @@ export class Connections {
     this.#states.set(connection, "open");
     if (this.#shutdown) {
       this.counts.refused++;
-      return connection.conversation.fail(DRAINING, CLOSE.policy);
+      return connection.handler.fail(DRAINING, CLOSE.policy);
     }
     this.counts.taken++;
     this.#monitor.add(connection.liveness, this.clock.now());
-    connection.conversation.begin?.();
+    connection.handler.onOpen?.();
   }
 
   /** Implements `Wire.admit`. */
@@ -112,7 +112,7 @@ export class Connections {
     this.#states.set(connection, "closing");
     this.admission.deactivate(connection);
     this.#monitor.remove(connection.liveness);
-    connection.conversation.ended();
+    connection.handler.onClose();
   }
 
   /** Forgets a connection whose socket is closed. */

@@ -14,7 +14,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Fault } from "../../client/protocol/codes.ts";
-import { CLOSE, type CloseCode, type Conversation, type Wire } from "../api/conversation.ts";
+import { type Channel, CLOSE, type CloseCode, type ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
 import { CLOSE_TIMEOUT_MS, isDisconnect, LINGER_MS } from "./socket.ts";
@@ -25,8 +25,8 @@ import { CLOSE_TIMEOUT_MS, isDisconnect, LINGER_MS } from "./socket.ts";
  */
 const SLOW_READER_FACTOR = 16;
 
-export abstract class FramedConnection implements Connection, Wire {
-  abstract readonly conversation: Conversation;
+export abstract class FramedConnection implements Connection, Channel {
+  abstract readonly handler: ProtocolHandler;
   abstract readonly transport: "tcp" | "websocket";
   readonly liveness = new Liveness(this);
   /** The size of the outbox, counting one byte per character. */
@@ -65,7 +65,7 @@ export abstract class FramedConnection implements Connection, Wire {
     try {
       await this.#readLoop();
       // A half-closed TCP peer can still read responses.
-      if (this.transport === "tcp") await this.conversation.lastAnswers?.();
+      if (this.transport === "tcp") await this.handler.pendingResponses?.();
       await this.#rejection;
     } catch (error) {
       this.#logUnexpected(error);
@@ -143,8 +143,8 @@ export abstract class FramedConnection implements Connection, Wire {
         if (queued) await queued;
         if (this.#isOutboxFull) await this.#sending;
         // While a resume is pending we keep reading, so that a disconnect is noticed.
-        const { backlog, introduced } = this.conversation;
-        if (backlog && (introduced || next < frames.length)) await backlog;
+        const { backlog, isHandshakeDone } = this.handler;
+        if (backlog && (isHandshakeDone || next < frames.length)) await backlog;
         if (next === frames.length) break;
       }
     }
@@ -152,16 +152,16 @@ export abstract class FramedConnection implements Connection, Wire {
 
   /** Handles frames until backpressure or the work budget stops it. Returns the index of the next frame. */
   #dispatch(frames: readonly string[], first: number): number {
-    const { connections, conversation, inputFault } = this;
+    const { connections, handler, inputFault } = this;
     let next = first;
-    while (next < frames.length && this.isOpen && !this.#isOutboxFull && !conversation.backlog) {
+    while (next < frames.length && this.isOpen && !this.#isOutboxFull && !handler.backlog) {
       if (next > first && !connections.scheduler.hasTime) break;
-      conversation.receive(frames[next++]!);
+      handler.receive(frames[next++]!);
     }
     if (next > first) connections.received(this);
     if (inputFault && next === frames.length && this.isOpen) {
       if (inputFault.code === "LIMIT") connections.counts.longFrames++;
-      conversation.fail(inputFault, inputFault.close);
+      handler.fail(inputFault, inputFault.close);
     }
     return next;
   }

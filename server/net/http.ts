@@ -14,16 +14,16 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
 import { errorAsFalse } from "../api/compat/double_dutch.ts";
-import type { Converse, Dialects } from "../api/conversation.ts";
-import { problemAnswer } from "../api/rest/problem.ts";
+import type { HandlerFactory, Protocols } from "../api/protocol_handler.ts";
+import { problemResponse } from "../api/rest/problem.ts";
 import {
-  type Answerer,
   HttpRequest,
-  type PageGuard,
-  PREFLIGHT_ANSWER,
+  type OriginGuard,
+  PREFLIGHT_RESPONSE,
   readBody,
+  type RequestHandler,
 } from "../api/rest/request.ts";
-import { type Answer, ResponseStream } from "../api/rest/response.ts";
+import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import type { Connections } from "./connections.ts";
 import { BACKLOG, type Listener } from "./listener.ts";
@@ -46,11 +46,11 @@ const EXEMPT_PATHS = /^\/(?:livez$|readyz$|metrics$|releaselock$|releaseLock\/|v
 export interface HttpServerOptions {
   readonly listener: Listener;
   readonly connections: Connections;
-  readonly dialects: Dialects;
+  readonly protocols: Protocols;
   readonly gate: Gate;
-  readonly pages: PageGuard;
+  readonly pages: OriginGuard;
   /** Handles every request that is not a WebSocket upgrade. Never rejects. */
-  readonly answer: Answerer;
+  readonly answer: RequestHandler;
   /** Named in the error for TCP clients that connect to the HTTP port. */
   readonly tcpPort: number | undefined;
 }
@@ -164,7 +164,7 @@ export class HttpServer {
     return result instanceof Response ? result : await this.#respond(request, result, relay);
   }
 
-  async #respond(request: HttpRequest, answer: Answer, relay: Relay): Promise<Response> {
+  async #respond(request: HttpRequest, answer: HttpResponse, relay: Relay): Promise<Response> {
     const { connections, pages } = this.#options;
     const { status, headers, body } = errorAsFalse(request.path, answer);
     if (status === 401) {
@@ -183,29 +183,29 @@ export class HttpServer {
   }
 
   /** Responds to invalid hosts, foreign web pages and CORS preflights. */
-  #screen({ method, headers, peer }: HttpRequest): Answer | undefined {
+  #screen({ method, headers, peer }: HttpRequest): HttpResponse | undefined {
     const { pages, connections } = this.#options;
     // The runtime builds the URL from this header, so these characters would change the path.
     if (/[/?#]/.test(headers.get("host") ?? "")) {
-      return problemAnswer({ code: "BAD_REQUEST", message: "The Host header is invalid." });
+      return problemResponse({ code: "BAD_REQUEST", message: "The Host header is invalid." });
     }
     const denial = pages.refusal(headers);
     if (denial) {
       // Browsers hide the response from the page, so the log is where a developer finds the reason.
       connections.log.warn("http.page_refused", { peer, reason: denial.message });
-      return problemAnswer(denial);
+      return problemResponse(denial);
     }
     const isPreflight = method === "OPTIONS" && headers.has("access-control-request-method");
-    return isPreflight && pages.corsHeaders(headers) ? PREFLIGHT_ANSWER : undefined;
+    return isPreflight && pages.corsHeaders(headers) ? PREFLIGHT_RESPONSE : undefined;
   }
 
   /** Runs a request through the fair queue, and cancels it if the client disconnects. */
-  async #execute(request: HttpRequest, relay: Relay): Promise<Answer> {
+  async #execute(request: HttpRequest, relay: Relay): Promise<HttpResponse> {
     const { connections } = this.#options;
     relay.setTimeout(Infinity);
     relay.onHangUp = () => request.abort();
     if (relay.hasHungUp) request.abort();
-    const answer = await new Promise<Answer>((resolve) => {
+    const answer = await new Promise<HttpResponse>((resolve) => {
       // Bound to the async context, so that queued work stays in the trace of its request.
       void connections.scheduler.run(AsyncLocalStorage.bind(() => resolve(this.#route(request, relay))));
     });
@@ -213,24 +213,24 @@ export class HttpServer {
     if (relay.hasHungUp) {
       // A half-closed client can still read, and must not see a grant that is being rolled back.
       relay.destroy();
-      request.onUnsent?.();
+      request.onUndelivered?.();
     }
     connections.batch(connections.commit);
     return answer;
   }
 
-  #route(request: HttpRequest, relay: Relay): Answer | Promise<Answer> {
+  #route(request: HttpRequest, relay: Relay): HttpResponse | Promise<HttpResponse> {
     const { connections: { admission }, answer } = this.#options;
     const { method, path } = request;
     if (WEBSOCKET_PATHS.has(path)) {
       const error = { code: "BAD_REQUEST", message: `${path} requires a WebSocket client.` } as const;
-      return problemAnswer(error, { status: 426, headers: { upgrade: "websocket" } });
+      return problemResponse(error, { status: 426, headers: { upgrade: "websocket" } });
     }
     if (method !== "UNLOCK" && !EXEMPT_PATHS.test(path)) {
       // A program may exit right after sending a release, but must not acquire a lock that way.
-      if (relay.hasHungUp) return problemAnswer({ code: "CANCELLED", message: "The client disconnected." });
+      if (relay.hasHungUp) return problemResponse({ code: "CANCELLED", message: "The client disconnected." });
       const refusal = admission.refusal(relay.peer);
-      if (refusal) return problemAnswer(refusal);
+      if (refusal) return problemResponse(refusal);
     }
     const answered = answer(request);
     // An unauthenticated request, or one above a limit, leaves its connection open to eviction.
@@ -238,26 +238,29 @@ export class HttpServer {
     return answered;
   }
 
-  #upgrade(incoming: Request, request: HttpRequest, relay: Relay): Answer | Response {
-    const { connections, dialects, gate } = this.#options;
-    const dialect = WEBSOCKET_PATHS.get(request.path);
-    if (!dialect) {
+  #upgrade(incoming: Request, request: HttpRequest, relay: Relay): HttpResponse | Response {
+    const { connections, protocols, gate } = this.#options;
+    const protocol = WEBSOCKET_PATHS.get(request.path);
+    if (!protocol) {
       const message = `No WebSocket endpoint at ${request.path}. Use ${
         [...WEBSOCKET_PATHS.keys()].join(" or ")
       }.`;
-      return problemAnswer({ code: "BAD_REQUEST", message }, { status: 404 });
+      return problemResponse({ code: "BAD_REQUEST", message }, { status: 404 });
     }
-    let converse: Converse = dialects.native;
-    if (dialect === "legacy") {
+    let createHandler: HandlerFactory = protocols.native;
+    if (protocol === "legacy") {
       const access = accessOf(request, gate, relay.peer);
-      if (!isAccess(access)) return problemAnswer(access);
-      converse = (wire) => dialects.legacy(wire, access);
+      if (!isAccess(access)) return problemResponse(access);
+      createHandler = (channel) => protocols.legacy(channel, access);
     }
     try {
-      return upgrade(incoming, { connections, relay, converse, acceptsGob: dialect === "legacy" });
+      return upgrade(incoming, { connections, relay, createHandler, acceptsGob: protocol === "legacy" });
     } catch (error) {
       if (!(error instanceof TypeError)) throw error;
-      return problemAnswer({ code: "BAD_REQUEST", message: `Invalid WebSocket handshake: ${error.message}` });
+      return problemResponse({
+        code: "BAD_REQUEST",
+        message: `Invalid WebSocket handshake: ${error.message}`,
+      });
     }
   }
 

@@ -17,7 +17,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
-import type { CloseCode, Conversation, Converse, Wire } from "../api/conversation.ts";
+import type { Channel, CloseCode, HandlerFactory, ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
 
@@ -25,32 +25,32 @@ import { Liveness } from "./liveness.ts";
 const BUSY_MS_MAX = 25;
 
 /** Connects a client in this process; `events` receives the daemon's frames. */
-export function joinInProcess(
+export function connectInProcess(
   connections: Connections,
-  converse: Converse,
+  createHandler: HandlerFactory,
   events: TransportEvents,
 ): Transport {
-  const connection = new InProcessConnection(connections, converse, events);
-  return { send: (text) => connection.ask(text), close: () => connection.leave() };
+  const connection = new InProcessConnection(connections, createHandler, events);
+  return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
-class InProcessConnection implements Connection, Wire {
+class InProcessConnection implements Connection, Channel {
   readonly liveness = new Liveness(this);
-  readonly conversation: Conversation;
+  readonly handler: ProtocolHandler;
   readonly transport = "in-process";
   readonly peer = "this process";
   readonly #connections: Connections;
   readonly #events: TransportEvents;
-  #asked: string[] = [];
-  #written: string[] = [];
-  #pausedAtMs = SYSTEM_CLOCK.now();
+  #inbox: string[] = [];
+  #outbox: string[] = [];
+  #yieldedAtMs = SYSTEM_CLOCK.now();
   #isClosing = false;
   #isEnding = false;
 
-  constructor(connections: Connections, converse: Converse, events: TransportEvents) {
+  constructor(connections: Connections, createHandler: HandlerFactory, events: TransportEvents) {
     this.#connections = connections;
     this.#events = events;
-    this.conversation = converse(this);
+    this.handler = createHandler(this);
     connections.batch(() => connections.add(this));
   }
 
@@ -60,23 +60,23 @@ class InProcessConnection implements Connection, Wire {
   }
 
   /** Queues a frame from the client. */
-  ask(frame: string): void {
+  enqueue(frame: string): void {
     if (this.#isClosing) return;
-    if (this.#asked.length === 0) {
-      void this.#pause().then(() => this.#connections.batch(() => this.#receive()));
+    if (this.#inbox.length === 0) {
+      void this.#yieldIfBusy().then(() => this.#connections.batch(() => this.#receive()));
     }
-    this.#asked.push(frame);
+    this.#inbox.push(frame);
   }
 
   /** Closes the connection from the client's side. */
-  leave(): void {
+  disconnect(): void {
     queueMicrotask(() => this.#connections.batch(() => this.destroy()));
   }
 
   send(frame: string): void {
     if (this.#isClosing) return;
-    if (this.#written.length === 0) this.#connections.requestFlush(this);
-    this.#written.push(frame);
+    if (this.#outbox.length === 0) this.#connections.requestFlush(this);
+    this.#outbox.push(frame);
   }
 
   admit(account: string, isResume?: boolean): Fault | undefined {
@@ -103,8 +103,8 @@ class InProcessConnection implements Connection, Wire {
   flush(): void {
     this.#connections.commit();
     this.liveness.hasWritten = true;
-    const written = this.#written;
-    this.#written = [];
+    const written = this.#outbox;
+    this.#outbox = [];
     if (written.length > 0) {
       queueMicrotask(() => {
         for (const frame of written) this.#events.onMessage(frame);
@@ -115,7 +115,7 @@ class InProcessConnection implements Connection, Wire {
 
   destroy(): void {
     this.#isClosing = true;
-    this.#written = [];
+    this.#outbox = [];
     this.#end();
   }
 
@@ -123,15 +123,15 @@ class InProcessConnection implements Connection, Wire {
    * Yields to the event loop periodically. Otherwise a client in a tight loop would run on microtasks alone
    * and starve all timers, including those that renew its locks.
    */
-  #pause(): Promise<void> {
-    if (SYSTEM_CLOCK.now() - this.#pausedAtMs <= BUSY_MS_MAX) return Promise.resolve();
+  #yieldIfBusy(): Promise<void> {
+    if (SYSTEM_CLOCK.now() - this.#yieldedAtMs <= BUSY_MS_MAX) return Promise.resolve();
     return new Promise((resolve) => {
       // Avoid setTimeout, because the host program's tests may use fake timers.
       const { port1, port2 } = new MessageChannel();
       port1.onmessage = () => {
         port1.close();
         port2.close();
-        this.#pausedAtMs = SYSTEM_CLOCK.now();
+        this.#yieldedAtMs = SYSTEM_CLOCK.now();
         resolve();
       };
       port2.postMessage(0);
@@ -139,16 +139,16 @@ class InProcessConnection implements Connection, Wire {
   }
 
   #receive(): void {
-    const asked = this.#asked;
-    this.#asked = [];
-    for (const [index, frame] of asked.entries()) {
+    const frames = this.#inbox;
+    this.#inbox = [];
+    for (const [index, frame] of frames.entries()) {
       if (this.#isClosing) return;
-      const { backlog } = this.conversation;
+      const { backlog } = this.handler;
       if (backlog) {
-        this.#asked = asked.slice(index);
+        this.#inbox = frames.slice(index);
         return void backlog.then(() => this.#connections.batch(() => this.#receive()));
       }
-      this.conversation.receive(frame);
+      this.handler.receive(frame);
       this.#connections.received(this);
     }
   }

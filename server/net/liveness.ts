@@ -11,8 +11,8 @@
  *
  * @module
  */
-import { SILENT_BEATS_MAX } from "../../client/protocol/limits.ts";
-import type { Conversation } from "../api/conversation.ts";
+import { MISSED_BEATS_MAX } from "../../client/protocol/limits.ts";
+import type { ProtocolHandler } from "../api/protocol_handler.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
 
 /** The liveness state of one connection. */
@@ -25,7 +25,7 @@ export class Liveness implements Timed {
   /** Set by the transport when it starts a write, which it cannot do while the peer is not reading. */
   hasWritten = false;
 
-  constructor(readonly connection: { readonly conversation: Conversation }) {}
+  constructor(readonly connection: { readonly handler: ProtocolHandler }) {}
 }
 
 export class LivenessMonitor {
@@ -48,46 +48,48 @@ export class LivenessMonitor {
 
   /** Records a frame from the peer, after the protocol handler has processed it. */
   received(peer: Liveness, now: number): void {
-    const { introduced, heartbeatMs = 0, askMs = heartbeatMs } = peer.connection.conversation;
-    if (!introduced || heartbeatMs === 0 || peer.state === "unmonitored") return;
+    const { isHandshakeDone, heartbeatMs = 0, pingIntervalMs = heartbeatMs } = peer.connection.handler;
+    if (!isHandshakeDone || heartbeatMs === 0 || peer.state === "unmonitored") return;
     peer.activeMs = now;
-    if (peer.state !== "alive") this.#enter(peer, "alive", now + askMs);
+    if (peer.state !== "alive") this.#enter(peer, "alive", now + pingIntervalMs);
   }
 
   /** Records output to the peer. */
   sent(peer: Liveness, now: number): void {
     // The response to a resume can come long after the request. Heartbeats start with that response.
     if (peer.state === "awaiting-hello") this.received(peer, now);
-    const { introduced, silenceMsMax } = peer.connection.conversation;
-    if (!introduced || silenceMsMax === undefined || peer.state === "unmonitored") return;
+    const { isHandshakeDone, idleTimeoutMs } = peer.connection.handler;
+    if (!isHandshakeDone || idleTimeoutMs === undefined || peer.state === "unmonitored") return;
     peer.activeMs = now;
-    if (peer.state !== "alive" || peer.heapIndex === -1) this.#enter(peer, "alive", now + silenceMsMax);
+    if (peer.state !== "alive" || peer.heapIndex === -1) this.#enter(peer, "alive", now + idleTimeoutMs);
   }
 
   #expire(peer: Liveness, now: number): void {
-    const { conversation } = peer.connection;
-    const { introduced, heartbeatMs, silenceMsMax } = conversation;
-    if (peer.state === "awaiting-hello" && !introduced) return conversation.timeOut(this.#helloTimeoutMs);
+    const { handler } = peer.connection;
+    const { isHandshakeDone, heartbeatMs, idleTimeoutMs } = handler;
+    if (peer.state === "awaiting-hello" && !isHandshakeDone) return handler.onTimeout(this.#helloTimeoutMs);
     if (heartbeatMs) return this.#checkHeartbeat(peer, heartbeatMs, now);
-    if (silenceMsMax === undefined) return;
-    if (now < peer.activeMs + silenceMsMax) return this.#enter(peer, "alive", peer.activeMs + silenceMsMax);
+    if (idleTimeoutMs === undefined) return;
+    if (now < peer.activeMs + idleTimeoutMs) return this.#enter(peer, "alive", peer.activeMs + idleTimeoutMs);
     // The handler ignores the timeout while the connection holds a lock, so check again later.
-    this.#enter(peer, "alive", now + silenceMsMax);
-    conversation.timeOut(silenceMsMax);
+    this.#enter(peer, "alive", now + idleTimeoutMs);
+    handler.onTimeout(idleTimeoutMs);
   }
 
   #checkHeartbeat(peer: Liveness, heartbeatMs: number, now: number): void {
-    const { conversation } = peer.connection;
-    const { askMs = heartbeatMs, backlog } = conversation;
-    const timeoutMs = SILENT_BEATS_MAX * heartbeatMs;
+    const { handler } = peer.connection;
+    const { pingIntervalMs = heartbeatMs, backlog } = handler;
+    const timeoutMs = MISSED_BEATS_MAX * heartbeatMs;
     // The peer's reply may be waiting unread if this process was suspended, or if the store is applying
     // backpressure. A peer that does not read its own responses has no such excuse.
     const mayBeUnread = now - peer.dueMs > heartbeatMs || (backlog !== undefined && peer.hasWritten);
-    if (peer.state === "pinged" && !mayBeUnread) return conversation.timeOut(timeoutMs);
-    if (now - peer.activeMs < askMs) return this.#enter(peer, "alive", peer.activeMs + askMs);
-    this.#enter(peer, "pinged", now + timeoutMs - askMs);
+    if (peer.state === "pinged" && !mayBeUnread) return handler.onTimeout(timeoutMs);
+    if (now - peer.activeMs < pingIntervalMs) {
+      return this.#enter(peer, "alive", peer.activeMs + pingIntervalMs);
+    }
+    this.#enter(peer, "pinged", now + timeoutMs - pingIntervalMs);
     peer.hasWritten = false;
-    conversation.ping?.();
+    handler.ping?.();
   }
 
   #enter(peer: Liveness, state: Liveness["state"], dueMs: number): void {

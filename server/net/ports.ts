@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { PageGuard } from "../api/rest/request.ts";
+import { OriginGuard } from "../api/rest/request.ts";
 import type { Config } from "../config/config.ts";
 import { isLoopback } from "../config/options.ts";
 import { HttpServer, type HttpServerOptions } from "./http.ts";
@@ -32,7 +32,7 @@ export class Ports {
     this.#config = config;
     this.#options = options;
     const { address, httpAddress, allowOrigin: origins } = config;
-    const { connections, connections: { log }, dialects, gate } = options;
+    const { connections, connections: { log }, protocols, gate } = options;
     // An out-of-date certificate does not prevent startup: the clock may not be set yet.
     const tls = loadCertificate(config, log, (finding) => log.error("tls.out_of_date", { finding }));
     try {
@@ -41,16 +41,16 @@ export class Ports {
       const http = httpAddress && new Listener("http", httpAddress, tls);
       if (http) {
         this.#listeners.push(http);
-        const pages = new PageGuard({
+        const pages = new OriginGuard({
           origins,
           host: httpAddress.host,
           isLoopback: isLoopback(httpAddress),
-          admitsStrangers: () => gate.admitsStrangers,
+          allowsAnonymous: () => gate.allowsAnonymous,
         });
         this.#http = new HttpServer({ ...options, listener: http, pages, tcpPort: tcp?.addr.port });
       }
       this.addresses = { tcp: tcp?.addr ?? null, http: http?.addr ?? null };
-      const tcpOptions = { connections, dialects, httpPort: http?.addr.port };
+      const tcpOptions = { connections, dialects: protocols, httpPort: http?.addr.port };
       this.#servingTcp = tcp?.serve(connections, (socket) => new TcpConnection(socket, tcpOptions).serve());
     } catch (error) {
       this.close();

@@ -7,8 +7,8 @@
  */
 import { Buffer } from "node:buffer";
 import { LineFrames } from "../../client/protocol/frames.ts";
-import { GobAnswers, GobRequests, isGob } from "../api/compat/original.ts";
-import { CLOSE, type Conversation, type Dialects } from "../api/conversation.ts";
+import { GobDecoder, GobEncoder, isGob } from "../api/compat/original.ts";
+import { CLOSE, type ProtocolHandler, type Protocols } from "../api/protocol_handler.ts";
 import type { Connections } from "./connections.ts";
 import { FramedConnection } from "./framed_connection.ts";
 import { READ_BYTES, type Socket, writeAll } from "./socket.ts";
@@ -19,20 +19,20 @@ const ENCODER = new TextEncoder();
 
 export interface TcpOptions {
   readonly connections: Connections;
-  readonly dialects: Dialects;
+  readonly protocols: Protocols;
   /** Named in the error for HTTP clients that connect to the TCP port. */
   readonly httpPort: number | undefined;
 }
 
 export class TcpConnection extends FramedConnection {
   /** Native until the first byte arrives, so a silent peer gets its timeout error in that protocol. */
-  conversation: Conversation;
+  handler: ProtocolHandler;
   readonly transport = "tcp";
   readonly #socket: Socket;
   readonly #options: TcpOptions;
   readonly #buffer = new Uint8Array(READ_BYTES);
-  #decoder: LineFrames | GobRequests;
-  #gob: GobAnswers | undefined;
+  #decoder: LineFrames | GobDecoder;
+  #gob: GobEncoder | undefined;
   /** The bytes received so far (at most one), until the protocol is known. */
   #prefix: number[] | undefined = [];
 
@@ -41,7 +41,7 @@ export class TcpConnection extends FramedConnection {
     this.#socket = socket;
     this.#options = options;
     this.#decoder = new LineFrames(options.connections.limits.frameBytesMax);
-    this.conversation = options.dialects.native(this);
+    this.handler = options.protocols.native(this);
   }
 
   protected async read(): Promise<readonly string[] | undefined> {
@@ -84,17 +84,17 @@ export class TcpConnection extends FramedConnection {
   }
 
   #selectProtocol(prefix: readonly number[], bytes: Uint8Array): void {
-    const { dialects, connections } = this.#options;
+    const { protocols, connections } = this.#options;
     const [first, second] = [...prefix, ...bytes.subarray(0, 2)];
     this.#prefix = first === OPENING_BRACE || second !== undefined ? undefined : [...bytes];
     if (first === OPENING_BRACE) return;
     if (isGob(second)) {
-      this.conversation = dialects.legacy(this);
-      this.#decoder = new GobRequests();
+      this.handler = protocols.legacy(this);
+      this.#decoder = new GobDecoder();
       this.#decoder.push(Uint8Array.from(prefix));
-      this.#gob = new GobAnswers();
+      this.#gob = new GobEncoder();
     } else if (prefix.length === 0) {
-      this.conversation = dialects.text(this);
+      this.handler = protocols.text(this);
       this.#decoder = new LineFrames(connections.limits.frameBytesMax, "with empty lines");
     }
   }

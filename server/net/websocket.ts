@@ -8,8 +8,8 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { GobAnswers, readGobRequest } from "../api/compat/original.ts";
-import { CLOSE, type CloseCode, type Conversation, type Converse } from "../api/conversation.ts";
+import { GobEncoder, readGobRequest } from "../api/compat/original.ts";
+import { CLOSE, type CloseCode, type HandlerFactory, type ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Connections } from "./connections.ts";
 import { FramedConnection } from "./framed_connection.ts";
 import type { Relay } from "./relay.ts";
@@ -28,7 +28,7 @@ const PING_BYTES_PER_MS = 0.2;
 export interface WebSocketOptions {
   readonly connections: Connections;
   readonly relay: Relay;
-  readonly converse: Converse;
+  readonly createHandler: HandlerFactory;
   readonly acceptsGob: boolean;
 }
 
@@ -43,7 +43,7 @@ export function upgrade(request: Request, options: WebSocketOptions): Response {
 }
 
 class WebSocketConnection extends FramedConnection {
-  readonly conversation: Conversation;
+  readonly handler: ProtocolHandler;
   readonly transport = "websocket";
   readonly #socket: WebSocket;
   readonly #relay: Relay;
@@ -60,13 +60,13 @@ class WebSocketConnection extends FramedConnection {
   #undeliveredBytes = 0;
   #deliveredMs: number;
 
-  constructor(socket: WebSocket, { connections, relay, converse, acceptsGob }: WebSocketOptions) {
+  constructor(socket: WebSocket, { connections, relay, createHandler, acceptsGob }: WebSocketOptions) {
     super(relay.peer, connections);
     this.#socket = socket;
     this.#relay = relay;
     this.#acceptsGob = acceptsGob;
     this.#deliveredMs = connections.clock.now();
-    this.conversation = converse(this);
+    this.handler = createHandler(this);
     // This connection takes over admission and timeouts from the relay.
     connections.admission.remove(relay);
     relay.setTimeout(Infinity);
@@ -96,7 +96,7 @@ class WebSocketConnection extends FramedConnection {
         await this.#backOff(polls);
       }
       if (this.#hasEnded || socket.readyState !== WebSocket.OPEN) return;
-      socket.send(this.#usesGob ? new GobAnswers().encode(frame) : frame);
+      socket.send(this.#usesGob ? new GobEncoder().encode(frame) : frame);
     }
   }
 

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { wantsFalse } from "../api/compat/double_dutch.ts";
+import { isPlainTextApi } from "../api/compat/double_dutch.ts";
 import { gobRefusal, isGob } from "../api/compat/original.ts";
 
 /** The content type of a TLS handshake record (RFC 8446 section 5.1). */
@@ -39,7 +39,7 @@ export function wrongPortResponse(first: Uint8Array, message: string): Uint8Arra
     const error = { code: "BAD_REQUEST", message };
     return ENCODER.encode(JSON.stringify({ id: null, ok: false, error }) + "\n");
   }
-  const isDoubleDutch = wantsFalse(DECODER.decode(first));
+  const isDoubleDutch = isPlainTextApi(DECODER.decode(first));
   const [reason, body] = isDoubleDutch ? [message, "false"] : ["Bad Request", `${message}\n`];
   return ENCODER.encode(
     `HTTP/1.1 400 ${reason}\r\nConnection: close\r\nContent-Type: text/plain; charset=utf-8\r\n` +

@@ -13,7 +13,7 @@ import { closeSync, constants, fdatasync, openSync, writeSync } from "node:fs";
 import { promisify } from "node:util";
 import type { Clock } from "../runtime/clock.ts";
 import { createLog, type LineWriter, type Log, type LogFields } from "../runtime/log.ts";
-import { orSay } from "../runtime/system_error.ts";
+import { withErrorContext } from "../runtime/system_error.ts";
 
 /** A destination for audit records. */
 export interface Audit {
@@ -49,7 +49,7 @@ export interface AuditFileOptions {
 export type AuditSink = Pick<Deno.FsFile, "writeSync" | "syncData" | "close">;
 
 /** Discards writes after {@link AuditFile.close}. */
-const NOWHERE: AuditSink = {
+const NULL_SINK: AuditSink = {
   writeSync: (bytes) => bytes.length,
   syncData: () => Promise.resolve(),
   close() {},
@@ -105,7 +105,7 @@ export class AuditFile implements Audit, AsyncDisposable {
   async close(): Promise<void> {
     await this.#syncing;
     this.#sink.close();
-    this.#sink = NOWHERE;
+    this.#sink = NULL_SINK;
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -155,7 +155,7 @@ function openSink(path: string): AuditSink {
   const { O_APPEND, O_CREAT, O_NOCTTY, O_NONBLOCK, O_RDWR, O_WRONLY } = constants;
   const open = (access: number) =>
     openSync(path, access | O_APPEND | O_CREAT | O_NOCTTY | O_NONBLOCK, FILE_MODE);
-  const fd = orSay(`Cannot open the audit file ${JSON.stringify(path)}`, () => {
+  const fd = withErrorContext(`Cannot open the audit file ${JSON.stringify(path)}`, () => {
     try {
       return open(O_WRONLY);
     } catch (error) {
@@ -177,7 +177,7 @@ function outputSink(output: LineWriter): AuditSink {
     throw output.failure ??
       Object.assign(new Error("The reader of standard output has stalled."), { code: "EAGAIN" });
   };
-  return { ...NOWHERE, writeSync };
+  return { ...NULL_SINK, writeSync };
 }
 
 /** Whether an error comes from the operating system. Deno uses classes for some and `code` for the rest. */

@@ -4,7 +4,7 @@
  * @module
  */
 import type { Clock } from "../runtime/clock.ts";
-import { Distribution } from "./tallies.ts";
+import { Histogram } from "./counters.ts";
 
 /** 120 samples at 5-second intervals cover ten minutes. */
 export const HISTORY_STEP_MS = 5_000;
@@ -60,7 +60,7 @@ const LAG_BOUNDS = [0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10];
  */
 export class EventLoopLag implements Disposable {
   /** The measured lags, in a single cell. */
-  readonly lags = new Distribution(LAG_BOUNDS);
+  readonly lags = new Histogram(LAG_BOUNDS);
   readonly #clock: Clock;
   readonly #timer: ReturnType<typeof setInterval>;
   #expectedMs: number;
@@ -68,12 +68,12 @@ export class EventLoopLag implements Disposable {
   constructor(clock: Clock) {
     this.#clock = clock;
     this.#expectedMs = clock.now() + LAG_INTERVAL_MS;
-    this.#timer = setInterval(() => this.beat(), LAG_INTERVAL_MS);
+    this.#timer = setInterval(() => this.sample(), LAG_INTERVAL_MS);
   }
 
-  beat(): void {
+  sample(): void {
     const now = this.#clock.now();
-    this.lags.note(0, Math.max(0, now - this.#expectedMs) / 1_000);
+    this.lags.record(0, Math.max(0, now - this.#expectedMs) / 1_000);
     this.#expectedMs = now + LAG_INTERVAL_MS;
   }
 

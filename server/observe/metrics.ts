@@ -10,7 +10,7 @@
 import type { Guarantee } from "../../client/protocol/messages.ts";
 import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import type { Sessions } from "../session/sessions.ts";
-import { type Distribution, type LockTally, RESULTS, type StoreTally } from "./tallies.ts";
+import { type Histogram, type LockCounters, RESULTS, type StoreCounters } from "./counters.ts";
 
 /** The content type of a `/metrics` response. */
 export const EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8";
@@ -18,10 +18,10 @@ export const EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8";
 /** The sources of the metrics, read at the time of a scrape. */
 export interface MetricSources {
   readonly build: { readonly version: string; readonly store: string; readonly guarantee: Guarantee };
-  readonly locks: LockTally;
-  readonly operations: StoreTally;
+  readonly locks: LockCounters;
+  readonly operations: StoreCounters;
   /** Event loop lag. */
-  readonly lags: Distribution;
+  readonly lags: Histogram;
   readonly sessions: Sessions;
   readonly connections: {
     /** The number of open connections. */
@@ -35,10 +35,10 @@ export interface MetricSources {
   readonly reloads: { readonly done: number; readonly failed: number };
   /** Whether `/readyz` succeeds. */
   readonly ready: () => boolean;
-  readonly process: () => ProcessFigures;
+  readonly process: () => ProcessStats;
 }
 
-export interface ProcessFigures {
+export interface ProcessStats {
   readonly cpuSeconds: number;
   readonly residentBytes: number;
   /** Unix time. */
@@ -50,7 +50,7 @@ type Labels = Readonly<Record<string, string>>;
 /** One labeled series of a metric: a value or a histogram. */
 export type Sample =
   | { readonly labels?: Labels; readonly value: number }
-  | { readonly labels?: Labels; readonly distribution: Distribution; readonly cell: number };
+  | { readonly labels?: Labels; readonly distribution: Histogram; readonly cell: number };
 
 export interface Metric {
   /** See {@link metricName}. */
@@ -87,7 +87,7 @@ function counters(
 }
 
 /** Makes a histogram of durations for each mode and class. */
-function durations(name: string, help: string, read: (locks: LockTally) => Distribution): Metric {
+function durations(name: string, help: string, read: (locks: LockCounters) => Histogram): Metric {
   return {
     name,
     type: "histogram",
@@ -305,7 +305,7 @@ function byLabel(label: string, values: Readonly<Record<string, number>>, more: 
 }
 
 /** Makes a sample for each mode and class. */
-function byCell(locks: LockTally, read: (cell: number) => number) {
+function byCell(locks: LockCounters, read: (cell: number) => number) {
   return locks.cells.map((_, cell) => ({ labels: cellLabels(locks, cell), value: read(cell) }));
 }
 
@@ -316,7 +316,7 @@ function oldest({ locks, sessions }: MetricSources, what: "waiting" | "held") {
   }));
 }
 
-function cellLabels({ cells }: LockTally, cell: number): Labels {
+function cellLabels({ cells }: LockCounters, cell: number): Labels {
   const { mode = "", className = "" } = cells[cell] ?? {};
   return { mode, class: className };
 }

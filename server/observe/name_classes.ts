@@ -66,8 +66,8 @@ export function parseNameClasses(text: string): readonly NameClassRule[] | undef
   const found = rules.flatMap((match) =>
     match ? [{ prefix: match[1] ?? "", className: match[2] ?? "" }] : []
   );
-  const isSound = found.length === rules.length &&
+  const isValid = found.length === rules.length &&
     new Set(found.map(({ prefix }) => prefix)).size === found.length &&
     new Set(found.map(({ className }) => className)).size <= NAME_CLASSES_MAX;
-  return isSound ? found : undefined;
+  return isValid ? found : undefined;
 }

@@ -18,7 +18,7 @@ import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Observer } from "../session/sessions.ts";
 import type { Acquire, Effect, SessionId } from "../store/store.ts";
 import { NameClasses, type NameClassRule } from "./name_classes.ts";
-import { resultOf } from "./tallies.ts";
+import { resultOf } from "./counters.ts";
 
 /** The subset of the OpenTelemetry API that this module uses. */
 export interface TracingApi {
@@ -84,7 +84,7 @@ export class Tracing implements Observer {
     return this.#api.within(parent, work);
   }
 
-  asked({ session, request, names, mode }: Acquire): void {
+  onAcquire({ session, request, names, mode }: Acquire): void {
     const ofSession = this.#traced.get(session) ?? new Map<number, Traced>();
     if (ofSession.has(request)) return;
     const parent = this.#api.context.active();
@@ -101,41 +101,41 @@ export class Tracing implements Observer {
     );
   }
 
-  converts(): void {}
+  onConvert(): void {}
 
   /** Adopted requests are not traced: their spans belonged to the previous daemon. */
-  continued(): void {}
+  onRestore(): void {}
 
-  told(effect: Effect): void {
+  onEffect(effect: Effect): void {
     const { session } = effect;
     switch (effect.type) {
       case "granted":
-        return this.#granted(this.#traced.get(session)?.get(effect.request));
+        return this.#startHold(this.#traced.get(session)?.get(effect.request));
       case "refused":
-        return this.#refused(session, effect.request, resultOf(effect.code));
+        return this.#failWait(session, effect.request, resultOf(effect.code));
       case "converted":
         this.#traced.get(session)?.get(effect.lock)?.hold?.setAttribute("lock.mode", effect.mode);
         return;
       case "released":
-        return this.#over(session, effect.lock, "released");
+        return this.#endHold(session, effect.lock, "released");
       case "cancelled":
-        return effect.was === "held" ? this.#over(session, effect.target, "cancelled") : undefined;
+        return effect.was === "held" ? this.#endHold(session, effect.target, "cancelled") : undefined;
       case "lost":
-        return this.#over(session, effect.lock, effect.reason);
+        return this.#endHold(session, effect.lock, effect.reason);
       case "released-all":
-        for (const lock of effect.ended) this.#over(session, lock, "released");
+        for (const lock of effect.ended) this.#endHold(session, lock, "released");
     }
   }
 
-  ended(session: SessionId): void {
+  onSessionEnd(session: SessionId): void {
     for (const [request, { hold }] of [...this.#traced.get(session) ?? []]) {
-      if (hold) this.#over(session, request, "session");
-      else this.#refused(session, request, "session_ended");
+      if (hold) this.#endHold(session, request, "session");
+      else this.#failWait(session, request, "session_ended");
     }
     this.#traced.delete(session);
   }
 
-  #granted(traced: Traced | undefined): void {
+  #startHold(traced: Traced | undefined): void {
     if (!traced || traced.hold) return;
     const { wait, parent, attributes, mode, names } = traced;
     wait.setAttribute("lock.result", "granted").end();
@@ -148,7 +148,7 @@ export class Tracing implements Observer {
     for (const name of names) this.#holds.set(name, traced.hold.spanContext());
   }
 
-  #refused(session: SessionId, request: number, result: string): void {
+  #failWait(session: SessionId, request: number, result: string): void {
     const traced = this.#traced.get(session)?.get(request);
     if (!traced || traced.hold) return;
     this.#traced.get(session)?.delete(request);
@@ -156,7 +156,7 @@ export class Tracing implements Observer {
   }
 
   /** Ends the request's hold span, if it has one. */
-  #over(session: SessionId, request: number, end: string): void {
+  #endHold(session: SessionId, request: number, end: string): void {
     const traced = this.#traced.get(session)?.get(request);
     if (!traced?.hold) return;
     this.#traced.get(session)?.delete(request);

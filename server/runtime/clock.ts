@@ -14,7 +14,7 @@ export interface Clock {
 }
 
 /** The smallest change in the wall clock's offset that counts as a clock step. */
-const CLOCK_SET_MS = 1_000;
+const CLOCK_STEP_MS = 1_000;
 
 const epochs = new WeakMap<Clock, number>();
 
@@ -35,10 +35,10 @@ const epochs = new WeakMap<Clock, number>();
  */
 export function epochMsOf(clock: Clock): number {
   const known = epochs.get(clock) ?? Infinity;
-  if (Math.abs(clock.wallMs() - clock.now() - known) < CLOCK_SET_MS) return known;
+  if (Math.abs(clock.wallMs() - clock.now() - known) < CLOCK_STEP_MS) return known;
   // A stall during a batch, or between the two readings, also looks like a step, so measure again.
   const epochMs = zeroMsOf(clock, () => clock.wallMs());
-  if (Math.abs(epochMs - known) < CLOCK_SET_MS) return known;
+  if (Math.abs(epochMs - known) < CLOCK_STEP_MS) return known;
   epochs.set(clock, epochMs);
   return epochMs;
 }
@@ -52,24 +52,24 @@ export function zeroMsOf(clock: Clock, otherMs: () => number): number {
 
 /** Returns the underlying clock, which keeps advancing during a batch. */
 export function runningOf(clock: Clock): Clock {
-  return clock instanceof TurnClock ? clock.running : clock;
+  return clock instanceof BatchClock ? clock.running : clock;
 }
 
 /**
  * A clock that can be frozen, so that a whole batch shares one timestamp. Reading the real clock is a call
  * into the runtime, which costs as much as looking up a lock.
  */
-export class TurnClock implements Clock {
+export class BatchClock implements Clock {
   /** The underlying clock, which is never frozen. */
   readonly running: Clock;
-  #turnMs: number | undefined;
+  #frozenMs: number | undefined;
 
   constructor(running: Clock) {
     this.running = running;
   }
 
   now(): number {
-    return this.#turnMs ?? this.running.now();
+    return this.#frozenMs ?? this.running.now();
   }
 
   wallMs(): number {
@@ -77,8 +77,8 @@ export class TurnClock implements Clock {
   }
 
   /** Freezes the clock at `nowMs`. Pass undefined to unfreeze it. */
-  stand(nowMs: number | undefined): void {
-    this.#turnMs = nowMs;
+  freeze(nowMs: number | undefined): void {
+    this.#frozenMs = nowMs;
   }
 }
 

@@ -10,7 +10,7 @@ import { assert } from "./assert.ts";
 /** How long interruptible work may run before it yields to the event loop, in milliseconds. */
 export const WORK_BUDGET_MS = 3;
 /** The time budget for one queue of file operations. A batch may process several queues. */
-const QUEUE_MS = 15;
+const QUEUE_BUDGET_MS = 15;
 
 /** An entry with a deadline. `heapIndex` is -1 while the entry is not in a heap. */
 export interface Timed {
@@ -50,7 +50,7 @@ export class Heap<T extends Timed> {
     assert(entry.heapIndex === -1, "a deadline is in one heap at most");
     assert(Number.isFinite(entry.dueMs), "a deadline is finite");
     this.#heap.push(entry);
-    this.#up(this.#heap.length - 1, entry);
+    this.#siftUp(this.#heap.length - 1, entry);
     if (this.#heap[0] === entry) this.#onSooner?.();
   }
 
@@ -62,8 +62,8 @@ export class Heap<T extends Timed> {
     entry.heapIndex = -1;
     const last = this.#heap.pop() as T;
     if (last === entry) return;
-    if (index > 0 && last.dueMs < this.#at((index - 1) >> 1).dueMs) this.#up(index, last);
-    else this.#down(index, last);
+    if (index > 0 && last.dueMs < this.#at((index - 1) >> 1).dueMs) this.#siftUp(index, last);
+    else this.#siftDown(index, last);
   }
 
   /** Removes and returns the earliest entry that is due at `now`, or undefined. */
@@ -83,7 +83,7 @@ export class Heap<T extends Timed> {
     entry.heapIndex = index;
   }
 
-  #up(index: number, entry: T): void {
+  #siftUp(index: number, entry: T): void {
     while (index > 0) {
       const parent = (index - 1) >> 1;
       if (this.#at(parent).dueMs <= entry.dueMs) break;
@@ -93,7 +93,7 @@ export class Heap<T extends Timed> {
     this.#place(index, entry);
   }
 
-  #down(index: number, entry: T): void {
+  #siftDown(index: number, entry: T): void {
     const size = this.#heap.length;
     for (;;) {
       let child = 2 * index + 1;
@@ -153,7 +153,7 @@ export class Timers extends Heap<Task> {
   }
 
   /** Whether both the batch that started at `now` and the running task have spent their work budget. */
-  isLate(now: number): boolean {
+  isOverBudget(now: number): boolean {
     return this.runningMs() >= Math.max(now + WORK_BUDGET_MS, this.#taskEndsMs);
   }
 
@@ -161,9 +161,9 @@ export class Timers extends Heap<Task> {
    * Yields up to `limit` entries from the front of a queue, then removes them. Stops early if the time budget
    * runs out, for example on a slow disk. Entries added during iteration stay queued.
    */
-  *takeSome<T>(queue: T[], most = Infinity): Iterable<T> {
-    const end = Math.min(most, queue.length);
-    const endMs = this.runningMs() + QUEUE_MS;
+  *takeBatch<T>(queue: T[], limit = Infinity): Iterable<T> {
+    const end = Math.min(limit, queue.length);
+    const endMs = this.runningMs() + QUEUE_BUDGET_MS;
     let count = 0;
     while (count < end && this.runningMs() < endMs) yield queue[count++] as T;
     queue.splice(0, count);
@@ -199,7 +199,7 @@ export class Deadlines<T extends Timed> extends Heap<T> implements Task {
   run(now: number): void {
     for (let entry = this.takeDue(now); entry; entry = this.takeDue(now)) {
       this.#expire(entry, now);
-      if (this.#timers.isLate(now)) break;
+      if (this.#timers.isOverBudget(now)) break;
     }
     this.#timers.set(this, this.nextMs());
   }

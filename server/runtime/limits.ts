@@ -132,10 +132,10 @@ export function checkLimits(
 ): void {
   for (const limit of LIMIT_NAMES) {
     const value = limits[limit];
-    const [, least, most] = LIMIT_RULES[limit];
-    if (Number.isSafeInteger(value) && value >= least && value <= most) continue;
+    const [, min, max] = LIMIT_RULES[limit];
+    if (Number.isSafeInteger(value) && value >= min && value <= max) continue;
     throw new LimitsError(
-      `Cannot set ${nameOf(limit)} to ${value}: expected an integer from ${least} to ${most}.`,
+      `Cannot set ${nameOf(limit)} to ${value}: expected an integer from ${min} to ${max}.`,
     );
   }
   // The hello response advertises `waitersPerSessionMax`, and all those requests may queue for one lock.
@@ -241,14 +241,14 @@ export function defaultConnectionsMax(memoryBytes: number): number {
 export const DESCRIPTORS_PER_CONNECTION = 3;
 
 /** The daemon refuses to start with room for fewer connections or lock files than this. */
-export const DESCRIPTORS_LEAST = 16;
+export const DESCRIPTORS_MIN = 16;
 
 /**
  * Divides the file descriptors of the process between connections and lock files.
  *
  * `softLimit` is the soft RLIMIT_NOFILE, or `Infinity`. Connections get at most half of the unreserved
  * descriptors, because one connection may hold many locks. Lock files get what remains after the spare
- * connections. Throws a {@link LimitsError} if there is no room for {@link DESCRIPTORS_LEAST} of each.
+ * connections. Throws a {@link LimitsError} if there is no room for {@link DESCRIPTORS_MIN} of each.
  *
  * Source: getrlimit(2), RLIMIT_NOFILE.
  *
@@ -262,7 +262,7 @@ export const DESCRIPTORS_LEAST = 16;
  */
 export function planDescriptors(softLimit: number, limits: Pick<Limits, "connectionsMax">): DescriptorPlan {
   const reserved = RESERVED_DESCRIPTORS + DESCRIPTORS_PER_CONNECTION * spareConnections(0);
-  const needed = reserved + 2 * DESCRIPTORS_PER_CONNECTION * DESCRIPTORS_LEAST;
+  const needed = reserved + 2 * DESCRIPTORS_PER_CONNECTION * DESCRIPTORS_MIN;
   // The negated comparison also rejects NaN.
   if (!(softLimit >= needed)) {
     throw new LimitsError(
@@ -280,8 +280,8 @@ export function planDescriptors(softLimit: number, limits: Pick<Limits, "connect
 }
 
 /** Returns a per-address quota of three quarters of `connectionsMax`, capped at `max`. */
-export function addressShare(connectionsMax: number, most = DEFAULT_LIMITS.connectionsPerAddressMax): number {
-  return Math.min(most, Math.ceil(connectionsMax * 3 / 4));
+export function addressQuota(connectionsMax: number, max = DEFAULT_LIMITS.connectionsPerAddressMax): number {
+  return Math.min(max, Math.ceil(connectionsMax * 3 / 4));
 }
 
 /**
@@ -290,9 +290,9 @@ export function addressShare(connectionsMax: number, most = DEFAULT_LIMITS.conne
  */
 export function planAddress(
   { connectionsMax }: DescriptorPlan,
-  asked: Pick<Limits, "connectionsMax" | "connectionsPerAddressMax">,
+  configured: Pick<Limits, "connectionsMax" | "connectionsPerAddressMax">,
 ): number {
-  const most = asked.connectionsPerAddressMax;
-  const isLowered = connectionsMax < asked.connectionsMax && most < asked.connectionsMax;
-  return isLowered ? addressShare(connectionsMax, most) : most;
+  const max = configured.connectionsPerAddressMax;
+  const isLowered = connectionsMax < configured.connectionsMax && max < configured.connectionsMax;
+  return isLowered ? addressQuota(connectionsMax, max) : max;
 }

@@ -48,9 +48,9 @@ export interface LogOptions {
  * ```
  */
 export function createLog(options: LogOptions): Log {
-  const least = LOG_LEVELS.indexOf(options.level);
+  const minLevel = LOG_LEVELS.indexOf(options.level);
   const at = (level: LogLevel) => (event: string, fields: LogFields = {}): void => {
-    if (LOG_LEVELS.indexOf(level) < least) return;
+    if (LOG_LEVELS.indexOf(level) < minLevel) return;
     const head = { ts: new Date(options.clock.wallMs()).toISOString(), level, event };
     // The first spread fixes the key order. The last keeps `fields` from overriding the standard keys.
     const line = { ...head, ...fields, ...head };
@@ -110,11 +110,11 @@ const ENCODER = new TextEncoder();
 /** A writable pipe accepts this many bytes without blocking (`PIPE_BUF`, pipe(7)). */
 const PIPE_BYTES = 4_096;
 /** New lines are dropped once this many bytes are buffered. */
-const WAITING_BYTES_MAX = 2 ** 20;
+const BUFFER_BYTES_MAX = 2 ** 20;
 /** The retry interval while the output is not writable. */
 const RETRY_MS = 100;
 /** How long an exiting process waits to flush buffered lines. */
-const LAST_LINES_MS = 1_000;
+const EXIT_FLUSH_MS = 1_000;
 
 /** The calls of the C library that a {@link LineWriter} needs. */
 export interface OutputCalls {
@@ -138,8 +138,8 @@ export class LineWriter {
   readonly #isTerminal: boolean;
   readonly #calls: OutputCalls;
   readonly #clock: Clock;
-  readonly #waiting: Uint8Array<ArrayBuffer>[] = [];
-  #waitingBytes = 0;
+  readonly #buffer: Uint8Array<ArrayBuffer>[] = [];
+  #bufferedBytes = 0;
   #dropped = 0;
   #retry: ReturnType<typeof setTimeout> | undefined;
 
@@ -148,35 +148,35 @@ export class LineWriter {
     this.#isTerminal = isatty(fd);
     this.#calls = calls;
     this.#clock = clock;
-    globalThis.addEventListener("unload", () => this.#flush(clock.now() + LAST_LINES_MS));
+    globalThis.addEventListener("unload", () => this.#flush(clock.now() + EXIT_FLUSH_MS));
   }
 
   /** Writes or buffers a line. Returns false if the line was dropped. */
   write(line: string): boolean {
-    if (this.#dropped > 0 || this.#waitingBytes >= WAITING_BYTES_MAX) {
+    if (this.#dropped > 0 || this.#bufferedBytes >= BUFFER_BYTES_MAX) {
       this.#dropped++;
       return false;
     }
     const bytes = ENCODER.encode(line);
-    this.#waiting.push(bytes);
-    this.#waitingBytes += bytes.length;
+    this.#buffer.push(bytes);
+    this.#bufferedBytes += bytes.length;
     this.#flush();
-    return this.#waiting.length > 0 || this.failure === undefined;
+    return this.#buffer.length > 0 || this.failure === undefined;
   }
 
   /** Writes buffered lines, blocking until `untilMs` at the latest. By default it does not block. */
   #flush(untilMs = 0): void {
     clearTimeout(this.#retry);
-    for (let line = this.#waiting[0]; line; line = this.#waiting[0]) {
+    for (let line = this.#buffer[0]; line; line = this.#buffer[0]) {
       const waitMs = Math.max(0, untilMs - this.#clock.now());
       const written = this.#calls.isWritable(this.#fd, waitMs) ? this.#send(line) : 0;
       if (written === 0) {
         this.#retry = setTimeout(() => this.#flush(), RETRY_MS);
         return;
       }
-      this.#waitingBytes -= written;
-      if (written < line.length) this.#waiting[0] = line.subarray(written);
-      else this.#waiting.shift();
+      this.#bufferedBytes -= written;
+      if (written < line.length) this.#buffer[0] = line.subarray(written);
+      else this.#buffer.shift();
     }
     if (this.#dropped === 0) return;
     const count = this.#dropped;

@@ -3,18 +3,18 @@
  * then waits in a FIFO queue until the runtime has polled its sockets, which renews the budget.
  *
  * A connection waits for its queued work before it submits more, so the FIFO order is a round-robin over
- * connections. See `docs/internals/design/0022-shared-time.md`.
+ * connections. See `docs/internals/design/0022-scheduler.md`.
  *
  * @module
  */
-import type { TurnClock } from "./clock.ts";
+import type { BatchClock } from "./clock.ts";
 import { WORK_BUDGET_MS } from "./deadlines.ts";
 
 /** Bounds the polls between two budgets, so that a steady stream of arrivals cannot stall the queue. */
 const POLLS_MAX = 8;
 
 export class Scheduler {
-  readonly #clock: TurnClock;
+  readonly #clock: BatchClock;
   /** Resolves when the runtime has polled its sockets. */
   readonly nextPoll: () => Promise<void>;
   /** Empty unless the budget is used up or the queue is being drained. */
@@ -23,7 +23,7 @@ export class Scheduler {
   /** The monotonic time at which the running work will have used up the budget. */
   #deadlineMs = 0;
 
-  constructor(clock: TurnClock, nextPoll: () => Promise<void>) {
+  constructor(clock: BatchClock, nextPoll: () => Promise<void>) {
     this.#clock = clock;
     this.nextPoll = nextPoll;
   }
@@ -45,9 +45,9 @@ export class Scheduler {
   #execute(work: () => void): void {
     const now = this.#clock.running.now();
     this.#deadlineMs = now + this.#budgetMs;
-    this.#clock.stand(now);
+    this.#clock.freeze(now);
     work();
-    this.#clock.stand(undefined);
+    this.#clock.freeze(undefined);
     this.#budgetMs = this.#deadlineMs - this.#clock.running.now();
     if (this.#budgetMs <= 0) void this.#pollAndDrain();
   }

@@ -8,7 +8,7 @@
  * Whether an error comes from the operating system. Checks for an errno name such as ENOSPC, because
  * `Deno.errors` does not have a class for every errno.
  */
-export function isOfSystem(error: unknown): error is Error {
+export function isSystemError(error: unknown): error is Error {
   return error instanceof Error && "code" in error && /^E[A-Z0-9]+$/.test(String(error.code));
 }
 
@@ -16,14 +16,14 @@ export function isOfSystem(error: unknown): error is Error {
  * Runs `work`, and prefixes any operating system error with `context`, such as `Cannot create directory "x"`.
  * The new error has the same `code`.
  */
-export function orSay<T>(what: string, work: () => T): T {
+export function withErrorContext<T>(context: string, work: () => T): T {
   try {
     return work();
   } catch (error) {
-    if (!isOfSystem(error)) throw error;
+    if (!isSystemError(error)) throw error;
     const { code } = error as { readonly code?: unknown };
     const advice = code === "EACCES" ? ". If another user, such as root, owns the path, run chown." : "";
-    throw Object.assign(new Error(`${what}: ${error.message}${advice}`, { cause: error }), { code });
+    throw Object.assign(new Error(`${context}: ${error.message}${advice}`, { cause: error }), { code });
   }
 }
 
@@ -31,7 +31,7 @@ export function orSay<T>(what: string, work: () => T): T {
  * Returns an error message if this Deno version is too old for the daemon. Deno 2.8 starts but misses some
  * disconnects. In earlier versions, TLS, WebSocket and etcd do not work.
  */
-export function runtimeFault(): string | undefined {
+export function checkDenoVersion(): string | undefined {
   const [major = 0, minor = 0] = Deno.version.deno.split(".").map(Number);
   return major > 2 || minor >= 9 ? undefined : `Deno 2.9 or later is required (found ${Deno.version.deno})`;
 }
@@ -52,7 +52,7 @@ export class TlsFilesError extends Error {
 
   constructor(paths: readonly string[], cause: Error) {
     const files = paths.map((path) => JSON.stringify(path)).join(" and ");
-    const [, why = cause.message] = TLS_ADVICE.find(([words]) => words.test(cause.message)) ?? [];
+    const [, why = cause.message] = TLS_ADVICE.find(([pattern]) => pattern.test(cause.message)) ?? [];
     super(`Cannot set up TLS with ${files}: ${why}`, { cause });
   }
 }

@@ -9,9 +9,9 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
 
 /** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
-export const RIGHTS = ["read", "acquire", "break", "admin"] as const;
+export const PERMISSIONS = ["read", "acquire", "break", "admin"] as const;
 
-export type Right = typeof RIGHTS[number];
+export type Permission = typeof PERMISSIONS[number];
 
 /** The placeholder name for checking a daemon-wide permission such as `admin`. */
 export const WHOLE_DAEMON = "";
@@ -29,9 +29,9 @@ export interface Access {
   /** Whether the key is no longer valid but its subject has another valid key, as after a key rotation. */
   readonly isReplaced?: boolean;
   /** Whether the client currently has the permission for `name`. */
-  allows(right: Right, name: string): boolean;
+  allows(right: Permission, name: string): boolean;
   /** Whether the client currently has the permission for at least one name that starts with `prefix`. */
-  allowsBelow(right: Right, prefix: string): boolean;
+  allowsUnderPrefix(right: Permission, prefix: string): boolean;
 }
 
 /** Why a request is not allowed. */
@@ -45,11 +45,11 @@ export type Unauthenticated = Fault<"UNAUTHENTICATED">;
 /** Authenticates clients by access key. */
 export interface Gate {
   /** Whether clients without an access key have any permissions. */
-  readonly admitsStrangers: boolean;
+  readonly allowsAnonymous: boolean;
   /** When the next access key expires, in Unix milliseconds, or Infinity if none does. */
-  readonly nextEndWallMs: number;
+  readonly nextExpiryWallMs: number;
   /** Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address. */
-  identify(accessKey: string | undefined, peer?: string): Access | Unauthenticated;
+  authenticate(accessKey: string | undefined, peer?: string): Access | Unauthenticated;
 }
 
 /** Grants every permission. Used in embedded mode and when no access keys file is configured. */
@@ -78,13 +78,13 @@ export function isAccess(who: Access | Unauthenticated): who is Access {
  * Returns a DENIED error unless `access` has the permission for `name`. The message starts with `cannot`,
  * such as `Cannot lock`, followed by the name.
  */
-export function denial(
+export function checkPermission(
   access: Access,
-  { right, name, cannot }: { readonly right: Right; readonly name: string; readonly cannot: string },
+  { right, name, cannot }: { readonly right: Permission; readonly name: string; readonly cannot: string },
 ): Denial | undefined {
   if (access.allows(right, name)) return undefined;
-  const [what, whose] = name === WHOLE_DAEMON ? ["", ""] : [` "${name}"`, " for this name"];
-  const state = access.ended ?? `${access.subject} lacks the ${right} permission${whose}`;
+  const [what, scope] = name === WHOLE_DAEMON ? ["", ""] : [` "${name}"`, " for this name"];
+  const state = access.ended ?? `${access.subject} lacks the ${right} permission${scope}`;
   return { code: "DENIED", message: `${cannot}${what}: ${state}.` };
 }
 
@@ -103,9 +103,9 @@ export function accessOf(
   peer?: string,
 ): Access | Unauthenticated {
   const header = request.headers.get("authorization");
-  if (header === null) return gate.identify(subprotocolAccessKey(request.headers), peer);
+  if (header === null) return gate.authenticate(subprotocolAccessKey(request.headers), peer);
   const [, accessKey = ""] = /^bearer +([^ ]+) *$/i.exec(header) ?? [];
-  if (isAccessKeyText(accessKey)) return gate.identify(accessKey, peer);
+  if (isAccessKeyText(accessKey)) return gate.authenticate(accessKey, peer);
   // Other schemes and invalid access keys must not count as anonymous.
   const message = "Authentication failed: expected the header Authorization: Bearer ACCESS_KEY.";
   return { code: "UNAUTHENTICATED", message };

@@ -13,14 +13,14 @@ import { lockNameFault } from "../../client/protocol/names.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
-import { isBelow } from "../lock/paths.ts";
-import { type Access, type Gate, type Right, RIGHTS, type Unauthenticated } from "./access.ts";
+import { isSubtreeName } from "../lock/paths.ts";
+import { type Access, type Gate, type Permission, PERMISSIONS, type Unauthenticated } from "./access.ts";
 
 /** The map key of the entry for anonymous clients. */
-const STRANGER = "";
+const ANONYMOUS_KEY = "";
 const BLINDING_KEY_BYTES = 32;
 /** Authentication failures are logged at most once per interval. */
-const COMPLAINT_INTERVAL_MS = 1_000;
+const FAILURE_LOG_INTERVAL_MS = 1_000;
 
 export interface AccessKeyGateOptions {
   readonly clock: Clock;
@@ -37,7 +37,7 @@ export class AccessKeyGate implements Gate {
   /** The latest expiry time among each subject's keys. */
   readonly #lastWallMs = new Map<string, number>();
   #refusedCount = 0;
-  #complainedMs = -Infinity;
+  #loggedMs = -Infinity;
 
   constructor(entries: readonly AccessKeyEntry[], { clock, log }: AccessKeyGateOptions) {
     this.#clock = clock;
@@ -52,7 +52,7 @@ export class AccessKeyGate implements Gate {
   load(entries: readonly AccessKeyEntry[]): boolean {
     const before = this.#entries;
     this.#entries = new Map(
-      entries.map((entry) => [entry.digest ? this.#blind(entry.digest) : STRANGER, entry]),
+      entries.map((entry) => [entry.digest ? this.#blind(entry.digest) : ANONYMOUS_KEY, entry]),
     );
     this.#lastWallMs.clear();
     for (const { subject, expiresWallMs } of this.#entries.values()) {
@@ -63,27 +63,27 @@ export class AccessKeyGate implements Gate {
     });
   }
 
-  get admitsStrangers(): boolean {
-    return this.#find(STRANGER) !== undefined;
+  get allowsAnonymous(): boolean {
+    return this.#find(ANONYMOUS_KEY) !== undefined;
   }
 
-  get nextEndWallMs(): number {
+  get nextExpiryWallMs(): number {
     const now = this.#clock.wallMs();
     // An expired key becomes valid again if the clock is stepped back, so a finite value keeps checks going.
     const ends = this.#entries.values().map(({ expiresWallMs: end }) => end > now ? end : Number.MAX_VALUE);
     return Math.min(...ends);
   }
 
-  identify(accessKey: string | undefined, peer?: string): Access | Unauthenticated {
+  authenticate(accessKey: string | undefined, peer?: string): Access | Unauthenticated {
     // A short key is probably a guessable password, so reject it even if its digest is in the file.
     const isPlausible = accessKey === undefined || accessKey.length >= ACCESS_KEY_BYTES_MIN;
-    const key = accessKey === undefined ? STRANGER : this.#blind(accessKeyDigest(accessKey));
+    const key = accessKey === undefined ? ANONYMOUS_KEY : this.#blind(accessKeyDigest(accessKey));
     const entry = this.#find(key);
     if (entry && isPlausible) {
       const { subject } = entry;
       return this.#accessOf(key, { subject, account: accessKey === undefined ? peer ?? subject : subject });
     }
-    this.#complain(peer);
+    this.#logFailure(peer);
     const message = accessKey === undefined
       ? "Authentication required: provide an access key."
       : "Authentication failed: the access key is unknown or has expired.";
@@ -113,7 +113,7 @@ export class AccessKeyGate implements Gate {
         return !rules() && isValid(owner.subject);
       },
       allows: (right, name) => allows(rules() ?? [], right, name),
-      allowsBelow: (right, prefix) => allowsBelow(rules() ?? [], right, prefix),
+      allowsUnderPrefix: (right, prefix) => allowsUnderPrefix(rules() ?? [], right, prefix),
     };
   }
 
@@ -122,12 +122,12 @@ export class AccessKeyGate implements Gate {
   }
 
   /** Logs an authentication failure, rate-limited, with the number of failures since the last log line. */
-  #complain(peer: string | undefined): void {
+  #logFailure(peer: string | undefined): void {
     this.#refusedCount++;
     const now = this.#clock.now();
-    if (now < this.#complainedMs + COMPLAINT_INTERVAL_MS) return;
+    if (now < this.#loggedMs + FAILURE_LOG_INTERVAL_MS) return;
     this.#log.warn("access.refused", { peer, count: this.#refusedCount });
-    this.#complainedMs = now;
+    this.#loggedMs = now;
     this.#refusedCount = 0;
   }
 }
@@ -224,39 +224,42 @@ export function parseAccessKeys(text: string): AccessKeyEntry[] {
   const entries: AccessKeyEntry[] = [];
   const seen = new Map<string, number>();
   for (const [index, line] of text.split(/\r?\n/).entries()) {
-    const words = line.replace(/(^|\s)#.*$/, "").trim().split(/\s+/);
-    if (words[0] === "") continue;
-    const entry = parseLine(words, index + 1);
+    const fields = line.replace(/(^|\s)#.*$/, "").trim().split(/\s+/);
+    if (fields[0] === "") continue;
+    const entry = parseLine(fields, index + 1);
     const key = entry.digest?.toString("hex") ?? ANONYMOUS;
     const before = seen.get(key);
-    if (before !== undefined) throw wrong(index + 1, `duplicate of the access key on line ${before}`);
+    if (before !== undefined) throw lineError(index + 1, `duplicate of the access key on line ${before}`);
     seen.set(key, index + 1);
     entries.push(entry);
   }
   return entries;
 }
 
-function parseLine([subject = "", proof = "", ...words]: readonly string[], number: number): AccessKeyEntry {
+function parseLine(
+  [subject = "", credential = "", ...fields]: readonly string[],
+  number: number,
+): AccessKeyEntry {
   if (!SUBJECT.test(subject)) {
-    throw wrong(number, "field 1 (subject) must be 1 to 64 letters, digits or . _ - @ characters");
+    throw lineError(number, "field 1 (subject) must be 1 to 64 letters, digits or . _ - @ characters");
   }
-  const digest = DIGEST.exec(proof)?.[1];
-  if (digest === undefined && proof !== ANONYMOUS) {
-    throw wrong(number, `field 2 must be "sha256:" followed by 64 hex digits, or "${ANONYMOUS}"`);
+  const digest = DIGEST.exec(credential)?.[1];
+  if (digest === undefined && credential !== ANONYMOUS) {
+    throw lineError(number, `field 2 must be "sha256:" followed by 64 hex digits, or "${ANONYMOUS}"`);
   }
   const rules: Rule[] = [];
   let expiresWallMs = Infinity;
-  for (const [index, word] of words.entries()) {
+  for (const [index, word] of fields.entries()) {
     if (word.startsWith(EXPIRES)) {
-      if (expiresWallMs !== Infinity) throw wrong(number, `"${EXPIRES}" may appear only once`);
+      if (expiresWallMs !== Infinity) throw lineError(number, `"${EXPIRES}" may appear only once`);
       expiresWallMs = parseDate(word.slice(EXPIRES.length), number);
       continue;
     }
     const parsed = parseRule(word);
-    if ("fault" in parsed) throw wrong(number, `invalid rule in field ${index + 3}: ${parsed.fault}`);
+    if ("fault" in parsed) throw lineError(number, `invalid rule in field ${index + 3}: ${parsed.fault}`);
     rules.push(...parsed);
   }
-  if (rules.length === 0) throw wrong(number, 'at least one rule is required, such as "read,acquire:*"');
+  if (rules.length === 0) throw lineError(number, 'at least one rule is required, such as "read,acquire:*"');
   return {
     subject,
     digest: digest === undefined ? null : Buffer.from(digest, "hex"),
@@ -269,10 +272,10 @@ function parseLine([subject = "", proof = "", ...words]: readonly string[], numb
 function parseDate(text: string, number: number): number {
   const wallMs = DATE.test(text) ? Date.parse(text) : NaN;
   if (!Number.isNaN(wallMs)) return wallMs;
-  throw wrong(number, `"${EXPIRES}" requires a date such as 2027-07-01 or 2027-07-01T12:00Z`);
+  throw lineError(number, `"${EXPIRES}" requires a date such as 2027-07-01 or 2027-07-01T12:00Z`);
 }
 
-function wrong(line: number, fault: string): AccessKeysFileError {
+function lineError(line: number, fault: string): AccessKeysFileError {
   return new AccessKeysFileError(`line ${line}: ${fault}.`);
 }
 
@@ -309,7 +312,7 @@ export function accessKeyDigest(accessKey: string): Buffer {
 }
 
 export interface Rule {
-  readonly right: Right;
+  readonly right: Permission;
   readonly allows: boolean;
   /** A lock name or a prefix. */
   readonly pattern: string;
@@ -354,9 +357,9 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
   }
   const rules: Rule[] = [];
   for (const word of rights.split(",")) {
-    const right = RIGHTS.find((known) => known === word);
+    const right = PERMISSIONS.find((known) => known === word);
     if (!right) {
-      return { fault: `unknown permission ${JSON.stringify(word)} (expected ${RIGHTS.join(", ")})` };
+      return { fault: `unknown permission ${JSON.stringify(word)} (expected ${PERMISSIONS.join(", ")})` };
     }
     if (right === "admin" && shape !== "*") {
       return { fault: 'admin applies to the whole server, so its pattern must be "*"' };
@@ -380,24 +383,24 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
  * equal(allows(rules, "read", "invoice/42"), false);
  * ```
  */
-export function allows(rules: readonly Rule[], right: Right, name: string): boolean {
-  const directory = isBelow(name) ? name.slice(0, -1) : undefined;
-  return verdict(rules, right, ({ allows, pattern, whole }) => {
+export function allows(rules: readonly Rule[], right: Permission, name: string): boolean {
+  const directory = isSubtreeName(name) ? name.slice(0, -1) : undefined;
+  return evaluate(rules, right, ({ allows, pattern, whole }) => {
     if (!allows && directory !== undefined && pattern.startsWith(directory)) return true;
     return whole ? pattern === name : name.startsWith(pattern);
   });
 }
 
 /** Whether the rules could grant the permission for some name that starts with `prefix`. */
-export function allowsBelow(rules: readonly Rule[], right: Right, prefix: string): boolean {
+export function allowsUnderPrefix(rules: readonly Rule[], right: Permission, prefix: string): boolean {
   const below = rules.some((rule) => rule.right === right && rule.allows && rule.pattern.startsWith(prefix));
-  return below || verdict(rules, right, ({ pattern, whole }) => !whole && prefix.startsWith(pattern));
+  return below || evaluate(rules, right, ({ pattern, whole }) => !whole && prefix.startsWith(pattern));
 }
 
-function verdict(rules: readonly Rule[], right: Right, fits: (rule: Rule) => boolean): boolean {
+function evaluate(rules: readonly Rule[], right: Permission, matches: (rule: Rule) => boolean): boolean {
   let [best, allowed] = [-1, false];
   for (const rule of rules) {
-    if (rule.right !== right || !fits(rule)) continue;
+    if (rule.right !== right || !matches(rule)) continue;
     const rank = 2 * rule.pattern.length + Number(rule.whole);
     if (rank < best) continue;
     allowed = rule.allows && (rank > best || allowed);

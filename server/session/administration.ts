@@ -1,6 +1,6 @@
 /**
  * Administrative operations: listing and kicking sessions, status, and drain. All require the `admin`
- * permission, so they are only reachable through {@link Administration.admit}. Changes and denials are
+ * permission, so they are only reachable through {@link Administration.authorize}. Changes and denials are
  * written to the audit log.
  *
  * @module
@@ -9,7 +9,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile, DaemonStatus, SessionState } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { type Access, type Denial, denial, WHOLE_DAEMON } from "./access.ts";
+import { type Access, checkPermission, type Denial, WHOLE_DAEMON } from "./access.ts";
 import type { Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
@@ -30,7 +30,7 @@ export interface SessionPage {
 }
 
 /** The caller of an administrative operation. */
-export interface Asker {
+export interface AdminCaller {
   readonly access: Access;
   /** The caller's session id, if it has a session. */
   readonly id?: string;
@@ -51,10 +51,14 @@ export class Administration {
   }
 
   /** Returns an {@link Administrator} if the caller has the `admin` permission, or else a DENIED error. */
-  admit(asker: Asker, verb: AdministrationVerb): Administrator | Denial {
-    const { access, id, client } = asker;
-    const denied = denial(access, { right: "admin", name: WHOLE_DAEMON, cannot: `Cannot run "${verb}"` });
-    if (!denied) return new Administrator(this.#options, this.#startMs, asker);
+  authorize(caller: AdminCaller, verb: AdministrationVerb): Administrator | Denial {
+    const { access, id, client } = caller;
+    const denied = checkPermission(access, {
+      right: "admin",
+      name: WHOLE_DAEMON,
+      cannot: `Cannot run "${verb}"`,
+    });
+    if (!denied) return new Administrator(this.#options, this.#startMs, caller);
     this.#options.sessions.audit(`denied.${verb}`, { session: id, subject: access.subject, client });
     return denied;
   }
@@ -64,12 +68,12 @@ export class Administration {
 export class Administrator {
   readonly #options: AdministrationOptions;
   readonly #startMs: number;
-  readonly #asker: Asker;
+  readonly #caller: AdminCaller;
 
-  constructor(options: AdministrationOptions, startMs: number, asker: Asker) {
+  constructor(options: AdministrationOptions, startMs: number, caller: AdminCaller) {
     this.#options = options;
     this.#startMs = startMs;
-    this.#asker = asker;
+    this.#caller = caller;
   }
 
   /** Returns at most `limit` sessions with ids after `after`, in order of their ids (by code unit). */
@@ -90,8 +94,13 @@ export class Administrator {
     const { sessions } = this.#options;
     const session = sessions.find(id);
     if (!session) return;
-    sessions.audit("session.kick", { ...this.#who(), kicked: id, kickedClient: session.client, reason });
-    return sessions.dismiss(session, `kicked: ${reason}`);
+    sessions.audit("session.kick", {
+      ...this.#auditFields(),
+      kicked: id,
+      kickedClient: session.client,
+      reason,
+    });
+    return sessions.terminate(session, `kicked: ${reason}`);
   }
 
   status(): DaemonStatus {
@@ -115,12 +124,12 @@ export class Administrator {
   /** Starts a drain. Returns the milliseconds left until the drain deadline. */
   drain(): number {
     const { sessions, drain } = this.#options;
-    sessions.audit("daemon.drain", this.#who());
+    sessions.audit("daemon.drain", this.#auditFields());
     return drain();
   }
 
-  #who(): LogFields {
-    const { id, client, access: { subject } } = this.#asker;
+  #auditFields(): LogFields {
+    const { id, client, access: { subject } } = this.#caller;
     return { session: id, subject, client };
   }
 

@@ -15,19 +15,19 @@ import type {
   LostLock,
   ValueBlock,
 } from "../../client/protocol/messages.ts";
-import { OPERATIONS, type Row } from "../../client/protocol/operations.ts";
+import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { Shares } from "../runtime/shares.ts";
-import { doneOf } from "../lock/answers.ts";
-import { OWN_REQUEST } from "../lock/commands.ts";
-import { below, faultOfPaths, namesOfPaths } from "../lock/paths.ts";
+import { Quotas } from "../runtime/quotas.ts";
+import { parseCompletionRecord } from "../lock/responses.ts";
+import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
 import { slotNames } from "../lock/slots.ts";
 import type { Acquire, Convert, Effect, Refused, SessionId, Store } from "../store/store.ts";
-import { type Access, type Denial, denial } from "./access.ts";
+import { type Access, checkPermission, type Denial } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
 /** A validated protocol request that a session executes, from any API. */
@@ -43,16 +43,16 @@ export interface SessionHost {
   readonly watches: Watches;
   readonly kept: KeptLocks;
   readonly observer: {
-    asked(wanted: Acquire, now: number): void;
-    converts(command: Convert, now: number): void;
+    onAcquire(acquire: Acquire, now: number): void;
+    onConvert(command: Convert, now: number): void;
   } | undefined;
   audit(event: string, fields: LogFields): void;
   beginCommand(): number;
   endCommand(): void;
   deliver(effect: Effect): void;
-  refusalToKeep(atLeastMs: number, access: Access): Fault<"LIMIT"> | undefined;
+  checkMinimumHold(atLeastMs: number, access: Access): Fault<"LIMIT"> | undefined;
   mayWait(session: Session): boolean;
-  leave(session: Session, listener: SessionListener): void;
+  detach(session: Session, listener: SessionListener): void;
   end(session: Session): Promise<Fault | undefined> | void;
 }
 
@@ -64,22 +64,22 @@ export interface LockTerms {
   /** The monotonic time at which the minimum hold ends. */
   readonly keptUntilMs: number;
   /** For a periodic job, when the lock was requested, in Unix milliseconds. */
-  readonly asked: number | undefined;
+  readonly requestedWallMs: number | undefined;
   /** Whether the job has already been confirmed as due. */
-  readonly isJudged: boolean;
+  readonly isDueChecked: boolean;
 }
 
 /** See the state table in `sessions.ts`. */
 export type SessionStage = "open" | "detached" | "ended";
 
 /** The fields that are set when a session is created. */
-type KnownOfSession = Pick<
+type SessionInit = Pick<
   Session,
   "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
 >;
 
 /**
- * A client's session. Each call to {@link do} produces one effect in response, possibly later (see `Store`).
+ * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see `Store`).
  * Only `Sessions` may modify the mutable fields.
  */
 export class Session implements Timed {
@@ -98,17 +98,17 @@ export class Session implements Timed {
   /** Recent losses, replayed on resume in case the client missed them. Empty without a grace period. */
   readonly lost: LostLock[] = [];
   /** The ids of the requests whose responses a drain must wait for. */
-  readonly owed = new Set<number>();
+  readonly pendingResponses = new Set<number>();
   /**
    * The deadline for those responses, set once they are all that the drain is waiting for. From then on new
    * requests are not tracked, or a busy client could prolong the drain forever.
    */
-  owedUntilMs = Infinity;
+  responseDeadlineMs = Infinity;
   stage: SessionStage = "open";
   /** The reason, if the daemon terminated the session. */
-  endedWhy: string | undefined = undefined;
+  endReason: string | undefined = undefined;
   /** Set while a `releaseAll` is in progress. */
-  releasing: Releasing | undefined;
+  releasing: ReleaseAllBarrier | undefined;
   /** The ids of pending conversions whose wait was reduced to 0 because of a drain. */
   triedConverts: Set<number> | undefined;
   /** The client's permissions. */
@@ -125,7 +125,7 @@ export class Session implements Timed {
   #lastReleaseAll = 0;
   readonly #sessions: SessionHost;
 
-  constructor(known: KnownOfSession, sessions: SessionHost) {
+  constructor(known: SessionInit, sessions: SessionHost) {
     this.id = known.id;
     this.client = known.client;
     this.graceMs = known.graceMs;
@@ -140,22 +140,22 @@ export class Session implements Timed {
   }
 
   /** Executes a command. If {@link access} does not permit it, fails with DENIED and changes nothing. */
-  do(command: Command): void {
+  execute(command: Command): void {
     const sessions = this.#sessions;
-    if (!UNOWED.has(command.op)) this.owe(command.id);
+    if (!UNTRACKED_OPS.has(command.op)) this.trackResponse(command.id);
     const now = sessions.beginCommand();
-    const wanted = command.op === "acquire" ? this.#wanted(command) : undefined;
-    if (wanted) sessions.observer?.asked(wanted, now);
+    const acquire = command.op === "acquire" ? this.#toAcquire(command) : undefined;
+    if (acquire) sessions.observer?.onAcquire(acquire, now);
     // A retry of an active acquire skips the checks. Refusing it would leave a lock that the client does not
     // know it holds [P-25].
-    const isCopy = wanted && sessions.store.repeats(this.id, command.id) &&
+    const isRetry = acquire && sessions.store.hasRequest(this.id, command.id) &&
       !sessions.kept.has(this.id, command.id);
-    const refusal = isCopy
+    const refusal = isRetry
       ? undefined
-      : this.#denial(command) ?? this.#refusal(command) ?? (wanted && this.#notDue(wanted));
+      : this.#checkPermission(command) ?? this.#validate(command) ?? (acquire && this.#notDue(acquire));
     if (refusal) this.#refuse(command.id, refusal);
-    else if (wanted) sessions.store.acquire(wanted, now);
-    else this.#carryOut(command as Exclude<Command, Checked<"acquire">>, now);
+    else if (acquire) sessions.store.acquire(acquire, now);
+    else this.#dispatch(command as Exclude<Command, Checked<"acquire">>, now);
     sessions.endCommand();
   }
 
@@ -165,61 +165,66 @@ export class Session implements Timed {
   }
 
   /** Makes a drain wait for the response to this request. */
-  owe(request: number): void {
-    if (this.owedUntilMs === Infinity) this.owed.add(request);
+  trackResponse(request: number): void {
+    if (this.responseDeadlineMs === Infinity) this.pendingResponses.add(request);
   }
 
   /** Checks the permission that `OPERATIONS` requires for the command, and audits every break attempt. */
-  #denial(command: Command): Denial | undefined {
+  #checkPermission(command: Command): Denial | undefined {
     const access = this.accessOf(command.id);
-    const { right }: Row = OPERATIONS[command.op];
+    const { right }: OperationSchema = OPERATIONS[command.op];
     if (right === undefined) return undefined;
     const cannot = `Cannot ${VERBS[command.op] ?? command.op}`;
     if ("prefix" in command) {
-      if (access.allowsBelow(right, command.prefix)) return undefined;
+      if (access.allowsUnderPrefix(right, command.prefix)) return undefined;
       const why = access.ended ?? `${access.subject} lacks the ${right} permission for this prefix`;
       return { code: "DENIED", message: `${cannot} "${command.prefix}*": ${why}.` };
     }
     let denied: Denial | undefined;
     if ("names" in command) {
       const { names, tree } = command;
-      for (const name of tree ? [...names, ...names.map(below)] : names) {
-        denied ??= denial(access, { right, name, cannot });
+      for (const name of tree ? [...names, ...names.map(subtreeName)] : names) {
+        denied ??= checkPermission(access, { right, name, cannot });
       }
-    } else if ("name" in command) denied = denial(access, { right, name: command.name, cannot });
+    } else if ("name" in command) denied = checkPermission(access, { right, name: command.name, cannot });
     if (command.op === "break") {
       const { id: request, name, token, slot, reason } = command;
-      const asker = { session: this.id, request, subject: access.subject, client: this.client };
-      this.#sessions.audit(denied ? "denied.break" : "lock.break", { ...asker, name, token, slot, reason });
+      const caller = { session: this.id, request, subject: access.subject, client: this.client };
+      this.#sessions.audit(denied ? "denied.break" : "lock.break", { ...caller, name, token, slot, reason });
     }
     return denied;
   }
 
   /** Returns an error if the command must be refused before it reaches the store. */
-  #refusal(command: Command): Fault | undefined {
+  #validate(command: Command): Fault | undefined {
     const { kept } = this.#sessions;
     const { id, op } = command;
     const lock = op === "acquire" ? id : "lock" in command ? command.lock : undefined;
     if (lock !== undefined && kept.has(this.id, lock)) {
       return { code: "NOT_HELD", message: `Cannot use lock ${lock}: this session does not hold it.` };
     }
-    if (op === "set" && command.value !== undefined && this.terms.get(command.lock)?.asked !== undefined) {
+    if (
+      op === "set" && command.value !== undefined &&
+      this.terms.get(command.lock)?.requestedWallMs !== undefined
+    ) {
       const message = "Cannot set a value on a lock acquired with `every`: the value records the last run.";
       return { code: "BAD_REQUEST", message };
     }
     if (op === "convert" && command.mode === "NL") {
-      const restMs = Math.ceil((this.terms.get(command.lock)?.keptUntilMs ?? 0) - this.#sessions.clock.now());
-      const message = `Cannot convert the lock to NL during its minimum hold. Retry in ${restMs} ms.`;
-      return restMs > 0 ? { code: "BAD_REQUEST", message } : undefined;
+      const remainingMs = Math.ceil(
+        (this.terms.get(command.lock)?.keptUntilMs ?? 0) - this.#sessions.clock.now(),
+      );
+      const message = `Cannot convert the lock to NL during its minimum hold. Retry in ${remainingMs} ms.`;
+      return remainingMs > 0 ? { code: "BAD_REQUEST", message } : undefined;
     }
     if (op !== "acquire") return undefined;
-    const fault = command.tree ? faultOfPaths(command.names) : undefined;
+    const fault = command.tree ? validatePaths(command.names) : undefined;
     if (fault !== undefined) {
       return { code: "BAD_REQUEST", message: `Cannot lock "${command.names[0]}": ${fault}.` };
     }
     const refusal = command.atLeast === undefined
       ? undefined
-      : this.#sessions.refusalToKeep(command.atLeast, this.access);
+      : this.#sessions.checkMinimumHold(command.atLeast, this.access);
     if (refusal || this.#sessions.mayWait(this)) return refusal;
     return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
   }
@@ -231,10 +236,10 @@ export class Session implements Timed {
   #notDue({ names: [name = ""], waitMs, everyMs, askedWallMs: asked = 0 }: Acquire) {
     const { store, clock } = this.#sessions;
     if (everyMs === undefined || waitMs > 0) return undefined;
-    return refusalOfWork(name, store.knownValue(name), { everyMs, wallMs: clock.wallMs(), asked });
+    return refuseIfNotDue(name, store.knownValue(name), { everyMs, wallMs: clock.wallMs(), asked });
   }
 
-  #carryOut(command: Exclude<Command, Checked<"acquire">>, now: number): void {
+  #dispatch(command: Exclude<Command, Checked<"acquire">>, now: number): void {
     const { id: session } = this;
     const { store, watches } = this.#sessions;
     const { id: request } = command;
@@ -254,7 +259,7 @@ export class Session implements Timed {
           session,
           request,
           lock: command.lock,
-          value: command.value ?? this.#doneNow(command.lock),
+          value: command.value ?? this.#completionRecord(command.lock),
         }, now);
       case "cancel":
         return this.#cancel(request, command.request, now);
@@ -271,14 +276,16 @@ export class Session implements Timed {
       case "list": {
         const { prefix, after = "", limit } = command;
         const shows = (name: string) => this.access.allows("read", name);
-        return store.list(session, request, { prefix, after, limit, shows }, now);
+        return store.list(session, request, { prefix, after, limit, isVisible: shows }, now);
       }
       default:
         return assertNever(command, "command");
     }
   }
 
-  #wanted({ id, names, tree, wait, ttl, maxHold, atLeast, every, ...request }: Checked<"acquire">): Acquire {
+  #toAcquire(
+    { id, names, tree, wait, ttl, maxHold, atLeast, every, ...request }: Checked<"acquire">,
+  ): Acquire {
     const { overdue = 0 } = request;
     const { slots, any, take = slots === undefined ? any : 1 } = request;
     const { mode, owner, reason, labels, yield: yieldNotice } = request;
@@ -312,12 +319,12 @@ export class Session implements Timed {
   /** Releases all locks. Waiting requests keep waiting. */
   #releaseAll(request: number, now: number): void {
     const { store, kept } = this.#sessions;
-    const releasing = this.releasing ??= new Releasing();
+    const releasing = this.releasing ??= new ReleaseAllBarrier();
     // A retry releases nothing. The client may have received the first response, and may rely on locks that
     // were granted since.
     if (request <= this.#lastReleaseAll) {
       releasing.add(request, { isCopy: true });
-      return store.releaseAll(this.id, request, now, { stays: () => true });
+      return store.releaseAll(this.id, request, now, { isRetained: () => true });
     }
     this.#lastReleaseAll = request;
     // Cancel conversions newest first, so that cancelling one cannot grant another.
@@ -331,10 +338,10 @@ export class Session implements Timed {
     releasing.add(request);
     const keptNow = locks.filter((lock) => this.#keep(lock, now));
     for (const lock of keptNow) {
-      store.release({ session: this.id, request: OWN_REQUEST, lock, isKept: true }, now);
+      store.release({ session: this.id, request: INTERNAL_REQUEST_ID, lock, isKept: true }, now);
     }
     const stays = (lock: number) => kept.has(this.id, lock) || waiting.has(lock);
-    store.releaseAll(this.id, request, now, { stays, released: keptNow.length });
+    store.releaseAll(this.id, request, now, { isRetained: stays, released: keptNow.length });
   }
 
   #convert({ id: request, lock, mode, wait = Infinity }: Checked<"convert">, now: number): void {
@@ -342,14 +349,14 @@ export class Session implements Timed {
     const waitMs = this.#sessions.mayWait(this) ? wait : 0;
     if (waitMs < wait) (this.triedConverts ??= new Set()).add(request);
     const command = { session: this.id, request, lock, mode, waitMs };
-    this.#sessions.observer?.converts(command, now);
+    this.#sessions.observer?.onConvert(command, now);
     this.#sessions.store.convert(command, now);
   }
 
   /** Renews a lock, at least until the end of its minimum hold. */
   #renew({ id: request, lock, ttl }: Checked<"renew">, now: number): void {
-    const leastMs = Math.ceil((this.terms.get(lock)?.keptUntilMs ?? now) - now);
-    const ttlMs = ttl === undefined ? undefined : Math.max(ttl, leastMs);
+    const minTtlMs = Math.ceil((this.terms.get(lock)?.keptUntilMs ?? now) - now);
+    const ttlMs = ttl === undefined ? undefined : Math.max(ttl, minTtlMs);
     this.#sessions.store.renew({ session: this.id, request, lock, ttlMs }, now);
   }
 
@@ -360,19 +367,19 @@ export class Session implements Timed {
       return this.#sessions.deliver({ type: "cancelled", session: this.id, request, target, was: "ended" });
     }
     const isKept = this.#keep(target, now);
-    if (isKept) store.release({ session: this.id, request: OWN_REQUEST, lock: target, isKept }, now);
+    if (isKept) store.release({ session: this.id, request: INTERNAL_REQUEST_ID, lock: target, isKept }, now);
     const wasWatching = watches.end(this.id, target);
-    if (!wasWatching || store.repeats(this.id, target)) return store.cancel(this.id, request, target, now);
-    this.owed.delete(request);
-    this.listener?.hear({ type: "cancelled", session: this.id, request, target, was: "watching" });
+    if (!wasWatching || store.hasRequest(this.id, target)) return store.cancel(this.id, request, target, now);
+    this.pendingResponses.delete(request);
+    this.listener?.onEffect({ type: "cancelled", session: this.id, request, target, was: "watching" });
   }
 
   /** Builds the record that marks the lock's periodic job as completed now. */
-  #doneNow(lock: number): string {
+  #completionRecord(lock: number): string {
     const by = clientText(this.client, `session ${this.id}`);
-    const [at, asked] = [this.#sessions.clock.wallMs(), this.terms.get(lock)?.asked];
+    const [at, asked] = [this.#sessions.clock.wallMs(), this.terms.get(lock)?.requestedWallMs];
     // Clamp the due time in case the clock was stepped back, because a record from the future is ignored.
-    return recordOf({ at, by, ...(asked === undefined ? {} : { due: Math.min(asked, at) }) });
+    return formatCompletionRecord({ at, by, ...(asked === undefined ? {} : { due: Math.min(asked, at) }) });
   }
 
   /** Checks that the store still guarantees the session, and notifies or disconnects the client if not. */
@@ -384,7 +391,7 @@ export class Session implements Timed {
    * After EOF, returns a promise to await before ending the session, if commands are pending (see
    * `Store.deferEnd`). A session with a grace period does not end at EOF, so it never needs to wait.
    */
-  lastAnswers(): Promise<void> | undefined {
+  finalResponses(): Promise<void> | undefined {
     const { promise, resolve } = Promise.withResolvers<void>();
     return this.graceMs === 0 && this.#sessions.store.deferEnd?.(this.id, resolve) ? promise : undefined;
   }
@@ -407,8 +414,8 @@ export class Session implements Timed {
    * Handles a closed connection. The session is detached if it has a grace period, and ended otherwise. Does
    * nothing if the session has already moved to another connection.
    */
-  leave(listener: SessionListener): void {
-    this.#sessions.leave(this, listener);
+  detach(listener: SessionListener): void {
+    this.#sessions.detach(this, listener);
   }
 
   /**
@@ -427,7 +434,7 @@ export class Session implements Timed {
     if (keptUntilMs <= now) return false;
     // The store still holds the lock, so it would otherwise grant the pending conversions.
     for (const conversion of store.conversionsOf(this.id, lock)) {
-      store.cancel(this.id, OWN_REQUEST, conversion, now);
+      store.cancel(this.id, INTERNAL_REQUEST_ID, conversion, now);
     }
     kept.keep(this, lock, keptUntilMs);
     return true;
@@ -438,61 +445,61 @@ export class Session implements Timed {
   }
 }
 
-/** Not tracked in {@link Session.owed}: a drain refuses waits itself, and a watch never completes. */
-const UNOWED: ReadonlySet<Command["op"]> = new Set(["acquire", "convert", "watch"]);
+/** Not tracked in {@link Session.pendingResponses}: a drain refuses waits itself, and a watch never completes. */
+const UNTRACKED_OPS: ReadonlySet<Command["op"]> = new Set(["acquire", "convert", "watch"]);
 
 /** Reading from the client pauses once this many effects are buffered, not counting the grants. */
-export const HELD_BACK_MAX = 100;
+export const BUFFERED_EFFECTS_MAX = 100;
 
 /**
  * Buffers the grants that occur while a `releaseAll` is pending, and delivers them after its response. On
  * that response, the client treats every lock that it knows about as released.
  */
-export class Releasing {
-  /** For each pending `releaseAll`, the locks in {@link #heldBack} that it releases. */
+export class ReleaseAllBarrier {
+  /** For each pending `releaseAll`, the locks in {@link #buffered} that it releases. */
   readonly #requests = new Map<number, readonly number[]>();
   /** By lock id, the buffered grant and all later effects for that lock. */
-  readonly #heldBack = new Map<number, Effect[]>();
+  readonly #buffered = new Map<number, Effect[]>();
   #count = 0;
   readonly #ended = Promise.withResolvers<void>();
 
-  get isAnswered(): boolean {
+  get isComplete(): boolean {
     return this.#requests.size === 0;
   }
 
   /** Backpressure. Without it, a client could grow the buffer forever by overlapping `releaseAll` calls. */
   get backlog(): Promise<void> | undefined {
-    return this.#count >= HELD_BACK_MAX ? this.#ended.promise : undefined;
+    return this.#count >= BUFFERED_EFFECTS_MAX ? this.#ended.promise : undefined;
   }
 
-  add(request: number, { isCopy = false } = {}): void {
-    if (isCopy) return void this.#requests.getOrInsert(request, []);
-    const locks = [...this.#heldBack.keys().filter((lock) => lock < request)];
+  add(request: number, { isCopy: isRetry = false } = {}): void {
+    if (isRetry) return void this.#requests.getOrInsert(request, []);
+    const locks = [...this.#buffered.keys().filter((lock) => lock < request)];
     this.#requests.set(request, locks);
     this.#count += locks.length;
   }
 
   /** Accepts the session's next effect and returns the effects that can be delivered now. */
   pass(effect: Effect): Effect[] {
-    const heldBack = this.#heldBack;
+    const buffered = this.#buffered;
     const lock = effect.type === "granted" ? effect.request : "lock" in effect ? effect.lock : undefined;
-    const sinceGrant = lock === undefined ? undefined : heldBack.get(lock);
+    const sinceGrant = lock === undefined ? undefined : buffered.get(lock);
     if (sinceGrant || effect.type === "granted") {
       // Keep only the latest yield notice.
       if (effect.type === "yield" && sinceGrant?.at(-1)?.type === "yield") sinceGrant.pop();
       else if (sinceGrant) this.#count += effect.type === "granted" ? effect.fenced.length : 1;
       if (sinceGrant) sinceGrant.push(effect);
-      else heldBack.set(lock!, [effect]);
+      else buffered.set(lock!, [effect]);
       return [];
     }
     if (!("request" in effect)) return [effect];
     // If this response releases a buffered lock, deliver the grant first. In the opposite order, the client
     // would believe that it holds the lock.
     const ended = effect.type === "cancelled" ? [effect.target] : this.#requests.get(effect.request) ?? [];
-    const before = ended.flatMap((lock) => heldBack.get(lock) ?? []);
-    for (const lock of ended) heldBack.delete(lock);
+    const before = ended.flatMap((lock) => buffered.get(lock) ?? []);
+    for (const lock of ended) buffered.delete(lock);
     this.#requests.delete(effect.request);
-    return [...before, effect, ...this.isAnswered ? [...heldBack.values()].flat() : []];
+    return [...before, effect, ...this.isComplete ? [...buffered.values()].flat() : []];
   }
 
   /** Lifts the backpressure. */
@@ -528,7 +535,7 @@ export class KeptLocks {
   readonly #bySession = new Map<SessionId, Map<number, KeptLock>>();
   /** Sessions that have ended, but still have kept locks. */
   readonly #ended = new Set<SessionId>();
-  readonly #shares: Shares;
+  readonly #quotas: Quotas;
 
   constructor(
     store: Store,
@@ -537,7 +544,7 @@ export class KeptLocks {
   ) {
     this.#store = store;
     this.#due = new Deadlines(timers, (kept, now) => this.#release(kept, now));
-    this.#shares = new Shares("detachedSessionsMax", detachedSessionsMax);
+    this.#quotas = new Quotas("detachedSessionsMax", detachedSessionsMax);
   }
 
   /** The number of kept locks. */
@@ -547,7 +554,7 @@ export class KeptLocks {
 
   /** Returns a clause for an error message if the account has reached its quota of kept locks. */
   refusal(account: string): string | undefined {
-    return this.#shares.refusal(account);
+    return this.#quotas.refusal(account);
   }
 
   has(session: SessionId, lock: number): boolean {
@@ -565,7 +572,7 @@ export class KeptLocks {
     const kept = { session, lock, account, dueMs: untilMs, heapIndex: -1 };
     if (locks) locks.set(lock, kept);
     else this.#bySession.set(session, new Map([[lock, kept]]));
-    this.#shares.addPromised(account);
+    this.#quotas.forceAdd(account);
     this.#due.add(kept);
   }
 
@@ -592,16 +599,16 @@ export class KeptLocks {
     const { locks, waiting } = this.#store.holdingsOf(session);
     // Cancel from the back of each queue, conversions last, so that no cancellation grants another wait.
     const conversions = new Set(locks.flatMap(({ lock }) => this.#store.conversionsOf(session, lock)));
-    const place = (id: number) => conversions.has(id) ? 0 : 1;
-    for (const target of waiting.toSorted((a, b) => place(b) - place(a) || b - a)) {
-      this.#store.cancel(session, OWN_REQUEST, target, now);
+    const rank = (id: number) => conversions.has(id) ? 0 : 1;
+    for (const target of waiting.toSorted((a, b) => rank(b) - rank(a) || b - a)) {
+      this.#store.cancel(session, INTERNAL_REQUEST_ID, target, now);
     }
     const stays = (lock: number) => this.has(session, lock);
     // Kept locks that are missing from `terms` were already released by the client.
     for (const { lock } of locks.filter(({ lock }) => stays(lock) && terms.has(lock))) {
-      this.#store.release({ session, request: OWN_REQUEST, lock, isKept: true, hasDied: true }, now);
+      this.#store.release({ session, request: INTERNAL_REQUEST_ID, lock, isKept: true, hasDied: true }, now);
     }
-    this.#store.releaseAll(session, OWN_REQUEST, now, { stays, hasDied: true });
+    this.#store.releaseAll(session, INTERNAL_REQUEST_ID, now, { isRetained: stays, hasDied: true });
     return revoked;
   }
 
@@ -615,7 +622,7 @@ export class KeptLocks {
   }
 
   /** Releases the locks whose minimum hold has elapsed, without waiting for the timer. */
-  letGo(now: number): void {
+  releaseDue(now: number): void {
     // This runs after every command and rarely has any work, so check cheaply first.
     if (this.#due.nextMs() <= now) this.#due.run(now);
   }
@@ -623,12 +630,12 @@ export class KeptLocks {
   #release(kept: KeptLock, now: number): void {
     const { session, lock } = kept;
     this.#forget(kept);
-    this.#store.release({ session, request: OWN_REQUEST, lock }, now);
+    this.#store.release({ session, request: INTERNAL_REQUEST_ID, lock }, now);
     if (this.countOf(session) === 0 && this.#ended.delete(session)) this.#store.endSession(session, now);
   }
 
   #forget({ session, lock, account }: KeptLock): void {
-    this.#shares.add(account, -1);
+    this.#quotas.add(account, -1);
     const locks = this.#bySession.get(session);
     locks?.delete(lock);
     if (locks?.size === 0) this.#bySession.delete(session);
@@ -636,40 +643,40 @@ export class KeptLocks {
 }
 
 /** The tolerated clock skew between daemons. */
-const CLOCKS_DIFFER_MS_MAX = 600_000;
+const CLOCK_SKEW_MS_MAX = 600_000;
 
 /**
  * Formats the completion record of a periodic job, which is stored as the name's value. The format is
  * human-readable because `distrilock value` prints it as is.
  */
-export function recordOf({ at, by, due }: Done): string {
+export function formatCompletionRecord({ at, by, due }: Done): string {
   const when = due === undefined ? "" : `due ${new Date(due).toISOString()}, `;
   return `${when}done ${new Date(at).toISOString()} by ${by}`;
 }
 
 /** The fraction of its period by which a job may run early, allowing for cron jitter and 23-hour DST days. */
-const EARLY = 0.05;
+const EARLY_FRACTION = 0.05;
 
 /**
  * Returns a DONE error if a periodic job is not due. That is the case if its last run was due less than
- * `everyMs` ago (minus {@link EARLY}), or completed after this request was made. The record is only written
+ * `everyMs` ago (minus {@link EARLY_FRACTION}), or completed after this request was made. The record is only written
  * on completion, so it counts even if its writer died afterwards. Times are Unix milliseconds.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
  * const value = { text: recordOf({ due: 1_000, at: 1_800, by: "backup on app3" }), valid: true };
- * equal(refusalOfWork("nightly", value, { everyMs: 500, wallMs: 1_900, asked: 1_700 })?.code, "DONE");
- * equal(refusalOfWork("nightly", value, { everyMs: 500, wallMs: 1_900, asked: 1_850 }), undefined);
+ * equal(refuseIfNotDue("nightly", value, { everyMs: 500, wallMs: 1_900, asked: 1_700 })?.code, "DONE");
+ * equal(refuseIfNotDue("nightly", value, { everyMs: 500, wallMs: 1_900, asked: 1_850 }), undefined);
  * ```
  */
-export function refusalOfWork(
+export function refuseIfNotDue(
   name: string,
   value: ValueBlock | undefined,
   { everyMs, wallMs, asked }: { readonly everyMs: number; readonly wallMs: number; readonly asked: number },
 ): Pick<Refused, "code" | "message" | "done"> | undefined {
   if (value === undefined || value.text === "") return undefined;
-  const done = doneOf(value);
+  const done = parseCompletionRecord(value);
   if (!done) {
     const message = `Cannot check whether "${name}" is due: its value is not a record of the last run. ` +
       "Clear the value, or use another name.";
@@ -679,7 +686,7 @@ export function refusalOfWork(
   // Clock skew can put a record slightly in the future. A record far in the future comes from a faulty clock,
   // and must not suppress the job until that time.
   const isRecent = (time: number) =>
-    wallMs - time < (1 - EARLY) * everyMs && time - wallMs < CLOCKS_DIFFER_MS_MAX;
+    wallMs - time < (1 - EARLY_FRACTION) * everyMs && time - wallMs < CLOCK_SKEW_MS_MAX;
   if (!isRecent(due ?? at) && !(isRecent(at) && at >= asked)) return undefined;
   return {
     code: "DONE",
@@ -689,7 +696,7 @@ export function refusalOfWork(
 }
 
 /**
- * A session's resume secret. After {@link tell}, only the digest remains. Both are stored in private fields
+ * A session's resume secret. After {@link reveal}, only the digest remains. Both are stored in private fields
  * so that they cannot leak into logs.
  */
 export class Secret {
@@ -707,14 +714,14 @@ export class Secret {
   }
 
   /** Returns the plaintext on the first call, and undefined afterwards. */
-  tell(): string | undefined {
+  reveal(): string | undefined {
     const text = this.#text;
     this.#text = undefined;
     return text;
   }
 
   /** Compares `text` with the secret in constant time. */
-  is(text: string): boolean {
+  matches(text: string): boolean {
     return timingSafeEqual(this.#digest, digestOf(text));
   }
 }
@@ -738,11 +745,11 @@ export interface SessionListener {
    * Schedules `work`, which builds a large response, for when the output buffer has room and the scheduler
    * has time. Absent in protocols that only have small responses.
    */
-  answer?(work: () => void): Promise<void>;
+  scheduleResponse?(work: () => void): Promise<void>;
   /** Returns the permissions of a pending request. Absent if all requests use those of the session. */
   accessOf?(request: number): Access | undefined;
   /** Handles an effect for the session. */
-  hear(effect: Effect | WatchEffect): void;
+  onEffect(effect: Effect | WatchEffect): void;
   /**
    * Announces a drain. The connection closes when its last lock is released, or after `closesInMs` at the
    * latest. Absent in protocols without server push, whose clients only see their waits refused.
@@ -752,5 +759,5 @@ export interface SessionListener {
    * Flushes and closes the connection, because the session has ended or moved to another connection. `reason`
    * is human-readable, and absent on shutdown.
    */
-  hangUp(reason?: string): void;
+  disconnect(reason?: string): void;
 }

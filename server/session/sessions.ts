@@ -38,45 +38,45 @@ import { assert } from "../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { Shares } from "../runtime/shares.ts";
-import { type Granted, OWN_REQUEST } from "../lock/commands.ts";
-import { isBelow, withoutBelow } from "../lock/paths.ts";
-import type { ContinuedRequest } from "../lock/request.ts";
+import { Quotas } from "../runtime/quotas.ts";
+import { type Granted, INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
+import type { RestoredRequest } from "../lock/request.ts";
 import {
   type Acquire,
   type Adopted,
   type Convert,
   type Effect,
   type Happening,
-  overtaken,
   type Refused,
+  refuseStaleResume,
   type SessionGone,
   type SessionId,
   type Store,
   type StoreEffect,
 } from "../store/store.ts";
 import { type Access, type Gate, OPEN_ACCESS } from "./access.ts";
-import { isDigestOf, KeptLocks, refusalOfWork, Secret, Session, type SessionListener } from "./session.ts";
+import { isDigestOf, KeptLocks, refuseIfNotDue, Secret, Session, type SessionListener } from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
 /** The maximum interval between checks for expired access keys. */
-const WITHDRAWAL_LOOK_MS = 60_000;
+const KEY_EXPIRY_POLL_MS = 60_000;
 
 /**
  * Errors omit their blockers while more than this fraction of `outputBytesMax` is unsent. Otherwise other
  * clients' large metadata could overflow the buffer of a client that pauses briefly.
  */
-const BRIEF_SHARE = 1 / 2;
+const BRIEF_FRACTION = 1 / 2;
 /** A connection is congested while more than this fraction of `outputBytesMax` is unsent. */
-const CONGESTED_SHARE = 1 / 16;
+const CONGESTED_FRACTION = 1 / 16;
 
 /** Limits the average rate at which a drain scans sessions. */
-const LOOKED_AT_PER_MS = 100;
+const SCANNED_PER_MS = 100;
 /**
  * How long a drain waits for the pending responses of a session without locks. It is longer than etcd may
  * take, but finite, because responses for a client that does not read are never built.
  */
-const OWED_MS = 7_000;
+const DRAIN_RESPONSE_TIMEOUT_MS = 7_000;
 
 export class Sessions {
   readonly store: Store;
@@ -95,11 +95,11 @@ export class Sessions {
   readonly #sessions = new Map<SessionId, Session>();
   readonly #detached: Deadlines<Session>;
   /** The number of detached sessions of each account. */
-  readonly #shares: Shares;
+  readonly #quotas: Quotas;
   /** The detached sessions, the oldest first. */
-  readonly #left = new Set<Session>();
+  readonly #evictionOrder = new Set<Session>();
   /** Terminated sessions, oldest first, retained so that a resuming client can learn the reason. */
-  readonly #dismissed = new Map<SessionId, Session>();
+  readonly #terminated = new Map<SessionId, Session>();
   /**
    * Compared with a secret for an unknown session, so that the check takes the same time as for a known one.
    */
@@ -108,48 +108,49 @@ export class Sessions {
   /** Whether the drain is a final shutdown, with no restart expected. */
   #isFinal = false;
   /** Sessions adopted during a final drain. Their original daemon may restart and take them back. */
-  readonly #guests = new WeakSet<Session>();
+  readonly #adoptedDuringDrain = new WeakSet<Session>();
   /** Sessions opened during a drain for queries or administration. The drain only awaits their responses. */
-  readonly #visitors = new WeakSet<Session>();
+  readonly #querySessions = new WeakSet<Session>();
   /** Whether shutdown has disconnected the sessions and left them for the next daemon. */
-  #hasHungUp = false;
+  #hasDisconnected = false;
   /** The start time of the current command, used as the timestamp of all its effects. */
   #commandMs: number | undefined;
   /** Ends the sessions whose access key has expired. */
-  readonly #withdrawal: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.endWithdrawn() };
+  readonly #keyExpiry: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.terminateRevoked() };
   /** When the drain next scans for idle sessions. The no-op task wakes the daemon at that time. */
-  #nextLookMs = -Infinity;
-  readonly #nextLook: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
+  #nextScanMs = -Infinity;
+  readonly #nextScan: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
 
   constructor(options: SessionsOptions) {
     this.#options = options;
     this.audit = options.audit;
-    this.#shares = new Shares("detachedSessionsMax", options.limits.detachedSessionsMax);
+    this.#quotas = new Quotas("detachedSessionsMax", options.limits.detachedSessionsMax);
     this.gate = options.gate;
     this.observer = options.observer;
     this.store = options.store;
     this.store.isCongested = (id) =>
-      (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) > CONGESTED_SHARE * options.limits.outputBytesMax;
+      (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) >
+        CONGESTED_FRACTION * options.limits.outputBytesMax;
     this.#detached = new Deadlines(options.timers, (session) => this.end(session));
     this.kept = new KeptLocks(options.store, options.timers, options.limits);
     this.watches = new Watches({
       limits: options.limits,
       timers: options.timers,
-      tell: (effect) => {
+      emit: (effect) => {
         if (effect.type === "refused" && effect.code === "LIMIT") this.counts.watchesRefused++;
-        this.#sessions.get(effect.session)?.listener?.hear(effect);
+        this.#sessions.get(effect.session)?.listener?.onEffect(effect);
       },
       unsentBytes: (session) => this.#unsentBytes(session),
       accessOf: (session) => this.#sessions.get(session)?.access,
       store: options.store,
-      tellOfWaiters: (session) => options.store.tellOfWaiters(session),
+      resendYieldNotices: (session) => options.store.resendYieldNotices(session),
       listen: (isWanted) =>
-        options.store.watch(isWanted ? this.#onHappening : undefined, () => {
+        options.store.watch(isWanted ? this.#onEvent : undefined, () => {
           this.watches.missed(this.clock.now());
         }),
     });
     this.clock = options.clock;
-    this.#awaitWithdrawal();
+    this.#scheduleKeyExpiry();
     this.#decoy = new Secret(options.newSecret());
   }
 
@@ -169,8 +170,8 @@ export class Sessions {
   }
 
   /** Whether shutdown has reached the point where a session unknown here may be resumable elsewhere. */
-  get isLeaving(): boolean {
-    return this.#hasHungUp || (this.draining && this.store.isShared === true);
+  get isShuttingDown(): boolean {
+    return this.#hasDisconnected || (this.draining && this.store.isShared === true);
   }
 
   /** Begins a command, and returns its time. */
@@ -180,7 +181,7 @@ export class Sessions {
 
   /** Finishes a command or a batch of timers by releasing the locks of periodic jobs that were not due. */
   endCommand(): void {
-    this.kept.letGo(this.#commandMs ?? this.clock.now());
+    this.kept.releaseDue(this.#commandMs ?? this.clock.now());
     this.#commandMs = undefined;
   }
 
@@ -194,8 +195,8 @@ export class Sessions {
   }
 
   /** Caps a requested grace period at the configured maximum. */
-  graceFor(wishedMs: number | undefined): number {
-    return Math.min(wishedMs ?? 0, this.#options.limits.graceMsMax);
+  graceFor(requestedMs: number | undefined): number {
+    return Math.min(requestedMs ?? 0, this.#options.limits.graceMsMax);
   }
 
   get #keepMsMax(): number {
@@ -206,8 +207,8 @@ export class Sessions {
    * Returns an error if the account cannot open a session with this grace period now. May evict idle detached
    * sessions to make room.
    */
-  refusal(graceMs = 0, account = OPEN_ACCESS.account, isVisit = false): Fault | undefined {
-    if (this.draining && !(isVisit && graceMs === 0 && !this.#hasHungUp)) {
+  refusal(graceMs = 0, account = OPEN_ACCESS.account, isQueryOnly = false): Fault | undefined {
+    if (this.draining && !(isQueryOnly && graceMs === 0 && !this.#hasDisconnected)) {
       return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
     }
     // The limit is only checked on open, because a granted grace period is always honored. Detached sessions
@@ -220,7 +221,7 @@ export class Sessions {
   }
 
   /** Returns an error if the minimum hold is too long, or the account has too many kept locks. */
-  refusalToKeep(atLeastMs: number, { account }: Access): Fault<"LIMIT"> | undefined {
+  checkMinimumHold(atLeastMs: number, { account }: Access): Fault<"LIMIT"> | undefined {
     if (atLeastMs > this.#keepMsMax) {
       const message =
         `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${this.#keepMsMax} ms).`;
@@ -236,14 +237,15 @@ export class Sessions {
   open(
     listener: SessionListener,
     client: ClientProfile | undefined,
-    { access, graceMs: wishedMs = 0, transport = "tcp", id: wishedId, isVisit, neverRenews }: OpenOptions,
+    { access, graceMs: requestedMs = 0, transport = "tcp", id: requestedId, isQueryOnly, neverRenews }:
+      OpenOptions,
   ): Session | undefined {
-    const graceMs = neverRenews ? Math.min(wishedMs, this.#keepMsMax) : this.graceFor(wishedMs);
+    const graceMs = neverRenews ? Math.min(requestedMs, this.#keepMsMax) : this.graceFor(requestedMs);
     // HTTP sessions are never detached. Their grace period only covers restarts, and their locks have a
     // separate quota.
-    if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isVisit)) return undefined;
+    if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isQueryOnly)) return undefined;
     const { newId, newSecret } = this.#options;
-    const id = wishedId as SessionId | undefined;
+    const id = requestedId as SessionId | undefined;
     // An ended session's id stays in use while the store keeps locks for a minimum hold.
     const isFree = id !== undefined && !this.#sessions.has(id) && this.store.locksOf(id) === 0;
     const session = new Session({
@@ -257,7 +259,7 @@ export class Sessions {
       sinceMs: this.clock.now(),
       lastAttempt: 0,
     }, this);
-    if (this.draining) this.#visitors.add(session);
+    if (this.draining) this.#querySessions.add(session);
     this.counts.opened++;
     this.#sessions.set(session.id, session);
     const terms = {
@@ -274,31 +276,31 @@ export class Sessions {
   /**
    * Attaches `listener` to a session and disconnects the previous listener. Returns undefined if the session
    * is unknown, or the secret or subject does not match. Returns an error for a stale attempt, or after
-   * {@link dismiss}.
+   * {@link terminate}.
    */
   resume(
     listener: SessionListener,
     resume: Resume,
     { attempt, access, transport }: ResumeOptions,
   ): Session | undefined | Fault {
-    const session = this.#proven(resume, access);
+    const session = this.#authenticate(resume, access);
     // The caller may adopt the session from another daemon next. Adoption ignores limits, so make room now.
     if (!session) return void this.#makeRoom(access.account);
-    const { endedWhy: why } = session;
+    const { endReason: why } = session;
     if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}.` };
-    const refusal = overtaken(attempt, session.lastAttempt);
+    const refusal = refuseStaleResume(attempt, session.lastAttempt);
     if (refusal) return refusal;
     session.lastAttempt = attempt;
     const before = session.listener;
     this.counts.resumed++;
-    this.#disarm(session);
+    this.#cancelGracePeriod(session);
     session.stage = "open";
     session.access = access;
     session.listener = listener;
     session.transport = transport;
     this.#checkSoon(access);
-    this.watches.heardAgain(session.id, this.clock.now());
-    before?.hangUp("the session was resumed by another connection");
+    this.watches.onResume(session.id, this.clock.now());
+    before?.disconnect("the session was resumed by another connection");
     return session;
   }
 
@@ -314,14 +316,14 @@ export class Sessions {
 
   /** A dry run of {@link resume}. */
   resumable(resume: Resume, { attempt, access }: ResumeOptions): Session | undefined {
-    const session = this.#proven(resume, access);
-    return session && session.endedWhy === undefined && attempt > session.lastAttempt ? session : undefined;
+    const session = this.#authenticate(resume, access);
+    return session && session.endReason === undefined && attempt > session.lastAttempt ? session : undefined;
   }
 
   /** Returns the session if both the secret and the subject match. */
-  #proven({ session: id, secret }: Resume, access: Access): Session | undefined {
-    const session = this.#sessions.get(id as SessionId) ?? this.#dismissed.get(id as SessionId);
-    const isProven = (session?.secret ?? this.#decoy).is(secret);
+  #authenticate({ session: id, secret }: Resume, access: Access): Session | undefined {
+    const session = this.#sessions.get(id as SessionId) ?? this.#terminated.get(id as SessionId);
+    const isProven = (session?.secret ?? this.#decoy).matches(secret);
     // A leaked secret is useless without an access key of the same subject.
     return isProven && session?.secret && session.access.subject === access.subject ? session : undefined;
   }
@@ -330,19 +332,21 @@ export class Sessions {
   admit(session: Session, { lost, kept }: Pick<Adopted, "lost" | "kept">): void {
     this.counts.resumed++;
     this.#sessions.set(session.id, session);
-    if (this.#isFinal && session.transport !== "http") this.#guests.add(session);
+    if (this.#isFinal && session.transport !== "http") this.#adoptedDuringDrain.add(session);
     this.#checkSoon(session.access);
     this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
     // A periodic job's lock may have been granted while no daemon served the session, so the due check runs
     // when the grant is delivered.
-    for (const held of this.store.holdingsOf(session.id).locks) this.#agree(session, held.lock, held, false);
+    for (const held of this.store.holdingsOf(session.id).locks) {
+      this.#recordTerms(session, held.lock, held, false);
+    }
     for (const [lock, untilMs] of kept ?? []) {
       session.terms.delete(lock);
       this.kept.keep(session, lock, untilMs);
     }
-    this.observer?.continued(session.id, this.store.continuedOf(session.id));
-    this.watches.heardAgain(session.id, this.clock.now());
+    this.observer?.onRestore(session.id, this.store.restoredRequestsOf(session.id));
+    this.watches.onResume(session.id, this.clock.now());
   }
 
   /** The time left until the drain deadline, or undefined if the daemon is not draining. */
@@ -366,12 +370,12 @@ export class Sessions {
         message,
       };
     }
-    this.observer?.told(effect, this.#commandMs ?? this.clock.now());
+    this.observer?.onEffect(effect, this.#commandMs ?? this.clock.now());
     if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
     // An asynchronous effect may arrive after its session has ended.
     if (!session) return effect.type === "lost" ? this.kept.lost(effect.session, effect.lock) : undefined;
     if ("request" in effect) {
-      if (effect.request === OWN_REQUEST) return;
+      if (effect.request === INTERNAL_REQUEST_ID) return;
     } else if (this.kept.has(session.id, effect.lock)) {
       if (effect.type === "lost") this.kept.lost(session.id, effect.lock);
       return;
@@ -381,27 +385,27 @@ export class Sessions {
       session.terms.delete(effect.lock);
       if (session.graceMs > 0) this.#remember(session, effect);
     }
-    const judged = effect.type === "granted" ? this.#judge(session, effect) : effect;
+    const checked = effect.type === "granted" ? this.#checkDue(session, effect) : effect;
     const { releasing } = session;
-    if (!releasing) return this.#tell(session, judged);
-    for (const each of releasing.pass(judged)) this.#tell(session, each);
-    if (!releasing.isAnswered) return;
+    if (!releasing) return this.#send(session, checked);
+    for (const each of releasing.pass(checked)) this.#send(session, each);
+    if (!releasing.isComplete) return;
     session.releasing = undefined;
     releasing.end();
   };
 
-  #tell(session: Session, effect: Effect): void {
-    if ("request" in effect) session.owed.delete(effect.request);
+  #send(session: Session, effect: Effect): void {
+    if ("request" in effect) session.pendingResponses.delete(effect.request);
     const access = "request" in effect ? session.accessOf(effect.request) : session.access;
     const told = redact(mapParties(effect, this.#withGrace), access);
-    if (told.type === "yield") return this.watches.yieldTo(told, this.clock.now());
+    if (told.type === "yield") return this.watches.notifyYield(told, this.clock.now());
     const isBrief = told.type === "refused" &&
-      this.#unsentBytes(session.id) > BRIEF_SHARE * this.#options.limits.outputBytesMax;
-    session.listener?.hear(isBrief ? brief(told) : told);
+      this.#unsentBytes(session.id) > BRIEF_FRACTION * this.#options.limits.outputBytesMax;
+    session.listener?.onEffect(isBrief ? withoutBlockers(told) : told);
   }
 
-  /** See {@link Session.leave}. */
-  leave(session: Session, listener: SessionListener): void {
+  /** See {@link Session.detach}. */
+  detach(session: Session, listener: SessionListener): void {
     if (session.listener !== listener) return;
     if (session.graceMs === 0) return void this.end(session);
     assert(session.stage === "open", "only an open session is detached");
@@ -409,8 +413,8 @@ export class Sessions {
     session.listener = undefined;
     session.dueMs = this.clock.now() + session.graceMs;
     this.#detached.add(session);
-    this.#shares.addPromised(session.account);
-    this.#left.add(session);
+    this.#quotas.forceAdd(session.account);
+    this.#evictionOrder.add(session);
   }
 
   /** See {@link Session.end}. */
@@ -420,18 +424,18 @@ export class Sessions {
   }
 
   /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
-  dismiss(session: Session, why: string): Promise<Fault | undefined> | void {
+  terminate(session: Session, why: string): Promise<Fault | undefined> | void {
     const { listener, graceMs, id } = session;
     const ended = session.end();
-    session.endedWhy = why;
-    if (graceMs > 0) this.#dismissed.set(id, session);
-    const [oldest] = this.#dismissed.keys();
-    if (oldest && this.#dismissed.size > this.#options.limits.detachedSessionsMax) {
-      this.#dismissed.delete(oldest);
+    session.endReason = why;
+    if (graceMs > 0) this.#terminated.set(id, session);
+    const [oldest] = this.#terminated.keys();
+    if (oldest && this.#terminated.size > this.#options.limits.detachedSessionsMax) {
+      this.#terminated.delete(oldest);
     }
-    listener?.hangUp(why);
+    listener?.disconnect(why);
     // SESSION_GONE means that the session moved to another daemon first, so it must stay resumable here.
-    if (ended) void ended.then((fault) => fault?.code === "SESSION_GONE" && this.#dismissed.delete(id));
+    if (ended) void ended.then((fault) => fault?.code === "SESSION_GONE" && this.#terminated.delete(id));
     return ended;
   }
 
@@ -439,9 +443,9 @@ export class Sessions {
    * Terminates the sessions whose access key was revoked or has expired. A session that can be resumed with
    * another key of the same subject is only disconnected.
    */
-  endWithdrawn(): void {
+  terminateRevoked(): void {
     const now = this.clock.now();
-    this.#awaitWithdrawal();
+    this.#scheduleKeyExpiry();
     for (const session of [...this.#sessions.values()]) {
       const { listener, id, client, graceMs, transport, access } = session;
       const { subject, ended } = access;
@@ -450,18 +454,18 @@ export class Sessions {
         // HTTP requests are authenticated individually, so cancel only the waits whose own key is invalid.
         const over = waiting.filter((request) => session.accessOf(request).ended !== undefined);
         if (ended === undefined || locks.length > 0 || over.length < waiting.length) {
-          for (const target of over) this.store.cancel(id, OWN_REQUEST, target, now);
+          for (const target of over) this.store.cancel(id, INTERNAL_REQUEST_ID, target, now);
           continue;
         }
       } else if (ended === undefined) continue;
       else if (graceMs > 0 && access.isReplaced) {
         if (!listener) continue;
-        session.leave(listener);
-        listener.hangUp();
+        session.detach(listener);
+        listener.disconnect();
         continue;
       }
       this.audit("session.revoked", { session: id, subject, client, reason: ended });
-      void this.dismiss(session, ended);
+      void this.terminate(session, ended);
     }
   }
 
@@ -472,12 +476,12 @@ export class Sessions {
    */
   drain(closesInMs: number, isFinal = true): void {
     const now = this.clock.now();
-    const untold = [...this.all()].filter((session) => !this.draining || this.staysToTheEnd(session));
+    const unnotified = [...this.all()].filter((session) => !this.draining || this.survivesDrain(session));
     this.#drainEndsMs = now + closesInMs;
     this.#isFinal = isFinal;
     // Announce the drain before refusing waits, so that clients know to retry them at another daemon.
-    for (const session of untold) {
-      if (!this.staysToTheEnd(session)) session.listener?.drain?.(closesInMs);
+    for (const session of unnotified) {
+      if (!this.survivesDrain(session)) session.listener?.drain?.(closesInMs);
     }
     this.store.drain(now, (id) => {
       const session = this.#sessions.get(id);
@@ -490,15 +494,15 @@ export class Sessions {
    * the drain, and may keep locking and waiting. A notified client would open a second session for new
    * requests, and deadlocks between the two sessions would go undetected.
    */
-  staysToTheEnd(session: Session): boolean {
+  survivesDrain(session: Session): boolean {
     const { isShared, savesSessions } = this.store;
-    const hasNext = !this.#isFinal || this.#guests.has(session);
+    const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
     return session.graceMs > 0 && (isShared === true || (savesSessions === true && hasNext));
   }
 
   /** Whether the session may lock and wait now. HTTP waits, unlike HTTP locks, cannot survive a shutdown. */
   mayWait(session: Session): boolean {
-    return !this.draining || (this.staysToTheEnd(session) && session.transport !== "http");
+    return !this.draining || (this.survivesDrain(session) && session.transport !== "http");
   }
 
   /**
@@ -507,12 +511,12 @@ export class Sessions {
    */
   isDrained(): boolean {
     const now = this.clock.now();
-    if (now < this.#nextLookMs) {
-      this.#options.timers.set(this.#nextLook, this.#nextLookMs);
+    if (now < this.#nextScanMs) {
+      this.#options.timers.set(this.#nextScan, this.#nextScanMs);
       return false;
     }
-    this.#nextLookMs = now + Math.floor(this.size / LOOKED_AT_PER_MS);
-    return this.hangUp("idle") === 0;
+    this.#nextScanMs = now + Math.floor(this.size / SCANNED_PER_MS);
+    return this.disconnect("idle") === 0;
   }
 
   /**
@@ -520,40 +524,42 @@ export class Sessions {
    * "connected" spares HTTP sessions with a grace period, which are served until the port closes. Their waits
    * are still refused, because a wait cannot outlive its HTTP request.
    */
-  hangUp(whom: "idle" | "connected" | "all"): number {
+  disconnect(scope: "idle" | "connected" | "all"): number {
     const isUnconnected = (session?: Session) => session?.transport === "http" && session.graceMs > 0;
     // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
     const stays = (id: SessionId) => !this.store.isShared && !isUnconnected(this.#sessions.get(id));
-    if (whom !== "idle") this.store.drain(this.clock.now(), stays);
-    this.#hasHungUp ||= whom !== "idle";
+    if (scope !== "idle") this.store.drain(this.clock.now(), stays);
+    this.#hasDisconnected ||= scope !== "idle";
     let remaining = 0;
-    const visitors: Session[] = [];
+    const querySessions: Session[] = [];
     for (const session of [...this.#sessions.values()]) {
-      if (whom === "idle" && this.#visitors.has(session)) {
-        visitors.push(session);
+      if (scope === "idle" && this.#querySessions.has(session)) {
+        querySessions.push(session);
         continue;
       }
-      const isToStay = this.staysToTheEnd(session);
-      const isNext = whom === "idle"
-        ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !isToStay })
-        : whom === "all" || !isUnconnected(session);
-      if (isNext) this.#part(session);
+      const survives = this.survivesDrain(session);
+      const shouldDisconnect = scope === "idle"
+        ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !survives })
+        : scope === "all" || !isUnconnected(session);
+      if (shouldDisconnect) this.#handOver(session);
       // Wait for an adopted session's locks too, because its original daemon may never restart.
-      else if (!isToStay || (this.#guests.has(session) && this.usedBy(session) > 0)) remaining++;
+      else if (!survives || (this.#adoptedDuringDrain.has(session) && this.usedBy(session) > 0)) remaining++;
     }
     // A query session's break or kick may have released the last lock, and still needs its response.
-    const awaited = visitors.filter((visitor) => !this.#isDone(visitor, { isIdle: remaining === 0 }));
+    const awaited = querySessions.filter((visitor) => !this.#isDone(visitor, { isIdle: remaining === 0 }));
     return remaining || awaited.length;
   }
 
   /** Whether the drain can stop waiting for a session. `isIdle` means that only responses may be pending. */
   #isDone(session: Session, { isIdle }: { readonly isIdle: boolean }): boolean {
     const now = this.clock.now();
-    const untilMs = session.owedUntilMs = isIdle ? Math.min(session.owedUntilMs, now + OWED_MS) : Infinity;
+    const untilMs = session.responseDeadlineMs = isIdle
+      ? Math.min(session.responseDeadlineMs, now + DRAIN_RESPONSE_TIMEOUT_MS)
+      : Infinity;
     if (!isIdle) return false;
-    if (session.owed.size === 0 || now >= untilMs) return true;
-    const look = this.#nextLook;
-    if (look.heapIndex === -1 || untilMs < look.dueMs) this.#options.timers.set(look, untilMs);
+    if (session.pendingResponses.size === 0 || now >= untilMs) return true;
+    const scan = this.#nextScan;
+    if (scan.heapIndex === -1 || untilMs < scan.dueMs) this.#options.timers.set(scan, untilMs);
     return false;
   }
 
@@ -575,31 +581,33 @@ export class Sessions {
 
   /** Schedules an immediate check if the access key became invalid while a resume waited for the store. */
   #checkSoon({ ended }: Access): void {
-    if (ended !== undefined) this.#options.timers.set(this.#withdrawal, this.clock.now());
+    if (ended !== undefined) this.#options.timers.set(this.#keyExpiry, this.clock.now());
   }
 
   /** Keys expire by the wall clock, which can be stepped, so the check runs at least once a minute. */
-  #awaitWithdrawal(): void {
-    const restMs = this.gate.nextEndWallMs - this.clock.wallMs();
-    const dueMs = restMs === Infinity ? Infinity : this.clock.now() + Math.min(restMs, WITHDRAWAL_LOOK_MS);
-    this.#options.timers.set(this.#withdrawal, dueMs);
+  #scheduleKeyExpiry(): void {
+    const remainingMs = this.gate.nextExpiryWallMs - this.clock.wallMs();
+    const dueMs = remainingMs === Infinity
+      ? Infinity
+      : this.clock.now() + Math.min(remainingMs, KEY_EXPIRY_POLL_MS);
+    this.#options.timers.set(this.#keyExpiry, dueMs);
   }
 
-  readonly #onHappening = (happening: Happening): void => {
-    this.watches.happened(happening, this.clock.now());
+  readonly #onEvent = (event: Happening): void => {
+    this.watches.publish(event, this.clock.now());
   };
 
   /**
    * Disconnects a session at shutdown. The session stays in the store if the client can resume it elsewhere,
    * or can rely on its locks for the grace period. Otherwise it ends.
    */
-  #part(session: Session): void {
-    const { listener, id, owed } = session;
+  #handOver(session: Session): void {
+    const { listener, id, pendingResponses } = session;
     // While responses are pending, count kept locks too: the client may not have seen its release succeed.
-    const used = owed.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
+    const used = pendingResponses.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
     if (used > 0 && this.store.leaveSession?.(id)) this.#forget(session, true);
     else session.end();
-    listener?.hangUp();
+    listener?.disconnect();
   }
 
   /** Counts the session's locks and waits, excluding locks that are only kept for a minimum hold. */
@@ -608,26 +616,26 @@ export class Sessions {
   }
 
   /** Records a held lock's minimum hold and periodic job state. */
-  #agree(
+  #recordTerms(
     session: Session,
     lock: number,
     { keptUntil, asked }: Pick<HeldLock, "keptUntil" | "asked">,
-    isJudged = true,
+    isDueChecked = true,
   ): void {
     if (keptUntil === undefined && asked === undefined) return;
     const keptUntilMs = keptUntil === undefined ? -Infinity : keptUntil - epochMsOf(this.clock);
-    session.terms.set(lock, { keptUntilMs, asked, isJudged });
+    session.terms.set(lock, { keptUntilMs, requestedWallMs: asked, isDueChecked });
   }
 
   /** Passes a grant through, unless its periodic job is not due. In that case, refuses and releases it. */
-  #judge(session: Session, grant: Granted): Granted | Refused {
+  #checkDue(session: Session, grant: Granted): Granted | Refused {
     const { request, every, asked = 0, fenced: [{ name, value }] } = grant;
     // A repeated grant was checked before.
-    const refusal = every === undefined || session.terms.get(request)?.isJudged
+    const refusal = every === undefined || session.terms.get(request)?.isDueChecked
       ? undefined
-      : refusalOfWork(name, value, { everyMs: every, wallMs: this.clock.wallMs(), asked });
+      : refuseIfNotDue(name, value, { everyMs: every, wallMs: this.clock.wallMs(), asked });
     if (!refusal) {
-      this.#agree(session, request, grant);
+      this.#recordTerms(session, request, grant);
       return grant;
     }
     session.terms.delete(request);
@@ -650,17 +658,17 @@ export class Sessions {
   }
 
   /** Unregisters a session that has ended or moved. Returns false if it was already unregistered. */
-  #forget(session: Session, livesOn = false): boolean {
+  #forget(session: Session, isResumable = false): boolean {
     // Compare objects, because a session that moved away and back is a new object with the same id.
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
-    this.#disarm(session);
+    this.#cancelGracePeriod(session);
     session.stage = "ended";
     session.listener = undefined;
     session.releasing?.end();
     session.releasing = undefined;
-    this.observer?.ended(session.id, this.clock.now(), livesOn);
+    this.observer?.onSessionEnd(session.id, this.clock.now(), isResumable);
     return true;
   }
 
@@ -668,18 +676,20 @@ export class Sessions {
   #lose({ session: id, message, isResumable }: SessionGone): void {
     const session = this.#sessions.get(id);
     const listener = session?.listener;
-    if (session && this.#forget(session, isResumable)) listener?.hangUp(isResumable ? undefined : message);
+    if (session && this.#forget(session, isResumable)) {
+      listener?.disconnect(isResumable ? undefined : message);
+    }
   }
 
   /** Evicts idle detached sessions until the account is within its quota. Returns the reason on failure. */
   #makeRoom(account: string): string | undefined {
-    if (!this.#shares.refusal(account)) return undefined;
-    for (const session of this.#left) {
-      if (!(this.#shares.isFull || session.account === account) || this.usedBy(session) > 0) continue;
+    if (!this.#quotas.refusal(account)) return undefined;
+    for (const session of this.#evictionOrder) {
+      if (!(this.#quotas.isFull || session.account === account) || this.usedBy(session) > 0) continue;
       this.end(session);
-      if (!this.#shares.refusal(account)) return undefined;
+      if (!this.#quotas.refusal(account)) return undefined;
     }
-    return this.#shares.refusal(account);
+    return this.#quotas.refusal(account);
   }
 
   #unsentBytes(id: SessionId): number {
@@ -687,9 +697,9 @@ export class Sessions {
     return listener ? listener.unsentBytes ?? 0 : Infinity;
   }
 
-  #disarm(session: Session): void {
-    if (session.dueMs !== Infinity) this.#shares.add(session.account, -1);
-    this.#left.delete(session);
+  #cancelGracePeriod(session: Session): void {
+    if (session.dueMs !== Infinity) this.#quotas.add(session.account, -1);
+    this.#evictionOrder.delete(session);
     this.#detached.remove(session);
     session.dueMs = Infinity;
   }
@@ -731,7 +741,7 @@ export interface OpenOptions {
   /** The connection's transport. Defaults to "tcp". */
   readonly transport?: string;
   /** Whether the session is for queries or administration, and so is accepted during a drain. */
-  readonly isVisit?: boolean | undefined;
+  readonly isQueryOnly?: boolean | undefined;
   /** The preferred session id. A new id is generated if this is absent or in use. */
   readonly id?: string | undefined;
 }
@@ -786,7 +796,7 @@ export function redact(effect: Effect, access: Access): Effect {
       return redactRefusal(effect, mayRead);
     case "yield": {
       const { name, by } = effect;
-      return mayRead(name) && mayRead(by.path ?? name) ? effect : { ...effect, by: nobody(by) };
+      return mayRead(name) && mayRead(by.path ?? name) ? effect : { ...effect, by: anonymize(by) };
     }
     case "explained":
       return { ...effect, names: redactExplained(effect.names, mayRead) };
@@ -815,7 +825,7 @@ function redactExplained(
     waiting: state.waiting.filter(isShown),
   })).filter(({ name, held, waiting, outsideHolder }) => {
     // A subtree name would reveal its path.
-    return held.length + waiting.length > 0 || outsideHolder || mayRead(withoutBelow(name));
+    return held.length + waiting.length > 0 || outsideHolder || mayRead(withoutSubtreeSuffix(name));
   });
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const shown = new Set(names.flatMap(({ held, waiting }) => [...held, ...waiting].map(keyOf)));
@@ -832,7 +842,7 @@ function redactRefusal(refused: Refused, mayRead: (name: string) => boolean): Re
   const { blockedBy, blockedAt, cycle, ...rest } = refused;
   if (!blockedBy && !cycle) return refused;
   // Only path locks say which name they block, so the client must be able to read every contended name.
-  const seesBlockers = (blockedAt?.every((name) => isBelow(name) || mayRead(name)) ?? false) &&
+  const seesBlockers = (blockedAt?.every((name) => isSubtreeName(name) || mayRead(name)) ?? false) &&
     (blockedBy ?? []).every(({ path }) => path === undefined || mayRead(path));
   const steps = cycle?.filter(({ name, path = name }) => mayRead(name) && mayRead(path));
   if ((!blockedBy || seesBlockers) && steps?.length === cycle?.length) return refused;
@@ -846,7 +856,7 @@ function redactRefusal(refused: Refused, mayRead: (name: string) => boolean): Re
 }
 
 /** Strips the blockers and the cycle from an error, to save space in the output buffer. */
-function brief(refused: Refused): Refused {
+function withoutBlockers(refused: Refused): Refused {
   const { blockedBy, cycle, blockedAt: _, ...rest } = refused;
   if (!blockedBy && !cycle) return refused;
   const why = cycle ? "deadlock detected" : "it is held or requested by others";
@@ -855,7 +865,7 @@ function brief(refused: Refused): Refused {
 }
 
 /** Strips the identity from a holder or waiter. */
-function nobody({ mode, since }: Party): Party {
+function anonymize({ mode, since }: Party): Party {
   return { session: "hidden", request: 0, mode, since };
 }
 
@@ -865,15 +875,15 @@ function nobody({ mode, since }: Party): Party {
  */
 export interface Observer {
   /** Called for each acquire, including retries, which repeat an active id. The result is an effect. */
-  asked(wanted: Acquire, now: number): void;
+  onAcquire(wanted: Acquire, now: number): void;
   /** Called for each convert. The result is an effect. */
-  converts(command: Convert, now: number): void;
+  onConvert(command: Convert, now: number): void;
   /** Called for each effect, whether or not the session is connected. */
-  told(effect: Effect, now: number): void;
+  onEffect(effect: Effect, now: number): void;
   /** Called when a session is adopted from another daemon, with its locks and waits. */
-  continued(session: SessionId, requests: readonly ContinuedRequest[]): void;
+  onRestore(session: SessionId, requests: readonly RestoredRequest[]): void;
   /** Called when a session is removed. If `isResumable`, its locks and waits survive for another daemon. */
-  ended(session: SessionId, now: number, livesOn: boolean): void;
+  onSessionEnd(session: SessionId, now: number, isResumable: boolean): void;
 }
 
 /** Combines several observers into one, which calls them in their order. */
@@ -881,20 +891,21 @@ export function observers(first: Observer, ...others: readonly Observer[]): Obse
   if (others.length === 0) return first;
   const all = [first, ...others];
   return {
-    asked: (wanted, now) => all.forEach((each) => each.asked(wanted, now)),
-    converts: (command, now) => all.forEach((each) => each.converts(command, now)),
-    told: (effect, now) => all.forEach((each) => each.told(effect, now)),
-    continued: (session, requests) => all.forEach((each) => each.continued(session, requests)),
-    ended: (session, now, livesOn) => all.forEach((each) => each.ended(session, now, livesOn)),
+    onAcquire: (command, now) => all.forEach((each) => each.onAcquire(command, now)),
+    onConvert: (command, now) => all.forEach((each) => each.onConvert(command, now)),
+    onEffect: (effect, now) => all.forEach((each) => each.onEffect(effect, now)),
+    onRestore: (session, requests) => all.forEach((each) => each.onRestore(session, requests)),
+    onSessionEnd: (session, now, isResumable) =>
+      all.forEach((each) => each.onSessionEnd(session, now, isResumable)),
   };
 }
 
 export interface HandoverOptions extends ResumeOptions {
   readonly listener: SessionListener;
   /** Returns false once the connection has closed. */
-  readonly isWanted: () => boolean;
+  readonly isConnected: () => boolean;
   /** Skips the secret check, because the caller has verified ownership of the session in another way. */
-  readonly isProven?: boolean;
+  readonly isVerified?: boolean;
 }
 
 /**
@@ -906,27 +917,31 @@ export interface HandoverOptions extends ResumeOptions {
 export function adoptSession(
   sessions: Sessions,
   { session, secret: text }: Resume,
-  { attempt, access, listener, transport, isWanted, isProven: isKnown = false }: HandoverOptions,
+  { attempt, access, listener, transport, isConnected, isVerified: isKnown = false }: HandoverOptions,
   done: (session: Session | undefined | Fault) => void,
 ): boolean {
   const { store } = sessions;
   const id = session as SessionId;
-  if ((sessions.isLeaving && store.isShared) || !store.adoptSession || sessions.find(id)) return false;
+  if ((sessions.isShuttingDown && store.isShared) || !store.adoptSession || sessions.find(id)) return false;
   const isProven = (digest: string, subject: string) =>
     (isKnown || isDigestOf(digest, text)) && subject === access.subject;
-  store.adoptSession(id, { attempt, isProven, isWanted, account: access.account }, (adopted) => {
-    if (!adopted || "code" in adopted) return done(adopted);
-    const { client, graceMs, sinceWallMs } = adopted;
-    const sinceMs = sinceWallMs - epochMsOf(sessions.clock);
-    const secret = new Secret(text);
-    // The client already has the secret, so discard the plaintext.
-    secret.tell();
-    const moved = new Session(
-      { id, client, access, listener, transport, graceMs, secret, sinceMs, lastAttempt: attempt },
-      sessions,
-    );
-    sessions.admit(moved, adopted);
-    done(moved);
-  });
+  store.adoptSession(
+    id,
+    { attempt, isAuthentic: isProven, isConnected, account: access.account },
+    (adopted) => {
+      if (!adopted || "code" in adopted) return done(adopted);
+      const { client, graceMs, sinceWallMs } = adopted;
+      const sinceMs = sinceWallMs - epochMsOf(sessions.clock);
+      const secret = new Secret(text);
+      // The client already has the secret, so discard the plaintext.
+      secret.reveal();
+      const moved = new Session(
+        { id, client, access, listener, transport, graceMs, secret, sinceMs, lastAttempt: attempt },
+        sessions,
+      );
+      sessions.admit(moved, adopted);
+      done(moved);
+    },
+  );
   return true;
 }

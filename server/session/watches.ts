@@ -22,7 +22,7 @@
  */
 import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
-import type { YieldWish } from "../lock/commands.ts";
+import type { YieldNotice } from "../lock/commands.ts";
 import { addTo, removeFrom } from "../lock/request.ts";
 import type { Happening, Refused, SessionId, Store } from "../store/store.ts";
 import type { Access } from "./access.ts";
@@ -33,7 +33,7 @@ export interface WatchEvent {
   readonly watch: number;
   readonly seq: number;
   /** Shared by all watches that receive the event. */
-  readonly happening: Happening;
+  readonly event: Happening;
 }
 
 /** Tells a watch that it missed events. */
@@ -61,23 +61,23 @@ export interface WatchesOptions {
   };
   readonly timers: Timers;
   /** Delivers an effect to its session. Must not re-enter {@link Watches}. */
-  readonly tell: (effect: WatchEffect | Refused | YieldWish) => void;
+  readonly emit: (effect: WatchEffect | Refused | YieldNotice) => void;
   /** Returns the size of a session's output buffer, or Infinity while it is detached. */
   readonly unsentBytes: (session: SessionId) => number;
   /** Returns a session's current permissions. */
   readonly accessOf: (session: SessionId) => Pick<Access, "allows"> | undefined;
   /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
-  readonly tellOfWaiters: (session: SessionId) => void;
+  readonly resendYieldNotices: (session: SessionId) => void;
   /** Used to discard yield notices for locks that are no longer held. */
   readonly store: Pick<Store, "holdingOf" | "locksOf">;
   /** Turns the store's events on for the first watch and off after the last, as building them is costly. */
-  readonly listen: (isWanted: boolean) => void;
+  readonly listen: (isEnabled: boolean) => void;
 }
 
 /** A watch falls behind when this fraction of `outputBytesMax` is unsent, leaving room for responses. */
-const BEHIND_SHARE = 1 / 4;
+const BEHIND_FRACTION = 1 / 4;
 /** A watch has caught up when at most this fraction is unsent. */
-const CAUGHT_UP_SHARE = 1 / 16;
+const CAUGHT_UP_FRACTION = 1 / 16;
 /** Interval for checking watches that are behind, in milliseconds. */
 export const CATCH_UP_INTERVAL_MS = 50;
 
@@ -95,9 +95,9 @@ export class Watches {
   readonly #following: (Map<string, Set<Watch>> | undefined)[] = [];
   readonly #behind = new Set<Watch>();
   /** For each slow holder, the latest yield notice per lock. */
-  readonly #yields = new Map<SessionId, Map<number, YieldWish>>();
+  readonly #yields = new Map<SessionId, Map<number, YieldNotice>>();
   /** Resumed sessions, which may have missed yield notices while disconnected. */
-  readonly #unaware = new Set<SessionId>();
+  readonly #resumed = new Set<SessionId>();
   readonly #catchUp: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#resync(now) };
 
   constructor(options: WatchesOptions) {
@@ -113,21 +113,22 @@ export class Watches {
    * before the last resume: if the watch is unknown, it belonged to another daemon and needs a resync.
    */
   begin(session: SessionId, id: number, prefix: string, { isLate = false } = {}): void {
-    const { tell, limits: { watchesPerSessionMax } } = this.#options;
+    const { emit, limits: { watchesPerSessionMax } } = this.#options;
     const watches = this.#bySession.get(session);
-    const living = watches?.get(id);
-    if (living && living.prefix !== prefix) {
-      const message = `Cannot watch "${prefix}*": request id ${id} is already watching "${living.prefix}*".`;
-      return tell({ type: "refused", session, request: id, code: "BAD_REQUEST", message });
+    const existing = watches?.get(id);
+    if (existing && existing.prefix !== prefix) {
+      const message =
+        `Cannot watch "${prefix}*": request id ${id} is already watching "${existing.prefix}*".`;
+      return emit({ type: "refused", session, request: id, code: "BAD_REQUEST", message });
     }
-    if (!living && (watches?.size ?? 0) >= watchesPerSessionMax) {
+    if (!existing && (watches?.size ?? 0) >= watchesPerSessionMax) {
       const message =
         `Cannot watch: the session is at its limit of ${watchesPerSessionMax} watches. Cancel one first.`;
-      return tell({ type: "refused", session, request: id, code: "LIMIT", message });
+      return emit({ type: "refused", session, request: id, code: "LIMIT", message });
     }
-    const added = living ? undefined : this.#add(session, id, prefix);
-    tell({ type: "watching", session, request: id });
-    if (added && isLate) tell({ type: "resync", session, watch: id, seq: ++added.seq });
+    const added = existing ? undefined : this.#add(session, id, prefix);
+    emit({ type: "watching", session, request: id });
+    if (added && isLate) emit({ type: "resync", session, watch: id, seq: ++added.seq });
   }
 
   /** Ends a watch; returns false when there is none with that id. */
@@ -143,29 +144,29 @@ export class Watches {
   }
 
   /** Sends a yield notice, or buffers it until the holder has caught up. */
-  yieldTo(effect: YieldWish, now: number): void {
+  notifyYield(effect: YieldNotice, now: number): void {
     const { session, lock } = effect;
     const yields = this.#yields.get(session);
-    if (!yields && !this.#isSlow(session)) return this.#options.tell(effect);
+    if (!yields && !this.#isSlow(session)) return this.#options.emit(effect);
     // A detached session gets fresh notices when it resumes.
     if (this.#options.unsentBytes(session) === Infinity) return;
-    this.#yields.set(session, (yields ?? new Map<number, YieldWish>()).set(lock, effect));
+    this.#yields.set(session, (yields ?? new Map<number, YieldNotice>()).set(lock, effect));
     this.#catchUpLater(session, now);
   }
 
   endSession(session: SessionId): void {
     this.#yields.delete(session);
-    this.#unaware.delete(session);
+    this.#resumed.delete(session);
     for (const id of [...this.#bySession.get(session)?.keys() ?? []]) this.end(session, id);
   }
 
   /** Sends an event to every watch that matches its name and has permission to read it. */
-  happened(happening: Happening, now: number): void {
-    const { name } = happening;
+  publish(event: Happening, now: number): void {
+    const { name } = event;
     for (let length = 0; length <= name.length && length < this.#following.length; length++) {
       const watches = this.#following[length]?.get(name.slice(0, length));
       if (!watches) continue;
-      for (const watch of watches) this.#send(watch, happening, now);
+      for (const watch of watches) this.#send(watch, event, now);
     }
   }
 
@@ -175,9 +176,9 @@ export class Watches {
   }
 
   /** Called when a session is resumed: messages written to its previous connection may have been lost. */
-  heardAgain(session: SessionId, now: number): void {
+  onResume(session: SessionId, now: number): void {
     for (const watch of this.#bySession.get(session)?.values() ?? []) this.#fallBehind(watch, now);
-    this.#unaware.add(session);
+    this.#resumed.add(session);
     this.#scheduleResync(now);
   }
 
@@ -208,17 +209,17 @@ export class Watches {
     return watch;
   }
 
-  #send(watch: Watch, happening: Happening, now: number): void {
+  #send(watch: Watch, event: Happening, now: number): void {
     const { session, id } = watch;
     // Check the permission first: a resync would reveal that something happened to a hidden name.
-    if (!this.#options.accessOf(session)?.allows("read", happening.name)) return;
+    if (!this.#options.accessOf(session)?.allows("read", event.name)) return;
     if (this.#isSlow(session)) return this.#fallBehind(watch, now);
-    this.#options.tell({ type: "event", session, watch: id, seq: ++watch.seq, happening });
+    this.#options.emit({ type: "event", session, watch: id, seq: ++watch.seq, event });
   }
 
   #isSlow(session: SessionId): boolean {
     const { unsentBytes, limits: { outputBytesMax } } = this.#options;
-    return unsentBytes(session) > BEHIND_SHARE * outputBytesMax;
+    return unsentBytes(session) > BEHIND_FRACTION * outputBytesMax;
   }
 
   #fallBehind(watch: Watch, now: number): void {
@@ -238,19 +239,19 @@ export class Watches {
 
   /** Sends pending yields and resyncs to the sessions that have caught up. */
   #resync(now: number): void {
-    const { tell, store, timers } = this.#options;
+    const { emit, store, timers } = this.#options;
     timers.set(this.#catchUp, Infinity);
-    for (const session of this.#unaware) {
+    for (const session of this.#resumed) {
       if (!this.#hasCaughtUp(session, now)) continue;
-      this.#unaware.delete(session);
-      this.#options.tellOfWaiters(session);
+      this.#resumed.delete(session);
+      this.#options.resendYieldNotices(session);
     }
     for (const [session, yields] of this.#yields) {
       this.#forgetEnded(session, yields);
       if (!this.#hasCaughtUp(session, now)) continue;
       for (const [lock, effect] of yields) {
         yields.delete(lock);
-        if (store.holdingOf(session, lock)) tell(effect);
+        if (store.holdingOf(session, lock)) emit(effect);
         if (this.#isSlow(session)) break;
       }
       if (yields.size === 0) this.#yields.delete(session);
@@ -261,12 +262,12 @@ export class Watches {
       if (!this.#hasCaughtUp(session, now)) continue;
       this.#behind.delete(watch);
       addTo(this.#indexFor(watch), prefix, watch);
-      tell({ type: "resync", session, watch: id, seq: ++watch.seq });
+      emit({ type: "resync", session, watch: id, seq: ++watch.seq });
     }
   }
 
   /** Prunes notices for released locks once they are the majority, because no limit bounds their number. */
-  #forgetEnded(session: SessionId, yields: Map<number, YieldWish>): void {
+  #forgetEnded(session: SessionId, yields: Map<number, YieldNotice>): void {
     const { store, unsentBytes } = this.#options;
     if (unsentBytes(session) === Infinity) return void this.#yields.delete(session);
     if (yields.size <= 2 * store.locksOf(session)) return;
@@ -276,7 +277,7 @@ export class Watches {
   /** Whether the session's output buffer has drained enough. If not, schedules another check. */
   #hasCaughtUp(session: SessionId, now: number): boolean {
     const { unsentBytes, limits: { outputBytesMax } } = this.#options;
-    if (unsentBytes(session) <= CAUGHT_UP_SHARE * outputBytesMax) return true;
+    if (unsentBytes(session) <= CAUGHT_UP_FRACTION * outputBytesMax) return true;
     this.#catchUpLater(session, now);
     return false;
   }

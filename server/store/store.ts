@@ -1,7 +1,7 @@
 /**
  * The interface between sessions and the stores that enforce mutual exclusion. Commands are method calls, and
  * all results are emitted as effects. A local directory responds synchronously, while NFS and etcd respond
- * asynchronously. `docs/internals/design/0001-store-seam.md` has the rationale.
+ * asynchronously. `docs/internals/design/0001-store-interface.md` has the rationale.
  *
  * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
  *   for the acquire, then `cancelled`.
@@ -21,27 +21,34 @@ import type {
   NameState,
   ValueBlock,
 } from "../../client/protocol/messages.ts";
-import { stateOf } from "../lock/answers.ts";
+import { stateOf } from "../lock/responses.ts";
 import type {
   Acquire,
   Break,
   Convert,
   Effect,
-  Happening,
   LockCommand,
+  LockEvent,
   Release,
+  ReleaseAllOptions,
   Renew,
   SessionId,
-  SessionTerms,
+  SessionParams,
   SetValue,
-  Spared,
 } from "../lock/commands.ts";
-import { isBelow } from "../lock/paths.ts";
-import type { ContinuedRequest, Resource } from "../lock/request.ts";
+import { isSubtreeName } from "../lock/paths.ts";
+import type { Resource, RestoredRequest } from "../lock/request.ts";
 import { resourcesOf, withoutSlot } from "../lock/slots.ts";
 
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
-export type { Effect, EffectSink, Happening, Refused, SessionId, SessionTerms } from "../lock/commands.ts";
+export type {
+  Effect,
+  EffectSink,
+  LockEvent as Happening,
+  Refused,
+  SessionId,
+  SessionParams as SessionTerms,
+} from "../lock/commands.ts";
 
 /** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
 export const CONGESTION_POLL_MS = 10;
@@ -52,7 +59,7 @@ export interface ListQuery {
   /** The pagination cursor: only names that sort after it are listed. "" for the first page. */
   readonly after: string;
   /** The permission filter. Rejected names are treated as if they did not exist. */
-  readonly shows: (name: string) => boolean;
+  readonly isVisible: (name: string) => boolean;
   /** The maximum number of names per page. */
   readonly limit: number;
 }
@@ -119,21 +126,21 @@ export interface Store {
   /** Returns the number of locks and waits of a session. */
   locksOf(session: SessionId): number;
   /** Whether the session has a lock or wait with that id, so that an acquire with it is a retry. */
-  repeats(session: SessionId, request: number): boolean;
+  hasRequest(session: SessionId, request: number): boolean;
 
   /** Returns a session's locks and pending requests, excluding locks that are being released. */
   holdingsOf(session: SessionId): Holdings;
   /** Looks up one lock of {@link holdingsOf} without building the whole list. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
   /** Returns a session's locks and waits with their start times, for metrics. */
-  continuedOf(session: SessionId): readonly ContinuedRequest[];
+  restoredRequestsOf(session: SessionId): readonly RestoredRequest[];
   /** Returns the request ids of a lock's pending conversions. */
   conversionsOf(session: SessionId, lock: number): readonly number[];
   /**
    * Returns the value block of a restored lock: the value read at its grant, or the value that its holder has
    * set since. Only present with {@link savesSessions}.
    */
-  blockOf?(session: SessionId, lock: number): ValueBlock | undefined;
+  valueBlockOf?(session: SessionId, lock: number): ValueBlock | undefined;
   /**
    * Applies backpressure. If the session has too many pending commands, returns a promise to await before
    * reading more. Callers check after every command. Absent in a mostly synchronous store.
@@ -155,7 +162,12 @@ export interface Store {
    * Registers a session. Emits no effect. An asynchronous store queues the session's commands until the
    * session is ready.
    */
-  openSession(session: SessionId, client: ClientProfile | undefined, now: number, terms?: SessionTerms): void;
+  openSession(
+    session: SessionId,
+    client: ClientProfile | undefined,
+    now: number,
+    terms?: SessionParams,
+  ): void;
   /** Whether other daemons can adopt sessions that have a grace period while this daemon is running. */
   readonly isShared?: boolean;
   /** Whether sessions that have a grace period survive a restart of this daemon. */
@@ -168,10 +180,10 @@ export interface Store {
    */
   adoptSession?(
     session: SessionId,
-    asker: {
+    caller: {
       readonly attempt: number;
-      readonly isProven: (digest: string, subject: string) => boolean;
-      readonly isWanted: () => boolean;
+      readonly isAuthentic: (digest: string, subject: string) => boolean;
+      readonly isConnected: () => boolean;
       readonly account?: string;
     },
     done: (adopted: Adopted | undefined | Fault) => void,
@@ -215,7 +227,7 @@ export interface Store {
   /** Effect: `released`, or `refused` with NOT_HELD. */
   release(command: Release, now: number): void;
   /** Effect: `released-all`. Releases the locks with ids below `request`. Waiting requests stay queued. */
-  releaseAll(session: SessionId, request: number, now: number, spared?: Spared): void;
+  releaseAll(session: SessionId, request: number, now: number, options?: ReleaseAllOptions): void;
   /** Effect: `converted`, or `refused`, in which case the lock keeps its old mode. */
   convert(command: Convert, now: number): void;
   /** Effect: `renewed`, or `refused` with NOT_HELD. */
@@ -233,19 +245,19 @@ export interface Store {
   /** Effect: `explained`. */
   explain(session: SessionId, request: number, name: string, now: number): void;
   /** Effects: a `yield` for each of the session's locks that has opted in and blocks a waiter. */
-  tellOfWaiters(session: SessionId): void;
+  resendYieldNotices(session: SessionId): void;
   /** Effect: `listed`. */
   list(session: SessionId, request: number, query: ListQuery, now: number): void;
   /**
    * Sets the single callback for lock events, or removes it if undefined. `missed` is called when there is a
    * gap in the events.
    */
-  watch(watcher: ((happening: Happening) => void) | undefined, missed?: () => void): void;
+  watch(watcher: ((event: LockEvent) => void) | undefined, missed?: () => void): void;
   /**
    * Prepares for shutdown by refusing every wait with DRAINING, except in sessions selected by `isExempt`.
    * Held locks are not affected.
    */
-  drain(now: number, stays?: (session: SessionId) => boolean): void;
+  drain(now: number, isExempt?: (session: SessionId) => boolean): void;
   /** Does all work that is due. */
   tick(now: number): void;
   /** Resolves when no command is in progress. Absent in a synchronous store. */
@@ -261,7 +273,7 @@ export interface Store {
  * elsewhere, and would steal the session back once processed. To prevent this, the id of each resume
  * (`attempt`) must be greater than the previous id (`last`).
  */
-export function overtaken(attempt: number, last: number): Fault | undefined {
+export function refuseStaleResume(attempt: number, last: number): Fault | undefined {
   if (attempt > last) return undefined;
   const message =
     `Cannot resume the session: request id ${attempt} must be greater than ${last}, the last resume id.`;
@@ -269,13 +281,13 @@ export function overtaken(attempt: number, last: number): Fault | undefined {
 }
 
 /** The locks on a name whose daemons have exited, but whose clients can still resume them. */
-export type LeftName = Pick<NameState, "held" | "heldCount"> & { readonly slots?: number | undefined };
+export type AbandonedName = Pick<NameState, "held" | "heldCount"> & { readonly slots?: number | undefined };
 
 /** Abandoned locks by name. `keys` may include stale names, while `get` is exact. */
-export interface LeftNames {
+export interface AbandonedNames {
   keys(): Iterable<string>;
   has(name: string): boolean;
-  get(name: string): LeftName | undefined;
+  get(name: string): AbandonedName | undefined;
 }
 
 /**
@@ -284,9 +296,9 @@ export interface LeftNames {
  */
 export function listNames(
   resources: ReadonlyMap<string, Resource>,
-  { prefix, after, limit, shows }: ListQuery,
+  { prefix, after, limit, isVisible }: ListQuery,
   epochMs: number,
-  left: LeftNames = new Map(),
+  abandoned: AbandonedNames = new Map(),
 ): { readonly names: readonly NameState[]; readonly next: string | null } {
   // Sorting hundreds of thousands of names takes a second, so keep only the candidates for this page.
   const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
@@ -294,13 +306,13 @@ export function listNames(
   let last: string | undefined;
   // Remember which names are semaphores, because probing every name for slots would dominate the cost.
   const slotted = new Set<string>();
-  for (const known of [resources, left]) {
+  for (const known of [resources, abandoned]) {
     for (const key of known.keys()) {
       const name = withoutSlot(key);
       if (last !== undefined && name > last) continue;
-      const isMeant = name > after && name.startsWith(prefix) && !isBelow(name) && shows(name);
-      if (isMeant && known.has(key)) found.push(name);
-      if (isMeant && key !== name) slotted.add(name);
+      const matches = name > after && name.startsWith(prefix) && !isSubtreeName(name) && isVisible(name);
+      if (matches && known.has(key)) found.push(name);
+      if (matches && key !== name) slotted.add(name);
       if (found.length < 4 * limit) continue;
       found = firstOf(found);
       last = found[limit];
@@ -312,20 +324,20 @@ export function listNames(
   for (const [index, name] of found.entries()) {
     if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
     const own = slotted.has(name) ? resourcesOf(resources, name) : [resources.get(name) ?? []].flat();
-    const state = withLeft(stateOf(own, name, LIST_PARTIES_MAX, epochMs), left.get(name));
+    const state = withAbandoned(stateOf(own, name, LIST_PARTIES_MAX, epochMs), abandoned.get(name));
     parties += state.held.length + state.waiting.length;
     if (state.heldCount + state.waitingCount > 0) names.push(state);
   }
   return { names, next: null };
 }
 
-function withLeft(state: NameState, left: LeftName | undefined): NameState {
-  if (!left) return state;
-  const { held, heldCount, slots = left.slots } = state;
+function withAbandoned(state: NameState, abandoned: AbandonedName | undefined): NameState {
+  if (!abandoned) return state;
+  const { held, heldCount, slots = abandoned.slots } = state;
   return {
     ...state,
-    held: [...held, ...left.held].slice(0, LIST_PARTIES_MAX),
-    heldCount: heldCount + left.heldCount,
+    held: [...held, ...abandoned.held].slice(0, LIST_PARTIES_MAX),
+    heldCount: heldCount + abandoned.heldCount,
     ...(slots === undefined ? {} : { slots }),
   };
 }

@@ -14,7 +14,7 @@
  * @property {readonly HistorySample[]} samples
  */
 
-const ANSWER_MS_MAX = 10_000;
+const REQUEST_TIMEOUT_MS = 10_000;
 
 /** A failed request. `status` is 0 if the daemon was unreachable. */
 export class ApiError extends Error {
@@ -33,7 +33,7 @@ export class ApiError extends Error {
   }
 
   /** Whether the access key is missing, invalid or lacks the required permission. */
-  get isRefusal() {
+  get isAuthError() {
     return this.status === 401 || this.status === 403;
   }
 }
@@ -43,7 +43,7 @@ export class Api {
   /** The access key to send, if there is one. @type {string | undefined} */
   #accessKey;
   /** Aborts in-flight requests when the access key changes, so that their responses are not displayed. */
-  #others = new AbortController();
+  #inFlight = new AbortController();
   clock = new ServerClock();
   #base;
 
@@ -57,9 +57,9 @@ export class Api {
    *
    * @param {string | undefined} accessKey
    */
-  use(accessKey) {
-    this.#others.abort();
-    this.#others = new AbortController();
+  setAccessKey(accessKey) {
+    this.#inFlight.abort();
+    this.#inFlight = new AbortController();
     this.#accessKey = accessKey;
   }
 
@@ -75,7 +75,7 @@ export class Api {
    * @returns {Promise<NamePage>}
    */
   async names(query) {
-    return await this.#ask("v1/names", { query });
+    return await this.#request("v1/names", { query });
   }
 
   /**
@@ -83,7 +83,7 @@ export class Api {
    * @returns {Promise<NameReport & { readonly free: boolean }>}
    */
   async who(name) {
-    return await this.#ask(`v1/names/${encodeURIComponent(name)}`);
+    return await this.#request(`v1/names/${encodeURIComponent(name)}`);
   }
 
   /**
@@ -91,18 +91,20 @@ export class Api {
    * @returns {Promise<{ readonly sessions: readonly SessionState[], readonly next: string | null }>}
    */
   async sessions(query) {
-    return await this.#ask("v1/sessions", { query });
+    return await this.#request("v1/sessions", { query });
   }
 
   /** @returns {Promise<DaemonStatus>} */
   async status() {
-    return await this.#ask("v1/status");
+    return await this.#request("v1/status");
   }
 
   /** Whether the `store` check of `/readyz` fails, or undefined if the request fails. Unauthenticated. */
-  async isStoreAway() {
+  async isStoreDown() {
     try {
-      const response = await fetch(this.#url("readyz", {}), { signal: AbortSignal.timeout(ANSWER_MS_MAX) });
+      const response = await fetch(this.#url("readyz", {}), {
+        signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+      });
       return /^\[-\]store /m.test(await response.text());
     } catch (error) {
       if (!(error instanceof TypeError || error instanceof DOMException)) throw error;
@@ -112,7 +114,7 @@ export class Api {
 
   /** @returns {Promise<DaemonHistory>} */
   async history() {
-    return await this.#ask("v1/history");
+    return await this.#request("v1/history");
   }
 
   /**
@@ -120,7 +122,7 @@ export class Api {
    * @returns {Promise<{ readonly broken: readonly Party[] }>}
    */
   async breakLock(body) {
-    return await this.#ask("v1/break", { body });
+    return await this.#request("v1/break", { body });
   }
 
   /**
@@ -143,8 +145,8 @@ export class Api {
    * @param {string} path
    * @param {{ readonly query?: Readonly<Record<string, string | number>>, readonly body?: object }} [options]
    */
-  async #ask(path, { query = {}, body } = {}) {
-    const signal = AbortSignal.any([AbortSignal.timeout(ANSWER_MS_MAX), this.#others.signal]);
+  async #request(path, { query = {}, body } = {}) {
+    const signal = AbortSignal.any([AbortSignal.timeout(REQUEST_TIMEOUT_MS), this.#inFlight.signal]);
     const posting = body && { method: "POST", body: JSON.stringify(body) };
     const headers = { accept: "application/json", ...(body ? { "content-type": "application/json" } : {}) };
     const sentMs = Date.now();
@@ -153,7 +155,7 @@ export class Api {
       headers,
       signal,
     });
-    this.clock.note({ dateMs: Date.parse(response.headers.get("date") ?? ""), sentMs, receivedMs });
+    this.clock.record({ dateMs: Date.parse(response.headers.get("date") ?? ""), sentMs, receivedMs });
     try {
       return await response.json();
     } catch (cause) {
@@ -228,14 +230,14 @@ const DATE_STEP_MS = 1_000;
  * give about 10 ms of precision.
  */
 export class ServerClock {
-  #leastMs = -Infinity;
-  #mostMs = Infinity;
+  #minOffsetMs = -Infinity;
+  #maxOffsetMs = Infinity;
   /** The number of clock steps detected. A step invalidates timestamps received earlier. */
   steps = 0;
 
   /** How far the daemon's clock is ahead of the browser's. 0 before the first response. */
   get aheadMs() {
-    return this.#mostMs === Infinity ? 0 : (this.#leastMs + this.#mostMs) / 2;
+    return this.#maxOffsetMs === Infinity ? 0 : (this.#minOffsetMs + this.#maxOffsetMs) / 2;
   }
 
   /**
@@ -244,15 +246,15 @@ export class ServerClock {
    *
    * @param {{ readonly dateMs: number, readonly sentMs: number, readonly receivedMs: number }} answer
    */
-  note({ dateMs, sentMs, receivedMs }) {
+  record({ dateMs, sentMs, receivedMs }) {
     if (!Number.isFinite(dateMs)) return;
-    const leastMs = dateMs - receivedMs;
-    const mostMs = dateMs + DATE_STEP_MS - sentMs;
-    const fits = leastMs <= this.#mostMs && mostMs >= this.#leastMs;
+    const minOffsetMs = dateMs - receivedMs;
+    const maxOffsetMs = dateMs + DATE_STEP_MS - sentMs;
+    const isConsistent = minOffsetMs <= this.#maxOffsetMs && maxOffsetMs >= this.#minOffsetMs;
     // Contradictory bounds mean that a clock was stepped, so discard the earlier bounds.
-    if (!fits) this.steps++;
-    this.#leastMs = fits ? Math.max(this.#leastMs, leastMs) : leastMs;
-    this.#mostMs = fits ? Math.min(this.#mostMs, mostMs) : mostMs;
+    if (!isConsistent) this.steps++;
+    this.#minOffsetMs = isConsistent ? Math.max(this.#minOffsetMs, minOffsetMs) : minOffsetMs;
+    this.#maxOffsetMs = isConsistent ? Math.min(this.#maxOffsetMs, maxOffsetMs) : maxOffsetMs;
   }
 
   /**

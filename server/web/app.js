@@ -9,19 +9,19 @@
 import { Api, ApiError } from "./api.js";
 import { Board } from "./board.js";
 import { AccessKeyDialog, BreakDialog } from "./dialogs.js";
-import { part, setText } from "./element.js";
+import { byId, setText } from "./element.js";
 import { Feed } from "./feed.js";
 import { Follower } from "./follower.js";
 import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
 import { Numbers } from "./numbers.js";
-import { Trouble } from "./trouble.js";
+import { BlockerSummary } from "./trouble.js";
 import { clockTime, duration, sentence } from "./words.js";
 
-const STEP_MS = 2_000;
+const POLL_INTERVAL_MS = 2_000;
 /** The minimum and maximum interval between renders. */
-const DRAW_MS_LEAST = 200;
-const DRAW_MS_MOST = 1_000;
+const DRAW_MS_MIN = 200;
+const DRAW_MS_MAX = 1_000;
 /** Debounce delay for server-side searches. */
 const TYPING_MS = 300;
 /** A hidden tab disconnects after this time, because browsers allow only six connections per host. */
@@ -37,65 +37,68 @@ class Page {
   #api = new Api(document.baseURI);
   #board = new Board();
   #follower;
-  #trouble;
+  #summary;
   #locks;
   #sessions;
   #feed;
   #panel;
-  #breaking;
+  #breakDialog;
   #accessKeys;
   #numbers = new Numbers();
-  #search = part("search", HTMLInputElement);
+  #search = byId("search", HTMLInputElement);
   /** @type {DaemonStatus | undefined} */
   #status;
   /** @type {DaemonHistory | undefined} */
   #history;
   /** Stops status polling after a denial, because each denial adds an audit record. */
   #isStatusRefused = false;
-  #isStoreAway = false;
-  #isLooking = false;
+  #isStoreDown = false;
+  #isPolling = false;
   #isDrawingSoon = false;
   #drawnMs = 0;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
-  #hiding;
+  #hiddenTimer;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
-  #typing;
+  #searchTimer;
   #refusedWhy = "";
   /** The last known phase of the follower. @type {Follower["phase"]} */
   #phase = "connecting";
 
   constructor() {
     const [api, board] = [this.#api, this.#board];
-    const onOpen = (/** @type {string} */ name) => this.#go({ lock: name });
-    const onTurn = () => this.#turnNow();
+    const onOpen = (/** @type {string} */ name) => this.#navigate({ lock: name });
+    const onTurn = () => this.#onPageChange();
     this.#follower = new Follower({
       api,
       board,
       onChange: () => this.#changed(),
       onEvent: (event) => this.#feed.add(event, this.#now()),
     });
-    this.#trouble = new Trouble({ api, board, onOpen });
+    this.#summary = new BlockerSummary({ api, board, onOpen });
     this.#locks = new LockTable({ board, onOpen, onTurn });
     this.#feed = new Feed({ onOpen });
     this.#sessions = new SessionTable({ api, onTurn });
-    this.#breaking = new BreakDialog({ api, onDone: (words) => this.#done(words) });
+    this.#breakDialog = new BreakDialog({ api, onDone: (message) => this.#showBreakResult(message) });
     this.#panel = new NamePanel({
       api,
-      onBreak: (breakable) => this.#breaking.open(breakable),
-      onClose: () => this.#go({ lock: "" }),
+      onBreak: (breakable) => this.#breakDialog.open(breakable),
+      onClose: () => this.#navigate({ lock: "" }),
     });
-    this.#accessKeys = new AccessKeyDialog({ onAccessKey: (accessKey) => this.#use(accessKey) });
+    this.#accessKeys = new AccessKeyDialog({ onAccessKey: (accessKey) => this.#setAccessKey(accessKey) });
   }
 
   start() {
-    this.#api.use(this.#accessKeys.kept);
-    this.#arrived();
+    this.#api.setAccessKey(this.#accessKeys.saved);
+    this.#applyUrl();
     this.#follower.start();
-    setInterval(() => this.#look(), STEP_MS);
-    setInterval(() => this.#draw(), DRAW_MS_MOST);
-    this.#search.addEventListener("input", () => this.#searched());
-    addEventListener("hashchange", () => this.#arrived());
-    document.addEventListener("visibilitychange", () => this.#seen(document.visibilityState === "visible"));
+    setInterval(() => this.#poll(), POLL_INTERVAL_MS);
+    setInterval(() => this.#draw(), DRAW_MS_MAX);
+    this.#search.addEventListener("input", () => this.#onSearch());
+    addEventListener("hashchange", () => this.#applyUrl());
+    document.addEventListener(
+      "visibilitychange",
+      () => this.#onVisibilityChange(document.visibilityState === "visible"),
+    );
     // The back/forward cache can freeze the page with its connection open and its timers stopped.
     addEventListener("pagehide", () => this.#follower.stop());
   }
@@ -105,13 +108,13 @@ class Page {
    *
    * @param {{ readonly find?: string, readonly lock?: string }} change
    */
-  #go(change) {
-    const place = new URLSearchParams(location.hash.slice(1));
+  #navigate(change) {
+    const params = new URLSearchParams(location.hash.slice(1));
     for (const [key, value] of Object.entries(change)) {
-      if (value === "") place.delete(key);
-      else place.set(key, value);
+      if (value === "") params.delete(key);
+      else params.set(key, value);
     }
-    const hash = `#${String(place).replaceAll("%2F", "/").replaceAll("%3A", ":").replaceAll("%40", "@")}`;
+    const hash = `#${String(params).replaceAll("%2F", "/").replaceAll("%3A", ":").replaceAll("%40", "@")}`;
     if (hash === (location.hash || "#")) return;
     // Opening a lock adds a history entry, but typing in the search box does not.
     if (change.lock) location.hash = hash;
@@ -119,12 +122,12 @@ class Page {
   }
 
   /** Applies the search text and the selected lock from the URL fragment. */
-  #arrived() {
-    const place = new URLSearchParams(location.hash.slice(1));
-    const [find, lock] = [place.get("find") ?? "", place.get("lock") ?? ""];
+  #applyUrl() {
+    const params = new URLSearchParams(location.hash.slice(1));
+    const [find, lock] = [params.get("find") ?? "", params.get("lock") ?? ""];
     if (find !== this.#search.value) {
       this.#search.value = find;
-      this.#searched();
+      this.#onSearch();
     }
     if (lock !== "") this.#panel.open(lock);
     else this.#panel.close();
@@ -133,9 +136,9 @@ class Page {
   #changed() {
     const { phase, prefix, isTruncated } = this.#follower;
     if (phase === "live" && this.#phase !== "live") {
-      this.#look();
+      this.#poll();
       // The list turned out to be truncated, so an earlier search must be repeated on the server.
-      if (isTruncated && this.#search.value !== prefix) this.#searched();
+      if (isTruncated && this.#search.value !== prefix) this.#onSearch();
     }
     this.#phase = phase;
     this.#drawSoon();
@@ -145,105 +148,105 @@ class Page {
     return this.#api.clock.at(Date.now());
   }
 
-  async #look() {
+  async #poll() {
     const { phase } = this.#follower;
     // Skip if the previous poll is still running, or if the UI is not connected.
-    if (this.#isLooking || phase === "paused" || phase === "refused" || phase === "connecting") return;
-    this.#isLooking = true;
-    this.#trouble.look();
+    if (this.#isPolling || phase === "paused" || phase === "refused" || phase === "connecting") return;
+    this.#isPolling = true;
+    this.#summary.poll();
     try {
       await Promise.all([
-        this.#follower.look(),
-        this.#lookAtDaemon(),
-        this.#lookAtStore(),
-        this.#sessions.look(),
-        this.#panel.look(),
+        this.#follower.poll(),
+        this.#pollStatus(),
+        this.#pollStore(),
+        this.#sessions.poll(),
+        this.#panel.poll(),
       ]);
     } finally {
-      this.#isLooking = false;
+      this.#isPolling = false;
     }
     this.#drawSoon();
   }
 
-  async #lookAtStore() {
-    this.#isStoreAway = await this.#api.isStoreAway() ?? this.#isStoreAway;
+  async #pollStore() {
+    this.#isStoreDown = await this.#api.isStoreDown() ?? this.#isStoreDown;
   }
 
-  async #lookAtDaemon() {
+  async #pollStatus() {
     if (this.#isStatusRefused) return;
     try {
       this.#status = await this.#api.status();
       this.#history = await this.#api.history();
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      if (!error.isRefusal) return;
+      if (!error.isAuthError) return;
       this.#isStatusRefused = true;
       this.#status = undefined;
       this.#history = undefined;
     }
   }
 
-  async #turnNow() {
+  async #onPageChange() {
     this.#draw();
-    await this.#sessions.look();
+    await this.#sessions.poll();
     this.#draw();
   }
 
-  #searched() {
+  #onSearch() {
     const { value } = this.#search;
-    this.#go({ find: value });
+    this.#navigate({ find: value });
     this.#draw();
-    clearTimeout(this.#typing);
+    clearTimeout(this.#searchTimer);
     const { isTruncated, prefix } = this.#follower;
     // The board is incomplete, so run a prefix search on the server.
     if (isTruncated || prefix !== "") {
-      this.#typing = setTimeout(() => this.#follower.start(value), TYPING_MS);
+      this.#searchTimer = setTimeout(() => this.#follower.start(value), TYPING_MS);
     }
   }
 
-  /** @param {boolean} isSeen */
-  #seen(isSeen) {
-    clearTimeout(this.#hiding);
-    if (!isSeen) this.#hiding = setTimeout(() => this.#follower.stop(), HIDDEN_MS_MAX);
+  /** @param {boolean} isVisible */
+  #onVisibilityChange(isVisible) {
+    clearTimeout(this.#hiddenTimer);
+    if (!isVisible) this.#hiddenTimer = setTimeout(() => this.#follower.stop(), HIDDEN_MS_MAX);
     else if (this.#follower.phase === "paused") this.#follower.start();
   }
 
   /** @param {string | undefined} accessKey */
-  #use(accessKey) {
-    this.#api.use(accessKey);
+  #setAccessKey(accessKey) {
+    this.#api.setAccessKey(accessKey);
     this.#isStatusRefused = false;
     this.#status = undefined;
     this.#history = undefined;
     this.#refusedWhy = "";
     // Discard data that was loaded with the previous access key.
-    this.#sessions.forget();
-    this.#feed.forget();
-    this.#panel.forget();
+    this.#sessions.reset();
+    this.#feed.reset();
+    this.#panel.reset();
     this.#follower.restart();
   }
 
   /**
    * Displays the result of breaking a lock.
    *
-   * @param {string} words
+   * @param {string} message
    */
-  #done(words) {
-    const notice = part("notice", HTMLElement);
+  #showBreakResult(message) {
+    const notice = byId("notice", HTMLElement);
     notice.hidden = false;
-    setText(notice, words);
-    setText(part("announcer", HTMLElement), words);
+    setText(notice, message);
+    setText(byId("announcer", HTMLElement), message);
     setTimeout(() => {
-      if (notice.textContent === words) notice.hidden = true;
+      if (notice.textContent === message) notice.hidden = true;
     }, NOTICE_MS);
-    this.#panel.tell(words);
-    this.#panel.look();
-    this.#look();
+    this.#panel.showResult(message);
+    this.#panel.poll();
+    this.#poll();
   }
 
   #drawSoon() {
     if (this.#isDrawingSoon) return;
     this.#isDrawingSoon = true;
-    const waitMs = Math.max(0, this.#drawnMs + DRAW_MS_LEAST - performance.now());
+    const waitMs = Math.max(0, this.#drawnMs + DRAW_MS_MIN - performance.now());
     setTimeout(() => this.#draw(), waitMs);
   }
 
@@ -252,16 +255,16 @@ class Page {
     this.#drawnMs = performance.now();
     // Render the status first, so that an exception below cannot leave a stale "Live".
     this.#drawState();
-    const { phase, prefix, isTruncated, heardMs } = this.#follower;
+    const { phase, prefix, isTruncated, lastResponseMs } = this.#follower;
     const isOld = phase === "stale" || phase === "paused";
     // Freeze ages at the last update while the data is stale.
-    const now = isOld ? this.#api.clock.at(heardMs) : this.#now();
+    const now = isOld ? this.#api.clock.at(lastResponseMs) : this.#now();
     const search = this.#search.value;
     const isLoaded = phase !== "connecting" && phase !== "refused";
-    const stuckCount = this.#trouble.show({
+    const stuckCount = this.#summary.show({
       now,
       isLoaded: isLoaded && prefix === "",
-      isStoreAway: this.#isStoreAway,
+      isStoreAway: this.#isStoreDown,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
     if (this.#follower.phase === "live") this.#feed.seed(this.#board);
@@ -273,9 +276,9 @@ class Page {
   }
 
   #drawState() {
-    const { heardMs } = this.#follower;
-    const { phase, why } = this.#isStoreAway && this.#follower.phase === "live" ? STORELESS : this.#follower;
-    const state = part("state", HTMLElement);
+    const { lastResponseMs } = this.#follower;
+    const { phase, why } = this.#isStoreDown && this.#follower.phase === "live" ? STORELESS : this.#follower;
+    const state = byId("state", HTMLElement);
     state.dataset["phase"] = phase;
     document.body.dataset["phase"] = phase;
     setText(
@@ -289,10 +292,12 @@ class Page {
         paused: "Paused",
       }[phase],
     );
-    const stale = part("stale", HTMLElement);
+    const stale = byId("stale", HTMLElement);
     stale.hidden = phase === "live" || (phase === "connecting" && why === "");
     const known = phase === "stale"
-      ? ` Last updated at ${clockTime(this.#api.clock.at(heardMs))}, ${duration(Date.now() - heardMs)} ago.`
+      ? ` Last updated at ${clockTime(this.#api.clock.at(lastResponseMs))}, ${
+        duration(Date.now() - lastResponseMs)
+      } ago.`
       : "";
     setText(stale, sentence(why === "" ? "Connecting to the server" : why) + known);
     if (phase !== "refused" || this.#refusedWhy === why) return;
@@ -306,11 +311,11 @@ class Page {
     const name = status?.server ?? "distrilock";
     const title = stuckCount > 0 ? `${stuckCount} stuck · ${name}` : name;
     if (document.title !== title) document.title = title;
-    const daemon = part("daemon", HTMLElement);
+    const daemon = byId("daemon", HTMLElement);
     setText(daemon, status?.server ?? "");
-    part("draining", HTMLElement).hidden = !status?.draining;
+    byId("draining", HTMLElement).hidden = !status?.draining;
     setText(
-      part("about", HTMLElement),
+      byId("about", HTMLElement),
       status
         ? `Version ${status.version}, up ${
           duration(status.uptime)

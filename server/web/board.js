@@ -4,7 +4,7 @@
  *
  * A list response includes only four holders and four waiters per name, plus the totals. Events cannot be
  * applied reliably to such a truncated entry, so it is marked stale and fetched again, see
- * {@link Board.takeDoubtful}.
+ * {@link Board.takeStale}.
  *
  * @module
  */
@@ -41,7 +41,7 @@ export class Board {
   /** When each waiting conversion was first seen. @type {Map<string, number>} */
   #conversions = new Map();
   /** @type {Set<string>} */
-  #doubtful = new Set();
+  #stale = new Set();
   /** @type {string[] | undefined} */
   #sorted;
   /** The total numbers of holders and waiters across all names. */
@@ -96,7 +96,7 @@ export class Board {
   clear() {
     this.#entries.clear();
     this.#contended.clear();
-    this.#doubtful.clear();
+    this.#stale.clear();
     this.#sorted = undefined;
     this.heldCount = 0;
     this.waitingCount = 0;
@@ -122,7 +122,7 @@ export class Board {
     entry.slots = slots;
     if (outside !== undefined) Object.assign(entry, { outside, outsideHolder, paths });
     this.#count(entry, 1);
-    this.#doubtful.delete(name);
+    this.#stale.delete(name);
     this.#settle(entry);
   }
 
@@ -140,7 +140,7 @@ export class Board {
     for (const state of names) {
       this.put(state);
       // The omitted holders and waiters may include a pending conversion or part of a wait chain.
-      if (isShort(state)) this.#doubtful.add(state.name);
+      if (isTruncated(state)) this.#stale.add(state.name);
     }
   }
 
@@ -161,7 +161,7 @@ export class Board {
   apply({ event, name, party }) {
     const entry = this.#entry(name);
     // Semaphores are refetched too, because events do not include the number of slots affected.
-    if (isShort(entry) || entry.slots || party.slot !== undefined) this.#doubtful.add(name);
+    if (isTruncated(entry) || entry.slots || party.slot !== undefined) this.#stale.add(name);
     this.#count(entry, -1);
     if (event === "waiting" && party.convertingTo === undefined) add(entry, "waiting", party);
     else if (event === "granted" || event === "converted" || event === "waiting") {
@@ -182,9 +182,9 @@ export class Board {
    *
    * @param {number} now
    */
-  doubtLeft(now) {
+  markExpiredStale(now) {
     for (const { name, held } of this.#entries.values()) {
-      if (held.some(({ detachedUntil = Infinity }) => detachedUntil < now)) this.#doubtful.add(name);
+      if (held.some(({ detachedUntil = Infinity }) => detachedUntil < now)) this.#stale.add(name);
     }
   }
 
@@ -209,18 +209,18 @@ export class Board {
    * @param {NamePage} page
    * @param {string} after
    */
-  doubtReleased({ names, next }, after) {
+  markReleasedStale({ names, next }, after) {
     const counts = new Map(names.map(({ name, heldCount }) => [name, heldCount]));
     for (const [name, entry] of this.#entries) {
       if (name <= after || (next !== null && name > next) || !hasDetached(entry)) continue;
-      if ((counts.get(name) ?? 0) < entry.heldCount) this.#doubtful.add(name);
+      if ((counts.get(name) ?? 0) < entry.heldCount) this.#stale.add(name);
     }
   }
 
   /** Removes and returns one stale name to refetch, if any. */
-  takeDoubtful() {
-    const [name] = this.#doubtful;
-    if (name !== undefined) this.#doubtful.delete(name);
+  takeStale() {
+    const [name] = this.#stale;
+    if (name !== undefined) this.#stale.delete(name);
     return name;
   }
 
@@ -229,8 +229,8 @@ export class Board {
    *
    * @param {string} name
    */
-  doubt(name) {
-    if (this.#entries.has(name)) this.#doubtful.add(name);
+  markStale(name) {
+    if (this.#entries.has(name)) this.#stale.add(name);
   }
 
   /** @param {string} name */
@@ -261,7 +261,7 @@ export class Board {
     else this.#contended.delete(name);
     if (heldCount > 0 || waitingCount > 0) return;
     this.#entries.delete(name);
-    this.#doubtful.delete(name);
+    this.#stale.delete(name);
     this.#sorted = undefined;
   }
 }
@@ -282,7 +282,7 @@ function hasDetached({ held }) {
 }
 
 /** @param {Entry | NameState} entry */
-function isShort({ held, heldCount, waiting, waitingCount }) {
+function isTruncated({ held, heldCount, waiting, waitingCount }) {
   return heldCount > held.length || waitingCount > waiting.length;
 }
 
@@ -398,7 +398,7 @@ export function findBlockers(board, now) {
   const behind = Map.groupBy(edges, ({ to }) => to);
   const byHolder = Map.groupBy(
     behind.get(undefined) ?? [],
-    ({ party, name }) => party ? flowOf(party) : name,
+    ({ party, name }) => party ? ownerKey(party) : name,
   );
   const blockers = [...byHolder.values()].map((first) => blockerOf(first, behind, []));
   const seen = new Set();
@@ -443,7 +443,7 @@ function waitGraph(board, stuck) {
       if (party === entry.waiting.at(-1)) wait.unknown += entry.waitingCount - entry.waiting.length;
       return { entry, party, wait };
     });
-  const flows = Map.groupBy(waits.values(), ({ party }) => flowOf(party));
+  const flows = Map.groupBy(waits.values(), ({ party }) => ownerKey(party));
   /** Holders and waiters by name and mode. @type {Map<string, Omit<Edge, "from" | "wanted">[]>} */
   const takers = new Map();
   /** @param {Omit<Edge, "from" | "wanted"> & { party: Party }} taker @param {Mode} mode */
@@ -460,7 +460,7 @@ function waitGraph(board, stuck) {
   for (const { name, held } of hasPaths ? board.names.flatMap((name) => board.get(name) ?? []) : stuck) {
     for (const party of held) {
       take(
-        { name, party, to: waits.get(idOf(party)) ?? waitOf(party, flows.get(flowOf(party))) },
+        { name, party, to: waits.get(idOf(party)) ?? waitOf(party, flows.get(ownerKey(party))) },
         party.mode,
       );
     }
@@ -523,7 +523,7 @@ function holdersOutside({ name, outside, outsideHolder, paths = [] }, { mode, co
 function waitOf(holder, own = []) {
   const [wait] = own;
   if (!wait || own.length > 1 || wait.party.since < holder.since) return undefined;
-  const isOwn = (/** @type {Party} */ other) => !other.convertingTo && flowOf(other) === flowOf(holder);
+  const isOwn = (/** @type {Party} */ other) => !other.convertingTo && ownerKey(other) === ownerKey(holder);
   return wait.entry.held.some(isOwn) ? undefined : wait;
 }
 
@@ -607,6 +607,6 @@ function oldestOf({ waiting }) {
  *
  * @param {Party} party
  */
-function flowOf({ session, owner }) {
+function ownerKey({ session, owner }) {
   return `${session} ${owner ?? ""}`;
 }

@@ -6,13 +6,13 @@
 /** @import { Api } from "./api.js" */
 /** @import { Breakable } from "./name_panel.js" */
 import { ApiError } from "./api.js";
-import { element, part, setText } from "./element.js";
-import { closable } from "./name_panel.js";
-import { nameAndHostOf, nameOf, placeOf, plural, sentence } from "./words.js";
+import { byId, element, setText } from "./element.js";
+import { bindCloseButtons } from "./name_panel.js";
+import { locationOf, nameAndHostOf, nameOf, plural, sentence } from "./words.js";
 
 const KEY = "distrilock access-key";
 /** An access key must be valid in an HTTP header. */
-const FORM = /^[\x21-\x7e]{1,512}$/;
+const ACCESS_KEY_PATTERN = /^[\x21-\x7e]{1,512}$/;
 
 /**
  * Prompts for an access key. The key is kept in memory, or in session storage if the user opts in. It is
@@ -20,29 +20,29 @@ const FORM = /^[\x21-\x7e]{1,512}$/;
  */
 export class AccessKeyDialog {
   #onAccessKey;
-  #dialog = part("access-key-dialog", HTMLDialogElement);
-  #why = part("access-key-why", HTMLElement);
-  #text = part("access-key-text", HTMLInputElement);
-  #keep = part("access-key-keep", HTMLInputElement);
-  #error = part("access-key-error", HTMLElement);
+  #dialog = byId("access-key-dialog", HTMLDialogElement);
+  #why = byId("access-key-why", HTMLElement);
+  #text = byId("access-key-text", HTMLInputElement);
+  #keep = byId("access-key-keep", HTMLInputElement);
+  #error = byId("access-key-error", HTMLElement);
 
   /** @param {{ readonly onAccessKey: (accessKey: string | undefined) => void }} options */
   constructor({ onAccessKey }) {
     this.#onAccessKey = onAccessKey;
-    closable(this.#dialog);
-    part("access-key-open", HTMLElement).addEventListener("click", () => this.open(""));
-    part("access-key-forget", HTMLElement).addEventListener("click", () => this.#take(undefined));
-    part("access-key-form", HTMLFormElement).addEventListener("submit", (event) => {
+    bindCloseButtons(this.#dialog);
+    byId("access-key-open", HTMLElement).addEventListener("click", () => this.open(""));
+    byId("access-key-forget", HTMLElement).addEventListener("click", () => this.#apply(undefined));
+    byId("access-key-form", HTMLFormElement).addEventListener("submit", (event) => {
       event.preventDefault();
       const accessKey = this.#text.value.trim();
-      if (FORM.test(accessKey)) return this.#take(accessKey);
+      if (ACCESS_KEY_PATTERN.test(accessKey)) return this.#apply(accessKey);
       setText(this.#error, "Invalid access key: expected 1 to 512 ASCII characters without spaces.");
       this.#text.focus();
     });
   }
 
   /** The access key saved in session storage, if any. */
-  get kept() {
+  get saved() {
     return storage()?.getItem(KEY) ?? undefined;
   }
 
@@ -51,13 +51,13 @@ export class AccessKeyDialog {
     if (why !== "") setText(this.#why, why);
     setText(this.#error, "");
     this.#text.value = "";
-    this.#keep.checked = this.kept !== undefined;
+    this.#keep.checked = this.saved !== undefined;
     if (!this.#dialog.open) this.#dialog.showModal();
     this.#text.focus();
   }
 
   /** @param {string | undefined} accessKey */
-  #take(accessKey) {
+  #apply(accessKey) {
     storage()?.removeItem(KEY);
     if (accessKey !== undefined && this.#keep.checked) storage()?.setItem(KEY, accessKey);
     this.#text.value = "";
@@ -86,12 +86,12 @@ const HOLDERS_MAX = 5;
 export class BreakDialog {
   #api;
   #onDone;
-  #dialog = part("break-dialog", HTMLDialogElement);
-  #what = part("break-what", HTMLElement);
-  #name = part("break-name", HTMLInputElement);
-  #reason = part("break-reason", HTMLInputElement);
-  #error = part("break-error", HTMLElement);
-  #submit = part("break-submit", HTMLButtonElement);
+  #dialog = byId("break-dialog", HTMLDialogElement);
+  #what = byId("break-what", HTMLElement);
+  #name = byId("break-name", HTMLInputElement);
+  #reason = byId("break-reason", HTMLInputElement);
+  #error = byId("break-error", HTMLElement);
+  #submit = byId("break-submit", HTMLButtonElement);
   /** @type {Breakable | undefined} */
   #breakable;
 
@@ -99,8 +99,8 @@ export class BreakDialog {
   constructor({ api, onDone }) {
     this.#api = api;
     this.#onDone = onDone;
-    closable(this.#dialog);
-    part("break-form", HTMLFormElement).addEventListener("submit", (event) => {
+    bindCloseButtons(this.#dialog);
+    byId("break-form", HTMLFormElement).addEventListener("submit", (event) => {
       event.preventDefault();
       this.#confirm();
     });
@@ -119,7 +119,7 @@ export class BreakDialog {
         {},
         element("bdi", { class: "who" }, nameOf(party)),
         " ",
-        element("bdi", { class: "where" }, placeOf(party)),
+        element("bdi", { class: "where" }, locationOf(party)),
       )
     );
     this.#what.replaceChildren(
@@ -153,7 +153,7 @@ export class BreakDialog {
       this.#onDone(`Broke ${plural(broken.length, "lock")} on ${name}, held by ${holders}`);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      this.#fail(failureWords(error));
+      this.#fail(failureMessage(error));
     } finally {
       this.#submit.disabled = false;
     }
@@ -171,7 +171,7 @@ export class BreakDialog {
 }
 
 /** @param {ApiError} error */
-function failureWords({ code, message }) {
+function failureMessage({ code, message }) {
   if (code === "STALE_TOKEN") {
     return "The lock was not broken: it has a new holder. Close this dialog and check again.";
   }

@@ -37,7 +37,7 @@ export function element(tag, attributes = {}, ...children) {
  * @param {...Child} children
  * @returns {SVGElementTagNameMap[T]}
  */
-export function drawing(tag, attributes = {}, ...children) {
+export function svgElement(tag, attributes = {}, ...children) {
   return fill(document.createElementNS(SVG, tag), attributes, children);
 }
 
@@ -49,7 +49,7 @@ export function drawing(tag, attributes = {}, ...children) {
  * @param {new () => T} kind
  * @returns {T}
  */
-export function part(id, kind) {
+export function byId(id, kind) {
   const found = document.getElementById(id);
   if (!(found instanceof kind)) throw new Error(`Element #${id} is missing or is not an ${kind.name}.`);
   return found;
@@ -72,7 +72,7 @@ export function setText(node, text) {
  * @param {Element} parent
  * @param {readonly Element[]} children
  */
-export function arrange(parent, children) {
+export function reconcileChildren(parent, children) {
   const wanted = new Set(children);
   const hasFocus = parent.contains(document.activeElement);
   for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
@@ -122,7 +122,7 @@ export function nameButton(name, onOpen) {
  * @param {HTMLElement} button
  * @param {() => string} read
  */
-export function copies(button, read) {
+export function bindCopyButton(button, read) {
   const label = button.textContent ?? "";
   button.addEventListener("click", () => {
     const onCopy = (/** @type {ClipboardEvent} */ event) => {

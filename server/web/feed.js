@@ -5,8 +5,8 @@
  * @module
  */
 /** @import { Board, BoardEvent } from "./board.js" */
-import { element, nameButton, part, setText } from "./element.js";
-import { clockTime, isFound, nameOf } from "./words.js";
+import { byId, element, nameButton, setText } from "./element.js";
+import { clockTime, matchesSearch, nameOf } from "./words.js";
 
 /** The maximum number of lines kept, and added per render. Excess events are only counted. */
 const LINES_MAX = 100;
@@ -27,16 +27,16 @@ const VERBS = Object.freeze({
 export class Feed {
   #onOpen;
   /** @type {{ readonly event: BoardEvent, readonly atMs: number }[]} */
-  #fresh = [];
+  #pending = [];
   #skipped = 0;
-  #badNews = 0;
+  #lossCount = 0;
   #announcedMs = -Infinity;
   #isPaused = false;
   #isSeeded = false;
-  #rows = part("feed-rows", HTMLElement);
-  #empty = part("feed-empty", HTMLElement);
-  #pause = part("feed-pause", HTMLElement);
-  #announcer = part("announcer", HTMLElement);
+  #rows = byId("feed-rows", HTMLElement);
+  #empty = byId("feed-empty", HTMLElement);
+  #pause = byId("feed-pause", HTMLElement);
+  #announcer = byId("announcer", HTMLElement);
 
   /** @param {{ readonly onOpen: (name: string) => void }} options */
   constructor({ onOpen }) {
@@ -53,10 +53,10 @@ export class Feed {
    * @param {number} atMs by the daemon's clock
    */
   add(event, atMs) {
-    if (event.event === "lost" || event.event === "broken") this.#badNews++;
-    this.#fresh.push({ event, atMs });
-    if (this.#fresh.length <= LINES_MAX) return;
-    this.#fresh.shift();
+    if (event.event === "lost" || event.event === "broken") this.#lossCount++;
+    this.#pending.push({ event, atMs });
+    if (this.#pending.length <= LINES_MAX) return;
+    this.#pending.shift();
     this.#skipped++;
   }
 
@@ -69,7 +69,7 @@ export class Feed {
   seed(board) {
     if (this.#isSeeded) return;
     this.#isSeeded = true;
-    if (this.#fresh.length > 0 || this.#rows.childElementCount > 0) return;
+    if (this.#pending.length > 0 || this.#rows.childElementCount > 0) return;
     /** @type {BoardEvent[]} */
     const events = [];
     for (const name of board.names) {
@@ -81,11 +81,11 @@ export class Feed {
   }
 
   /** Removes all events. */
-  forget() {
+  reset() {
     this.#isSeeded = false;
-    this.#fresh = [];
+    this.#pending = [];
     this.#skipped = 0;
-    this.#badNews = 0;
+    this.#lossCount = 0;
     this.#rows.replaceChildren();
     this.#empty.hidden = false;
   }
@@ -97,11 +97,13 @@ export class Feed {
    */
   show({ search, nowMs }) {
     this.#announce(nowMs);
-    if (this.#isPaused || this.#fresh.length === 0) return;
-    const wanted = this.#fresh.filter(({ event: { name, party } }) => isFound(search, name, [party]));
-    const shown = wanted.slice(-BURST_MAX);
-    const skipped = this.#skipped + wanted.length - shown.length;
-    this.#fresh = [];
+    if (this.#isPaused || this.#pending.length === 0) return;
+    const matching = this.#pending.filter(({ event: { name, party } }) =>
+      matchesSearch(search, name, [party])
+    );
+    const shown = matching.slice(-BURST_MAX);
+    const skipped = this.#skipped + matching.length - shown.length;
+    this.#pending = [];
     this.#skipped = 0;
     const lines = shown.map(({ event, atMs }) => this.#line(event, atMs));
     if (skipped > 0) lines.unshift(element("li", { class: "hint" }, `${skipped} more not shown`));
@@ -112,13 +114,13 @@ export class Feed {
 
   /** @param {number} nowMs */
   #announce(nowMs) {
-    if (this.#badNews === 0 || nowMs - this.#announcedMs < ANNOUNCE_INTERVAL_MS) return;
-    const count = this.#badNews;
+    if (this.#lossCount === 0 || nowMs - this.#announcedMs < ANNOUNCE_INTERVAL_MS) return;
+    const count = this.#lossCount;
     setText(
       this.#announcer,
       `${count === 1 ? "1 lock was" : `${count} locks were`} lost or broken at ${clockTime(nowMs)}`,
     );
-    this.#badNews = 0;
+    this.#lossCount = 0;
     this.#announcedMs = nowMs;
   }
 

@@ -24,14 +24,17 @@ export const NAMES_MAX = 20_000;
 const PAGE_SIZE = 1_000;
 /** Rate limit for reloading the list when events keep being dropped. */
 const RELOAD_INTERVAL_MS = 3_000;
-const RETRY_MS_LEAST = 500;
-const RETRY_MS_MOST = 8_000;
+const RETRY_MS_MIN = 500;
+const RETRY_MS_MAX = 8_000;
 /** The maximum number of stale names to refetch per poll. */
-const DOUBTFUL_MAX = 25;
+const REFETCH_MAX = 25;
 /** The page size for checking detached holders, one page per poll. */
 const DETACHED_MAX = 100;
 const STREAM_ENDED = "The server closed the event stream";
-const FAREWELLS = { draining: "The server is shutting down", closing: "An administrator closed the stream" };
+const CLOSE_MESSAGES = {
+  draining: "The server is shutting down",
+  closing: "An administrator closed the stream",
+};
 
 /** @typedef {"connecting" | "live" | "stale" | "refused" | "paused"} Phase */
 /**
@@ -47,10 +50,10 @@ export class Follower {
   phase = "connecting";
   /** The message to display while the phase is not "live". */
   why = "";
-  /** The number of clock steps seen by the last {@link look}. */
+  /** The number of clock steps seen by the last {@link poll}. */
   #clockSteps = 0;
   /** The time of the daemon's last response, in Unix milliseconds by the browser's clock. */
-  heardMs = Date.now();
+  lastResponseMs = Date.now();
   /** Whether there are more names than the page loads. */
   isTruncated = false;
   /** The prefix of all names on the board. */
@@ -68,7 +71,7 @@ export class Follower {
   #isLoadWanted = false;
   /** The name up to which detached holders were checked. */
   #checkedUpTo = "";
-  #farewell = STREAM_ENDED;
+  #closeMessage = STREAM_ENDED;
 
   /** @param {FollowerOptions} options */
   constructor(options) {
@@ -82,16 +85,16 @@ export class Follower {
    */
   start(prefix = this.prefix) {
     this.stop();
-    if (prefix !== this.prefix) this.#forget();
+    if (prefix !== this.prefix) this.#reset();
     this.prefix = prefix;
     this.#abort = new AbortController();
-    this.#become(this.#isLoaded ? "stale" : "connecting");
+    this.#setPhase(this.#isLoaded ? "stale" : "connecting");
     this.#follow(this.#abort.signal);
   }
 
   /** Discards all data and starts again, after the access key has changed. */
   restart() {
-    this.#forget();
+    this.#reset();
     this.start();
   }
 
@@ -99,24 +102,24 @@ export class Follower {
   stop() {
     this.#abort.abort();
     this.#isStreaming = false;
-    this.#become("paused");
+    this.#setPhase("paused");
   }
 
   /** Refetches stale names. Always sends at least one request, as a liveness check. */
-  async look() {
+  async poll() {
     if (!this.#isLoaded || this.phase === "refused" || this.phase === "paused") return;
     const { api, board } = this.#options;
     try {
       const after = board.beforeDetached(this.#checkedUpTo) ?? board.beforeDetached("");
       if (after !== undefined) await this.#checkDetached(after);
-      board.doubtLeft(api.clock.at(Date.now()));
-      let name = board.takeDoubtful();
+      board.markExpiredStale(api.clock.at(Date.now()));
+      let name = board.takeStale();
       if (name === undefined) await api.names({ prefix: this.prefix, after: "", limit: 1 });
       for (let count = 1; name !== undefined; count++) {
-        await this.#ask(name);
-        name = count < DOUBTFUL_MAX ? board.takeDoubtful() : undefined;
+        await this.#refetch(name);
+        name = count < REFETCH_MAX ? board.takeStale() : undefined;
       }
-      this.#heard();
+      this.#onResponse();
       if (this.#clockSteps !== api.clock.steps) this.#reload();
       this.#clockSteps = api.clock.steps;
     } catch (error) {
@@ -133,24 +136,24 @@ export class Follower {
   async #checkDetached(after) {
     const { api, board } = this.#options;
     const page = await api.names({ prefix: this.prefix, after, limit: DETACHED_MAX });
-    board.doubtReleased(page, after);
+    board.markReleasedStale(page, after);
     this.#checkedUpTo = page.next ?? "";
   }
 
   /** @param {string} name */
-  async #ask(name) {
+  async #refetch(name) {
     const { api, board } = this.#options;
     try {
       await this.#snapshot(() => api.who(name), (state) => board.put(state));
     } catch (error) {
       // Permission to read this name was revoked.
       if (error instanceof ApiError && error.status === 403) return board.drop(name);
-      board.doubt(name);
+      board.markStale(name);
       throw error;
     }
   }
 
-  #forget() {
+  #reset() {
     this.#lastId = undefined;
     this.#isLoaded = false;
     this.isTruncated = false;
@@ -159,16 +162,16 @@ export class Follower {
 
   /** @param {AbortSignal} signal */
   async #follow(signal) {
-    for (let retryMs = RETRY_MS_LEAST; !signal.aborted; retryMs = Math.min(2 * retryMs, RETRY_MS_MOST)) {
+    for (let retryMs = RETRY_MS_MIN; !signal.aborted; retryMs = Math.min(2 * retryMs, RETRY_MS_MAX)) {
       try {
         const stream = await this.#options.api.events({ prefix: this.prefix, lastId: this.#lastId, signal });
         this.#isStreaming = true;
-        this.#farewell = STREAM_ENDED;
+        this.#closeMessage = STREAM_ENDED;
         if (this.#lastId === undefined || this.#isLoadWanted) this.#reload();
-        else this.#heard();
-        retryMs = RETRY_MS_LEAST;
+        else this.#onResponse();
+        retryMs = RETRY_MS_MIN;
         await this.#read(stream, signal);
-        throw new ApiError(this.#farewell, { status: 0 });
+        throw new ApiError(this.#closeMessage, { status: 0 });
       } catch (error) {
         if (signal.aborted) return;
         this.#isStreaming = false;
@@ -187,20 +190,20 @@ export class Follower {
   async #read(stream, signal) {
     for await (const { events, lastId } of readEvents(stream)) {
       if (signal.aborted) return;
-      for (const event of events) this.#take(event);
+      for (const event of events) this.#handleEvent(event);
       this.#lastId = lastId ?? this.#lastId;
-      this.#heard();
+      this.#onResponse();
     }
   }
 
   /** @param {{ readonly type: string, readonly data: string }} event */
-  #take({ type, data }) {
+  #handleEvent({ type, data }) {
     const { board, onEvent } = this.#options;
     if (type === "resync") return this.#reload();
     if (type === "draining" || type === "closing") {
       // The stream cannot be resumed.
       this.#lastId = undefined;
-      this.#farewell = FAREWELLS[type];
+      this.#closeMessage = CLOSE_MESSAGES[type];
       return;
     }
     /** @type {BoardEvent} */
@@ -242,7 +245,7 @@ export class Follower {
       this.isTruncated = next !== null && count >= NAMES_MAX;
       if (next === null || this.isTruncated) {
         this.#isLoaded = true;
-        return this.#heard();
+        return this.#onResponse();
       }
       after = next;
     }
@@ -272,10 +275,10 @@ export class Follower {
     }
   }
 
-  #heard() {
-    this.heardMs = Date.now();
+  #onResponse() {
+    this.lastResponseMs = Date.now();
     if (this.phase === "paused" || this.phase === "refused") return;
-    if (this.#isStreaming && this.#isLoaded) this.#become("live");
+    if (this.#isStreaming && this.#isLoaded) this.#setPhase("live");
     else this.#options.onChange();
   }
 
@@ -283,16 +286,16 @@ export class Follower {
   #failed(error) {
     if (!(error instanceof Error)) throw error;
     if (this.phase === "paused") return;
-    const isRefusal = error instanceof ApiError && error.isRefusal;
+    const isRefusal = error instanceof ApiError && error.isAuthError;
     if (isRefusal) this.#abort.abort();
-    this.#become(isRefusal ? "refused" : this.#isLoaded ? "stale" : "connecting", error.message);
+    this.#setPhase(isRefusal ? "refused" : this.#isLoaded ? "stale" : "connecting", error.message);
   }
 
   /**
    * @param {Phase} phase
    * @param {string} why
    */
-  #become(phase, why = "") {
+  #setPhase(phase, why = "") {
     this.phase = phase;
     this.why = why;
     this.#options.onChange();
@@ -309,11 +312,11 @@ const SILENCE_MS_MAX = 45_000;
  * @returns {AsyncGenerator<{ readonly events: readonly StreamEvent[], readonly lastId: string | undefined }>}
  */
 async function* readEvents(stream) {
-  const text = new EventText();
+  const text = new SseParser();
   const reader = stream.getReader();
   try {
     for (;;) {
-      const { value, done } = await beforeSilence(reader.read());
+      const { value, done } = await withIdleTimeout(reader.read());
       if (done) return;
       yield { events: text.read(value), lastId: text.lastId };
     }
@@ -330,7 +333,7 @@ async function* readEvents(stream) {
  * @param {Promise<T>} reading
  * @returns {Promise<T>}
  */
-async function beforeSilence(reading) {
+async function withIdleTimeout(reading) {
   const { promise, reject } = Promise.withResolvers();
   const timer = setTimeout(() => {
     reject(new ApiError(`No heartbeat from the server for ${SILENCE_MS_MAX / 1_000} s`, { status: 0 }));
@@ -365,7 +368,7 @@ export async function pause(ms, signal) {
  *
  * Source: WHATWG HTML section 9.2.5 (Parsing an event stream) and 9.2.6 (Interpreting an event stream).
  */
-export class EventText {
+export class SseParser {
   /** The id of the last event, for resuming the stream. @type {string | undefined} */
   lastId;
   #rest = "";

@@ -7,16 +7,16 @@
 /** @import { Party } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
-import { copies, element, part, replaceAll, setText } from "./element.js";
+import { bindCopyButton, byId, element, replaceAll, setText } from "./element.js";
 import {
   clockTime,
   duration,
-  endOf,
+  expiryOf,
   labelsOf,
+  locationOf,
   MODE_MEANINGS,
   modeOf,
   nameOf,
-  placeOf,
   plural,
 } from "./words.js";
 
@@ -31,10 +31,10 @@ const PARTIES_MAX = 100;
 export class NamePanel {
   #api;
   #onBreak;
-  #dialog = part("name-dialog", HTMLDialogElement);
-  #title = part("name-title", HTMLElement);
-  #body = part("name-body", HTMLElement);
-  #outcome = part("name-outcome", HTMLElement);
+  #dialog = byId("name-dialog", HTMLDialogElement);
+  #title = byId("name-title", HTMLElement);
+  #body = byId("name-body", HTMLElement);
+  #outcome = byId("name-outcome", HTMLElement);
   #name = "";
   #shown = "";
 
@@ -47,13 +47,13 @@ export class NamePanel {
   constructor({ api, onBreak, onClose }) {
     this.#api = api;
     this.#onBreak = onBreak;
-    closable(this.#dialog);
-    copies(part("name-link", HTMLElement), () => location.href);
+    bindCloseButtons(this.#dialog);
+    bindCopyButton(byId("name-link", HTMLElement), () => location.href);
     this.#dialog.addEventListener("close", () => {
       this.#name = "";
       onClose();
       // The browser cannot restore focus if the row that opened the panel is gone.
-      if (document.activeElement?.matches("body, dialog, dialog *")) part("locks", HTMLElement).focus();
+      if (document.activeElement?.matches("body, dialog, dialog *")) byId("locks", HTMLElement).focus();
     });
   }
 
@@ -66,7 +66,7 @@ export class NamePanel {
     setText(this.#title, name);
     this.#body.replaceChildren(element("p", { class: "empty" }, "Loading…"));
     if (!this.#dialog.open) this.#dialog.showModal();
-    this.look();
+    this.poll();
   }
 
   close() {
@@ -74,25 +74,25 @@ export class NamePanel {
   }
 
   /** Discards the data and reloads it, after the access key has changed. */
-  forget() {
+  reset() {
     this.#shown = "";
     this.#outcome.hidden = true;
     this.#body.replaceChildren();
-    this.look();
+    this.poll();
   }
 
   /**
    * Shows the result of a break inside the panel, because screen readers ignore content behind a modal.
    *
-   * @param {string} words
+   * @param {string} message
    */
-  tell(words) {
+  showResult(message) {
     this.#outcome.hidden = false;
-    setText(this.#outcome, words);
+    setText(this.#outcome, message);
   }
 
   /** Refreshes the panel if it is open. */
-  async look() {
+  async poll() {
     const name = this.#name;
     if (!this.#dialog.open) return;
     try {
@@ -124,7 +124,7 @@ export class NamePanel {
     const groups = [...Map.groupBy(held, ({ slot, token }) => slot ?? token).values()];
     const cards = groups.map((holders) => this.#heldCard({ name, token: holders[0]?.token ?? 0, holders }));
     const other = outsideHolder
-      ? [nameOf(outsideHolder), placeOf(outsideHolder)].filter(Boolean).join(", ")
+      ? [nameOf(outsideHolder), locationOf(outsideHolder)].filter(Boolean).join(", ")
       : "another process";
     const holders = heldCount === 0 && outside === null
       ? [element("p", { class: "empty" }, "No holders.")]
@@ -151,7 +151,7 @@ export class NamePanel {
       ...holders,
       ...(paths.length === 0 ? [] : [element("h3", {}, "Locks on parent and child paths")]),
       ...paths.map((party) =>
-        element("article", { class: "lock" }, element("p", {}, party.path ?? name), ...facts(party))
+        element("article", { class: "lock" }, element("p", {}, party.path ?? name), ...partyDetails(party))
       ),
       element(
         "h3",
@@ -161,7 +161,7 @@ export class NamePanel {
       waiting.length === 0 ? element("p", { class: "empty" }, "No waiters.") : element(
         "ol",
         { class: "queue" },
-        ...waiting.slice(0, PARTIES_MAX).map((party) => element("li", {}, ...facts(party))),
+        ...waiting.slice(0, PARTIES_MAX).map((party) => element("li", {}, ...partyDetails(party))),
       ),
     ];
   }
@@ -175,7 +175,7 @@ export class NamePanel {
       "article",
       { class: "lock" },
       element("p", { class: "line" }, element("span", { class: "num" }, `Token ${token}`), button),
-      ...holders.slice(0, PARTIES_MAX).flatMap(facts),
+      ...holders.slice(0, PARTIES_MAX).flatMap(partyDetails),
       holders.length > PARTIES_MAX
         ? element("p", { class: "hint" }, `and ${holders.length - PARTIES_MAX} more`)
         : null,
@@ -188,9 +188,9 @@ export class NamePanel {
  *
  * @param {Party} party
  */
-export function facts(party) {
+export function partyDetails(party) {
   const { mode, since, token, slot, keptUntil, owner, reason, session, request } = party;
-  const ends = endOf(party);
+  const ends = expiryOf(party);
   /** @type {[string, HTMLElement | string][]} */
   const terms = [
     [
@@ -219,7 +219,7 @@ export function facts(party) {
       "p",
       { class: "line" },
       element("bdi", { class: "who" }, nameOf(party)),
-      element("bdi", { class: "where" }, placeOf(party)),
+      element("bdi", { class: "where" }, locationOf(party)),
     ),
     element(
       "dl",
@@ -236,7 +236,7 @@ export function facts(party) {
  *
  * @param {HTMLDialogElement} dialog
  */
-export function closable(dialog) {
+export function bindCloseButtons(dialog) {
   for (const button of dialog.querySelectorAll("[data-close]")) {
     button.addEventListener("click", () => dialog.close());
   }

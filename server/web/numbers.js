@@ -4,8 +4,8 @@
  * @module
  */
 /** @import { DaemonHistory } from "./api.js" */
-import { drawing, element, part, setText } from "./element.js";
-import { counted, roughly } from "./words.js";
+import { byId, element, setText, svgElement } from "./element.js";
+import { formatCount, shortDuration } from "./words.js";
 
 const WIDTH = 120;
 const HEIGHT = 28;
@@ -21,7 +21,7 @@ export class Numbers {
   #grants = new NumberRow("grants", "Granted per minute");
 
   constructor() {
-    part("numbers", HTMLElement).append(this.#held.element, this.#waiting.element, this.#grants.element);
+    byId("numbers", HTMLElement).append(this.#held.element, this.#waiting.element, this.#grants.element);
   }
 
   /**
@@ -34,7 +34,7 @@ export class Numbers {
       const minute = samples.slice(Math.max(0, index + 1 - Math.round(MINUTE_MS / step)), index + 1);
       return minute.reduce((sum, { grants }) => sum + grants, 0);
     });
-    if (history) setText(part("numbers-title", HTMLElement), `Last ${roughly(samples.length * step)}`);
+    if (history) setText(byId("numbers-title", HTMLElement), `Last ${shortDuration(samples.length * step)}`);
     this.#held.show(counts?.held, samples.map(({ locks }) => locks));
     this.#waiting.show(counts?.waiting, samples.map(({ waiters }) => waiters));
     this.#grants.show(perMinute.at(-1), perMinute);
@@ -45,15 +45,15 @@ export class Numbers {
 class NumberRow {
   element;
   #value = element("dd", { class: "num" });
-  #area = drawing("path", { class: "area" });
-  #line = drawing("path", { class: "curve" });
+  #area = svgElement("path", { class: "area" });
+  #line = svgElement("path", { class: "curve" });
 
   /**
    * @param {string} field
    * @param {string} label
    */
   constructor(field, label) {
-    const chart = drawing(
+    const chart = svgElement(
       "svg",
       { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
       this.#area,
@@ -73,7 +73,7 @@ class NumberRow {
    * @param {readonly number[]} values the last ten minutes
    */
   show(value, values) {
-    setText(this.#value, value === undefined ? "–" : counted(value));
+    setText(this.#value, value === undefined ? "–" : formatCount(value));
     const line = curve(values);
     this.#line.setAttribute("d", line);
     this.#area.setAttribute("d", line === "" ? "" : `${line}V${HEIGHT}H0Z`);
@@ -87,10 +87,10 @@ class NumberRow {
  */
 export function curve(values) {
   if (values.length < 2) return "";
-  const most = Math.max(1, ...values);
+  const max = Math.max(1, ...values);
   const points = values.map((value, index) => {
     const x = WIDTH * index / (values.length - 1);
-    const y = HEIGHT - MARGIN - (HEIGHT - 2 * MARGIN) * value / most;
+    const y = HEIGHT - MARGIN - (HEIGHT - 2 * MARGIN) * value / max;
     return `${x.toFixed(1)} ${y.toFixed(1)}`;
   });
   return `M${points.join("L")}`;

@@ -8,17 +8,17 @@
 /** @import { Api } from "./api.js" */
 /** @import { Board, Entry } from "./board.js" */
 import { ApiError } from "./api.js";
-import { arrange, element, nameButton, part, setText } from "./element.js";
+import { byId, element, nameButton, reconcileChildren, setText } from "./element.js";
 import {
-  counted,
   duration,
-  isFound,
+  formatCount,
+  locationOf,
+  matchesSearch,
   MODE_MEANINGS,
   modeOf,
   nameOf,
-  placeOf,
-  roughly,
   sentence,
+  shortDuration,
 } from "./words.js";
 
 /** Comparators by column. Ties stay in name order. */
@@ -43,10 +43,10 @@ export class LockTable {
   #search = "";
   /** The cached result of filtering and sorting. @type {{ key: string, entries: readonly Entry[] }} */
   #found = { key: "", entries: [] };
-  #body = part("lock-rows", HTMLElement);
-  #count = part("locks-count", HTMLElement);
-  #empty = part("locks-empty", HTMLElement);
-  #heads = part("locks", HTMLElement).querySelectorAll("th[data-order]");
+  #body = byId("lock-rows", HTMLElement);
+  #count = byId("locks-count", HTMLElement);
+  #empty = byId("locks-empty", HTMLElement);
+  #heads = byId("locks", HTMLElement).querySelectorAll("th[data-order]");
   #pager;
 
   /**
@@ -56,11 +56,11 @@ export class LockTable {
   constructor({ board, onOpen, onTurn }) {
     this.#board = board;
     this.#onOpen = onOpen;
-    this.#pager = new Pager(part("lock-pager", HTMLElement), {
+    this.#pager = new Pager(byId("lock-pager", HTMLElement), {
       onTurn: (direction) => {
         this.#page += direction;
         onTurn();
-        part("locks", HTMLElement).scrollIntoView({ block: "start" });
+        byId("locks", HTMLElement).scrollIntoView({ block: "start" });
       },
     });
     for (const head of this.#heads) {
@@ -103,14 +103,14 @@ export class LockTable {
     const shown = found.slice(start, start + ROWS_MAX);
     this.#showRows(shown, now);
     const hasReasons = shown.some(({ held }) => held.some(({ reason }) => reason !== undefined));
-    part("lock-table", HTMLElement).classList.toggle("no-reasons", !hasReasons);
-    const all = `${counted(this.#board.size)}${isTruncated ? "+" : ""}`;
-    setText(this.#count, search === "" ? all : `${counted(found.length)} of ${all}`);
-    part("lock-table", HTMLElement).hidden = found.length === 0;
+    byId("lock-table", HTMLElement).classList.toggle("no-reasons", !hasReasons);
+    const all = `${formatCount(this.#board.size)}${isTruncated ? "+" : ""}`;
+    setText(this.#count, search === "" ? all : `${formatCount(found.length)} of ${all}`);
+    byId("lock-table", HTMLElement).hidden = found.length === 0;
     this.#empty.hidden = found.length > 0;
-    setText(this.#empty, isLoaded ? emptyWords(search, isPart) : "Not loaded yet.");
+    setText(this.#empty, isLoaded ? emptyMessage(search, isPart) : "Not loaded yet.");
     this.#pager.show({
-      words: `${counted(start + 1)}–${counted(start + shown.length)} of ${counted(found.length)}${
+      words: `${formatCount(start + 1)}–${formatCount(start + shown.length)} of ${formatCount(found.length)}${
         isTruncated ? " or more; search by name prefix to find the rest" : ""
       }`,
       hasBack: this.#page > 0,
@@ -125,7 +125,7 @@ export class LockTable {
     if (key === this.#found.key) return this.#found.entries;
     const entries = board.names.flatMap((name) => {
       const entry = board.get(name);
-      return entry && isFound(search, name, [...entry.held, ...entry.waiting]) ? [entry] : [];
+      return entry && matchesSearch(search, name, [...entry.held, ...entry.waiting]) ? [entry] : [];
     });
     entries.sort(ORDERS[this.#order]);
     if (this.#isReversed) entries.reverse();
@@ -146,7 +146,7 @@ export class LockTable {
       rows.set(entry.name, row);
     }
     this.#rows = rows;
-    arrange(this.#body, [...rows.values()].map((row) => row.element));
+    reconcileChildren(this.#body, [...rows.values()].map((row) => row.element));
   }
 }
 
@@ -188,14 +188,14 @@ class LockRow {
     this.#mode.hidden = mode === "";
     this.#mode.title = holder ? MODE_MEANINGS[holder.mode] : "";
     const who = holder ? nameOf(holder) : "no local holder";
-    const more = heldCount > 1 ? ` and ${counted(heldCount - 1)} more` : "";
+    const more = heldCount > 1 ? ` and ${formatCount(heldCount - 1)} more` : "";
     setText(this.#holder, slots === undefined ? who : `${heldCount} of ${slots} slots`);
     setText(this.#others, slots === undefined ? more : ` ${who}${more}`);
-    setText(this.#place, holder ? ` ${placeOf(holder)}` : "");
+    setText(this.#place, holder ? ` ${locationOf(holder)}` : "");
     setText(this.#reason, holder?.reason ?? "");
-    setText(this.#age, holder ? roughly(now - holder.since) : "");
-    const longest = waiting.length === 0 ? "" : ` for ${roughly(now - sinceOf(waiting))}`;
-    setText(this.#waiting, waitingCount === 0 ? "" : `${counted(waitingCount)}${longest}`);
+    setText(this.#age, holder ? shortDuration(now - holder.since) : "");
+    const longest = waiting.length === 0 ? "" : ` for ${shortDuration(now - sinceOf(waiting))}`;
+    setText(this.#waiting, waitingCount === 0 ? "" : `${formatCount(waitingCount)}${longest}`);
     for (const { parentElement } of [this.#holder, this.#reason]) {
       if (parentElement && parentElement.title !== parentElement.textContent) {
         parentElement.title = parentElement.textContent ?? "";
@@ -236,7 +236,7 @@ function compare(a, b) {
  * @param {string} search
  * @param {boolean} isPart
  */
-function emptyWords(search, isPart) {
+function emptyMessage(search, isPart) {
   if (search === "") return "No locks are held.";
   if (isPart) {
     return `No name starts with “${search}”. With this many locks, only prefix search is available.`;
@@ -248,7 +248,7 @@ function emptyWords(search, isPart) {
 export class SessionTable {
   #api;
   /** The pagination cursors, from the first page to the current one. */
-  #afters = [""];
+  #cursors = [""];
   /** @type {readonly SessionState[]} */
   #sessions = [];
   /** @type {string | null} */
@@ -257,38 +257,38 @@ export class SessionTable {
   #refusal = "";
   /** @type {Map<string, SessionRow>} */
   #rows = new Map();
-  #table = part("session-table", HTMLElement);
-  #body = part("session-rows", HTMLElement);
-  #count = part("sessions-count", HTMLElement);
-  #empty = part("sessions-empty", HTMLElement);
+  #table = byId("session-table", HTMLElement);
+  #body = byId("session-rows", HTMLElement);
+  #count = byId("sessions-count", HTMLElement);
+  #empty = byId("sessions-empty", HTMLElement);
   #pager;
 
   /** @param {{ readonly api: Api, readonly onTurn: () => void }} options */
   constructor({ api, onTurn }) {
     this.#api = api;
-    this.#pager = new Pager(part("session-pager", HTMLElement), {
+    this.#pager = new Pager(byId("session-pager", HTMLElement), {
       onTurn: (direction) => {
-        if (direction === -1 && this.#afters.length > 1) this.#afters.pop();
-        if (direction === 1 && this.#next !== null) this.#afters.push(this.#next);
+        if (direction === -1 && this.#cursors.length > 1) this.#cursors.pop();
+        if (direction === 1 && this.#next !== null) this.#cursors.push(this.#next);
         onTurn();
       },
     });
   }
 
   /** Discards the data, after the access key has changed. */
-  forget() {
+  reset() {
     this.#refusal = "";
-    this.#afters = [""];
+    this.#cursors = [""];
     this.#sessions = [];
     this.#next = null;
   }
 
   /** Loads the current page. Only denials are handled here; the follower reports other failures. */
-  async look() {
+  async poll() {
     if (this.#refusal !== "") return;
     try {
       const { sessions, next } = await this.#api.sessions({
-        after: this.#afters.at(-1) ?? "",
+        after: this.#cursors.at(-1) ?? "",
         limit: ROWS_MAX,
       });
       // Hide HTTP sessions without locks or waits, such as the web UI's own event stream.
@@ -296,10 +296,10 @@ export class SessionTable {
         transport !== "http" || locks + waits > 0
       );
       this.#next = next;
-      if (sessions.length === 0 && this.#afters.length > 1) this.#afters.pop();
+      if (sessions.length === 0 && this.#cursors.length > 1) this.#cursors.pop();
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      if (error.isRefusal) this.#refusal = error.message;
+      if (error.isAuthError) this.#refusal = error.message;
     }
   }
 
@@ -308,7 +308,7 @@ export class SessionTable {
    * @param {boolean} isLoaded
    */
   show(now, isLoaded) {
-    const page = this.#afters.length;
+    const page = this.#cursors.length;
     this.#table.hidden = this.#refusal !== "" || this.#sessions.length === 0;
     this.#empty.hidden = !this.#table.hidden;
     setText(
@@ -319,7 +319,7 @@ export class SessionTable {
         ? "No clients are connected."
         : "Not loaded yet.",
     );
-    setText(this.#count, page === 1 && this.#next === null ? counted(this.#sessions.length) : "");
+    setText(this.#count, page === 1 && this.#next === null ? formatCount(this.#sessions.length) : "");
     /** @type {Map<string, SessionRow>} */
     const rows = new Map();
     for (const session of this.#refusal === "" ? this.#sessions : []) {
@@ -328,7 +328,7 @@ export class SessionTable {
       rows.set(session.session, row);
     }
     this.#rows = rows;
-    arrange(this.#body, [...rows.values()].map((row) => row.element));
+    reconcileChildren(this.#body, [...rows.values()].map((row) => row.element));
     this.#pager.show({ words: `Page ${page}`, hasBack: page > 1, hasNext: this.#next !== null });
   }
 }
@@ -349,7 +349,7 @@ class SessionRow {
         "th",
         { role: "rowheader", scope: "row" },
         element("bdi", { class: "who" }, nameOf(session)),
-        element("bdi", { class: "hint" }, ` ${placeOf(session)}`),
+        element("bdi", { class: "hint" }, ` ${locationOf(session)}`),
       ),
       cell("state", this.#state),
       cell("age", this.#age),
@@ -368,9 +368,9 @@ class SessionRow {
     const ends = expires === undefined ? "" : `, expires in ${duration(expires - now)}`;
     const outlives = grace === undefined || expires !== undefined ? "" : `, grace period ${duration(grace)}`;
     setText(this.#state, `${state}${ends}${outlives}`);
-    setText(this.#age, roughly(now - since));
-    setText(this.#locks, counted(locks));
-    setText(this.#waits, counted(waits));
+    setText(this.#age, shortDuration(now - since));
+    setText(this.#locks, formatCount(locks));
+    setText(this.#waits, formatCount(waits));
   }
 }
 
@@ -380,7 +380,7 @@ const ROWS_MAX = 25;
 /** The Previous and Next buttons below a table. */
 class Pager {
   #nav;
-  #words = element("span", { class: "hint" });
+  #label = element("span", { class: "hint" });
   #back = element("button", { type: "button", class: "quiet" }, "Previous");
   #next = element("button", { type: "button", class: "quiet" }, "Next");
 
@@ -392,13 +392,13 @@ class Pager {
     this.#nav = nav;
     this.#back.addEventListener("click", () => onTurn(-1));
     this.#next.addEventListener("click", () => onTurn(1));
-    nav.append(this.#back, this.#words, this.#next);
+    nav.append(this.#back, this.#label, this.#next);
   }
 
   /** @param {{ readonly words: string, readonly hasBack: boolean, readonly hasNext: boolean }} state */
   show({ words, hasBack, hasNext }) {
     this.#nav.hidden = !hasBack && !hasNext;
-    setText(this.#words, words);
+    setText(this.#label, words);
     // Unlike `disabled`, `aria-disabled` lets a focused button keep the focus.
     this.#back.setAttribute("aria-disabled", String(!hasBack));
     this.#next.setAttribute("aria-disabled", String(!hasNext));

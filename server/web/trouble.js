@@ -8,17 +8,17 @@
 /** @import { Blocker, Queue } from "./board.js" */
 /** @import { Board } from "./board.js" */
 import { findBlockers, LINES_MAX, STUCK_MS } from "./board.js";
-import { copies, element, nameButton, part, replaceAll, setText } from "./element.js";
+import { bindCopyButton, byId, element, nameButton, replaceAll, setText } from "./element.js";
 import {
   clockTime,
-  counted,
   duration,
-  endOf,
+  expiryOf,
+  formatCount,
+  locationOf,
   nameAndHostOf,
   nameOf,
-  placeOf,
   plural,
-  roughly,
+  shortDuration,
 } from "./words.js";
 
 /** How many blockers to show, and how many names for each. */
@@ -27,20 +27,20 @@ const NAMES_MAX = 3;
 /** Waits this long are highlighted as urgent. Shorter waits may be normal queueing. */
 const URGENT_MS = 60_000;
 
-export class Trouble {
+export class BlockerSummary {
   #api;
   #board;
   #onOpen;
   /** @type {readonly Blocker[]} */
   #blockers = [];
   #drawn = "";
-  #section = part("trouble", HTMLElement);
-  #well = part("well", HTMLElement);
-  #title = part("trouble-title", HTMLElement);
-  #words = part("trouble-words", HTMLElement);
-  #list = part("trouble-list", HTMLElement);
-  #first = part("first-lock", HTMLElement);
-  #command = part("first-command", HTMLElement);
+  #section = byId("trouble", HTMLElement);
+  #healthy = byId("well", HTMLElement);
+  #title = byId("trouble-title", HTMLElement);
+  #subtitle = byId("trouble-words", HTMLElement);
+  #list = byId("trouble-list", HTMLElement);
+  #first = byId("first-lock", HTMLElement);
+  #command = byId("first-command", HTMLElement);
 
   /**
    * @param {{ readonly api: Api, readonly board: Board, readonly onOpen: (name: string) => void }} options
@@ -49,17 +49,17 @@ export class Trouble {
     this.#api = api;
     this.#board = board;
     this.#onOpen = onOpen;
-    copies(part("first-copy", HTMLElement), () => api.firstLockCommand);
+    bindCopyButton(byId("first-copy", HTMLElement), () => api.firstLockCommand);
   }
 
   /**
    * Marks the displayed names for refetching. List responses omit external holders, and renewals and
    * disconnects produce no events.
    */
-  look() {
+  poll() {
     for (const { names, queues } of this.#blockers.slice(0, BLOCKERS_MAX)) {
-      for (const name of names.slice(0, NAMES_MAX)) this.#board.doubt(name);
-      for (const { name } of queues.slice(0, NAMES_MAX)) this.#board.doubt(name);
+      for (const name of names.slice(0, NAMES_MAX)) this.#board.markStale(name);
+      for (const { name } of queues.slice(0, NAMES_MAX)) this.#board.markStale(name);
     }
   }
 
@@ -75,14 +75,14 @@ export class Trouble {
     this.#draw(this.#blockers, now);
     for (const time of this.#list.querySelectorAll("time")) {
       const { since, until } = time.dataset;
-      setText(time, roughly(until === undefined ? now - Number(since) : Number(until) - now));
+      setText(time, shortDuration(until === undefined ? now - Number(since) : Number(until) - now));
     }
     this.#list.hidden = this.#blockers.length === 0;
-    this.#well.hidden = this.#blockers.length > 0;
+    this.#healthy.hidden = this.#blockers.length > 0;
     this.#first.hidden = size > 0;
     setText(this.#title, size === 0 ? "Nothing is locked" : "No stuck requests");
     const waits = waitingCount === 0 ? "no waiters" : `no wait longer than ${duration(STUCK_MS)}`;
-    setText(this.#words, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);
+    setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);
     return this.#blockers.reduce((sum, blocker) => sum + blocker.count, 0);
   }
 
@@ -111,9 +111,9 @@ export class Trouble {
     const lines = linesOf(queues);
     const shown = lines.slice(0, LINES_MAX);
     const who = holder ? nameAndHostOf(holder) : "Another process";
-    const isCircle = cycle.length > 0;
+    const isDeadlock = cycle.length > 0;
     const [queue, ...others] = queues;
-    const title = isCircle
+    const title = isDeadlock
       ? element("bdi", {}, `${cycle.map(nameAndHostOf).join(" and ")} are deadlocked`)
       : queue?.slots !== undefined && others.length === 0
       ? element(
@@ -128,7 +128,7 @@ export class Trouble {
       "li",
       isUrgent ? { class: "urgent" } : {},
       element("h2", {}, title),
-      isCircle
+      isDeadlock
         ? element(
           "p",
           { class: "culprit" },
@@ -140,7 +140,7 @@ export class Trouble {
         { class: "line-up", "aria-label": "Waiting requests" },
         ...shown.map((line) => this.#line(line)),
         count > shown.length
-          ? element("li", { class: "hint" }, `and ${counted(count - shown.length)} more`)
+          ? element("li", { class: "hint" }, `and ${formatCount(count - shown.length)} more`)
           : null,
       ),
     );
@@ -153,18 +153,18 @@ export class Trouble {
   #facts(holder, held) {
     const names = held.slice(0, NAMES_MAX).map((name) => element("span", {}, nameButton(name, this.#onOpen)));
     if (held.length > names.length) {
-      names.push(element("span", { class: "hint" }, `${counted(held.length - names.length)} more`));
+      names.push(element("span", { class: "hint" }, `${formatCount(held.length - names.length)} more`));
     }
     /** @type {[string, (Node | string)[]][]} */
     const facts = [["holds", names]];
     if (holder) {
       const { since, keptUntil, reason, labels = {} } = holder;
-      const ends = endOf(holder);
+      const ends = expiryOf(holder);
       const until = keptUntil && `at least ${clockTime(keptUntil)}, even if released`;
-      const said = { until, reason, host: placeOf(holder) };
+      const details = { until, reason, host: locationOf(holder) };
       facts.push(["since", [clockTime(since), ", ", element("time", { "data-since": since }), " ago"]]);
       if (ends) facts.push(["expires", ["in ", element("time", { "data-until": ends.at }), ends.why]]);
-      for (const [term, text] of [...Object.entries(said), ...Object.entries(labels)]) {
+      for (const [term, text] of [...Object.entries(details), ...Object.entries(labels)]) {
         if (text) facts.push([term, [element("bdi", {}, text)]]);
       }
     }

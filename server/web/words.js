@@ -6,7 +6,7 @@
 /** @import { Party } from "../../client/protocol/messages.ts" */
 
 /** A non-breaking space, used between a number and its unit. */
-const GLUE = "\u00a0";
+const NBSP = "\u00a0";
 /** @type {readonly (readonly [number, string])[]} */
 const UNITS = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1_000, "s"]];
 
@@ -39,10 +39,10 @@ export function duration(ms) {
   let restMs = ms;
   for (const [unitMs, unit] of UNITS.filter(([unitMs]) => unitMs <= ms).slice(0, 2)) {
     const count = Math.floor(restMs / unitMs);
-    if (count > 0) parts.push(`${count}${GLUE}${unit}`);
+    if (count > 0) parts.push(`${count}${NBSP}${unit}`);
     restMs %= unitMs;
   }
-  return parts.join(" ") || `0${GLUE}s`;
+  return parts.join(" ") || `0${NBSP}s`;
 }
 
 /**
@@ -50,10 +50,10 @@ export function duration(ms) {
  *
  * @param {number} ms
  */
-export function roughly(ms) {
+export function shortDuration(ms) {
   // Switch to hours or days only from two upwards, because "1 h" would be too imprecise.
   const [unitMs, unit] = UNITS.find(([each, unit]) => ms >= (unit === "min" ? 1 : 2) * each) ?? [1_000, "s"];
-  return `${Math.floor(Math.max(0, ms) / unitMs)}${GLUE}${unit}`;
+  return `${Math.floor(Math.max(0, ms) / unitMs)}${NBSP}${unit}`;
 }
 
 /**
@@ -61,7 +61,7 @@ export function roughly(ms) {
  *
  * @param {number} count
  */
-export function counted(count) {
+export function formatCount(count) {
   return count.toLocaleString("en");
 }
 
@@ -72,7 +72,7 @@ export function counted(count) {
  * @param {string} noun
  */
 export function plural(count, noun) {
-  return `${counted(count)} ${noun}${count === 1 ? "" : "s"}`;
+  return `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
 }
 
 /**
@@ -99,7 +99,7 @@ export function nameAndHostOf(party) {
  *
  * @param {Pick<Party, "client" | "daemon">} party
  */
-export function placeOf({ client, daemon }) {
+export function locationOf({ client, daemon }) {
   const pid = client?.pid === undefined ? undefined : `pid ${client.pid}`;
   return [client?.host, pid, daemon && `at daemon ${daemon}`].filter(Boolean).join(", ");
 }
@@ -109,7 +109,7 @@ export function placeOf({ client, daemon }) {
  *
  * @param {Pick<Party, "expires" | "detachedUntil">} party
  */
-export function endOf({ expires = Infinity, detachedUntil }) {
+export function expiryOf({ expires = Infinity, detachedUntil }) {
   if (detachedUntil !== undefined) {
     return { at: Math.min(expires, detachedUntil), why: ", because the client is disconnected" };
   }
@@ -141,12 +141,12 @@ export function labelsOf({ labels = {} }) {
  * @param {string} name
  * @param {readonly Party[]} parties
  */
-export function isFound(search, name, parties) {
+export function matchesSearch(search, name, parties) {
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
   if (words.length === 0) return true;
   const texts = parties.flatMap((party) => [
     nameOf(party),
-    placeOf(party),
+    locationOf(party),
     party.reason,
     party.owner,
     labelsOf(party),

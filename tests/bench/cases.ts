@@ -3,17 +3,17 @@
  *
  * @module
  */
-import type { Opened, Order, Result } from "./load.ts";
+import type { ConnectStats, Result, Workload } from "./load.ts";
 import type { ServerName } from "./servers.ts";
 
 /** A workload, run against each server in its table. */
-export interface Case extends Partial<Omit<Order, "ports" | "pids">> {
+export interface Case extends Partial<Omit<Workload, "ports" | "pids">> {
   readonly title: string;
   readonly show: readonly FigureName[];
   /** The performance goal. */
   readonly target?: string;
   /** Unmeasured background load. */
-  readonly beside?: Partial<Order>;
+  readonly beside?: Partial<Workload>;
 }
 
 /** Cases on the same servers. */
@@ -37,7 +37,7 @@ export const FIGURES = {
   mostToFewest: { title: "most / fewest", unit: 1 },
   memoryKb: { title: "KB each", unit: 1 },
 } as const satisfies Partial<
-  Record<keyof (Result & Opened), { readonly title: string; readonly unit: number }>
+  Record<keyof (Result & ConnectStats), { readonly title: string; readonly unit: number }>
 >;
 
 export type FigureName = keyof typeof FIGURES;

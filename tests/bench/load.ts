@@ -16,8 +16,8 @@ import { put, remove } from "../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
 
 /** The generator's parameters. */
-export interface Order {
-  readonly wire: WireName;
+export interface Workload {
+  readonly wire: ProtocolName;
   /** Connections are distributed round-robin over these ports. */
   readonly ports: readonly number[];
   /** The server's processes, whose CPU time and memory are read from /proc. */
@@ -34,7 +34,7 @@ export interface Order {
 }
 
 /** The cost of opening the connections. */
-export interface Opened {
+export interface ConnectStats {
   /** Server memory per connection. */
   readonly memoryKb: number;
 }
@@ -54,7 +54,7 @@ export interface Result {
   readonly busy: number;
 }
 
-interface Wire {
+interface Protocol {
   /** The handshake request, and the terminator of its response. */
   readonly opening: readonly [request: string, end: string];
   readonly acquire: (name: string, slot: number) => string;
@@ -80,16 +80,16 @@ const NATIVE = {
   release: () => `{"id":1,"op":"release","lock":${NUMBER}}\n`,
   isNumbered: true,
   take: takeLines,
-} satisfies Omit<Wire, "opening">;
+} satisfies Omit<Protocol, "opening">;
 
 const REDIS = {
   opening: [resp("PING"), "\n"],
   acquire: (name) => resp("SET", name, "me", "NX", "PX", String(LEASE_MS)),
   release: (name) => resp("DEL", name),
   take: takeLines,
-} satisfies Wire;
+} satisfies Protocol;
 
-const WIRES = {
+const PROTOCOLS = {
   text: {
     opening: ["HELLO 1 n\n", "\n"],
     acquire: (name, slot) => `ON ${name} ${LEASE_MS} ${slot}\n`,
@@ -116,10 +116,10 @@ const WIRES = {
     release: (name) => query(`SELECT pg_advisory_unlock(${numberOf(name)})`),
     take: takePostgres,
   },
-} as const satisfies Readonly<Record<string, Wire>>;
+} as const satisfies Readonly<Record<string, Protocol>>;
 
 /** A server's protocol. `etcd` means plain puts and deletes through the daemon's etcd client. */
-export type WireName = keyof typeof WIRES | "etcd";
+export type ProtocolName = keyof typeof PROTOCOLS | "etcd";
 
 const [READ_BYTES, EVENTS_MAX, STUCK_MS] = [1 << 18, 1_024, 60_000];
 /** Redis clients retry after 1 to 5 ms. */
@@ -131,7 +131,7 @@ const [EVENT_BYTES, EVENT_DATA] = Deno.build.arch === "x86_64" ? [12, 4] : [16, 
 /** Kernel clock ticks are 10 ms on every Linux that Deno runs on (proc_pid_stat(5)). */
 const TICK_MS = 10;
 
-const order: Order = JSON.parse(Deno.args[0] ?? "");
+const order: Workload = JSON.parse(Deno.args[0] ?? "");
 const ENCODER = new TextEncoder();
 const [input, sleeping] = [new Uint8Array(READ_BYTES), new Set<Connection>()];
 const libc = openLibc();
@@ -162,7 +162,7 @@ interface Piece {
 class Connection {
   pairs = 0;
   /** Counts of outstanding responses and of rejections in the last batch. */
-  owed = 0;
+  outstanding = 0;
   refused = 0;
   state: "idle" | "acquiring" | "releasing" = "idle";
   /** When the acquires were sent, and when to send them (again). */
@@ -176,7 +176,7 @@ class Connection {
   #number = NUMBER;
   #rest = new Uint8Array();
 
-  constructor(index: number, readonly wire: Wire, names: readonly string[]) {
+  constructor(index: number, readonly wire: Protocol, names: readonly string[]) {
     this.#socket = open(order.ports[index % order.ports.length] ?? 0, index);
     const [request, end] = wire.opening;
     this.send(ENCODER.encode(request));
@@ -184,7 +184,7 @@ class Connection {
     this.#pieces = Array.from({ length: Math.ceil(names.length / order.depth) }, (_, piece) => {
       const first = piece * order.depth;
       const of = names.slice(first, first + order.depth);
-      const encode = (request: NonNullable<Wire["release"]>) =>
+      const encode = (request: NonNullable<Protocol["release"]>) =>
         ENCODER.encode(of.map((name, slot) => request(name, first + slot)).join(""));
       return {
         count: of.length,
@@ -200,14 +200,14 @@ class Connection {
 
   acquire(): void {
     const { count, acquire } = this.#pieces[this.#piece]!;
-    [this.state, this.owed, this.refused] = ["acquiring", count, 0];
+    [this.state, this.outstanding, this.refused] = ["acquiring", count, 0];
     if (this.wire.isNumbered) writeNumbers(acquire, this.#number);
     this.send(acquire);
   }
 
   releaseAll(): void {
     const { count, release } = this.#pieces[this.#piece]!;
-    [this.state, this.owed] = ["releasing", count];
+    [this.state, this.outstanding] = ["releasing", count];
     if (this.wire.isNumbered) writeNumbers(release!, this.#number);
     this.send(release ?? this.release);
   }
@@ -310,7 +310,7 @@ function runPairs(connections: readonly Connection[], ms: number): Result {
     for (let event = 0; event < count; event++) {
       const connection = connections[events.getUint32(event * EVENT_BYTES + EVENT_DATA, true)]!;
       connection.read();
-      if (connection.owed === 0 && connection.state !== "idle") goOn(connection, nowMs);
+      if (connection.outstanding === 0 && connection.state !== "idle") goOn(connection, nowMs);
     }
     for (const connection of sleeping) {
       if (connection.wakeMs > nowMs && !result) continue;
@@ -347,12 +347,12 @@ function sum(
 }
 
 /** Closes a connection that holds many locks, and measures how long a waiter takes to get the last one. */
-function runRelease(wire: Wire): Result {
+function runRelease(wire: Protocol): Result {
   const names = Array.from({ length: order.held }, (_, index) => `held/${index}`);
   const holder = new Connection(0, wire, names);
   for (let taken = 0; taken < order.held; taken += order.depth) {
     holder.acquire();
-    while (holder.owed > 0) holder.read(true);
+    while (holder.outstanding > 0) holder.read(true);
     holder.next();
   }
   const heir = new Connection(1, wire, names.slice(-1));
@@ -361,7 +361,7 @@ function runRelease(wire: Wire): Result {
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
   const startMs = performance.now();
   holder.close();
-  while (heir.owed > 0) heir.read(true);
+  while (heir.outstanding > 0) heir.read(true);
   const longestMs = performance.now() - startMs;
   heir.close();
   return { longestMs } as Result;
@@ -377,17 +377,17 @@ function takeLines(connection: Connection, bytes: Uint8Array, end: number): numb
       case 0x4e: // NO nonce: released
       case 0x2b: // +OK
       case 0x3a: // :1
-        connection.owed--;
+        connection.outstanding--;
         break;
       case 0x24: // $-1: another has it
-        connection.owed--;
+        connection.outstanding--;
         connection.refused++;
         break;
       default: {
         // Distinguish responses, {"id":2,"ok":true,…}, from {"push":…} messages, which are ignored.
         const isAnswer = bytes[start + 2] === 0x69;
         const isOk = bytes[bytes.indexOf(0x3a, start + 7) + 1] === 0x74;
-        if (isAnswer && isOk) connection.owed--;
+        if (isAnswer && isOk) connection.outstanding--;
         else if (isAnswer || bytes[start] !== 0x7b) throw new Error(latin1(bytes, start, next));
       }
     }
@@ -403,7 +403,7 @@ function takePostgres(connection: Connection, bytes: Uint8Array, end: number): n
     const next = start + 1 + view.getUint32(start + 1);
     if (next > end) break;
     if (bytes[start] === 0x45) throw new Error(latin1(bytes, start, next));
-    if (bytes[start] === 0x5a) connection.owed--;
+    if (bytes[start] === 0x5a) connection.outstanding--;
     start = next;
   }
   return start;
@@ -419,7 +419,7 @@ function takeHttp(connection: Connection, bytes: Uint8Array, end: number): numbe
     const { lock, key } = JSON.parse(body);
     connection.release = ENCODER.encode(http("DELETE", `/v1/locks/${lock}`, `Distrilock-Key: ${key}\r\n`));
   }
-  connection.owed--;
+  connection.outstanding--;
   return end;
 }
 
@@ -492,7 +492,7 @@ async function runEtcd(ms: number): Promise<Result> {
   return { pairsPerSecond } as Result;
 }
 
-function openAll(wire: Wire): Connection[] {
+function openAll(wire: Protocol): Connection[] {
   const each = Math.max(order.depth, Math.floor(order.names / order.connections));
   return Array.from({ length: order.connections }, (_, index) => {
     const own = Array.from({ length: each }, (_, slot) => `bench/${1 + index * each + slot}`);
@@ -500,10 +500,10 @@ function openAll(wire: Wire): Connection[] {
   });
 }
 
-const wire = order.wire === "etcd" ? undefined : WIRES[order.wire];
+const wire = order.wire === "etcd" ? undefined : PROTOCOLS[order.wire];
 const emptyKb = memoryKb();
 const connections = wire && order.held === 0 ? openAll(wire) : [];
-console.log(JSON.stringify({ memoryKb: (memoryKb() - emptyKb) / order.connections } satisfies Opened));
+console.log(JSON.stringify({ memoryKb: (memoryKb() - emptyKb) / order.connections } satisfies ConnectStats));
 for (const command = new Uint8Array(32);;) {
   const count = Deno.stdin.readSync(command);
   if (count === null) break;

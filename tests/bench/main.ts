@@ -16,8 +16,8 @@
 import { parseArgs } from "node:util";
 import { fileURLToPath } from "node:url";
 import { type Case, type FigureName, FIGURES, type Table, TABLES } from "./cases.ts";
-import type { Opened, Order, Result } from "./load.ts";
-import { keepResults, markdownTable, type Measured } from "./report.ts";
+import type { ConnectStats, Result, Workload } from "./load.ts";
+import { markdownTable, type Measured, saveResults } from "./report.ts";
 import { type Server, type ServerName, SERVERS } from "./servers.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url)).slice(0, -1);
@@ -36,7 +36,7 @@ interface Column {
   readonly server: Server;
 }
 
-type Figures = Partial<Result & Opened>;
+type Figures = Partial<Result & ConnectStats>;
 
 /** A load generator: a process that runs `load.ts`. */
 class Generator implements AsyncDisposable {
@@ -44,7 +44,7 @@ class Generator implements AsyncDisposable {
   readonly #input: WritableStreamDefaultWriter<Uint8Array>;
   readonly #output: ReadableStreamDefaultReader<string>;
 
-  constructor(order: Order) {
+  constructor(order: Workload) {
     const args = ["run", "-A", "--no-check", "--quiet", `${ROOT}/tests/bench/load.ts`, JSON.stringify(order)];
     this.#child = new Deno.Command(Deno.execPath(), { args, stdin: "piped", stdout: "piped" }).spawn();
     this.#input = this.#child.stdin.getWriter();
@@ -74,7 +74,7 @@ class Generator implements AsyncDisposable {
   }
 }
 
-function orderOf(wanted: Partial<Order>, { name, server }: Column): Order {
+function orderOf(wanted: Partial<Workload>, { name, server }: Column): Workload {
   const wire = SERVERS[name].wire ?? wanted.wire ?? "text";
   const { connections = 64, depth = 1, pauseMs = 0, held = 0 } = wanted;
   const ports = wire === "rest" ? server.httpPorts ?? [] : server.ports;
@@ -220,5 +220,5 @@ const results = [];
 for (const table of tables) results.push(await measureTable(table, Number(seconds), old));
 if (write) {
   const isDirty = git("status", "--porcelain", "--", "client", "ffi", "server") !== "";
-  await keepResults(results, `${git("rev-parse", "--short", "HEAD")}${isDirty ? "+" : ""}`);
+  await saveResults(results, `${git("rev-parse", "--short", "HEAD")}${isDirty ? "+" : ""}`);
 }

@@ -29,7 +29,7 @@ const PICTURE = new URL("../../docs/pictures/speed.svg", import.meta.url);
 const HISTORY = new URL("history.jsonl", import.meta.url);
 
 /** Updates the document, chart and history. Tables that were not measured are left unchanged. */
-export async function keepResults(results: readonly MeasuredTable[], commit: string): Promise<void> {
+export async function saveResults(results: readonly MeasuredTable[], commit: string): Promise<void> {
   const [date, machine] = [new Date().toISOString().slice(0, 10), describeMachine()];
   let page = Deno.readTextFileSync(PAGE);
   for (const { table, text } of results) {

@@ -9,10 +9,10 @@ import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { POSTGRES, startPostgres } from "../support/fencing/postgres_server.ts";
 import { type ServerProcess, startServer } from "../support/fencing/program.ts";
 import { REDIS_SERVER, startRedis } from "../support/fencing/redis_server.ts";
-import type { Order, WireName } from "./load.ts";
+import type { ProtocolName, Workload } from "./load.ts";
 import { freePorts } from "../support/ports.ts";
 
-export interface Server extends AsyncDisposable, Pick<Order, "pids" | "ports"> {
+export interface Server extends AsyncDisposable, Pick<Workload, "pids" | "ports"> {
   readonly httpPorts?: readonly number[];
 }
 
@@ -21,7 +21,7 @@ interface Kind {
   /** The column heading. */
   readonly title: string;
   /** Overrides the case's protocol. */
-  readonly wire?: WireName;
+  readonly wire?: ProtocolName;
   /** The reason this server is unavailable, if any. */
   readonly missing?: string | undefined;
   /** `root` is the source tree to run a daemon from. */

@@ -10,9 +10,9 @@ import {
   decodeServerMessage,
   encodeMessage,
   encodeRequest,
-  isAnswerTo,
+  isResponseTo,
 } from "../../client/protocol/codec.ts";
-import type { Answer, Operation, Request, ServerMessage } from "../../client/protocol/messages.ts";
+import type { Operation, Request, ServerMessage, ServerResponse } from "../../client/protocol/messages.ts";
 import { MODE_ALIASES, type ModeName, MODES } from "../../client/protocol/modes.ts";
 import { lockNameFault } from "../../client/protocol/names.ts";
 import {
@@ -139,7 +139,7 @@ deepEqual(new Set(BAD.flatMap(({ rules }) => rules)), new Set(BAD_TESTS.keys()))
 for (const [rule, name] of GOOD_TESTS) {
   Deno.test(name, () => {
     for (const { frame, request } of GOOD.filter(({ rules }) => rules.includes(rule))) {
-      deepEqual(present(decodeRequest(joinText(frame))), joinWithin(request), JSON.stringify(frame));
+      deepEqual(withoutUndefined(decodeRequest(joinText(frame))), joinWithin(request), JSON.stringify(frame));
     }
   });
 }
@@ -148,13 +148,13 @@ for (const [rule, name] of BAD_TESTS) {
   Deno.test(name, () => {
     for (const { frame, id, code, field } of BAD.filter(({ rules }) => rules.includes(rule))) {
       const result = decodeRequest(joinText(frame));
-      const told = `${JSON.stringify(frame)} gave ${JSON.stringify(result)}`;
-      ok("fault" in result, told);
-      deepEqual([result.id, result.code], [id, code], told);
-      if (rule === "P-80") ok(!/tttt|two words|a\\nb/.test(result.message), told);
-      if (field !== undefined) ok(result.message.includes(`field "${field}":`), told);
+      const reported = `${JSON.stringify(frame)} gave ${JSON.stringify(result)}`;
+      ok("fault" in result, reported);
+      deepEqual([result.id, result.code], [id, code], reported);
+      if (rule === "P-80") ok(!/tttt|two words|a\\nb/.test(result.message), reported);
+      if (field !== undefined) ok(result.message.includes(`field "${field}":`), reported);
       // Errors truncate the input that they quote, or a response could be as large as a frame.
-      ok(result.message.length < 300, told);
+      ok(result.message.length < 300, reported);
     }
   });
 }
@@ -171,13 +171,15 @@ Deno.test("[P-9] decodeServerMessage decodes responses and pushes, and ignores u
 Deno.test("responses to different operations are distinguished by their shape", () => {
   // Responses with little more than a lock id look alike; only the request id distinguishes them.
   const alone: readonly Operation[] = ["hello", "acquire", "cancel", "break", "who", "list"];
-  const answers = MESSAGES.filter(({ kind }) => !["ignored", "none", "push"].includes(kind));
-  for (const { kind, message } of answers) {
-    const fitting = alone.filter((operation) => isAnswerTo(operation, message as Answer));
+  const responses = MESSAGES.filter(({ kind }) => !["ignored", "none", "push"].includes(kind));
+  for (const { kind, message } of responses) {
+    const fitting = alone.filter((operation) => isResponseTo(operation, message as ServerResponse));
     deepEqual(fitting, alone.filter((operation) => operation === kind), JSON.stringify(message));
-    if (kind !== "error") ok(isAnswerTo(kind as Operation, message as Answer), JSON.stringify(message));
+    if (kind !== "error") {
+      ok(isResponseTo(kind as Operation, message as ServerResponse), JSON.stringify(message));
+    }
     const namesLock = Object.hasOwn(message as object, "lock");
-    equal(isAnswerTo("release", message as Answer), namesLock, JSON.stringify(message));
+    equal(isResponseTo("release", message as ServerResponse), namesLock, JSON.stringify(message));
   }
 });
 
@@ -269,13 +271,13 @@ Deno.test("decodeRequest decodes every valid request and round-trips with encode
     }
     const read = decodeRequest(JSON.stringify(written));
     ok(!("fault" in read), JSON.stringify(read));
-    deepEqual(present(read), present(expected));
+    deepEqual(withoutUndefined(read), withoutUndefined(expected));
     deepEqual(decodeRequest(encodeRequest(read)), read);
   }));
 });
 
 Deno.test("[P-8] decodeRequest echoes a readable id even if the rest of the request is invalid", () => {
-  const words = fc.constantFrom("acquire", "convert", "renew", "break", "list", "cancel", "__proto__");
+  const args = fc.constantFrom("acquire", "convert", "renew", "break", "list", "cancel", "__proto__");
   const names = fc.constantFrom(
     "name",
     "mode",
@@ -293,7 +295,7 @@ Deno.test("[P-8] decodeRequest echoes a readable id even if the rest of the requ
     "token",
     "toString",
   );
-  fc.assert(fc.property(id, words, fc.dictionary(names, fc.jsonValue()), (number, op, rest) => {
+  fc.assert(fc.property(id, args, fc.dictionary(names, fc.jsonValue()), (number, op, rest) => {
     equal(decodeRequest(JSON.stringify({ ...rest, id: number, op })).id, number);
   }));
 });
@@ -307,6 +309,6 @@ Deno.test("[P-5] decodeRequest rejects invalid JSON without throwing", () => {
 });
 
 /** Drops undefined fields, as serialization does. */
-function present(value: object): unknown {
+function withoutUndefined(value: object): unknown {
   return JSON.parse(JSON.stringify(value));
 }

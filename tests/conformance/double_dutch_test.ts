@@ -28,24 +28,24 @@ function testDutch(
 testDutch("[D-1] keys are random, unique and 32 characters long", async (peer) => {
   const keys = new Set<string>();
   for (let round = 0; round < 20; round++) {
-    const { body: key, headers } = await peer.ask("GET /getLock/a");
+    const { body: key, headers } = await peer.request("GET /getLock/a");
     match(key, /^[A-Za-z0-9_-]{32}$/);
     match(headers.get("content-type") ?? "", /^text\/plain/);
     equal(headers.get("cache-control"), "no-store");
     keys.add(key);
-    await peer.ask(`GET /releaseLock/a/${key}`);
+    await peer.request(`GET /releaseLock/a/${key}`);
   }
   equal(keys.size, 20);
 });
 
 for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) {
   testDutch(`[D-3] GET ${path} queues and acquires the lock once it is free`, async (peer, daemon) => {
-    const { body: key } = await peer.ask("GET /getLock/a");
-    const waiting = peer.ask(`GET ${path}`);
+    const { body: key } = await peer.request("GET /getLock/a");
+    const waiting = peer.request(`GET ${path}`);
     await peer.untilWaiting("a", 1);
     await using native = await connectRaw(daemon, "tcp");
-    equal((await native.ask({ id: 2, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
-    await peer.ask(`GET /releaseLock/a/${key}`);
+    equal((await native.request({ id: 2, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+    await peer.request(`GET /releaseLock/a/${key}`);
     const { status, body } = await waiting;
     equal(status, 200);
     notEqual(body.sessiontoken ?? body, key);
@@ -53,9 +53,9 @@ for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) 
   });
 
   testDutch(`[D-3] GET ${path} leaves no waiter after its client disconnects`, async (peer) => {
-    await peer.ask("GET /getLock/a");
+    await peer.request("GET /getLock/a");
     const leaving = new AbortController();
-    const wait = peer.ask(`GET ${path}`, { signal: leaving.signal }).catch(() => undefined);
+    const wait = peer.request(`GET ${path}`, { signal: leaving.signal }).catch(() => undefined);
     await peer.untilWaiting("a", 1);
     leaving.abort();
     await wait;
@@ -64,18 +64,18 @@ for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) 
 }
 
 testDutch("[D-3] a lock expires after its lifetime and is no longer listed", async (peer) => {
-  const { body: key } = await peer.ask("GET /getLock/a/0.1");
-  await eventually("it has ended", async () => (await peer.ask("GET /status")).body.locks.length === 0);
-  equal((await peer.ask(`GET /releaseLock/a/${key}`)).body, "false");
-  notEqual((await peer.ask("GET /getLock/a")).body, "false");
+  const { body: key } = await peer.request("GET /getLock/a/0.1");
+  await eventually("it has ended", async () => (await peer.request("GET /status")).body.locks.length === 0);
+  equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "false");
+  notEqual((await peer.request("GET /getLock/a")).body, "false");
 });
 
 testDutch(
   "[D-2] /status lists only DoubleDutch locks, without their keys",
   async (peer) => {
     await peer.acquire({ name: "rest" });
-    await peer.ask("GET /getlock?lockname=b");
-    const { body } = await peer.ask("GET /status");
+    await peer.request("GET /getlock?lockname=b");
+    const { body } = await peer.request("GET /status");
     deepEqual(body.locks, [{ lockname: "b", sessiontoken: "", remaining: 30 }]);
   },
 );
@@ -83,30 +83,30 @@ testDutch(
 testDutch(
   "[D-10] an arbitrary lockname maps to a lock name that native clients can use",
   async (peer, daemon) => {
-    await peer.ask("GET /getLock/b%C3%BCro%203");
+    await peer.request("GET /getLock/b%C3%BCro%203");
     await using native = await connectRaw(daemon, "tcp");
-    equal((await native.ask({ id: 2, op: "acquire", name: "b~fcro~203", wait: 0 })).error.code, "BUSY");
+    equal((await native.request({ id: 2, op: "acquire", name: "b~fcro~203", wait: 0 })).error.code, "BUSY");
   },
 );
 
 testDutch("[D-7] a key is valid only for its own lock, including over REST", async (peer) => {
-  const { body: key } = await peer.ask("GET /getLock/a");
+  const { body: key } = await peer.request("GET /getLock/a");
   const grant = await peer.acquire({ name: "b" });
-  equal((await peer.ask(`DELETE /v1/locks/${grant.lock}`, { key })).status, 403);
-  equal((await peer.ask(`GET /releaseLock/a/${grant.key}`)).body, "false");
+  equal((await peer.request(`DELETE /v1/locks/${grant.lock}`, { key })).status, 403);
+  equal((await peer.request(`GET /releaseLock/a/${grant.key}`)).body, "false");
 });
 
 testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async (peer, daemon) => {
-  const { body: key } = await peer.ask("GET /getLock/a/60");
-  const waiting = peer.ask("GET /getlock?lockname=a&timeout=60");
+  const { body: key } = await peer.request("GET /getLock/a/60");
+  const waiting = peer.request("GET /getlock?lockname=a&timeout=60");
   await peer.untilWaiting("a", 1);
   const drained = daemon.daemon.drain();
   const refused = await waiting;
   deepEqual([refused.status, refused.body.lockacquired], [503, false]);
   match(refused.body.error, /^DRAINING: /);
-  const old = await peer.ask("GET /getLock/b");
+  const old = await peer.request("GET /getLock/b");
   deepEqual([old.status, old.body, old.headers.get("retry-after")], [503, "false", "1"]);
-  equal((await peer.ask(`GET /releaseLock/a/${key}`)).body, "released");
+  equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "released");
   await drained;
 });
 
@@ -115,11 +115,11 @@ Deno.test("[D-8] daemons sharing a directory can replace each other, even after 
   await using one = await startDaemonProcess(directory.path);
   await using two = await startDaemon(directory.path);
   const [first, second] = [new RestPeer(one), new RestPeer(two)];
-  const { body: key } = await first.ask("GET /getLock/a/1209600");
+  const { body: key } = await first.request("GET /getLock/a/1209600");
   match(key, /^.{32}$/);
-  equal((await second.ask("GET /getLock/a")).body, "false");
-  equal((await second.ask(`GET /releaseLock/a/${key}`)).body, "false");
-  const waiting = second.ask("GET /getlock?lockname=a&timeout=30");
+  equal((await second.request("GET /getLock/a")).body, "false");
+  equal((await second.request(`GET /releaseLock/a/${key}`)).body, "false");
+  const waiting = second.request("GET /getlock?lockname=a&timeout=30");
   await second.untilWaiting("a", 1);
   one.kill("SIGKILL");
   equal((await waiting).body.lockacquired, true);
@@ -137,18 +137,18 @@ testDutch("[D-9] a cross-site browser request acquires no lock", async (peer) =>
   ];
   for (const headers of foreign) {
     for (const line of ["GET /getLock/a", "GET /getlock?lockname=a"]) {
-      equal((await peer.ask(line, { headers })).status, 403, `${line} ${JSON.stringify(headers)}`);
+      equal((await peer.request(line, { headers })).status, 403, `${line} ${JSON.stringify(headers)}`);
     }
   }
-  deepEqual((await peer.ask("GET /status")).body.locks, []);
+  deepEqual((await peer.request("GET /status")).body.locks, []);
   const own = { "sec-fetch-site": "none", "sec-fetch-mode": "navigate" };
-  equal((await peer.ask("GET /getLock/a", { headers: own })).status, 200);
+  equal((await peer.request("GET /getLock/a", { headers: own })).status, 200);
   const script = { "user-agent": "Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4.0" };
-  equal((await peer.ask("GET /getLock/b", { headers: script })).status, 200);
+  equal((await peer.request("GET /getLock/b", { headers: script })).status, 200);
 });
 
 testDutch("[D-1] no error in the old form can be mistaken for a key", async (peer) => {
-  const asked = [
+  const requested = [
     ["GET /getLock", 404],
     ["GET //getLock/n/60", 404],
     ["GET /locks/getLock/n/60", 404],
@@ -158,20 +158,20 @@ testDutch("[D-1] no error in the old form can be mistaken for a key", async (pee
     ["POST /getLock/a", 405],
     ["GET /getLock/a", 403, { origin: "https://evil.example" }],
   ] as const;
-  for (const [line, status, headers = {}] of asked) {
-    const answer = await peer.ask(line, { headers });
-    deepEqual([answer.status, answer.body], [status, "false"], line);
+  for (const [line, status, headers = {}] of requested) {
+    const response = await peer.request(line, { headers });
+    deepEqual([response.status, response.body], [status, "false"], line);
   }
 });
 
 testDutch(
   "[D-1] [P-89] a request to the wrong port returns false",
   async (_, daemon) => {
-    const asked = [
+    const requested = [
       [daemon.tcpPort, "a"],
       [daemon.tcpPort, "a".repeat(2_000)],
     ] as const;
-    for (const [port, name] of asked) {
+    for (const [port, name] of requested) {
       const { text } = await rawHttp(port, [`GET /getLock/${name} HTTP/1.1`, "Host: localhost"]);
       match(text, /^HTTP\/1.1 400 This is the port .*\r\nContent-Length: 5\r\n\r\nfalse$/s);
     }
@@ -220,17 +220,20 @@ testDutch(
     await socket.write(bytes(`${head}Content-Length: ${bytes(body).length}\r\n\r\n`));
     await socket.read(new Uint8Array(1));
     // After this round trip, the daemon has finished rejecting the request.
-    await peer.ask("GET /livez");
+    await peer.request("GET /livez");
     await socket.write(bytes(`${body}GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n`));
     await readToEnd(socket);
-    equal((await peer.ask("GET /v1/names/smuggle")).body.heldCount, 0);
+    equal((await peer.request("GET /v1/names/smuggle")).body.heldCount, 0);
   },
   [withLimit("helloTimeoutMs", 300)],
 );
 
 testDutch("[D-4] a name in use as a semaphore is reported as not acquired, not as an error", async (peer) => {
   await peer.acquire({ name: "a", slots: 2 });
-  const [old, current] = [await peer.ask("GET /getLock/a"), await peer.ask("GET /getlock?lockname=a")];
+  const [old, current] = [
+    await peer.request("GET /getLock/a"),
+    await peer.request("GET /getlock?lockname=a"),
+  ];
   deepEqual([old.status, old.body], [200, "false"]);
   deepEqual([current.status, current.body.lockacquired, current.body.error], [200, false, undefined]);
 });
@@ -242,19 +245,19 @@ testDutch("[D-10] a lockname maps to the same lock in both forms, in UTF-8 and L
     "a%201%25",
   ]] as const;
   for (const [text, ...spellings] of texts) {
-    const { body } = await peer.ask(`GET /getlock?lockname=${spellings[0]}`);
+    const { body } = await peer.request(`GET /getlock?lockname=${spellings[0]}`);
     deepEqual([body.lockname, body.lockacquired], [text, true]);
     for (const spelling of spellings) {
-      equal((await peer.ask(`GET /getLock/${spelling}`)).body, "false", spelling);
+      equal((await peer.request(`GET /getLock/${spelling}`)).body, "false", spelling);
     }
-    equal((await peer.ask(`GET /releaseLock/${spellings[0]}/${body.sessiontoken}`)).body, "released");
-    await peer.ask(`GET /getLock/${spellings[0]}`);
+    equal((await peer.request(`GET /releaseLock/${spellings[0]}/${body.sessiontoken}`)).body, "released");
+    await peer.request(`GET /getLock/${spellings[0]}`);
   }
 });
 
 testDutch("[D-9] a browser with the API key can acquire a lock, except by prefetch", async (peer) => {
   const line = "GET /getLock/a?auth=a-long-enough-api-key";
   const headers = { "user-agent": "Mozilla/5.0 (X11; rv:140.0) Gecko/20100101 Firefox/140.0" };
-  equal((await peer.ask(line, { headers: { ...headers, "sec-purpose": "prefetch" } })).status, 403);
-  equal((await peer.ask(line, { headers })).status, 200);
+  equal((await peer.request(line, { headers: { ...headers, "sec-purpose": "prefetch" } })).status, 403);
+  equal((await peer.request(line, { headers })).status, 200);
 }, ["--api-key", "a-long-enough-api-key"]);

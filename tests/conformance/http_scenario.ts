@@ -29,21 +29,23 @@ export interface HttpVector {
 
 /** Registers a test for each scenario in a vector file. */
 export function testHttpScenarios(file: string): void {
-  for (const vector of readVectors<HttpVector>(file)) Deno.test(vector.name, () => playScenario(vector));
+  for (const vector of readVectors<HttpVector>(file)) Deno.test(vector.name, () => runScenario(vector));
 }
 
-async function playScenario({ flags = [], limits, steps }: HttpVector): Promise<void> {
+async function runScenario({ flags = [], limits, steps }: HttpVector): Promise<void> {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [...flags, withLimits(limits)]);
   const peer = new RestPeer(daemon);
   const known = new Map<string, string>();
   for (const step of steps) {
     const [, request = "", status, wanted = ""] = /^(\S+ \S+) -> (\d+) (.*)$/.exec(step) ?? [];
-    const answer = await peer.ask(request.replaceAll(/\{(\w+)\}/g, (hole, name) => known.get(name) ?? hole));
-    const shown = `${step}, heard ${answer.status} ${JSON.stringify(answer.body)}`;
-    equal(answer.status, Number(status), shown);
+    const response = await peer.request(
+      request.replaceAll(/\{(\w+)\}/g, (hole, name) => known.get(name) ?? hole),
+    );
+    const shown = `${step}, heard ${response.status} ${JSON.stringify(response.body)}`;
+    equal(response.status, Number(status), shown);
     const isJson = wanted.startsWith('{"');
-    compare(answer.body ?? "", isJson ? JSON.parse(wanted) : wanted, { known, shown });
+    compare(response.body ?? "", isJson ? JSON.parse(wanted) : wanted, { known, shown });
   }
 }
 

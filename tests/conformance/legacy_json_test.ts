@@ -1,7 +1,7 @@
 // The rules of docs/internals/compatibility.md section 2, over real WebSockets against a real daemon.
 import { deepEqual, equal } from "node:assert/strict";
 import { COMMAND, REASON, RESULT } from "../../server/api/compat/original.ts";
-import { type Place, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { type DaemonAddress, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
 import { connectRaw } from "../support/raw_peer.ts";
@@ -11,7 +11,7 @@ import { withLimit } from "../support/limits.ts";
 
 testScenarios("legacy_json.json");
 
-async function connectTo(place: Place): Promise<RawWebSocket> {
+async function connectTo(place: DaemonAddress): Promise<RawWebSocket> {
   return await RawWebSocket.connect(place, "/distrilock");
 }
 
@@ -20,9 +20,9 @@ async function ask(
   Command: number,
   LockName: string,
 ): Promise<{ Result: number; Reason: string; IsLocked: boolean }> {
-  await peer.say(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
-  let frame = await peer.hear();
-  while (frame?.opcode === OPCODE.ping) frame = await peer.hear();
+  await peer.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
+  let frame = await peer.receive();
+  while (frame?.opcode === OPCODE.ping) frame = await peer.receive();
   const { Result, Reason, IsLocked } = JSON.parse(new TextDecoder().decode(frame?.payload));
   return { Result, Reason, IsLocked };
 }
@@ -32,7 +32,7 @@ Deno.test("[L-1] a binary frame closes the connection with 1003 and no response"
   await using daemon = await startDaemon(directory.path);
   using peer = await connectTo(daemon);
   await peer.write(webSocketBytes({ opcode: OPCODE.binary, payload: Uint8Array.of(3, 1, 2, 3) }));
-  deepEqual(await peer.hearToEnd(), { messages: [], status: 1003 });
+  deepEqual(await peer.receiveAll(), { messages: [], status: 1003 });
 });
 
 Deno.test("[L-1] /distrilock accepts only WebSockets", async () => {
@@ -52,7 +52,7 @@ Deno.test("[L-1] a peer may stay idle indefinitely, even before its first reques
   using peer = await connectTo(daemon);
   using stranger = await RawWebSocket.connect(daemon);
   // Once a native peer that connected later is dropped, the timeout has passed for both.
-  equal((await stranger.hearToEnd()).status, 1008);
+  equal((await stranger.receiveAll()).status, 1008);
   deepEqual(await ask(peer, COMMAND.acquire, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 
@@ -68,7 +68,7 @@ Deno.test("[L-10] a busy peer that ignores pings keeps its lock", async () => {
   await using native = await connectRaw(daemon, "tcp");
   using http = await Deno.connect({ port: daemon.httpPort });
   // Once idle peers that connected later are dropped, all daemon timeouts have passed.
-  while (await native.hear() !== undefined);
+  while (await native.receive() !== undefined);
   while (await http.read(new Uint8Array(1_024)) !== null);
   deepEqual(await ask(peer, COMMAND.verify, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
@@ -82,8 +82,8 @@ Deno.test("a silent native WebSocket peer keeps its lock as long as --heartbeat 
   ]);
   using peer = await RawWebSocket.connect(daemon, "/v1/ws");
   const isDone = async (request: object) => {
-    await peer.say(JSON.stringify(request));
-    return JSON.parse(new TextDecoder().decode((await peer.hear())?.payload)).ok;
+    await peer.sendText(JSON.stringify(request));
+    return JSON.parse(new TextDecoder().decode((await peer.receive())?.payload)).ok;
   };
   equal(await isDone({ id: 1, op: "hello", version: 1 }), true);
   equal(await isDone({ id: 2, op: "acquire", name: "a" }), true);
@@ -134,7 +134,7 @@ Deno.test("[L-7] a lock granted by another daemon is reported as held by a diffe
   // The result stays the same once the holder note identifies the holder.
   await using watcher = await connectRaw(two, "tcp");
   await eventually("the holder is known", async () => {
-    const answer = await watcher.ask({ id: 2, op: "who", name: "a" });
+    const answer = await watcher.request({ id: 2, op: "who", name: "a" });
     return answer.outsideHolder;
   });
   deepEqual(await ask(peer, COMMAND.acquire, "a"), refused);

@@ -7,55 +7,55 @@ import { rule } from "../support/stage.ts";
 
 rule("[P-45] releaseAll releases every lock and leaves waits pending", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
-  await holder.ask({ id: 2, op: "acquire", name: "theirs" });
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  await peer.ask({ id: 3, op: "acquire", names: ["b", "c"] });
-  await peer.say({ id: 4, op: "acquire", name: "theirs" });
-  await holder.say({ id: 3, op: "acquire", name: "a" });
-  deepEqual(await peer.ask({ id: 5, op: "releaseAll" }), { id: 5, ok: true, released: 2 });
-  equal((await holder.hear()).id, 3);
-  equal((await peer.ask({ id: 6, op: "releaseAll" })).released, 0);
-  await holder.ask({ id: 4, op: "release", lock: 2 });
-  deepEqual((await peer.hear()).lock, 4);
+  await holder.request({ id: 2, op: "acquire", name: "theirs" });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
+  await peer.request({ id: 3, op: "acquire", names: ["b", "c"] });
+  await peer.send({ id: 4, op: "acquire", name: "theirs" });
+  await holder.send({ id: 3, op: "acquire", name: "a" });
+  deepEqual(await peer.request({ id: 5, op: "releaseAll" }), { id: 5, ok: true, released: 2 });
+  equal((await holder.receive()).id, 3);
+  equal((await peer.request({ id: 6, op: "releaseAll" })).released, 0);
+  await holder.request({ id: 4, op: "release", lock: 2 });
+  deepEqual((await peer.receive()).lock, 4);
 });
 
 rule(
   "[I-5] [P-45] a retried releaseAll does not release locks requested later",
   async ({ connect }) => {
     const peer = await connect();
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.ask({ id: 3, op: "releaseAll" })).released, 1);
-    const { token } = await peer.ask({ id: 4, op: "acquire", name: "a" });
-    equal((await peer.ask({ id: 3, op: "releaseAll" })).released, 0);
-    equal((await peer.ask({ id: 5, op: "verify", lock: 4 })).token, token);
+    await peer.request({ id: 2, op: "acquire", name: "a" });
+    equal((await peer.request({ id: 3, op: "releaseAll" })).released, 1);
+    const { token } = await peer.request({ id: 4, op: "acquire", name: "a" });
+    equal((await peer.request({ id: 3, op: "releaseAll" })).released, 0);
+    equal((await peer.request({ id: 5, op: "verify", lock: 4 })).token, token);
   },
 );
 
 rule("[P-45] releaseAll cancels pending conversions and keeps values valid", async ({ connect }) => {
   const [peer, other] = [await connect(), await connect()];
-  await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
-  await other.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
-  await peer.say({ id: 9, op: "convert", lock: 2, mode: "EX" });
-  await peer.ask({ id: 10, op: "acquire", name: "b" });
-  await peer.ask({ id: 11, op: "set", lock: 10, value: "left behind" });
-  equal((await peer.ask({ id: 12, op: "releaseAll" })).released, 2);
-  const { id, ok } = await peer.hear();
+  await peer.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  await peer.send({ id: 9, op: "convert", lock: 2, mode: "EX" });
+  await peer.request({ id: 10, op: "acquire", name: "b" });
+  await peer.request({ id: 11, op: "set", lock: 10, value: "left behind" });
+  equal((await peer.request({ id: 12, op: "releaseAll" })).released, 2);
+  const { id, ok } = await peer.receive();
   deepEqual([id, ok], [9, false]);
-  equal((await peer.ask({ id: 13, op: "who", name: "a" })).heldCount, 1);
-  const { value } = await other.ask({ id: 3, op: "acquire", name: "b" });
+  equal((await peer.request({ id: 13, op: "who", name: "a" })).heldCount, 1);
+  const { value } = await other.request({ id: 3, op: "acquire", name: "b" });
   deepEqual(value, { text: "left behind", valid: true });
 });
 
 rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, transport }) => {
   const peers = [await connect({ name: "a" }), await connect({ name: "b" }), await connect({ name: "c" })];
   const [peer] = peers as [RawPeer];
-  await peer.ask({ id: 2, op: "acquire", name: "x" });
-  await peers[1]?.say({ id: 2, op: "acquire", name: "x" });
-  await peers[1]?.ask({ id: 3, op: "ping" });
+  await peer.request({ id: 2, op: "acquire", name: "x" });
+  await peers[1]?.send({ id: 2, op: "acquire", name: "x" });
+  await peers[1]?.request({ id: 3, op: "ping" });
   const seen: RawMessage[] = [];
   let after: string | null = "";
   for (let id = 3; after !== null; id++) {
-    const page: RawMessage = await peer.ask({ id, op: "sessions", after, limit: 2 });
+    const page: RawMessage = await peer.request({ id, op: "sessions", after, limit: 2 });
     ok(page.sessions.length <= 2);
     seen.push(...page.sessions);
     after = page.next;
@@ -70,7 +70,7 @@ rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, t
     ok(Math.abs(Date.now() - one.since) < 60_000);
     deepEqual([one.grace, one.expires, one.secret], [undefined, undefined, undefined]);
   }
-  equal((await peer.ask({ id: 99, op: "sessions", limit: 0 })).error.code, "BAD_REQUEST");
+  equal((await peer.request({ id: 99, op: "sessions", limit: 0 })).error.code, "BAD_REQUEST");
 });
 
 rule(
@@ -78,15 +78,15 @@ rule(
   async ({ connect }) => {
     const { peer, resume, hello } = await graceful(connect);
     const admin = await connect();
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
     const kick = { op: "kick", session: hello.session, reason: "it hangs" };
-    equal((await admin.ask({ id: 2, ...kick, reason: "" })).error.code, "BAD_REQUEST");
-    deepEqual(await admin.ask({ id: 3, ...kick }), { id: 3, ok: true });
-    deepEqual(await peer.hear(), { push: "closing", reason: "kicked: it hangs" });
-    equal(await peer.hear(), undefined);
-    equal((await admin.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).ok, true);
+    equal((await admin.request({ id: 2, ...kick, reason: "" })).error.code, "BAD_REQUEST");
+    deepEqual(await admin.request({ id: 3, ...kick }), { id: 3, ok: true });
+    deepEqual(await peer.receive(), { push: "closing", reason: "kicked: it hangs" });
+    equal(await peer.receive(), undefined);
+    equal((await admin.request({ id: 4, op: "acquire", name: "a", wait: 0 })).ok, true);
     equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
-    equal((await admin.ask({ id: 5, ...kick })).error.code, "SESSION_GONE");
+    equal((await admin.request({ id: 5, ...kick })).error.code, "SESSION_GONE");
   },
 );
 
@@ -95,27 +95,27 @@ rule(
   async ({ connect }) => {
     const { peer, resume, hello } = await graceful(connect);
     const admin = await connect({ hello: false });
-    const own = await admin.ask({ id: 1, op: "hello", version: 1 });
+    const own = await admin.request({ id: 1, op: "hello", version: 1 });
     peer.end();
     await detached(admin, hello.session, 100);
-    equal((await admin.ask({ id: 2, op: "kick", session: hello.session, reason: "gone" })).ok, true);
+    equal((await admin.request({ id: 2, op: "kick", session: hello.session, reason: "gone" })).ok, true);
     const { error } = (await resumed(connect, resume)).hello;
     deepEqual([error.code, error.message], ["SESSION_GONE", "Cannot resume the session: kicked: gone."]);
     const guess = { ...resume, secret: "A".repeat(22) };
     doesNotMatch((await resumed(connect, guess)).hello.error.message, /kicked/);
-    equal((await admin.ask({ id: 3, op: "sessions" })).sessions.length, 1);
-    equal((await admin.ask({ id: 4, op: "kick", session: own.session, reason: "enough" })).ok, true);
-    equal((await admin.hear()).push, "closing");
-    equal(await admin.hear(), undefined);
+    equal((await admin.request({ id: 3, op: "sessions" })).sessions.length, 1);
+    equal((await admin.request({ id: 4, op: "kick", session: own.session, reason: "enough" })).ok, true);
+    equal((await admin.receive()).push, "closing");
+    equal(await admin.receive(), undefined);
   },
 );
 
 rule("[P-48] status reports the daemon's state", async ({ connect, directory }) => {
   const [peer, other] = [await connect(), await connect()];
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  await other.say({ id: 2, op: "acquire", name: "a" });
-  await other.ask({ id: 3, op: "ping" });
-  const { version, server, uptime, limits, ...rest } = await peer.ask({ id: 3, op: "status" });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
+  await other.send({ id: 2, op: "acquire", name: "a" });
+  await other.request({ id: 3, op: "ping" });
+  const { version, server, uptime, limits, ...rest } = await peer.request({ id: 3, op: "status" });
   match(version, /^\d+\.\d+\.\d+/);
   notEqual(server, "");
   ok(uptime >= 0 && uptime < 60_000);
@@ -137,22 +137,22 @@ rule(
     const { peer, resume } = await graceful(connect);
     const idle = await graceful(connect);
     const admin = await connect();
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
     peer.end();
     idle.peer.end();
-    const { closesIn } = await admin.ask({ id: 2, op: "drain" });
+    const { closesIn } = await admin.request({ id: 2, op: "drain" });
     equal(closesIn, 30_000);
-    deepEqual(await admin.hear(), { push: "draining", closesIn: 30_000 });
-    equal(await admin.hear(), undefined);
+    deepEqual(await admin.receive(), { push: "draining", closesIn: 30_000 });
+    equal(await admin.receive(), undefined);
     equal((await resumed(connect, idle.resume)).hello.error.code, "SESSION_GONE");
     const again = await resumed(connect, resume);
     equal(again.hello.locks.length, 1);
-    const { push, closesIn: left } = await again.peer.hear();
+    const { push, closesIn: left } = await again.peer.receive();
     equal(push, "draining");
     ok(left <= 30_000 && left > 20_000);
-    equal((await again.peer.ask({ id: 3, op: "drain" })).ok, true);
-    equal((await again.peer.ask({ id: 4, op: "release", lock: 2 })).ok, true);
-    equal(await again.peer.hear(), undefined);
+    equal((await again.peer.request({ id: 3, op: "drain" })).ok, true);
+    equal((await again.peer.request({ id: 4, op: "release", lock: 2 })).ok, true);
+    equal(await again.peer.receive(), undefined);
     for (const left of [admin, again.peer]) left.end();
     await eventually("nobody listens", () => isRefused(place.tcpPort));
   },
@@ -160,24 +160,25 @@ rule(
 
 rule("[P-51] a waiter receives the drain notice before its request is refused", async ({ connect }) => {
   const [holder, waiter] = [await connect(), await connect()];
-  await holder.ask({ id: 2, op: "acquire", name: "a" });
-  await waiter.say({ id: 2, op: "acquire", name: "a" });
-  await waiter.ask({ id: 3, op: "ping" });
-  await holder.ask({ id: 3, op: "drain" });
-  equal((await waiter.hear()).push, "draining");
-  equal((await waiter.hear()).error.code, "DRAINING");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  await waiter.send({ id: 2, op: "acquire", name: "a" });
+  await waiter.request({ id: 3, op: "ping" });
+  await holder.request({ id: 3, op: "drain" });
+  equal((await waiter.receive()).push, "draining");
+  equal((await waiter.receive()).error.code, "DRAINING");
 });
 
 rule("[P-51] during a drain, convert succeeds only if it need not wait", async ({ connect }) => {
   const [reader, writer] = [await connect(), await connect()];
-  for (const peer of [reader, writer]) await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
-  await reader.ask({ id: 3, op: "drain" });
-  for (const peer of [reader, writer]) equal((await peer.hear()).push, "draining");
-  const convert = (id: number, wait?: number) => writer.ask({ id, op: "convert", lock: 2, mode: "EX", wait });
+  for (const peer of [reader, writer]) await peer.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  await reader.request({ id: 3, op: "drain" });
+  for (const peer of [reader, writer]) equal((await peer.receive()).push, "draining");
+  const convert = (id: number, wait?: number) =>
+    writer.request({ id, op: "convert", lock: 2, mode: "EX", wait });
   equal((await convert(3)).error.code, "DRAINING");
   equal((await convert(4, 5_000)).error.code, "DRAINING");
   equal((await convert(5, 0)).error.code, "BUSY");
-  await reader.ask({ id: 4, op: "release", lock: 2 });
+  await reader.request({ id: 4, op: "release", lock: 2 });
   equal((await convert(6)).mode, "EX");
 });
 

@@ -11,7 +11,7 @@ const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}\n';
 const SEED = 20_260_801;
 
-function answersOf(text: string): { id: number | null; error?: { code: string; message: string } }[] {
+function parseResponses(text: string): { id: number | null; error?: { code: string; message: string } }[] {
   return text.split("\n").filter((line) => line !== "").map((line) => JSON.parse(line));
 }
 
@@ -22,10 +22,10 @@ input("random bytes are harmless on TCP, HTTP and WebSocket", async (daemon) => 
     const opening = [new Uint8Array(0), ENCODER.encode("{"), ENCODER.encode(HELLO)][round % 3]!;
     const text = await overTcp(daemon, [opening, bytes]);
     // Garbage gets one error line from the text protocol, or a gob response from the gob protocol.
-    const answers = text.startsWith("{") ? answersOf(text) : [];
-    ok(answers.every(({ id, error }) => id === 1 || error), "noise is never carried out");
+    const responses = text.startsWith("{") ? parseResponses(text) : [];
+    ok(responses.every(({ id, error }) => id === 1 || error), "noise is never carried out");
     using socket = await RawWebSocket.connect(daemon);
-    await socket.say(HELLO);
+    await socket.sendText(HELLO);
     await socket.write(
       round % 2 ? bytes : webSocketBytes({ opcode: random(16), payload: bytes.slice(0, 300) }),
     );
@@ -71,12 +71,14 @@ input("each mutation of a valid frame gets a response or an error", async (daemo
     const frames = Array.from({ length: 25 }, () => mutate(VALID[random(VALID.length)]!)).filter((frame) =>
       frame !== ""
     );
-    const answers = answersOf(await overTcp(daemon, [ENCODER.encode(HELLO + frames.join("\n") + "\n")]));
+    const responses = parseResponses(
+      await overTcp(daemon, [ENCODER.encode(HELLO + frames.join("\n") + "\n")]),
+    );
     // Only an acquire that is still waiting at disconnect gets no response.
-    ok(answers.length <= frames.length + 1);
-    ok(answers.every(({ error }) => error?.code !== "INTERNAL"));
+    ok(responses.length <= frames.length + 1);
+    ok(responses.every(({ error }) => error?.code !== "INTERNAL"));
     using socket = await RawWebSocket.connect(daemon);
-    for (const frame of [HELLO, ...frames]) await socket.say(frame);
+    for (const frame of [HELLO, ...frames]) await socket.sendText(frame);
   }
 });
 
@@ -84,7 +86,7 @@ input("[P-6] a frame truncated by a disconnect is never executed", async (daemon
   const frame = '{"id":2,"op":"acquire","name":"half"}';
   for (let length = 1; length <= frame.length; length++) {
     // The longest prefix lacks only the newline.
-    const [hello, ...more] = answersOf(
+    const [hello, ...more] = parseResponses(
       await overTcp(daemon, [ENCODER.encode(HELLO + frame.slice(0, length))]),
     );
     deepEqual([hello?.id, more], [1, []]);
@@ -93,8 +95,8 @@ input("[P-6] a frame truncated by a disconnect is never executed", async (daemon
   await using watcher = await connect(daemon.url);
   for (let length = 1; length < bytes.length; length += 5) {
     using socket = await RawWebSocket.connect(daemon);
-    await socket.say(HELLO);
-    await socket.hear();
+    await socket.sendText(HELLO);
+    await socket.receive();
     await socket.write(bytes.subarray(0, length));
     equal((await watcher.who("half")).heldCount, 0);
   }
@@ -105,7 +107,7 @@ input("[P-7] responses do not depend on packet boundaries", async (daemon) => {
     `${HELLO}\r\n{"id":2,"op":"acquire","name":"cut","reason":"ä€😀"}\n[]\n{"id":3,"op":"who","name":"cut"}\r\n`,
   );
   const comparable = (text: string) => {
-    return answersOf(text).map((answer) =>
+    return parseResponses(text).map((answer) =>
       JSON.stringify(answer).replaceAll(/"(session|token|since|now)":("[^"]*"|\d+)/g, '"$1":0')
     );
   };
@@ -129,17 +131,17 @@ input("[P-8] 100 requests in one packet each get one response, in order", async 
     return index % 2 ? { id, op: "release", lock: id - 1 } : { id, op: "acquire", name: "same", wait: 0 };
   });
   const packet = HELLO + requests.map((request) => JSON.stringify(request)).join("\n") + "\n";
-  const answers = answersOf(await overTcp(daemon, [ENCODER.encode(packet)]));
-  deepEqual(answers.map(({ id }) => id), [1, ...requests.map(({ id }) => id)]);
-  ok(answers.every(({ error }) => error === undefined));
+  const responses = parseResponses(await overTcp(daemon, [ENCODER.encode(packet)]));
+  deepEqual(responses.map(({ id }) => id), [1, ...requests.map(({ id }) => id)]);
+  ok(responses.every(({ error }) => error === undefined));
 });
 
 input(
   "[P-15] a WebSocket is read from bye to its close frame, to avoid a connection reset",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
-    await socket.say(HELLO);
-    await socket.hear();
+    await socket.sendText(HELLO);
+    await socket.receive();
     const requests = Array.from(
       { length: 100 },
       (_, at) => `{"id":${2 + at},"op":"${at < 99 ? "ping" : "bye"}"}`,
@@ -150,9 +152,9 @@ input(
     // More than the daemon reads at once. Build it first, because the daemon waits only 1 s after bye.
     const rest = joined([...Array<WebSocketFrame>(2_000).fill(ping), close]);
     await socket.write(joined(frames));
-    equal((await within("the end of the session", socket.hearToEnd())).status, 1000);
+    equal((await within("the end of the session", socket.receiveAll())).status, 1000);
     await socket.write(rest);
-    equal(await within("the end of the connection", socket.hear()), undefined);
+    equal(await within("the end of the connection", socket.receive()), undefined);
   },
 );
 
@@ -161,12 +163,12 @@ function joined(frames: readonly WebSocketFrame[]): Uint8Array {
 }
 
 input("[P-13] a half-closed connection is closed after its pending responses", async (daemon) => {
-  const answers = answersOf(
+  const responses = parseResponses(
     await overTcp(daemon, [ENCODER.encode(`${HELLO}{"id":2,"op":"acquire","name":"a"}\n`)]),
   );
-  deepEqual(answers.map(({ id, error }) => [id, error]), [[1, undefined], [2, undefined]]);
-  await using heir = await connect(daemon.url);
-  ok(await heir.tryAcquire("a"));
+  deepEqual(responses.map(({ id, error }) => [id, error]), [[1, undefined], [2, undefined]]);
+  await using successor = await connect(daemon.url);
+  ok(await successor.tryAcquire("a"));
 });
 
 input("[P-1] a connection whose first byte is not { does not use the native protocol", async (daemon) => {
@@ -192,7 +194,7 @@ input("[P-4] invalid UTF-8 gets BAD_REQUEST and closes the connection", async (d
     ...ENCODER.encode('"}\n'),
   );
   const late = ENCODER.encode('{"id":3,"op":"acquire","name":"late"}\n');
-  const [, answer, ...more] = answersOf(await overTcp(daemon, [ENCODER.encode(HELLO), bytes, late]));
+  const [, answer, ...more] = parseResponses(await overTcp(daemon, [ENCODER.encode(HELLO), bytes, late]));
   deepEqual([answer?.id, answer?.error?.code, more], [null, "BAD_REQUEST", []]);
 });
 
@@ -200,23 +202,23 @@ input(
   "[P-4] invalid UTF-8 closes a WebSocket, and later messages are not executed",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
-    await socket.say(HELLO);
-    await socket.hear();
+    await socket.sendText(HELLO);
+    await socket.receive();
     const payloads = [Uint8Array.of(0xff, 0xfe), ENCODER.encode('{"id":3,"op":"acquire","name":"late"}')];
     await socket.write(
       Uint8Array.from(payloads.flatMap((payload) => [...webSocketBytes({ opcode: OPCODE.text, payload })])),
     );
-    deepEqual((await within("the end", socket.hearToEnd())).messages, []);
+    deepEqual((await within("the end", socket.receiveAll())).messages, []);
   },
 );
 
 input("[P-2] a binary frame gets BAD_REQUEST and closes the WebSocket with 1003", async (daemon) => {
   using socket = await RawWebSocket.connect(daemon);
-  await socket.say(HELLO);
+  await socket.sendText(HELLO);
   await socket.write(
     webSocketBytes({ opcode: OPCODE.binary, payload: ENCODER.encode('{"id":2,"op":"list"}') }),
   );
-  const { messages, status } = await socket.hearToEnd();
+  const { messages, status } = await socket.receiveAll();
   const [, answer, ...more] = messages.map((text) => JSON.parse(text));
   deepEqual([answer?.id, answer?.error?.code, more, status], [null, "BAD_REQUEST", [], 1003]);
 });
@@ -227,8 +229,8 @@ input("[P-2] a WebSocket message may be fragmented, with a ping between fragment
   await socket.write(webSocketBytes({ opcode: OPCODE.text, payload: hello.slice(0, 9), last: false }));
   await socket.write(webSocketBytes({ opcode: OPCODE.ping, payload: ENCODER.encode("still there?") }));
   await socket.write(webSocketBytes({ opcode: OPCODE.continuation, payload: hello.slice(9) }));
-  const heard = [await socket.hear(), await socket.hear()];
-  deepEqual(heard.map((frame) => frame?.opcode).sort(), [OPCODE.text, OPCODE.pong]);
+  const received = [await socket.receive(), await socket.receive()];
+  deepEqual(received.map((frame) => frame?.opcode).sort(), [OPCODE.text, OPCODE.pong]);
 });
 
 input("an unsupported HTTP request gets a problem document", async (daemon) => {
@@ -252,7 +254,7 @@ input("[P-89] a client on the wrong port is given the correct port in its own pr
     await socket.write(ENCODER.encode(text));
     return await within("the answer", readToEnd(socket));
   };
-  const [answer] = answersOf(await say(daemon.httpPort, `${HELLO}\n`));
+  const [answer] = parseResponses(await say(daemon.httpPort, `${HELLO}\n`));
   deepEqual([answer?.id, answer?.error?.code], [null, "BAD_REQUEST"]);
   match(answer?.error?.message ?? "", new RegExp(` port ${daemon.tcpPort}\\.$`));
   match(

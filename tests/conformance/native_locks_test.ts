@@ -7,13 +7,13 @@ import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
 
 /** Summarizes a response as its id and outcome. */
-function told({ id, ok, error }: RawMessage): readonly [number, true | ErrorCode] {
+function summarize({ id, ok, error }: RawMessage): readonly [number, true | ErrorCode] {
   return [id, ok ? true : error.code];
 }
 
 async function heard(peer: RawPeer, count: number): Promise<RawMessage[]> {
   const messages: RawMessage[] = [];
-  while (messages.length < count) messages.push(await within("the next message", peer.hear()));
+  while (messages.length < count) messages.push(await within("the next message", peer.receive()));
   return messages;
 }
 
@@ -26,9 +26,9 @@ rule(
       "EX",
     ], [undefined, "EX"]];
     for (const [index, [mode, granted]] of wishes.entries()) {
-      const answer = await peer.ask({ id: index + 2, op: "acquire", name: `m/${index}`, mode });
-      equal(answer.mode, granted);
-      equal((await peer.ask({ id: index + 102, op: "who", name: `m/${index}` })).held[0].mode, granted);
+      const response = await peer.request({ id: index + 2, op: "acquire", name: `m/${index}`, mode });
+      equal(response.mode, granted);
+      equal((await peer.request({ id: index + 102, op: "who", name: `m/${index}` })).held[0].mode, granted);
     }
   },
 );
@@ -40,12 +40,12 @@ rule("[P-22] a name is shared only in compatible modes, within or across session
   for (const [row, held] of MODES.entries()) {
     for (const [column, wanted] of MODES.entries()) {
       const name = `${held}/${wanted}`;
-      await first.ask({ id: ++id, op: "acquire", name, mode: held });
+      await first.request({ id: ++id, op: "acquire", name, mode: held });
       for (const peer of [second, first]) {
-        const answer = await peer.ask({ id: ++id, op: "acquire", name, mode: wanted, wait: 0 });
-        equal(answer.ok ? "Y" : "-", rows[row]?.[column], name);
-        if (answer.ok) await peer.ask({ id: ++id, op: "release", lock: answer.lock });
-        else equal(answer.error.code, "BUSY");
+        const response = await peer.request({ id: ++id, op: "acquire", name, mode: wanted, wait: 0 });
+        equal(response.ok ? "Y" : "-", rows[row]?.[column], name);
+        if (response.ok) await peer.request({ id: ++id, op: "release", lock: response.lock });
+        else equal(response.error.code, "BUSY");
       }
     }
   }
@@ -55,21 +55,21 @@ rule(
   "[P-23] no request overtakes an earlier conflicting one, and adjacent compatible waiters are granted together",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
-    for (const id of [2, 3]) await holder.ask({ id, op: "acquire", name: "a", mode: "PR" });
+    for (const id of [2, 3]) await holder.request({ id, op: "acquire", name: "a", mode: "PR" });
     for (const [index, mode] of ["EX", "PR", "CR", "EX"].entries()) {
-      await peer.say({ id: index + 2, op: "acquire", name: "a", mode });
+      await peer.send({ id: index + 2, op: "acquire", name: "a", mode });
     }
     // New and queued readers are compatible with the holder, but a writer is ahead of them.
-    equal((await peer.ask({ id: 6, op: "acquire", name: "a", mode: "PR", wait: 0 })).error.code, "BUSY");
-    await holder.ask({ id: 4, op: "release", lock: 2 });
-    equal((await holder.ask({ id: 5, op: "who", name: "a" })).waitingCount, 4);
-    await holder.ask({ id: 6, op: "release", lock: 3 });
-    deepEqual((await heard(peer, 1)).map(told), [[2, true]]);
-    await peer.ask({ id: 7, op: "release", lock: 2 });
+    equal((await peer.request({ id: 6, op: "acquire", name: "a", mode: "PR", wait: 0 })).error.code, "BUSY");
+    await holder.request({ id: 4, op: "release", lock: 2 });
+    equal((await holder.request({ id: 5, op: "who", name: "a" })).waitingCount, 4);
+    await holder.request({ id: 6, op: "release", lock: 3 });
+    deepEqual((await heard(peer, 1)).map(summarize), [[2, true]]);
+    await peer.request({ id: 7, op: "release", lock: 2 });
     const together = await heard(peer, 2);
-    deepEqual(together.map(told), [[3, true], [4, true]]);
-    for (const [id, lock] of [[8, 3], [9, 4]] as const) await peer.ask({ id, op: "release", lock });
-    deepEqual((await heard(peer, 1)).map(told), [[5, true]]);
+    deepEqual(together.map(summarize), [[3, true], [4, true]]);
+    for (const [id, lock] of [[8, 3], [9, 4]] as const) await peer.request({ id, op: "release", lock });
+    deepEqual((await heard(peer, 1)).map(summarize), [[5, true]]);
   },
 );
 
@@ -80,61 +80,61 @@ rule(
     let [token, lock] = [0, 0];
     for (const [index, mode] of ["EX", "PR", "PW", "CR", "EX", "CW", "EX"].entries()) {
       const id = 10 * index + 2;
-      const answer = await peer.ask({ id, op: "acquire", name: "a", mode });
-      equal(answer.lock, id);
+      const response = await peer.request({ id, op: "acquire", name: "a", mode });
+      equal(response.lock, id);
       // Each mode conflicts with the next, except for PW and CR.
-      ok(mode === "CR" ? answer.token >= token : answer.token > token);
-      [token, lock] = [answer.token, answer.lock];
-      await peer.ask({ id: id + 1, op: "release", lock });
+      ok(mode === "CR" ? response.token >= token : response.token > token);
+      [token, lock] = [response.token, response.lock];
+      await peer.request({ id: id + 1, op: "release", lock });
     }
   },
 );
 
 rule("[I-4] [P-27] a cancelled or timed-out request is never granted", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
-  await holder.ask({ id: 2, op: "acquire", name: "a" });
-  const timedOut = peer.ask({ id: 2, op: "acquire", name: "a", wait: 10 });
-  await peer.say({ id: 3, op: "acquire", name: "a" });
-  equal((await peer.ask({ id: 4, op: "cancel", request: 3 })).was, "waiting");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  const timedOut = peer.request({ id: 2, op: "acquire", name: "a", wait: 10 });
+  await peer.send({ id: 3, op: "acquire", name: "a" });
+  equal((await peer.request({ id: 4, op: "cancel", request: 3 })).was, "waiting");
   equal((await timedOut).error.code, "TIMEOUT");
-  await holder.ask({ id: 3, op: "release", lock: 2 });
+  await holder.request({ id: 3, op: "release", lock: 2 });
   // Neither a release nor a retry finds the finished request.
   for (const [id, lock] of [[5, 2], [6, 3]] as const) {
-    equal((await peer.ask({ id, op: "release", lock })).error.code, "NOT_HELD");
+    equal((await peer.request({ id, op: "release", lock })).error.code, "NOT_HELD");
     equal(
-      (await peer.ask({ id: lock, op: "acquire", name: "a" })).error.code,
+      (await peer.request({ id: lock, op: "acquire", name: "a" })).error.code,
       lock === 3 ? "CANCELLED" : "NOT_HELD",
     );
   }
-  const { heldCount, waitingCount } = await peer.ask({ id: 7, op: "who", name: "a" });
+  const { heldCount, waitingCount } = await peer.request({ id: 7, op: "who", name: "a" });
   deepEqual([heldCount, waitingCount], [0, 0]);
 });
 
 rule("[P-30] release frees one lock, once, before later requests are processed", async ({ connect }) => {
   const [peer, waiter] = [await connect(), await connect()];
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  await waiter.say({ id: 2, op: "acquire", name: "a" });
-  equal((await waiter.ask({ id: 3, op: "who", name: "a" })).waitingCount, 1);
+  await peer.request({ id: 2, op: "acquire", name: "a" });
+  await waiter.send({ id: 2, op: "acquire", name: "a" });
+  equal((await waiter.request({ id: 3, op: "who", name: "a" })).waitingCount, 1);
   // The id matches, but the lock belongs to another session.
-  equal((await waiter.ask({ id: 4, op: "release", lock: 2 })).error.code, "NOT_HELD");
-  await peer.say({ id: 3, op: "release", lock: 2 });
-  await peer.say({ id: 4, op: "acquire", name: "a", wait: 0 });
-  deepEqual((await heard(peer, 2)).map(told), [[3, true], [4, "BUSY"]]);
-  equal((await waiter.hear()).lock, 2);
-  await waiter.ask({ id: 5, op: "release", lock: 2 });
-  await peer.ask({ id: 5, op: "acquire", name: "a" });
-  equal((await peer.ask({ id: 6, op: "release", lock: 2 })).error.code, "NOT_HELD");
-  equal((await peer.ask({ id: 7, op: "who", name: "a" })).heldCount, 1);
+  equal((await waiter.request({ id: 4, op: "release", lock: 2 })).error.code, "NOT_HELD");
+  await peer.send({ id: 3, op: "release", lock: 2 });
+  await peer.send({ id: 4, op: "acquire", name: "a", wait: 0 });
+  deepEqual((await heard(peer, 2)).map(summarize), [[3, true], [4, "BUSY"]]);
+  equal((await waiter.receive()).lock, 2);
+  await waiter.request({ id: 5, op: "release", lock: 2 });
+  await peer.request({ id: 5, op: "acquire", name: "a" });
+  equal((await peer.request({ id: 6, op: "release", lock: 2 })).error.code, "NOT_HELD");
+  equal((await peer.request({ id: 7, op: "who", name: "a" })).heldCount, 1);
 });
 
 rule("[P-40] who lists holders and waiters in order, with totals", async ({ connect }) => {
   const [first, second] = [await connect({ name: "one" }), await connect({ name: "two" })];
-  const { token } = await first.ask({ id: 2, op: "acquire", name: "a", mode: "CR", reason: "look" });
-  for (let id = 3; id < 603; id++) await first.say({ id, op: "acquire", name: "a", mode: "CR" });
-  equal((await first.ask({ id: 603, op: "list", prefix: "b" })).ok, true);
-  for (let id = 2; id < 503; id++) await second.say({ id, op: "acquire", name: "a", mode: "EX" });
-  await second.ask({ id: 1_000, op: "who", name: "b" });
-  const { held, waiting, ...rest } = await first.ask({ id: 1_000, op: "who", name: "a" });
+  const { token } = await first.request({ id: 2, op: "acquire", name: "a", mode: "CR", reason: "look" });
+  for (let id = 3; id < 603; id++) await first.send({ id, op: "acquire", name: "a", mode: "CR" });
+  equal((await first.request({ id: 603, op: "list", prefix: "b" })).ok, true);
+  for (let id = 2; id < 503; id++) await second.send({ id, op: "acquire", name: "a", mode: "EX" });
+  await second.request({ id: 1_000, op: "who", name: "b" });
+  const { held, waiting, ...rest } = await first.request({ id: 1_000, op: "who", name: "a" });
   deepEqual(rest, { id: 1_000, ok: true, name: "a", heldCount: 601, waitingCount: 501, outside: null });
   const { since, session, ...holder } = held[0];
   deepEqual(holder, {
@@ -156,20 +156,20 @@ rule(
   "[P-50] a holder is notified when its lock is lost, and no longer holds it",
   async ({ connect, directory }) => {
     const [holder, other] = [await connect(), await connect()];
-    const { token } = await holder.ask({ id: 2, op: "acquire", name: "a" });
-    await other.ask({ id: 2, op: "acquire", name: "b" });
+    const { token } = await holder.request({ id: 2, op: "acquire", name: "a" });
+    await other.request({ id: 2, op: "acquire", name: "b" });
     Deno.removeSync(`${directory}/a.lck`);
-    const lost = await within("the push", holder.hear());
+    const lost = await within("the push", holder.receive());
     deepEqual(lost, { push: "lost", lock: 2, name: "a", token, reason: "store" });
-    equal((await holder.ask({ id: 3, op: "release", lock: 2 })).error.code, "NOT_HELD");
-    ok((await other.ask({ id: 3, op: "acquire", name: "a" })).token > token);
-    equal((await other.ask({ id: 4, op: "who", name: "b" })).heldCount, 1);
+    equal((await holder.request({ id: 3, op: "release", lock: 2 })).error.code, "NOT_HELD");
+    ok((await other.request({ id: 3, op: "acquire", name: "a" })).token > token);
+    equal((await other.request({ id: 4, op: "who", name: "b" })).heldCount, 1);
   },
 );
 
 rule("[P-70] every error has a documented code and a readable message", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
-  await holder.ask({ id: 2, op: "acquire", name: "a" });
+  await holder.request({ id: 2, op: "acquire", name: "a" });
   const refusals: readonly (readonly [object, ErrorCode])[] = [
     [{ op: "acquire", name: "a", wait: 0 }, "BUSY"],
     [{ op: "acquire", name: "a", wait: 1 }, "TIMEOUT"],
@@ -178,11 +178,11 @@ rule("[P-70] every error has a documented code and a readable message", async ({
     [{ op: "steal", name: "a" }, "UNSUPPORTED"],
     [{ op: "hello", version: 1 }, "BAD_REQUEST"],
   ];
-  equal((await holder.ask({ id: 3, op: "acquire", name: "b" })).error.code, "LIMIT");
+  equal((await holder.request({ id: 3, op: "acquire", name: "b" })).error.code, "LIMIT");
   for (const [index, [request, code]] of refusals.entries()) {
-    const answer = await peer.ask({ id: index + 3, ...request });
-    deepEqual(Object.keys(answer).sort(), ["error", "id", "ok"]);
-    equal(answer.error.code, code);
-    ok(isErrorCode(answer.error.code) && answer.error.message.startsWith("Cannot "));
+    const response = await peer.request({ id: index + 3, ...request });
+    deepEqual(Object.keys(response).sort(), ["error", "id", "ok"]);
+    equal(response.error.code, code);
+    ok(isErrorCode(response.error.code) && response.error.message.startsWith("Cannot "));
   }
 }, ["--locks-per-session-max", "1"]);

@@ -16,14 +16,14 @@ rule(
     const none = (await graceful(connect, 0)).hello;
     deepEqual([none.grace, none.secret], [undefined, undefined]);
     const peer = await connect({ hello: false });
-    equal((await peer.ask({ id: 1, op: "hello", version: 1, grace: -1 })).error.code, "BAD_REQUEST");
+    equal((await peer.request({ id: 1, op: "hello", version: 1, grace: -1 })).error.code, "BAD_REQUEST");
   },
 );
 
 rule("[P-15] a resumed session keeps its locks and accepts requests", async ({ connect }) => {
   const { peer, resume, hello } = await graceful(connect);
-  const grant = await peer.ask({ id: 2, op: "acquire", name: "a" });
-  const several = await peer.ask({ id: 3, op: "acquire", names: ["c", "b"], mode: "PR", ttl: 60_000 });
+  const grant = await peer.request({ id: 2, op: "acquire", name: "a" });
+  const several = await peer.request({ id: 3, op: "acquire", names: ["c", "b"], mode: "PR", ttl: 60_000 });
   peer.end();
   const watcher = await connect();
   const { locks, waits, expires, grace } = await detached(watcher, hello.session, 2);
@@ -39,19 +39,19 @@ rule("[P-15] a resumed session keeps its locks and accepts requests", async ({ c
   ]);
   deepEqual([again.hello.waiting, again.hello.lost], [[], []]);
   // A retry is safe, whatever the outcome of the first attempt.
-  equal((await again.peer.ask({ id: 2, op: "acquire", name: "a" })).token, grant.token);
-  equal((await again.peer.ask({ id: 4, op: "release", lock: 2 })).ok, true);
-  equal((await watcher.ask({ id: 99, op: "who", name: "a" })).heldCount, 0);
+  equal((await again.peer.request({ id: 2, op: "acquire", name: "a" })).token, grant.token);
+  equal((await again.peer.request({ id: 4, op: "release", lock: 2 })).ok, true);
+  equal((await watcher.request({ id: 99, op: "who", name: "a" })).heldCount, 0);
 });
 
 rule("[P-40] other clients see a detached session's resume deadline", async ({ connect }) => {
   const { peer, resume, hello } = await graceful(connect);
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
   const watcher = await connect();
   const seen = async (firstId: number) => {
-    const { held: [described] } = await watcher.ask({ id: firstId, op: "who", name: "a" });
-    const { names: [explained] } = await watcher.ask({ id: firstId + 1, op: "explain", name: "a" });
-    const { names: [listed] } = await watcher.ask({ id: firstId + 2, op: "list" });
+    const { held: [described] } = await watcher.request({ id: firstId, op: "who", name: "a" });
+    const { names: [explained] } = await watcher.request({ id: firstId + 1, op: "explain", name: "a" });
+    const { names: [listed] } = await watcher.request({ id: firstId + 2, op: "list" });
     return [described, explained.held[0], listed.held[0]].map(({ detachedUntil }) => detachedUntil);
   };
   deepEqual(await seen(2), [undefined, undefined, undefined]);
@@ -66,59 +66,59 @@ rule(
   "[P-15] a wait survives a disconnect, and its response arrives on the next connection",
   async ({ connect }) => {
     const holder = await connect();
-    await holder.ask({ id: 2, op: "acquire", name: "a" });
+    await holder.request({ id: 2, op: "acquire", name: "a" });
     const { peer, resume, hello } = await graceful(connect);
-    await peer.say({ id: 2, op: "acquire", name: "a" });
-    await peer.ask({ id: 3, op: "ping" });
+    await peer.send({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 3, op: "ping" });
     peer.end();
     await detached(holder, hello.session, 100);
     const again = await resumed(connect, resume);
     deepEqual([again.hello.locks, again.hello.waiting], [[], [2]]);
-    await holder.ask({ id: 3, op: "release", lock: 2 });
-    const grant = await again.peer.hear();
+    await holder.request({ id: 3, op: "release", lock: 2 });
+    const grant = await again.peer.receive();
     deepEqual([grant.id, grant.ok, grant.lock], [2, true, 2]);
   },
 );
 
 rule("[P-15] a lock granted to a detached session is kept", async ({ connect }) => {
   const holder = await connect();
-  await holder.ask({ id: 2, op: "acquire", name: "a" });
+  await holder.request({ id: 2, op: "acquire", name: "a" });
   const { peer, resume, hello } = await graceful(connect);
-  await peer.say({ id: 2, op: "acquire", name: "a" });
-  await peer.ask({ id: 3, op: "ping" });
+  await peer.send({ id: 2, op: "acquire", name: "a" });
+  await peer.request({ id: 3, op: "ping" });
   peer.end();
   await detached(holder, hello.session, 100);
-  await holder.ask({ id: 3, op: "release", lock: 2 });
-  equal((await holder.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+  await holder.request({ id: 3, op: "release", lock: 2 });
+  equal((await holder.request({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
   const again = await resumed(connect, resume);
   deepEqual(again.hello.waiting, []);
   const [{ token }] = again.hello.locks;
-  equal((await again.peer.ask({ id: 2, op: "acquire", name: "a" })).token, token);
+  equal((await again.peer.request({ id: 2, op: "acquire", name: "a" })).token, token);
 });
 
 rule("[P-15] a lock lost while detached is reported on resume", async ({ connect }) => {
   const { peer, resume, hello } = await graceful(connect);
-  const grant = await peer.ask({ id: 2, op: "acquire", name: "a" });
+  const grant = await peer.request({ id: 2, op: "acquire", name: "a" });
   peer.end();
   const admin = await connect();
   await detached(admin, hello.session, 100);
-  await admin.ask({ id: 2, op: "break", name: "a", token: grant.token, reason: "nobody is there" });
+  await admin.request({ id: 2, op: "break", name: "a", token: grant.token, reason: "nobody is there" });
   const again = await resumed(connect, resume);
   deepEqual([again.hello.locks, again.hello.lost], [
     [],
     [{ lock: 2, name: "a", token: grant.token, reason: "broken", why: "nobody is there" }],
   ]);
-  equal((await again.peer.ask({ id: 3, op: "release", lock: 2 })).error.code, "NOT_HELD");
+  equal((await again.peer.request({ id: 3, op: "release", lock: 2 })).error.code, "NOT_HELD");
 });
 
 rule(
   "[P-15] a session expires after its grace period, and its locks pass to waiters",
   async ({ connect }) => {
-    const heir = await connect();
+    const successor = await connect();
     const { peer, resume } = await graceful(connect, 200);
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
     peer.end();
-    equal((await heir.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    equal((await successor.request({ id: 2, op: "acquire", name: "a" })).ok, true);
     equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
   },
 );
@@ -128,7 +128,7 @@ rule("[P-15] a session without locks also expires after its grace period", async
   (await graceful(connect, 200)).peer.end();
   let id = 2;
   await eventually("one session is left", async () => {
-    const { sessions } = await watcher.ask({ id: id++, op: "sessions" });
+    const { sessions } = await watcher.request({ id: id++, op: "sessions" });
     return sessions.length === 1;
   });
   // No other deadline wakes the daemon.
@@ -138,9 +138,9 @@ rule(
   "[P-15] an unknown session and a wrong secret get the same error and change nothing",
   async ({ connect }) => {
     const { peer, resume, hello } = await graceful(connect);
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
     const plain = await connect({ hello: false });
-    const { session } = await plain.ask({ id: 1, op: "hello", version: 1 });
+    const { session } = await plain.request({ id: 1, op: "hello", version: 1 });
     const stranger = await connect({ hello: false });
     const errors = [];
     let id = 1;
@@ -152,26 +152,26 @@ rule(
         { session, secret: hello.secret },
         { session, secret: "" },
       ]
-    ) errors.push((await stranger.ask({ id: id++, op: "hello", version: 1, resume: wrong })).error);
+    ) errors.push((await stranger.request({ id: id++, op: "hello", version: 1, resume: wrong })).error);
     for (const error of errors) deepEqual(error, errors[0]);
     equal(errors[0].code, "SESSION_GONE");
     equal(
-      (await stranger.ask({ id: id++, op: "hello", version: 1, resume, grace: 5 })).error.code,
+      (await stranger.request({ id: id++, op: "hello", version: 1, resume, grace: 5 })).error.code,
       "BAD_REQUEST",
     );
     // The peer can still open a new session, and the original session is unaffected.
-    equal((await stranger.ask({ id, op: "hello", version: 1 })).ok, true);
-    equal((await peer.ask({ id: 3, op: "release", lock: 2 })).ok, true);
+    equal((await stranger.request({ id, op: "hello", version: 1 })).ok, true);
+    equal((await peer.request({ id: 3, op: "release", lock: 2 })).ok, true);
   },
 );
 
 rule("[P-15] bye closes a session immediately, regardless of its grace period", async ({ connect }) => {
   const { peer, resume } = await graceful(connect);
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
-  deepEqual(await peer.ask({ id: 3, op: "bye" }), { id: 3, ok: true });
-  equal(await peer.hear(), undefined);
-  const heir = await connect();
-  equal((await heir.ask({ id: 2, op: "acquire", name: "a", wait: 0 })).ok, true);
+  await peer.request({ id: 2, op: "acquire", name: "a" });
+  deepEqual(await peer.request({ id: 3, op: "bye" }), { id: 3, ok: true });
+  equal(await peer.receive(), undefined);
+  const successor = await connect();
+  equal((await successor.request({ id: 2, op: "acquire", name: "a", wait: 0 })).ok, true);
   equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
 });
 
@@ -181,12 +181,12 @@ rule(
     const [one, two] = [await graceful(connect), await graceful(connect)];
     const watcher = await connect();
     // A detached session without locks would be evicted.
-    await one.peer.ask({ id: 2, op: "acquire", name: "a" });
+    await one.peer.request({ id: 2, op: "acquire", name: "a" });
     one.peer.end();
     await detached(watcher, one.hello.session, 100);
     const peer = await connect({ hello: false });
-    equal((await peer.ask({ id: 1, op: "hello", version: 1, grace: 1_000 })).error.code, "LIMIT");
-    equal((await peer.ask({ id: 2, op: "hello", version: 1 })).ok, true);
+    equal((await peer.request({ id: 1, op: "hello", version: 1, grace: 1_000 })).error.code, "LIMIT");
+    equal((await peer.request({ id: 2, op: "hello", version: 1 })).ok, true);
     two.peer.end();
     await detached(watcher, two.hello.session, 200);
     equal((await resumed(connect, one.resume)).hello.resumed, true);
@@ -196,21 +196,21 @@ rule(
 
 rule("[P-16] [P-54] a resume takes over from a connection that still appears open", async ({ connect }) => {
   const { peer, resume } = await graceful(connect);
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
   const again = await resumed(connect, resume);
   equal(again.hello.locks.length, 1);
-  const { push, reason } = await peer.hear();
+  const { push, reason } = await peer.receive();
   equal(push, "closing");
   match(reason, /resumed/);
-  equal(await peer.hear(), undefined);
-  equal((await again.peer.ask({ id: 3, op: "release", lock: 2 })).ok, true);
+  equal(await peer.receive(), undefined);
+  equal((await again.peer.request({ id: 3, op: "release", lock: 2 })).ok, true);
 });
 
 rule(
   "[P-16] a resume has no effect unless its id exceeds that of the previous resume",
   async ({ connect }) => {
     const { peer, resume } = await graceful(connect);
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
     const again = await resumed(connect, resume, 9);
     equal(again.hello.locks.length, 1);
     for (const id of [9, 1]) {
@@ -227,7 +227,7 @@ rule(
       equal(stranger.hello.error.sessionUnknown, true);
       equal(stranger.hello.error.lastResumeId, undefined);
     }
-    equal((await again.peer.ask({ id: 10, op: "release", lock: 2 })).ok, true);
+    equal((await again.peer.request({ id: 10, op: "release", lock: 2 })).ok, true);
     equal((await resumed(connect, resume, 10)).hello.resumed, true);
   },
 );
@@ -235,21 +235,21 @@ rule(
 rule(
   "[P-17] a silent peer is pinged, then disconnected with TIMEOUT",
   async ({ connect }) => {
-    const [silent, heir] = [await connect(), await connect({ hello: false })];
-    equal((await heir.ask({ id: 1, op: "hello", version: 1 })).heartbeatMs, 100);
-    await silent.ask({ id: 2, op: "acquire", name: "a" });
-    await heir.say({ id: 2, op: "acquire", name: "a" });
-    deepEqual(await silent.hear(), { push: "ping" });
+    const [silent, successor] = [await connect(), await connect({ hello: false })];
+    equal((await successor.request({ id: 1, op: "hello", version: 1 })).heartbeatMs, 100);
+    await silent.request({ id: 2, op: "acquire", name: "a" });
+    await successor.send({ id: 2, op: "acquire", name: "a" });
+    deepEqual(await silent.receive(), { push: "ping" });
     const alive = (async () => {
       for (let id = 3;; id++) {
-        const message = await heir.hear();
-        if (message?.push === "ping") await heir.say({ id, op: "ping" });
+        const message = await successor.receive();
+        if (message?.push === "ping") await successor.send({ id, op: "ping" });
         else if (message === undefined || message.id === 2) return message;
       }
     })();
-    const { id, error } = await silent.hear();
+    const { id, error } = await silent.receive();
     deepEqual([id, error.code], [null, "TIMEOUT"]);
-    equal(await silent.hear(), undefined);
+    equal(await silent.receive(), undefined);
     // By [P-13], the lock passes to the waiter that kept sending heartbeats.
     equal((await alive)?.ok, true);
   },
@@ -258,15 +258,15 @@ rule(
 
 rule("[P-17] a silent peer is pinged within half of its grace period", async ({ connect }) => {
   const { peer } = await graceful(connect, 200);
-  deepEqual(await peer.hear(), { push: "ping" });
+  deepEqual(await peer.receive(), { push: "ping" });
 }, ["--heartbeat", "1h"]);
 
 rule(
   "[P-17] a silent peer with a grace period loses its connection but not its session",
   async ({ connect }) => {
     const { peer, resume } = await graceful(connect);
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
-    while (await peer.hear());
+    await peer.request({ id: 2, op: "acquire", name: "a" });
+    while (await peer.receive());
     equal((await resumed(connect, resume)).hello.locks.length, 1);
   },
   ["--heartbeat", "50ms"],
@@ -279,22 +279,22 @@ rule(
     for (let round = 0; round < 20; round++) {
       const peer = await connect();
       const waiter = await connect();
-      await peer.ask({ id: 2, op: "acquire", name: "a" });
-      await waiter.say({ id: 2, op: "acquire", name: "a" });
+      await peer.request({ id: 2, op: "acquire", name: "a" });
+      await waiter.send({ id: 2, op: "acquire", name: "a" });
       await eventually(
         "the wait",
-        async () => (await watcher.ask({ id: 2, op: "who", name: "a" })).waitingCount,
+        async () => (await watcher.request({ id: 2, op: "who", name: "a" })).waitingCount,
       );
       // The grant is in flight when its recipient disconnects.
-      await peer.say({ id: 3, op: "release", lock: 2 });
+      await peer.send({ id: 3, op: "release", lock: 2 });
       waiter.end();
       peer.end();
-      const grant = await watcher.ask({ id: 10 + 2 * round, op: "acquire", name: "a" });
+      const grant = await watcher.request({ id: 10 + 2 * round, op: "acquire", name: "a" });
       equal(grant.ok, true);
-      await watcher.ask({ id: 11 + 2 * round, op: "release", lock: grant.lock });
+      await watcher.request({ id: 11 + 2 * round, op: "release", lock: grant.lock });
     }
     const { counts } = await eventually("all sessions have ended", async () => {
-      const status = await watcher.ask({ id: 99, op: "status" });
+      const status = await watcher.request({ id: 99, op: "status" });
       return status.counts.sessions === 1 ? status : undefined;
     });
     deepEqual([counts.locks, counts.waiters], [0, 0]);

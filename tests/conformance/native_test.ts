@@ -5,7 +5,12 @@ import { withLimit } from "../support/limits.ts";
 
 rule("[P-10] hello opens a session and returns the version, guarantee and limits", async ({ connect }) => {
   const peer = await connect({ hello: false });
-  const answer = await peer.ask({ id: 1, op: "hello", version: 1, client: { name: "a", host: "h", pid: 7 } });
+  const answer = await peer.request({
+    id: 1,
+    op: "hello",
+    version: 1,
+    client: { name: "a", host: "h", pid: 7 },
+  });
   match(answer.session, /^[A-Za-z0-9_-]{16}$/);
   deepEqual({ ...answer, session: "", server: "", now: 0 }, {
     id: 1,
@@ -22,53 +27,53 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
 
 rule("[P-10] hello returns the time of the clock used for timestamps", async ({ connect }) => {
   const [before, after] = [await connect({ hello: false }), await connect({ hello: false })];
-  const { now: beforeMs } = await before.ask({ id: 1, op: "hello", version: 1 });
-  await before.ask({ id: 2, op: "acquire", name: "a" });
-  const { held: [{ since }] } = await before.ask({ id: 3, op: "who", name: "a" });
-  const { now: afterMs } = await after.ask({ id: 1, op: "hello", version: 1 });
+  const { now: beforeMs } = await before.request({ id: 1, op: "hello", version: 1 });
+  await before.request({ id: 2, op: "acquire", name: "a" });
+  const { held: [{ since }] } = await before.request({ id: 3, op: "who", name: "a" });
+  const { now: afterMs } = await after.request({ id: 1, op: "hello", version: 1 });
   ok(beforeMs <= since && since <= afterMs, `${beforeMs} ${since} ${afterMs}`);
 });
 
 rule("[P-10] a hello with another version gets UNSUPPORTED and is disconnected", async ({ connect }) => {
   const peer = await connect({ hello: false });
-  const { error } = await peer.ask({ id: 1, op: "hello", version: 2, token: "of a later protocol" });
+  const { error } = await peer.request({ id: 1, op: "hello", version: 2, token: "of a later protocol" });
   equal(error.code, "UNSUPPORTED");
   match(error.message, /speaks 1$/);
-  equal(await peer.hear(), undefined);
+  equal(await peer.receive(), undefined);
 });
 
 rule(
   "[P-11] a request before hello is rejected, and a second hello has no effect",
   async ({ connect }) => {
     const peer = await connect({ hello: false });
-    equal((await peer.ask({ id: 1, op: "acquire", name: "a" })).error.code, "BAD_REQUEST");
-    const { session } = await peer.ask({ id: 2, op: "hello", version: 1 });
-    equal((await peer.ask({ id: 3, op: "hello", version: 1 })).error.code, "BAD_REQUEST");
-    deepEqual((await peer.ask({ id: 4, op: "list" })).names, []);
-    equal((await peer.ask({ id: 5, op: "acquire", name: "a" })).ok, true);
-    equal((await peer.ask({ id: 6, op: "who", name: "a" })).held[0].session, session);
+    equal((await peer.request({ id: 1, op: "acquire", name: "a" })).error.code, "BAD_REQUEST");
+    const { session } = await peer.request({ id: 2, op: "hello", version: 1 });
+    equal((await peer.request({ id: 3, op: "hello", version: 1 })).error.code, "BAD_REQUEST");
+    deepEqual((await peer.request({ id: 4, op: "list" })).names, []);
+    equal((await peer.request({ id: 5, op: "acquire", name: "a" })).ok, true);
+    equal((await peer.request({ id: 6, op: "who", name: "a" })).held[0].session, session);
   },
 );
 
 rule("[P-12] a connection without hello is closed with TIMEOUT", async ({ connect }) => {
   const peer = await connect({ hello: false });
-  equal((await peer.hear()).error.code, "TIMEOUT");
-  equal(await peer.hear(), undefined);
+  equal((await peer.receive()).error.code, "TIMEOUT");
+  equal(await peer.receive(), undefined);
 }, [withLimit("helloTimeoutMs", 50)]);
 
 rule(
   "[P-13] a disconnect releases locks and cancels waits immediately",
   async ({ connect }) => {
     const [holder, waiter, heir] = [await connect(), await connect(), await connect()];
-    await holder.ask({ id: 2, op: "acquire", name: "a" });
-    await waiter.say({ id: 2, op: "acquire", name: "a" });
-    const inherits = heir.ask({ id: 2, op: "acquire", name: "a" });
-    equal((await heir.ask({ id: 3, op: "who", name: "a" })).waitingCount, 2);
+    await holder.request({ id: 2, op: "acquire", name: "a" });
+    await waiter.send({ id: 2, op: "acquire", name: "a" });
+    const inherits = heir.request({ id: 2, op: "acquire", name: "a" });
+    equal((await heir.request({ id: 3, op: "who", name: "a" })).waitingCount, 2);
     waiter.end();
     holder.end();
     equal((await inherits).ok, true);
     deepEqual(
-      (await heir.ask({ id: 4, op: "list" })).names.map(({ waitingCount }: { waitingCount: number }) =>
+      (await heir.request({ id: 4, op: "list" })).names.map(({ waitingCount }: { waitingCount: number }) =>
         waitingCount
       ),
       [0],
@@ -80,10 +85,10 @@ rule(
   "[P-5] a frame that is not a JSON object gets an error, and the connection stays open",
   async ({ connect }) => {
     const peer = await connect();
-    await peer.say("[1]");
-    const { id, error } = await peer.hear();
+    await peer.send("[1]");
+    const { id, error } = await peer.receive();
     deepEqual([id, error.code], [null, "BAD_REQUEST"]);
-    equal((await peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    equal((await peer.request({ id: 2, op: "acquire", name: "a" })).ok, true);
   },
 );
 
@@ -91,11 +96,11 @@ rule(
   "[P-9] an unknown operation gets UNSUPPORTED and an unknown field BAD_REQUEST, without side effects",
   async ({ connect }) => {
     const peer = await connect();
-    equal((await peer.ask({ id: 2, op: "steal", name: "a" })).error.code, "UNSUPPORTED");
-    const { error } = await peer.ask({ id: 3, op: "acquire", name: "a", ttl: 5 });
+    equal((await peer.request({ id: 2, op: "steal", name: "a" })).error.code, "UNSUPPORTED");
+    const { error } = await peer.request({ id: 3, op: "acquire", name: "a", ttl: 5 });
     equal(error.code, "BAD_REQUEST");
     match(error.message, /ttl/);
-    deepEqual((await peer.ask({ id: 4, op: "list" })).names, []);
+    deepEqual((await peer.request({ id: 4, op: "list" })).names, []);
   },
 );
 
@@ -103,13 +108,13 @@ rule(
   "[P-3] an oversized frame closes its connection with LIMIT and affects no other client",
   async ({ connect, transport }) => {
     const [peer, other] = [await connect(), await connect()];
-    await other.ask({ id: 2, op: "acquire", name: "mine" });
-    await peer.say(`{"id":2,"op":"who","name":"${"x".repeat(70_000)}"}`);
-    const { id, error } = await peer.hear();
+    await other.request({ id: 2, op: "acquire", name: "mine" });
+    await peer.send(`{"id":2,"op":"who","name":"${"x".repeat(70_000)}"}`);
+    const { id, error } = await peer.receive();
     deepEqual([id, error.code], [null, "LIMIT"]);
-    equal(await peer.hear(), undefined);
+    equal(await peer.receive(), undefined);
     if (transport === "websocket") equal(peer.closeCode, 1009);
-    equal((await other.ask({ id: 3, op: "who", name: "mine" })).heldCount, 1);
+    equal((await other.request({ id: 3, op: "who", name: "mine" })).heldCount, 1);
   },
 );
 
@@ -117,25 +122,25 @@ rule(
   "[I-5] [P-25] a retried acquire finds the same wait, then the same grant, then an ended lock",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
-    await holder.ask({ id: 2, op: "acquire", name: "a" });
-    await peer.say({ id: 2, op: "acquire", name: "a" });
-    await peer.say({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.ask({ id: 3, op: "who", name: "a" })).waitingCount, 1);
-    await holder.ask({ id: 3, op: "release", lock: 2 });
-    const grant = await peer.hear();
-    deepEqual(await peer.ask({ id: 2, op: "acquire", name: "a" }), grant);
-    equal((await peer.ask({ id: 2, op: "acquire", name: "b" })).error.code, "BAD_REQUEST");
-    await peer.ask({ id: 4, op: "release", lock: 2 });
-    equal((await peer.ask({ id: 2, op: "acquire", name: "a" })).error.code, "NOT_HELD");
-    equal((await peer.ask({ id: 5, op: "who", name: "a" })).heldCount, 0);
+    await holder.request({ id: 2, op: "acquire", name: "a" });
+    await peer.send({ id: 2, op: "acquire", name: "a" });
+    await peer.send({ id: 2, op: "acquire", name: "a" });
+    equal((await peer.request({ id: 3, op: "who", name: "a" })).waitingCount, 1);
+    await holder.request({ id: 3, op: "release", lock: 2 });
+    const grant = await peer.receive();
+    deepEqual(await peer.request({ id: 2, op: "acquire", name: "a" }), grant);
+    equal((await peer.request({ id: 2, op: "acquire", name: "b" })).error.code, "BAD_REQUEST");
+    await peer.request({ id: 4, op: "release", lock: 2 });
+    equal((await peer.request({ id: 2, op: "acquire", name: "a" })).error.code, "NOT_HELD");
+    equal((await peer.request({ id: 5, op: "who", name: "a" })).heldCount, 0);
   },
 );
 
 rule("[P-26] BUSY and TIMEOUT report the blocker, its mode and its reason", async ({ connect }) => {
   const [holder, peer] = [await connect({ name: "billing-1" }), await connect()];
-  const grant = await holder.ask({ id: 2, op: "acquire", name: "a", mode: "PR", reason: "report" });
+  const grant = await holder.request({ id: 2, op: "acquire", name: "a", mode: "PR", reason: "report" });
   for (const [id, wait, code] of [[2, 0, "BUSY"], [3, 20, "TIMEOUT"]] as const) {
-    const { error } = await peer.ask({ id, op: "acquire", name: "a", wait });
+    const { error } = await peer.request({ id, op: "acquire", name: "a", wait });
     equal(error.code, code);
     match(error.message, /billing-1/);
     const [{ mode, reason, token, client, since }] = error.blockedBy;
@@ -154,10 +159,10 @@ rule(
   async ({ connect }) => {
     const seen = async (client: object) => {
       const peer = await connect({ hello: false });
-      await peer.ask({ id: 1, op: "hello", version: 1, ...client });
-      await peer.ask({ id: 2, op: "acquire", name: "a", mode: "NL" });
-      const { held } = await peer.ask({ id: 3, op: "who", name: "a" });
-      await peer.ask({ id: 4, op: "release", lock: 2 });
+      await peer.request({ id: 1, op: "hello", version: 1, ...client });
+      await peer.request({ id: 2, op: "acquire", name: "a", mode: "NL" });
+      const { held } = await peer.request({ id: 3, op: "who", name: "a" });
+      await peer.request({ id: 4, op: "release", lock: 2 });
       return held[0].client;
     };
     deepEqual(await seen({}), { host: "127.0.0.1" });
@@ -170,15 +175,15 @@ rule(
   "[P-31] cancel withdraws a wait, releases a lock, or reports that it found neither",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
-    await holder.ask({ id: 2, op: "acquire", name: "a" });
-    await peer.say({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.ask({ id: 3, op: "cancel", request: 2 })).was, "waiting");
-    equal((await peer.hear()).error.code, "CANCELLED");
-    equal((await peer.ask({ id: 4, op: "cancel", request: 2 })).was, "ended");
-    equal((await peer.ask({ id: 5, op: "cancel", request: 99 })).was, "ended");
-    equal((await holder.ask({ id: 3, op: "cancel", request: 2 })).was, "held");
-    equal((await peer.ask({ id: 99, op: "acquire", name: "a", wait: 0 })).error.code, "NOT_HELD");
-    equal((await peer.ask({ id: 100, op: "acquire", name: "a", wait: 0 })).ok, true);
+    await holder.request({ id: 2, op: "acquire", name: "a" });
+    await peer.send({ id: 2, op: "acquire", name: "a" });
+    equal((await peer.request({ id: 3, op: "cancel", request: 2 })).was, "waiting");
+    equal((await peer.receive()).error.code, "CANCELLED");
+    equal((await peer.request({ id: 4, op: "cancel", request: 2 })).was, "ended");
+    equal((await peer.request({ id: 5, op: "cancel", request: 99 })).was, "ended");
+    equal((await holder.request({ id: 3, op: "cancel", request: 2 })).was, "held");
+    equal((await peer.request({ id: 99, op: "acquire", name: "a", wait: 0 })).error.code, "NOT_HELD");
+    equal((await peer.request({ id: 100, op: "acquire", name: "a", wait: 0 })).ok, true);
   },
 );
 
@@ -187,56 +192,56 @@ rule("[P-41] a list page is limited to 1,000 holders and waiters", async ({ conn
   const peers = [await connect(), await connect(), await connect(), await connect()] as const;
   for (const peer of peers) {
     for (const [index, name] of names.entries()) {
-      await peer.say({ id: index + 2, op: "acquire", name, mode: "PR" });
+      await peer.send({ id: index + 2, op: "acquire", name, mode: "PR" });
     }
-    equal((await peer.ask({ id: 999, op: "who", name: "n/1259" })).ok, true);
+    equal((await peer.request({ id: 999, op: "who", name: "n/1259" })).ok, true);
   }
-  const first = await peers[0].ask({ id: 1_000, op: "list", limit: 1_000 });
+  const first = await peers[0].request({ id: 1_000, op: "list", limit: 1_000 });
   deepEqual([first.names.length, first.next], [250, "n/1249"]);
-  const second = await peers[0].ask({ id: 1_001, op: "list", limit: 1_000, after: first.next });
+  const second = await peers[0].request({ id: 1_001, op: "list", limit: 1_000, after: first.next });
   deepEqual([second.names.length, second.next], [10, null]);
 });
 
 rule("[P-41] list paginates names in order", async ({ connect }) => {
   const peer = await connect();
   for (const [index, name] of ["b/2", "a", "b/10", "b/1", "c"].entries()) {
-    await peer.ask({ id: 2 + index, op: "acquire", name });
+    await peer.request({ id: 2 + index, op: "acquire", name });
   }
   const names = (answer: { names: { name: string }[] }) => answer.names.map(({ name }) => name);
-  const first = await peer.ask({ id: 10, op: "list", prefix: "b/", limit: 2 });
+  const first = await peer.request({ id: 10, op: "list", prefix: "b/", limit: 2 });
   deepEqual([names(first), first.next], [["b/1", "b/10"], "b/10"]);
-  const rest = await peer.ask({ id: 11, op: "list", prefix: "b/", after: first.next, limit: 2 });
+  const rest = await peer.request({ id: 11, op: "list", prefix: "b/", after: first.next, limit: 2 });
   deepEqual([names(rest), rest.next], [["b/2"], null]);
 });
 
 rule("[P-61] a connection over the limit is closed with LIMIT", async ({ connect }) => {
   await connect();
   const peer = await connect({ hello: false });
-  equal((await peer.ask({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
-  equal(await peer.hear(), undefined);
+  equal((await peer.request({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
+  equal(await peer.receive(), undefined);
 }, ["--connections-max", "1"]);
 
 rule(
   "[I-11] [P-29] locks and waits over the limits are refused without affecting existing ones",
   async ({ connect }) => {
     const [holder, peer] = [await connect(), await connect()];
-    await holder.ask({ id: 2, op: "acquire", name: "a" });
-    await peer.say({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.ask({ id: 3, op: "acquire", name: "a" })).error.code, "LIMIT");
-    await holder.ask({ id: 3, op: "acquire", name: "b" });
-    await holder.ask({ id: 4, op: "acquire", name: "c" });
-    const { error } = await holder.ask({ id: 5, op: "acquire", name: "d", slots: 2 });
+    await holder.request({ id: 2, op: "acquire", name: "a" });
+    await peer.send({ id: 2, op: "acquire", name: "a" });
+    equal((await peer.request({ id: 3, op: "acquire", name: "a" })).error.code, "LIMIT");
+    await holder.request({ id: 3, op: "acquire", name: "b" });
+    await holder.request({ id: 4, op: "acquire", name: "c" });
+    const { error } = await holder.request({ id: 5, op: "acquire", name: "d", slots: 2 });
     equal(error.code, "LIMIT");
     match(error.message, /would exceed --locks-per-session-max \(3 of 3 names and slots in use/);
-    const several = await peer.ask({ id: 4, op: "acquire", names: ["d", "e", "f", "g"] });
+    const several = await peer.request({ id: 4, op: "acquire", names: ["d", "e", "f", "g"] });
     match(
       several.error.message,
       /--locks-per-session-max \(1 of 3 names and slots in use, 4 requested\)\.$/,
     );
-    const waits = await peer.ask({ id: 5, op: "acquire", names: ["b", "c"] });
+    const waits = await peer.request({ id: 5, op: "acquire", names: ["b", "c"] });
     match(waits.error.message, /--waiters-per-session-max \(1 of 1 in use, 2 requested\)\.$/);
-    await holder.ask({ id: 6, op: "release", lock: 2 });
-    equal((await peer.hear()).lock, 2);
+    await holder.request({ id: 6, op: "release", lock: 2 });
+    equal((await peer.receive()).lock, 2);
   },
   ["--locks-per-session-max", "3", "--waiters-per-session-max", "1"],
 );

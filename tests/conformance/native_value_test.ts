@@ -9,46 +9,52 @@ rule(
   "[P-59] a released value is valid for later grants, including at other daemons",
   async (stage) => {
     const [writer, reader] = [await stage.connect(), await stage.connect()];
-    equal((await writer.ask({ id: 2, op: "acquire", name: "a", mode: "PW" })).value, undefined);
-    equal((await writer.ask({ id: 3, op: "set", lock: 2, value: "\ufeffpage 7 – done" })).ok, true);
-    await writer.ask({ id: 4, op: "release", lock: 2 });
+    equal((await writer.request({ id: 2, op: "acquire", name: "a", mode: "PW" })).value, undefined);
+    equal((await writer.request({ id: 3, op: "set", lock: 2, value: "\ufeffpage 7 – done" })).ok, true);
+    await writer.request({ id: 4, op: "release", lock: 2 });
     const value = { text: "\ufeffpage 7 – done", valid: true };
-    deepEqual((await reader.ask({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
-    await reader.ask({ id: 3, op: "release", lock: 2 });
+    deepEqual((await reader.request({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
+    await reader.request({ id: 3, op: "release", lock: 2 });
     await using other = await startDaemon(stage.directory);
     await using peer = await connectRaw(other, stage.transport);
-    const grant = await peer.ask({ id: 2, op: "acquire", names: ["b", "a"], mode: "PR" });
+    const grant = await peer.request({ id: 2, op: "acquire", names: ["b", "a"], mode: "PR" });
     deepEqual([grant.value, grant.all[1]?.value], [value, undefined]);
   },
 );
 
 rule("[P-59] a dead writer's value is invalid until it is set again", async ({ connect }) => {
   const [writer, reader] = [await connect(), await connect()];
-  await writer.ask({ id: 2, op: "acquire", name: "a" });
-  await writer.ask({ id: 3, op: "set", lock: 2, value: "half" });
-  const grant = reader.ask({ id: 2, op: "acquire", name: "a" });
+  await writer.request({ id: 2, op: "acquire", name: "a" });
+  await writer.request({ id: 3, op: "set", lock: 2, value: "half" });
+  const grant = reader.request({ id: 2, op: "acquire", name: "a" });
   writer.end();
   deepEqual((await grant).value, { text: "half", valid: false });
-  await reader.ask({ id: 3, op: "release", lock: 2 });
-  deepEqual((await reader.ask({ id: 4, op: "acquire", name: "a" })).value, { text: "half", valid: false });
-  await reader.ask({ id: 5, op: "set", lock: 4, value: "whole" });
-  await reader.ask({ id: 6, op: "release", lock: 4 });
-  deepEqual((await reader.ask({ id: 7, op: "acquire", name: "a" })).value, { text: "whole", valid: true });
+  await reader.request({ id: 3, op: "release", lock: 2 });
+  deepEqual((await reader.request({ id: 4, op: "acquire", name: "a" })).value, {
+    text: "half",
+    valid: false,
+  });
+  await reader.request({ id: 5, op: "set", lock: 4, value: "whole" });
+  await reader.request({ id: 6, op: "release", lock: 4 });
+  deepEqual((await reader.request({ id: 7, op: "acquire", name: "a" })).value, {
+    text: "whole",
+    valid: true,
+  });
 });
 
 rule(
   "[P-59] only a lock of one name in PW or EX may set a value, of at most 1,024 bytes",
   async ({ connect }) => {
     const peer = await connect();
-    await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
-    await peer.ask({ id: 3, op: "acquire", names: ["b", "c"] });
-    await peer.ask({ id: 4, op: "acquire", name: "d" });
+    await peer.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    await peer.request({ id: 3, op: "acquire", names: ["b", "c"] });
+    await peer.request({ id: 4, op: "acquire", name: "d" });
     const codes = [];
     for (const [id, lock, value] of [[5, 2, "x"], [6, 3, "x"], [7, 4, "é".repeat(513)], [8, 99, "x"]]) {
-      codes.push((await peer.ask({ id: id as number, op: "set", lock, value })).error.code);
+      codes.push((await peer.request({ id: id as number, op: "set", lock, value })).error.code);
     }
     deepEqual(codes, ["BAD_REQUEST", "BAD_REQUEST", "BAD_REQUEST", "NOT_HELD"]);
-    equal((await peer.ask({ id: 9, op: "set", lock: 4, value: "é".repeat(512) })).ok, true);
+    equal((await peer.request({ id: 9, op: "set", lock: 4, value: "é".repeat(512) })).ok, true);
   },
 );
 
@@ -56,13 +62,13 @@ rule(
   "[P-58] verify checks with the kernel, and a lock whose file was replaced is lost, not reacquired",
   async ({ connect, directory }) => {
     const peer = await connect();
-    const { token } = await peer.ask({ id: 2, op: "acquire", name: "a" });
-    deepEqual(await peer.ask({ id: 3, op: "verify", lock: 2 }), { id: 3, ok: true, lock: 2, token });
+    const { token } = await peer.request({ id: 2, op: "acquire", name: "a" });
+    deepEqual(await peer.request({ id: 3, op: "verify", lock: 2 }), { id: 3, ok: true, lock: 2, token });
     Deno.renameSync(`${directory}/a.lck`, `${directory}/elsewhere`);
-    equal((await peer.ask({ id: 4, op: "verify", lock: 2 })).error.code, "NOT_HELD");
-    deepEqual(await peer.hear(), { push: "lost", lock: 2, name: "a", token, reason: "store" });
-    equal((await peer.ask({ id: 5, op: "verify", lock: 2 })).error.code, "NOT_HELD");
-    equal((await peer.ask({ id: 6, op: "who", name: "a" })).heldCount, 0);
+    equal((await peer.request({ id: 4, op: "verify", lock: 2 })).error.code, "NOT_HELD");
+    deepEqual(await peer.receive(), { push: "lost", lock: 2, name: "a", token, reason: "store" });
+    equal((await peer.request({ id: 5, op: "verify", lock: 2 })).error.code, "NOT_HELD");
+    equal((await peer.request({ id: 6, op: "who", name: "a" })).heldCount, 0);
   },
 );
 
@@ -72,12 +78,12 @@ rule(
     const peer = await connect();
     for (const [index, mode] of ["NL", "CR", "CW", "PR", "PW", "EX"].entries()) {
       const id = 10 * (index + 1);
-      await peer.ask({ id, op: "acquire", name: `m/${mode}`, mode });
-      await peer.ask({ id: id + 1, op: "acquire", name: `m/${mode}`, mode: mode === "EX" ? "NL" : "CR" });
-      equal((await peer.ask({ id: id + 2, op: "verify", lock: id })).ok, true, mode);
+      await peer.request({ id, op: "acquire", name: `m/${mode}`, mode });
+      await peer.request({ id: id + 1, op: "acquire", name: `m/${mode}`, mode: mode === "EX" ? "NL" : "CR" });
+      equal((await peer.request({ id: id + 2, op: "verify", lock: id })).ok, true, mode);
     }
-    await peer.ask({ id: 100, op: "convert", lock: 60, mode: "PR" });
-    equal((await peer.ask({ id: 101, op: "verify", lock: 60 })).ok, true);
+    await peer.request({ id: 100, op: "convert", lock: 60, mode: "PR" });
+    equal((await peer.request({ id: 101, op: "verify", lock: 60 })).ok, true);
   },
 );
 
@@ -85,11 +91,11 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
   const peer = await stage.connect();
   await using other = await startDaemon(stage.directory);
   await using holder = await connectRaw(other, stage.transport, { name: "elsewhere" });
-  const { token } = await holder.ask({ id: 2, op: "acquire", name: "a", reason: "rebill" });
+  const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
   let id = 1;
   const { outside, outsideHolder } = await eventually("the note", async () => {
-    const answer = await peer.ask({ id: ++id, op: "who", name: "a" });
-    return answer.outsideHolder ? answer : undefined;
+    const response = await peer.request({ id: ++id, op: "who", name: "a" });
+    return response.outsideHolder ? response : undefined;
   });
   const { client, reason, token: told, daemon } = outsideHolder;
   deepEqual([outside, client, reason, told], [
@@ -99,11 +105,11 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
     token,
   ]);
   match(daemon, /\[\d+\]$/);
-  const { error } = await peer.ask({ id: ++id, op: "acquire", name: "a", wait: 0 });
+  const { error } = await peer.request({ id: ++id, op: "acquire", name: "a", wait: 0 });
   match(error.message, /held in EX by elsewhere/);
   equal(error.blockedBy[0].token, token);
-  await holder.ask({ id: 3, op: "release", lock: 2 });
-  equal((await peer.ask({ id: ++id, op: "who", name: "a" })).outsideHolder, undefined);
+  await holder.request({ id: 3, op: "release", lock: 2 });
+  equal((await peer.request({ id: ++id, op: "who", name: "a" })).outsideHolder, undefined);
 });
 
 rule(
@@ -112,29 +118,29 @@ rule(
     const peer = await stage.connect();
     await using other = await startDaemon(stage.directory);
     await using holder = await connectRaw(other, stage.transport, { name: "holder" });
-    await peer.ask({ id: 2, op: "acquire", name: "a", reason: "gone" });
+    await peer.request({ id: 2, op: "acquire", name: "a", reason: "gone" });
     await eventually("the note", async () => {
-      return (await holder.ask({ id: 2, op: "who", name: "a" })).outsideHolder;
+      return (await holder.request({ id: 2, op: "who", name: "a" })).outsideHolder;
     });
-    await peer.ask({ id: 3, op: "release", lock: 2 });
-    await holder.ask({ id: 3, op: "acquire", name: "a", mode: "PR", reason: "here" });
+    await peer.request({ id: 3, op: "release", lock: 2 });
+    await holder.request({ id: 3, op: "acquire", name: "a", mode: "PR", reason: "here" });
     // A lock file holds one note, and the last writer wins.
     await eventually("the note of the second lock", async () => {
-      return (await peer.ask({ id: 4, op: "who", name: "a" })).outsideHolder;
+      return (await peer.request({ id: 4, op: "who", name: "a" })).outsideHolder;
     });
-    await peer.ask({ id: 5, op: "acquire", name: "a", mode: "PR", reason: "gone" });
+    await peer.request({ id: 5, op: "acquire", name: "a", mode: "PR", reason: "gone" });
     await eventually("the note of the third lock", async () => {
-      return (await holder.ask({ id: 4, op: "who", name: "a" })).outsideHolder;
+      return (await holder.request({ id: 4, op: "who", name: "a" })).outsideHolder;
     });
-    await peer.ask({ id: 6, op: "release", lock: 5 });
-    const { error } = await peer.ask({ id: 7, op: "acquire", name: "a", wait: 0 });
+    await peer.request({ id: 6, op: "release", lock: 5 });
+    const { error } = await peer.request({ id: 7, op: "acquire", name: "a", wait: 0 });
     equal(error.code, "BUSY");
     equal(JSON.stringify(error).includes("gone"), false, error.message);
   },
 );
 
 /** Requests pipelined with a bye, and the state that the next client should find. */
-const LAST_WORDS = {
+const FINAL_REQUESTS = {
   "a completed job": [{ every: 3_600_000 }, [{ op: "set", lock: 2, done: true }, {
     op: "release",
     lock: 2,
@@ -148,20 +154,20 @@ const LAST_WORDS = {
 } as const;
 
 for (const store of ["a directory", "etcd"]) {
-  for (const [what, [terms, requests, found]] of Object.entries(LAST_WORDS)) {
+  for (const [what, [terms, requests, found]] of Object.entries(FINAL_REQUESTS)) {
     Deno.test(`[P-15] [P-30] a bye drops no request that was sent before it: ${what} (${store})`, async () => {
       using directory = temporaryDirectory();
       await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
       await using first = await connectRaw(daemon, "tcp");
       await using next = await connectRaw(daemon, "tcp");
-      await first.ask({ id: 2, op: "acquire", name: "a", ...terms });
+      await first.request({ id: 2, op: "acquire", name: "a", ...terms });
       const last = [...requests, { op: "bye" }].map((request, index) => ({ id: 3 + index, ...request }));
-      await first.say(last.map((request) => JSON.stringify(request)).join("\n"));
+      await first.send(last.map((request) => JSON.stringify(request)).join("\n"));
       for (const { id } of last) {
-        const answer = await first.hear();
-        deepEqual([answer?.id, answer?.ok], [id, true]);
+        const response = await first.receive();
+        deepEqual([response?.id, response?.ok], [id, true]);
       }
-      const { error, value } = await next.ask({
+      const { error, value } = await next.request({
         id: 2,
         op: "acquire",
         name: "a",

@@ -10,7 +10,7 @@ import { withLimit } from "../support/limits.ts";
 async function events(peer: RawPeer, count: number): Promise<string[]> {
   const told: string[] = [];
   while (told.length < count) {
-    const push: RawMessage = await within("the next event", peer.hear());
+    const push: RawMessage = await within("the next event", peer.receive());
     equal(push.push, "event");
     told.push(`${push.seq} ${push.event} ${push.name} ${push.party.client.name}${push.party.request}`);
   }
@@ -19,20 +19,20 @@ async function events(peer: RawPeer, count: number): Promise<string[]> {
 
 rule("[P-55] a watch receives numbered events for its names, in order", async ({ connect }) => {
   const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
-  deepEqual(await watcher.ask({ id: 10, op: "watch", prefix: "in/" }), { id: 10, ok: true });
-  const { token } = await a.ask({ id: 2, op: "acquire", name: "in/1", mode: "PR", reason: "read" });
-  await a.ask({ id: 3, op: "acquire", name: "out/1" });
-  await b.ask({ id: 2, op: "acquire", name: "in/1", wait: 0 });
-  await b.ask({ id: 3, op: "acquire", name: "in/1", wait: 1 });
-  await b.say({ id: 4, op: "acquire", name: "in/1" });
-  await b.ask({ id: 50, op: "who", name: "in/1" });
-  await a.ask({ id: 4, op: "convert", lock: 2, mode: "CR" });
-  await a.ask({ id: 5, op: "release", lock: 2 });
-  await within("the grant", b.hear());
-  const { token: second } = (await b.ask({ id: 51, op: "who", name: "in/1" })).held[0];
-  await a.ask({ id: 6, op: "break", name: "in/1", token: second, reason: "gone" });
-  await a.ask({ id: 7, op: "acquire", names: ["in/3", "in/2"] });
-  const first: RawMessage = await within("the first event", watcher.hear());
+  deepEqual(await watcher.request({ id: 10, op: "watch", prefix: "in/" }), { id: 10, ok: true });
+  const { token } = await a.request({ id: 2, op: "acquire", name: "in/1", mode: "PR", reason: "read" });
+  await a.request({ id: 3, op: "acquire", name: "out/1" });
+  await b.request({ id: 2, op: "acquire", name: "in/1", wait: 0 });
+  await b.request({ id: 3, op: "acquire", name: "in/1", wait: 1 });
+  await b.send({ id: 4, op: "acquire", name: "in/1" });
+  await b.request({ id: 50, op: "who", name: "in/1" });
+  await a.request({ id: 4, op: "convert", lock: 2, mode: "CR" });
+  await a.request({ id: 5, op: "release", lock: 2 });
+  await within("the grant", b.receive());
+  const { token: second } = (await b.request({ id: 51, op: "who", name: "in/1" })).held[0];
+  await a.request({ id: 6, op: "break", name: "in/1", token: second, reason: "gone" });
+  await a.request({ id: 7, op: "acquire", names: ["in/3", "in/2"] });
+  const first: RawMessage = await within("the first event", watcher.receive());
   const { since, session, ...party } = first.party;
   deepEqual({ ...first, party }, {
     push: "event",
@@ -54,7 +54,7 @@ rule("[P-55] a watch receives numbered events for its names, in order", async ({
   ]);
   deepEqual(await events(watcher, 2), ["9 granted in/2 a7", "10 granted in/3 a7"]);
   a.end();
-  const lost: RawMessage = await within("the loss", watcher.hear());
+  const lost: RawMessage = await within("the loss", watcher.receive());
   deepEqual([lost.event, lost.name, lost.reason], ["lost", "in/2", "session"]);
 });
 
@@ -62,28 +62,36 @@ rule(
   "[P-56] a watch starts with its response and lasts until it is cancelled or its session closes",
   async ({ connect }) => {
     const [watcher, peer] = [await connect(), await connect({ name: "p" })];
-    equal((await watcher.ask({ id: 2, op: "watch", prefix: "/a" })).ok, true, "any end of a prefix will do");
-    equal((await watcher.ask({ id: 3, op: "watch", prefix: "a b" })).error.code, "BAD_REQUEST");
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
-    deepEqual(await watcher.ask({ id: 4, op: "watch" }), { id: 4, ok: true });
-    deepEqual(await watcher.ask({ id: 4, op: "watch", prefix: "" }), { id: 4, ok: true }, "the same watch");
-    equal((await watcher.ask({ id: 4, op: "watch", prefix: "b" })).error.code, "BAD_REQUEST");
+    equal(
+      (await watcher.request({ id: 2, op: "watch", prefix: "/a" })).ok,
+      true,
+      "any end of a prefix will do",
+    );
+    equal((await watcher.request({ id: 3, op: "watch", prefix: "a b" })).error.code, "BAD_REQUEST");
+    await peer.request({ id: 2, op: "acquire", name: "a" });
+    deepEqual(await watcher.request({ id: 4, op: "watch" }), { id: 4, ok: true });
+    deepEqual(
+      await watcher.request({ id: 4, op: "watch", prefix: "" }),
+      { id: 4, ok: true },
+      "the same watch",
+    );
+    equal((await watcher.request({ id: 4, op: "watch", prefix: "b" })).error.code, "BAD_REQUEST");
     // The watcher's own requests also produce events.
-    await watcher.ask({ id: 5, op: "acquire", name: "b" });
-    equal((await within("the event", watcher.hear())).seq, 1);
-    deepEqual(await watcher.ask({ id: 6, op: "cancel", request: 4 }), {
+    await watcher.request({ id: 5, op: "acquire", name: "b" });
+    equal((await within("the event", watcher.receive())).seq, 1);
+    deepEqual(await watcher.request({ id: 6, op: "cancel", request: 4 }), {
       id: 6,
       ok: true,
       request: 4,
       was: "watching",
     });
-    equal((await watcher.ask({ id: 7, op: "cancel", request: 4 })).was, "ended");
-    await watcher.ask({ id: 8, op: "release", lock: 5 });
+    equal((await watcher.request({ id: 7, op: "cancel", request: 4 })).was, "ended");
+    await watcher.request({ id: 8, op: "release", lock: 5 });
     // The watch with id 2 still counts toward the limit.
-    equal((await watcher.ask({ id: 9, op: "watch", prefix: "x" })).ok, true);
-    equal((await watcher.ask({ id: 10, op: "watch", prefix: "y" })).error.code, "LIMIT");
-    await watcher.ask({ id: 11, op: "cancel", request: 9 });
-    equal((await watcher.ask({ id: 12, op: "watch", prefix: "y" })).ok, true);
+    equal((await watcher.request({ id: 9, op: "watch", prefix: "x" })).ok, true);
+    equal((await watcher.request({ id: 10, op: "watch", prefix: "y" })).error.code, "LIMIT");
+    await watcher.request({ id: 11, op: "cancel", request: 9 });
+    equal((await watcher.request({ id: 12, op: "watch", prefix: "y" })).ok, true);
   },
   [withLimit("watchesPerSessionMax", 2)],
 );
@@ -94,15 +102,15 @@ rule(
     const [watcher, peer] = [await connect(), await connect({ name: "p" })];
     const names = 400;
     for (let id = 2; id < names + 2; id++) {
-      await peer.say({ id, op: "acquire", name: `n/${id}`, reason: "r".repeat(200) });
+      await peer.send({ id, op: "acquire", name: `n/${id}`, reason: "r".repeat(200) });
     }
-    await peer.ask({ id: 9_000, op: "who", name: "n/2" });
-    await watcher.ask({ id: 2, op: "watch" });
+    await peer.request({ id: 9_000, op: "who", name: "n/2" });
+    await watcher.request({ id: 2, op: "watch" });
     // One batch produces events exceeding a quarter of outputBytesMax, which is 64 KiB here.
     peer.end();
     let [seq, losses] = [0, 0];
     for (let isOver = false; !isOver;) {
-      const push: RawMessage = await within("the next push", watcher.hear());
+      const push: RawMessage = await within("the next push", watcher.receive());
       equal(push.seq, ++seq, "no number is missing");
       equal(push.watch, 2);
       if (push.push === "event") losses++;
@@ -110,9 +118,9 @@ rule(
     }
     ok(losses > 0 && losses < names, `${losses} losses were told`);
     // Events after the resync are delivered, and `list` recovers the missed state.
-    equal((await watcher.ask({ id: 3, op: "list" })).names.length, 0);
-    await watcher.ask({ id: 4, op: "acquire", name: "after" });
-    const after: RawMessage = await within("the event after", watcher.hear());
+    equal((await watcher.request({ id: 3, op: "list" })).names.length, 0);
+    await watcher.request({ id: 4, op: "acquire", name: "after" });
+    const after: RawMessage = await within("the event after", watcher.receive());
     deepEqual([after.seq, after.event, after.name], [seq + 1, "granted", "after"]);
   },
   [withLimit("outputBytesMax", 65_536)],
@@ -120,11 +128,11 @@ rule(
 
 rule("[P-87] a response follows the events that led to it", async ({ connect }) => {
   const [watcher, peer] = [await connect(), await connect()];
-  await watcher.ask({ id: 2, op: "watch" });
-  await peer.ask({ id: 2, op: "acquire", name: "x" });
-  await watcher.say({ id: 3, op: "who", name: "x" });
-  const heard = [await watcher.hear(), await watcher.hear()];
-  deepEqual([heard[0]?.event, heard[1]?.id, heard[1]?.heldCount], ["granted", 3, 1]);
+  await watcher.request({ id: 2, op: "watch" });
+  await peer.request({ id: 2, op: "acquire", name: "x" });
+  await watcher.send({ id: 3, op: "who", name: "x" });
+  const received = [await watcher.receive(), await watcher.receive()];
+  deepEqual([received[0]?.event, received[1]?.id, received[1]?.heldCount], ["granted", 3, 1]);
 });
 
 rule("[P-57] explain reports who waits for whom at each name", async ({ connect }) => {
@@ -133,13 +141,13 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
     await connect({ name: "b" }),
     await connect({ name: "c" }),
   ];
-  await a.ask({ id: 2, op: "acquire", name: "x", mode: "PR", owner: "job" });
-  await b.ask({ id: 2, op: "acquire", name: "y", reason: "slow" });
-  await a.say({ id: 3, op: "acquire", name: "y", owner: "job" });
-  await b.say({ id: 3, op: "acquire", name: "x", mode: "EX" });
-  await c.ask({ id: 2, op: "who", name: "x" });
-  await c.say({ id: 3, op: "acquire", name: "x", mode: "CW" });
-  const { names, ...rest } = await c.ask({ id: 4, op: "explain", name: "x" });
+  await a.request({ id: 2, op: "acquire", name: "x", mode: "PR", owner: "job" });
+  await b.request({ id: 2, op: "acquire", name: "y", reason: "slow" });
+  await a.send({ id: 3, op: "acquire", name: "y", owner: "job" });
+  await b.send({ id: 3, op: "acquire", name: "x", mode: "EX" });
+  await c.request({ id: 2, op: "who", name: "x" });
+  await c.send({ id: 3, op: "acquire", name: "x", mode: "CW" });
+  const { names, ...rest } = await c.request({ id: 4, op: "explain", name: "x" });
   deepEqual(rest, { id: 4, ok: true });
   const [session, other] = [names[0].held[0].session, names[1].held[0].session];
   deepEqual(names.map(({ name, outside }: RawMessage) => [name, outside]), [["x", null], ["y", null]]);
@@ -153,7 +161,7 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
   deepEqual([names[0].heldCount, names[0].waitingCount], [1, 2]);
   deepEqual(names[1].waiting.map(shape), [["a", "EX", 1, [{ session: other, request: 2 }]]]);
   equal(names[1].held[0].reason, "slow");
-  const free = await c.ask({ id: 5, op: "explain", name: "free" });
+  const free = await c.request({ id: 5, op: "explain", name: "free" });
   deepEqual(free.names, [{
     name: "free",
     held: [],
@@ -162,34 +170,34 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
     waitingCount: 0,
     outside: null,
   }]);
-  equal((await c.ask({ id: 6, op: "explain", name: "../x" })).error.code, "BAD_REQUEST");
+  equal((await c.request({ id: 6, op: "explain", name: "../x" })).error.code, "BAD_REQUEST");
 });
 
 rule(
   "[P-56] [P-62] a watch resent after a resume continues, or restarts with a resync",
   async ({ connect }) => {
     const { peer, resume } = await graceful(connect);
-    await peer.ask({ id: 2, op: "watch", prefix: "in/" });
+    await peer.request({ id: 2, op: "watch", prefix: "in/" });
     const { peer: again } = await resumed(connect, resume, 10);
     // The last events may not have arrived.
-    deepEqual(await within("the resync", again.hear()), { push: "resync", watch: 2, seq: 1 });
-    deepEqual(await again.ask({ id: 2, op: "watch", prefix: "in/" }), { id: 2, ok: true });
+    deepEqual(await within("the resync", again.receive()), { push: "resync", watch: 2, seq: 1 });
+    deepEqual(await again.request({ id: 2, op: "watch", prefix: "in/" }), { id: 2, ok: true });
     // Simulate a watch that was started at another daemon.
-    deepEqual(await again.ask({ id: 3, op: "watch", prefix: "in/" }), { id: 3, ok: true });
-    deepEqual(await within("the resync", again.hear()), { push: "resync", watch: 3, seq: 1 });
+    deepEqual(await again.request({ id: 3, op: "watch", prefix: "in/" }), { id: 3, ok: true });
+    deepEqual(await within("the resync", again.receive()), { push: "resync", watch: 3, seq: 1 });
   },
 );
 
 rule("[P-55] a watch reports a queued conversion and its outcome", async ({ connect }) => {
   const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
-  await watcher.ask({ id: 10, op: "watch" });
+  await watcher.request({ id: 10, op: "watch" });
   const next = async () => {
-    const { event, party } = await within("an event", watcher.hear());
+    const { event, party } = await within("an event", watcher.receive());
     return [event, party.client.name, party.mode, party.convertingTo].join(" ").trim();
   };
-  for (const each of [a, b]) await each.ask({ id: 2, op: "acquire", name: "x", mode: "CR" });
+  for (const each of [a, b]) await each.request({ id: 2, op: "acquire", name: "x", mode: "CR" });
   deepEqual([await next(), await next()], ["granted a CR", "granted b CR"]);
-  await a.ask({ id: 3, op: "convert", lock: 2, mode: "EX", wait: 0 });
+  await a.request({ id: 3, op: "convert", lock: 2, mode: "EX", wait: 0 });
   const steps = [
     [a, { op: "convert", lock: 2, mode: "PR" }, "converted a PR"],
     [b, { op: "convert", lock: 2, mode: "EX" }, "waiting b CR EX"],
@@ -199,24 +207,24 @@ rule("[P-55] a watch reports a queued conversion and its outcome", async ({ conn
     [b, { op: "release", lock: 2 }, "released b CR", "converted a EX"],
   ] as const;
   for (const [index, [client, request, ...expected]] of steps.entries()) {
-    await client.say({ id: 10 + index, ...request });
+    await client.send({ id: 10 + index, ...request });
     for (const event of expected) deepEqual(await next(), event);
   }
 });
 
 rule("[P-55] the end of a wait for any of several names is reported for each name", async ({ connect }) => {
   const [watcher, a, b] = [await connect(), await connect({ name: "a" }), await connect({ name: "b" })];
-  await watcher.ask({ id: 10, op: "watch" });
-  await a.ask({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });
-  await a.ask({ id: 3, op: "acquire", name: "y" });
-  await b.say({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });
+  await watcher.request({ id: 10, op: "watch" });
+  await a.request({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });
+  await a.request({ id: 3, op: "acquire", name: "y" });
+  await b.send({ id: 2, op: "acquire", names: ["x", "y"], any: 1 });
   deepEqual(await events(watcher, 4), [
     "1 granted x a2",
     "2 granted y a3",
     "3 waiting x b2",
     "4 waiting y b2",
   ]);
-  equal((await a.ask({ id: 4, op: "who", name: "y" })).waiting[0].take, 1);
-  await a.ask({ id: 5, op: "release", lock: 2 });
+  equal((await a.request({ id: 4, op: "who", name: "y" })).waiting[0].take, 1);
+  await a.request({ id: 5, op: "release", lock: 2 });
   deepEqual(await events(watcher, 3), ["5 released x a2", "6 gave-up y b2", "7 granted x b2"]);
 });

@@ -9,14 +9,14 @@ import { oneOf, randomFrom } from "../support/random.ts";
 import { STAGES, type StoreStage } from "../support/store_stage.ts";
 import { runsOf } from "../support/short_run.ts";
 
-interface Wish {
+interface LockSpec {
   readonly path: string;
   readonly mode: Mode;
   readonly tree: boolean;
 }
 
 /** The modes that a path lock in each mode excludes on its descendants. */
-const KEEPS_OUT_BELOW: Readonly<Record<Mode, readonly Mode[]>> = {
+const EXCLUDED_ON_DESCENDANTS: Readonly<Record<Mode, readonly Mode[]>> = {
   NL: [],
   CR: [],
   CW: [],
@@ -26,15 +26,15 @@ const KEEPS_OUT_BELOW: Readonly<Record<Mode, readonly Mode[]>> = {
 };
 
 /** Reference definition of whether two locks can be held at the same time. */
-function mayBeTogether(one: Wish, other: Wish): boolean {
+function areCompatible(one: LockSpec, other: LockSpec): boolean {
   if (one.path === other.path && !COMPATIBLE_MODES[one.mode].includes(other.mode)) return false;
   if (!one.tree || !other.tree) return true;
-  const keepsOut = (upper: Wish, lower: Wish) =>
-    `${lower.path}/`.startsWith(`${upper.path}/`) && KEEPS_OUT_BELOW[upper.mode].includes(lower.mode);
+  const keepsOut = (upper: LockSpec, lower: LockSpec) =>
+    `${lower.path}/`.startsWith(`${upper.path}/`) && EXCLUDED_ON_DESCENDANTS[upper.mode].includes(lower.mode);
   return !keepsOut(one, other) && !keepsOut(other, one);
 }
 
-function acquire(stage: StoreStage, session: string, request: number, wish: Wish, waitMs: number): void {
+function acquire(stage: StoreStage, session: string, request: number, wish: LockSpec, waitMs: number): void {
   const { path, mode, tree } = wish;
   const wanted = tree ? { names: namesOfPaths([path]), paths: [path] } : { names: [path] };
   stage.home(session).acquire(
@@ -48,7 +48,7 @@ function release(stage: StoreStage, session: string, lock: number): void {
 }
 
 const PATHS = ["a", "a/b", "a/b/c", "a/d", "ab"] as const;
-const WISHES: readonly Wish[] = PATHS.flatMap((
+const WISHES: readonly LockSpec[] = PATHS.flatMap((
   path,
 ) => [...MODES.map((mode) => ({ path, mode, tree: true })), { path, mode: "EX" as const, tree: false }]);
 
@@ -67,7 +67,7 @@ for (const [title, open] of Object.entries(STAGES)) {
         acquire(stage, "b", ++request, wanted, 0);
         await stage.settle();
         const [answer] = stage.effects;
-        equal(answer?.type === "granted", mayBeTogether(held, wanted), JSON.stringify({ held, wanted }));
+        equal(answer?.type === "granted", areCompatible(held, wanted), JSON.stringify({ held, wanted }));
         if (answer?.type === "granted") release(stage, "b", request);
         await stage.settle();
       }
@@ -77,15 +77,15 @@ for (const [title, open] of Object.entries(STAGES)) {
   });
 
   Deno.test(`[P-103] [I-1] [I-15] random path locks are mutually exclusive and all eventually granted, on ${title}`, async () => {
-    for (let seed = 1; seed <= runsOf(8); seed++) await playHistory(open, seed);
+    for (let seed = 1; seed <= runsOf(8); seed++) await runHistory(open, seed);
   });
 }
 
 /** Acquires and releases paths at random, and checks that every wait is eventually granted. */
-async function playHistory(open: () => StoreStage, seed: number): Promise<void> {
+async function runHistory(open: () => StoreStage, seed: number): Promise<void> {
   await using stage = open();
   const random = randomFrom(seed);
-  const [waiting, held] = [new Map<string, Wish>(), new Map<string, Wish>()];
+  const [waiting, held] = [new Map<string, LockSpec>(), new Map<string, LockSpec>()];
   const follow = async () => {
     await stage.settle();
     for (const effect of stage.effects.splice(0)) {
@@ -93,7 +93,7 @@ async function playHistory(open: () => StoreStage, seed: number): Promise<void> 
       if (effect.type !== "granted") continue;
       const wish = waiting.get(id)!;
       for (const [other, beside] of held) {
-        equal(mayBeTogether(wish, beside), true, JSON.stringify({ seed, id, wish, other, beside }));
+        equal(areCompatible(wish, beside), true, JSON.stringify({ seed, id, wish, other, beside }));
       }
       waiting.delete(id);
       held.set(id, wish);
@@ -140,7 +140,7 @@ for (const [title, open] of Object.entries(STAGES)) {
     const [path, tree] = ["a/b", true];
     const pairs = MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const));
     for (const [index, [held, mode]] of pairs.entries()) {
-      if (mayBeTogether({ path, tree, mode: held }, { path, tree, mode })) continue;
+      if (areCompatible({ path, tree, mode: held }, { path, tree, mode })) continue;
       const request = index + 1;
       const wanted = { session: "a" as SessionId, request, names: namesOfPaths([path]), paths: [path] };
       stage.home("a").acquire({ ...wanted, mode: held, waitMs: 0, yieldNotice: true }, stage.nowMs);

@@ -70,7 +70,7 @@ class EventReader implements AsyncDisposable {
   }
 
   /** Returns the next lock event as `event name`. */
-  async happening(): Promise<string> {
+  async nextLockEvent(): Promise<string> {
     const { event, data } = await this.next() ?? {};
     equal(data?.event, event);
     return [event, data?.name].filter((part) => part !== undefined).join(" ");
@@ -109,23 +109,23 @@ testRest("[H-16] a stream delivers events for its prefix, each with an id", asyn
   match(id ?? "", /\.1$/);
   const leaving = new AbortController();
   const body = { name: "x/1", wait: 60_000 };
-  const wait = peer.ask("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
-  equal(await events.happening(), "waiting x/1");
+  const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
+  equal(await events.nextLockEvent(), "waiting x/1");
   leaving.abort();
   await wait;
-  equal(await events.happening(), "gave-up x/1");
+  equal(await events.nextLockEvent(), "gave-up x/1");
   const { lock, key, token } = grant;
-  await peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "CR" } });
-  equal(await events.happening(), "converted x/1");
-  await peer.ask("POST /v1/break", { body: { name: "x/1", token, reason: "stuck" } });
+  await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "CR" } });
+  equal(await events.nextLockEvent(), "converted x/1");
+  await peer.request("POST /v1/break", { body: { name: "x/1", token, reason: "stuck" } });
   const broken = await events.next();
   deepEqual([broken?.event, broken?.data.reason], ["broken", "stuck"]);
   await peer.acquire({ name: "x/2", ttl: 100 });
-  equal(await events.happening(), "granted x/2");
+  equal(await events.nextLockEvent(), "granted x/2");
   const lost = await events.next();
   deepEqual([lost?.event, lost?.data.reason], ["lost", "expired"]);
   await peer.release(await peer.acquire({ name: "x/3" }));
-  deepEqual([await events.happening(), await events.happening()], ["granted x/3", "released x/3"]);
+  deepEqual([await events.nextLockEvent(), await events.nextLockEvent()], ["granted x/3", "released x/3"]);
 });
 
 testRest("[H-16] a reconnecting client resumes after its last event", async (peer) => {
@@ -139,12 +139,12 @@ testRest("[H-16] a reconnecting client resumes after its last event", async (pee
     await peer.acquire({ name: `n${round}` });
     await peer.acquire({ name: "other" }).catch(() => undefined);
     await using events = await openEvents(peer, "?prefix=n", after(last));
-    names.push(await events.happening());
+    names.push(await events.nextLockEvent());
     last = events.lastId;
   }
   deepEqual(names, ["granted n0", "granted n1", "granted n2"]);
   await using events = await openEvents(peer, "?prefix=n", after(last.replace(/\d+$/, "1")));
-  deepEqual([await events.happening(), await events.happening()], ["granted n1", "granted n2"]);
+  deepEqual([await events.nextLockEvent(), await events.nextLockEvent()], ["granted n1", "granted n2"]);
 });
 
 testRest(
@@ -155,10 +155,10 @@ testRest(
       return events.lastId;
     };
     await using events = await openEvents(peer, "?prefix=a", after(await cutAfter("x")));
-    equal(await events.happening(), "resync");
+    equal(await events.nextLockEvent(), "resync");
     await peer.acquire({ name: "a" });
     await using again = await openEvents(peer, "?prefix=a", after(await cutAfter(events.lastId)));
-    equal(await again.happening(), "granted a");
+    equal(await again.nextLockEvent(), "granted a");
   },
 );
 
@@ -167,8 +167,8 @@ testRest("[H-16] resuming a stream takes it over from its previous reader", asyn
   await using again = await openEvents(peer, "", after(events.lastId));
   equal(await events.next(), undefined);
   await peer.acquire({ name: "a" });
-  equal(await again.happening(), "granted a");
-  equal((await peer.ask("GET /v1/sessions")).body.sessions.length, 2);
+  equal(await again.nextLockEvent(), "granted a");
+  equal((await peer.request("GET /v1/sessions")).body.sessions.length, 2);
 });
 
 testRest(
@@ -189,10 +189,10 @@ testRest(
     ];
     for (const [query, id] of cases) {
       await using events = await openEvents(peer, query, after(id));
-      equal(await events.happening(), "resync", `${query} ${id}`);
+      equal(await events.nextLockEvent(), "resync", `${query} ${id}`);
     }
     await using events = await openEvents(peer, "?prefix=a", after(own.replace(/\d+$/, "1")));
-    deepEqual([await events.happening(), await events.happening()], ["granted a2", "granted a3"]);
+    deepEqual([await events.nextLockEvent(), await events.nextLockEvent()], ["granted a2", "granted a3"]);
   },
   [withLimit("eventReplayMax", 2)],
 );
@@ -204,11 +204,11 @@ testRest("[H-16] events are retained no longer than eventReplayMs", async (peer)
     last = events.lastId;
   }
   await eventually("the stream has ended", async () => {
-    const { body } = await peer.ask("GET /v1/sessions");
+    const { body } = await peer.request("GET /v1/sessions");
     return body.sessions.length === 0;
   });
   await using events = await openEvents(peer, "", after(last));
-  equal(await events.happening(), "resync");
+  equal(await events.nextLockEvent(), "resync");
 }, [withLimit("eventReplayMs", 20)]);
 
 testRest(
@@ -226,7 +226,7 @@ testRest(
       leaver.close();
     }));
     await eventually("the streams have ended", async () => {
-      const { body } = await peer.ask("GET /v1/sessions");
+      const { body } = await peer.request("GET /v1/sessions");
       return body.sessions.length === 0;
     });
   },
@@ -244,19 +244,19 @@ slowRest("[H-17] a slow reader is notified of a gap and uses bounded memory", as
   const rounds = 6_000;
   for (let id = 2; id < 2 + 2 * rounds; id += 2) {
     const acquire = { id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS };
-    await native.ask(acquire);
-    await native.ask({ id: id + 1, op: "release", lock: id });
+    await native.request(acquire);
+    await native.request({ id: id + 1, op: "release", lock: id });
   }
-  let [told, gaps] = [0, 0];
+  let [reported, gaps] = [0, 0];
   while (gaps === 0) {
-    if (await slow.happening() === "resync") gaps++;
-    else told++;
+    if (await slow.nextLockEvent() === "resync") gaps++;
+    else reported++;
   }
-  ok(told < 2 * rounds, `${told} events of ${2 * rounds}`);
+  ok(reported < 2 * rounds, `${reported} events of ${2 * rounds}`);
   for (let id = 900_000, isOver = false; !isOver; id++) {
     // This produces an event if the watch has caught up, or else a resync.
-    await native.ask({ id, op: "acquire", name: `a-end/${id}` });
-    isOver = (await slow.happening()).startsWith("granted a-end");
+    await native.request({ id, op: "acquire", name: `a-end/${id}` });
+    isOver = (await slow.nextLockEvent()).startsWith("granted a-end");
   }
   await slow[Symbol.asyncDispose]();
 }, [withLimit("outputBytesMax", 65_536)]);
@@ -265,19 +265,19 @@ slowRest(
   "[H-17] [I-11] resuming a stream leaks nothing for a lagging reader",
   async (peer, daemon) => {
     await using events = await openEvents(peer);
-    using deaf = await Deno.connect({ port: daemon.httpPort });
+    using nonReader = await Deno.connect({ port: daemon.httpPort });
     const head = `GET /v1/events HTTP/1.1\r\nhost: localhost\r\nlast-event-id: ${events.lastId}\r\n\r\n`;
-    await deaf.write(new TextEncoder().encode(head));
+    await nonReader.write(new TextEncoder().encode(head));
     equal(await events.next(), undefined);
     await using native = await connectRaw(daemon, "tcp");
     // Overflow the kernel's socket buffers.
     for (let id = 2; id < 12_000; id += 2) {
-      await native.ask({ id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS });
-      await native.ask({ id: id + 1, op: "release", lock: id });
+      await native.request({ id, op: "acquire", name: "a", reason: "y".repeat(250), labels: LABELS });
+      await native.request({ id: id + 1, op: "release", lock: id });
     }
     await using _again = await openEvents(peer, "", after(events.lastId));
-    const heard = await within("the end of the connection", readToEnd(deaf));
-    ok(!heard.endsWith("\r\n0\r\n\r\n"), "it is cut");
+    const received = await within("the end of the connection", readToEnd(nonReader));
+    ok(!received.endsWith("\r\n0\r\n\r\n"), "it is cut");
   },
 );
 
@@ -286,25 +286,25 @@ testRest("[H-17] a long replay is truncated with a resync", async (peer) => {
   const { lastId } = events;
   for (let count = 0; count < 100; count++) {
     await peer.acquire({ name: "a", mode: "NL", labels: LABELS });
-    await events.happening();
+    await events.nextLockEvent();
   }
   await using again = await openEvents(peer, "", after(lastId));
-  let told = 0;
-  while (await again.happening() !== "resync") ok(++told < 100);
+  let reported = 0;
+  while (await again.nextLockEvent() !== "resync") ok(++reported < 100);
 }, [withLimit("outputBytesMax", 65_536)]);
 
 testRest("[H-17] a client that never reads is disconnected", async (peer, daemon) => {
-  using deaf = await Deno.connect({ port: daemon.httpPort });
-  await deaf.write(new TextEncoder().encode("GET /v1/events HTTP/1.1\r\nhost: localhost\r\n\r\n"));
-  const count = async () => (await peer.ask("GET /v1/sessions")).body.sessions.length;
+  using nonReader = await Deno.connect({ port: daemon.httpPort });
+  await nonReader.write(new TextEncoder().encode("GET /v1/events HTTP/1.1\r\nhost: localhost\r\n\r\n"));
+  const count = async () => (await peer.request("GET /v1/sessions")).body.sessions.length;
   await eventually("the stream is open", async () => await count() === 1);
   await using native = await connectRaw(daemon, "tcp");
   const reason = "y".repeat(250);
   let id = 2;
   await eventually("the stream has ended", async () => {
     for (let round = 0; round < 200; round++, id += 2) {
-      await native.ask({ id, op: "acquire", name: "a", reason, labels: LABELS });
-      await native.ask({ id: id + 1, op: "release", lock: id });
+      await native.request({ id, op: "acquire", name: "a", reason, labels: LABELS });
+      await native.request({ id: id + 1, op: "release", lock: id });
     }
     return await count() === 1;
   }, 30_000);
@@ -314,14 +314,14 @@ testRest(
   "[H-18] a drain closes streams with a notice, and a kick with its reason",
   async (peer, daemon) => {
     await using kicked = await openEvents(peer);
-    const { body: { sessions: [{ session }] } } = await peer.ask("GET /v1/sessions");
-    await peer.ask("POST /v1/kick", { body: { session, reason: "too long" } });
+    const { body: { sessions: [{ session }] } } = await peer.request("GET /v1/sessions");
+    await peer.request("POST /v1/kick", { body: { session, reason: "too long" } });
     const closing = await kicked.next();
     deepEqual([closing?.event, closing?.data.reason], ["closing", "kicked: too long"]);
     equal(await kicked.next(), undefined);
     await using events = await openEvents(peer);
     await daemon.daemon.drain();
-    equal(await events.happening(), "draining");
+    equal(await events.nextLockEvent(), "draining");
     equal(await events.next(), undefined);
   },
 );
@@ -330,14 +330,14 @@ testRest(
   "[H-18] a closing stream delivers all its events, even a final burst",
   async (peer, daemon) => {
     await using native = await connectRaw(daemon, "tcp");
-    for (let id = 2; id <= 102; id++) await native.say({ id, op: "acquire", name: "a", labels: LABELS });
-    await native.ask({ id: 103, op: "ping" });
+    for (let id = 2; id <= 102; id++) await native.send({ id, op: "acquire", name: "a", labels: LABELS });
+    await native.request({ id: 103, op: "ping" });
     await using events = await openEvents(peer);
     const drained = daemon.daemon.drain();
-    await native.ask({ id: 104, op: "bye" });
+    await native.request({ id: 104, op: "bye" });
     await drained;
     let count = 0;
-    while (await events.happening() !== "draining") count++;
+    while (await events.nextLockEvent() !== "draining") count++;
     ok(count >= 100, `${count} events`);
   },
 );
@@ -350,12 +350,12 @@ testRest("[H-20] disconnected streams are evicted to make room for a new one", a
   }
   await using one = await openEvents(peer);
   await using two = await openEvents(peer);
-  const { status, body } = await peer.ask("GET /v1/events");
+  const { status, body } = await peer.request("GET /v1/events");
   deepEqual([status, body.code], [429, "LIMIT"]);
   match(body.detail, /eventStreamsMax/);
-  equal((await peer.ask("GET /v1/events", after(last))).status, 429);
+  equal((await peer.request("GET /v1/events", after(last))).status, 429);
   await peer.acquire({ name: "a" });
-  deepEqual([await one.happening(), await two.happening()], ["granted a", "granted a"]);
+  deepEqual([await one.nextLockEvent(), await two.nextLockEvent()], ["granted a", "granted a"]);
 }, [withLimit("eventStreamsMax", 2)]);
 
 testRest(

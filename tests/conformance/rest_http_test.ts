@@ -1,7 +1,7 @@
 // The rules for every HTTP request (docs/internals/http.md section 1), over real sockets.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERROR_CODES, type ErrorCode } from "../../client/protocol/codes.ts";
-import { problemAnswer, STATUS_OF } from "../../server/api/rest/problem.ts";
+import { problemResponse, STATUS_OF } from "../../server/api/rest/problem.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
@@ -71,13 +71,13 @@ testRest(
   "[H-1] a missing, invalid or unknown field is rejected by name, without side effects",
   async (peer) => {
     for (const [line, options, names] of BAD) {
-      const { status, body, headers } = await peer.ask(line, options);
+      const { status, body, headers } = await peer.request(line, options);
       const shown = `${line} ${JSON.stringify(options)}: ${JSON.stringify(body)}`;
       deepEqual([status, body.code], [400, "BAD_REQUEST"], shown);
       match(body.detail, names, shown);
       equal(headers.get("content-type"), "application/problem+json");
     }
-    const { body } = await peer.ask("GET /v1/status");
+    const { body } = await peer.request("GET /v1/status");
     deepEqual([body.draining, body.counts.sessions, body.counts.locks], [false, 0, 0]);
   },
 );
@@ -92,34 +92,34 @@ testRest("[H-1] a body must be JSON, declare its content type and fit the frame 
     [{ body: '{"name":"a"}', headers: { "content-type": "Application/JSON; charset=utf-8" } }, 201],
   ];
   for (const [options, status] of cases) {
-    const answer = await peer.ask(LOCKS, options);
-    equal(answer.status, status, JSON.stringify([options.headers, answer.body]));
-    equal(answer.headers.get("cache-control"), "no-store");
+    const response = await peer.request(LOCKS, options);
+    equal(response.status, status, JSON.stringify([options.headers, response.body]));
+    equal(response.headers.get("cache-control"), "no-store");
   }
 }, [withLimit("frameBytesMax", 4_096)]);
 
-async function sayRaw({ httpPort }: Daemon, text: string): Promise<string> {
+async function sendRaw({ httpPort }: Daemon, text: string): Promise<string> {
   using socket = await Deno.connect({ port: httpPort });
   await socket.write(new TextEncoder().encode(text));
   const [buffer, decoder] = [new Uint8Array(4_096), new TextDecoder()];
-  let heard = "";
-  while (!heard.includes("\r\n\r\n")) {
+  let received = "";
+  while (!received.includes("\r\n\r\n")) {
     const count = await within("an answer", socket.read(buffer));
     if (count === null) break;
-    heard += decoder.decode(buffer.subarray(0, count), { stream: true });
+    received += decoder.decode(buffer.subarray(0, count), { stream: true });
   }
-  return heard;
+  return received;
 }
 
 const HEAD = "POST /v1/locks HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n";
 
 testRest("[H-1] a body that never arrives times out", async (_peer, daemon) => {
-  match(await sayRaw(daemon, `${HEAD}content-length: 12\r\n\r\n{"na`), /^HTTP\/1.1 408 /);
+  match(await sendRaw(daemon, `${HEAD}content-length: 12\r\n\r\n{"na`), /^HTTP\/1.1 408 /);
 }, [withLimit("helloTimeoutMs", 50)]);
 
 testRest("[H-1] a body without Content-Length is rejected at the size limit", async (_peer, daemon) => {
   const chunks = `1000\r\n${" ".repeat(4_096)}\r\n`.repeat(2);
-  match(await sayRaw(daemon, `${HEAD}transfer-encoding: chunked\r\n\r\n${chunks}`), /^HTTP\/1.1 413 /);
+  match(await sendRaw(daemon, `${HEAD}transfer-encoding: chunked\r\n\r\n${chunks}`), /^HTTP\/1.1 413 /);
 }, [withLimit("frameBytesMax", 4_096)]);
 
 Deno.test("[H-2] every error code has its documented status and a problem document", () => {
@@ -145,7 +145,7 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
   };
   deepEqual(STATUS_OF, statuses);
   for (const code of Object.keys(ERROR_CODES) as ErrorCode[]) {
-    const { title, ...problem } = JSON.parse(String(problemAnswer({ code, message: "Cannot: so" }).body));
+    const { title, ...problem } = JSON.parse(String(problemResponse({ code, message: "Cannot: so" }).body));
     const status: number = STATUS_OF[code];
     deepEqual(problem, { type: `urn:distrilock:error:${code}`, status, detail: "Cannot: so", code });
     ok(title.length > 3, code);
@@ -155,11 +155,11 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
 testRest("[H-2] a full queue responds with Retry-After", async (peer) => {
   await peer.acquire({ name: "a" });
   const leaving = new AbortController();
-  const wait = peer.ask(LOCKS, { body: { name: "a", wait: 60_000 }, signal: leaving.signal }).catch(() =>
+  const wait = peer.request(LOCKS, { body: { name: "a", wait: 60_000 }, signal: leaving.signal }).catch(() =>
     undefined
   );
   await peer.untilWaiting("a", 1);
-  const full = await peer.ask(LOCKS, { body: { name: "a", wait: 60_000 } });
+  const full = await peer.request(LOCKS, { body: { name: "a", wait: 60_000 } });
   deepEqual([full.status, full.body.code], [429, "QUEUE_FULL"]);
   equal(full.headers.get("retry-after"), "1");
   leaving.abort();
@@ -183,26 +183,33 @@ testRest("[H-3] HTTP-level errors have their own statuses", async (peer) => {
     ["GET /v1/ws", {}, 426],
   ];
   for (const [line, headers, status, allow] of cases) {
-    const answer = await peer.ask(line, { headers });
-    deepEqual([answer.status, answer.body.status, answer.body.code], [status, status, "BAD_REQUEST"], line);
-    equal(answer.headers.get("allow"), allow ?? null, line);
+    const response = await peer.request(line, { headers });
+    deepEqual(
+      [response.status, response.body.status, response.body.code],
+      [status, status, "BAD_REQUEST"],
+      line,
+    );
+    equal(response.headers.get("allow"), allow ?? null, line);
   }
   for (const accept of ["*/*", "application/*", "text/html, application/json;q=0.1", ""]) {
-    equal((await peer.ask("GET /v1/status", { headers: { accept } })).status, 200, accept);
+    equal((await peer.request("GET /v1/status", { headers: { accept } })).status, 200, accept);
   }
 });
 
 testRest("[H-3] HEAD matches GET without the body, and OPTIONS lists the methods", async (peer) => {
   for (const path of ["/v1/status", "/v1/names/a", "/v1/events", "/v1/openapi.json"]) {
-    const answer = await peer.ask(`HEAD ${path}`);
-    deepEqual([answer.status, answer.body], [200, undefined], path);
+    const response = await peer.request(`HEAD ${path}`);
+    deepEqual([response.status, response.body], [200, undefined], path);
   }
-  equal((await peer.ask("GET /v1/sessions")).body.sessions.length, 0, "no stream was opened");
-  const [head, get] = [await peer.ask("HEAD /v1/openapi.json"), await peer.ask("GET /v1/openapi.json")];
+  equal((await peer.request("GET /v1/sessions")).body.sessions.length, 0, "no stream was opened");
+  const [head, get] = [
+    await peer.request("HEAD /v1/openapi.json"),
+    await peer.request("GET /v1/openapi.json"),
+  ];
   equal(head.headers.get("content-length"), get.headers.get("content-length"));
-  const options = await peer.ask("OPTIONS /v1/locks/x.1");
+  const options = await peer.request("OPTIONS /v1/locks/x.1");
   deepEqual([options.status, options.headers.get("allow")], [204, "GET, DELETE, HEAD, OPTIONS"]);
-  equal((await peer.ask("OPTIONS /v1/nothing")).status, 404);
+  equal((await peer.request("OPTIONS /v1/nothing")).status, 404);
 });
 
 testRest(
@@ -217,17 +224,17 @@ testRest(
       { "sec-fetch-site": "same-site", "sec-fetch-mode": "no-cors" },
     ];
     for (const headers of foreign) {
-      const answer = await peer.ask(LOCKS, { headers, body });
-      deepEqual([answer.status, answer.body.code], [403, "DENIED"], JSON.stringify(headers));
-      equal(answer.headers.get("access-control-allow-origin"), null);
+      const response = await peer.request(LOCKS, { headers, body });
+      deepEqual([response.status, response.body.code], [403, "DENIED"], JSON.stringify(headers));
+      equal(response.headers.get("access-control-allow-origin"), null);
     }
-    equal((await peer.ask("GET /v1/names/a")).body.free, true);
+    equal((await peer.request("GET /v1/names/a")).body.free, true);
     const preflight = { origin: "https://evil.example", "access-control-request-method": "POST" };
-    equal((await peer.ask("OPTIONS /v1/locks", { headers: preflight })).status, 403);
+    equal((await peer.request("OPTIONS /v1/locks", { headers: preflight })).status, 403);
     const own = { origin: `http://127.0.0.1:${daemon.httpPort}`, "sec-fetch-site": "same-origin" };
-    equal((await peer.ask(LOCKS, { headers: own, body })).status, 201);
+    equal((await peer.request(LOCKS, { headers: own, body })).status, 201);
     const link = { "sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate" };
-    equal((await peer.ask("GET /v1/status", { headers: link })).status, 200);
+    equal((await peer.request("GET /v1/status", { headers: link })).status, 200);
   },
 );
 
@@ -235,15 +242,15 @@ testRest(
   "[H-24] a percent-encoded route prefix does not match, so it cannot shift the lock name",
   async (peer) => {
     for (const path of ["/%76%31/names/secret/r1", "/v1/%6eames/secret/r1", "/v1/%65xplain/secret/r1"]) {
-      const { status, body } = await peer.ask(`GET ${path}`);
+      const { status, body } = await peer.request(`GET ${path}`);
       deepEqual([status, body.code], [404, "BAD_REQUEST"]);
     }
-    equal((await peer.ask("GET /v1/names/secret%2Fr1")).body.name, "secret/r1");
+    equal((await peer.request("GET /v1/names/secret%2Fr1")).body.name, "secret/r1");
   },
 );
 
 testRest("[H-5] [P-14] strings with bidirectional control characters are rejected", async (peer) => {
-  const { status, body } = await peer.ask("POST /v1/locks", {
+  const { status, body } = await peer.request("POST /v1/locks", {
     body: { name: "a", reason: "x\u202egnp.exe" },
   });
   deepEqual([status, body.code], [400, "BAD_REQUEST"]);

@@ -3,7 +3,7 @@ import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
-import { type RestAnswer, RestPeer } from "../support/rest_peer.ts";
+import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
 
 type Daemon = Awaited<ReturnType<typeof startDaemon>>;
@@ -20,12 +20,12 @@ function testRest(
   });
 }
 
-function codeOf({ status, body }: RestAnswer): [status: number, code: string] {
+function codeOf({ status, body }: RestResponse): [status: number, code: string] {
   return [status, body.code];
 }
 
 testRest("[H-5] acquire returns the full grant, and others see the holder", async (peer) => {
-  const answer = await peer.ask("POST /v1/locks", {
+  const response = await peer.request("POST /v1/locks", {
     body: {
       name: "invoice/42",
       mode: "update",
@@ -34,14 +34,14 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
       client: { name: "billing-1", pid: 47 },
     },
   });
-  equal(answer.status, 201);
-  const { lock, session, key, expires, expiresIn, token, ...rest } = answer.body;
+  equal(response.status, 201);
+  const { lock, session, key, expires, expiresIn, token, ...rest } = response.body;
   deepEqual(rest, { name: "invoice/42", mode: "PW", guarantee: "local", ttl: 30_000 });
   ok(expiresIn > 0 && expiresIn <= 30_000, `${expiresIn}`);
-  equal(answer.headers.get("location"), `/v1/locks/${lock}`);
+  equal(response.headers.get("location"), `/v1/locks/${lock}`);
   equal(lock, `${session}.1`);
   match(key, /^[A-Za-z0-9_-]{32}$/);
-  const { body } = await peer.ask("GET /v1/names/invoice/42");
+  const { body } = await peer.request("GET /v1/names/invoice/42");
   const [{ since, ...holder }] = body.held;
   ok(since <= expires - 30_000);
   deepEqual(holder, {
@@ -59,7 +59,7 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
 testRest("[H-5] several names are granted all or none", async (peer) => {
   const one = await peer.acquire({ names: ["b", "a"] });
   deepEqual(one.all.map(({ name }: { name: string }) => name), ["a", "b"]);
-  const refused = await peer.ask("POST /v1/locks", { body: { names: ["b", "c"] } });
+  const refused = await peer.request("POST /v1/locks", { body: { names: ["b", "c"] } });
   deepEqual(codeOf(refused), [423, "BUSY"]);
   await peer.release(await peer.acquire({ name: "c" }));
   await peer.release(one);
@@ -78,15 +78,15 @@ testRest("[H-5] tokens increase with each grant and fence out stale holders", as
 
 testRest("[H-5] HTTP and native clients exclude each other", async (peer, daemon) => {
   await using native = await connectRaw(daemon, "tcp", { name: "native" });
-  equal((await native.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
-  const refused = await peer.ask("POST /v1/locks", { body: { name: "a" } });
+  equal((await native.request({ id: 2, op: "acquire", name: "a" })).ok, true);
+  const refused = await peer.request("POST /v1/locks", { body: { name: "a" } });
   deepEqual(codeOf(refused), [423, "BUSY"]);
   equal(refused.body.blockedBy[0].client.name, "native");
   const waiting = peer.acquire({ name: "a", wait: 10_000 });
   await peer.untilWaiting("a", 1);
-  await native.ask({ id: 3, op: "release", lock: 2 });
+  await native.request({ id: 3, op: "release", lock: 2 });
   await waiting;
-  equal((await native.ask({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+  equal((await native.request({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
 });
 
 testRest("[H-6] a lock expires after its TTL and is then not found", async (peer) => {
@@ -95,32 +95,32 @@ testRest("[H-6] a lock expires after its TTL and is then not found", async (peer
   await peer.acquire({ name: "a", wait: 5_000 });
   const { lock, key } = grant;
   for (const line of [`GET /v1/locks/${lock}`, `DELETE /v1/locks/${lock}`, `POST /v1/locks/${lock}/renew`]) {
-    deepEqual(codeOf(await peer.ask(line, { key })), [404, "NOT_HELD"], line);
+    deepEqual(codeOf(await peer.request(line, { key })), [404, "NOT_HELD"], line);
   }
 });
 
 testRest("[H-6] renew extends a lock, but not beyond maxHold", async (peer) => {
   const { lock, key, expires } = await peer.acquire({ name: "a", ttl: 60_000, maxHold: 120_000 });
-  const renewed = await peer.ask(`POST /v1/locks/${lock}/renew`, { key, body: { ttl: 90_000 } });
+  const renewed = await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl: 90_000 } });
   equal(renewed.body.ttl, 90_000);
   ok(renewed.body.expiresIn > 60_000 && renewed.body.expiresIn <= 90_000, `${renewed.body.expiresIn}`);
   ok(renewed.body.expires >= expires + 25_000);
-  equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key })).body.ttl, 90_000);
-  const most = await peer.ask(`POST /v1/locks/${lock}/renew`, { key, body: { ttl: 1_000_000 } });
+  equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).body.ttl, 90_000);
+  const most = await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl: 1_000_000 } });
   ok(most.body.expires <= expires + 60_000, "maxHold is the most");
 });
 
 testRest("[H-7] acquire tries once without wait, and a timeout reports the blocker", async (peer) => {
   await peer.acquire({ name: "a", reason: "first" });
-  deepEqual(codeOf(await peer.ask("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
-  const late = await peer.ask("POST /v1/locks", { body: { name: "a", wait: 20 } });
+  deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
+  const late = await peer.request("POST /v1/locks", { body: { name: "a", wait: 20 } });
   deepEqual(codeOf(late), [408, "TIMEOUT"]);
   equal(late.body.blockedBy[0].reason, "first");
 });
 
 testRest("a refused conversion names the lock", async (peer) => {
   const { lock, key } = await peer.acquire({ name: "pool", slots: 3, take: 2 });
-  const { body } = await peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } });
+  const { body } = await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } });
   equal(body.detail, 'Cannot convert "pool" to PR: not supported for a semaphore.');
 });
 
@@ -133,7 +133,7 @@ testRest("[H-7] a wait is limited to httpWaitMsMax", async (peer) => {
     ]] as const
   ) {
     const body = key ? { mode: "PR", wait: 51 } : { name: "b", wait: 51 };
-    const refused = await peer.ask(line, { body, key });
+    const refused = await peer.request(line, { body, key });
     deepEqual(codeOf(refused), [400, "BAD_REQUEST"], "to try the same again is no use");
     match(refused.body.detail, /httpWaitMsMax/);
   }
@@ -142,15 +142,15 @@ testRest("[H-7] a wait is limited to httpWaitMsMax", async (peer) => {
 testRest("[H-7] a client that disconnects leaves no waiter", async (peer) => {
   const grant = await peer.acquire({ name: "a" });
   const leaving = new AbortController();
-  const wait = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000 }, signal: leaving.signal });
+  const wait = peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000 }, signal: leaving.signal });
   const gone = wait.then(() => "answered", (error: Error) => error.name);
   await peer.untilWaiting("a", 1);
   leaving.abort();
   equal(await gone, "AbortError");
   await peer.untilWaiting("a", 0);
   await peer.release(grant);
-  equal((await peer.ask("GET /v1/names/a")).body.free, true);
-  const { body } = await peer.ask("GET /v1/status");
+  equal((await peer.request("GET /v1/names/a")).body.free, true);
+  const { body } = await peer.request("GET /v1/status");
   deepEqual([body.counts.sessions, body.counts.locks, body.counts.waiters], [0, 0, 0]);
 });
 
@@ -161,20 +161,24 @@ testRest("[H-7] a client that disconnects during a conversion keeps the old mode
   ];
   const leaving = new AbortController();
   const line = `POST /v1/locks/${one.lock}/convert`;
-  const wait = peer.ask(line, { key: one.key, body: { mode: "EX", wait: 60_000 }, signal: leaving.signal });
+  const wait = peer.request(line, {
+    key: one.key,
+    body: { mode: "EX", wait: 60_000 },
+    signal: leaving.signal,
+  });
   const gone = wait.catch((error: Error) => error.name);
   await eventually("it is converting", async () => {
-    const { body } = await peer.ask("GET /v1/names/a");
+    const { body } = await peer.request("GET /v1/names/a");
     return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
   });
   leaving.abort();
   equal(await gone, "AbortError");
   await eventually("nothing is converting", async () => {
-    const { body } = await peer.ask("GET /v1/names/a");
+    const { body } = await peer.request("GET /v1/names/a");
     return body.held.every(({ convertingTo }: { convertingTo?: string }) => convertingTo === undefined);
   });
   await peer.release(two);
-  equal((await peer.ask(`GET /v1/locks/${one.lock}`, { key: one.key })).body.mode, "PR");
+  equal((await peer.request(`GET /v1/locks/${one.lock}`, { key: one.key })).body.mode, "PR");
 });
 
 testRest("[H-8] a request with a missing or wrong key has no effect", async (peer) => {
@@ -190,12 +194,12 @@ testRest("[H-8] a request with a missing or wrong key has no effect", async (pee
     [`PUT ${path}/value`, { value: "mine" }],
   ] as const;
   for (const [line, body] of requests) {
-    deepEqual(codeOf(await peer.ask(line, { body })), [400, "BAD_REQUEST"], line);
+    deepEqual(codeOf(await peer.request(line, { body })), [400, "BAD_REQUEST"], line);
     for (const key of [other.key, grant.key.slice(1), "x"]) {
-      deepEqual(codeOf(await peer.ask(line, { body, key })), [403, "DENIED"], `${line} ${key}`);
+      deepEqual(codeOf(await peer.request(line, { body, key })), [403, "DENIED"], `${line} ${key}`);
     }
   }
-  const { body } = await peer.ask(`GET ${path}`, { key: grant.key });
+  const { body } = await peer.request(`GET ${path}`, { key: grant.key });
   deepEqual([body.mode, body.value, body.expires], ["EX", undefined, grant.expires]);
 });
 
@@ -203,7 +207,7 @@ testRest("[H-11] a key authorizes every operation on its lock, from GET to relea
   const grant = await peer.acquire({ name: "a", ttl: 60_000 });
   const { lock, key, session, token, expires } = grant;
   const path = `/v1/locks/${lock}`;
-  deepEqual((await peer.ask(`GET ${path}`, { key })).body, {
+  deepEqual((await peer.request(`GET ${path}`, { key })).body, {
     lock,
     session,
     name: "a",
@@ -211,19 +215,19 @@ testRest("[H-11] a key authorizes every operation on its lock, from GET to relea
     token,
     expires,
   });
-  deepEqual((await peer.ask(`POST ${path}/convert`, { key, body: { mode: "shared" } })).body, {
+  deepEqual((await peer.request(`POST ${path}/convert`, { key, body: { mode: "shared" } })).body, {
     lock,
     mode: "PR",
     token,
   });
-  const up = await peer.ask(`POST ${path}/convert`, { key, body: { mode: "EX" } });
+  const up = await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX" } });
   ok(up.body.token > token);
-  deepEqual((await peer.ask(`POST ${path}/verify`, { key })).body, { lock, token: up.body.token });
-  deepEqual((await peer.ask(`PUT ${path}/value`, { key, body: { value: "page 7" } })).body, { lock });
-  const told = await peer.ask(`GET ${path}`, { key });
-  deepEqual([told.body.value, told.body.token], [{ text: "page 7", valid: true }, up.body.token]);
-  deepEqual((await peer.ask(`DELETE ${path}`, { key })).body, { lock });
-  deepEqual(codeOf(await peer.ask(`DELETE ${path}`, { key })), [404, "NOT_HELD"]);
+  deepEqual((await peer.request(`POST ${path}/verify`, { key })).body, { lock, token: up.body.token });
+  deepEqual((await peer.request(`PUT ${path}/value`, { key, body: { value: "page 7" } })).body, { lock });
+  const reported = await peer.request(`GET ${path}`, { key });
+  deepEqual([reported.body.value, reported.body.token], [{ text: "page 7", valid: true }, up.body.token]);
+  deepEqual((await peer.request(`DELETE ${path}`, { key })).body, { lock });
+  deepEqual(codeOf(await peer.request(`DELETE ${path}`, { key })), [404, "NOT_HELD"]);
   deepEqual((await peer.acquire({ name: "a" })).value, { text: "page 7", valid: true });
 });
 
@@ -232,38 +236,38 @@ testRest(
   async (peer) => {
     const writer = await peer.acquire({ name: "a", mode: "PW" });
     const reader = await peer.acquire({ name: "a", mode: "NL" });
-    await peer.ask(`PUT /v1/locks/${writer.lock}/value`, { key: writer.key, body: { value: "new" } });
+    await peer.request(`PUT /v1/locks/${writer.lock}/value`, { key: writer.key, body: { value: "new" } });
     for (const [held, mode] of [[writer, "NL"], [reader, "CR"], [reader, "EX"]] as const) {
-      const converted = await peer.ask(`POST /v1/locks/${held.lock}/convert`, {
+      const converted = await peer.request(`POST /v1/locks/${held.lock}/convert`, {
         key: held.key,
         body: { mode },
       });
-      const told = await peer.ask(`GET /v1/locks/${held.lock}`, { key: held.key });
-      deepEqual([converted.body.value?.text, told.body.value?.text], ["new", "new"]);
+      const reported = await peer.request(`GET /v1/locks/${held.lock}`, { key: held.key });
+      deepEqual([converted.body.value?.text, reported.body.value?.text], ["new", "new"]);
     }
   },
 );
 
 testRest("[H-11] a name passed as a lock id is not reported as an ended lock", async (peer) => {
   const { key } = await peer.acquire({ name: "deploy" });
-  const answer = await peer.ask("DELETE /v1/locks/deploy", { key });
-  deepEqual(codeOf(answer), [404, "NOT_HELD"]);
-  match(answer.body.detail, /^Invalid lock id .*: use the "lock" field/);
+  const response = await peer.request("DELETE /v1/locks/deploy", { key });
+  deepEqual(codeOf(response), [404, "NOT_HELD"]);
+  match(response.body.detail, /^Invalid lock id .*: use the "lock" field/);
 });
 
 testRest("[H-11] GET on a lock returns its slot", async (peer) => {
   await peer.acquire({ name: "a", slots: 3 });
   const { lock, key, slot } = await peer.acquire({ name: "a", slots: 3 });
   equal(slot, 1);
-  equal((await peer.ask(`GET /v1/locks/${lock}`, { key })).body.slot, slot);
+  equal((await peer.request(`GET /v1/locks/${lock}`, { key })).body.slot, slot);
 });
 
 testRest("[H-11] a repeated release never touches a later lock", async (peer) => {
   const old = await peer.acquire({ name: "a" });
   await peer.release(old);
   const later = await peer.acquire({ name: "a" });
-  deepEqual(codeOf(await peer.ask(`DELETE /v1/locks/${old.lock}`, { key: old.key })), [404, "NOT_HELD"]);
-  equal((await peer.ask(`GET /v1/locks/${later.lock}`, { key: later.key })).status, 200);
+  deepEqual(codeOf(await peer.request(`DELETE /v1/locks/${old.lock}`, { key: old.key })), [404, "NOT_HELD"]);
+  equal((await peer.request(`GET /v1/locks/${later.lock}`, { key: later.key })).status, 200);
 });
 
 testRest(
@@ -274,12 +278,12 @@ testRest(
       await peer.acquire({ name: "a", mode: "PR" }),
     ];
     const body = { mode: "EX", wait: 10_000 };
-    const first = peer.ask(`POST /v1/locks/${one.lock}/convert`, { key: one.key, body });
+    const first = peer.request(`POST /v1/locks/${one.lock}/convert`, { key: one.key, body });
     await eventually("it is converting", async () => {
-      const { body } = await peer.ask("GET /v1/names/a");
+      const { body } = await peer.request("GET /v1/names/a");
       return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
     });
-    const second = await peer.ask(`POST /v1/locks/${two.lock}/convert`, { key: two.key, body });
+    const second = await peer.request(`POST /v1/locks/${two.lock}/convert`, { key: two.key, body });
     deepEqual(codeOf(second), [409, "DEADLOCK"]);
     equal(second.body.cycle.length, 2);
     await peer.release(two);
@@ -291,12 +295,12 @@ testRest("[H-40] `atLeast` keeps a name locked, and `every` runs a job once per 
   const least = await peer.acquire({ name: "a", atLeast: 600_000 });
   ok(least.expiresIn > 30_000, "it lives as long at least");
   await peer.release(least);
-  deepEqual(codeOf(await peer.ask("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
+  deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
   const work = { name: "b", every: 600_000 };
   await peer.release(await peer.acquire(work));
   const { lock, key } = await peer.acquire(work);
-  deepEqual((await peer.ask(`POST /v1/locks/${lock}/done`, { key })).body, { lock });
-  const refused = await peer.ask("POST /v1/locks", { body: work });
+  deepEqual((await peer.request(`POST /v1/locks/${lock}/done`, { key })).body, { lock });
+  const refused = await peer.request("POST /v1/locks", { body: work });
   deepEqual(codeOf(refused), [409, "DONE"]);
   equal(refused.body.done.by, "http@127.0.0.1");
 });

@@ -3,18 +3,23 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { Validator } from "@seriousme/openapi-schema-validator";
 import { Ajv2020 } from "ajv/dist/2020.js";
 import type { ErrorCode } from "../../client/protocol/codes.ts";
-import { ALWAYS, openApiDocument, REST_OPERATIONS, WITH_BODY } from "../../server/api/rest/openapi.ts";
+import {
+  BODY_ERRORS,
+  COMMON_ERRORS,
+  openApiDocument,
+  REST_OPERATIONS,
+} from "../../server/api/rest/openapi.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { STATUS_OF } from "../../server/api/rest/problem.ts";
-import type { HttpParts } from "../../server/api/rest/context.ts";
+import type { HttpContext } from "../../server/api/rest/context.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import {
-  type RestAnswer,
   type RestBody,
   type RestGrant,
   type RestOptions,
   RestPeer,
+  type RestResponse,
 } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
 
@@ -32,7 +37,7 @@ Deno.test("[H-19] routes and OpenAPI operations correspond one to one", () => {
     limits: {},
     keySecret: new Uint8Array(32),
     sessions: { clock: SYSTEM_CLOCK },
-  } as unknown as HttpParts;
+  } as unknown as HttpContext;
   const routes = createApp(parts).routes
     .filter(({ method, path }) => method !== "ALL" && path.startsWith("/v1/"))
     .map(({ method, path }) => `${method.toLowerCase()} ${documented(path)}`);
@@ -93,7 +98,7 @@ function operationOf(id: string): Operation {
 }
 
 /** Validates responses and records which statuses each operation returned. */
-class Answers {
+class ResponseValidator {
   readonly seen = new Map<string, Set<number>>();
   readonly #peer: RestPeer;
 
@@ -102,13 +107,13 @@ class Answers {
   }
 
   /** Calls a documented operation and validates the response. */
-  async ask(id: string, line: string, options: RestOptions = {}): Promise<RestAnswer> {
-    const answer = await this.#peer.ask(line, options);
+  async ask(id: string, line: string, options: RestOptions = {}): Promise<RestResponse> {
+    const answer = await this.#peer.request(line, options);
     this.judge(id, answer);
     return answer;
   }
 
-  judge(id: string, { status, headers, body }: RestAnswer): void {
+  judge(id: string, { status, headers, body }: RestResponse): void {
     const { pointer, responses } = operationOf(id);
     const response = responses[status];
     ok(response, `${id} is not documented to answer ${status}: ${JSON.stringify(body)}`);
@@ -130,17 +135,17 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
     withLimit("frameBytesMax", 4_096),
   ]);
   const peer = new RestPeer(daemon);
-  const answers = new Answers(peer);
-  await askAboutLocks(answers);
-  await askAboutNames(answers, peer);
-  await askBadly(answers, await peer.acquire({ name: "bad" }));
-  await askWhatIsNotThere(answers);
+  const answers = new ResponseValidator(peer);
+  await exerciseLockRoutes(answers);
+  await exerciseNameRoutes(answers, peer);
+  await sendInvalidRequests(answers, await peer.acquire({ name: "bad" }));
+  await requestMissingResources(answers);
   await leave(answers, peer);
   await daemon.daemon.stopped;
   checkSeen(answers);
 });
 
-async function askAboutLocks(answers: Answers): Promise<void> {
+async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
   const body = {
     names: ["x", "a"],
     owner: "o",
@@ -176,7 +181,7 @@ async function askAboutLocks(answers: Answers): Promise<void> {
     (await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "w", every: 1_000_000 } })).status,
     409,
   );
-  for (const [id, line] of aboutLock(lock)) {
+  for (const [id, line] of exerciseLock(lock)) {
     const body = id === "convertLock" ? { mode: "PR" } : id === "setLockValue" ? { value: "v" } : undefined;
     await answers.ask(id, line, { key: "x", body });
     await answers.ask(id, line.replace(lock, "gone.1"), { key: "x", body });
@@ -184,7 +189,7 @@ async function askAboutLocks(answers: Answers): Promise<void> {
   }
 }
 
-function aboutLock(lock: string): readonly [id: string, line: string][] {
+function exerciseLock(lock: string): readonly [id: string, line: string][] {
   return [
     ["getLock", `GET /v1/locks/${lock}`],
     ["releaseLock", `DELETE /v1/locks/${lock}`],
@@ -196,10 +201,10 @@ function aboutLock(lock: string): readonly [id: string, line: string][] {
   ];
 }
 
-async function askAboutNames(answers: Answers, peer: RestPeer): Promise<void> {
+async function exerciseNameRoutes(answers: ResponseValidator, peer: RestPeer): Promise<void> {
   const leaving = new AbortController();
   const body = { name: "x", wait: 60_000, owner: "w" };
-  const wait = peer.ask("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
+  const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
   await peer.untilWaiting("x", 1);
   await answers.ask("getName", "GET /v1/names/x");
   await answers.ask("explainName", "GET /v1/explain/x");
@@ -212,7 +217,7 @@ async function askAboutNames(answers: Answers, peer: RestPeer): Promise<void> {
   await wait;
   await peer.untilWaiting("x", 0);
   const reason = "stuck";
-  const { token } = (await peer.ask("GET /v1/names/x")).body.held[0];
+  const { token } = (await peer.request("GET /v1/names/x")).body.held[0];
   await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token: token - 1, reason } });
   await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
   await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
@@ -224,7 +229,7 @@ async function askAboutNames(answers: Answers, peer: RestPeer): Promise<void> {
 }
 
 /** Calls every operation in ways that cause HTTP-level errors. */
-async function askBadly(answers: Answers, { lock, key }: RestGrant): Promise<void> {
+async function sendInvalidRequests(answers: ResponseValidator, { lock, key }: RestGrant): Promise<void> {
   for (const { id, method, path, body } of REST_OPERATIONS) {
     const line = `${method.toUpperCase()} ${path.replace("{lock}", lock).replace("{name}", "a")}`;
     const ways: RestOptions[] = [
@@ -241,7 +246,7 @@ async function askBadly(answers: Answers, { lock, key }: RestGrant): Promise<voi
   }
 }
 
-async function askWhatIsNotThere(answers: Answers): Promise<void> {
+async function requestMissingResources(answers: ResponseValidator): Promise<void> {
   const idempotent = { headers: { "idempotency-key": "k" }, body: { name: "i" } };
   const { body: { lock, key, session } } = await answers.ask("acquireLock", "POST /v1/locks", idempotent);
   await answers.ask("releaseLock", `DELETE /v1/locks/${lock}`, { key });
@@ -256,10 +261,10 @@ async function askWhatIsNotThere(answers: Answers): Promise<void> {
   );
 }
 
-async function leave(answers: Answers, peer: RestPeer): Promise<void> {
+async function leave(answers: ResponseValidator, peer: RestPeer): Promise<void> {
   // A drain waits for all holders, so leave only the last lock held.
-  for (const { session } of (await peer.ask("GET /v1/sessions?limit=1000")).body.sessions) {
-    await peer.ask("POST /v1/kick", { body: { session, reason: "leaving" } });
+  for (const { session } of (await peer.request("GET /v1/sessions?limit=1000")).body.sessions) {
+    await peer.request("POST /v1/kick", { body: { session, reason: "leaving" } });
   }
   const grant = await peer.acquire({ name: "last" });
   await answers.ask("drainServer", "POST /v1/drain");
@@ -280,7 +285,7 @@ async function leave(answers: Answers, peer: RestPeer): Promise<void> {
 }
 
 /** Statuses that this test does not trigger, with their causes. */
-const ELSEWHERE: Readonly<Record<number, string>> = {
+const UNTESTED_STATUSES: Readonly<Record<number, string>> = {
   401: "authentication, which no flag of this test turns on",
   499: "its client has gone: nobody sees it",
   500: "a broken rule of the daemon",
@@ -293,13 +298,15 @@ const RARE: Readonly<Record<string, readonly number[]>> = {
   convertLock: [409, 410],
 };
 
-function checkSeen({ seen }: Answers): void {
+function checkSeen({ seen }: ResponseValidator): void {
   for (const { id, status, refusals, body } of REST_OPERATIONS) {
-    const codes: ErrorCode[] = [...ALWAYS, ...refusals, ...(body === undefined ? [] : WITH_BODY)];
-    const wanted = new Set([status, 406, ...codes.map((code) => STATUS_OF[code])]);
-    if (body !== undefined) { for (const one of [413, 415]) wanted.add(one); }
-    const missing = [...wanted].filter((one) => !seen.get(id)?.has(one));
-    const unexplained = missing.filter((one) => !Object.hasOwn(ELSEWHERE, one) && !RARE[id]?.includes(one));
+    const codes: ErrorCode[] = [...COMMON_ERRORS, ...refusals, ...(body === undefined ? [] : BODY_ERRORS)];
+    const expected = new Set([status, 406, ...codes.map((code) => STATUS_OF[code])]);
+    if (body !== undefined) { for (const one of [413, 415]) expected.add(one); }
+    const missing = [...expected].filter((one) => !seen.get(id)?.has(one));
+    const unexplained = missing.filter((one) =>
+      !Object.hasOwn(UNTESTED_STATUSES, one) && !RARE[id]?.includes(one)
+    );
     deepEqual(unexplained, id === "streamEvents" ? [200] : [], id);
   }
 }

@@ -5,7 +5,7 @@ import { request } from "node:http";
 import { json } from "node:stream/consumers";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
-import { type RestAnswer, RestPeer } from "../support/rest_peer.ts";
+import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { withLimit } from "../support/limits.ts";
 
@@ -23,7 +23,7 @@ function testRest(
   });
 }
 
-function codeOf({ status, body }: RestAnswer): [status: number, code: string] {
+function codeOf({ status, body }: RestResponse): [status: number, code: string] {
   return [status, body.code];
 }
 
@@ -34,19 +34,19 @@ testRest("[H-9] a retried acquire returns the same grant", async (peer) => {
   const { expiresIn, ...again } = await peer.acquire({ name: "a" }, IDEMPOTENT);
   deepEqual(again, first);
   ok(expiresIn <= before, "what is left, not what was");
-  equal((await peer.ask("GET /v1/names/a")).body.heldCount, 1);
-  equal((await peer.ask("GET /v1/sessions")).body.sessions.length, 1);
+  equal((await peer.request("GET /v1/names/a")).body.heldCount, 1);
+  equal((await peer.request("GET /v1/sessions")).body.sessions.length, 1);
 });
 
 testRest("[H-9] a retried acquire returns the lock's current state", async (peer) => {
   const body = { name: "a", mode: "PR", ttl: 60_000 };
   const { lock, key, token } = await peer.acquire(body, IDEMPOTENT);
   const path = `/v1/locks/${lock}`;
-  equal((await peer.ask(`POST ${path}/convert`, { key, body: { mode: "EX" } })).status, 200);
-  equal((await peer.ask(`PUT ${path}/value`, { key, body: { value: "page 7" } })).status, 200);
-  equal((await peer.ask(`POST ${path}/renew`, { key, body: { ttl: 600_000 } })).status, 200);
+  equal((await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX" } })).status, 200);
+  equal((await peer.request(`PUT ${path}/value`, { key, body: { value: "page 7" } })).status, 200);
+  equal((await peer.request(`POST ${path}/renew`, { key, body: { ttl: 600_000 } })).status, 200);
   const { key: _key, guarantee: _guarantee, ttl, expiresIn, ...told } = await peer.acquire(body, IDEMPOTENT);
-  deepEqual(told, (await peer.ask(`GET ${path}`, { key })).body);
+  deepEqual(told, (await peer.request(`GET ${path}`, { key })).body);
   ok(told.token > token);
   equal(ttl, 600_000);
   ok(expiresIn > 60_000 && expiresIn <= ttl, `${expiresIn}`);
@@ -56,7 +56,7 @@ testRest("[H-9] retrying a pending acquire joins the same wait", async (peer) =>
   const holder = await peer.acquire({ name: "a" });
   const body = { name: "a", wait: 60_000 };
   const impatient = new AbortController();
-  const one = peer.ask("POST /v1/locks", { ...IDEMPOTENT, body, signal: impatient.signal }).catch(() =>
+  const one = peer.request("POST /v1/locks", { ...IDEMPOTENT, body, signal: impatient.signal }).catch(() =>
     undefined
   );
   await peer.untilWaiting("a", 1);
@@ -74,7 +74,7 @@ testRest("[H-9] a wait can be retried after all its clients disconnect", async (
   const holder = await peer.acquire({ name: "a" });
   const body = { name: "a", wait: 60_000 };
   const leaving = new AbortController();
-  const wait = peer.ask("POST /v1/locks", { ...IDEMPOTENT, body, signal: leaving.signal }).catch(() =>
+  const wait = peer.request("POST /v1/locks", { ...IDEMPOTENT, body, signal: leaving.signal }).catch(() =>
     undefined
   );
   await peer.untilWaiting("a", 1);
@@ -91,29 +91,29 @@ testRest(
   "[H-9] a refused request can be retried, but not one whose lock has ended",
   async (peer) => {
     const holder = await peer.acquire({ name: "a" });
-    deepEqual(codeOf(await peer.ask("POST /v1/locks", { ...IDEMPOTENT, body: { name: "a" } })), [
+    deepEqual(codeOf(await peer.request("POST /v1/locks", { ...IDEMPOTENT, body: { name: "a" } })), [
       423,
       "BUSY",
     ]);
     await peer.release(holder);
     const grant = await peer.acquire({ name: "a" }, IDEMPOTENT);
     await peer.release(grant);
-    deepEqual(codeOf(await peer.ask("POST /v1/locks", { ...IDEMPOTENT, body: { name: "a" } })), [
+    deepEqual(codeOf(await peer.request("POST /v1/locks", { ...IDEMPOTENT, body: { name: "a" } })), [
       404,
       "NOT_HELD",
     ]);
-    equal((await peer.ask("GET /v1/names/a")).body.free, true);
+    equal((await peer.request("GET /v1/names/a")).body.free, true);
   },
 );
 
 testRest("[H-9] reusing an idempotency key for a different request is rejected", async (peer) => {
   await peer.acquire({ name: "a" }, IDEMPOTENT);
   for (const body of [{ name: "b" }, { name: "a", mode: "PR" }, { name: "a", ttl: 1_000 }]) {
-    deepEqual(codeOf(await peer.ask("POST /v1/locks", { ...IDEMPOTENT, body })), [400, "BAD_REQUEST"]);
+    deepEqual(codeOf(await peer.request("POST /v1/locks", { ...IDEMPOTENT, body })), [400, "BAD_REQUEST"]);
   }
   for (const key of ["", "a b", "x".repeat(256)]) {
     const headers = { "idempotency-key": key };
-    equal((await peer.ask("POST /v1/locks", { headers, body: { name: "c" } })).status, 400, key);
+    equal((await peer.request("POST /v1/locks", { headers, body: { name: "c" } })).status, 400, key);
   }
 });
 
@@ -123,7 +123,8 @@ testRest("[H-9] idempotency keys of ended locks are evicted oldest first", async
   }
   await peer.acquire({ name: "a" }, { headers: { "idempotency-key": "a" } });
   equal(
-    (await peer.ask("POST /v1/locks", { headers: { "idempotency-key": "c" }, body: { name: "c" } })).status,
+    (await peer.request("POST /v1/locks", { headers: { "idempotency-key": "c" }, body: { name: "c" } }))
+      .status,
     404,
   );
 }, [withLimit("idempotencyKeysMax", 2)]);
@@ -136,18 +137,18 @@ testRest(
     const both = { session, key };
     const b = await peer.acquire({ name: "b", owner: "task", session }, { key });
     deepEqual([b.session, b.key, b.lock], [session, key, `${session}.2`]);
-    const own = await peer.ask("POST /v1/locks", {
+    const own = await peer.request("POST /v1/locks", {
       key,
       body: { name: "a", owner: "task", session, wait: 10_000 },
     });
     deepEqual(codeOf(own), [409, "DEADLOCK"]);
     const c = await peer.acquire({ name: "c", owner: "other" });
-    const waiting = peer.ask("POST /v1/locks", {
+    const waiting = peer.request("POST /v1/locks", {
       key: c.key,
       body: { name: "a", owner: "other", session: c.session, wait: 10_000 },
     });
     await peer.untilWaiting("a", 1);
-    const circle = await peer.ask("POST /v1/locks", {
+    const circle = await peer.request("POST /v1/locks", {
       key,
       body: { name: "c", owner: "task", session, wait: 10_000 },
     });
@@ -155,9 +156,9 @@ testRest(
     deepEqual(circle.body.cycle.map(({ name }: { name: string }) => name), ["c", "a"]);
     await peer.release(a);
     equal((await waiting).status, 201);
-    equal((await peer.ask(`GET /v1/locks/${b.lock}`, { key: both.key })).status, 200);
+    equal((await peer.request(`GET /v1/locks/${b.lock}`, { key: both.key })).status, 200);
     await peer.release(b);
-    deepEqual(codeOf(await peer.ask("POST /v1/locks", { key, body: { name: "d", session } })), [
+    deepEqual(codeOf(await peer.request("POST /v1/locks", { key, body: { name: "d", session } })), [
       410,
       "SESSION_GONE",
     ]);
@@ -166,49 +167,49 @@ testRest(
 
 testRest("[H-10] joining a session requires its key and keeps its client info", async (peer) => {
   const { session, key } = await peer.acquire({ name: "a" });
-  equal((await peer.ask("POST /v1/locks", { body: { name: "b", session } })).status, 400);
-  equal((await peer.ask("POST /v1/locks", { key: "x", body: { name: "b", session } })).status, 403);
+  equal((await peer.request("POST /v1/locks", { body: { name: "b", session } })).status, 400);
+  equal((await peer.request("POST /v1/locks", { key: "x", body: { name: "b", session } })).status, 403);
   const own = { name: "b", session, client: { name: "x" } };
-  equal((await peer.ask("POST /v1/locks", { key, body: own })).status, 400);
+  equal((await peer.request("POST /v1/locks", { key, body: own })).status, 400);
 });
 
 testRest("[H-12] a name is free unless it is held in a mode above NL", async (peer, daemon) => {
-  const free = async () => (await peer.ask("GET /v1/names/team/a%2Fb@c")).body.free;
+  const free = async () => (await peer.request("GET /v1/names/team/a%2Fb@c")).body.free;
   equal(await free(), true);
   await peer.acquire({ name: "team/a/b@c", mode: "NL" });
   equal(await free(), true);
   await using native = await connectRaw(daemon, "tcp");
-  await native.ask({ id: 2, op: "acquire", name: "team/a/b@c", mode: "CR" });
+  await native.request({ id: 2, op: "acquire", name: "team/a/b@c", mode: "CR" });
   equal(await free(), false);
 });
 
 testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
   await peer.acquire({ name: "a", slots: 2 });
-  equal((await peer.ask("GET /v1/names/a")).body.free, false);
+  equal((await peer.request("GET /v1/names/a")).body.free, false);
 });
 
 testRest("[H-12] a name held at another daemon on the directory is not free", async (peer, daemon) => {
-  await using other = await startDaemon((await peer.ask("GET /v1/status")).body.directory);
+  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory);
   const grant = await new RestPeer(other).acquire({ name: "a" });
-  const { body } = await peer.ask("GET /v1/names/a");
+  const { body } = await peer.request("GET /v1/names/a");
   deepEqual([body.free, body.outside, body.heldCount], [false, "EX", 0]);
   await new RestPeer(other).release(grant);
-  equal((await peer.ask("GET /v1/names/a")).body.free, true);
+  equal((await peer.request("GET /v1/names/a")).body.free, true);
   ok(daemon);
 });
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
   for (const name of ["x/1", "x/2", "x/3", "y"]) await peer.acquire({ name });
-  const names = ({ body }: RestAnswer) => body.names.map(({ name }: { name: string }) => name);
-  const first = await peer.ask("GET /v1/names?prefix=x/&limit=2");
+  const names = ({ body }: RestResponse) => body.names.map(({ name }: { name: string }) => name);
+  const first = await peer.request("GET /v1/names?prefix=x/&limit=2");
   deepEqual([names(first), first.body.next], [["x/1", "x/2"], "x/2"]);
-  const rest = await peer.ask("GET /v1/names?prefix=x/&limit=2&after=x/2");
+  const rest = await peer.request("GET /v1/names?prefix=x/&limit=2&after=x/2");
   deepEqual([names(rest), rest.body.next], [["x/3"], null]);
   const leaving = new AbortController();
   const body = { name: "y", wait: 60_000 };
-  const wait = peer.ask("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
+  const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
   await peer.untilWaiting("y", 1);
-  const { body: { names: [y] } } = await peer.ask("GET /v1/explain/y");
+  const { body: { names: [y] } } = await peer.request("GET /v1/explain/y");
   deepEqual([y.held.length, y.waiting[0].position, y.waiting[0].blockedBy.length], [1, 1, 1]);
   leaving.abort();
   await wait;
@@ -218,12 +219,12 @@ testRest("[H-12] list is paginated, and explain reports who waits for whom", asy
 testRest("[H-13] break removes only the lock with the given token", async (peer) => {
   const { lock, key, token } = await peer.acquire({ name: "a" });
   const reason = "host is gone";
-  const stale = await peer.ask("POST /v1/break", { body: { name: "a", token: token - 1, reason } });
+  const stale = await peer.request("POST /v1/break", { body: { name: "a", token: token - 1, reason } });
   deepEqual(codeOf(stale), [412, "STALE_TOKEN"]);
-  const broken = await peer.ask("POST /v1/break", { body: { name: "a", token, reason } });
+  const broken = await peer.request("POST /v1/break", { body: { name: "a", token, reason } });
   deepEqual([broken.status, broken.body.broken[0].token], [200, token]);
-  deepEqual(codeOf(await peer.ask(`POST /v1/locks/${lock}/renew`, { key })), [404, "NOT_HELD"]);
-  deepEqual(codeOf(await peer.ask("POST /v1/break", { body: { name: "a", token, reason } })), [
+  deepEqual(codeOf(await peer.request(`POST /v1/locks/${lock}/renew`, { key })), [404, "NOT_HELD"]);
+  deepEqual(codeOf(await peer.request("POST /v1/break", { body: { name: "a", token, reason } })), [
     404,
     "NOT_HELD",
   ]);
@@ -232,17 +233,17 @@ testRest("[H-13] break removes only the lock with the given token", async (peer)
 testRest("[H-14] sessions are listed, and a kick ends the session's lock or wait", async (peer) => {
   const holder = await peer.acquire({ name: "a", client: { name: "one" } });
   const body = { name: "a", wait: 60_000, client: { name: "two" } };
-  const waiting = peer.ask("POST /v1/locks", { ...IDEMPOTENT, body });
+  const waiting = peer.request("POST /v1/locks", { ...IDEMPOTENT, body });
   await peer.untilWaiting("a", 1);
-  const { body: { sessions } } = await peer.ask("GET /v1/sessions");
+  const { body: { sessions } } = await peer.request("GET /v1/sessions");
   const waiter = sessions.find(({ client }: { client: { name: string } }) => client.name === "two");
   deepEqual([waiter.transport, waiter.locks, waiter.waits], ["http", 0, 1]);
-  const kick = (session: string) => peer.ask("POST /v1/kick", { body: { session, reason: "hangs" } });
+  const kick = (session: string) => peer.request("POST /v1/kick", { body: { session, reason: "hangs" } });
   equal((await kick(waiter.session)).status, 200);
   deepEqual(codeOf(await waiting), [410, "SESSION_GONE"]);
   equal((await kick(holder.session)).status, 200);
-  equal((await peer.ask(`GET /v1/locks/${holder.lock}`, { key: holder.key })).status, 404);
-  equal((await peer.ask("GET /v1/names/a")).body.free, true);
+  equal((await peer.request(`GET /v1/locks/${holder.lock}`, { key: holder.key })).status, 404);
+  equal((await peer.request("GET /v1/names/a")).body.free, true);
   deepEqual(codeOf(await kick(holder.session)), [410, "SESSION_GONE"]);
   // The wait left no state, so the request can be retried.
   await peer.acquire(body, IDEMPOTENT);
@@ -251,9 +252,9 @@ testRest("[H-14] sessions are listed, and a kick ends the session's lock or wait
 testRest("[H-45] recent statistics are returned oldest first", async (peer, { history }) => {
   const { lock, key } = await peer.acquire({ name: "a" });
   history.sample();
-  await peer.ask(`DELETE /v1/locks/${lock}`, { key });
+  await peer.request(`DELETE /v1/locks/${lock}`, { key });
   history.sample();
-  const { body: { step, samples } } = await peer.ask("GET /v1/history");
+  const { body: { step, samples } } = await peer.request("GET /v1/history");
   equal(step, 5_000);
   // On a busy machine the daemon's timer may have added a sample.
   const told = samples.filter(({ locks, grants }: Record<string, number>) => locks! + grants! > 0);
@@ -263,25 +264,25 @@ testRest("[H-45] recent statistics are returned oldest first", async (peer, { hi
 
 testRest("[H-15] a draining daemon refuses waits and waits for holders", async (peer, daemon) => {
   const holder = await peer.acquire({ name: "a", ttl: 60_000 });
-  const waiting = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000 } });
+  const waiting = peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000 } });
   await peer.untilWaiting("a", 1);
-  const drain = await peer.ask("POST /v1/drain");
+  const drain = await peer.request("POST /v1/drain");
   deepEqual([drain.status, drain.body], [202, { closesIn: 30_000 }]);
   const refused = await waiting;
   deepEqual(codeOf(refused), [503, "DRAINING"]);
   match(refused.headers.get("retry-after") ?? "", /^\d+$/);
-  deepEqual(codeOf(await peer.ask("POST /v1/locks", { body: { name: "b" } })), [503, "DRAINING"]);
-  deepEqual(codeOf(await peer.ask("GET /v1/names/a")), [503, "DRAINING"]);
-  equal((await peer.ask("GET /v1/status")).body.draining, true);
+  deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "b" } })), [503, "DRAINING"]);
+  deepEqual(codeOf(await peer.request("GET /v1/names/a")), [503, "DRAINING"]);
+  equal((await peer.request("GET /v1/status")).body.draining, true);
   const { lock, key } = holder;
-  equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
+  equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
   await peer.release(holder);
   await daemon.daemon.stopped;
 });
 
 testRest("[H-15] a pending response is still sent at shutdown", async (peer, daemon) => {
   await peer.acquire({ name: "a" });
-  const waiting = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000 } });
+  const waiting = peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000 } });
   await peer.untilWaiting("a", 1);
   await daemon.daemon.stop();
   deepEqual(codeOf(await waiting), [503, "DRAINING"]);
@@ -292,12 +293,12 @@ testRest(
   async (peer) => {
     const one = await peer.acquire({ name: "a" });
     const two = await peer.acquire({ name: "b" });
-    const refused = await peer.ask("POST /v1/locks", { body: { name: "c" } });
+    const refused = await peer.request("POST /v1/locks", { body: { name: "c" } });
     deepEqual(codeOf(refused), [429, "LIMIT"]);
     match(refused.body.detail, /--http-locks-max/);
     await peer.release(one);
     await peer.acquire({ name: "c" });
-    equal((await peer.ask(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
+    equal((await peer.request(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
   },
   ["--http-locks-max", "2"],
 );
@@ -307,7 +308,10 @@ testRest(
   async (peer) => {
     const kept = await peer.acquire({ name: "a", atLeast: 60_000 });
     await peer.release(kept);
-    deepEqual(codeOf(await peer.ask(`DELETE /v1/locks/${kept.lock}`, { key: kept.key })), [404, "NOT_HELD"]);
+    deepEqual(codeOf(await peer.request(`DELETE /v1/locks/${kept.lock}`, { key: kept.key })), [
+      404,
+      "NOT_HELD",
+    ]);
     await peer.acquire({ name: "b" });
     await peer.acquire({ name: "c" });
   },
@@ -317,9 +321,9 @@ testRest(
 testRest("[H-20] a request is refused while connectionsMax connections are busy", async (peer, daemon) => {
   await using first = await connectRaw(daemon, "tcp");
   await using second = await connectRaw(daemon, "tcp");
-  deepEqual(codeOf(await peer.ask("GET /v1/status")), [429, "LIMIT"]);
+  deepEqual(codeOf(await peer.request("GET /v1/status")), [429, "LIMIT"]);
   second.end();
-  equal((await first.ask({ id: 2, op: "ping" })).ok, true);
+  equal((await first.request({ id: 2, op: "ping" })).ok, true);
 }, ["--connections-max", "2"]);
 
 Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", async () => {
@@ -333,7 +337,7 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
   let names = 0;
   const lock = async (subject: string) => {
     const headers = { authorization: `Bearer ${testAccessKey(subject)}` };
-    const { status, body } = await peer.ask("POST /v1/locks", { headers, body: { name: `n${names++}` } });
+    const { status, body } = await peer.request("POST /v1/locks", { headers, body: { name: `n${names++}` } });
     return status === 201 ? "ok" : body.detail;
   };
   const listen = async (subject: string) => {
@@ -344,10 +348,10 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
     return "ok";
   };
   for (const [ask, limit] of [[lock, "--http-locks-max"], [listen, "eventStreamsMax"]] as const) {
-    const answers = [];
-    for (let count = 0; count < 8; count++) answers.push(await ask("eve"));
-    deepEqual(answers.slice(0, 7), Array(7).fill("ok"));
-    match(answers[7], new RegExp(`eve has reached its quota \\(7 of 8, limit: ${limit}`));
+    const responses = [];
+    for (let count = 0; count < 8; count++) responses.push(await ask("eve"));
+    deepEqual(responses.slice(0, 7), Array(7).fill("ok"));
+    match(responses[7], new RegExp(`eve has reached its quota \\(7 of 8, limit: ${limit}`));
     equal(await ask("ana"), "ok");
   }
 });
@@ -357,13 +361,13 @@ testRest(
   async (_peer, daemon) => {
     const lock = async (localAddress: string) => {
       const headers = { "content-type": "application/json" };
-      const asked = request(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
+      const requested = request(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
         method: "POST",
         headers,
         localAddress,
         agent: false,
       });
-      const [response] = await once(asked.end('{"name":"a","mode":"PR"}'), "response");
+      const [response] = await once(requested.end('{"name":"a","mode":"PR"}'), "response");
       const { detail = "ok" } = await json(response) as { detail?: string };
       return detail;
     };
@@ -389,7 +393,7 @@ Deno.test("[H-30] locks recovered after a restart do not use other callers' quot
   const peer = new RestPeer(next);
   await takeShare(peer, "new");
   for (const { lock, key } of old) {
-    equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key, ...as("eve") })).status, 200);
+    equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, ...as("eve") })).status, 200);
   }
   await peer.acquire({ name: "other" }, as("ana"));
 });

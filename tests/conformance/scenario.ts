@@ -62,13 +62,13 @@ export function testScenarios(file: string): void {
       Deno.test({
         name: `${vector.name} (${feed})`,
         ignore: (foreign && !python) || (feed !== "whole" && !fragmented.includes(vector)),
-        fn: () => playScenario(vector, feed),
+        fn: () => runScenario(vector, feed),
       });
     }
   }
 }
 
-async function playScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
+async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
   const { flags = [], limits, accessKeys, steps } = vector;
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
@@ -256,7 +256,7 @@ class LegacyPeer implements Peer {
   }
 
   async hear(): Promise<string | undefined> {
-    const frame = await this.#socket.hear();
+    const frame = await this.#socket.receive();
     if (frame?.opcode === OPCODE.text) return new TextDecoder().decode(frame.payload);
     if (frame?.opcode === OPCODE.close) this.status = new DataView(frame.payload.buffer).getUint16(0);
     return undefined;

@@ -38,42 +38,42 @@ function testTerraform(name: string, run: (peer: RestPeer) => Promise<void>): vo
 }
 
 async function holderOf(peer: RestPeer, name = "terraform/prod") {
-  return (await peer.ask(`GET /v1/names/${name}`)).body.held[0];
+  return (await peer.request(`GET /v1/names/${name}`)).body.held[0];
 }
 
 testTerraform(
   "[H-50] LOCK holds the name in its path until UNLOCK, and who shows the lock info",
   async (peer) => {
-    equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
+    equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 200);
     const { client, reason, mode, since, expires, labels } = await holderOf(peer);
     deepEqual([client, reason, mode], [{ name: "ana", host: "build-3" }, "OperationTypeApply", "EX"]);
     deepEqual(labels, { Version: "1.11.4" });
     const hours = (expires - since) / 3_600_000;
     ok(Math.abs(hours - 24) < 0.01, `${hours} h`);
-    equal((await peer.ask("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
+    equal((await peer.request("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
     equal(await holderOf(peer), undefined);
-    const { status, headers } = await peer.ask("GET /terraform/prod");
+    const { status, headers } = await peer.request("GET /terraform/prod");
     deepEqual([status, headers.get("allow")], [405, "LOCK, UNLOCK, OPTIONS"]);
   },
 );
 
 testTerraform("[H-50] the ttl and wait query parameters work as for acquire", async (peer) => {
-  equal((await peer.ask("LOCK /terraform/prod?ttl=60000", { body: APPLY })).status, 200);
+  equal((await peer.request("LOCK /terraform/prod?ttl=60000", { body: APPLY })).status, 200);
   const { since, expires } = await holderOf(peer);
   ok(Math.abs(expires - since - 60_000) < 1_000);
-  const waiting = peer.ask("LOCK /terraform/prod?wait=60000", { body: OTHER });
+  const waiting = peer.request("LOCK /terraform/prod?wait=60000", { body: OTHER });
   await peer.untilWaiting("terraform/prod", 1);
-  await peer.ask("UNLOCK /terraform/prod", { body: APPLY });
+  await peer.request("UNLOCK /terraform/prod", { body: APPLY });
   equal((await waiting).status, 200);
   equal((await holderOf(peer)).client.name, "ben");
-  const wrong = await peer.ask("LOCK /terraform/prod?ttl=1h", { body: APPLY });
+  const wrong = await peer.request("LOCK /terraform/prod?ttl=1h", { body: APPLY });
   deepEqual([wrong.status, wrong.body.code], [400, "BAD_REQUEST"]);
 });
 
 testTerraform("[H-51] LOCK on a held name returns the holder's lock info", async (peer) => {
-  await peer.ask("LOCK /terraform/prod", { body: APPLY });
+  await peer.request("LOCK /terraform/prod", { body: APPLY });
   for (const query of ["", "?wait=1"]) {
-    const { status, body } = await peer.ask(`LOCK /terraform/prod${query}`, { body: OTHER });
+    const { status, body } = await peer.request(`LOCK /terraform/prod${query}`, { body: OTHER });
     equal(status, 423);
     const { ID, Created, ...info } = body;
     const { Operation, Who, Version } = APPLY;
@@ -82,20 +82,20 @@ testTerraform("[H-51] LOCK on a held name returns the holder's lock info", async
     equal(ID, `${session}.${request}`);
     match(Created, /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$/);
   }
-  equal((await peer.ask("LOCK /terraform/test", { body: OTHER })).status, 200);
+  equal((await peer.request("LOCK /terraform/test", { body: OTHER })).status, 200);
   // This lock name looks like a DoubleDutch route.
-  await peer.ask("LOCK /terraform/getLock", { body: APPLY });
-  equal((await peer.ask("LOCK /terraform/getLock", { body: OTHER })).body.Who, APPLY.Who);
+  await peer.request("LOCK /terraform/getLock", { body: APPLY });
+  equal((await peer.request("LOCK /terraform/getLock", { body: OTHER })).body.Who, APPLY.Who);
 });
 
 testTerraform(
   "[H-52] a LOCK retried with the same ID finds its lock, and UNLOCK releases it",
   async (peer) => {
-    await peer.ask("LOCK /terraform/prod", { body: APPLY });
+    await peer.request("LOCK /terraform/prod", { body: APPLY });
     const { token } = await holderOf(peer);
-    equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
+    equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 200);
     equal((await holderOf(peer)).token, token);
-    equal((await peer.ask("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
+    equal((await peer.request("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
     equal(await holderOf(peer), undefined);
   },
 );
@@ -115,26 +115,26 @@ Deno.test("[H-51] [H-52] concurrent duplicates of a LOCK are all refused while t
 testTerraform("[H-1] malformed lock info is rejected as a bad request", async (peer) => {
   for (const odd of [{ toString: 1 }, [[]], 7, `${"@".repeat(60_000)}\n`]) {
     for (const field of ["ID", "Who", "Operation", "Version"]) {
-      const { status } = await peer.ask("LOCK /terraform/prod", { body: { ...APPLY, [field]: odd } });
+      const { status } = await peer.request("LOCK /terraform/prod", { body: { ...APPLY, [field]: odd } });
       equal(status, 400, field);
     }
-    const { status } = await peer.ask("UNLOCK /terraform/prod", { body: { ID: odd } });
+    const { status } = await peer.request("UNLOCK /terraform/prod", { body: { ID: odd } });
     equal(status, typeof odd === "string" ? 404 : 400);
   }
 });
 
 testTerraform("[H-52] UNLOCK with the wrong ID or name releases nothing", async (peer) => {
-  await peer.ask("LOCK /terraform/prod", { body: APPLY });
-  equal((await peer.ask("UNLOCK /terraform/prod", { body: OTHER })).status, 404);
-  equal((await peer.ask("UNLOCK /terraform/test", { body: APPLY })).status, 404);
-  const waiting = peer.ask("LOCK /terraform/prod?wait=60000", { body: OTHER });
+  await peer.request("LOCK /terraform/prod", { body: APPLY });
+  equal((await peer.request("UNLOCK /terraform/prod", { body: OTHER })).status, 404);
+  equal((await peer.request("UNLOCK /terraform/test", { body: APPLY })).status, 404);
+  const waiting = peer.request("LOCK /terraform/prod?wait=60000", { body: OTHER });
   await peer.untilWaiting("terraform/prod", 1);
-  equal((await peer.ask("UNLOCK /terraform/prod", { body: OTHER })).status, 404);
+  equal((await peer.request("UNLOCK /terraform/prod", { body: OTHER })).status, 404);
   equal((await holderOf(peer)).client.name, "ana");
-  equal((await peer.ask("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
+  equal((await peer.request("UNLOCK /terraform/prod", { body: APPLY })).status, 200);
   equal((await waiting).status, 200);
   for (const ID of [undefined, "", 7, "x".repeat(65)]) {
-    equal((await peer.ask("LOCK /terraform/free", { body: { ...APPLY, ID } })).status, 400);
+    equal((await peer.request("LOCK /terraform/free", { body: { ...APPLY, ID } })).status, 400);
   }
 });
 
@@ -142,18 +142,18 @@ testTerraform(
   "[H-53] force-unlock breaks a non-Terraform lock by its reported ID",
   async (peer) => {
     const { lock } = await peer.acquire({ name: "terraform/prod", client: { name: "backup", host: "app3" } });
-    const { body } = await peer.ask("LOCK /terraform/prod", { body: APPLY });
+    const { body } = await peer.request("LOCK /terraform/prod", { body: APPLY });
     deepEqual([body.ID, body.Who], [lock, "backup@app3"]);
-    equal((await peer.ask("UNLOCK /terraform/prod", { body: forced(body.ID) })).status, 200);
-    equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
+    equal((await peer.request("UNLOCK /terraform/prod", { body: forced(body.ID) })).status, 200);
+    equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 200);
   },
 );
 
 testTerraform("[H-53] force-unlock skips older NL locks", async (peer) => {
   await peer.acquire({ name: "terraform/prod", mode: "NL" });
-  equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 200);
-  equal((await peer.ask("UNLOCK /terraform/prod", { body: "" })).status, 200);
-  equal((await peer.ask("LOCK /terraform/prod", { body: OTHER })).status, 200);
+  equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 200);
+  equal((await peer.request("UNLOCK /terraform/prod", { body: "" })).status, 200);
+  equal((await peer.request("LOCK /terraform/prod", { body: OTHER })).status, 200);
 });
 
 Deno.test("[H-53] [H-54] the password is the access key, and unlocking another's lock requires the break permission", async () => {
@@ -180,10 +180,10 @@ Deno.test("[H-53] [H-54] the password is the access key, and unlocking another's
   const peer = new RestPeer(daemon);
   const answerTo = (subject: string, line: string, body: object | string) => {
     const credentials = Buffer.from(`any:${testAccessKey(subject)}`).toString("base64");
-    return peer.ask(line, { headers: { authorization: `Basic ${credentials}` }, body });
+    return peer.request(line, { headers: { authorization: `Basic ${credentials}` }, body });
   };
   const ask = async (...request: Parameters<typeof answerTo>) => (await answerTo(...request)).status;
-  equal((await peer.ask("LOCK /terraform/prod", { body: APPLY })).status, 401);
+  equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 401);
   equal(await ask("eve", "LOCK /terraform/prod", APPLY), 401);
   equal(await ask("ops", "LOCK /terraform/prod", APPLY), 403);
   // A caller needs no read permission to learn that its own lock has ended.

@@ -55,12 +55,12 @@ for (const store of ["a directory", "etcd"]) {
     using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     const commands = ["IS a 1", "TRY a 60000 2", "IS a 3", "OFF a 4", "TRY b 60000 5", "OFF b 6"];
     await peer.say(peer.encode(commands.join("\n")), "whole");
-    const answers = [];
+    const responses = [];
     for (const _ of commands) {
       const [word, nonce] = (await peer.hear())!.split(" ");
-      answers[Number(nonce) - 1] = word;
+      responses[Number(nonce) - 1] = word;
     }
-    deepEqual(answers, ["NO", "GIVE", "LOCK", "NO", "GIVE", "NO"]);
+    deepEqual(responses, ["NO", "GIVE", "LOCK", "NO", "GIVE", "NO"]);
   });
 
   Deno.test(`[T-8] [T-15] an ON or TRY pipelined after a TRY for the same lock does not queue twice (${store})`, async () => {
@@ -138,10 +138,10 @@ input("[T-3] a mutated text line gets a response, or one error line and a discon
       const line = LINES[random(LINES.length)]!;
       return random(2) ? line : mutate(line);
     });
-    const answers = await overTcp(daemon, [new TextEncoder().encode(`STATS n0\n${lines.join("\n")}\n`)]);
-    match(answers, /^STATS n0 version /);
+    const responses = await overTcp(daemon, [new TextEncoder().encode(`STATS n0\n${lines.join("\n")}\n`)]);
+    match(responses, /^STATS n0 version /);
     match(
-      answers,
+      responses,
       /^((GIVE|NO|LOCK|STATS|STATSEND) [^\n]*\n|ERR \S+ DEADLOCK [^\n]*\n)*(ERR \S+ BAD_REQUEST [^\n]*\n)?$/,
     );
   }

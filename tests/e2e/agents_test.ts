@@ -8,7 +8,7 @@ import { runCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { BOUND } from "../support/tools.ts";
+import { DIE_WITH_PARENT } from "../support/tools.ts";
 
 const PROGRAM = fileURLToPath(new URL("../support/agent_program.ts", import.meta.url));
 
@@ -21,7 +21,7 @@ class Agent implements AsyncDisposable {
 
   constructor(name: string, cwd: string, options: readonly string[]) {
     const [program = "", ...args] = [
-      ...BOUND,
+      ...DIE_WITH_PARENT,
       Deno.execPath(),
       "run",
       "-A",
@@ -463,9 +463,9 @@ Deno.test({
     // The second call comes while the first one waits.
     const first = agent.ask("release");
     await agent.send("release");
-    const answers = [await first, await agent.read() as string];
-    match(answers.join("\n"), /^Claim 1 on a may still be blocking others.* etcd is not responding\.$/m);
-    for (const answer of answers) match(answer, /Nothing was released$/);
+    const responses = [await first, await agent.read() as string];
+    match(responses.join("\n"), /^Claim 1 on a may still be blocking others.* etcd is not responding\.$/m);
+    for (const response of responses) match(response, /Nothing was released$/);
     match(await agent.ask("claim", wish), /^Nothing was claimed/);
     member.signal("SIGCONT");
     await eventually("it is released", async () => await agent.ask("release") === "Released a");

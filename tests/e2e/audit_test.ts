@@ -117,8 +117,8 @@ Deno.test("denied requests are audited once per second, with a count", async () 
     await using daemon = await startDaemon(directory.path, ["--access-keys", accessKeysFile], { audit });
     await using peer = await connectRaw(daemon, "tcp");
     const frame = (id: number) => JSON.stringify({ id, op: "break", name: "a", token: 1, reason: "no" });
-    await peer.say(Array.from({ length: count - 1 }, (_, index) => frame(index + 2)).join("\n"));
-    const last = await peer.ask({ id: count + 1, op: "break", name: "a", token: 1, reason: "no" });
+    await peer.send(Array.from({ length: count - 1 }, (_, index) => frame(index + 2)).join("\n"));
+    const last = await peer.request({ id: count + 1, op: "break", name: "a", token: 1, reason: "no" });
     equal(last.error.code, "DENIED");
     await eventually("all are told while the daemon runs", () => told() === count);
   }

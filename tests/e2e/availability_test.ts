@@ -4,7 +4,7 @@ import { Buffer } from "node:buffer";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../client/mod.ts";
 import { isDisconnect, writeAll } from "../../server/net/socket.ts";
-import { type Place, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { type DaemonAddress, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { startGreedy } from "../support/greedy.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 
@@ -30,7 +30,7 @@ async function sendForever(port: number, first: string, repeated: string): Promi
   return socket;
 }
 
-const MISBEHAVIOURS: Record<string, (daemon: Place) => Disposable | Promise<Disposable>> = {
+const MISBEHAVIOURS: Record<string, (daemon: DaemonAddress) => Disposable | Promise<Disposable>> = {
   "eight pipelining TCP clients": (daemon) => startGreedy(daemon, "pairs"),
   "eight pipelining WebSocket clients": (daemon) => startGreedy(daemon, "websocket"),
   "a TCP client that never reads": ({ tcpPort }) => sendForever(tcpPort, `${HELLO}\n`, `${STATUS}\n`),
@@ -41,7 +41,7 @@ const MISBEHAVIOURS: Record<string, (daemon: Place) => Disposable | Promise<Disp
     sendForever(httpPort, get("/v1/events"), get("/livez")),
   "a WebSocket client that never reads": async (daemon) => {
     const peer = await RawWebSocket.connect(daemon);
-    await peer.say(HELLO);
+    await peer.sendText(HELLO);
     const bytes = Buffer.concat(
       Array(1_000).fill(webSocketBytes({ opcode: OPCODE.text, payload: Buffer.from(STATUS) })),
     );
@@ -60,7 +60,7 @@ const MISBEHAVIOURS: Record<string, (daemon: Place) => Disposable | Promise<Disp
     const peer = await RawWebSocket.connect(daemon);
     const fragment = (opcode: number) =>
       webSocketBytes({ opcode, payload: Buffer.alloc(30_000, " "), last: false });
-    await peer.say(HELLO);
+    await peer.sendText(HELLO);
     await peer.write(fragment(OPCODE.text));
     repeat(() => peer.write(fragment(OPCODE.continuation)));
     return peer;

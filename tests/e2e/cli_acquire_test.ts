@@ -17,7 +17,7 @@ import { Relay } from "../support/relay.ts";
 import { runTool } from "../support/tools.ts";
 
 /** Starts a daemon and provides a key file path. */
-async function scene(
+async function setUp(
   play: (daemon: DaemonProcess, keyFile: string, directory: string) => Promise<void>,
   flags: readonly string[] = [],
 ): Promise<void> {
@@ -44,7 +44,7 @@ for (const store of ["directory", "etcd"]) {
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
-      await scene(async ({ url }, keyFile) => {
+      await setUp(async ({ url }, keyFile) => {
         const { output } = await run(
           url,
           `acquire deploy --ttl 30s --reason release7 --key-file ${keyFile}`,
@@ -85,9 +85,9 @@ for (const store of ["directory", "etcd"]) {
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
-      await scene(async (home, keyFile) => {
+      await setUp(async (home, keyFile) => {
         await run(home.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
-        await scene(async ({ url }) => {
+        await setUp(async ({ url }) => {
           for (const verb of ["renew", "release"]) {
             match(
               (await run(url, `${verb} --key-file ${keyFile}`, 76)).errors,
@@ -107,7 +107,7 @@ for (const store of ["directory", "etcd"]) {
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
-      await scene(async ({ url }, keyFile) => {
+      await setUp(async ({ url }, keyFile) => {
         await run(url, `acquire deploy --ttl 3s --key-file ${keyFile}`, 0);
         const sinceMs = performance.now();
         await using client = await connect(url);
@@ -123,7 +123,7 @@ for (const store of ["directory", "etcd"]) {
 }
 
 Deno.test("a lock from acquire survives its daemon and is released at the next one", () =>
-  scene(async (daemon, keyFile, directory) => {
+  setUp(async (daemon, keyFile, directory) => {
     await run(daemon.url, `acquire deploy site --ttl 1m --key-file ${keyFile}`, 0);
     match(Deno.readTextFileSync(keyFile), /\nDISTRILOCK_NAME="deploy site"\nDISTRILOCK_TOKEN="\d+ \d+"\n$/);
     daemon.kill("SIGKILL");
@@ -136,10 +136,10 @@ Deno.test("a lock from acquire survives its daemon and is released at the next o
   }));
 
 Deno.test("release succeeds when its response is lost and its session is already gone", () =>
-  scene(async (daemon, keyFile) => {
+  setUp(async (daemon, keyFile) => {
     await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     using relay = await Relay.open(daemon.tcpPort);
-    relay.deafenAt("releaseAll");
+    relay.dropResponsesAfter("releaseAll");
     await using client = await connect(daemon.url);
     const [holder] = (await client.who("deploy")).held;
     const released = run(`distrilock://127.0.0.1:${relay.port}`, `release --key-file ${keyFile}`, 0);
@@ -151,7 +151,7 @@ Deno.test("release succeeds when its response is lost and its session is already
   }));
 
 Deno.test("acquire prints a key for the shell that verify, renew and release accept", () =>
-  scene(async ({ url }) => {
+  setUp(async ({ url }) => {
     const program = [
       Deno.execPath(),
       "run",
@@ -172,7 +172,7 @@ Deno.test("acquire prints a key for the shell that verify, renew and release acc
   }));
 
 Deno.test("acquire leaves no lock or key when terminated while waiting", () =>
-  scene(async ({ url }, keyFile) => {
+  setUp(async ({ url }, keyFile) => {
     await using client = await connect(url);
     await using held = await client.acquire("deploy");
     for (const [signal, code] of [["SIGTERM", 143], ["SIGKILL", 137]] as const) {
@@ -195,7 +195,7 @@ Deno.test("acquire leaves no lock or key when terminated while waiting", () =>
   }));
 
 Deno.test("acquire preserves the key of a held lock and replaces a stale key", () =>
-  scene(async (daemon, keyFile) => {
+  setUp(async (daemon, keyFile) => {
     const { url } = daemon;
     const again = `acquire deploy --ttl 1m --key-file ${keyFile}`;
     await run(url, again, 0);
@@ -220,7 +220,7 @@ Deno.test("acquire preserves the key of a held lock and replaces a stale key", (
   }));
 
 Deno.test("a failed acquire preserves a key that another acquire wrote to the same file", () =>
-  scene(async ({ url }, keyFile) => {
+  setUp(async ({ url }, keyFile) => {
     await using client = await connect(url);
     const held = await client.acquire("deploy");
     const words = ["acquire", "deploy", "--ttl", "1m", "--key-file", keyFile];
@@ -237,7 +237,7 @@ Deno.test("a failed acquire preserves a key that another acquire wrote to the sa
   }));
 
 Deno.test("concurrent renew and release commands succeed", () =>
-  scene(async ({ url }, keyFile) => {
+  setUp(async ({ url }, keyFile) => {
     await run(url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     const renew = () => runCommand(url, ["renew", "--key-file", keyFile]);
     const renewals = await Promise.all(Array.from({ length: 8 }, renew));
@@ -248,17 +248,19 @@ Deno.test("concurrent renew and release commands succeed", () =>
   }));
 
 Deno.test("renew and release succeed after a command whose clock was far ahead", () =>
-  scene(async (daemon, keyFile) => {
+  setUp(async (daemon, keyFile) => {
     await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     const [, session, secret] = /KEY=(.+)\.(.+)/.exec(Deno.readTextFileSync(keyFile))!;
     await using ahead = await connectRaw(daemon, "tcp", { hello: false });
-    ok((await ahead.ask({ id: 2 * Date.now(), op: "hello", version: 1, resume: { session, secret } })).ok);
+    ok(
+      (await ahead.request({ id: 2 * Date.now(), op: "hello", version: 1, resume: { session, secret } })).ok,
+    );
     await run(daemon.url, `renew --key-file ${keyFile}`, 0);
     await run(daemon.url, `release --key-file ${keyFile}`, 0);
   }));
 
 Deno.test("acquire reports a missing key file directory and releases its lock", () =>
-  scene(async ({ url }, keyFile) => {
+  setUp(async ({ url }, keyFile) => {
     await using client = await connect(url);
     const held = await client.acquire("deploy");
     Deno.mkdirSync(keyFile);
@@ -271,21 +273,21 @@ Deno.test("acquire reports a missing key file directory and releases its lock", 
   }));
 
 Deno.test("a command with -n retries when its daemon stops responding after hello", () =>
-  scene(async ({ tcpPort, url }) => {
+  setUp(async ({ tcpPort, url }) => {
     using relay = await Relay.open(tcpPort);
-    relay.deafenAt("acquire");
+    relay.dropResponsesAfter("acquire");
     const running = run(`distrilock://127.0.0.1:${relay.port}`, "lock a -n -E 0 --grace 12 -- echo ran", 0);
     await using client = await connect(url);
     await eventually("it is granted, unheard", async () => (await client.who("a")).heldCount === 1);
-    relay.deafenAt("");
+    relay.dropResponsesAfter("");
     equal((await running).output, "ran\n");
   }));
 
 for (const [end, code] of [["a signal", 143], ["--connect-timeout", 69]] as const) {
   Deno.test(`acquire exits by ${end} when its daemon stops responding after the grant`, () =>
-    scene(async ({ tcpPort, url }) => {
+    setUp(async ({ tcpPort, url }) => {
       using relay = await Relay.open(tcpPort);
-      relay.deafenAt("renew");
+      relay.dropResponsesAfter("renew");
       const words = ["acquire", "a", "--ttl", "20m", "--connect-timeout", code === 69 ? "3" : "20m"];
       await using command = startCommand(`distrilock://127.0.0.1:${relay.port}`, words);
       await using client = await connect(url);
@@ -293,14 +295,14 @@ for (const [end, code] of [["a signal", 143], ["--connect-timeout", 69]] as cons
         const { held } = await client.who("a");
         return held.some(({ since, expires = 0 }) => expires > since + 60_000);
       });
-      relay.desert();
+      relay.closeServerSide();
       if (code === 143) command.kill("SIGTERM");
       equal((await within("it ends", command.status)).code, code, command.errors);
     }));
 }
 
 Deno.test("renew and release fail over when the first daemon is unresponsive", () =>
-  scene(async ({ tcpPort, url }, keyFile) => {
+  setUp(async ({ tcpPort, url }, keyFile) => {
     using silent = await Relay.open(tcpPort);
     silent.mute();
     const servers = `distrilock://127.0.0.1:${silent.port},${url}`;
@@ -333,7 +335,7 @@ Deno.test("acquire, renew and release reject invalid usage", async () => {
 });
 
 Deno.test("a special --key-file such as /dev/null or /dev/stdin is neither replaced nor removed", () =>
-  scene(async ({ url }, keyFile) => {
+  setUp(async ({ url }, keyFile) => {
     const [link, pipe] = [`${keyFile}.link`, `${keyFile}.pipe`];
     await run(url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     Deno.symlinkSync(keyFile, link);
@@ -347,17 +349,17 @@ Deno.test("a special --key-file such as /dev/null or /dev/stdin is neither repla
   }));
 
 Deno.test("acquire writes its key even if the daemon starts draining at the grant", async () => {
-  await scene(async (daemon, keyFile, directory) => {
+  await setUp(async (daemon, keyFile, directory) => {
     await using other = await startDaemon(directory);
     await using holder = await connectRaw(daemon, "tcp");
-    await holder.ask({ id: 2, op: "acquire", name: "deploy" });
+    await holder.request({ id: 2, op: "acquire", name: "deploy" });
     const servers = `${daemon.url},${other.url}`;
     const acquired = run(servers, `acquire deploy --ttl 60s --key-file ${keyFile}`, 0);
     await eventually(
       "it waits",
-      async () => (await holder.ask({ id: 3, op: "who", name: "deploy" })).waitingCount === 1,
+      async () => (await holder.request({ id: 3, op: "who", name: "deploy" })).waitingCount === 1,
     );
-    await holder.say('{"id":4,"op":"release","lock":2}\n{"id":5,"op":"drain"}');
+    await holder.send('{"id":4,"op":"release","lock":2}\n{"id":5,"op":"drain"}');
     await acquired;
     await run(servers, `release --key-file ${keyFile}`, 0);
     await run(servers, "lock -n deploy -- true", 0);
@@ -365,7 +367,7 @@ Deno.test("acquire writes its key even if the daemon starts draining at the gran
 });
 
 Deno.test("a command retries when its grant expires in transit", () =>
-  scene(async ({ url }) => {
+  setUp(async ({ url }) => {
     await using client = await connect(url);
     const held = await client.acquire("a");
     await using waiting = startCommand(url, ["acquire", "a", "--ttl", "1h"]);
@@ -379,7 +381,7 @@ Deno.test("a command retries when its grant expires in transit", () =>
 
 for (const [blocker, code] of [["another client", 0], ["its own earlier session", 69]] as const) {
   Deno.test(`a command with -E 0 that is paused past its wait and blocked by ${blocker} exits with ${code}`, () =>
-    scene(async ({ url }) => {
+    setUp(async ({ url }) => {
       await using client = await connect(url);
       const held = await client.acquire("a");
       const words = "lock a -w 3 -E 0 --grace 5 --at-least 1m -- false".split(" ");

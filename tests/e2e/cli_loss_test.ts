@@ -1,11 +1,11 @@
 // The process tree under `distrilock lock` must be dead before its lock is granted to another client. Tests
 // compare the tree's last heartbeat with the daemon's next grant, on the same clock.
 import { equal, match, ok } from "node:assert/strict";
-import { allProcesses, type ProcessRow, send } from "../../client/cli/child.ts";
+import { allProcesses, type ProcessInfo, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { BeatingFamily } from "../support/beating_family.ts";
-import { type Command, commandWords, startCommand } from "../support/command.ts";
+import { HeartbeatTree } from "../support/heartbeat_tree.ts";
+import { type Command, commandArgv, startCommand } from "../support/command.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { Relay } from "../support/relay.ts";
@@ -13,13 +13,13 @@ import { Relay } from "../support/relay.ts";
 /** Losing a lock can take the full grace period plus the kill delay. */
 const LOSS_MS = 30_000;
 
-interface Loss {
+interface LossFixture {
   readonly daemon: DaemonProcess;
   readonly relay: Relay;
   readonly command: Command;
-  readonly family: BeatingFamily;
+  readonly family: HeartbeatTree;
   /** A client of the daemon that waits for the lock. */
-  readonly heir: Client;
+  readonly successor: Client;
   /** Kills the daemon, and starts another one in its place. */
   readonly restart: () => Promise<void>;
 }
@@ -38,9 +38,9 @@ interface LossOptions {
   readonly verb?: string;
   readonly options: readonly string[];
   readonly heartbeat?: string;
-  /** See {@link BeatingFamily}. Default true. */
+  /** See {@link HeartbeatTree}. Default true. */
   readonly isStubborn?: boolean;
-  /** See {@link BeatingFamily}. */
+  /** See {@link HeartbeatTree}. */
   readonly isHidden?: boolean;
   /** Extra daemon flags. */
   readonly flags?: readonly string[];
@@ -55,7 +55,7 @@ interface LossOptions {
 function loss(
   name: string,
   { verb, options, heartbeat = "500ms", flags = [], isElsewhere, isBusy, isNested, ...kind }: LossOptions,
-  play: (stage: Loss) => Promise<number | void>,
+  play: (stage: LossFixture) => Promise<number | void>,
 ): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
@@ -66,35 +66,35 @@ function loss(
     const daemon = stack.use(await start());
     const heirs = isElsewhere ? stack.use(await start()) : daemon;
     const relay = stack.use(await Relay.open(daemon.tcpPort));
-    const family = new BeatingFamily(directory.path, { isStubborn: true, ...kind });
+    const family = new HeartbeatTree(directory.path, { isStubborn: true, ...kind });
     const through = `distrilock://127.0.0.1:${relay.port}`;
     const inner = ["lock", "inner", "--grace", "60s", "--kill-after", "20s", "--"];
-    const words = [
+    const args = [
       verb ?? "lock",
       "job",
       ...options,
       "--",
-      ...isNested ? commandWords(inner) : [],
+      ...isNested ? commandArgv(inner) : [],
       ...family.command,
     ];
     const environment = isBusy ? { PATH: slowPath(directory.path) } : {};
-    const command = stack.use(startCommand(through, words, { environment }));
-    await eventually("the family lives", () => family.isBorn && family.isLeft);
-    const heir = stack.use(await connect(heirs.url, { name: "heir" }));
+    const command = stack.use(startCommand(through, args, { environment }));
+    await eventually("the family lives", () => family.hasStarted && family.hasSurvivors);
+    const successor = stack.use(await connect(heirs.url, { name: "heir" }));
     const restart = async () => {
       await daemon[Symbol.asyncDispose]();
       stack.use(await start("--address", `127.0.0.1:${daemon.tcpPort}`));
     };
-    const inheritedMs = await play({ daemon, relay, command, family, heir, restart });
+    const nextGrantMs = await play({ daemon, relay, command, family, successor, restart });
     const { lastBeatMs } = family;
-    if (inheritedMs !== undefined) {
+    if (nextGrantMs !== undefined) {
       ok(
-        lastBeatMs < inheritedMs,
-        `the family lived until ${lastBeatMs}, the lock was the heir's from ${inheritedMs}`,
+        lastBeatMs < nextGrantMs,
+        `the family lived until ${lastBeatMs}, the lock was the heir's from ${nextGrantMs}`,
       );
     }
     // A stopped process writes no heartbeats either, so check that all processes have exited.
-    await eventually("no process of the family is left", () => !family.isLeft);
+    await eventually("no process of the family is left", () => !family.hasSurvivors);
     equal(family.lastBeatMs, lastBeatMs);
   });
 }
@@ -108,14 +108,14 @@ function slowPath(directory: string): string {
 }
 
 /** Waits until the waiter holds the lock, and returns the grant time in Unix milliseconds. */
-async function inherits({ heir }: Loss): Promise<number> {
-  await within("the lock of the lost", heir.acquire("job"), LOSS_MS);
-  const { held: [holder] } = await heir.who("job");
+async function waitForNextGrant({ successor }: LossFixture): Promise<number> {
+  await within("the lock of the lost", successor.acquire("job"), LOSS_MS);
+  const { held: [holder] } = await successor.who("job");
   equal(holder?.client?.name, "heir");
   return holder!.since;
 }
 
-async function codeOf({ command }: Loss): Promise<number> {
+async function codeOf({ command }: LossFixture): Promise<number> {
   return (await within("the end of the command", command.status, LOSS_MS)).code;
 }
 
@@ -125,10 +125,10 @@ loss(
   BUSY,
   async (stage) => {
     stage.command.kill("SIGSTOP");
-    const inheritedMs = await inherits(stage);
+    const nextGrantMs = await waitForNextGrant(stage);
     stage.command.kill("SIGCONT");
     equal(await codeOf(stage), 76);
-    return inheritedMs;
+    return nextGrantMs;
   },
 );
 
@@ -139,10 +139,10 @@ for (const [kind, options] of Object.entries(KINDS)) {
     async (stage) => {
       stage.relay.mute();
       stage.relay.freeze();
-      const inheritedMs = await inherits(stage);
+      const nextGrantMs = await waitForNextGrant(stage);
       equal(await codeOf(stage), 76);
       match(stage.command.errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
-      return inheritedMs;
+      return nextGrantMs;
     },
   );
 
@@ -151,10 +151,10 @@ for (const [kind, options] of Object.entries(KINDS)) {
     options,
     async (stage) => {
       stage.command.kill("SIGSTOP");
-      const inheritedMs = await inherits(stage);
+      const nextGrantMs = await waitForNextGrant(stage);
       stage.command.kill("SIGCONT");
       equal(await codeOf(stage), 76);
-      return inheritedMs;
+      return nextGrantMs;
     },
   );
 
@@ -162,7 +162,7 @@ for (const [kind, options] of Object.entries(KINDS)) {
     `[I-13] when the daemon stalls, the process tree exits before the daemon continues (${kind})`,
     options,
     async (stage) => {
-      const inherited = inherits(stage);
+      const inherited = waitForNextGrant(stage);
       inherited.catch(() => {});
       stage.daemon.kill("SIGSTOP");
       equal(await codeOf(stage), 76);
@@ -177,22 +177,22 @@ loss(
   KINDS.grace,
   async (stage) => {
     // The daemon starts the grace period now, while the client counts from its last heartbeat.
-    stage.relay.desert();
-    const inheritedMs = await inherits(stage);
+    stage.relay.closeServerSide();
+    const nextGrantMs = await waitForNextGrant(stage);
     equal(await codeOf(stage), 76);
-    return inheritedMs;
+    return nextGrantMs;
   },
 );
 
 loss("[I-13] the guard kills the process tree in time when the CLI is killed", KINDS.grace, async (stage) => {
   stage.command.kill("SIGKILL");
-  const inheritedMs = await inherits(stage);
+  const nextGrantMs = await waitForNextGrant(stage);
   equal(await codeOf(stage), 137);
   match(
     stage.command.errors,
     /^distrilock: The process holding the lock died, so the command was terminated\.\n$/,
   );
-  return inheritedMs;
+  return nextGrantMs;
 });
 
 for (const killAfter of ["1s", "0"]) {
@@ -201,9 +201,9 @@ for (const killAfter of ["1s", "0"]) {
     const title =
       `[I-13] a process tree with a cleared environment is killed after ${fault} (--kill-after ${killAfter})`;
     loss(title, hidden, async (stage) => {
-      if (fault === "a disconnect") stage.relay.desert();
+      if (fault === "a disconnect") stage.relay.closeServerSide();
       else stage.command.kill(fault);
-      return await inherits(stage);
+      return await waitForNextGrant(stage);
     });
   }
 }
@@ -211,18 +211,18 @@ for (const killAfter of ["1s", "0"]) {
 for (const [end, code] of [["a disconnect", 76], ["SIGTERM", 143]] as const) {
   const options = { ...KINDS.grace, isStubborn: false };
   loss(`lock exits after ${end} even if its guard is stopped`, options, async (stage) => {
-    const isGuard = ({ parent, program }: ProcessRow) => parent === stage.command.pid && program === "sh";
+    const isGuard = ({ parent, program }: ProcessInfo) => parent === stage.command.pid && program === "sh";
     const { pid } = allProcesses()!.find(isGuard)!;
     Deno.kill(pid, "SIGSTOP");
-    if (end === "a disconnect") stage.relay.desert();
+    if (end === "a disconnect") stage.relay.closeServerSide();
     else stage.command.kill(end);
     equal(await codeOf(stage).finally(() => send(pid, "SIGCONT")), code);
   });
 }
 
 /** Waits until the direct child has exited while its descendants still run. */
-async function orphaned({ command }: Loss): Promise<void> {
-  const isCommand = ({ parent, program }: ProcessRow) => parent === command.pid && program === "bash";
+async function orphaned({ command }: LossFixture): Promise<void> {
+  const isCommand = ({ parent, program }: ProcessInfo) => parent === command.pid && program === "bash";
   await eventually("the parent has ended", () => !allProcesses()?.some(isCommand));
 }
 
@@ -231,10 +231,10 @@ loss(
   "[I-13] the guard kills orphans when the CLI is killed after sending SIGTERM",
   SLOW_END,
   async (stage) => {
-    stage.relay.desert();
+    stage.relay.closeServerSide();
     await orphaned(stage);
     stage.command.kill("SIGKILL");
-    return await inherits(stage);
+    return await waitForNextGrant(stage);
   },
 );
 
@@ -246,9 +246,9 @@ loss(
     await drain(stage.daemon);
     await orphaned(stage);
     stage.command.kill("SIGTERM");
-    const inheritedMs = await inherits(stage);
+    const nextGrantMs = await waitForNextGrant(stage);
     equal(await codeOf(stage), 143);
-    return inheritedMs;
+    return nextGrantMs;
   },
 );
 
@@ -258,7 +258,7 @@ loss(
   NESTED,
   async (stage) => {
     stage.command.kill("SIGKILL");
-    return await inherits(stage);
+    return await waitForNextGrant(stage);
   },
 );
 
@@ -280,11 +280,11 @@ for (const verb of ["lock", "lead"]) {
     Deno.writeTextFileSync(`${directory.path}/pause.cjs`, PAUSE);
     const environment = { NODE_OPTIONS: `--require ${directory.path}/pause.cjs` };
     // A spawn attempt is visible here, whereas a real command might be killed before leaving a trace.
-    const words = [verb, "job", ...KINDS.grace.options, "--", "/nowhere"];
-    await using command = startCommand(daemon.url, words, { environment });
+    const args = [verb, "job", ...KINDS.grace.options, "--", "/nowhere"];
+    await using command = startCommand(daemon.url, args, { environment });
     await eventually("it is stopped", () => command.output === "stopped\n");
-    await using heir = await connect(daemon.url);
-    const lock = await within("the lock of the lost", heir.acquire("job"), LOSS_MS);
+    await using successor = await connect(daemon.url);
+    const lock = await within("the lock of the lost", successor.acquire("job"), LOSS_MS);
     command.kill("SIGCONT");
     await eventually("it has decided", () => command.errors.includes("/nowhere"));
     match(command.errors, /The lock may have expired, so "\/nowhere" was not started/);
@@ -314,11 +314,11 @@ for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --gra
     await using daemon = await startDaemonProcess(directory.path);
     Deno.writeTextFileSync(`${directory.path}/jumps.cjs`, JUMPS);
     const environment = { NODE_OPTIONS: `--require ${directory.path}/jumps.cjs` };
-    const words = [...start.split(" "), "job", "--kill-after", "25s", "--", "/nowhere"];
-    await using command = startCommand(daemon.url, words, { environment });
+    const args = [...start.split(" "), "job", "--kill-after", "25s", "--", "/nowhere"];
+    await using command = startCommand(daemon.url, args, { environment });
     const { code } = await within("the end", command.status);
     // A ping response may arrive just in time for the command to start. `lead` retries in its next term.
-    const isLeftOut = words[0] === "lock" && command.errors.includes('"/nowhere" was not started');
+    const isLeftOut = args[0] === "lock" && command.errors.includes('"/nowhere" was not started');
     equal(code, isLeftOut ? 76 : 127, command.errors);
   });
 }
@@ -334,9 +334,9 @@ Deno.test("lock explains terminating its command when the remaining daemon rejec
   const [first, second] = [await start("alice"), await start("bob")];
   const keyFile = `${directory.path}/key`;
   Deno.writeTextFileSync(keyFile, testAccessKey("alice"));
-  const words = ["lock", "job", "--access-key-file", keyFile, "--grace", "6s", "--kill-after", "1s"];
+  const args = ["lock", "job", "--access-key-file", keyFile, "--grace", "6s", "--kill-after", "1s"];
   const command = startCommand(`${first.url},${second.url}`, [
-    ...words,
+    ...args,
     "--",
     "sh",
     "-c",
@@ -360,8 +360,8 @@ Deno.test("lock fails over even if its command has deleted the access key file",
   await using first = await startDaemonProcess(directory.path, ["--access-keys", keys]);
   await using second = await startDaemonProcess(directory.path, ["--access-keys", keys]);
   const script = `rm ${keyFile}; echo begun; exec cat`;
-  const words = ["lock", "job", "--access-key-file", keyFile, "--", "sh", "-c", script];
-  await using command = startCommand(`${first.url},${second.url}`, words);
+  const args = ["lock", "job", "--access-key-file", keyFile, "--", "sh", "-c", script];
+  await using command = startCommand(`${first.url},${second.url}`, args);
   await eventually("it runs", () => command.output === "begun\n");
   first.kill("SIGKILL");
   await eventually("it is back", () => command.errors.includes("The lock is still held"));
@@ -394,9 +394,9 @@ Deno.test("with the daemon down, lock exits after its command, immediately if si
 loss("[I-13] the process tree exits before the maximum hold expires", {
   options: ["--max-hold", "3s", "--kill-after", "700ms"],
 }, async (stage) => {
-  const inheritedMs = await inherits(stage);
+  const nextGrantMs = await waitForNextGrant(stage);
   equal(await codeOf(stage), 76);
-  return inheritedMs;
+  return nextGrantMs;
 });
 
 /** Drains a daemon permanently. After a signal, its sessions would instead wait for a restart. */
@@ -411,13 +411,13 @@ loss("[I-13] during a drain, the process tree exits before the next grant", {
   isElsewhere: true,
 }, async (stage) => {
   await drain(stage.daemon);
-  const inheritedMs = await inherits(stage);
+  const nextGrantMs = await waitForNextGrant(stage);
   equal(await codeOf(stage), 76);
   match(
     stage.command.errors,
     /is shutting down\. The command will be terminated and its lock released within 4s\.\n/,
   );
-  return inheritedMs;
+  return nextGrantMs;
 });
 
 loss("[I-13] after a disconnect during a drain, the process tree exits before the next grant", {
@@ -428,10 +428,10 @@ loss("[I-13] after a disconnect during a drain, the process tree exits before th
   await drain(stage.daemon);
   await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
   stage.relay.cut();
-  const inheritedMs = await inherits(stage);
+  const nextGrantMs = await waitForNextGrant(stage);
   equal(await codeOf(stage), 76);
   match(stage.command.errors, /Reconnected[^]*the server is shutting down\. Terminating the command\./);
-  return inheritedMs;
+  return nextGrantMs;
 });
 
 loss("[I-18] a command keeps running when a draining daemon is killed and its successor recovers the lock", {
@@ -470,20 +470,20 @@ for (const [what, isMuted] of [["is killed", false], ["dies silently", true]] as
       stage.relay.freeze();
     }
     stage.daemon.kill("SIGKILL");
-    const inheritedMs = await inherits(stage);
+    const nextGrantMs = await waitForNextGrant(stage);
     equal(await codeOf(stage), 76);
     if (!isMuted) match(stage.command.errors, /Lost the connection to .*\. Reconnecting\.\n/);
     match(stage.command.errors, /^distrilock: .*\. Terminating the command\.$/m);
-    return inheritedMs;
+    return nextGrantMs;
   });
 }
 
 loss("a break hands over the lock and terminates the process tree immediately", {
   options: ["--grace", "60s", "--kill-after", "1s"],
 }, async (stage) => {
-  const { held: [party] } = await stage.heir.who("job");
-  await stage.heir.break("job", { token: party!.token!, reason: "needed" });
-  await within("the lock of the lost", stage.heir.acquire("job"));
+  const { held: [party] } = await stage.successor.who("job");
+  await stage.successor.break("job", { token: party!.token!, reason: "needed" });
+  await within("the lock of the lost", stage.successor.acquire("job"));
   equal(await codeOf(stage), 76);
   match(
     stage.command.errors,
@@ -497,8 +497,8 @@ loss("a reconnect does not affect the command", {
 }, async (stage) => {
   stage.relay.freeze();
   await eventually("it came back", () => stage.command.errors.includes("Reconnected"), LOSS_MS);
-  equal((await stage.heir.who("job")).heldCount, 1);
+  equal((await stage.successor.who("job")).heldCount, 1);
   stage.command.kill("SIGTERM");
   equal(await codeOf(stage), 143);
-  equal((await stage.heir.who("job")).heldCount, 0);
+  equal((await stage.successor.who("job")).heldCount, 0);
 });

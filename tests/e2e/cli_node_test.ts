@@ -3,7 +3,7 @@ import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { constants } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
-import { BeatingFamily } from "../support/beating_family.ts";
+import { HeartbeatTree } from "../support/heartbeat_tree.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { hasPython } from "../support/foreign_locker.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -36,14 +36,14 @@ async function packed(directory: string): Promise<string> {
 }
 
 /** The packed CLI and a daemon. The CLI's clock is two days ahead of the daemon's. */
-interface Stage {
+interface Fixture {
   readonly daemon: DaemonProcess;
   readonly directory: string;
   start(...words: string[]): Deno.ChildProcess;
   run(...words: string[]): Promise<{ code: number; output: string; errors: string }>;
 }
 
-function scene(name: string, play: (stage: Stage) => Promise<void>): void {
+function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
   Deno.test(name, { ignore: missing !== undefined }, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", "500ms"]);
@@ -67,7 +67,7 @@ function scene(name: string, play: (stage: Stage) => Promise<void>): void {
   });
 }
 
-scene(
+testWithFixture(
   "[I-13] the npm package's CLI runs on Node",
   async ({ daemon, directory, start, run }) => {
     const held = await run("lock", "job", "--", "sh", "-c", 'echo "$DISTRILOCK_NAME"; exit 7');
@@ -94,19 +94,19 @@ scene(
     match((await run()).errors, /^distrilock: No command specified\.\n/);
     match((await run("help")).output, /This client-only package omits serve, doctor/);
 
-    await using heir = await connect(daemon.url, { name: "heir" });
-    const family = new BeatingFamily(directory, { isStubborn: true });
+    await using successor = await connect(daemon.url, { name: "heir" });
+    const family = new HeartbeatTree(directory, { isStubborn: true });
     const lost = start("lock", "job", "--grace", "2s", "--kill-after", "500ms", "--", ...family.command);
-    await eventually("the family lives", () => family.isBorn);
+    await eventually("the family lives", () => family.hasStarted);
     lost.kill("SIGKILL");
-    await within("the lock of the killed", heir.acquire("job"), 30_000);
-    const { held: [holder] } = await heir.who("job");
+    await within("the lock of the killed", successor.acquire("job"), 30_000);
+    const { held: [holder] } = await successor.who("job");
     await lost.output();
     ok(family.lastBeatMs < holder!.since);
   },
 );
 
-scene(
+testWithFixture(
   "on Node, ages use the daemon's clock, and shared pipes stay usable by other processes",
   async ({ daemon, start, run }) => {
     await using client = await connect(daemon.url);
@@ -124,7 +124,7 @@ scene(
   },
 );
 
-scene("on Node, a watch opens no debugger after USR1", async ({ daemon, start, run }) => {
+testWithFixture("on Node, a watch opens no debugger after USR1", async ({ daemon, start, run }) => {
   await using client = await connect(daemon.url);
   const watcher = start("watch");
   await eventually("it watches", async () => (await client.administrator.status()).counts.sessions === 2);
@@ -153,7 +153,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))`;
   equal((await new Deno.Command("python3", { args }).output()).code, 129);
 });
 
-scene(
+testWithFixture(
   "[P-101] a clock step while connecting does not make a job due early",
   async (stage) => {
     const step = `const { now } = Date, { prototype } = require("node:net").Socket, { connect } = prototype;

@@ -4,7 +4,7 @@ import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import {
   type Command,
-  commandWords,
+  commandArgv,
   runCommand,
   startCommand,
   type StartOptions,
@@ -13,14 +13,14 @@ import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../s
 import { eventually, within } from "../support/eventually.ts";
 import { Relay } from "../support/relay.ts";
 
-interface Stage {
+interface Fixture {
   readonly daemon: DaemonProcess;
   readonly client: Client;
   readonly directory: string;
   lock(words: readonly string[], options?: StartOptions): Command;
 }
 
-function scene(name: string, play: (stage: Stage) => Promise<void>): void {
+function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
@@ -36,7 +36,7 @@ async function codeOf(command: Command): Promise<number> {
   return (await within("the end of the command", command.status, 30_000)).code;
 }
 
-scene("lock passes large input and output through", async ({ lock }) => {
+testWithFixture("lock passes large input and output through", async ({ lock }) => {
   const bytes = 8_000_000;
   const writer = lock(["job", "--", "head", "-c", String(bytes), "/dev/zero"]);
   equal(await codeOf(writer), 0);
@@ -47,7 +47,7 @@ scene("lock passes large input and output through", async ({ lock }) => {
   equal(Number(reader.output), bytes);
 });
 
-scene(
+testWithFixture(
   "ls prints each line once when another program has made its full pipe non-blocking",
   async ({ daemon, client }) => {
     const names = Array.from({ length: 1_000 }, (_, index) => `name/${index}`);
@@ -55,7 +55,7 @@ scene(
     const perl = "fcntl(STDOUT, F_SETFL, O_WRONLY | O_NONBLOCK); exec @ARGV";
     const script = `perl -MFcntl -e '${perl}' -- "$@" | { sleep 1; cat; }`;
     const { stdout } = await new Deno.Command("bash", {
-      args: ["-c", script, "bash", ...commandWords(["ls", "-o", "jsonl"])],
+      args: ["-c", script, "bash", ...commandArgv(["ls", "-o", "jsonl"])],
       env: { DISTRILOCK_SERVER: daemon.url },
     }).output();
     const lines = new TextDecoder().decode(stdout).trimEnd().split("\n");
@@ -63,17 +63,20 @@ scene(
   },
 );
 
-scene("a command with a broken output pipe exits as it would without a lock", async ({ daemon, client }) => {
-  const script = '"$@" | head -n 1; echo "${PIPESTATUS[0]}"';
-  const { stdout } = await new Deno.Command("bash", {
-    args: ["-c", script, "bash", ...commandWords(["lock", "job", "--", "yes"])],
-    env: { DISTRILOCK_SERVER: daemon.url },
-  }).output();
-  equal(new TextDecoder().decode(stdout), "y\n141\n");
-  equal((await client.who("job")).heldCount, 0);
-});
+testWithFixture(
+  "a command with a broken output pipe exits as it would without a lock",
+  async ({ daemon, client }) => {
+    const script = '"$@" | head -n 1; echo "${PIPESTATUS[0]}"';
+    const { stdout } = await new Deno.Command("bash", {
+      args: ["-c", script, "bash", ...commandArgv(["lock", "job", "--", "yes"])],
+      env: { DISTRILOCK_SERVER: daemon.url },
+    }).output();
+    equal(new TextDecoder().decode(stdout), "y\n141\n");
+    equal((await client.who("job")).heldCount, 0);
+  },
+);
 
-scene(
+testWithFixture(
   "a full disk gives a readable error, and commands continue if stderr is unwritable",
   async ({ client, daemon, lock }) => {
     const to = (output: string) => ({ before: ["sh", "-c", `exec "$@" ${output}/dev/full`, "sh"] });
@@ -89,7 +92,7 @@ scene(
 const FULL_PIPE =
   'mkfifo "$0"; exec 2<>"$0"; dd if=/dev/zero of="$0" oflag=nonblock status=none 2>/dev/null; exec "$@"';
 
-scene("a guard blocked on stderr does not keep the lock", async ({ client, directory, lock }) => {
+testWithFixture("a guard blocked on stderr does not keep the lock", async ({ client, directory, lock }) => {
   const before = ["sh", "-c", FULL_PIPE, `${directory}/messages`];
   const script = "exec 2>/dev/null; trap 'echo asked; exit' TERM; echo ready; sleep 20 & wait";
   const command = lock(["job", "--grace", "3s", "--kill-after", "1s", "--", "sh", "-c", script], { before });
@@ -106,7 +109,7 @@ scene("a guard blocked on stderr does not keep the lock", async ({ client, direc
   equal(await codeOf(command), 76);
 });
 
-scene("a stalled stderr reader blocks neither lock nor its command", async (stage) => {
+testWithFixture("a stalled stderr reader blocks neither lock nor its command", async (stage) => {
   const { client, daemon, directory } = stage;
   const relay = await Relay.open(daemon.tcpPort);
   const { port } = relay;
@@ -123,7 +126,7 @@ scene("a stalled stderr reader blocks neither lock nor its command", async (stag
   equal(await codeOf(command), 0);
 });
 
-scene("signals that are ignored stay ignored, as under nohup", async ({ lock }) => {
+testWithFixture("signals that are ignored stay ignored, as under nohup", async ({ lock }) => {
   const script = "kill -HUP $$; kill -INT $$; tr '\\0' '\\n' </proc/$$/environ | grep dotted; cat; exit 4";
   // The shell ignores INT and execs nohup, which ignores HUP. Shells drop variables with a dot in the name.
   const before = ["sh", "-c", "trap '' INT; exec nohup env dotted.name=1 \"$@\"", "sh"];
@@ -135,24 +138,31 @@ scene("signals that are ignored stay ignored, as under nohup", async ({ lock }) 
   equal(await codeOf(command), 4);
 });
 
-scene("lock passes multiple names, labels and times to its command", async ({ client, lock, daemon }) => {
-  const command = lock([
-    ...["b", "a", "--label", "team=ops", "--ttl", "1m", "--max-hold", "1h", "--reason", "why", "--"],
-    ...["sh", "-c", 'echo "$DISTRILOCK_NAME|$DISTRILOCK_TOKEN|$DISTRILOCK_EXPIRES|$DISTRILOCK_SERVER"; cat'],
-  ]);
-  const line = await eventually("its words", () => /^.*\n/.exec(command.output)?.[0].trim());
-  const [names, tokens, expires, server] = line.split("|");
-  const held = await Promise.all(["a", "b"].map(async (name) => (await client.who(name)).held[0]));
-  equal(names, "a b");
-  deepEqual(tokens, held.map((party) => party?.token).join(" "));
-  equal(Number(expires), held[0]?.expires);
-  equal(server, daemon.url);
-  deepEqual([held[0]?.labels, held[0]?.reason], [{ team: "ops" }, "why"]);
-  await command.feed("");
-  equal(await codeOf(command), 0);
-});
+testWithFixture(
+  "lock passes multiple names, labels and times to its command",
+  async ({ client, lock, daemon }) => {
+    const command = lock([
+      ...["b", "a", "--label", "team=ops", "--ttl", "1m", "--max-hold", "1h", "--reason", "why", "--"],
+      ...[
+        "sh",
+        "-c",
+        'echo "$DISTRILOCK_NAME|$DISTRILOCK_TOKEN|$DISTRILOCK_EXPIRES|$DISTRILOCK_SERVER"; cat',
+      ],
+    ]);
+    const line = await eventually("its words", () => /^.*\n/.exec(command.output)?.[0].trim());
+    const [names, tokens, expires, server] = line.split("|");
+    const held = await Promise.all(["a", "b"].map(async (name) => (await client.who(name)).held[0]));
+    equal(names, "a b");
+    deepEqual(tokens, held.map((party) => party?.token).join(" "));
+    equal(Number(expires), held[0]?.expires);
+    equal(server, daemon.url);
+    deepEqual([held[0]?.labels, held[0]?.reason], [{ team: "ops" }, "why"]);
+    await command.feed("");
+    equal(await codeOf(command), 0);
+  },
+);
 
-scene(
+testWithFixture(
   "background processes outlive the command without delaying the release",
   async (stage) => {
     const { client, directory, lock } = stage;
@@ -172,7 +182,7 @@ scene(
   },
 );
 
-scene("lock propagates every exit code of its command", async ({ daemon }) => {
+testWithFixture("lock propagates every exit code of its command", async ({ daemon }) => {
   for (const code of [1, 64, 75, 76, 128, 255]) {
     const ended = await runCommand(daemon.url, ["lock", "job", "--", "sh", "-c", `exit ${code}`]);
     deepEqual([ended.code, ended.errors], [code, ""]);
@@ -183,7 +193,7 @@ scene("lock propagates every exit code of its command", async ({ daemon }) => {
   }
 });
 
-scene(
+testWithFixture(
   "lock fails over between servers and reads its access key from a file",
   async ({ daemon, directory }) => {
     const servers = `distrilock://127.0.0.1:1,${daemon.url}`;
@@ -200,7 +210,7 @@ scene(
       );
     }
     Deno.writeTextFileSync(empty, "s3cret\n");
-    const told = [
+    const reported = [
       "lock",
       "job",
       "--access-key-file",
@@ -210,7 +220,7 @@ scene(
       "-c",
       'echo "$DISTRILOCK_ACCESS_KEY_FILE"',
     ];
-    equal((await runCommand(daemon.url, told)).output, `${empty}\n`);
+    equal((await runCommand(daemon.url, reported)).output, `${empty}\n`);
     // The remaining cases are validated by the daemon.
     const judged = await runCommand(daemon.url, ["ls", "--access-key-file", empty]);
     doesNotMatch(judged.errors, /Cannot read|Invalid access key file/);
@@ -239,12 +249,12 @@ Deno.test("lock reports a grace period that is too short for its command", async
   }
 });
 
-scene("lock reports an inaccessible working directory", async ({ directory, lock }) => {
+testWithFixture("lock reports an inaccessible working directory", async ({ directory, lock }) => {
   const closed = `${directory}/closed`;
   Deno.mkdirSync(closed);
   // Root bypasses directory permissions unless it drops those capabilities.
-  const humbly = Deno.uid() === 0 ? ["setpriv", "--bounding-set=-all"] : [];
-  const before = [...humbly, "sh", "-c", 'cd "$0" && chmod 0 . && exec "$@"', closed];
+  const dropCapabilities = Deno.uid() === 0 ? ["setpriv", "--bounding-set=-all"] : [];
+  const before = [...dropCapabilities, "sh", "-c", 'cd "$0" && chmod 0 . && exec "$@"', closed];
   const command = lock(["job", "--", "true"], { before });
   equal(await codeOf(command), 126);
   equal(

@@ -2,17 +2,17 @@
 import { doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
 import { SAME_SIGNAL_MS } from "../../server/cli/serve.ts";
-import { BeatingFamily } from "../support/beating_family.ts";
-import { commandWords } from "../support/command.ts";
+import { HeartbeatTree } from "../support/heartbeat_tree.ts";
+import { commandArgv } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { pause } from "../support/storm_players.ts";
+import { pause } from "../support/storm_workload.ts";
 import { openTerminal, type Terminal, terminalMissing } from "../support/terminal.ts";
 
 const missing = terminalMissing();
 if (missing !== undefined) console.warn(`terminals are not tested: ${missing}`);
 
-interface Scene {
+interface Fixture {
   readonly terminal: Terminal;
   readonly client: Client;
   readonly directory: string;
@@ -20,7 +20,7 @@ interface Scene {
   shows(text: RegExp): Promise<RegExpExecArray>;
 }
 
-function scene(name: string, play: (scene: Scene) => Promise<void>): void {
+function testWithFixture(name: string, play: (scene: Fixture) => Promise<void>): void {
   Deno.test(name, { ignore: missing !== undefined }, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
@@ -48,15 +48,15 @@ function scene(name: string, play: (scene: Scene) => Promise<void>): void {
  * Returns a shell line that runs `script` under the lock. The echoed line differs from the script's output.
  */
 function line(script: string, ...options: string[]): string {
-  const words = [...commandWords(["lock", "job", ...options, "--"]), "bash", "-c", script];
-  return words.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n";
+  const args = [...commandArgv(["lock", "job", ...options, "--"]), "bash", "-c", script];
+  return args.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n";
 }
 
 async function isHeld(client: Client): Promise<boolean> {
   return (await client.who("job")).heldCount === 1;
 }
 
-scene(
+testWithFixture(
   "Ctrl-C reaches the command once, and the command determines the exit code",
   async ({ terminal, client, shows }) => {
     // The shell's `wait` is interrupted immediately, so a second signal is not coalesced with the first.
@@ -74,30 +74,33 @@ scene(
   },
 );
 
-scene("a signal to the job, or to the CLI alone, reaches the command once", async (scene) => {
-  const { terminal, shows } = scene;
-  const script =
-    `count=0; trap 'count=$((count + 1)); echo "term-$count"' TERM; trap 'exit $((count + 4))' USR1
+testWithFixture(
+  "a signal to the job, or to the CLI alone, reaches the command once",
+  async (testWithFixture) => {
+    const { terminal, shows } = testWithFixture;
+    const script =
+      `count=0; trap 'count=$((count + 1)); echo "term-$count"' TERM; trap 'exit $((count + 4))' USR1
     echo "re""ady"; while :; do sleep 0.05 & wait $!; done`;
-  await terminal.type(line(script).trimEnd() + " &\n");
-  await shows(/ready\r/);
-  // Signal the whole process group, as timeout(1) and shell job control do.
-  await terminal.type("kill -TERM %1\n");
-  await shows(/term-1\r/);
-  // Signals are forwarded in order, so a duplicate TERM would arrive before this USR1.
-  await terminal.type("kill -USR1 $!; wait %1; echo code-$?\n");
-  await shows(/code-5\r/);
-  doesNotMatch(terminal.screen, /term-2/);
-});
+    await terminal.type(line(script).trimEnd() + " &\n");
+    await shows(/ready\r/);
+    // Signal the whole process group, as timeout(1) and shell job control do.
+    await terminal.type("kill -TERM %1\n");
+    await shows(/term-1\r/);
+    // Signals are forwarded in order, so a duplicate TERM would arrive before this USR1.
+    await terminal.type("kill -USR1 $!; wait %1; echo code-$?\n");
+    await shows(/code-5\r/);
+    doesNotMatch(terminal.screen, /term-2/);
+  },
+);
 
-scene("Ctrl-C reaches a command in its own process group", async ({ terminal, client, shows }) => {
+testWithFixture("Ctrl-C reaches a command in its own process group", async ({ terminal, client, shows }) => {
   await terminal.type(line(`exec timeout 600 sh -c 'echo "re""ady"; exec sleep 600'`));
   await shows(/\nready/);
   await terminal.type("\x03");
   await eventually("it is released", async () => !await isHeld(client));
 });
 
-scene("Ctrl-C cancels the wait", async ({ terminal, client, shows }) => {
+testWithFixture("Ctrl-C cancels the wait", async ({ terminal, client, shows }) => {
   await using _lock = await client.acquire("job");
   await terminal.type(line("echo no"));
   await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
@@ -107,7 +110,7 @@ scene("Ctrl-C cancels the wait", async ({ terminal, client, shows }) => {
   await shows(/code-130\r/);
 });
 
-scene(
+testWithFixture(
   "Ctrl-Z suspends the command, and fg resumes it with its lock",
   async ({ terminal, client, shows }) => {
     await terminal.type(line('echo "re""ady"; read -r word; echo "read-$word"; exit 6', "--grace", "20s"));
@@ -125,17 +128,17 @@ scene(
 );
 
 for (const [what, isHidden] of [["a command", false], ["a command without its environment", true]] as const) {
-  scene(
+  testWithFixture(
     `[I-13] ${what} that is suspended too long is killed before its lock is granted again`,
-    async (scene) => {
-      const { terminal, client, directory, shows } = scene;
-      const family = new BeatingFamily(directory, { isStubborn: true, isHidden });
-      const words = [
-        ...commandWords(["lock", "job", "--grace", "2s", "--kill-after", "300ms", "--"]),
+    async (testWithFixture) => {
+      const { terminal, client, directory, shows } = testWithFixture;
+      const family = new HeartbeatTree(directory, { isStubborn: true, isHidden });
+      const args = [
+        ...commandArgv(["lock", "job", "--grace", "2s", "--kill-after", "300ms", "--"]),
         ...family.command,
       ];
-      await terminal.type(words.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n");
-      await eventually("the family lives", () => family.isBorn);
+      await terminal.type(args.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n");
+      await eventually("the family lives", () => family.hasStarted);
       await terminal.type("\x1a");
       await shows(/Stopped/);
       await within("the lock of the stopped", client.acquire("job"), 20_000);
@@ -149,7 +152,7 @@ for (const [what, isHidden] of [["a command", false], ["a command without its en
   );
 }
 
-scene(
+testWithFixture(
   "the command can prompt on the terminal and run in the background",
   async ({ terminal, client, shows }) => {
     await terminal.type(line('echo "as""king"; read -r word </dev/tty; echo "heard-$word"'));
@@ -165,46 +168,52 @@ scene(
   },
 );
 
-scene("a daemon exits when its terminal closes", async ({ terminal, directory, shows }) => {
+testWithFixture("a daemon exits when its terminal closes", async ({ terminal, directory, shows }) => {
   const flags = ["--directory", `${directory}/own`, "--address", "127.0.0.1:0", "--http-address", "off"];
-  await terminal.type(commandWords(["serve", ...flags]).join(" ") + "\n");
+  await terminal.type(commandArgv(["serve", ...flags]).join(" ") + "\n");
   const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
   await using client = await connect(url, { reconnect: false });
   await terminal[Symbol.asyncDispose]();
   await within("the end of the daemon", client.closed);
 });
 
-scene("on a terminal, a daemon prints its addresses and what its shutdown is waiting for", async (scene) => {
-  const { terminal, directory, shows } = scene;
-  const flags = [
-    "--directory",
-    `${directory}/own`,
-    "--address",
-    "127.0.0.1:0",
-    "--http-address",
-    "127.0.0.1:0",
-  ];
-  await terminal.type(commandWords(["serve", ...flags]).join(" ") + "\n");
-  const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
-  const [, page = ""] = await shows(/Web UI: (http:\S+)\r\nPress Ctrl-C to stop.\r/);
-  match(await (await fetch(page)).text(), /<title>/);
-  await using client = await connect(url, { reconnect: false });
-  await client.acquire("job");
-  // This session can resume at the next daemon.
-  await using lasting = await connect(url, { grace: 5_000, reconnect: false });
-  await lasting.acquire("lasting");
-  await terminal.type("\x03");
-  await shows(/Waiting up to 30s until 1 lock is released. Press Ctrl-C again to stop now.\r/);
-  await pause(SAME_SIGNAL_MS);
-  await terminal.type("\x03");
-  await client.closed;
-  await terminal.type("echo code-$?\n");
-  await shows(/code-0\r/);
-  doesNotMatch(terminal.screen, /\{"ts"/);
-});
+testWithFixture(
+  "on a terminal, a daemon prints its addresses and what its shutdown is waiting for",
+  async (testWithFixture) => {
+    const { terminal, directory, shows } = testWithFixture;
+    const flags = [
+      "--directory",
+      `${directory}/own`,
+      "--address",
+      "127.0.0.1:0",
+      "--http-address",
+      "127.0.0.1:0",
+    ];
+    await terminal.type(commandArgv(["serve", ...flags]).join(" ") + "\n");
+    const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
+    const [, page = ""] = await shows(/Web UI: (http:\S+)\r\nPress Ctrl-C to stop.\r/);
+    match(await (await fetch(page)).text(), /<title>/);
+    await using client = await connect(url, { reconnect: false });
+    await client.acquire("job");
+    // This session can resume at the next daemon.
+    await using lasting = await connect(url, { grace: 5_000, reconnect: false });
+    await lasting.acquire("lasting");
+    await terminal.type("\x03");
+    await shows(/Waiting up to 30s until 1 lock is released. Press Ctrl-C again to stop now.\r/);
+    await pause(SAME_SIGNAL_MS);
+    await terminal.type("\x03");
+    await client.closed;
+    await terminal.type("echo code-$?\n");
+    await shows(/code-0\r/);
+    doesNotMatch(terminal.screen, /\{"ts"/);
+  },
+);
 
-scene("all columns are shown if the terminal width is unknown", async ({ terminal, client, shows }) => {
-  await client.acquire("job", { reason: "nightly" });
-  await terminal.type(`stty cols 0; ${commandWords(["who", "job"]).join(" ")}\n`);
-  await shows(/job +held +EX .*nightly/);
-});
+testWithFixture(
+  "all columns are shown if the terminal width is unknown",
+  async ({ terminal, client, shows }) => {
+    await client.acquire("job", { reason: "nightly" });
+    await terminal.type(`stty cols 0; ${commandArgv(["who", "job"]).join(" ")}\n`);
+    await shows(/job +held +EX .*nightly/);
+  },
+);

@@ -1,20 +1,20 @@
 // The CLI as a subprocess, against two daemons that share a directory.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { userInfo } from "node:os";
-import { allProcesses, familyOf, send } from "../../client/cli/child.ts";
+import { allProcesses, processTreeOf, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { LINE_BYTES, writeLine } from "../../server/store/directory/record.ts";
-import { type Command, commandWords, runCommand, startCommand } from "../support/command.ts";
+import { type Command, commandArgv, runCommand, startCommand } from "../support/command.ts";
 import {
+  acquiresAfterSessions,
   type DaemonProcess,
-  locksOfVisitors,
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { eventually, NEVER_MS, within } from "../support/eventually.ts";
 import { freePorts } from "../support/ports.ts";
 
-interface Stage {
+interface Fixture {
   readonly a: DaemonProcess;
   readonly b: DaemonProcess;
   /** The shared lock directory. */
@@ -25,7 +25,7 @@ interface Stage {
   lock(daemon: DaemonProcess, ...words: readonly string[]): Command;
 }
 
-function scene(name: string, play: (stage: Stage) => Promise<void>): void {
+function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
@@ -50,59 +50,64 @@ async function codeOf(command: Command): Promise<number> {
   return (await within("the end of the command", command.status)).code;
 }
 
-scene("lock finds its command without PATH, and sets none", async ({ a }) => {
+testWithFixture("lock finds its command without PATH, and sets none", async ({ a }) => {
   const before = ["env", "--default-signal", "-u", "PATH"];
   const { code, output, errors } = await runCommand(a.url, ["lock", "free", "--", "env"], { before });
   deepEqual([code, /^DISTRILOCK_NAME=free$/m.test(output), /^PATH=/m.test(output)], [0, true, false], errors);
 });
 
-scene("lock exits with its command's code, or with its own code on failure", async ({ a, b, client }) => {
-  await using _held = await client.acquire("held");
-  const cases: readonly (readonly [words: string, code: number])[] = [
-    ["lock free -- true", 0],
-    ["lock free -- sh -c 'exit 7'", 7],
-    ["lock free -- sh -c 'kill -TERM $$'", 143],
-    ["lock free -m shared --reason why -- true", 0],
-    ["lock held -m NL -n -- true", 0],
-    ["lock held -n -- echo no", 75],
-    ["lock held -w 50ms -- echo no", 75],
-    ["lock held -n -E 3 -- echo no", 3],
-    ["lock free -- /nowhere/to/be/found", 127],
-    ["lock free -- /dev/null", 126],
-    ["lock", 64],
-    ["lock free", 64],
-    ["lock free -m X -- echo no", 64],
-    ["lock free -w soon -- echo no", 64],
-    ["lock ../free -- echo no", 64],
-    ["lock free echo no", 64],
-    ["lock free --steal -- echo no", 64],
-    ["dance", 64],
-    ["ls --server http://127.0.0.1/", 64],
-    ["lock free --server distrilock://127.0.0.1:1 --connect-timeout 1s -- echo no", 69],
-    ["who held", 0],
-    ["--version", 0],
-    ["lock --help", 0],
-  ];
-  // Background tests inherit ignored signals, in which case a shell would spawn the command and report
-  // errors.
-  const before = ["env", "--default-signal"];
-  for (const [index, [words, wanted]] of cases.entries()) {
-    const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, wordsOf(words), { before });
-    equal(code, wanted, `${words}: ${errors}`);
-    if (wanted === 0 || wanted === 7 || wanted === 143) continue;
-    equal(output, "", words);
-    match(errors, /^distrilock: \S/, `${words}: ${errors}`);
-  }
-  equal((await client.who("free")).heldCount + (await client.who("free")).waitingCount, 0);
-  ok(await client.tryAcquire("free"), "nothing is left of all these");
-});
+testWithFixture(
+  "lock exits with its command's code, or with its own code on failure",
+  async ({ a, b, client }) => {
+    await using _held = await client.acquire("held");
+    const cases: readonly (readonly [words: string, code: number])[] = [
+      ["lock free -- true", 0],
+      ["lock free -- sh -c 'exit 7'", 7],
+      ["lock free -- sh -c 'kill -TERM $$'", 143],
+      ["lock free -m shared --reason why -- true", 0],
+      ["lock held -m NL -n -- true", 0],
+      ["lock held -n -- echo no", 75],
+      ["lock held -w 50ms -- echo no", 75],
+      ["lock held -n -E 3 -- echo no", 3],
+      ["lock free -- /nowhere/to/be/found", 127],
+      ["lock free -- /dev/null", 126],
+      ["lock", 64],
+      ["lock free", 64],
+      ["lock free -m X -- echo no", 64],
+      ["lock free -w soon -- echo no", 64],
+      ["lock ../free -- echo no", 64],
+      ["lock free echo no", 64],
+      ["lock free --steal -- echo no", 64],
+      ["dance", 64],
+      ["ls --server http://127.0.0.1/", 64],
+      ["lock free --server distrilock://127.0.0.1:1 --connect-timeout 1s -- echo no", 69],
+      ["who held", 0],
+      ["--version", 0],
+      ["lock --help", 0],
+    ];
+    // Background tests inherit ignored signals, in which case a shell would spawn the command and report
+    // errors.
+    const before = ["env", "--default-signal"];
+    for (const [index, [words, wanted]] of cases.entries()) {
+      const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, splitArguments(words), {
+        before,
+      });
+      equal(code, wanted, `${words}: ${errors}`);
+      if (wanted === 0 || wanted === 7 || wanted === 143) continue;
+      equal(output, "", words);
+      match(errors, /^distrilock: \S/, `${words}: ${errors}`);
+    }
+    equal((await client.who("free")).heldCount + (await client.who("free")).waitingCount, 0);
+    ok(await client.tryAcquire("free"), "nothing is left of all these");
+  },
+);
 
 /** Splits a line into arguments, honoring single quotes. */
-function wordsOf(line: string): string[] {
+function splitArguments(line: string): string[] {
   return [...line.matchAll(/'([^']*)'|(\S+)/g)].map(([, quoted, plain]) => quoted ?? plain ?? "");
 }
 
-scene("lock passes lock details and stdin to its command", async ({ a, client }) => {
+testWithFixture("lock passes lock details and stdin to its command", async ({ a, client }) => {
   const script =
     'echo "$DISTRILOCK_NAME $DISTRILOCK_MODE"; echo "$DISTRILOCK_TOKEN"; echo "$DISTRILOCK_SESSION"; cat';
   // Many containers do not set these variables.
@@ -127,7 +132,7 @@ scene("lock passes lock details and stdin to its command", async ({ a, client })
   equal((await client.who("job")).heldCount, 0);
 });
 
-scene("non-UTF-8 arguments and variables reach the command unchanged", async ({ a }) => {
+testWithFixture("non-UTF-8 arguments and variables reach the command unchanged", async ({ a }) => {
   // The runtimes cannot pass non-UTF-8 arguments, so a shell appends one. Shells drop variables with a dot in
   // the name.
   const before = [
@@ -149,7 +154,7 @@ scene("non-UTF-8 arguments and variables reach the command unchanged", async ({ 
   );
 });
 
-scene(
+testWithFixture(
   "[smoke:cli] a second lock waits for the first one, at another daemon",
   async ({ a, b, client, lock }) => {
     const script = ["--", "sh", "-c", 'echo "got $DISTRILOCK_TOKEN"; cat'];
@@ -170,7 +175,7 @@ scene(
   },
 );
 
-scene("lock reports the blocker unless it is quiet", async ({ a, client, lock }) => {
+testWithFixture("lock reports the blocker unless it is quiet", async ({ a, client, lock }) => {
   const held = await client.acquire("job", { reason: "rebill" });
   const [waiting, quiet] = [lock(a, "--", "true"), lock(a, "--quiet", "--", "true")];
   await eventually("both wait", async () => (await client.who("job")).waitingCount === 2);
@@ -227,7 +232,7 @@ Deno.test("lock reports a full queue even with -E 0, with a different exit code 
   equal((await runCommand(daemon.url, ["lock", "job", "-n", "-E", "0", "--", "false"])).code, 0);
 });
 
-scene(
+testWithFixture(
   "a break terminates the command, and lock prints the reason",
   async ({ a, client, lock }) => {
     const command = lock(a, "--", "sh", "-c", `echo ready; ${LOOP}`);
@@ -242,7 +247,7 @@ scene(
   },
 );
 
-scene("killing the CLI passes its lock to the next waiter", async ({ a, b, lock }) => {
+testWithFixture("killing the CLI passes its lock to the next waiter", async ({ a, b, lock }) => {
   const first = lock(a, "--grace", "0", "--", "sh", "-c", "echo ready; exec cat");
   await printed(first, "ready");
   const second = lock(b, "--", "echo", "mine");
@@ -253,22 +258,25 @@ scene("killing the CLI passes its lock to the next waiter", async ({ a, b, lock 
   equal(second.output, "mine\n");
 });
 
-scene("signals are forwarded, and the command determines the exit code", async ({ a, client, lock }) => {
-  const script = `trap 'echo usr1' USR1; trap 'echo hup' HUP; trap 'exit 9' TERM; echo ready; ${LOOP}`;
-  const command = lock(a, "--", "sh", "-c", script);
-  await printed(command, "ready");
-  for (const [signal, line] of [["SIGUSR1", "usr1"], ["SIGHUP", "hup"]] as const) {
-    command.kill(signal);
-    await printed(command, line);
-  }
-  equal((await client.who("job")).heldCount, 1);
-  command.kill("SIGTERM");
-  equal(await codeOf(command), 9);
-  equal((await client.who("job")).heldCount, 0);
-});
+testWithFixture(
+  "signals are forwarded, and the command determines the exit code",
+  async ({ a, client, lock }) => {
+    const script = `trap 'echo usr1' USR1; trap 'echo hup' HUP; trap 'exit 9' TERM; echo ready; ${LOOP}`;
+    const command = lock(a, "--", "sh", "-c", script);
+    await printed(command, "ready");
+    for (const [signal, line] of [["SIGUSR1", "usr1"], ["SIGHUP", "hup"]] as const) {
+      command.kill(signal);
+      await printed(command, line);
+    }
+    equal((await client.who("job")).heldCount, 1);
+    command.kill("SIGTERM");
+    equal(await codeOf(command), 9);
+    equal((await client.who("job")).heldCount, 0);
+  },
+);
 
 function unitOf(command: Command) {
-  return familyOf(allProcesses() ?? [], ({ pid }) => pid === command.pid);
+  return processTreeOf(allProcesses() ?? [], ({ pid }) => pid === command.pid);
 }
 
 /** Sends a signal as systemd does: to the main process, then to its whole control group. */
@@ -276,7 +284,7 @@ function signalUnit(command: Command, signal: NodeJS.Signals): void {
   for (const { pid } of unitOf(command)) send(pid, signal);
 }
 
-scene("a signal for all processes of a unit reaches the command once", async ({ a, lock }) => {
+testWithFixture("a signal for all processes of a unit reaches the command once", async ({ a, lock }) => {
   const script = `count=0; trap 'count=$((count + 1)); echo "term $count"' TERM; trap 'exit $count' USR1
     echo ready; while :; do sleep 0.02 & wait $!; done`;
   const command = lock(a, "--", "bash", "-c", script);
@@ -289,7 +297,7 @@ scene("a signal for all processes of a unit reaches the command once", async ({ 
 });
 
 for (const whom of ["lock alone", "all processes"]) {
-  scene(
+  testWithFixture(
     `[I-13] a signal for ${whom} terminates a shell, and its child keeps the lock during cleanup`,
     async (stage) => {
       const step = "trap 'echo asked; read line; exit' TERM; echo ready; read line";
@@ -309,7 +317,7 @@ for (const whom of ["lock alone", "all processes"]) {
   );
 }
 
-scene(
+testWithFixture(
   "a signal that terminates a shell spares its background processes",
   async ({ a, client, lock }) => {
     const server = "echo ready; head -n 1 <&3";
@@ -324,7 +332,7 @@ scene(
   },
 );
 
-scene(
+testWithFixture(
   "a command with a signal handler controls what its children receive, until the next signal",
   async ({ a, lock }) => {
     // The step is stopped, too.
@@ -341,16 +349,19 @@ scene(
   },
 );
 
-scene("[I-13] a child that ignores signals during cleanup keeps the lock", async ({ a, client, lock }) => {
-  const step = `trap 'trap "" HUP; read line; exit' HUP; echo ready; read line`;
-  const command = lock(a, "--", "sh", "-c", `sh -c 'sh -c "$0"; :' "$0"; :`, step);
-  await printed(command, "ready");
-  command.kill("SIGHUP");
-  await eventually("it says why it waits", () => command.errors.includes("Waiting for its subprocesses"));
-  equal((await client.who("job")).heldCount, 1);
-});
+testWithFixture(
+  "[I-13] a child that ignores signals during cleanup keeps the lock",
+  async ({ a, client, lock }) => {
+    const step = `trap 'trap "" HUP; read line; exit' HUP; echo ready; read line`;
+    const command = lock(a, "--", "sh", "-c", `sh -c 'sh -c "$0"; :' "$0"; :`, step);
+    await printed(command, "ready");
+    command.kill("SIGHUP");
+    await eventually("it says why it waits", () => command.errors.includes("Waiting for its subprocesses"));
+    equal((await client.who("job")).heldCount, 1);
+  },
+);
 
-scene(
+testWithFixture(
   "a signal to the CLI's process group, as from timeout(1), also reaches the running child",
   async ({ a, lock }) => {
     const script = "trap 'echo cleaned; exit 3' TERM; sh -c 'echo ready; kill -STOP $$; exec cat'; echo next";
@@ -362,7 +373,7 @@ scene(
   },
 );
 
-scene(
+testWithFixture(
   "lock forwards signals when it alone is continued after its process group was stopped",
   async ({ a, lock }) => {
     const command = lock(a, "--", "sh", "-c", "echo ready; exec cat");
@@ -374,7 +385,7 @@ scene(
 );
 
 for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
-  scene(`[I-13] the guard terminates the command of a stopped CLI, ${trouble}`, async ({ a }) => {
+  testWithFixture(`[I-13] the guard terminates the command of a stopped CLI, ${trouble}`, async ({ a }) => {
     const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
     const environment = trouble.includes("PATH") ? { PATH: "/nowhere" } : {};
     const words = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
@@ -387,12 +398,12 @@ for (const trouble of ["after a HUP for all processes", "with a PATH that has no
   });
 }
 
-scene("lead restarts a command killed by a SIGHUP sent only to the command", async ({ a }) => {
+testWithFixture("lead restarts a command killed by a SIGHUP sent only to the command", async ({ a }) => {
   await using command = startCommand(a.url, ["lead", "job", "--", "sh", "-c", "echo ran; exit 129"]);
   await eventually("it ran twice", () => command.output.startsWith("ran\nran\n"));
 });
 
-scene("a signal cancels the wait and leaves no waiter", async ({ a, client, lock }) => {
+testWithFixture("a signal cancels the wait and leaves no waiter", async ({ a, client, lock }) => {
   const held = await client.acquire("job");
   for (const [signal, code] of [["SIGINT", 130], ["SIGTERM", 143]] as const) {
     const command = lock(a, "--", "echo", "no");
@@ -406,7 +417,7 @@ scene("a signal cancels the wait and leaves no waiter", async ({ a, client, lock
   equal((await client.who("job")).heldCount, 0);
 });
 
-scene(
+testWithFixture(
   "[I-13] a command gets one SIGTERM even if the CLI resumes while the guard is terminating it",
   async ({ a, lock }) => {
     const script = `trap 'echo asked' TERM; echo ready; ${LOOP}`;
@@ -420,15 +431,15 @@ scene(
   },
 );
 
-scene(
+testWithFixture(
   "[I-13] a resumed CLI releases only after its guard has killed the orphans",
   async ({ a, b, lock }) => {
     const orphan = `trap 'echo asked; sleep 1; date +%s%3N; exit' TERM; echo ready; ${LOOP}`;
     const words = ["sh", "-c", 'env -i setsid sh -c "$0" & wait', orphan];
     const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", ...words);
     await printed(command, "ready");
-    await using heir = await connect(b.url);
-    const inherited = heir.acquire("job").then(() => Date.now());
+    await using successor = await connect(b.url);
+    const inherited = successor.acquire("job").then(() => Date.now());
     command.kill("SIGSTOP");
     await printed(command, "asked");
     command.kill("SIGCONT");
@@ -438,7 +449,7 @@ scene(
   },
 );
 
-scene("[I-13] the guard kills processes spawned just before its SIGKILL", async ({ a, lock }) => {
+testWithFixture("[I-13] the guard kills processes spawned just before its SIGKILL", async ({ a, lock }) => {
   const script = `trap 'env -i setsid sh -c "sleep 5; echo left"' TERM; echo ready; ${LOOP}`;
   const command = lock(a, "--kill-after", "900ms", "--", "sh", "-c", script);
   await printed(command, "ready");
@@ -447,72 +458,75 @@ scene("[I-13] the guard kills processes spawned just before its SIGKILL", async 
   equal(command.output, "ready\n");
 });
 
-scene("a command under nested locks sees only the inner lock", async ({ a }) => {
-  const inner = commandWords(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
+testWithFixture("a command under nested locks sees only the inner lock", async ({ a }) => {
+  const inner = commandArgv(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
   const outer = ["lock", "outer", "--slots", "2", "--max-hold", "1h", "--", ...inner];
   const { output } = await runCommand(a.url, outer);
   match(output, /^DISTRILOCK_NAME=inner$/m);
   doesNotMatch(output, /^DISTRILOCK_(SLOT|EXPIRES)=/m);
 });
 
-scene("a command under nested locks gets one SIGTERM from the outer guard", async ({ a, lock }) => {
+testWithFixture("a command under nested locks gets one SIGTERM from the outer guard", async ({ a, lock }) => {
   const script = `trap 'echo asked; left=25' TERM; echo ready; left=600
     while [ $left -gt 0 ]; do sleep 0.02; left=$((left - 1)); done`;
-  const command = lock(a, "--", ...commandWords(["lock", "inner", "--", "sh", "-c", script]));
+  const command = lock(a, "--", ...commandArgv(["lock", "inner", "--", "sh", "-c", script]));
   await printed(command, "ready");
   command.kill("SIGKILL");
   await codeOf(command);
   equal(command.output, "ready\nasked\n");
 });
 
-scene("[I-13] losing the lock terminates the command with SIGTERM, then SIGKILL", async ({ a, b, lock }) => {
-  const script = (
-    onTerm: string,
-  ) => ["sh", "-c", `trap '${onTerm}' TERM; echo ready; ${LOOP}`];
-  const polite = lock(a, "-m", "CR", "--grace", "3s", "--", ...script("echo tidy; exit 5"));
-  const stubborn = lock(
-    a,
-    "-m",
-    "CR",
-    "--grace",
-    "3s",
-    "--kill-after",
-    "200ms",
-    "--",
-    ...script("echo never"),
-  );
-  const brief = lock(a, "-m", "CR", "--grace", "3s", "--on-lost", "kill", "--", ...script("echo never"));
-  const careless = lock(
-    a,
-    "-m",
-    "CR",
-    "--grace",
-    "3s",
-    "--on-lost",
-    "ignore",
-    "--",
-    "sh",
-    "-c",
-    "echo ready; cat; exit 4",
-  );
-  const all = [polite, stubborn, brief, careless];
-  for (const command of all) await printed(command, "ready");
-  a.kill("SIGKILL");
-  deepEqual(await Promise.all([polite, stubborn, brief].map(codeOf)), [76, 76, 76]);
-  deepEqual(all.map(({ output }) => output), ["ready\ntidy\n", "ready\nnever\n", "ready\n", "ready\n"]);
-  for (const { errors } of [polite, stubborn, brief]) {
-    match(errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
-  }
-  await eventually("it is told", () => careless.errors.includes('distrilock: Lock "job" was lost: '));
-  await careless.feed("");
-  equal(await codeOf(careless), 4);
-  // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their grace
-  // period.
-  equal(await codeOf(lock(b, "-n", "--", "true")), 75);
-  equal(await codeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
-});
+testWithFixture(
+  "[I-13] losing the lock terminates the command with SIGTERM, then SIGKILL",
+  async ({ a, b, lock }) => {
+    const script = (
+      onTerm: string,
+    ) => ["sh", "-c", `trap '${onTerm}' TERM; echo ready; ${LOOP}`];
+    const polite = lock(a, "-m", "CR", "--grace", "3s", "--", ...script("echo tidy; exit 5"));
+    const stubborn = lock(
+      a,
+      "-m",
+      "CR",
+      "--grace",
+      "3s",
+      "--kill-after",
+      "200ms",
+      "--",
+      ...script("echo never"),
+    );
+    const brief = lock(a, "-m", "CR", "--grace", "3s", "--on-lost", "kill", "--", ...script("echo never"));
+    const careless = lock(
+      a,
+      "-m",
+      "CR",
+      "--grace",
+      "3s",
+      "--on-lost",
+      "ignore",
+      "--",
+      "sh",
+      "-c",
+      "echo ready; cat; exit 4",
+    );
+    const all = [polite, stubborn, brief, careless];
+    for (const command of all) await printed(command, "ready");
+    a.kill("SIGKILL");
+    deepEqual(await Promise.all([polite, stubborn, brief].map(codeOf)), [76, 76, 76]);
+    deepEqual(all.map(({ output }) => output), ["ready\ntidy\n", "ready\nnever\n", "ready\n", "ready\n"]);
+    for (const { errors } of [polite, stubborn, brief]) {
+      match(errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
+    }
+    await eventually("it is told", () => careless.errors.includes('distrilock: Lock "job" was lost: '));
+    await careless.feed("");
+    equal(await codeOf(careless), 4);
+    // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their grace
+    // period.
+    equal(await codeOf(lock(b, "-n", "--", "true")), 75);
+    equal(await codeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
+  },
+);
 
-scene("ls and who list holders and waiters", async ({ a, b, client, lock }) => {
+testWithFixture("ls and who list holders and waiters", async ({ a, b, client, lock }) => {
   const lines = async (server: string, ...words: string[]) => {
     const { code, output } = await runCommand(server, words);
     equal(code, 0);
@@ -584,23 +598,26 @@ Deno.test("--help lists every command and works after each of them", async () =>
   equal(one!.output, other!.output);
 });
 
-scene("lock --slots runs several commands and passes each its slot number", async ({ a, client }) => {
-  await using stack = new AsyncDisposableStack();
-  const script = `echo "slot $DISTRILOCK_SLOT"; ${LOOP}`;
-  const commands = [1, 2, 3].map(() =>
-    stack.use(startCommand(a.url, ["lock", "api", "--slots", "2", "--", "sh", "-c", script]))
-  );
-  await eventually("two that run, and one that waits", async () => {
-    const { slots, heldCount, waitingCount } = await client.who("api");
-    return slots === 2 && heldCount === 2 && waitingCount === 1;
-  });
-  const slots = () => commands.flatMap(({ output }) => /slot (\d)/.exec(output)?.[1] ?? []).sort().join();
-  await eventually("both slots", () => slots() === "0,1");
-  commands.find(({ output }) => output.includes("slot 1"))!.kill("SIGTERM");
-  await eventually("the third has the slot that is free", () => slots() === "0,1,1");
-});
+testWithFixture(
+  "lock --slots runs several commands and passes each its slot number",
+  async ({ a, client }) => {
+    await using stack = new AsyncDisposableStack();
+    const script = `echo "slot $DISTRILOCK_SLOT"; ${LOOP}`;
+    const commands = [1, 2, 3].map(() =>
+      stack.use(startCommand(a.url, ["lock", "api", "--slots", "2", "--", "sh", "-c", script]))
+    );
+    await eventually("two that run, and one that waits", async () => {
+      const { slots, heldCount, waitingCount } = await client.who("api");
+      return slots === 2 && heldCount === 2 && waitingCount === 1;
+    });
+    const slots = () => commands.flatMap(({ output }) => /slot (\d)/.exec(output)?.[1] ?? []).sort().join();
+    await eventually("both slots", () => slots() === "0,1");
+    commands.find(({ output }) => output.includes("slot 1"))!.kill("SIGTERM");
+    await eventually("the third has the slot that is free", () => slots() === "0,1,1");
+  },
+);
 
-scene(
+testWithFixture(
   "lock warns only about daemons that do not share its lock's store",
   async ({ a, b, path }) => {
     using directory = temporaryDirectory();
@@ -618,7 +635,7 @@ scene(
       stack.use(startCommand(servers, ["lock", ...words.split(" "), "--", "cat"]))
     );
     for (const command of commands) await eventually("a warning", () => command.errors.endsWith("\n"));
-    equal(await locksOfVisitors(b, commands.length), 0);
+    equal(await acquiresAfterSessions(b, commands.length), 0);
     for (const command of commands) {
       await command.feed("");
       equal(await codeOf(command), 0);
@@ -691,7 +708,7 @@ Deno.test("who and explain take no lock that could conflict with a semaphore req
   for (const verb of ["who", "explain"]) {
     match((await runCommand(daemon.url, [verb, "a"])).errors, /Lock "a" has no holders or waiters\.\n$/);
   }
-  equal(await locksOfVisitors(daemon, 2), 0);
+  equal(await acquiresAfterSessions(daemon, 2), 0);
 });
 
 Deno.test("lock reports why a lock file cannot be created instead of claiming to wait for a holder", async () => {

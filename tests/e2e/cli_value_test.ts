@@ -130,9 +130,9 @@ Deno.test("every command has help, and usage errors are explained", async () => 
   ) => name !== "help");
   equal(commands.length, 22);
   for (const command of commands) {
-    const asked = await runCommand(nowhere, [command, "--help"]);
-    deepEqual([asked.code, asked.errors], [0, ""], command);
-    match(asked.output, /^Usage: distrilock /);
+    const requested = await runCommand(nowhere, [command, "--help"]);
+    deepEqual([requested.code, requested.errors], [0, ""], command);
+    match(requested.output, /^Usage: distrilock /);
     match((await runCommand(nowhere, ["help", command])).output, /^Usage: distrilock /);
   }
   match((await runCommand(nowhere, ["lokc"])).errors, /Unknown command "lokc"\. Did you mean lock\?\n/);

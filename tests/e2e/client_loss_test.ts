@@ -47,12 +47,12 @@ Deno.test("[I-12] [I-14] a disconnected client with a grace period detects the l
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   using relay = await Relay.open(daemon.tcpPort);
-  await using heir = await connect(daemon.url);
+  await using successor = await connect(daemon.url);
   await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, { grace: 1_500 });
   const lock = await client.acquire("a");
   const order: string[] = [];
   lock.signal.addEventListener("abort", () => order.push("lost"));
-  const inherited = heir.acquire("a").then((next) => {
+  const inherited = successor.acquire("a").then((next) => {
     order.push("granted");
     return next;
   });
@@ -67,7 +67,7 @@ Deno.test("[I-12] a client with a grace period detects the loss before the next 
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
   using relay = await Relay.open(daemon.tcpPort);
-  await using heir = await connect(daemon.url);
+  await using successor = await connect(daemon.url);
   await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, {
     grace: 1_500,
     connectTimeoutMs: 500,
@@ -75,7 +75,7 @@ Deno.test("[I-12] a client with a grace period detects the loss before the next 
   const lock = await client.acquire("a");
   const order: string[] = [];
   lock.signal.addEventListener("abort", () => order.push("lost"));
-  const inherited = heir.acquire("a").then(() => order.push("granted"));
+  const inherited = successor.acquire("a").then(() => order.push("granted"));
   relay.freeze();
   relay.mute();
   await within("the grant", inherited);
@@ -117,9 +117,9 @@ Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock 
   ok(lock.held);
   equal(await other.tryAcquire("a"), null);
   ok((await client.acquire("b")).held);
-  const heir = other.acquire("a");
+  const successor = other.acquire("a");
   await lock.release();
-  ok((await within("the grant", heir)).token > lock.token);
+  ok((await within("the grant", successor)).token > lock.token);
   equal((await within("the exit", first.status)).code, 0);
 });
 
@@ -169,10 +169,10 @@ for (const liveness of ["process", "event-loop"] as const) {
   Deno.test(`A program that is busy for 5 s with liveness ${liveness} ${isKept ? "keeps" : "loses"} its lock`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
-    await using heir = await connect(daemon.url);
+    await using successor = await connect(daemon.url);
     const outcomes = [daemon.url, daemon.webSocketUrl].map(async (url, index) => {
       const { token, end } = await startBusyProgram(url, `job/${index}`, liveness, "5000");
-      const inherited = heir.acquire(`job/${index}`);
+      const inherited = successor.acquire(`job/${index}`);
       const { heldAtOnce, heldLater, reason } = await end;
       ok((await within("the grant", inherited)).token > token);
       deepEqual([heldAtOnce, heldLater, reason === null], [isKept, isKept, isKept]);
@@ -183,10 +183,10 @@ for (const liveness of ["process", "event-loop"] as const) {
   Deno.test(`a suspended program with liveness ${liveness} loses its lock and detects that on resume`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
-    await using heir = await connect(daemon.url);
+    await using successor = await connect(daemon.url);
     const { token, pid, end } = await startBusyProgram(daemon.url, "job", liveness, "0");
     Deno.kill(pid, "SIGSTOP");
-    const next = await within("the grant", heir.acquire("job"));
+    const next = await within("the grant", successor.acquire("job"));
     ok(next.token > token);
     Deno.kill(pid, "SIGCONT");
     const { heldAtOnce, heldLater, reason } = await within("the end of the program", end);

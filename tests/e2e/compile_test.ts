@@ -2,7 +2,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
-import { BareHost, canFetchDenort, compileProgram, compileWords } from "../support/compiled_program.ts";
+import { BareHost, canFetchDenort, compileArgs, compileProgram } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { NEVER_MS } from "../support/eventually.ts";
@@ -32,7 +32,7 @@ async function checkPage(url: string): Promise<void> {
 }
 
 Deno.test("the compile task includes every Deno worker script", () => {
-  const task = compileWords();
+  const task = compileArgs();
   const included = task.filter((_, index) => task[index - 1] === "--include");
   const workers = [...sources("client/"), ...sources("server/")].filter((path) =>
     /[_/]worker\.ts$/.test(path)

@@ -271,8 +271,8 @@ Deno.test("pods use valid flags and probe routes, and allow time for a drain", a
       for (const probe of [container?.startupProbe, container?.livenessProbe, container?.readinessProbe]) {
         const { path, port } = probe?.httpGet ?? {};
         equal(port, httpAddress?.port);
-        const answer = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`);
-        equal(answer.status, 200, await answer.text());
+        const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`);
+        equal(response.status, 200, await response.text());
       }
     }
   }

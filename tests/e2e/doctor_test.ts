@@ -76,7 +76,7 @@ Deno.test("doctor reports that a missing directory will be created, and probes i
 });
 
 /** Returns doctor's finding for a directory, and runs the fix that a warning suggests. */
-async function mend(directory: string, check: string): Promise<Finding> {
+async function diagnoseAndFix(directory: string, check: string): Promise<Finding> {
   const examine = async () => {
     const { stdout } = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
     return (JSON.parse(stdout) as Report).findings.find((finding) => finding.check === check)!;
@@ -98,7 +98,7 @@ Deno.test("doctor warns about a world-accessible directory and suggests a workin
     const warning = daemon.log.find(({ event }) => event === "directory.exposed");
     match(String(warning?.advice), /^chmod -R o-rwx /);
   }
-  equal((await mend(directory, "access")).verdict, "warn");
+  equal((await diagnoseAndFix(directory, "access")).verdict, "warn");
 });
 
 Deno.test("doctor suggests no recursive fix for a public directory such as /tmp", async () => {
@@ -125,7 +125,7 @@ Deno.test("doctor never suggests joining root's group", async () => {
   Deno.chmodSync(`${directory.path}/job.lck`, 0o660);
   Deno.chownSync(directory.path, NOBODY, 0);
   Deno.chmodSync(directory.path, 0o770);
-  const advice = (await troublesOfNobody(directory.path)).find(({ check }) => check === "owners")?.advice;
+  const advice = (await findingsAsNobody(directory.path)).find(({ check }) => check === "owners")?.advice;
   equal(advice, `chown -R ${NOBODY} '${directory.path}'/`);
 });
 
@@ -172,9 +172,9 @@ Deno.test("a daemon that cannot open a lock file suggests chown at startup and i
   await using client = await connect(daemon.url);
   await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE", message: /doctor says what to chown/ });
   await client.acquire("other");
-  const answer = await ready();
-  match(await answer.text(), /store ok, but .*chown/);
-  equal(answer.status, 200);
+  const response = await ready();
+  match(await response.text(), /store ok, but .*chown/);
+  equal(response.status, 200);
 });
 
 /**
@@ -189,7 +189,7 @@ const AS_NOBODY = `
   const rest = { limits: { connectionsMax: 1 }, wallMs: Date.now(), rival: () => ({ result: "refused" }) };
   console.log(JSON.stringify(checkDirectory({ calls, directory: Deno.args[0], ...rest })));`;
 
-async function troublesOfNobody(directory: string): Promise<Finding[]> {
+async function findingsAsNobody(directory: string): Promise<Finding[]> {
   const args = ["eval", AS_NOBODY, directory];
   const { stdout } = await new Deno.Command(Deno.execPath(), { args, stderr: "inherit" }).output();
   const found = JSON.parse(new TextDecoder().decode(stdout)) as Finding[];
@@ -211,14 +211,14 @@ for (const mode of [0o700, 0o755, 0o777]) {
         await client.acquire("job");
       }
       const commands = new Set<string>();
-      for (const { advice } of await troublesOfNobody(directory.path)) {
+      for (const { advice } of await findingsAsNobody(directory.path)) {
         const [command] = /\bch(?:own|grp|mod) [^;]*/.exec(advice ?? "") ?? [];
         ok(command, advice);
         commands.add(command.replace("USER", String(NOBODY)).replaceAll("DIRECTORY", directory.path));
       }
       equal(commands.size, 1, [...commands].join("\n"));
       ok((await new Deno.Command("sh", { args: ["-c", ...commands] }).output()).success);
-      const left = await troublesOfNobody(directory.path);
+      const left = await findingsAsNobody(directory.path);
       deepEqual(left.map(({ check }) => check), mode === 0o755 ? ["access"] : []);
     });
   }
@@ -243,7 +243,7 @@ Deno.test("root creates files for the directory's owner and detects files that t
   Deno.symlinkSync(path, `${link.path}/locks`);
   Deno.writeTextFileSync(`${link.path}/of-root`, "");
   Deno.symlinkSync(`${link.path}/of-root`, `${path}/bait`);
-  const { verdict, text } = await mend(`${link.path}/locks`, "owners");
+  const { verdict, text } = await diagnoseAndFix(`${link.path}/locks`, "owners");
   equal(
     Deno.statSync(`${link.path}/of-root`).uid,
     0,
@@ -252,10 +252,10 @@ Deno.test("root creates files for the directory's owner and detects files that t
   deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
   equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
   Deno.writeTextFileSync(`${path}/.distrilock/journal-0-1-x`, "", { mode: 0o600 });
-  equal((await mend(path, "owners")).verdict, "warn");
+  equal((await diagnoseAndFix(path, "owners")).verdict, "warn");
   for (const file of [".distrilock", ".distrilock/secret"]) {
     Deno.chownSync(`${path}/${file}`, 0, 0);
-    equal((await mend(path, "owners")).verdict, "fail", file);
+    equal((await diagnoseAndFix(path, "owners")).verdict, "fail", file);
   }
 });
 
@@ -268,10 +268,10 @@ Deno.test("root detects files that the directory's group cannot access", async (
   await (await startDaemon(path))[Symbol.asyncDispose]();
   Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
   match(
-    (await mend(path, "owners")).text,
+    (await diagnoseAndFix(path, "owners")).text,
     /^the daemon's user or group cannot open some files, such as old\.lck \(1 in total\)/,
   );
-  deepEqual(await troublesOfNobody(path), []);
+  deepEqual(await findingsAsNobody(path), []);
 });
 
 Deno.test("root detects entries that chmod made inaccessible to the directory's owner or group", async () => {
@@ -288,9 +288,9 @@ Deno.test("root detects entries that chmod made inaccessible to the directory's 
     await (await startDaemon(path))[Symbol.asyncDispose]();
     for (const [file, mode] of closings) {
       Deno.chmodSync(`${path}/${file}`, mode & open);
-      equal((await mend(path, "owners")).verdict, "fail", file);
+      equal((await diagnoseAndFix(path, "owners")).verdict, "fail", file);
     }
-    deepEqual(await troublesOfNobody(path), []);
+    deepEqual(await findingsAsNobody(path), []);
   }
 });
 
@@ -310,10 +310,10 @@ Deno.test("doctor detects a root-owned directory for ended runs", async () => {
   await (await startDaemon(path))[Symbol.asyncDispose]();
   Deno.chownSync(`${path}/.distrilock/ended`, 0, 0);
   match(
-    (await mend(path, "owners")).text,
+    (await diagnoseAndFix(path, "owners")).text,
     /^the daemon's user or group cannot open some files, such as \.distrilock\/ended \(1 in total\)/,
   );
-  deepEqual(await troublesOfNobody(path), []);
+  deepEqual(await findingsAsNobody(path), []);
 });
 
 for (const folder of [".distrilock", ".distrilock/ended"]) {

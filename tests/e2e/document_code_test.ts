@@ -16,7 +16,7 @@ const DOCUMENTS = [
 ];
 
 /** Globals that snippets may use without declaring them. A snippet's own declaration takes precedence. */
-const SURROUNDINGS = `
+const SNIPPET_GLOBALS = `
 declare const client: import("${ROOT}mod.ts").Client;
 declare const lock: import("${ROOT}mod.ts").Lock;
 declare const sql: import("postgres").Sql;
@@ -48,7 +48,7 @@ function read(document: string): string {
 
 Deno.test("TypeScript snippets in the documentation type-check", async () => {
   using directory = temporaryDirectory();
-  Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SURROUNDINGS);
+  Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SNIPPET_GLOBALS);
   const files = DOCUMENTS.flatMap((document) =>
     codeBlocks(read(document), "ts").map(({ line, text }) => {
       const path = `${directory.path}/${document.replaceAll(/\W/g, "_")}_line_${line}.ts`;

@@ -14,7 +14,7 @@ import { openFilesBelow } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
-import { BOUND } from "../support/tools.ts";
+import { DIE_WITH_PARENT } from "../support/tools.ts";
 
 const EXAMPLE = fileURLToPath(new URL("../../examples/without_daemon.ts", import.meta.url));
 
@@ -164,7 +164,14 @@ function startProgram(cwd: string, text: string): Deno.ChildProcess {
   const module = new URL("../../mod.ts", import.meta.url);
   const config = fileURLToPath(new URL("../../deno.json", import.meta.url));
   const code = `import { openDirectory } from "${module}"; ${text}`;
-  const [program = "", ...args] = [...BOUND, Deno.execPath(), "eval", "--quiet", `--config=${config}`, code];
+  const [program = "", ...args] = [
+    ...DIE_WITH_PARENT,
+    Deno.execPath(),
+    "eval",
+    "--quiet",
+    `--config=${config}`,
+    code,
+  ];
   return new Deno.Command(program, { args, cwd, stdin: "null", stdout: "piped" }).spawn();
 }
 
@@ -232,8 +239,8 @@ Deno.test("[I-1] after a disk failure, openDirectory grants nothing unjournaled 
   equal((await within("the first lock", output.next())).value, "ready\n");
   using _failed = failDisk(program, directory.path);
   program.kill("SIGUSR2");
-  const told = (await within("the end of the process", Array.fromAsync(output))).join("");
-  match(told, /^held: false SESSION_GONE .*neither written nor deleted/);
+  const reported = (await within("the end of the process", Array.fromAsync(output))).join("");
+  match(reported, /^held: false SESSION_GONE .*neither written nor deleted/);
   equal((await program.status).code, 0);
 });
 

@@ -24,7 +24,7 @@ function isolate(relay: Relay): void {
 }
 
 /** Asserts that `lock` is reported lost before `next` is granted. */
-async function losesFirst(lock: Lock, next: Promise<Lock>): Promise<void> {
+async function assertLostBeforeGrant(lock: Lock, next: Promise<Lock>): Promise<void> {
   // Starting the next daemon may have taken longer than the grace period.
   const order = lock.signal.aborted ? ["lost"] : [];
   lock.signal.addEventListener("abort", () => order.push("lost"));
@@ -51,13 +51,13 @@ for (
     await using other = await startDaemonProcess(directory.path);
     using relay = await Relay.open(daemon.tcpPort);
     await using client = await connectThrough(relay);
-    await using heir = await connect(other.url);
+    await using successor = await connect(other.url);
     const lock = await client.acquire("a");
-    const next = heir.acquire("a");
-    await eventually("it waits", async () => (await heir.who("a")).waiting.length === 1);
+    const next = successor.acquire("a");
+    await eventually("it waits", async () => (await successor.who("a")).waiting.length === 1);
     isolate(relay);
     daemon.kill(signal);
-    await losesFirst(lock, next);
+    await assertLostBeforeGrant(lock, next);
   });
 }
 
@@ -74,8 +74,8 @@ Deno.test("[I-12] after a kill and restart, a lock is reported lost before the n
     "--address",
     `127.0.0.1:${daemon.tcpPort}`,
   ]);
-  await using heir = await connect(again.url);
-  await losesFirst(lock, heir.acquire("a"));
+  await using successor = await connect(again.url);
+  await assertLostBeforeGrant(lock, successor.acquire("a"));
 });
 
 Deno.test("after a drain, no waiter has to wait out a grace period", async () => {
@@ -83,9 +83,9 @@ Deno.test("after a drain, no waiter has to wait out a grace period", async () =>
   await using daemon = await startDaemonProcess(directory.path);
   await using other = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url, { grace: LONG_GRACE_MS });
-  await using heir = await connect(other.url);
+  await using successor = await connect(other.url);
   const lock = await client.acquire("a");
-  const next = heir.acquire("a");
+  const next = successor.acquire("a");
   await client.administrator.drain();
   await eventually("it drains", () => daemon.log.some(({ event }) => event === "daemon.draining"));
   await lock.release();

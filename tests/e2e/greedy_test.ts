@@ -7,15 +7,15 @@ import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/mod.ts";
 import { hasOpenssl, makeCertificates, startTlsDaemon } from "../support/certificates.ts";
 import {
+  type DaemonAddress,
   type DaemonProcess,
-  type Place,
   startDaemon,
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { countCalls } from "../support/stage_steps.ts";
-import { pause } from "../support/storm_players.ts";
+import { pause } from "../support/storm_workload.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
@@ -28,7 +28,7 @@ const UPGRADE_REQUEST = ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "
  * Typical upper bound on responses to eight greedy clients between two responses to a well-behaved client:
  * about 100 ms of daemon work. Without fair scheduling it would be several seconds' worth.
  */
-const ANSWERS_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number>> = {
+const RESPONSES_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number>> = {
   pairs: 3_000,
   lists: 50,
   "text lines": 1_500,
@@ -38,10 +38,10 @@ const ANSWERS_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number>>
 };
 
 /** Renews a lock while greedy clients run. Fails if the lock is lost or the renewals are starved. */
-async function staysPolite(
+async function assertNotStarved(
   renew: () => Promise<void>,
   greedy: Greedy,
-  kind: keyof typeof ANSWERS_BETWEEN,
+  kind: keyof typeof RESPONSES_BETWEEN,
 ): Promise<void> {
   await eventually("the greedy ones are at work", () => greedy.answers > 50);
   const between: number[] = [];
@@ -52,10 +52,10 @@ async function staysPolite(
     await eventually("the greedy ones go on", () => greedy.answers > before);
   }
   const median = between.toSorted((a, b) => a - b)[RENEWALS >> 1] as number;
-  ok(median < ANSWERS_BETWEEN[kind], `${between} answers of others between those of the polite client`);
+  ok(median < RESPONSES_BETWEEN[kind], `${between} answers of others between those of the polite client`);
 }
 
-for (const kind of Object.keys(ANSWERS_BETWEEN) as (keyof typeof ANSWERS_BETWEEN)[]) {
+for (const kind of Object.keys(RESPONSES_BETWEEN) as (keyof typeof RESPONSES_BETWEEN)[]) {
   Deno.test(`[P-86] eight pipelining clients do not starve others (${kind})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
@@ -64,7 +64,7 @@ for (const kind of Object.keys(ANSWERS_BETWEEN) as (keyof typeof ANSWERS_BETWEEN
     const locks = await Promise.all(names.map((name) => client.acquire(name)));
     const lock = await client.acquire("polite", { ttl: 60_000 });
     using greedy = startGreedy(daemon, kind);
-    await staysPolite(() => lock.renew(), greedy, kind);
+    await assertNotStarved(() => lock.renew(), greedy, kind);
     for (const path of ["livez", "readyz"]) {
       const response = await within(path, fetch(`http://127.0.0.1:${daemon.httpPort}/${path}`));
       equal(response.status, 200);
@@ -98,13 +98,13 @@ Deno.test({
     await using client = await connect(daemon.url, { ca: daemon.ca });
     const lock = await client.acquire("polite", { ttl: 60_000 });
     using greedy = startGreedy(daemon, "pairs", { caCerts: [daemon.ca] });
-    await staysPolite(() => lock.renew(), greedy, "pairs");
+    await assertNotStarved(() => lock.renew(), greedy, "pairs");
     equal(lock.held, true);
   },
 });
 
 /** Takes a lock that outlives its connection. Returns a function that releases it, and closes at once. */
-async function holdWithGrace(daemon: Place & { ca?: string }, transport: Transport, name: string) {
+async function holdWithGrace(daemon: DaemonAddress & { ca?: string }, transport: Transport, name: string) {
   const { ca, tcpPort, httpPort } = daemon;
   const address = { host: "127.0.0.1", port: transport === "tcp" ? tcpPort : httpPort };
   const socket = ca ? connectTls({ ...address, ca }) : connectTcp(address);
@@ -155,11 +155,13 @@ Deno.test("an event is encoded once for all watchers", async () => {
   await using stack = new AsyncDisposableStack();
   const peers: RawPeer[] = [];
   for (let count = 0; count < 10; count++) peers.push(stack.use(await connectRaw(daemon, "tcp")));
-  for (const peer of peers) for (let id = 2; id < 18; id++) await peer.ask({ id, op: "watch", prefix: "" });
+  for (const peer of peers) {
+    for (let id = 2; id < 18; id++) await peer.request({ id, op: "watch", prefix: "" });
+  }
   await using client = await connect(daemon.url);
   const encodings = await countCalls(JSON, "stringify", async () => {
     await client.acquire("a");
-    for (const peer of peers) for (let id = 2; id < 18; id++) equal((await peer.hear())?.push, "event");
+    for (const peer of peers) for (let id = 2; id < 18; id++) equal((await peer.receive())?.push, "event");
   });
   ok(encodings < 10, `${encodings} encodings for 160 watches`);
 });

@@ -6,8 +6,13 @@ import { connect as connectTls } from "node:tls";
 import { connect } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../support/certificates.ts";
-import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { openSockets, socketsBackTo } from "../support/descriptors.ts";
+import {
+  type DaemonAddress,
+  startDaemon,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../support/daemon.ts";
+import { openSockets, waitForSocketCount } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
@@ -19,7 +24,7 @@ import { withLimit } from "../support/limits.ts";
 const HELLO = { id: 1, op: "hello", version: 1 };
 
 /** Acquires an HTTP lock, using a new connection for each request. */
-async function lockOverHttp({ httpPort }: Place, name: string) {
+async function lockOverHttp({ httpPort }: DaemonAddress, name: string) {
   const ask = async (method: string, path: string, { key = "", body = {} } = {}) => {
     const lines = [`${method} ${path} HTTP/1.1`, "Host: localhost", "Content-Type: application/json"];
     const { status, text } = await rawHttp(
@@ -46,8 +51,8 @@ Deno.test("[P-88] [I-11] thousands of idle connections block no client, because 
   ]);
   await using holder = await connectRaw(daemon, "tcp");
   await using page = await connectRaw(daemon, "websocket");
-  await holder.ask({ id: 2, op: "acquire", name: "held" });
-  await page.ask({ id: 2, op: "acquire", name: "on-page" });
+  await holder.request({ id: 2, op: "acquire", name: "held" });
+  await page.request({ id: 2, op: "acquire", name: "on-page" });
   const http = await lockOverHttp(daemon, "over-http");
   const silent: Deno.TcpConn[] = [];
   for (let round = 0; round < 20; round++) {
@@ -61,9 +66,9 @@ Deno.test("[P-88] [I-11] thousands of idle connections block no client, because 
   equal((await http.ask("GET", "/livez")).status, 200);
   equal(await http.renew(), 200);
   await using late = await connectRaw(daemon, "tcp");
-  equal((await late.ask({ id: 2, op: "acquire", name: "late" })).ok, true);
+  equal((await late.request({ id: 2, op: "acquire", name: "late" })).ok, true);
   for (const [peer, name] of [[holder, "held"], [page, "on-page"]] as const) {
-    equal((await peer.ask({ id: 3, op: "who", name })).heldCount, 1);
+    equal((await peer.request({ id: 3, op: "who", name })).heldCount, 1);
   }
   const cuts = daemon.log.filter(({ event }) => event === "connection.cut");
   ok(cuts.length > 0 && cuts.length < 1_000, "told, and not for each");
@@ -110,15 +115,17 @@ Deno.test("[P-88] connections that never start or finish the TLS handshake block
 Deno.test("[P-88] clients that request assets endlessly without reading are evicted", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "4"]);
-  const deaf = await Promise.all(Array.from({ length: 8 }, () => Deno.connect({ port: daemon.httpPort })));
+  const nonReader = await Promise.all(
+    Array.from({ length: 8 }, () => Deno.connect({ port: daemon.httpPort })),
+  );
   // Overflow the kernel's socket buffers.
   const lines = ["GET /web/board.js HTTP/1.1", "Host: localhost", "Distrilock-Key: any", "", ""];
   const requests = new TextEncoder().encode(lines.join("\r\n").repeat(1_000));
-  await Promise.all(deaf.map((socket) => socket.write(requests)));
+  await Promise.all(nonReader.map((socket) => socket.write(requests)));
   equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
   await using peer = await connectRaw(daemon, "tcp");
-  equal((await peer.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
-  for (const socket of deaf) socket.close();
+  equal((await peer.request({ id: 2, op: "acquire", name: "a" })).ok, true);
+  for (const socket of nonReader) socket.close();
 });
 
 Deno.test("[H-23] a daemon at its connection limit still serves health checks, renewals and releases", async () => {
@@ -131,7 +138,7 @@ Deno.test("[H-23] a daemon at its connection limit still serves health checks, r
   await using _two = await connectRaw(daemon, "websocket");
   await using _three = await connectRaw(daemon, "tcp");
   await using fourth = await connectRaw(daemon, "tcp", { hello: false });
-  equal((await fourth.ask(HELLO)).error.code, "LIMIT");
+  equal((await fourth.request(HELLO)).error.code, "LIMIT");
   equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   equal((await http.ask("POST", "/v1/locks", { key: "any", body: { name: "b" } })).status, 429);
   equal((await http.ask("UNLOCK", "/terraform/prod", state)).status, 200);
@@ -176,9 +183,9 @@ Deno.test("[P-3] an oversized WebSocket message is refused before its end, and t
   // The header and the first 200 kB of a 60 MB message.
   await peer.write(Uint8Array.of(0x81, 0xff, 0, 0, 0, 0, 3, 0x93, 0x87, 0, 0, 0, 0, 0));
   await peer.write(new Uint8Array(200_000));
-  const { messages, status } = await within("a refusal", peer.hearToEnd());
+  const { messages, status } = await within("a refusal", peer.receiveAll());
   deepEqual([messages.map((text) => JSON.parse(text).error.code), status], [["LIMIT"], 1009]);
-  equal(await within("the disconnect", peer.hear()), undefined);
+  equal(await within("the disconnect", peer.receive()), undefined);
 });
 
 Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message", async () => {
@@ -189,7 +196,7 @@ Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message",
   using peer = await RawWebSocket.connect(daemon, "/distrilock");
   for (let count = 0; count < 1_200; count++, nowMs += 300_000) {
     await peer.write(webSocketBytes({ opcode: OPCODE.ping, payload: new Uint8Array(125) }));
-    equal((await peer.hear())?.opcode, OPCODE.pong);
+    equal((await peer.receive())?.opcode, OPCODE.pong);
   }
 });
 
@@ -220,7 +227,7 @@ Deno.test("[I-10] a lock shows the client's address, whatever its headers claim"
   socket.write("GET /getLock/a HTTP/1.0\r\nX-Forwarded-For: 192.0.2.1\r\nForwarded: for=192.0.2.1\r\n\r\n");
   await socket.toArray();
   await using peer = await connectRaw(daemon, "tcp");
-  equal((await peer.ask({ id: 2, op: "who", name: "a" })).held[0].client.host, "127.0.0.2");
+  equal((await peer.request({ id: 2, op: "who", name: "a" })).held[0].client.host, "127.0.0.2");
   equal((await rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost/v1/status?"])).status, 400);
 });
 
@@ -243,7 +250,7 @@ Deno.test("HttpServer closes connections with incomplete requests, but not activ
   for (const end of ends) equal(await within("a cut", end), "");
   clearInterval(trickle);
   for (const socket of slow) socket.close();
-  equal((await inUse.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+  equal((await inUse.request({ id: 2, op: "acquire", name: "a" })).ok, true);
   equal((await rawHttp(daemon.httpPort, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 200);
 });
 
@@ -259,7 +266,7 @@ Deno.test("HttpServer closes connections that keep sending after a response with
 });
 
 /** Input that ends HTTP processing on a connection while the peer can still send. */
-const LAST_WORDS = {
+const FINAL_REQUESTS = {
   "no HTTP": "\0\0\0\0\0\r\n\r\n",
   "the preface of HTTP/2": "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
   "a TCP client's hello": '{"id":1,"op":"hello"}\n',
@@ -293,7 +300,7 @@ for (const isTls of [false, true]) {
       };
       const bystander = open();
       await ask(bystander);
-      for (const [what, words] of Object.entries(LAST_WORDS)) {
+      for (const [what, words] of Object.entries(FINAL_REQUESTS)) {
         const stranger = open();
         stranger.write(words);
         // The runtime closes the connection without a response to a malformed body.
@@ -358,15 +365,15 @@ Deno.test("[P-61] a connection over connectionsPerAddressMax gets an error and i
     await using first = await connectRaw(daemon, transport);
     await using second = await connectRaw(daemon, transport);
     await using third = await connectRaw(daemon, transport, { hello: false });
-    const refused = await third.ask(HELLO);
+    const refused = await third.request(HELLO);
     equal(refused.error.code, "LIMIT");
     ok(refused.error.message.includes("--connections-per-address-max"));
-    equal(await third.hear(), undefined);
-    equal((await first.ask({ id: 2, op: "ping" })).ok, true);
+    equal(await third.receive(), undefined);
+    equal((await first.request({ id: 2, op: "ping" })).ok, true);
     for (const peer of [first, second, third]) peer.end();
     await eventually("they are gone", async () => {
       await using probe = await connectRaw(daemon, transport, { hello: false });
-      return (await probe.ask({ id: 1, op: "hello", version: 1 }))?.ok;
+      return (await probe.request({ id: 1, op: "hello", version: 1 }))?.ok;
     });
   }
 });
@@ -377,7 +384,7 @@ Deno.test("[P-61] one address cannot use all connections, even with a low --conn
   await using peers = new AsyncDisposableStack();
   for (let count = 0; count < 6; count++) peers.use(await connectRaw(daemon, "tcp"));
   await using refused = await connectRaw(daemon, "tcp", { hello: false });
-  match((await refused.ask(HELLO)).error.message, /the limit is 6 per address/);
+  match((await refused.request(HELLO)).error.message, /the limit is 6 per address/);
 });
 
 Deno.test("[H-23] [P-88] an address at its connection quota can still renew and check health", async () => {
@@ -389,7 +396,7 @@ Deno.test("[H-23] [P-88] an address at its connection quota can still renew and 
   using slow = await Deno.connect({ port: daemon.httpPort });
   deepEqual(await Promise.all([1, 2, 3, 4].map(() => http.renew())), [200, 200, 200, 200]);
   await using third = await connectRaw(daemon, "tcp", { hello: false });
-  match((await third.ask(HELLO)).error.message, /--connections-per-address-max/);
+  match((await third.request(HELLO)).error.message, /--connections-per-address-max/);
   equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
   match(await readToEnd(slow), /^HTTP\/1.0 200 /);
@@ -401,12 +408,12 @@ Deno.test("[P-61] a full daemon accepts a resume, but not with a wrong secret", 
   await using stack = new AsyncDisposableStack();
   const open = async () => stack.use(await connectRaw(daemon, "tcp", { hello: false }));
   const holder = await open();
-  const { session, secret } = await holder.ask({ ...HELLO, grace: 60_000 });
-  await holder.ask({ id: 2, op: "acquire", name: "a" });
+  const { session, secret } = await holder.request({ ...HELLO, grace: 60_000 });
+  await holder.request({ id: 2, op: "acquire", name: "a" });
   holder.end();
-  await eventually("another client fills the daemon", async () => (await (await open()).ask(HELLO)).ok);
+  await eventually("another client fills the daemon", async () => (await (await open()).request(HELLO)).ok);
   const resume = async (secret: string) =>
-    await (await open()).ask({ ...HELLO, id: 3, resume: { session, secret } });
+    await (await open()).request({ ...HELLO, id: 3, resume: { session, secret } });
   equal((await resume("x".repeat(secret.length))).error.code, "LIMIT");
   equal((await resume(secret)).locks.length, 1);
 });
@@ -420,17 +427,22 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
   await using stack = new AsyncDisposableStack();
   const hello = async (subject: string, transport: Transport) => {
     const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
-    const { error } = await peer.ask({ id: 1, op: "hello", version: 1, accessKey: testAccessKey(subject) });
+    const { error } = await peer.request({
+      id: 1,
+      op: "hello",
+      version: 1,
+      accessKey: testAccessKey(subject),
+    });
     return { peer, refusal: error && `${error.code} ${error.message}` };
   };
   const { peer: first } = await hello("eve", "tcp");
-  await first.ask({ id: 2, op: "acquire", name: "a" });
+  await first.request({ id: 2, op: "acquire", name: "a" });
   for (let count = 1; count < 7; count++) equal((await hello("eve", "websocket")).refusal, undefined);
 
   const excess = "Too many connections: eve has reached its quota (7 of 8, limit: --connections-max).";
   for (const transport of TRANSPORTS) {
     const { peer, refusal } = await hello("eve+2", transport);
-    deepEqual([refusal, await peer.hear()], [`LIMIT ${excess}`, undefined]);
+    deepEqual([refusal, await peer.receive()], [`LIMIT ${excess}`, undefined]);
   }
   using text = await Deno.connect({ port: daemon.tcpPort });
   await text.write(new TextEncoder().encode(`AUTH ${testAccessKey("eve")} 1\nTRY b 1000 2\n`));
@@ -457,12 +469,12 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
   await waits.write(new TextEncoder().encode([...head, ...type, "", body].join("\r\n")));
   await eventually(
     "it waits",
-    async () => (await first.ask({ id: 3, op: "who", name: "a" })).waitingCount > 0,
+    async () => (await first.request({ id: 3, op: "who", name: "a" })).waitingCount > 0,
   );
   const ana = await hello("ana", "tcp");
   equal(ana.refusal, undefined);
 
-  for (const peer of [first, ana.peer]) await peer.ask({ id: 4, op: "bye" });
+  for (const peer of [first, ana.peer]) await peer.request({ id: 4, op: "bye" });
   await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
 });
 
@@ -517,19 +529,19 @@ Deno.test("an upgrade on an unknown path gets an error and leaks no file descrip
   await socket.write(new TextEncoder().encode(lines.join("\r\n")));
   match(await within("the answer", readToEnd(socket)), /^HTTP\/1.1 404 /);
   // The client has not closed its end.
-  await socketsBackTo(before, daemon.pid);
+  await waitForSocketCount(before, daemon.pid);
 });
 
 Deno.test("a client that does not read its responses is disconnected and no longer counts as busy", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
   const before = openSockets(daemon.pid);
-  using deaf = await Deno.connect({ port: daemon.httpPort });
+  using nonReader = await Deno.connect({ port: daemon.httpPort });
   // Overflow the kernel's socket buffers.
   const requests = "GET /v1/openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1_000);
-  await deaf.write(new TextEncoder().encode(requests));
+  await nonReader.write(new TextEncoder().encode(requests));
   await eventually("a connection", () => openSockets(daemon.pid) > before);
-  await socketsBackTo(before, daemon.pid);
+  await waitForSocketCount(before, daemon.pid);
 });
 
 Deno.test("a request pipelined before a WebSocket upgrade gets its response first", async () => {
@@ -595,7 +607,7 @@ Deno.test("[I-10] [H-20] a request with ambiguous framing is the last on its con
     }
   }
   await using observer = await connectRaw(daemon, "tcp");
-  equal((await observer.ask({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
+  equal((await observer.request({ id: 2, op: "who", name: "smuggled" })).heldCount, 0);
 });
 
 Deno.test("health checks that reset their connections log no warning", async () => {
@@ -614,7 +626,7 @@ Deno.test("health checks that reset their connections log no warning", async () 
     await eventually("it is accepted", () => openSockets(daemon.pid) > sockets);
     if (text) await Promise.all([once(socket, "data"), socket.write(text)]);
     await once(socket.resetAndDestroy(), "close");
-    await socketsBackTo(sockets, daemon.pid);
+    await waitForSocketCount(sockets, daemon.pid);
   }
   daemon.kill("SIGTERM");
   await eventually("its last line", () => daemon.log.some(({ event }) => event === "daemon.stopped"));
@@ -649,7 +661,7 @@ Deno.test("[P-61] one address cannot use all connections when the file descripto
   const flags = ["--connections-max", "2000000000", "--connections-per-address-max", "1999999999"];
   await using daemon = await startDaemon(directory.path, flags);
   await using peer = await connectRaw(daemon, "tcp");
-  const { connectionsMax, connectionsPerAddressMax } = (await peer.ask({ id: 2, op: "status" })).limits;
+  const { connectionsMax, connectionsPerAddressMax } = (await peer.request({ id: 2, op: "status" })).limits;
   equal(connectionsPerAddressMax, Math.ceil(connectionsMax * 3 / 4));
 });
 
@@ -669,7 +681,7 @@ Deno.test("both ports recover from file descriptor exhaustion", async () => {
     200,
   );
   await using peer = await connectRaw(daemon, "tcp");
-  equal((await peer.ask({ id: 2, op: "ping" })).ok, true);
+  equal((await peer.request({ id: 2, op: "ping" })).ok, true);
   for (const socket of late) socket.close();
 });
 
@@ -687,7 +699,7 @@ Deno.test("the HTTP port recovers when the inner listener runs out of descriptor
   await limitFiles(1_024);
   await during;
   equal((await health()).status, 200);
-  equal((await holder.ask({ id: 2, op: "ping" })).ok, true);
+  equal((await holder.request({ id: 2, op: "ping" })).ok, true);
 });
 
 Deno.test("[H-20] a POST that offers h2c, as Java's default client does, acquires its lock", async () => {

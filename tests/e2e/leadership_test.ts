@@ -32,7 +32,7 @@ function textOf(found: Leader | null): string | null {
 }
 
 /** A leader callback that runs until its term ends. */
-async function untilItsEnd({ signal }: Term): Promise<void> {
+async function untilTermEnds({ signal }: Term): Promise<void> {
   if (!signal.aborted) await new Promise((resolve) => signal.addEventListener("abort", resolve));
 }
 
@@ -59,7 +59,7 @@ for (const store of ["directory", "etcd"]) {
         clients.push(client);
         const campaign = client.lead("scheduler", { value: `at ${name}`, signal: ending.signal }, (term) => {
           tokens.push(term.token);
-          return untilItsEnd(term);
+          return untilTermEnds(term);
         });
         // Avoid an unhandled rejection if the test fails early.
         campaign.catch(() => {});
@@ -96,7 +96,7 @@ Deno.test("lead and leader fail over when their daemon dies", async () => {
   const tokens: number[] = [];
   const campaign = client.lead("scheduler", { signal: ending.signal }, async (term) => {
     tokens.push(term.token);
-    await untilItsEnd(term);
+    await untilTermEnds(term);
     throw new Error("what stops when its signal aborts may fail");
   });
   await eventually("the first term", () => told.at(-1) === "app1 undefined");

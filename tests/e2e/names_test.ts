@@ -62,16 +62,16 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
   using legacy = await RawWebSocket.connect(daemon, "/distrilock");
   let id = 2;
   for (const name of NAMES) {
-    const answer = await peer.ask({ id: id++, op: "acquire", name });
-    if (answer.ok) await peer.ask({ id: id++, op: "release", lock: answer.lock });
-    else equal(answer.error.code, "BAD_REQUEST", name);
+    const response = await peer.request({ id: id++, op: "acquire", name });
+    if (response.ok) await peer.request({ id: id++, op: "release", lock: response.lock });
+    else equal(response.error.code, "BAD_REQUEST", name);
     for (
       const line of (await overTcp(daemon, [new TextEncoder().encode(`TRY ${name} 1000 n\n`)])).split("\n")
     ) {
       ok(/^(ERR .* BAD_REQUEST .*|GIVE n \d+|)$/.test(line), JSON.stringify(line));
     }
-    await legacy.say(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command: 2, LockName: name }));
-    const frame = await legacy.hear();
+    await legacy.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command: 2, LockName: name }));
+    const frame = await legacy.receive();
     equal(frame?.opcode, OPCODE.text, name);
     for (const path of [name, encodeURIComponent(name), encodeURIComponent(encodeURIComponent(name))]) {
       if (/[\0\n\\ ]/.test(path) || /[^ -~]/.test(path)) continue;

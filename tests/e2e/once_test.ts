@@ -14,7 +14,7 @@ const WAYS: Readonly<Record<string, readonly string[]>> = {
 };
 
 /** Simulates cron starting both jobs on several hosts. */
-async function night(url: string, directory: string, hosts: number): Promise<void> {
+async function runCronJobs(url: string, directory: string, hosts: number): Promise<void> {
   const runs = Object.entries(WAYS).flatMap(([way, words]) =>
     Array.from(
       { length: hosts },
@@ -35,14 +35,14 @@ for (const store of ["directory", "etcd"]) {
         await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
         const flags = cluster ? ["--etcd", cluster.urls] : [];
         await using daemon = await startDaemonProcess(directory.path, flags);
-        await night(daemon.url, directory.path, 2);
+        await runCronJobs(daemon.url, directory.path, 2);
         // Simulate hosts whose clocks are behind.
-        await night(daemon.url, directory.path, 1);
+        await runCronJobs(daemon.url, directory.path, 1);
         daemon.kill(signal);
         // Shutdown does not wait for minimum holds.
         await within("the end of the daemon", daemon.status, 20_000);
         await using again = await startDaemonProcess(directory.path, flags);
-        await night(again.url, directory.path, 1);
+        await runCronJobs(again.url, directory.path, 1);
         for (const way of Object.keys(WAYS)) {
           equal(Deno.readTextFileSync(`${directory.path}/${way}`), "ran\n", way);
         }

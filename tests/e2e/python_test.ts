@@ -8,7 +8,7 @@ import { hasOpenssl, makeCertificates } from "../support/certificates.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { hasPython } from "../support/foreign_locker.ts";
 import { Relay } from "../support/relay.ts";
-import { BOUND } from "../support/tools.ts";
+import { DIE_WITH_PARENT } from "../support/tools.ts";
 
 const CLIENT = fileURLToPath(new URL("../../client/python/", import.meta.url));
 
@@ -37,7 +37,7 @@ async function runPython(): Promise<void> {
   await using guarded = await startDaemonProcess(`${locks.path}/guarded`, flags, {}, [mayRead]);
   using relay = await Relay.open(first.tcpPort);
   const daemons = [first, second, third, fourth, besidesFirst];
-  const [program = "", ...before] = [...BOUND, "python3"];
+  const [program = "", ...before] = [...DIE_WITH_PARENT, "python3"];
   const child = new Deno.Command(program, {
     args: [...before, "-W", "error", "test_distrilock.py", "-v"],
     cwd: CLIENT,
@@ -54,7 +54,7 @@ async function runPython(): Promise<void> {
     stdin: "piped",
     stdout: "piped",
   }).spawn();
-  const answers = child.stdin.getWriter();
+  const responses = child.stdin.getWriter();
   let rest = "";
   for await (const text of child.stdout.pipeThrough(new TextDecoderStream())) {
     const lines = (rest + text).split("\n");
@@ -64,9 +64,9 @@ async function runPython(): Promise<void> {
       else if (line === "!freeze") relay.freeze();
       else if (line.startsWith("!kill ")) daemons[Number(line.slice(6))]?.kill("SIGKILL");
       else throw new Error(`test_distrilock.py said ${line}`);
-      await answers.write(new TextEncoder().encode("done\n"));
+      await responses.write(new TextEncoder().encode("done\n"));
     }
   }
-  await answers.close();
+  await responses.close();
   equal((await child.status).code, 0);
 }

@@ -176,10 +176,12 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   const peer = new RestPeer(daemon);
   const { session, key, lock } = await peer.acquire({ name: "first" });
   const released = await peer.acquire({ name: "released", session }, { key });
-  for (let renewals = 0; renewals < 3; renewals++) await peer.ask(`POST /v1/locks/${lock}/renew`, { key });
+  for (let renewals = 0; renewals < 3; renewals++) {
+    await peer.request(`POST /v1/locks/${lock}/renew`, { key });
+  }
   const other = await peer.acquire({ name: "awaited" });
   const body = { name: "awaited", session, wait: 60_000 };
-  const wait = peer.ask("POST /v1/locks", { key, body }).catch(() => undefined);
+  const wait = peer.request("POST /v1/locks", { key, body }).catch(() => undefined);
   await peer.untilWaiting("awaited", 1);
   daemon = await restart(daemon, directory.path, "SIGKILL");
   await wait;
@@ -188,8 +190,8 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   await peer.release(released);
   daemon = await restart(daemon, directory.path, "SIGTERM");
   const later = await peer.acquire({ name: "later", session }, { key });
-  equal((await peer.ask(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
-  equal((await peer.ask(`GET /v1/locks/${later.lock}`, { key })).status, 200);
+  equal((await peer.request(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
+  equal((await peer.request(`GET /v1/locks/${later.lock}`, { key })).status, 200);
 });
 
 Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of their wait", async () => {
@@ -207,9 +209,9 @@ Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of th
   const { lock, key, session } = grant;
   const ask = (wait: number) =>
     Promise.all([
-      peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
-      peer.ask("POST /v1/locks", { key, body: { name: "b", session, wait } }),
-      peer.ask(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
+      peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
+      peer.request("POST /v1/locks", { key, body: { name: "b", session, wait } }),
+      peer.request(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
     ].map(async (answer) => (await answer).status));
   const patient = ask(60_000);
   await eventually("both sessions are looked for", () => searches.length === 2);
@@ -224,11 +226,11 @@ Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", a
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const peer = new RestPeer(daemon);
   const valueOf = async ({ lock, key }: RestGrant) =>
-    (await peer.ask(`GET /v1/locks/${lock}`, { key })).body.value;
+    (await peer.request(`GET /v1/locks/${lock}`, { key })).body.value;
   const first = await peer.acquire({ name: "found" });
   const set = await peer.acquire({ name: "set" });
   for (const { lock, key } of [first, set]) {
-    await peer.ask(`PUT /v1/locks/${lock}/value`, { key, body: { value: "page 7" } });
+    await peer.request(`PUT /v1/locks/${lock}/value`, { key, body: { value: "page 7" } });
   }
   await peer.release(first);
   const found = await peer.acquire({ name: "found" });
@@ -250,12 +252,12 @@ Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal
   const { session, key } = await peer.acquire({ name: "brief", ttl: 2_000 });
   await peer.acquire({ name: "second", session, ttl: 60_000 }, { key });
   for (const [{ lock, key }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
-    equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key, body: { ttl } })).status, 200);
+    equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl } })).status, 200);
   }
   daemon = await restart(daemon, directory.path, "SIGKILL");
   const codes = ["longer", "second", "brief", "shorter"].map(async (name) => {
     const wait = name === "longer" || name === "second" ? 3_000 : 8_000;
-    return (await peer.ask("POST /v1/locks", { body: { name, wait } })).status;
+    return (await peer.request("POST /v1/locks", { body: { name, wait } })).status;
   });
   deepEqual(await Promise.all(codes), [408, 408, 201, 201]);
 });
@@ -267,11 +269,11 @@ Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and i
   await using peers = new AsyncDisposableStack();
   const hello = async (more: object) => {
     const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
-    return { peer, answer: await peer.ask({ id: ++hellos, op: "hello", version: 1, ...more }) };
+    return { peer, answer: await peer.request({ id: ++hellos, op: "hello", version: 1, ...more }) };
   };
   let hellos = 0;
   const { peer: first, answer: { session, secret } } = await hello({ grace: 60_000 });
-  await first.ask({ id: 2, op: "acquire", name: "job" });
+  await first.request({ id: 2, op: "acquire", name: "job" });
   const ask = async (method: string, path: string, key = "", body = {}) => {
     const headers = { "distrilock-key": key, "content-type": "application/json" };
     const url = `http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`;
@@ -281,16 +283,16 @@ Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and i
   const { answer: { lock, key } } = await ask("POST", "", undefined, { name: "a", ttl: 60_000 });
   daemon = await restart(daemon, directory.path, "SIGKILL");
   const { peer: plain } = await hello({});
-  await plain.ask({ id: 2, op: "acquire", name: "plain" });
+  await plain.request({ id: 2, op: "acquire", name: "plain" });
   daemon.kill("SIGTERM");
-  equal((await plain.hear()).push, "draining");
+  equal((await plain.receive()).push, "draining");
   // The first resume recovers the dead daemon's session; the second resumes it from this daemon.
   for (const _ of [1, 2]) {
     const { peer, answer } = await hello({ resume: { session, secret } });
     deepEqual(answer.locks?.map(({ name }: { name: string }) => name), ["job"]);
-    await peer.say({ id: ++hellos, op: "acquire", name: "more", wait: 0 });
-    equal((await peer.hear()).ok, true, "no push came before it");
-    await peer.ask({ id: ++hellos, op: "release", lock: hellos - 1 });
+    await peer.send({ id: ++hellos, op: "acquire", name: "more", wait: 0 });
+    equal((await peer.receive()).ok, true, "no push came before it");
+    await peer.request({ id: ++hellos, op: "release", lock: hellos - 1 });
     peer.end();
   }
   equal((await ask("POST", `/${lock}/renew`, key)).status, 200);
@@ -413,8 +415,8 @@ Deno.test("[H-7] [H-15] an HTTP wait pending at shutdown is granted neither befo
   const peer = new RestPeer(daemon);
   // This session's lock does not survive the daemon.
   await using plain = await connectRaw(daemon, "tcp");
-  await plain.ask({ id: 1, op: "acquire", name: "a" });
-  const waits = peer.ask("POST /v1/locks", { body: { name: "a", wait: 60_000, ttl: 600_000 } });
+  await plain.request({ id: 1, op: "acquire", name: "a" });
+  const waits = peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000, ttl: 600_000 } });
   await peer.untilWaiting("a", 1);
   daemon.kill("SIGTERM");
   const { status, body } = await waits;
@@ -430,26 +432,26 @@ Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTT
   const peer = new RestPeer(daemon);
   // The drain waits for this session's lock.
   await using plain = await connectRaw(daemon, "tcp");
-  await plain.ask({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
+  await plain.request({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
   const { lock, key, session } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
   const convert = () =>
-    peer.ask(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000 } });
+    peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000 } });
   const waits = [
-    peer.ask("POST /v1/locks", { body: { name: "terraform/a", wait: 60_000 } }),
-    peer.ask("LOCK /terraform/a?wait=60000", { body: { ID: "1" } }),
+    peer.request("POST /v1/locks", { body: { name: "terraform/a", wait: 60_000 } }),
+    peer.request("LOCK /terraform/a?wait=60000", { body: { ID: "1" } }),
   ];
   await peer.untilWaiting("terraform/a", 2);
   waits.push(convert());
   await eventually(
     "a conversion",
-    async () => (await peer.ask("GET /v1/names/terraform/a")).body.held[1].convertingTo,
+    async () => (await peer.request("GET /v1/names/terraform/a")).body.held[1].convertingTo,
   );
   daemon.kill("SIGTERM");
-  const answers = await within("the refusals", Promise.all(waits));
-  answers.push(await within("a refusal", convert()));
-  answers.push(await peer.ask("POST /v1/locks", { key, body: { name: "b", session } }));
-  deepEqual(answers.map(({ body }) => body.code), Array(5).fill("DRAINING"));
-  equal((await peer.ask(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
+  const responses = await within("the refusals", Promise.all(waits));
+  responses.push(await within("a refusal", convert()));
+  responses.push(await peer.request("POST /v1/locks", { key, body: { name: "b", session } }));
+  deepEqual(responses.map(({ body }) => body.code), Array(5).fill("DRAINING"));
+  equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
 });
 
 Deno.test("[H-52] a Terraform lock can be unlocked after a restart, while a DoubleDutch lock ends with its daemon", async () => {
@@ -480,18 +482,18 @@ Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its 
   const peer = new RestPeer(daemon);
   const [job, next] = [{ ID: "1", Who: "ci@runner" }, { ID: "2", Who: "ana@app1" }];
   for (const state of ["again", "terraform", "tofu"]) {
-    await peer.ask(`LOCK /terraform/${state}`, { body: job });
+    await peer.request(`LOCK /terraform/${state}`, { body: job });
   }
   daemon = await restart(daemon, directory.path, "SIGKILL");
-  equal((await peer.ask("LOCK /terraform/again", { body: job })).status, 200);
+  equal((await peer.request("LOCK /terraform/again", { body: job })).status, 200);
   for (const state of ["terraform", "tofu"]) {
-    const { status, body: { ID, Who } } = await peer.ask(`LOCK /terraform/${state}`, { body: next });
+    const { status, body: { ID, Who } } = await peer.request(`LOCK /terraform/${state}`, { body: next });
     deepEqual([status, Who], [423, job.Who]);
     equal(
-      (await peer.ask(`UNLOCK /terraform/${state}`, { body: state === "tofu" ? { ID } : {} })).status,
+      (await peer.request(`UNLOCK /terraform/${state}`, { body: state === "tofu" ? { ID } : {} })).status,
       200,
     );
-    equal((await peer.ask(`LOCK /terraform/${state}`, { body: next })).status, 200);
+    equal((await peer.request(`LOCK /terraform/${state}`, { body: next })).status, 200);
   }
 });
 
@@ -501,9 +503,9 @@ for (const flags of [[], ["--sole"]]) {
     let daemon = await startDaemonProcess(directory.path, flags);
     await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
     await using client = await connectRaw(daemon, "tcp", { hello: false });
-    const { session, secret } = await client.ask({ id: 1, op: "hello", version: 1, grace: 600_000 });
-    await client.ask({ id: 2, op: "acquire", name: "broken" });
-    await client.ask({ id: 3, op: "acquire", name: "kept" });
+    const { session, secret } = await client.request({ id: 1, op: "hello", version: 1, grace: 600_000 });
+    await client.request({ id: 2, op: "acquire", name: "broken" });
+    await client.request({ id: 3, op: "acquire", name: "kept" });
     daemon = await restart(daemon, directory.path, "SIGKILL", flags);
     await using other = await connect(daemon.url);
     const { outsideHolder: { token = 0 } = {} } = await other.who("broken");
@@ -515,7 +517,12 @@ for (const flags of [[], ["--sole"]]) {
     await waiting;
     await rejects(breakIt(token), { code: "STALE_TOKEN" });
     await using again = await connectRaw(daemon, "tcp", { hello: false });
-    const { locks = [] } = await again.ask({ id: 4, op: "hello", version: 1, resume: { session, secret } });
+    const { locks = [] } = await again.request({
+      id: 4,
+      op: "hello",
+      version: 1,
+      resume: { session, secret },
+    });
     deepEqual(locks.map(({ name }: HeldLock) => name), ["kept"]);
   });
 }
@@ -543,13 +550,13 @@ Deno.test("[P-15] a closed session is gone after a restart, although its minimum
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   await using client = await connectRaw(daemon, "tcp", { hello: false });
-  const { session, secret } = await client.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
-  await client.ask({ id: 2, op: "acquire", name: "kept", atLeast: 60_000 });
-  await client.ask({ id: 3, op: "bye" });
+  const { session, secret } = await client.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  await client.request({ id: 2, op: "acquire", name: "kept", atLeast: 60_000 });
+  await client.request({ id: 3, op: "bye" });
   daemon = await restart(daemon, directory.path, "SIGKILL");
   await using again = await connectRaw(daemon, "tcp", { hello: false });
   const resume = { session, secret };
-  equal((await again.ask({ id: 4, op: "hello", version: 1, resume })).error?.code, "SESSION_GONE");
+  equal((await again.request({ id: 4, op: "hello", version: 1, resume })).error?.code, "SESSION_GONE");
   await using other = await connect(daemon.url);
   equal(await other.tryAcquire("kept"), null);
 });
@@ -637,7 +644,7 @@ Deno.test("[I-18] locks and waits keep their remaining time when the daemon rest
   await using one = await connect(before.url, { grace: 30_000 });
   await using other = await connect(before.url, { grace: 30_000 });
   const held = await one.acquire("held", { maxHold: 600_000 });
-  const wanted = other.acquire("held", { wait: 600_000 });
+  const expected = other.acquire("held", { wait: 600_000 });
   await eventually("it waits", async () => (await one.who("held")).waitingCount === 1);
   before.kill("SIGKILL");
   await before.status;
@@ -647,7 +654,7 @@ Deno.test("[I-18] locks and waits keep their remaining time when the daemon rest
   await using _after = await startDaemonProcess(directory.path, [address], {}, [], contained);
   ok(await within("the client is back", held.verify()));
   await held.release();
-  ok((await within("the wait is granted", wanted)).held);
+  ok((await within("the wait is granted", expected)).held);
 });
 
 Deno.test("[I-18] a stopping daemon keeps its address while it waits for clients and owns their sessions", async () => {
@@ -672,19 +679,19 @@ for (const transport of TRANSPORTS) {
       await using daemon = await startDaemon(directory.path);
       const hello = { op: "hello", version: 1 };
       await using holder = await connectRaw(daemon, transport, { hello: false });
-      const { session, secret } = await holder.ask({ ...hello, id: 1, grace: 60_000 });
-      const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+      const { session, secret } = await holder.request({ ...hello, id: 1, grace: 60_000 });
+      const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
       await using late = await connectRaw(daemon, transport, { hello: false });
-      await late.ask({ id: 1, op: "ping" });
+      await late.request({ id: 1, op: "ping" });
       const stopped = daemon.daemon[how]();
-      equal(await holder.hear(), undefined);
+      equal(await holder.receive(), undefined);
       const resume = { ...hello, resume: { session, secret } };
-      equal((await late.ask({ ...resume, id: 3 })).error?.code, "DRAINING");
-      equal(await late.hear(), undefined);
+      equal((await late.request({ ...resume, id: 3 })).error?.code, "DRAINING");
+      equal(await late.receive(), undefined);
       await stopped;
       await using next = await startDaemon(directory.path);
       await using back = await connectRaw(next, transport, { hello: false });
-      equal((await back.ask({ ...resume, id: 4 })).locks[0].token, token);
+      equal((await back.request({ ...resume, id: 4 })).locks[0].token, token);
     });
   }
 }
@@ -695,22 +702,22 @@ Deno.test("[P-51] [I-18] a draining daemon does not take over the session of a r
   await using home = await startDaemon(directory.path);
   const hello = { op: "hello", version: 1 };
   await using first = await connectRaw(home, "tcp", { hello: false });
-  const { session, secret } = await first.ask({ ...hello, id: 1, grace: 60_000 });
-  await first.ask({ id: 2, op: "acquire", name: "job" });
+  const { session, secret } = await first.request({ ...hello, id: 1, grace: 60_000 });
+  await first.request({ id: 2, op: "acquire", name: "job" });
   await using holder = await connectRaw(leaving, "tcp");
-  await holder.ask({ id: 2, op: "acquire", name: "other" });
-  await holder.ask({ id: 3, op: "drain" });
+  await holder.request({ id: 2, op: "acquire", name: "other" });
+  await holder.request({ id: 3, op: "drain" });
   await home.daemon.stop();
   await using guest = await connectRaw(leaving, "tcp", { hello: false });
-  equal((await guest.ask({ ...hello, id: 3, resume: { session, secret } })).locks.length, 1);
-  await holder.ask({ id: 4, op: "release", lock: 2 });
-  while (await holder.hear());
-  await guest.say({ id: 4, op: "verify", lock: 2 });
-  equal((await guest.hear())?.ok, true, "it is waited for, and not told to end its work");
+  equal((await guest.request({ ...hello, id: 3, resume: { session, secret } })).locks.length, 1);
+  await holder.request({ id: 4, op: "release", lock: 2 });
+  while (await holder.receive());
+  await guest.send({ id: 4, op: "verify", lock: 2 });
+  equal((await guest.receive())?.ok, true, "it is waited for, and not told to end its work");
   await leaving.daemon.stop();
   await using next = await startDaemon(directory.path);
   await using back = await connectRaw(next, "tcp", { hello: false });
-  equal((await back.ask({ ...hello, id: 5, resume: { session, secret } })).locks.length, 1);
+  equal((await back.request({ ...hello, id: 5, resume: { session, secret } })).locks.length, 1);
 });
 
 Deno.test("[I-18] a job is not terminated by the drain of a daemon where it holds no lock", async () => {
@@ -738,7 +745,7 @@ for (const store of ["a directory", "etcd"]) {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp");
-    const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+    const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
     const run = async (...words: string[]) => {
       await using command = startCommand(daemon.url, words);
       return (await command.status).code;
@@ -752,8 +759,8 @@ for (const store of ["a directory", "etcd"]) {
     await using watch = startCommand(daemon.url, ["watch"]);
     await eventually("it watches", () => watch.errors.includes("Watching"));
     await using visitor = await connectRaw(daemon, "tcp", { hello: false });
-    equal((await visitor.ask({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
-    equal((await visitor.ask({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
+    equal((await visitor.request({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
+    equal((await visitor.request({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
     equal(await run("break", "job", `--token=${token}`, "--reason=test"), 0);
     await within("the end of the daemon", daemon.daemon.stopped);
     await eventually("the watch has heard of it", () => watch.output.includes("broken"));
@@ -776,9 +783,9 @@ for (const store of ["a directory", "etcd"]) {
     using directory = temporaryDirectory();
     await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp", { hello: false });
-    const { session } = await holder.ask({ id: 1, op: "hello", version: 1 });
-    await holder.ask({ id: 2, op: "acquire", name: "job" });
-    await holder.ask({ id: 3, op: "drain" });
+    const { session } = await holder.request({ id: 1, op: "hello", version: 1 });
+    await holder.request({ id: 2, op: "acquire", name: "job" });
+    await holder.request({ id: 3, op: "drain" });
     await using kick = startCommand(daemon.url, ["kick", session, "--reason=test"]);
     equal((await kick.status).code, 0, kick.errors);
     await within("the end of the daemon", daemon.daemon.stopped);
@@ -789,8 +796,8 @@ Deno.test("[I-18] verify waits for a restart and finds the lock of a client that
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using holder = await connectRaw(daemon, "tcp", { hello: false });
-  const { session } = await holder.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
-  const { token } = await holder.ask({ id: 2, op: "acquire", name: "job" });
+  const { session } = await holder.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
   await daemon[Symbol.asyncDispose]();
   const environment = { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
   await using verify = startCommand(daemon.url, ["verify"], { environment });
@@ -811,8 +818,8 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
       async () => peers.use(await connectRaw(home, "tcp", { hello: false })),
     );
     const locks = await Array.fromAsync(holders, async (holder) => {
-      const { session } = await holder.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
-      const { token } = await holder.ask({ id: 2, op: "acquire", name: "job", ...terms });
+      const { session } = await holder.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+      const { token } = await holder.request({ id: 2, op: "acquire", name: "job", ...terms });
       return { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
     });
     const codes = (servers: string) =>
@@ -823,7 +830,7 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
     await using watcher = await connect(first.url);
     await eventually("one is noted", async () => (await watcher.who("job")).outsideHolder);
     deepEqual(await codes(`${first.url},${home.url}`), [0, 0, 0]);
-    await holders[0]!.ask({ id: 3, op: "release", lock: 2 });
+    await holders[0]!.request({ id: 3, op: "release", lock: 2 });
     deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
     await home.daemon.stop();
     deepEqual(await codes(first.url), [76, 0, 0]);
@@ -837,11 +844,14 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer 
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path, ["--grace-max=20m"]);
   for (const state of ["short?ttl=600000", "long?ttl=1800000"]) {
-    equal((await new RestPeer(first).ask(`LOCK /terraform/${state}`, { body: { ID: state } })).status, 200);
+    equal(
+      (await new RestPeer(first).request(`LOCK /terraform/${state}`, { body: { ID: state } })).status,
+      200,
+    );
   }
   await using next = await restart(first, directory.path, "SIGKILL");
   const minutes = async (state: string) => {
-    const { body } = await new RestPeer(next).ask(`GET /v1/names/terraform/${state}`);
+    const { body } = await new RestPeer(next).request(`GET /v1/names/terraform/${state}`);
     return Math.round((body.outsideHolder.keptUntil - Date.now()) / 60_000);
   };
   deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
@@ -854,7 +864,7 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
     await using daemon = await startDaemonProcess(directory.path, [], {}, [], ignoringLimit);
     const rest = new RestPeer(daemon);
     const { lock, key } = await rest.acquire({ name: "x", mode: "PR", ttl: 600_000 });
-    const renew = () => rest.ask(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+    const renew = () => rest.request(`POST /v1/locks/${lock}/renew`, { key, body: {} });
     await using client = await connect(request.endsWith("TCP") ? daemon.url : daemon.webSocketUrl, {
       grace: 60_000,
     });
@@ -862,7 +872,7 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
     {
       using _failed = failDisk(daemon, directory.path);
       // The journal need not record sessions that hold no lock.
-      equal((await rest.ask("POST /v1/locks", { body: { name: "x", wait: 0 } })).status, 423);
+      equal((await rest.request("POST /v1/locks", { body: { name: "x", wait: 0 } })).status, 423);
       await (await connect(daemon.url, { grace: 60_000 })).close();
       // A second reader needs no write to the lock file.
       if (request.startsWith("grant")) shared = client.acquire("x", { mode: "PR" });

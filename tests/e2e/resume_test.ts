@@ -10,22 +10,22 @@ import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.t
 import { Relay } from "../support/relay.ts";
 
 /** Opens a session with a grace period through a relay, and returns the peer and its resume credentials. */
-async function gracefulThrough(
+async function connectWithGrace(
   relay: Relay,
   daemon: DaemonProcess,
   grace = 60_000,
 ): Promise<{ peer: RawPeer; hello: RawMessage; resume: object }> {
   const peer = await connectRaw({ ...daemon, tcpPort: relay.port }, "tcp", { hello: false });
-  const hello = await peer.ask({ id: 1, op: "hello", version: 1, grace });
+  const hello = await peer.request({ id: 1, op: "hello", version: 1, grace });
   return { peer, hello, resume: { session: hello.session, secret: hello.secret } };
 }
 
 /** Responds to pings until the response with id `until` arrives. */
 async function keepAlive(peer: RawPeer, until: number): Promise<RawMessage> {
   for (let id = 1_000;; id++) {
-    const message = await peer.hear();
+    const message = await peer.receive();
     if (message === undefined || message.id === until) return message;
-    if (message.push === "ping") await peer.say({ id, op: "ping" });
+    if (message.push === "ping") await peer.send({ id, op: "ping" });
   }
 }
 
@@ -33,9 +33,9 @@ Deno.test("[P-17] a paused client is detected and its lock passes to the next wa
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   await using holder = await startHolderProcess(daemon.url, { name: "a" });
-  await using heir = await connect(daemon.url);
+  await using successor = await connect(daemon.url);
   Deno.kill(holder.pid, "SIGSTOP");
-  const lock = await within("the lock of a paused client", heir.acquire("a"));
+  const lock = await within("the lock of a paused client", successor.acquire("a"));
   ok(lock.token > holder.token);
   Deno.kill(holder.pid, "SIGCONT");
 });
@@ -46,11 +46,11 @@ Deno.test("[P-15] [P-17] a session with a grace period survives a silent connect
   using relay = await Relay.open(daemon.tcpPort);
   await using holder = await connect(daemon.url);
   const held = await holder.acquire("a");
-  const { peer, hello, resume } = await gracefulThrough(relay, daemon);
+  const { peer, hello, resume } = await connectWithGrace(relay, daemon);
   await using _peer = peer;
-  const kept = await peer.ask({ id: 2, op: "acquire", name: "b" });
-  await peer.say({ id: 3, op: "acquire", name: "a" });
-  await peer.ask({ id: 4, op: "ping" });
+  const kept = await peer.request({ id: 2, op: "acquire", name: "b" });
+  await peer.send({ id: 3, op: "acquire", name: "a" });
+  await peer.request({ id: 4, op: "ping" });
   relay.freeze();
   const state = await eventually("the daemon finds out", async () => {
     for await (const session of holder.administrator.sessions()) {
@@ -65,11 +65,11 @@ Deno.test("[P-15] [P-17] a session with a grace period survives a silent connect
     return party?.session === hello.session;
   });
   await using again = await connectRaw(daemon, "tcp", { hello: false });
-  const { locks, waiting } = await again.ask({ id: 1, op: "hello", version: 1, resume });
+  const { locks, waiting } = await again.request({ id: 1, op: "hello", version: 1, resume });
   deepEqual([locks.map(({ name }: RawMessage) => name), waiting], [["b", "a"], []]);
   equal(locks[0].token, kept.token);
   // A retry recovers the grant whose response was lost.
-  equal((await again.ask({ id: 3, op: "acquire", name: "a" })).token, locks[1].token);
+  equal((await again.request({ id: 3, op: "acquire", name: "a" })).token, locks[1].token);
 });
 
 Deno.test("[P-15] a session resumes immediately, whether or not the daemon noticed the disconnect", async () => {
@@ -79,16 +79,16 @@ Deno.test("[P-15] a session resumes immediately, whether or not the daemon notic
   let token: number | undefined;
   for (let round = 0; round < 20; round++) {
     const relay = await Relay.open(daemon.tcpPort);
-    const { peer, ...opened } = resume ? { peer: undefined, resume } : await gracefulThrough(relay, daemon);
+    const { peer, ...opened } = resume ? { peer: undefined, resume } : await connectWithGrace(relay, daemon);
     resume = opened.resume;
     const speaker = peer ?? await connectRaw({ ...daemon, tcpPort: relay.port }, "tcp", { hello: false });
     await using _speaker = speaker;
     if (!peer) {
-      const hello = await speaker.ask({ id: round + 1, op: "hello", version: 1, resume });
+      const hello = await speaker.request({ id: round + 1, op: "hello", version: 1, resume });
       deepEqual(hello.locks.map((lock: RawMessage) => [lock.lock, lock.token]), [[2, token]]);
     }
-    token ??= (await speaker.ask({ id: 2, op: "acquire", name: "a" })).token;
-    equal((await speaker.ask({ id: 2, op: "acquire", name: "a" })).token, token);
+    token ??= (await speaker.request({ id: 2, op: "acquire", name: "a" })).token;
+    equal((await speaker.request({ id: 2, op: "acquire", name: "a" })).token, token);
     relay[Symbol.dispose]();
   }
 });
@@ -97,15 +97,15 @@ Deno.test("[P-15] a paused client learns on waking that its lock is lost, and it
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "100ms"]);
   using relay = await Relay.open(daemon.tcpPort);
-  await using heir = await connect(daemon.url);
-  const { peer, resume } = await gracefulThrough(relay, daemon);
+  await using successor = await connect(daemon.url);
+  const { peer, resume } = await connectWithGrace(relay, daemon);
   await using _peer = peer;
-  const grant = await peer.ask({ id: 2, op: "acquire", name: "a", ttl: 500 });
+  const grant = await peer.request({ id: 2, op: "acquire", name: "a", ttl: 500 });
   relay.freeze();
-  const lock = await within("the lock of a client that does not renew", heir.acquire("a"));
+  const lock = await within("the lock of a client that does not renew", successor.acquire("a"));
   ok(lock.token > grant.token);
   await using again = await connectRaw(daemon, "tcp", { hello: false });
-  const { locks, lost } = await again.ask({ id: 1, op: "hello", version: 1, resume });
+  const { locks, lost } = await again.request({ id: 1, op: "hello", version: 1, resume });
   deepEqual([locks, lost], [[], [{ lock: 2, name: "a", token: grant.token, reason: "expired" }]]);
 });
 
@@ -125,13 +125,13 @@ Deno.test("[P-17] a daemon does not time out clients for its own stall", async (
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
   await using peer = await connectRaw(daemon, "tcp");
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
   const released = keepAlive(peer, 3);
   daemon.kill("SIGSTOP");
   await new Promise((resolve) => setTimeout(resolve, 2_000));
   daemon.kill("SIGCONT");
   await new Promise((resolve) => setTimeout(resolve, 1_000));
-  await peer.say({ id: 3, op: "release", lock: 2 });
+  await peer.send({ id: 3, op: "release", lock: 2 });
   equal((await released)?.ok, true);
 });
 
@@ -140,14 +140,14 @@ Deno.test("[P-49] a drain after SIGTERM also waits for holders with a grace peri
   await using daemon = await startDaemonProcess(directory.path);
   await using plain = await connectRaw(daemon, "tcp");
   await using graced = await connectRaw(daemon, "tcp", { hello: false });
-  await graced.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
-  for (const peer of [plain, graced]) await peer.ask({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  await graced.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  for (const peer of [plain, graced]) await peer.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
   Deno.kill(daemon.pid, "SIGTERM");
-  equal((await plain.hear())?.push, "draining");
+  equal((await plain.receive())?.push, "draining");
   equal((await runCommand(daemon.url, ["drain"])).code, 0);
-  equal((await plain.ask({ id: 3, op: "release", lock: 2 })).ok, true);
-  equal((await graced.hear())?.push, "draining");
-  equal((await graced.ask({ id: 3, op: "release", lock: 2 })).ok, true);
+  equal((await plain.request({ id: 3, op: "release", lock: 2 })).ok, true);
+  equal((await graced.receive())?.push, "draining");
+  equal((await graced.request({ id: 3, op: "release", lock: 2 })).ok, true);
   equal((await within("the end of the daemon", daemon.status)).code, 0);
 });
 
@@ -155,17 +155,17 @@ Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without log
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--log-level", "debug"]);
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
-  const { session, secret } = await peer.ask({ id: 1, op: "hello", version: 1, grace: 500 });
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  const { session, secret } = await peer.request({ id: 1, op: "hello", version: 1, grace: 500 });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
   await using other = await connectRaw(daemon, "websocket", { hello: false });
-  const kicked = await other.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  const kicked = await other.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
   const listed = await runCommand(daemon.url, ["sessions", "-o", "jsonl"]);
   match(listed.output, new RegExp(`"session":"${session}"`));
   const status = await runCommand(daemon.url, ["status", "-o", "json"]);
   equal(JSON.parse(status.output).counts.locks, 1);
   const kick = await runCommand(daemon.url, ["kick", kicked.session, "--reason", "it hangs"]);
   equal(kick.code, 0, kick.errors);
-  equal((await other.hear())?.push, "closing");
+  equal((await other.receive())?.push, "closing");
   equal((await runCommand(daemon.url, ["kick", kicked.session, "--reason", "it hangs"])).code, 76);
   peer.end();
   const drain = await runCommand(daemon.url, ["drain"]);

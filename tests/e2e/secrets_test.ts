@@ -16,12 +16,12 @@ import { withLimit } from "../support/limits.ts";
 const GOOD = testAccessKey("alice");
 const WRONG = ["wrong-access key-00000000000000000000", "short", "ü-not-ascii-ü", `long-${"l".repeat(600)}`];
 
-async function sayNative(daemon: DaemonProcess): Promise<string[]> {
+async function sendNative(daemon: DaemonProcess): Promise<string[]> {
   const said: string[] = [];
   for (const accessKey of [GOOD, ...WRONG, "two words", 7, { nested: WRONG[0] }]) {
     for (const transport of ["tcp", "websocket"] as const) {
       await using peer = await connectRaw(daemon, transport, { hello: false });
-      const { secret: _secret, ...hello }: RawMessage = await peer.ask({
+      const { secret: _secret, ...hello }: RawMessage = await peer.request({
         id: 1,
         op: "hello",
         version: 1,
@@ -35,7 +35,7 @@ async function sayNative(daemon: DaemonProcess): Promise<string[]> {
   return said;
 }
 
-async function sayText(daemon: DaemonProcess): Promise<string[]> {
+async function sendText(daemon: DaemonProcess): Promise<string[]> {
   const encoder = new TextEncoder();
   const lines = [GOOD, ...WRONG].flatMap((accessKey) => [
     `AUTH ${accessKey} n\nTRY a/1 1000 n\n`,
@@ -49,7 +49,7 @@ async function sayText(daemon: DaemonProcess): Promise<string[]> {
   return said;
 }
 
-async function sayHttp({ httpPort }: DaemonProcess): Promise<string[]> {
+async function sendHttp({ httpPort }: DaemonProcess): Promise<string[]> {
   const said: string[] = [];
   for (const accessKey of [GOOD, ...WRONG.filter((one) => !one.startsWith("ü"))]) {
     for (
@@ -71,7 +71,7 @@ async function resumeOnce(daemon: DaemonProcess): Promise<{ secret: string; said
   const said: string[] = [];
   const ask = async (fields: object) => {
     const peer = await connectRaw(daemon, "tcp", { hello: false });
-    const answer = await peer.ask({ id: 1, op: "hello", version: 1, accessKey: GOOD, ...fields });
+    const answer = await peer.request({ id: 1, op: "hello", version: 1, accessKey: GOOD, ...fields });
     return { peer, answer };
   };
   const { peer, answer: { session, secret, ...rest } } = await ask({ grace: 60_000 });
@@ -106,7 +106,7 @@ Deno.test("[P-80] access keys and secrets never appear in responses, logs or aud
     "debug",
   ]);
   const { secret, said } = await resumeOnce(daemon);
-  said.push(...await sayNative(daemon), ...await sayText(daemon), ...await sayHttp(daemon));
+  said.push(...await sendNative(daemon), ...await sendText(daemon), ...await sendHttp(daemon));
   Deno.writeTextFileSync(accessKeys, `alice ${GOOD} read:*\n`);
   daemon.kill("SIGHUP");
   await eventually(
@@ -134,12 +134,12 @@ Deno.test("peer input cannot inject fields or lines into logs or responses", asy
   let id = 2;
   for (const ending of endings) {
     const text = `x${ending}${forged}`;
-    const token = (await admin.ask({ id: id++, op: "acquire", name: "a", reason: "why" })).token;
-    const broken = await admin.ask({ id: id++, op: "break", name: "a", token, reason: text });
-    const held = await admin.ask({ id: id++, op: "acquire", name: text });
+    const token = (await admin.request({ id: id++, op: "acquire", name: "a", reason: "why" })).token;
+    const broken = await admin.request({ id: id++, op: "break", name: "a", token, reason: text });
+    const held = await admin.request({ id: id++, op: "acquire", name: text });
     equal(held.error?.code, "BAD_REQUEST");
     if (broken.ok === false) equal(broken.error.code, "BAD_REQUEST");
-    await admin.ask({ id: id++, op: "releaseAll" });
+    await admin.request({ id: id++, op: "releaseAll" });
     const answer = await overTcp(daemon, [new TextEncoder().encode(`TRY x${ending}y 1000 n\n`)]);
     for (const line of answer.split("\n")) ok(/^(ERR|GIVE|NO|$)/.test(line), JSON.stringify(line));
     await rawHttp(daemon.httpPort, [
@@ -162,7 +162,7 @@ Deno.test("a client error names the failing file but not its directory", async (
   await using daemon = await startDaemon(directory.path);
   Deno.mkdirSync(`${directory.path}/a.lck`);
   await using peer = await connectRaw(daemon, "tcp");
-  const { error } = await peer.ask({ id: 2, op: "acquire", name: "a" });
+  const { error } = await peer.request({ id: 2, op: "acquire", name: "a" });
   equal(error.code, "STORE_UNAVAILABLE");
   match(error.message, / a\.lck: /);
   doesNotMatch(error.message, /\//);

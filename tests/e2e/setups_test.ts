@@ -17,7 +17,7 @@ const ETCD = "etcd --data-dir data --listen-client-urls https://0.0.0.0:2379 " +
   "--cert-file cert.pem --key-file key.pem";
 const ignore = NO_MACHINES !== undefined;
 /** Cluster bootstrap timeout, in milliseconds. */
-const FOUNDING_MS = 60_000;
+const BOOTSTRAP_MS = 60_000;
 
 /** The commands below a heading of the page, block by block. */
 function commandsOf(path: string, heading: string): string[] {
@@ -137,7 +137,7 @@ Deno.test({
     );
     for (const daemon of daemons) {
       const isActive = () => machines.run(`ssh root@${daemon} systemctl -q is-active distrilock`);
-      await eventually(`${daemon} serves`, async () => (await isActive()).code === 0, FOUNDING_MS);
+      await eventually(`${daemon} serves`, async () => (await isActive()).code === 0, BOOTSTRAP_MS);
       match(await run(`ssh root@${daemon} distrilock status`), new RegExp(daemon), "it asks its own daemon");
     }
     const [give, tryIt] = commandsOf("deployment/tls", "Install the clients");
@@ -207,7 +207,7 @@ Deno.test({
     };
     const ready = async (host: string) => {
       const probe = `ssh root@billing 'curl -kfs https://${host}:13124/readyz'`;
-      await eventually(`${host} is ready`, async () => (await machines.run(probe)).code === 0, FOUNDING_MS);
+      await eventually(`${host} is ready`, async () => (await machines.run(probe)).code === 0, BOOTSTRAP_MS);
     };
     const ask = (program: string, server: string, command: string) =>
       machines.run(`ssh root@${program} 'cd /usr/local/bin; export DISTRILOCK_SERVER=${server} \

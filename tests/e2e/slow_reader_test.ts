@@ -8,7 +8,7 @@ import {
   startOnEtcd,
   temporaryDirectory,
 } from "../support/daemon.ts";
-import { openSockets, socketsBackTo } from "../support/descriptors.ts";
+import { openSockets, waitForSocketCount } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
@@ -31,11 +31,11 @@ const LONG_TEXT = '"'.repeat(256);
 type Ports = Pick<DaemonProcess, "tcpPort" | "httpPort">;
 
 /** A TCP or WebSocket peer that sends requests and never reads. */
-interface DeafPeer extends Disposable {
+interface NonReadingPeer extends Disposable {
   say(frames: readonly string[]): Promise<void>;
 }
 
-const DEAF_PEERS: Readonly<Record<string, (daemon: Ports) => Promise<DeafPeer>>> = {
+const DEAF_PEERS: Readonly<Record<string, (daemon: Ports) => Promise<NonReadingPeer>>> = {
   async tcp({ tcpPort }) {
     const socket = await Deno.connect({ port: tcpPort });
     return {
@@ -97,7 +97,7 @@ Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its contai
   await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: locksMax/ });
   await using configured = await start("--connections-max=200");
   const limitsOf = async (asked: DaemonProcess) => {
-    const { body: { limits } } = await new RestPeer(asked).ask("GET /v1/status");
+    const { body: { limits } } = await new RestPeer(asked).request("GET /v1/status");
     return [limits.connectionsMax, limits.connectionsPerAddressMax];
   };
   deepEqual(await limitsOf(daemon), [64, 48]);
@@ -110,7 +110,7 @@ function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
 }
 
 /** Sends a request and disconnects without waiting for the response. */
-async function askAndLeave({ httpPort }: Ports, line: string, header: string): Promise<void> {
+async function sendAndDisconnect({ httpPort }: Ports, line: string, header: string): Promise<void> {
   using socket = await Deno.connect({ port: httpPort });
   const head = [`${line} HTTP/1.1`, "Host: localhost", header, "", ""];
   await writeAll(socket, ENCODER.encode(head.join("\r\n")));
@@ -126,11 +126,11 @@ Deno.test("a queued HTTP release is executed even if its client has disconnected
   const { lock, key } = await peer.acquire({ name: "a", ttl: 600_000 });
   let answers = 0;
   const before = Array.from({ length: 100 }, async () => {
-    await peer.ask("DELETE /v1/locks/a.1", { headers: { accept: SLOW_ACCEPT } });
+    await peer.request("DELETE /v1/locks/a.1", { headers: { accept: SLOW_ACCEPT } });
     answers++;
   });
   await eventually("the first of the others are answered", () => answers > 20);
-  await askAndLeave(daemon, `DELETE /v1/locks/${lock}`, `Distrilock-Key: ${key}`);
+  await sendAndDisconnect(daemon, `DELETE /v1/locks/${lock}`, `Distrilock-Key: ${key}`);
   await Promise.all(before);
   await peer.acquire({ name: "a", wait: 10_000 });
 });
@@ -159,7 +159,7 @@ Deno.test("[H-17] a client that does not read the end of its event stream is dis
   const sessions = await Array.fromAsync(client.administrator.sessions());
   const { session } = sessions.find(({ transport }) => transport === "http")!;
   await client.administrator.kick(session, "it does not read");
-  await socketsBackTo(sockets, daemon.pid);
+  await waitForSocketCount(sockets, daemon.pid);
 });
 
 Deno.test("[P-60] a text protocol wait does not retain its whole input line", async () => {
@@ -181,14 +181,14 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using client = await connect(daemon.url);
-    using deaf = await connectDeaf(daemon);
-    await deaf.say([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
+    using nonReader = await connectDeaf(daemon);
+    await nonReader.say([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
     await eventually("the deaf peer has its lock", async () => (await client.who("job")).heldCount === 1);
     const waiter = client.acquire("job");
     // 30 MB of unread grants overflows the socket buffers on both sides.
     const configs = await Promise.all([..."01234"].map((digit) => client.acquire(`config${digit}`)));
     for (const config of configs) await config.setValue("\u0001".repeat(1_024));
-    await deaf.say(Array.from({ length: 5_000 }, (_, index) => {
+    await nonReader.say(Array.from({ length: 5_000 }, (_, index) => {
       return `{"id":${index + 3},"op":"acquire","name":"config${index % 5}","mode":"PR"}`;
     }));
     await eventually("its waits", async () => (await client.who("config4")).waitingCount === 1_000);
@@ -207,11 +207,11 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using _holders = await holdWithLongReasons(daemon, "busy");
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-    using deaf = await connectDeaf(daemon);
+    using nonReader = await connectDeaf(daemon);
     const waits = Array.from({ length: 1_500 }, (_, index) => {
       return `{"id":${index + 3},"op":"acquire","name":"busy","wait":${500 + index % 500}}`;
     });
-    await deaf.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}', ...waits]);
+    await nonReader.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}', ...waits]);
     await eventually("its waits begin", async () => (await client.who("busy")).waitingCount > 0);
     await eventually("its waits are over", async () => (await client.who("busy")).waitingCount === 0);
     await beginManyWaits(client, "job");
@@ -223,10 +223,10 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-    using deaf = await connectDeaf(daemon);
-    await deaf.say([HELLO, '{"id":2,"op":"watch"}']);
+    using nonReader = await connectDeaf(daemon);
+    await nonReader.say([HELLO, '{"id":2,"op":"watch"}']);
     for (const id of [3, 4, 5]) {
-      await deaf.say([`{"id":${id},"op":"acquire","name":"job${id}"}`]);
+      await nonReader.say([`{"id":${id},"op":"acquire","name":"job${id}"}`]);
       await eventually(`its lock ${id}`, async () => (await client.who(`job${id}`)).heldCount === 1);
       if (id === 3) await beginManyWaits(client, "job3");
     }
@@ -243,14 +243,14 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
       await client.acquire("long", { mode: "CR", reason: LONG_TEXT, labels });
     }
     const next = await client.acquire("next");
-    using deaf = await connectDeaf(daemon);
-    await deaf.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}']);
-    await deaf.say(['{"id":3,"op":"acquire","name":"next"}']);
+    using nonReader = await connectDeaf(daemon);
+    await nonReader.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}']);
+    await nonReader.say(['{"id":3,"op":"acquire","name":"next"}']);
     await eventually("it waits", async () => (await client.who("next")).waitingCount === 1);
     // Fill the socket buffers, so that the response is queued in the daemon.
     await beginManyWaits(client, "job");
-    await deaf.say(['{"id":4,"op":"who","name":"long"}']);
-    await daemonRests(daemon);
+    await nonReader.say(['{"id":4,"op":"who","name":"long"}']);
+    await waitForIdleDaemon(daemon);
     await next.release();
     equal((await client.who("next")).heldCount, 1, JSON.stringify(daemon.log.slice(-3)));
     equal((await client.who("job")).heldCount, 1);
@@ -274,11 +274,11 @@ Deno.test("a WebSocket peer that resumes reading gets its buffered grant without
   await using client = await connect(daemon.url);
   using peer = await RawWebSocket.connect(daemon);
   for (const text of [HELLO, '{"id":2,"op":"who","name":"long"}', '{"id":3,"op":"acquire","name":"job"}']) {
-    await peer.say(text);
+    await peer.sendText(text);
   }
   await eventually("its lock", async () => (await client.who("job")).heldCount === 1);
   for (const id of [1, 2, 3]) {
-    const frame = await within(`answer ${id}`, peer.hear());
+    const frame = await within(`answer ${id}`, peer.receive());
     equal(JSON.parse(new TextDecoder().decode(frame?.payload)).id, id);
   }
 });
@@ -309,7 +309,7 @@ Deno.test("a peer that does not read gets backpressure and loses no responses", 
       if (count === 0 || heardIds.length === ids.length + 1) return;
     }
   })();
-  await daemonRests(daemon);
+  await waitForIdleDaemon(daemon);
   await client.request("other", () => {});
   ok(memoryOf(daemon.pid) - before < 64 * 2 ** 20, "the answers are not kept in the daemon's memory");
   startReading();
@@ -320,7 +320,7 @@ Deno.test("a peer that does not read gets backpressure and loses no responses", 
 });
 
 /** Waits until the daemon stops using CPU, which means that backpressure is in effect. */
-async function daemonRests({ pid }: DaemonProcess): Promise<void> {
+async function waitForIdleDaemon({ pid }: DaemonProcess): Promise<void> {
   const ticks = () =>
     Deno.readTextFileSync(`/proc/${pid}/stat`).split(") ")[1]?.split(" ").slice(11, 13).join();
   let [last, still] = [ticks(), 0];
@@ -342,10 +342,12 @@ for (const transport of ["tcp", "websocket"] as const) {
       await client.acquire("long", { mode: "CR", reason: LONG_TEXT });
     }
     await using peer = await connectRaw(daemon, transport);
-    for (let id = 2; id < 12; id++) equal((await peer.ask({ id, op: "who", name: "long" }))?.heldCount, 100);
+    for (let id = 2; id < 12; id++) {
+      equal((await peer.request({ id, op: "who", name: "long" }))?.heldCount, 100);
+    }
     // Too many large requests trigger backpressure.
-    for (let id = 12; id < 32; id++) await peer.say({ id, op: "who", name: "long" });
-    for (let id = 12; id < 32; id++) equal((await peer.hear())?.id, id);
+    for (let id = 12; id < 32; id++) await peer.send({ id, op: "who", name: "long" });
+    for (let id = 12; id < 32; id++) equal((await peer.receive())?.id, id);
   });
 }
 
@@ -359,9 +361,9 @@ Deno.test("[P-60] a pipelining WebSocket gets backpressure and receives all resp
     return [...webSocketBytes({ opcode: OPCODE.text, payload: ENCODER.encode(text) })];
   });
   await peer.write(new Uint8Array(frames.flat()));
-  await daemonRests(daemon);
+  await waitForIdleDaemon(daemon);
   for (const id of [1, ...ids]) {
-    const frame = await within("the next answer", peer.hear());
+    const frame = await within("the next answer", peer.receive());
     equal(JSON.parse(new TextDecoder().decode(frame?.payload)).id, id);
   }
 });
@@ -385,13 +387,13 @@ for (const transport of TRANSPORTS) {
     await using peer = await connectRaw(daemon, transport);
     await using other = await connectRaw(daemon, transport);
     const ids = Array.from({ length: 100 }, (_, index) => index + 2);
-    for (const id of ids) await peer.say({ id, op: "who", name: "x" });
-    for (const id of ids.slice(0, 3)) equal((await peer.hear())?.id, id);
-    for (const id of [2, 3]) equal((await other.ask({ id, op: "who", name: "x" })).ok, true);
+    for (const id of ids) await peer.send({ id, op: "who", name: "x" });
+    for (const id of ids.slice(0, 3)) equal((await peer.receive())?.id, id);
+    for (const id of [2, 3]) equal((await other.request({ id, op: "who", name: "x" })).ok, true);
     equal(asked.length, 5);
     isHeldUp = false;
     answered.resolve();
-    for (const id of ids.slice(3)) equal((await peer.hear())?.id, id);
+    for (const id of ids.slice(3)) equal((await peer.receive())?.id, id);
   });
 }
 
@@ -415,8 +417,8 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     const whos = Array.from({ length: 50 }, (_, index) => `{"id":${index + 3},"op":"who","name":"busy"}`);
     await peer.say([HELLO, '{"id":2,"op":"acquire","name":"job"}', ...whos]);
     await eventually("it is held up", () => asked.length === whos.length);
-    await using heir = await connect(daemon.url);
-    await heir.acquire("job", { wait: 10_000 });
+    await using successor = await connect(daemon.url);
+    await successor.acquire("job", { wait: 10_000 });
   });
 }
 
@@ -436,9 +438,9 @@ Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate n
   const peer = new RestPeer(daemon);
   const [a, b] = [await peer.acquire({ name: "a" }), await peer.acquire({ name: "b" })];
   const renew = async ({ lock, key }: typeof a) =>
-    (await peer.ask(`POST /v1/locks/${lock}/renew`, { headers: { "distrilock-key": key } })).status;
+    (await peer.request(`POST /v1/locks/${lock}/renew`, { headers: { "distrilock-key": key } })).status;
   while (begun.length < 300) {
-    await askAndLeave(daemon, `POST /v1/locks/${a.lock}/renew`, `Distrilock-Key: ${a.key}`);
+    await sendAndDisconnect(daemon, `POST /v1/locks/${a.lock}/renew`, `Distrilock-Key: ${a.key}`);
   }
   isSlow = false;
   deepEqual([await renew(a), await renew(b)], [429, 200]);
@@ -452,11 +454,11 @@ Deno.test("[P-90] idle detached sessions are evicted for sessions from another d
   await using other = await startOnEtcd({ etcd, run: "other", flags: [withLimit("detachedSessionsMax", 2)] });
   for (let count = 0; count < 10; count++) {
     await using first = await connectRaw(one, "tcp", { hello: false });
-    const { session, secret } = await first.ask({ id: 1, op: "hello", version: 1, grace: 600_000 });
-    await first.ask({ id: 2, op: "acquire", name: "x" });
-    await first.ask({ id: 3, op: "release", lock: 2 });
+    const { session, secret } = await first.request({ id: 1, op: "hello", version: 1, grace: 600_000 });
+    await first.request({ id: 2, op: "acquire", name: "x" });
+    await first.request({ id: 3, op: "release", lock: 2 });
     await using second = await connectRaw(other, "tcp", { hello: false });
-    equal((await second.ask({ ...RESUME, id: 4, resume: { session, secret } })).resumed, true);
+    equal((await second.request({ ...RESUME, id: 4, resume: { session, secret } })).resumed, true);
   }
   await using client = await connect(other.url);
   await eventually("few are left", async () => (await client.administrator.status()).counts.sessions <= 3);
@@ -468,9 +470,9 @@ for (const transport of TRANSPORTS) {
     await using peer = await connectRaw(daemon, transport, { hello: false });
     const ids = Array.from({ length: 5_000 }, (_, index) => index + 3);
     await Promise.all([RESUME, { id: 2, op: "hello", version: 1 }, ...ids.map((id) => ({ id, op: "ping" }))]
-      .map((request) => peer.say(request)));
-    equal((await peer.hear())?.error?.code, "SESSION_GONE");
-    for (const id of [2, ...ids]) equal((await peer.hear())?.id, id);
+      .map((request) => peer.send(request)));
+    equal((await peer.receive())?.error?.code, "SESSION_GONE");
+    for (const id of [2, ...ids]) equal((await peer.receive())?.id, id);
   });
 
   Deno.test(`[P-15] a disconnect during a pending resume is detected (${transport})`, async () => {
@@ -485,7 +487,7 @@ for (const transport of TRANSPORTS) {
       flags: [withLimit("helloTimeoutMs", 3_600_000)],
     });
     await using peer = await connectRaw(daemon, transport, { hello: false });
-    await peer.say(RESUME);
+    await peer.send(RESUME);
     const { isWanted } = await asked.promise;
     peer.end();
     await eventually("its session is left where it is", () => !isWanted());
@@ -499,8 +501,8 @@ for (const transport of TRANSPORTS) {
     await using peer = await connectRaw(daemon, transport);
     const ids = Array.from({ length: 300 }, (_, index) => index + 2);
     // The responses total 36 MB, and a 1 MB backlog would close the connection.
-    await Promise.all(ids.map((id) => peer.say({ id, op: "who", name: "busy" })));
-    for (const id of ids) equal((await within("the next answer", peer.hear()))?.id, id);
+    await Promise.all(ids.map((id) => peer.send({ id, op: "who", name: "busy" })));
+    for (const id of ids) equal((await within("the next answer", peer.receive()))?.id, id);
   });
 }
 
@@ -512,11 +514,11 @@ Deno.test("a drain is not blocked by peers that neither read nor disconnect", as
   using tcp = await Deno.connect({ port: daemon.tcpPort });
   const saying = writeAll(tcp, ENCODER.encode(`${HELLO}\n${whos.join("\n")}\n`));
   using webSocket = await RawWebSocket.connect(daemon);
-  await webSocket.say(HELLO);
+  await webSocket.sendText(HELLO);
   using _stranger = await Deno.connect({ port: daemon.tcpPort });
   using halfHttp = await Deno.connect({ port: daemon.httpPort });
   await halfHttp.write(ENCODER.encode("GET /v1/ws HTTP/1.1\r\nHost: "));
-  await daemonRests(daemon);
+  await waitForIdleDaemon(daemon);
   await holders[Symbol.asyncDispose]();
   daemon.kill("SIGTERM");
   equal((await within("the exit", daemon.status)).code, 0);
@@ -541,14 +543,14 @@ Deno.test("[P-61] closed connections leak nothing, whether or not their peers no
   await halfClosed.closeWrite();
   using faulty = await Deno.connect({ port: daemon.tcpPort });
   await writeAll(faulty, ENCODER.encode("faulty\n"));
-  await socketsBackTo(before, daemon.pid);
+  await waitForSocketCount(before, daemon.pid);
   for (let round = 0; round < 10; round++) {
     for (const transport of ["tcp", "websocket"] as const) {
       await using peer = await connectRaw(daemon, transport);
-      equal((await peer.ask({ id: 2, op: "acquire", name: "job" })).ok, true);
+      equal((await peer.request({ id: 2, op: "acquire", name: "job" })).ok, true);
     }
   }
-  await socketsBackTo(before, daemon.pid);
+  await waitForSocketCount(before, daemon.pid);
 });
 
 Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", async () => {

@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { MODES } from "../../client/protocol/modes.ts";
-import { IDLE_FILE_MS, TIDY_INTERVAL_MS } from "../../server/store/directory/claims.ts";
+import { CLEANUP_INTERVAL_MS, IDLE_FILE_MS } from "../../server/store/directory/claims.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { GRACED } from "../support/mark_scenario.ts";
 import { type BenchDaemon, StoreBench } from "../support/store_bench.ts";
@@ -17,7 +17,7 @@ if (!python) {
 }
 
 /** Returns the modes that the daemon can currently acquire. */
-function possible(daemon: BenchDaemon, firstId: number): string[] {
+function grantableModes(daemon: BenchDaemon, firstId: number): string[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
     if (granted) daemon.release(firstId + index);
@@ -41,15 +41,15 @@ foreignTest(
   "a foreign exclusive lock blocks all modes but NL, and a shared one admits readers",
   async (bench, foreign) => {
     const daemon = bench.daemon();
-    deepEqual(possible(daemon, 1), MODES);
+    deepEqual(grantableModes(daemon, 1), MODES);
     equal(await foreign.lock("exclusive"), "locked");
-    deepEqual(possible(daemon, 11), ["NL"]);
+    deepEqual(grantableModes(daemon, 11), ["NL"]);
     equal(daemon.outside(), "EX");
     equal(await foreign.lock("shared"), "locked");
-    deepEqual(possible(daemon, 21), ["NL", "CR", "PR"]);
+    deepEqual(grantableModes(daemon, 21), ["NL", "CR", "PR"]);
     equal(daemon.outside(), "PR");
     equal(await foreign.lock("none"), "locked");
-    deepEqual(possible(daemon, 31), MODES);
+    deepEqual(grantableModes(daemon, 31), MODES);
     equal(daemon.outside(), null);
   },
 );
@@ -99,13 +99,13 @@ foreignTest("our modes block foreign locks as they would block EX and PR", async
   };
   for (const [index, mode] of MODES.entries()) {
     daemon.grant(index + 1, mode);
-    const answers = [
+    const responses = [
       await foreign.lock("shared"),
       await foreign.lock("none"),
       await foreign.lock("exclusive"),
     ];
-    equal(answers[1], "locked");
-    deepEqual([answers[0], answers[2]], expected[mode], mode);
+    equal(responses[1], "locked");
+    deepEqual([responses[0], responses[2]], expected[mode], mode);
     equal(await foreign.lock("none"), "locked");
     daemon.release(index + 1);
   }
@@ -137,7 +137,7 @@ foreignTest("a file created by a foreign program is not removed while in use", a
   const daemon = bench.daemon();
   daemon.grant(1, "EX");
   daemon.release(1);
-  bench.nowMs += IDLE_FILE_MS + 2 * TIDY_INTERVAL_MS;
+  bench.nowMs += IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
   bench.pass(1);
   daemon.close();
   deepEqual(bench.lockFiles(), ["x.lck"]);

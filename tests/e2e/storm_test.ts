@@ -12,19 +12,19 @@ import { StormClient, StormDaemons } from "../support/storm.ts";
 const CLIENTS = 24;
 const REQUESTS_EACH = 300;
 const KILLS = 10;
-const PATIENCE_MS = 60_000;
+const TIMEOUT_MS = 60_000;
 
 /** Kills daemons in turn, spread evenly over the requests. */
 async function kill(daemons: StormDaemons, history: History): Promise<void> {
   for (let count = 1; count <= KILLS; count++) {
     const due = count * CLIENTS * REQUESTS_EACH / (KILLS + 1);
-    await eventually(`${due} requests`, () => history.asks.length >= due, PATIENCE_MS);
+    await eventually(`${due} requests`, () => history.asks.length >= due, TIMEOUT_MS);
     await daemons.replace(count % 2);
   }
 }
 
 /** Checks that every name is free by acquiring it at each daemon in turn. */
-async function settles(daemons: StormDaemons, history: History): Promise<void> {
+async function assertAllFree(daemons: StormDaemons, history: History): Promise<void> {
   const names = new Set(history.holds.map(({ name }) => name));
   for (const { daemon } of daemons.places) {
     await using client = await connect(daemon.url);
@@ -53,7 +53,7 @@ Deno.test("[I-1] [I-2] [P-22] [P-24] random requests, disconnects and kills caus
       return clients.use(new StormClient(daemons, { random: randomFrom(seed + index), history }));
     });
     const playing = players.map((player) => player.play(REQUESTS_EACH));
-    await within("the end of the storm", Promise.all([...playing, kill(daemons, history)]), PATIENCE_MS);
+    await within("the end of the storm", Promise.all([...playing, kill(daemons, history)]), TIMEOUT_MS);
   }
   deepEqual(checkHistory(history), []);
   console.log(
@@ -62,7 +62,7 @@ Deno.test("[I-1] [I-2] [P-22] [P-24] random requests, disconnects and kills caus
   ok(history.holds.length > history.asks.length / 4, "a storm in which little is granted shows little");
   ok(history.holds.some(({ lost }) => lost), "somebody lost a lock");
 
-  await settles(daemons, history);
+  await assertAllFree(daemons, history);
   deepEqual(lockedFiles(directory.path), []);
   const [{ daemon } = daemons.places[0]!] = daemons.places;
   await using client = await connect(daemon.url);

@@ -33,7 +33,7 @@ for (const program of ["terraform", "tofu"]) {
     await using daemon = await startDaemon(directory.path, ["--access-keys", keys]);
     const peer = new RestPeer(daemon);
     const headers = { authorization: `Bearer ${testAccessKey("ana")}` };
-    const holders = async () => (await peer.ask("GET /v1/names/terraform/prod", { headers })).body.held;
+    const holders = async () => (await peer.request("GET /v1/names/terraform/prod", { headers })).body.held;
     const seen: string[] = [];
     await using states = startStateServer(async () => {
       for (const { reason } of await holders()) seen.push(reason);
@@ -63,7 +63,7 @@ for (const program of ["terraform", "tofu"]) {
     deepEqual(seen, ["OperationTypeApply"], "the lock was held while the state was written");
     deepEqual(await holders(), []);
 
-    equal((await peer.ask("LOCK /terraform/prod", { headers, body: OTHER })).status, 200);
+    equal((await peer.request("LOCK /terraform/prod", { headers, body: OTHER })).status, 200);
     const refused = await apply();
     equal(refused.code, 1);
     const [, told = ""] = /already locked:\s+ID=(\S+)/.exec(refused.text) ?? [];

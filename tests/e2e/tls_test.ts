@@ -81,19 +81,19 @@ Deno.test({
         await response.text(),
         new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`),
       );
-      const { id, error } = JSON.parse(await answerTo(port, `${JSON.stringify(HELLO)}\n`));
+      const { id, error } = JSON.parse(await responseTo(port, `${JSON.stringify(HELLO)}\n`));
       deepEqual([id, error.code], [null, "BAD_REQUEST"]);
-      match(await answerTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*requires TLS/s, "in gob");
+      match(await responseTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*requires TLS/s, "in gob");
       match(error.message, new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {
       // The start of a ClientHello record gets a fatal protocol_version alert.
-      const answer = await answerTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
+      const answer = await responseTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
       equal(answer.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
     }
     // The start of a gob stream. Gob clients cannot display the response.
     await using other = await startDaemon(`${directory.path}/other`, [], { log });
-    await answerTo(other.httpPort, "\x4b\x7f\x03\x01");
+    await responseTo(other.httpPort, "\x4b\x7f\x03\x01");
     const kinds = new Set(logged.map((line) => JSON.stringify(line)));
     deepEqual([...kinds].sort(), [
       '["http.wrong_port","TLS"]',
@@ -207,7 +207,7 @@ Deno.test({
 });
 
 /** Sends `text` to a port and returns the full response. */
-async function answerTo(port: number, text: string): Promise<string> {
+async function responseTo(port: number, text: string): Promise<string> {
   using socket = await Deno.connect({ port });
   await socket.write(new TextEncoder().encode(text));
   const buffer = new Uint8Array(1_000);
@@ -337,15 +337,15 @@ Deno.test({
     const messages: string[] = [];
     const closed = Promise.withResolvers<void>();
     socket.onclose = () => closed.resolve();
-    let told = Promise.withResolvers<void>();
+    let reported = Promise.withResolvers<void>();
     socket.onmessage = ({ data }) => {
       messages.push(data);
-      told.resolve();
-      told = Promise.withResolvers();
+      reported.resolve();
+      reported = Promise.withResolvers();
     };
     await within("the WebSocket", new Promise((resolve) => socket.onopen = resolve));
     const say = async (request: object) => {
-      const heard = told.promise;
+      const heard = reported.promise;
       socket.send(JSON.stringify(request));
       await within("a message", heard);
       return JSON.parse(messages.pop() ?? "");
@@ -439,23 +439,25 @@ for (const transport of ["tcp", "websocket"]) {
       await using daemon = await startTlsDaemon();
       await using polite = await connect(daemon.url, { ca: daemon.ca });
       const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
-      using deaf = await Deno.connectTls({ hostname: "localhost", port, caCerts: [daemon.ca] });
+      using nonReader = await Deno.connectTls({ hostname: "localhost", port, caCerts: [daemon.ca] });
       const encode = (text: string) => new TextEncoder().encode(text);
       const frame = (message: object) => {
         const payload = encode(`${JSON.stringify(message)}\n`);
         return transport === "tcp" ? payload : webSocketBytes({ opcode: OPCODE.text, payload });
       };
       if (transport !== "tcp") {
-        await deaf.write(encode(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n")));
+        await nonReader.write(
+          encode(["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""].join("\r\n")),
+        );
       }
-      await deaf.write(frame(HELLO));
+      await nonReader.write(frame(HELLO));
       const many = Uint8Array.from(
         Array.from({ length: 2_000 }, () => [...frame({ id: 2, op: "status" })]).flat(),
       );
       const BYTES_MAX = 100_000_000;
       let sent = 0;
       const sending = (async () => {
-        while (sent < BYTES_MAX) sent += await deaf.write(many.subarray(sent % many.length));
+        while (sent < BYTES_MAX) sent += await nonReader.write(many.subarray(sent % many.length));
       })();
       // The write fails when the connection closes.
       sending.catch(() => {});
@@ -524,7 +526,7 @@ Deno.test({
       const plain = await Deno.connect({ port: listener.addr.port });
       using near = await listener.accept();
       using far = await Deno.connect({ port });
-      const [up, down] = [passOn(near, far), passOn(far, near)];
+      const [up, down] = [forwardBytes(near, far), forwardBytes(far, near)];
       const secure = await Deno.startTls(plain, {
         hostname: "localhost",
         caCerts: [daemon.ca],
@@ -568,7 +570,7 @@ Deno.test({
 });
 
 /** Forwards bytes until either connection closes. */
-async function passOn(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
+async function forwardBytes(from: Deno.TcpConn, to: Deno.TcpConn): Promise<void> {
   const buffer = new Uint8Array(65_536);
   try {
     for (let count = await from.read(buffer); count !== null; count = await from.read(buffer)) {

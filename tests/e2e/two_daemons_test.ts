@@ -6,11 +6,11 @@ import { MODES } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { pause } from "../support/storm_players.ts";
+import { pause } from "../support/storm_workload.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 
-interface Stage {
+interface Fixture {
   readonly directory: string;
   readonly a: DaemonProcess;
   readonly b: DaemonProcess;
@@ -22,7 +22,7 @@ interface Stage {
   connect(url: string): Promise<Client>;
 }
 
-function scene(name: string, play: (stage: Stage) => Promise<void>): void {
+function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
@@ -40,7 +40,7 @@ async function waiting(client: Client, name: string, count = 1): Promise<void> {
   await eventually(`${count} wait for ${name}`, async () => (await client.who(name)).waitingCount === count);
 }
 
-scene(
+testWithFixture(
   "[P-22] two daemons agree on all pairs of modes, through the kernel",
   async ({ clientOfA, clientOfB }) => {
     for (const held of MODES) {
@@ -55,7 +55,7 @@ scene(
   },
 );
 
-scene("[P-40] who reports other processes as outside holders", async ({ clientOfA, clientOfB }) => {
+testWithFixture("[P-40] who reports other processes as outside holders", async ({ clientOfA, clientOfB }) => {
   for (const mode of MODES) {
     await using _lock = await clientOfA.acquire(`outside/${mode}`, { mode });
     const { held, outside } = await clientOfB.who(`outside/${mode}`);
@@ -65,7 +65,7 @@ scene("[P-40] who reports other processes as outside holders", async ({ clientOf
   }
 });
 
-scene(
+testWithFixture(
   "[I-15] a waiter gets the lock that is released at another daemon",
   async ({ clientOfA, clientOfB }) => {
     const lock = await clientOfA.acquire("job");
@@ -77,18 +77,21 @@ scene(
   },
 );
 
-scene("[I-14] a waiter gets the lock of a daemon that is killed", async ({ a, clientOfA, clientOfB }) => {
-  const lock = await clientOfA.acquire("job");
-  const waiter = clientOfB.acquire("job");
-  await waiting(clientOfB, "job");
-  a.kill("SIGKILL");
-  ok((await within("the grant", waiter)).token > lock.token);
-  await within("the end of the connection", clientOfA.closed);
-  equal(lock.held, false);
-  ok(lock.signal.reason instanceof LockLostError);
-});
+testWithFixture(
+  "[I-14] a waiter gets the lock of a daemon that is killed",
+  async ({ a, clientOfA, clientOfB }) => {
+    const lock = await clientOfA.acquire("job");
+    const waiter = clientOfB.acquire("job");
+    await waiting(clientOfB, "job");
+    a.kill("SIGKILL");
+    ok((await within("the grant", waiter)).token > lock.token);
+    await within("the end of the connection", clientOfA.closed);
+    equal(lock.held, false);
+    ok(lock.signal.reason instanceof LockLostError);
+  },
+);
 
-scene("a waiter gets the lock of a client process that is killed", async ({ a, clientOfB }) => {
+testWithFixture("a waiter gets the lock of a client process that is killed", async ({ a, clientOfB }) => {
   for (const url of [a.url, a.webSocketUrl]) {
     await using holder = await startHolderProcess(url, { name: "job" });
     const waiter = clientOfB.acquire("job");
@@ -100,7 +103,7 @@ scene("a waiter gets the lock of a client process that is killed", async ({ a, c
   }
 });
 
-scene(
+testWithFixture(
   "[P-24] tokens increase across daemons, kills and restarts",
   async ({ a, b, clientOfA, clientOfB, start, connect }) => {
     const tokens: number[] = [];
@@ -132,46 +135,46 @@ scene(
   },
 );
 
-scene(
+testWithFixture(
   "[P-51] a signalled daemon refuses waiters, waits for holders to release and exits with 0",
   async ({ a, clientOfA }) => {
     await using holder = await connectRaw(a, "tcp");
     await using idle = await connectRaw(a, "websocket");
     await using waiter = await connectRaw(a, "websocket");
-    await holder.ask({ id: 2, op: "acquire", name: "job" });
-    await holder.ask({ id: 3, op: "acquire", name: "other" });
-    await waiter.ask({ id: 2, op: "acquire", name: "third" });
-    const waits = waiter.ask({ id: 3, op: "acquire", name: "job" });
+    await holder.request({ id: 2, op: "acquire", name: "job" });
+    await holder.request({ id: 3, op: "acquire", name: "other" });
+    await waiter.request({ id: 2, op: "acquire", name: "third" });
+    const waits = waiter.request({ id: 3, op: "acquire", name: "job" });
     await waiting(clientOfA, "job");
 
     a.kill("SIGTERM");
     equal((await within("the refusal", waits)).error.code, "DRAINING");
     for (const peer of [holder, waiter]) {
-      deepEqual(await within("the push", peer.hear()), { push: "draining", closesIn: 30_000 });
+      deepEqual(await within("the push", peer.receive()), { push: "draining", closesIn: 30_000 });
     }
-    deepEqual([(await idle.hear()).push, await idle.hear()], ["draining", undefined]);
+    deepEqual([(await idle.receive()).push, await idle.receive()], ["draining", undefined]);
     equal(idle.closeCode, 1001);
     await using late = await connectRaw(a, "tcp", { hello: false });
-    equal((await late.ask({ id: 1, op: "hello", version: 1 })).error.code, "DRAINING");
-    equal(await late.hear(), undefined);
+    equal((await late.request({ id: 1, op: "hello", version: 1 })).error.code, "DRAINING");
+    equal(await late.receive(), undefined);
     late.end();
 
-    equal((await holder.ask({ id: 4, op: "acquire", name: "new" })).error.code, "DRAINING");
+    equal((await holder.request({ id: 4, op: "acquire", name: "new" })).error.code, "DRAINING");
     // Retrying a held lock's acquire does not count as a new lock.
-    equal((await holder.ask({ id: 3, op: "acquire", name: "other" })).ok, true);
-    equal((await holder.ask({ id: 5, op: "release", lock: 2 })).ok, true);
-    equal((await holder.ask({ id: 6, op: "who", name: "other" })).heldCount, 1);
-    equal((await holder.ask({ id: 7, op: "release", lock: 3 })).ok, true);
-    equal(await within("the close", holder.hear()), undefined);
+    equal((await holder.request({ id: 3, op: "acquire", name: "other" })).ok, true);
+    equal((await holder.request({ id: 5, op: "release", lock: 2 })).ok, true);
+    equal((await holder.request({ id: 6, op: "who", name: "other" })).heldCount, 1);
+    equal((await holder.request({ id: 7, op: "release", lock: 3 })).ok, true);
+    equal(await within("the close", holder.receive()), undefined);
     holder.end();
-    equal((await waiter.ask({ id: 4, op: "who", name: "third" })).heldCount, 1);
-    await waiter.ask({ id: 5, op: "release", lock: 2 });
-    equal(await within("the close", waiter.hear()), undefined);
+    equal((await waiter.request({ id: 4, op: "who", name: "third" })).heldCount, 1);
+    await waiter.request({ id: 5, op: "release", lock: 2 });
+    equal(await within("the close", waiter.receive()), undefined);
     deepEqual(await within("the exit", a.status), { success: true, code: 0, signal: null });
   },
 );
 
-scene(
+testWithFixture(
   "[P-51] the drain timeout disconnects remaining holders, and another daemon grants the lock",
   async ({ start, connect, clientOfB }) => {
     const daemon = await start(["--drain-timeout", "100ms"]);
@@ -187,23 +190,26 @@ scene(
   },
 );
 
-scene("a second signal stops a draining daemon immediately", async ({ a, clientOfA, clientOfB }) => {
-  const lock = await clientOfA.acquire("job");
-  for (const count of [1, 2]) {
-    a.kill("SIGTERM");
-    await eventually(`signal ${count} arrived`, () => countOf(a, "daemon.signal") === count);
-    if (count === 2) break;
-    await pause(SAME_SIGNAL_MS);
-    equal(lock.held, true);
-  }
-  equal((await within("the exit", a.status)).code, 0);
-  equal(countOf(a, "daemon.stopped"), 0);
-  await clientOfA.closed;
-  equal(lock.held, false);
-  ok((await within("the grant", clientOfB.acquire("job"))).token > lock.token);
-});
+testWithFixture(
+  "a second signal stops a draining daemon immediately",
+  async ({ a, clientOfA, clientOfB }) => {
+    const lock = await clientOfA.acquire("job");
+    for (const count of [1, 2]) {
+      a.kill("SIGTERM");
+      await eventually(`signal ${count} arrived`, () => countOf(a, "daemon.signal") === count);
+      if (count === 2) break;
+      await pause(SAME_SIGNAL_MS);
+      equal(lock.held, true);
+    }
+    equal((await within("the exit", a.status)).code, 0);
+    equal(countOf(a, "daemon.stopped"), 0);
+    await clientOfA.closed;
+    equal(lock.held, false);
+    ok((await within("the grant", clientOfB.acquire("job"))).token > lock.token);
+  },
+);
 
-scene("two simultaneous signals, as from a wrapper, count as one", async ({ a, clientOfA }) => {
+testWithFixture("two simultaneous signals, as from a wrapper, count as one", async ({ a, clientOfA }) => {
   const lock = await clientOfA.acquire("job");
   // Use different signals, because the kernel would coalesce identical ones.
   for (const signal of ["SIGSTOP", "SIGINT", "SIGTERM", "SIGCONT"] as const) a.kill(signal);

@@ -8,10 +8,10 @@
 import { Client } from "@modelcontextprotocol/sdk/client/index.js";
 import { StdioClientTransport } from "@modelcontextprotocol/sdk/client/stdio.js";
 import { existsSync } from "node:fs";
-import { commandWords } from "./command.ts";
+import { commandArgv } from "./command.ts";
 
 const [name = "agent", ...options] = Deno.args;
-const words = commandWords(["mcp", ...options]);
+const words = commandArgv(["mcp", ...options]);
 // Mimics an npm installation of Deno with install scripts disabled.
 const [command, ...args] = existsSync("deno/bin.cjs") ? ["node", "deno/bin.cjs", ...words] as const : words;
 const client = new Client({ name, version: "1" });
@@ -24,7 +24,7 @@ async function answer([what, argument]: [string, unknown]): Promise<unknown> {
     const { content } = await client.callTool({ name: what, arguments: argument as Record<string, unknown> });
     return (content as { text: string }[])[0]?.text;
   }
-  const [program, ...words] = commandWords(
+  const [program, ...words] = commandArgv(
     what === "guard" ? ["guard", "--", String(argument)] : ["guard", "--hook"],
   );
   const child = new Deno.Command(program, { args: words, stdin: "piped", stdout: "piped", stderr: "piped" })

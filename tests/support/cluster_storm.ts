@@ -7,8 +7,8 @@ import { connect } from "../../client/mod.ts";
 import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
 import { EtcdCluster } from "./etcd_cluster.ts";
 import type { Random } from "./random.ts";
-import { StormPlayers } from "./storm_players.ts";
-import { Wire } from "./wire.ts";
+import { StormWorkload } from "./storm_workload.ts";
+import { PartitionProxy } from "./partition_proxy.ts";
 import { withLimit } from "./limits.ts";
 
 /** The daemons' etcd lease duration. */
@@ -21,26 +21,26 @@ const FLAGS = [
 ];
 
 /** A daemon that restarts on the same port and reaches etcd through partitionable proxies. */
-export class StormPlace {
+export class RestartableDaemon {
   daemon: DaemonProcess;
-  readonly wires: readonly Wire[];
+  readonly wires: readonly PartitionProxy[];
   readonly #directory: string;
 
-  private constructor(daemon: DaemonProcess, wires: readonly Wire[], directory: string) {
+  private constructor(daemon: DaemonProcess, wires: readonly PartitionProxy[], directory: string) {
     this.daemon = daemon;
     this.wires = wires;
     this.#directory = directory;
   }
 
-  static async open(cluster: EtcdCluster, directory: string): Promise<StormPlace> {
+  static async open(cluster: EtcdCluster, directory: string): Promise<RestartableDaemon> {
     const ports = cluster.members.map(({ url }) => Number(new URL(url).port));
-    const wires = await Promise.all(ports.map((port) => Wire.open(port)));
+    const wires = await Promise.all(ports.map((port) => PartitionProxy.open(port)));
     const daemon = await startDaemonProcess(directory, flagsFor(wires));
-    return new StormPlace(daemon, wires, directory);
+    return new RestartableDaemon(daemon, wires, directory);
   }
 
   /** Restarts the daemon after it has exited. */
-  async again(): Promise<void> {
+  async restart(): Promise<void> {
     const { tcpPort } = this.daemon;
     await this.daemon[Symbol.asyncDispose]();
     this.daemon = await startDaemonProcess(this.#directory, [
@@ -58,18 +58,18 @@ export class StormPlace {
 /** The cluster and its workload. */
 export class ClusterStorm implements AsyncDisposable {
   readonly cluster: EtcdCluster;
-  readonly places: readonly StormPlace[];
-  readonly players: StormPlayers;
+  readonly places: readonly RestartableDaemon[];
+  readonly players: StormWorkload;
 
-  private constructor(cluster: EtcdCluster, places: readonly StormPlace[], random: Random) {
+  private constructor(cluster: EtcdCluster, places: readonly RestartableDaemon[], random: Random) {
     this.cluster = cluster;
     this.places = places;
-    this.players = new StormPlayers(random);
+    this.players = new StormWorkload(random);
   }
 
   static async open(directory: string, random: Random): Promise<ClusterStorm> {
     const cluster = await EtcdCluster.start();
-    const places = await Promise.all([0, 1, 2].map(() => StormPlace.open(cluster, directory)));
+    const places = await Promise.all([0, 1, 2].map(() => RestartableDaemon.open(cluster, directory)));
     return new ClusterStorm(cluster, places, random);
   }
 
@@ -98,6 +98,6 @@ export class ClusterStorm implements AsyncDisposable {
   }
 }
 
-function flagsFor(wires: readonly Wire[]): string[] {
+function flagsFor(wires: readonly PartitionProxy[]): string[] {
   return ["--etcd", wires.map(({ port }) => `http://127.0.0.1:${port}`).join(","), ...FLAGS];
 }

@@ -29,7 +29,7 @@ export interface StartOptions {
 }
 
 /** Returns the full argv that runs the CLI with the given arguments. */
-export function commandWords(words: readonly string[]): readonly [string, ...string[]] {
+export function commandArgv(words: readonly string[]): readonly [string, ...string[]] {
   return [Deno.execPath(), "run", "--no-prompt", "--quiet", "-A", MAIN, ...words];
 }
 
@@ -39,7 +39,7 @@ export function startCommand(
   words: readonly string[],
   { before = [], environment = {} }: StartOptions = {},
 ): Command {
-  const [program, ...args] = [...before, ...commandWords(words)];
+  const [program, ...args] = [...before, ...commandArgv(words)];
   const child = new Deno.Command(program!, {
     args,
     env: { DISTRILOCK_SERVER: server, NO_COLOR: "1", ...environment },

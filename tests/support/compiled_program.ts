@@ -13,7 +13,7 @@ const ROOT = new URL("../../", import.meta.url);
 const SITE = "https://dl.deno.land/release";
 
 /** The compile task's arguments, without `deno`. */
-export function compileWords(): readonly string[] {
+export function compileArgs(): readonly string[] {
   const { tasks } = JSON.parse(Deno.readTextFileSync(new URL("deno.json", ROOT))) as {
     tasks: { compile: string };
   };
@@ -22,14 +22,14 @@ export function compileWords(): readonly string[] {
 
 /** Compiles `program` to `output`. Returns the compiler's list of embedded files, or throws its output. */
 export async function compileProgram(output: string, program = "server/main.ts"): Promise<string> {
-  const words = compileWords().map((word) =>
+  const words = compileArgs().map((word) =>
     word === "dist/distrilock" ? output : word === "server/main.ts" ? program : word
   );
   if (await canFetchDenort()) return await compile(Deno.execPath(), words);
   const { compiler } = await openToolbox();
   if (!compiler) throw new Error(`Cannot compile: ${SITE} cannot be reached, and the toolbox has no denort`);
   const denort = `${output}.denort`;
-  await Deno.writeFile(denort, withoutAppendix(await Deno.readFile(compiler.compiled)), { mode: 0o755 });
+  await Deno.writeFile(denort, stripPayload(await Deno.readFile(compiler.compiled)), { mode: 0o755 });
   // The older release needs flags for behaviour that is now the default.
   const [task = "", ...rest] = words;
   const args = [task, "--unstable-raw-imports", "--frozen", ...rest];
@@ -65,7 +65,7 @@ export async function canFetchDenort(): Promise<boolean> {
 }
 
 /** Strips data appended after an ELF file's section headers; see elf(5). */
-function withoutAppendix(file: Uint8Array<ArrayBuffer>): Uint8Array<ArrayBuffer> {
+function stripPayload(file: Uint8Array<ArrayBuffer>): Uint8Array<ArrayBuffer> {
   const header = new DataView(file.buffer, file.byteOffset);
   const sectionsAt = Number(header.getBigUint64(0x28, true));
   return file.subarray(0, sectionsAt + header.getUint16(0x3a, true) * header.getUint16(0x3c, true));

@@ -19,7 +19,7 @@ import type { StoreEffect } from "../../server/store/store.ts";
 import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
 import { isOverride, readTestConfig } from "./limits.ts";
-import { BOUND } from "./tools.ts";
+import { DIE_WITH_PARENT } from "./tools.ts";
 import { freePorts } from "./ports.ts";
 
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
@@ -34,7 +34,7 @@ export function temporaryDirectory(): Disposable & { readonly path: string } {
 }
 
 /** A daemon's addresses. */
-export interface Place {
+export interface DaemonAddress {
   /** `distrilock://…` for the native protocol on TCP. */
   readonly url: string;
   /** `ws://…` for the same on WebSocket. */
@@ -50,7 +50,7 @@ function storeFlags(directory: string, flags: readonly string[]): readonly strin
 }
 
 /** A daemon in this process. */
-export interface StartedDaemon extends Place, AsyncDisposable {
+export interface StartedDaemon extends DaemonAddress, AsyncDisposable {
   readonly daemon: Daemon;
   /** The daemon's recent history. Each `sample()` adds a data point. */
   readonly history: Pick<History, "sample">;
@@ -128,7 +128,7 @@ export function startOnEtcd(
 }
 
 /** A daemon subprocess. */
-export interface DaemonProcess extends Place, AsyncDisposable {
+export interface DaemonProcess extends DaemonAddress, AsyncDisposable {
   readonly pid: number;
   readonly status: Promise<Deno.CommandStatus>;
   /** The parsed log records so far. */
@@ -159,7 +159,7 @@ export async function startDaemonProcess(
   morePermissions: readonly string[] = [],
   through: readonly string[] = [],
 ): Promise<DaemonProcess> {
-  const [program = "", ...before] = [...BOUND, ...through, Deno.execPath()];
+  const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
   const [tcpPort, httpPort] = freePorts(2);
   const ports = [`--address=127.0.0.1:${tcpPort}`, `--http-address=127.0.0.1:${httpPort}`];
   const child = new Deno.Command(program, {
@@ -229,7 +229,7 @@ function portOf(address: string): number {
   return Number(address.slice(address.lastIndexOf(":") + 1));
 }
 
-function place(tcpPort: number, httpPort: number): Place {
+function place(tcpPort: number, httpPort: number): DaemonAddress {
   const url = `distrilock://127.0.0.1:${tcpPort}`;
   return { url, webSocketUrl: `ws://127.0.0.1:${httpPort}/v1/ws`, tcpPort, httpPort };
 }
@@ -245,7 +245,7 @@ export async function scrape(httpPort: number): Promise<ReadonlyMap<string, numb
 }
 
 /** Waits until `count` sessions have opened and closed, and returns how many locks they requested. */
-export async function locksOfVisitors({ httpPort }: Place, count: number): Promise<number> {
+export async function acquiresAfterSessions({ httpPort }: DaemonAddress, count: number): Promise<number> {
   const samples = await eventually(`${count} sessions, which have ended`, async () => {
     const samples = await scrape(httpPort);
     const isOver = samples.get("distrilock_sessions_opened_total") === count &&

@@ -33,6 +33,6 @@ function openPaths(pid: number): string[] {
 }
 
 /** Waits until the socket count returns to `count`, which shows that no connection leaked. */
-export async function socketsBackTo(count: number, pid: number): Promise<void> {
+export async function waitForSocketCount(count: number, pid: number): Promise<void> {
   await eventually(`${count} sockets of process ${pid}`, () => openSockets(pid) === count);
 }

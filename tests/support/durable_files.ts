@@ -5,32 +5,32 @@
  * @module
  */
 import type { FileCalls } from "../../ffi/file_calls.ts";
-import { forwarded } from "./inline_courier.ts";
+import { forwarded } from "./inline_worker_pool.ts";
 
 /** File contents by relative path. */
-export type Picture = ReadonlyMap<string, Uint8Array<ArrayBuffer>>;
+export type DiskSnapshot = ReadonlyMap<string, Uint8Array<ArrayBuffer>>;
 
 /** Reads all files recursively. */
-export function takePicture(directory: string, under = ""): Map<string, Uint8Array<ArrayBuffer>> {
+export function snapshotDirectory(directory: string, under = ""): Map<string, Uint8Array<ArrayBuffer>> {
   const picture = new Map<string, Uint8Array<ArrayBuffer>>();
   for (const { name, isDirectory } of Deno.readDirSync(`${directory}/${under}`)) {
     const path = `${under}${name}`;
     if (!isDirectory) picture.set(path, Deno.readFileSync(`${directory}/${path}`));
-    else for (const [inner, bytes] of takePicture(directory, `${path}/`)) picture.set(inner, bytes);
+    else for (const [inner, bytes] of snapshotDirectory(directory, `${path}/`)) picture.set(inner, bytes);
   }
   return picture;
 }
 
 /** Replaces a directory's files with the snapshot. Subdirectories are kept. */
-export function restorePicture(directory: string, picture: Picture): void {
-  for (const path of takePicture(directory).keys()) Deno.removeSync(`${directory}/${path}`);
+export function restoreDirectory(directory: string, picture: DiskSnapshot): void {
+  for (const path of snapshotDirectory(directory).keys()) Deno.removeSync(`${directory}/${path}`);
   for (const [path, bytes] of picture) Deno.writeFileSync(`${directory}/${path}`, bytes);
 }
 
 /** Forwards file calls and takes a snapshot after each fsync. */
 export class DurableFiles {
   /** The snapshot from the last successful fsync. */
-  synced: Picture = new Map();
+  synced: DiskSnapshot = new Map();
   /** The number of fsyncs. */
   syncs = 0;
   readonly #directory: string;
@@ -46,7 +46,7 @@ export class DurableFiles {
       sync: (fd) => {
         const result = calls.sync(fd);
         if (result < 0) return result;
-        this.synced = takePicture(this.#directory);
+        this.synced = snapshotDirectory(this.#directory);
         this.syncs++;
         return result;
       },

@@ -6,7 +6,7 @@
 import { EtcdFault } from "../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
 import { eventually } from "./eventually.ts";
-import { BOUND } from "./tools.ts";
+import { DIE_WITH_PARENT } from "./tools.ts";
 import { freePorts } from "./ports.ts";
 
 /** Timeout for a leader election. */
@@ -132,7 +132,7 @@ export class EtcdMember {
   start(): void {
     const { name, directory, client, peer, cluster, state = "new", flags = [], through = [] } = this.plan;
     const [program = "", ...args] = [
-      ...[...BOUND, ...through, "etcd", "--name", name, "--data-dir", `${directory}/${name}`],
+      ...[...DIE_WITH_PARENT, ...through, "etcd", "--name", name, "--data-dir", `${directory}/${name}`],
       ...["--logger", "zap", "--log-level", "error"],
       ...["--listen-client-urls", client, "--advertise-client-urls", client],
       ...["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],

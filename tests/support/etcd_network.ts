@@ -5,10 +5,10 @@
  * @module
  */
 import { EtcdMember, NO_ETCD, untilReady } from "./etcd_cluster.ts";
-import { mustIp, NO_SPACES } from "./net_spaces.ts";
+import { mustIp, NO_NAMESPACES } from "./net_namespaces.ts";
 
 /** The reason to skip these tests, if any. */
-export const NO_NETWORK: string | undefined = NO_ETCD ?? NO_SPACES;
+export const NO_NETWORK: string | undefined = NO_ETCD ?? NO_NAMESPACES;
 
 /** A member on its networks. */
 export interface NetworkMember {

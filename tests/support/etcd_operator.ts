@@ -35,7 +35,7 @@ export function etcdctl(args: readonly string[]): Deno.CommandOutput {
 }
 
 /** Sends a request to a member's JSON gateway. */
-export async function askGateway(
+export async function callGateway(
   { url }: EtcdMember,
   path: string,
   body: object = {},
@@ -49,19 +49,19 @@ export async function askGateway(
 }
 
 /** Compacts and defragments a single-member cluster, and clears its alarm. */
-export async function makeRoom(member: EtcdMember): Promise<void> {
+export async function reclaimSpace(member: EtcdMember): Promise<void> {
   await compact(member);
-  await askGateway(member, "maintenance/defragment");
-  const { alarms } = await askGateway(member, "maintenance/alarm");
+  await callGateway(member, "maintenance/defragment");
+  const { alarms } = await callGateway(member, "maintenance/alarm");
   for (const { memberID, alarm } of alarms) {
-    await askGateway(member, "maintenance/alarm", { action: "DEACTIVATE", memberID, alarm });
+    await callGateway(member, "maintenance/alarm", { action: "DEACTIVATE", memberID, alarm });
   }
 }
 
 /** Compacts up to the current revision. */
 export async function compact(member: EtcdMember): Promise<void> {
-  const { header: { revision } } = await askGateway(member, "kv/range", { key: btoa("x") });
-  await askGateway(member, "kv/compaction", { revision });
+  const { header: { revision } } = await callGateway(member, "kv/range", { key: btoa("x") });
+  await callGateway(member, "kv/compaction", { revision });
 }
 
 /** Replaces a dead member with an empty one at the same address. */
@@ -69,11 +69,11 @@ export async function replaceMember(cluster: EtcdCluster, gone: EtcdMember): Pro
   const other = cluster.members.find((member) => member !== gone && member.isRunning) as EtcdMember;
   const { name, peer, directory } = gone.plan;
   const find = async () => {
-    const { members } = await askGateway(other, "cluster/member/list");
+    const { members } = await callGateway(other, "cluster/member/list");
     return members.find(({ peerURLs }: { readonly peerURLs: string[] }) => peerURLs.includes(peer));
   };
   const change = (verb: string, body: object) =>
-    askGateway(other, `cluster/member/${verb}`, body, CHANGE_MS).catch((error) => {
+    callGateway(other, `cluster/member/${verb}`, body, CHANGE_MS).catch((error) => {
       // etcd reports "unhealthy" until the remaining members have been connected for a few seconds.
       if (!/TimeoutError|unhealthy cluster/.test(String(error))) throw error;
     });

@@ -5,6 +5,6 @@
  */
 
 /** Waits for `count` event loop iterations. */
-export async function turnsPass(count: number): Promise<void> {
+export async function yieldEventLoop(count: number): Promise<void> {
   for (let turn = 0; turn < count; turn++) await new Promise((resolve) => setImmediate(resolve));
 }

@@ -7,7 +7,7 @@ import { AssertionError } from "node:assert/strict";
 
 /** The default timeout. */
 export const NEVER_MS = 10_000;
-const LOOK_MS = 5;
+const POLL_INTERVAL_MS = 5;
 
 /**
  * Polls until the callback returns something other than false, null or undefined, and returns that value.
@@ -15,16 +15,16 @@ const LOOK_MS = 5;
  */
 export async function eventually<T>(
   what: string,
-  look: () => T | Promise<T>,
+  probe: () => T | Promise<T>,
   limitMs: number = NEVER_MS,
 ): Promise<Exclude<T, false | null | undefined>> {
   for (const endMs = performance.now() + limitMs;;) {
-    const value = await look();
+    const value = await probe();
     if (value !== false && value !== null && value !== undefined) {
       return value as Exclude<T, false | null | undefined>;
     }
     if (performance.now() > endMs) throw new AssertionError({ message: `never in ${limitMs} ms: ${what}` });
-    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   }
 }
 

@@ -4,39 +4,47 @@
  * @module
  */
 import {
-  type Answered,
   type Branch,
   type Change,
   type ChangeListener,
   type Comparison,
+  countOperations,
   type Entry,
   type EtcdCalls,
   EtcdFault,
   type KeepAliveListener,
-  type KeepAlives,
+  type KeepAliveStream,
   type Operation,
+  type OperationResult,
   OPERATIONS_MAX,
-  operationsOf,
   type Outcome,
   type Page,
   type PageQuery,
   type Transaction,
 } from "../../server/store/etcd/calls.ts";
-import { turnsPass } from "./event_loop.ts";
+import { yieldEventLoop } from "./event_loop.ts";
 
 /**
  * The fault to inject into a transaction: none; response lost; request lost; delayed until {@link
  * FakeEtcd.deliver}; puts rejected because the database is full; applied but reported as failed because it
  * filled the database; or rejected because of overload or missing permissions.
  */
-export type Fate = "fine" | "answer-lost" | "request-lost" | "late" | "full" | "fills" | "busy" | "denied";
+export type TransactionFault =
+  | "fine"
+  | "answer-lost"
+  | "request-lost"
+  | "late"
+  | "full"
+  | "fills"
+  | "busy"
+  | "denied";
 
 interface Watcher {
   readonly key: string;
   readonly end: string;
   readonly listener: ChangeListener;
   /** Revisions not yet delivered to this watch. */
-  readonly untold: (readonly Change[])[];
+  readonly undelivered: (readonly Change[])[];
 }
 
 /** The simulated cluster. */
@@ -48,7 +56,7 @@ export class FakeEtcd {
   readonly #keys: string[] = [];
   readonly leases = new Map<number, number>();
   /** Chooses the fault for each transaction. */
-  fate: (transaction: Transaction) => Fate = () => "fine";
+  fate: (transaction: Transaction) => TransactionFault = () => "fine";
   /** Extra delay for each transaction, in event loop iterations. */
   turnsOf: (transaction: Transaction) => number = () => 0;
   /** etcd's `--max-txn-ops`. */
@@ -61,7 +69,7 @@ export class FakeEtcd {
   notFound = 0;
   /** Delay before watch events are delivered. */
   lagMs = 0;
-  /** Holds watch events until {@link tell} is called, so responses overtake them. */
+  /** Holds watch events until {@link deliverEvents} is called, so responses overtake them. */
   isHeldBack = false;
   /** While set, transactions wait for this promise before they are applied. */
   gate: Promise<void> | undefined;
@@ -80,9 +88,9 @@ export class FakeEtcd {
     return {
       transact: async (transaction) => {
         const fate = this.fate(transaction);
-        await turnsPass(this.turnsOf(transaction));
+        await yieldEventLoop(this.turnsOf(transaction));
         await this.#answer();
-        if (operationsOf(transaction) > this.operationsMax) {
+        if (countOperations(transaction) > this.operationsMax) {
           throw fault("too many operations", { reason: "invalid" });
         }
         if (fate === "busy") throw fault("too many requests", {});
@@ -143,9 +151,9 @@ export class FakeEtcd {
   }
 
   /** Delivers up to `count()` held revisions to each watch, one at a time. */
-  tell(count = () => Infinity): void {
-    for (const { untold, listener } of this.#watchers) {
-      for (const changes of untold.splice(0, count())) listener.changed(changes);
+  deliverEvents(count = () => Infinity): void {
+    for (const { undelivered, listener } of this.#watchers) {
+      for (const changes of undelivered.splice(0, count())) listener.changed(changes);
     }
   }
 
@@ -182,17 +190,17 @@ export class FakeEtcd {
   }
 
   async #answer(): Promise<void> {
-    await turnsPass(1);
+    await yieldEventLoop(1);
     if (this.isDown) throw fault("down", { ambiguous: true });
   }
 
   #branch({ when, then, otherwise }: Transaction, next: number, changes: Change[]): Branch {
     const succeeded = when.every((comparison) => this.#holds(comparison));
     const answers = (succeeded ? then : otherwise).map((operation) => this.#do(operation, next, changes));
-    return { succeeded, answers };
+    return { succeeded, results: answers };
   }
 
-  #do(operation: Operation, next: number, changes: Change[]): Answered {
+  #do(operation: Operation, next: number, changes: Change[]): OperationResult {
     switch (operation.do) {
       case "put": {
         const { key, value, lease = 0 } = operation;
@@ -200,7 +208,7 @@ export class FakeEtcd {
         const known = this.entries.get(key);
         const entry = { key, value, created: known?.created ?? next, modified: next, lease };
         if (changes.some((change) => keyOf(change) === key)) throw new Error(`duplicate key ${key}`);
-        if (!known) this.#keys.splice(this.#placeOf(key), 0, key);
+        if (!known) this.#keys.splice(this.#indexOf(key), 0, key);
         this.#entries.set(key, entry);
         changes.push({ put: entry });
         return { entries: [], changed: true };
@@ -229,16 +237,16 @@ export class FakeEtcd {
 
   #range(key: string, end: string | undefined): Entry[] {
     if (end === undefined) return [this.entries.get(key)].filter((entry) => entry !== undefined);
-    return this.#keys.slice(this.#placeOf(key), this.#placeOf(end)).map((one) => this.entries.get(one)!);
+    return this.#keys.slice(this.#indexOf(key), this.#indexOf(end)).map((one) => this.entries.get(one)!);
   }
 
   #delete(key: string): void {
-    this.#keys.splice(this.#placeOf(key), 1);
+    this.#keys.splice(this.#indexOf(key), 1);
     this.#entries.delete(key);
   }
 
   /** How many keys come before `key`. */
-  #placeOf(key: string): number {
+  #indexOf(key: string): number {
     let [low, high] = [0, this.#keys.length];
     while (low < high) {
       const middle = (low + high) >> 1;
@@ -258,13 +266,15 @@ export class FakeEtcd {
     this.#history.push(...changes);
     for (const [index, watcher] of [...this.#watchers].entries()) {
       if (index === this.deaf) continue;
-      watcher.untold.push(changes.filter((change) => isIn(watcher, change)));
-      const tell = () => {
-        const seen = this.#watchers.has(watcher) && !this.isHeldBack ? watcher.untold.shift() : undefined;
+      watcher.undelivered.push(changes.filter((change) => isIn(watcher, change)));
+      const deliverEvents = () => {
+        const seen = this.#watchers.has(watcher) && !this.isHeldBack
+          ? watcher.undelivered.shift()
+          : undefined;
         if (seen) watcher.listener.changed(seen);
       };
-      if (this.lagMs > 0) setTimeout(tell, this.lagMs);
-      else setImmediate(tell);
+      if (this.lagMs > 0) setTimeout(deliverEvents, this.lagMs);
+      else setImmediate(deliverEvents);
     }
   }
 
@@ -282,17 +292,17 @@ export class FakeEtcd {
       const missed = this.#history.filter((change) => from !== undefined && isIn(watcher, change))
         .filter((change) => ("put" in change ? change.put.modified : change.revision) >= (from ?? 0));
       this.#watchers.add(watcher);
-      listener.begun(this.revision);
+      listener.started(this.revision);
       if (missed.length > 0) listener.changed(missed);
     });
     return { [Symbol.dispose]: () => void this.#watchers.delete(watcher) };
   }
 
-  #keepAlive(listener: KeepAliveListener): KeepAlives {
+  #keepAlive(listener: KeepAliveListener): KeepAliveStream {
     this.#streams.add(listener);
     const close = () => void this.#streams.delete(listener);
     return {
-      ask: (lease) => {
+      renew: (lease) => {
         if (this.isDown || !this.renews) return;
         setImmediate(() => {
           const isFound = this.notFound === 0 || this.notFound-- === 0;
@@ -302,7 +312,7 @@ export class FakeEtcd {
         });
       },
       close,
-      giveUp: close,
+      abandon: close,
     };
   }
 }

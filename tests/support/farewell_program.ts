@@ -19,7 +19,7 @@ const GOAWAY = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0];
 const AFTERMATH_MS = 100;
 
 /** Reads until the client has opened a stream. */
-async function untilAsked(connection: Deno.Conn): Promise<void> {
+async function waitForRequest(connection: Deno.Conn): Promise<void> {
   const bytes: number[] = [];
   const buffer = new Uint8Array(4_096);
   for (let at = PREFACE_BYTES;;) {
@@ -38,7 +38,7 @@ const calls = new GrpcCalls({ endpoints: [`http://127.0.0.1:${port}`], callMs: 5
 const asked = calls.status();
 using connection = await listener.accept();
 await connection.write(Uint8Array.from([...SETTINGS, ...SETTINGS_ACK]));
-await untilAsked(connection);
+await waitForRequest(connection);
 await connection.write(Uint8Array.from(RST_STREAM));
 await asked;
 await connection.write(Uint8Array.from(GOAWAY));

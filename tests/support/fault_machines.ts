@@ -6,17 +6,17 @@
 import { connect } from "../../client/mod.ts";
 import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
 import type { EtcdMember } from "./etcd_cluster.ts";
-import { NO_SPACES, type Space } from "./net_spaces.ts";
+import { type NetNamespace, NO_NAMESPACES } from "./net_namespaces.ts";
 import { Victim } from "./victim.ts";
 
 /** The faults that can be injected. */
-export const HARMS = ["kill -9", "SIGSTOP", "cut"] as const;
+export const FAULT_KINDS = ["kill -9", "SIGSTOP", "cut"] as const;
 
-export type Harm = typeof HARMS[number];
+export type FaultKind = typeof FAULT_KINDS[number];
 
 /** A process in its own network namespace. */
 export interface Machine {
-  readonly space: Space;
+  readonly space: NetNamespace;
   kill(): Promise<void>;
   /** Restarts the process after a kill. */
   start(): Promise<void> | void;
@@ -24,22 +24,22 @@ export interface Machine {
 }
 
 /** Injects a fault into each machine. */
-export async function harm(machines: readonly Machine[], how: Harm): Promise<void> {
+export async function injectFault(machines: readonly Machine[], how: FaultKind): Promise<void> {
   if (how === "kill -9") await Promise.all(machines.map((machine) => machine.kill()));
   else if (how === "SIGSTOP") { for (const machine of machines) machine.signal("SIGSTOP"); }
   else for (const { space } of machines) space.cut();
 }
 
 /** Reverts the fault on each machine. */
-export async function heal(machines: readonly Machine[], how: Harm): Promise<void> {
+export async function heal(machines: readonly Machine[], how: FaultKind): Promise<void> {
   if (how === "kill -9") await Promise.all(machines.map((machine) => machine.start()));
   else if (how === "SIGSTOP") { for (const machine of machines) machine.signal("SIGCONT"); }
-  else for (const { space } of machines) space.mend();
+  else for (const { space } of machines) space.heal();
 }
 
 /** A member of etcd. */
 export class MemberMachine implements Machine {
-  constructor(readonly member: EtcdMember, readonly space: Space) {}
+  constructor(readonly member: EtcdMember, readonly space: NetNamespace) {}
 
   kill(): Promise<void> {
     return this.member.kill();
@@ -65,11 +65,11 @@ export interface DaemonSpec {
 /** A daemon. */
 export class DaemonMachine implements Machine, AsyncDisposable {
   readonly url: string;
-  readonly space: Space;
+  readonly space: NetNamespace;
   readonly #spec: DaemonSpec;
   #daemon: DaemonProcess | undefined;
 
-  constructor(space: Space, spec: DaemonSpec) {
+  constructor(space: NetNamespace, spec: DaemonSpec) {
     this.space = space;
     this.#spec = spec;
     this.url = `distrilock://${space.host}:${spec.port}`;
@@ -79,7 +79,7 @@ export class DaemonMachine implements Machine, AsyncDisposable {
     const { directory, port, flags, hosts } = this.#spec;
     const { host, through } = this.space;
     // Without namespaces, the default loopback permission is enough.
-    const more = NO_SPACES === undefined ? [`--allow-net=${[host, ...hosts].join(",")}`] : [];
+    const more = NO_NAMESPACES === undefined ? [`--allow-net=${[host, ...hosts].join(",")}`] : [];
     this.#daemon = await startDaemonProcess(
       directory,
       [
@@ -113,13 +113,13 @@ export class DaemonMachine implements Machine, AsyncDisposable {
 
 /** A client that holds a lock. */
 export class VictimMachine implements Machine, AsyncDisposable {
-  readonly space: Space;
+  readonly space: NetNamespace;
   readonly name: string;
   readonly #servers: readonly string[];
   readonly #graceMs: number;
   #victim: Victim | undefined;
 
-  constructor(space: Space, name: string, { servers, graceMs }: {
+  constructor(space: NetNamespace, name: string, { servers, graceMs }: {
     readonly servers: readonly string[];
     readonly graceMs: number;
   }) {

@@ -10,12 +10,19 @@
 import { type Client, connect, type Lock, LockError } from "../../client/mod.ts";
 import { EtcdMember, untilReady } from "./etcd_cluster.ts";
 import { eventually, within } from "./eventually.ts";
-import { DaemonMachine, harm, heal, type Machine, MemberMachine, VictimMachine } from "./fault_machines.ts";
+import {
+  DaemonMachine,
+  heal,
+  injectFault,
+  type Machine,
+  MemberMachine,
+  VictimMachine,
+} from "./fault_machines.ts";
 import type { Fault, PairMeasure } from "./faults.ts";
 import type { Hold } from "./history.ts";
-import { NetSpaces, NO_SPACES } from "./net_spaces.ts";
+import { NetNamespaces, NO_NAMESPACES } from "./net_namespaces.ts";
 import type { Random } from "./random.ts";
-import { pause, StormPlayers } from "./storm_players.ts";
+import { pause, StormWorkload } from "./storm_workload.ts";
 import { freePorts } from "./ports.ts";
 import { withLimit } from "./limits.ts";
 
@@ -33,7 +40,7 @@ const FLAGS = [
 /** Durations of the three phases: first fault only, both faults, second fault only. */
 const [ALONE_MS, TOGETHER_MS, REST_MS] = [600, 1_400, 600];
 /** Timeout for recovery. */
-const PATIENCE_MS = 60_000;
+const RECOVERY_TIMEOUT_MS = 60_000;
 
 /** A holder to be faulted, and the client waiting for its lock. */
 interface Succession {
@@ -44,23 +51,23 @@ interface Succession {
 
 /** The cluster, its workload and the fault injector. */
 export class FaultStage implements AsyncDisposable {
-  readonly players: StormPlayers;
+  readonly players: StormWorkload;
   readonly #members: readonly MemberMachine[];
   readonly #daemons: readonly DaemonMachine[];
   readonly #victims: readonly VictimMachine[];
   readonly #stack = new AsyncDisposableStack();
-  readonly #harmed = new Set<Machine>();
+  readonly #faulted = new Set<Machine>();
   readonly #watching = new AbortController();
   #successions: readonly Succession[] = [];
   #kept: readonly Lock[] = [];
-  #heirs: readonly Client[] = [];
+  #successors: readonly Client[] = [];
   #playing: Promise<unknown> = Promise.resolve();
 
   private constructor(directory: string, random: Random) {
-    this.players = new StormPlayers(random);
-    const spaces = this.#stack.use(new NetSpaces(8)).all;
+    this.players = new StormWorkload(random);
+    const spaces = this.#stack.use(new NetNamespaces(8)).all;
     const members = spaces.slice(0, 3);
-    const ports = NO_SPACES === undefined ? [2379, 2380, 2379, 2380, 2379, 2380] : freePorts(6);
+    const ports = NO_NAMESPACES === undefined ? [2379, 2380, 2379, 2380, 2379, 2380] : freePorts(6);
     const cluster = members.map(({ host }, index) => `m${index}=http://${host}:${ports[2 * index + 1]}`).join(
       ",",
     );
@@ -99,15 +106,17 @@ export class FaultStage implements AsyncDisposable {
     const { players, players: { history } } = this;
     const clients = [one, other].filter(({ who }) => who === "client").length;
     this.#successions = await Promise.all(
-      this.#victims.slice(0, clients).map((machine, index) => this.#succession(machine, this.#heirs[index]!)),
+      this.#victims.slice(0, clients).map((machine, index) =>
+        this.#succession(machine, this.#successors[index]!)
+      ),
     );
     const fromMs = performance.now();
     const before = history.holds.length;
     const nextMs = await players.trouble(async () => {
-      const first = this.#inflict(one, ALONE_MS + TOGETHER_MS);
+      const first = this.#inject(one, ALONE_MS + TOGETHER_MS);
       await pause(ALONE_MS);
-      const second = this.#inflict(other, TOGETHER_MS + REST_MS);
-      const times = await within("the faults are over", Promise.all([first, second]), PATIENCE_MS);
+      const second = this.#inject(other, TOGETHER_MS + REST_MS);
+      const times = await within("the faults are over", Promise.all([first, second]), RECOVERY_TIMEOUT_MS);
       await this.#settle();
       return times.filter((ms) => ms !== undefined);
     });
@@ -124,7 +133,7 @@ export class FaultStage implements AsyncDisposable {
   /** Stops all clients and returns the violations found. */
   async end(): Promise<string[]> {
     this.players.isOver = true;
-    await this.#telling(within("the players end", this.#playing, PATIENCE_MS));
+    await this.#withDiagnostics(within("the players end", this.#playing, RECOVERY_TIMEOUT_MS));
     this.#watching.abort();
     for (const lock of this.#kept) await lock.release();
     await using client = await connect(this.#servers(0), { name: "last" });
@@ -168,7 +177,7 @@ export class FaultStage implements AsyncDisposable {
       kept.push(await (await open("keeper", index)).acquire(`kept/${index}`));
     }
     this.#kept = kept;
-    this.#heirs = [await open("heir", 0), await open("heir", 1)];
+    this.#successors = [await open("heir", 0), await open("heir", 1)];
     await this.#settle();
   }
 
@@ -177,24 +186,24 @@ export class FaultStage implements AsyncDisposable {
   }
 
   /** Injects a fault for `ms`. For a client fault, returns the time until the next holder got the lock. */
-  async #inflict({ how, who }: Fault, ms: number): Promise<number | undefined> {
+  async #inject({ how, who }: Fault, ms: number): Promise<number | undefined> {
     const machines = await this.#targets(who);
-    for (const machine of machines) this.#harmed.add(machine);
+    for (const machine of machines) this.#faulted.add(machine);
     const fromMs = performance.now();
-    await harm(machines, how);
+    await injectFault(machines, how);
     let nextMs: number | undefined;
     const succession = this.#successions.find(({ machine }) => machines.includes(machine));
-    if (succession) nextMs = await this.#inherit(succession, { how, who }, fromMs);
+    if (succession) nextMs = await this.#faultHolder(succession, { how, who }, fromMs);
     else {
       await pause(ms);
       await heal(machines, how);
     }
-    for (const machine of machines) this.#harmed.delete(machine);
+    for (const machine of machines) this.#faulted.delete(machine);
     return nextMs;
   }
 
   async #targets(who: Fault["who"]): Promise<Machine[]> {
-    const well = <T extends Machine>(all: readonly T[]) => all.filter((one) => !this.#harmed.has(one));
+    const well = <T extends Machine>(all: readonly T[]) => all.filter((one) => !this.#faulted.has(one));
     if (who === "daemon") return well(this.#daemons).slice(0, 1);
     if (who === "client") return well(this.#victims).slice(0, 1);
     const members = well(this.#members);
@@ -212,13 +221,13 @@ export class FaultStage implements AsyncDisposable {
    * Faults a holder until its successor has the lock. The hold counts until the holder reports the loss or,
    * if it cannot report, until its grace period expires.
    */
-  async #inherit(succession: Succession, { how }: Fault, fromMs: number): Promise<number> {
+  async #faultHolder(succession: Succession, { how }: Fault, fromMs: number): Promise<number> {
     const { machine, hold, next } = succession;
     const { victim } = machine;
     // If the machine stalled, the lock may have been lost earlier.
     hold.lives[0]!.endedMs = hold.toMs = Math.min(fromMs + VICTIM_GRACE_MS, victim.lostMs ?? Infinity);
     hold.lost = true;
-    const lock = await within("the lock of a client is given on", next, PATIENCE_MS);
+    const lock = await within("the lock of a client is given on", next, RECOVERY_TIMEOUT_MS);
     const heard: Hold = {
       ...{ name: lock.name, mode: lock.mode, token: lock.token, lives: [] },
       ...{ fromMs: performance.now(), toMs: Infinity, lost: false },
@@ -226,12 +235,16 @@ export class FaultStage implements AsyncDisposable {
     this.players.history.holds.push(heard);
     if (how !== "kill -9") {
       await heal([machine], how);
-      const lostMs = await eventually("the client knows of its loss", () => victim.lostMs, PATIENCE_MS);
+      const lostMs = await eventually(
+        "the client knows of its loss",
+        () => victim.lostMs,
+        RECOVERY_TIMEOUT_MS,
+      );
       // A partitioned holder keeps running and reports when it gave up the lock.
       if (how === "cut") hold.lives[0]!.endedMs = hold.toMs = lostMs;
     }
     heard.toMs = performance.now();
-    await persist(() => lock.release());
+    await retryUntilSuccess(() => lock.release());
     await machine[Symbol.asyncDispose]();
     return heard.fromMs - fromMs;
   }
@@ -245,13 +258,13 @@ export class FaultStage implements AsyncDisposable {
       ...{ fromMs: performance.now(), toMs: Infinity, lost: false },
     };
     this.players.history.holds.push(hold);
-    const next = persist(() => heir.acquire(machine.name));
+    const next = retryUntilSuccess(() => heir.acquire(machine.name));
     next.catch(() => {});
     return { machine, hold, next };
   }
 
   /** Adds diagnostics if the promise rejects. */
-  async #telling<T>(promise: Promise<T>): Promise<T> {
+  async #withDiagnostics<T>(promise: Promise<T>): Promise<T> {
     try {
       return await promise;
     } catch (error) {
@@ -269,16 +282,17 @@ export class FaultStage implements AsyncDisposable {
 
   /** Waits until every daemon grants locks. */
   async #settle(): Promise<void> {
-    const serve = (daemon: DaemonMachine, index: number) => persist(() => daemon.serve(`probe/${index}`));
-    await within("all daemons serve", Promise.all(this.#daemons.map(serve)), PATIENCE_MS);
+    const serve = (daemon: DaemonMachine, index: number) =>
+      retryUntilSuccess(() => daemon.serve(`probe/${index}`));
+    await within("all daemons serve", Promise.all(this.#daemons.map(serve)), RECOVERY_TIMEOUT_MS);
     const asked = this.players.queues.wishes.filter(({ answeredMs }) => answeredMs === Infinity);
     const areAnswered = () => asked.every(({ answeredMs }) => answeredMs < Infinity);
-    await this.#telling(eventually("all clients are answered", areAnswered, PATIENCE_MS));
+    await this.#withDiagnostics(eventually("all clients are answered", areAnswered, RECOVERY_TIMEOUT_MS));
   }
 }
 
 /** Retries a request that may fail during a fault. */
-async function persist<T>(ask: () => Promise<T>): Promise<T> {
+async function retryUntilSuccess<T>(ask: () => Promise<T>): Promise<T> {
   for (;;) {
     try {
       return await ask();

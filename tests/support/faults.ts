@@ -3,15 +3,15 @@
  *
  * @module
  */
-import { type Harm, HARMS } from "./fault_machines.ts";
-import { NO_SPACES } from "./net_spaces.ts";
+import { FAULT_KINDS, type FaultKind } from "./fault_machines.ts";
+import { NO_NAMESPACES } from "./net_namespaces.ts";
 import type { Random } from "./random.ts";
 
 const TARGETS = ["leader", "follower", "majority", "daemon", "client"] as const;
 
 /** A fault kind and its target. */
 export interface Fault {
-  readonly how: Harm;
+  readonly how: FaultKind;
   readonly who: typeof TARGETS[number];
 }
 
@@ -31,7 +31,9 @@ export interface PairMeasure {
 }
 
 /** The supported faults. Partitions require network namespaces. */
-export const FAULTS: readonly Fault[] = HARMS.filter((how) => how !== "cut" || NO_SPACES === undefined)
+export const FAULTS: readonly Fault[] = FAULT_KINDS.filter((how) =>
+  how !== "cut" || NO_NAMESPACES === undefined
+)
   .flatMap((how) => TARGETS.map((who) => ({ how, who })));
 
 /** All pairs of distinct faults. */
@@ -48,15 +50,15 @@ export function samplePairs(random: Random, count: number): Pair[] {
   });
 }
 
-export function shownFault({ how, who }: Fault): string {
+export function formatFault({ how, who }: Fault): string {
   return `${how} of ${who}`;
 }
 
 /** Parses a list such as `kill -9 of leader + cut of daemon; …`. */
 export function parsePairs(text: string): Pair[] {
   const find = (name: string) => {
-    const fault = FAULTS.find((one) => shownFault(one) === name.trim());
-    if (!fault) throw new RangeError(`Cannot play ${name}: faults are ${FAULTS.map(shownFault).join(", ")}`);
+    const fault = FAULTS.find((one) => formatFault(one) === name.trim());
+    if (!fault) throw new RangeError(`Cannot play ${name}: faults are ${FAULTS.map(formatFault).join(", ")}`);
     return fault;
   };
   return text.split(";").map((pair) => {
@@ -77,14 +79,14 @@ export function pairTable(played: readonly (readonly [Pair, PairMeasure])[]): st
   };
   const rows = FAULTS.map((one, row) => {
     const others = FAULTS.map((other, column) => column < row ? cell(one, other) : "");
-    return `| ${row + 1} ${shownFault(one)} | ${others.slice(0, -1).join(" | ")} |`;
+    return `| ${row + 1} ${formatFault(one)} | ${others.slice(0, -1).join(" | ")} |`;
   });
   const numbers = FAULTS.slice(0, -1).map((_, index) => index + 1);
   return [`| | ${numbers.join(" | ")} |`, `|${"---|".repeat(numbers.length + 1)}`, ...rows].join("\n");
 }
 
 function key(one: Fault, other: Fault): string {
-  return [shownFault(one), shownFault(other)].sort().join(" + ");
+  return [formatFault(one), formatFault(other)].sort().join(" + ");
 }
 
 function seconds(ms: number): string {

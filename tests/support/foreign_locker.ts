@@ -65,13 +65,13 @@ export class ForeignLocker implements AsyncDisposable {
 
   /** Locks or unlocks without blocking. Returns `locked` or `busy`. */
   async lock(kind: "exclusive" | "shared" | "none"): Promise<string> {
-    await this.#tell(`${kind} now`);
+    await this.#send(`${kind} now`);
     return this.#line();
   }
 
   /** Starts a blocking lock call. The inner promise resolves once the lock is acquired. */
   async wait(kind: "exclusive" | "shared"): Promise<{ locked: Promise<string> }> {
-    await this.#tell(`${kind} wait`);
+    await this.#send(`${kind} wait`);
     return { locked: this.#line() };
   }
 
@@ -97,7 +97,7 @@ export class ForeignLocker implements AsyncDisposable {
     while (!(await this.#output.read()).done);
   }
 
-  async #tell(line: string): Promise<void> {
+  async #send(line: string): Promise<void> {
     await this.#input.write(new TextEncoder().encode(`${line}\n`));
   }
 

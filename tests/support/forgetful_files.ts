@@ -7,7 +7,7 @@
  */
 import { ERRNO } from "../../ffi/errno.ts";
 import { type FileCalls, LOCK_TO_END, LOCK_UNLOCK } from "../../ffi/file_calls.ts";
-import { forwarded } from "./inline_courier.ts";
+import { forwarded } from "./inline_worker_pool.ts";
 
 /** File calls, plus a trigger that drops the locks of all open files. */
 export interface ForgetfulFiles {

@@ -15,7 +15,7 @@ export async function graceful(
   grace = 60_000,
 ): Promise<{ peer: RawPeer; resume: object; hello: RawMessage }> {
   const peer = await connect({ hello: false });
-  const hello = await peer.ask({ id: 1, op: "hello", version: 1, grace });
+  const hello = await peer.request({ id: 1, op: "hello", version: 1, grace });
   return { peer, hello, resume: { session: hello.session, secret: hello.secret } };
 }
 
@@ -33,14 +33,14 @@ export async function resumed(
   id = nextAttempt(),
 ): Promise<{ peer: RawPeer; hello: RawMessage }> {
   const peer = await connect({ hello: false });
-  return { peer, hello: await peer.ask({ id, op: "hello", version: 1, resume }) };
+  return { peer, hello: await peer.request({ id, op: "hello", version: 1, resume }) };
 }
 
 /** Waits until the daemon reports the session as detached. */
 export async function detached(watcher: RawPeer, session: string, firstId: number): Promise<RawMessage> {
   let id = firstId;
   return await eventually("the session is detached", async () => {
-    const { sessions } = await watcher.ask({ id: id++, op: "sessions" });
+    const { sessions } = await watcher.request({ id: id++, op: "sessions" });
     return sessions.find((one: RawMessage) => one.session === session && one.state === "detached");
   });
 }

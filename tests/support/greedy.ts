@@ -3,12 +3,12 @@
  *
  * @module
  */
-import type { Place } from "./daemon.ts";
+import type { DaemonAddress } from "./daemon.ts";
 import { OPCODE, webSocketBytes } from "./raw_web_socket.ts";
 import { UPGRADE } from "./raw_http.ts";
 
 /** Batch size in characters. Each client keeps two batches in flight. */
-const PIECE_LENGTH = 32_768;
+const BATCH_LENGTH = 32_768;
 const ENCODER = new TextEncoder();
 
 interface Kind {
@@ -70,8 +70,8 @@ const KINDS = {
 /** The available workloads. */
 export type GreedyKind = keyof typeof KINDS;
 
-interface Order {
-  readonly place: Pick<Place, "tcpPort" | "httpPort">;
+interface Workload {
+  readonly place: Pick<DaemonAddress, "tcpPort" | "httpPort">;
   readonly kind: GreedyKind;
   readonly clients: number;
   readonly answers: Int32Array<SharedArrayBuffer>;
@@ -86,13 +86,13 @@ export interface Greedy extends Disposable {
 
 /** Starts greedy clients, over TLS if `caCerts` is given. */
 export function startGreedy(
-  { tcpPort, httpPort }: Place,
+  { tcpPort, httpPort }: DaemonAddress,
   kind: GreedyKind,
   { clients = 8, caCerts }: { readonly clients?: number; readonly caCerts?: string[] } = {},
 ): Greedy {
   const answers = new Int32Array(new SharedArrayBuffer(4));
   const worker = new Worker(import.meta.url, { type: "module" });
-  worker.postMessage({ place: { tcpPort, httpPort }, kind, clients, answers, caCerts } satisfies Order);
+  worker.postMessage({ place: { tcpPort, httpPort }, kind, clients, answers, caCerts } satisfies Workload);
   return {
     get answers() {
       return Atomics.load(answers, 0);
@@ -129,7 +129,7 @@ function joined(parts: readonly Uint8Array[]): Uint8Array<ArrayBuffer> {
 }
 
 /** One greedy client; never returns. */
-async function beGreedy({ place, kind, answers, caCerts }: Order, client: number): Promise<void> {
+async function runClient({ place, kind, answers, caCerts }: Workload, client: number): Promise<void> {
   const { port, upgrade, opening, requests, encode, mark, connects }: Kind = KINDS[kind];
   const address = { hostname: "localhost", port: place[port] };
   const comeAndGo = async () => {
@@ -145,7 +145,7 @@ async function beGreedy({ place, kind, answers, caCerts }: Order, client: number
   let [id, owed, saying] = [2, 0, Promise.resolve()];
   const sayMore = () => {
     const piece: string[] = [];
-    for (let length = 0; length < PIECE_LENGTH; id += 2) {
+    for (let length = 0; length < BATCH_LENGTH; id += 2) {
       for (const request of requests(id, client)) length += piece.push(request) && request.length;
     }
     owed += piece.length;
@@ -173,7 +173,7 @@ async function beGreedy({ place, kind, answers, caCerts }: Order, client: number
 
 if (import.meta.main) {
   addEventListener("message", (event) => {
-    const { data } = event as MessageEvent<Order>;
-    for (let client = 0; client < data.clients; client++) void beGreedy(data, client);
+    const { data } = event as MessageEvent<Workload>;
+    for (let client = 0; client < data.clients; client++) void runClient(data, client);
   });
 }

@@ -11,7 +11,7 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 
 /** The lifetime of a daemon or connection, which bounds its locks. */
-export interface Life {
+export interface Lifetime {
   readonly what: string;
   /** Recorded just before termination. Infinity while alive. */
   endedMs: number;
@@ -23,7 +23,7 @@ export interface Hold {
   readonly mode: Mode;
   readonly token: number;
   /** The lifetimes that the lock depends on. */
-  readonly lives: readonly Life[];
+  readonly lives: readonly Lifetime[];
   readonly fromMs: number;
   /** When the client released the lock or learned of its loss. Infinity while held. */
   toMs: number;
@@ -34,14 +34,14 @@ export interface Hold {
 }
 
 /** A request and its number of outcomes. */
-export interface Ask {
+export interface RequestRecord {
   readonly what: string;
   outcomes: number;
 }
 
 export interface History {
   readonly holds: Hold[];
-  readonly asks: Ask[];
+  readonly asks: RequestRecord[];
 }
 
 /** Returns the violations in a history. */
@@ -49,7 +49,7 @@ export function checkHistory({ holds, asks }: History): string[] {
   const wrong = asks.filter(({ outcomes }) => outcomes !== 1);
   return [
     ...wrong.map(({ what, outcomes }) => `${what} has ${outcomes} outcomes`),
-    ...holds.filter(({ toMs }) => toMs === Infinity).map((hold) => `${shown(hold)} has no end`),
+    ...holds.filter(({ toMs }) => toMs === Infinity).map((hold) => `${formatHold(hold)} has no end`),
     ...holds.flatMap(checkLoss),
     ...[...Map.groupBy(holds, ({ name }) => name).values()].flatMap(checkName),
   ];
@@ -57,8 +57,8 @@ export function checkHistory({ holds, asks }: History): string[] {
 
 function checkLoss(hold: Hold): string[] {
   const endedMs = Math.min(...hold.lives.map((life) => life.endedMs));
-  if (hold.lost && endedMs === Infinity) return [`${shown(hold)} was lost for no reason`];
-  if (isVoid(hold) && !hold.lost) return [`${shown(hold)} was granted by the dead and not lost`];
+  if (hold.lost && endedMs === Infinity) return [`${formatHold(hold)} was lost for no reason`];
+  if (isVoid(hold) && !hold.lost) return [`${formatHold(hold)} was granted by the dead and not lost`];
   return [];
 }
 
@@ -67,12 +67,12 @@ function checkName(holds: readonly Hold[]): string[] {
   return real.flatMap((later, index) =>
     real.slice(0, index).flatMap((earlier) => {
       if (COMPATIBLE_MODES[earlier.mode].includes(later.mode)) return [];
-      if (endOf(earlier) > later.fromMs) return [`${shown(earlier)} overlaps ${shown(later)}`];
+      if (endOf(earlier) > later.fromMs) return [`${formatHold(earlier)} overlaps ${formatHold(later)}`];
       // A downgrade keeps its token.
       if (earlier.token < later.token || (later.before === earlier && earlier.token === later.token)) {
         return [];
       }
-      return [`${shown(later)} has no greater token than ${shown(earlier)}`];
+      return [`${formatHold(later)} has no greater token than ${formatHold(earlier)}`];
     })
   );
 }
@@ -86,7 +86,7 @@ function endOf({ toMs, lives }: Hold): number {
   return Math.min(toMs, ...lives.map(({ endedMs }) => endedMs));
 }
 
-function shown({ name, mode, token, lives, fromMs, toMs }: Hold): string {
+function formatHold({ name, mode, token, lives, fromMs, toMs }: Hold): string {
   const time = `${fromMs.toFixed(1)} to ${toMs.toFixed(1)} ms`;
   return `${name} in ${mode} with token ${token} (${lives.map(({ what }) => what).join(", ")}; ${time})`;
 }

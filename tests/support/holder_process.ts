@@ -4,7 +4,7 @@
  * @module
  */
 import { fileURLToPath } from "node:url";
-import { BOUND } from "./tools.ts";
+import { DIE_WITH_PARENT } from "./tools.ts";
 
 const PROGRAM = fileURLToPath(new URL("./holder_program.ts", import.meta.url));
 
@@ -21,7 +21,7 @@ export async function startHolderProcess(
   place: string,
   { name, mode = "EX" }: { readonly name: string; readonly mode?: string },
 ): Promise<HolderProcess> {
-  const [program = "", ...before] = BOUND;
+  const [program = "", ...before] = DIE_WITH_PARENT;
   const child = new Deno.Command(program, {
     args: [...before, Deno.execPath(), "run", "--no-prompt", "--quiet", "-A", PROGRAM, place, name, mode],
     stdin: "null",

@@ -7,7 +7,7 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { connect, type Lock } from "../../client/mod.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
-import { openSockets, socketsBackTo } from "./descriptors.ts";
+import { openSockets, waitForSocketCount } from "./descriptors.ts";
 import { within } from "./eventually.ts";
 
 /** Registers a test that sends input while another client holds the lock `mine`. */
@@ -19,7 +19,7 @@ export function input(name: string, send: (daemon: DaemonProcess) => Promise<voi
     const lock = await owner.acquire("mine", { mode: "EX" });
     const before = openSockets(daemon.pid);
     await send(daemon);
-    await socketsBackTo(before, daemon.pid);
+    await waitForSocketCount(before, daemon.pid);
     await stillAlone(daemon, lock);
     deepEqual(daemon.log.filter(({ level }) => level === "error"), []);
   });

@@ -10,9 +10,9 @@ import {
   type DirectoryStoreOptions,
   type LocalStoreOptions,
 } from "../../server/store/directory/directory_store.ts";
-import { beliefOf } from "../../server/store/directory/nfs/belief.ts";
+import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
 import { NfsClaims } from "../../server/store/directory/nfs/nfs_claims.ts";
-import { InlineCourier } from "./inline_courier.ts";
+import { InlineWorkerPool } from "./inline_worker_pool.ts";
 
 /** NFS-specific additions to the directory store's options. */
 export interface InlineNfsStoreOptions extends Omit<DirectoryStoreOptions, "arbiter"> {
@@ -37,13 +37,13 @@ let hosts = 0;
 /** Creates the store and its inline worker pool. */
 export function inlineNfsStore(options: InlineNfsStoreOptions): {
   readonly store: DirectoryStore;
-  readonly courier: InlineCourier;
+  readonly courier: InlineWorkerPool;
 } {
   const { calls, directory, clock, timers, limits, leaseMs, reports = [], lookAt, lanes, daemon } = options;
   // Give each host a different uptime.
   const upMs = HOST_APART_MS * hosts++;
   const bootMs = () => upMs + clock.now();
-  const courier = new InlineCourier({
+  const courier = new InlineWorkerPool({
     calls,
     directory,
     limits,
@@ -52,11 +52,20 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
     lookAt,
     lanes,
   });
-  const belief = beliefOf(leaseMs);
+  const belief = leaseValidityOf(leaseMs);
   const entry = { text: () => JSON.stringify({ daemon }), onTexts: () => {} };
   const log = operatorLog(reports);
   const store = DirectoryStore.remote(options, (host) => {
-    return new NfsClaims({ courier, belief, clock, timers, bootMs, wake: () => {}, log, entry }, host);
+    return new NfsClaims({
+      pool: courier,
+      validity: belief,
+      clock,
+      timers,
+      bootMs,
+      wake: () => {},
+      log,
+      entry,
+    }, host);
   });
   return { store, courier };
 }

@@ -9,10 +9,10 @@ import type { ErrorCode } from "../../client/protocol/codes.ts";
 import type { CancelledState, Party, ValueBlock } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import type { Admission, Candidate, Claims } from "../../server/lock/claims.ts";
-import type { Acquire, Convert, Effect, Happening, SessionId } from "../../server/lock/commands.ts";
+import type { Acquire, Convert, Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
 import { Conversion } from "../../server/lock/request.ts";
 import { covers, MODE_BIT, union } from "../../server/lock/mode.ts";
-import type { LockTableLimits } from "../../server/lock/answers.ts";
+import type { LockTableLimits } from "../../server/lock/responses.ts";
 import { LockTable } from "../../server/lock/table.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 
@@ -43,7 +43,7 @@ export class ScriptedClaims implements Claims {
     }
     this.#asked.set(candidate, mode);
     const answer = this.answer(candidate);
-    if (answer !== "later") return this.told(candidate, answer);
+    if (answer !== "later") return this.toAdmission(candidate, answer);
     this.pending.push(candidate);
     return "later";
   }
@@ -54,7 +54,7 @@ export class ScriptedClaims implements Claims {
     else this.claimed.set(name, mode);
   }
 
-  keptOut(): boolean {
+  isBlockedExternally(): boolean {
     return false;
   }
 
@@ -76,7 +76,7 @@ export class ScriptedClaims implements Claims {
   }
 
   /** Converts a scripted result to an admission. `yes` raises the claim to the requested mode. */
-  told(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): Exclude<Admission, "later"> {
+  toAdmission(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): Exclude<Admission, "later"> {
     if (answer === "outside") return answer;
     if (answer !== "yes") return { code: answer, message: "Cannot claim: told so" };
     const { name } = candidate.resource;
@@ -87,14 +87,16 @@ export class ScriptedClaims implements Claims {
 }
 
 /** Limits that no test reaches by accident. */
-export const WIDE: LockTableLimits = {
+export const HIGH_LIMITS: LockTableLimits = {
   locksPerSessionMax: 100_000,
   waitersPerSessionMax: 100_000,
   queueLengthMax: 100_000,
 };
 
 /** Overrides for the default acquire: name `x`, no timeout. */
-export type BenchWish = Partial<Omit<Acquire, "session" | "request" | "mode">> & { readonly name?: string };
+export type AcquireOverrides = Partial<Omit<Acquire, "session" | "request" | "mode">> & {
+  readonly name?: string;
+};
 
 /** A lock table with scripted claims and a manual clock. */
 export class LockBench {
@@ -104,7 +106,7 @@ export class LockBench {
   /** Effects that the test has not consumed yet. */
   effects: Effect[] = [];
   /** Unconsumed lock events. Recording starts with {@link watch}. */
-  happenings: Happening[] = [];
+  lockEvents: LockEvent[] = [];
   now = 0;
   /** The clock that advances within a command. */
   runningMs = () => 0;
@@ -114,17 +116,17 @@ export class LockBench {
       claims: this.claims,
       timers: this.timers,
       effects: (effect) => this.effects.push(effect),
-      limits: { ...WIDE, ...limits },
+      limits: { ...HIGH_LIMITS, ...limits },
       epochMs: () => 0,
     });
   }
 
   watch(): void {
-    this.table.watch((happening) => this.happenings.push(happening));
+    this.table.watch((happening) => this.lockEvents.push(happening));
   }
 
   /** Counts accesses to locks, waits and conversions during `work`, as a deterministic measure of cost. */
-  countLooks(work: () => void): number {
+  countAccesses(work: () => void): number {
     let looks = 0;
     for (const { requests, conversions } of this.table.sessions.values()) {
       for (const one of [...requests.values().flatMap(({ places }) => places), ...conversions.values()]) {
@@ -143,7 +145,7 @@ export class LockBench {
     for (const session of sessions) this.table.openSession(session as SessionId, { name: session });
   }
 
-  acquire(session: string, request: number, mode: Mode, wish: BenchWish = {}): void {
+  acquire(session: string, request: number, mode: Mode, wish: AcquireOverrides = {}): void {
     const { name = "x", ...more } = wish;
     const asked = { session: session as SessionId, request, mode, names: [name], waitMs: Infinity, ...more };
     this.table.acquire(asked, this.now);
@@ -173,7 +175,7 @@ export class LockBench {
   admitted(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): void {
     const { pending } = this.claims;
     pending.splice(pending.indexOf(candidate), 1);
-    this.table.admitted(candidate, this.claims.told(candidate, answer), this.now);
+    this.table.admitted(candidate, this.claims.toAdmission(candidate, answer), this.now);
   }
 
   /** Finds the first pending candidate of a request or conversion, optionally for one name. */

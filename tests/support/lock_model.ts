@@ -8,17 +8,23 @@
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
-import { type Answer, type ModelLimits, ModelMoves, until, type World } from "./lock_model_moves.ts";
+import {
+  type Answer,
+  type ModelLimits,
+  ModelTransitions,
+  until,
+  type World,
+} from "./lock_model_transitions.ts";
 import {
   isNoStronger,
+  type ModelAcquire,
   type ModelConversion,
   ModelRequest,
-  type ModelWish,
   type Orphan,
-} from "./lock_model_parts.ts";
+} from "./lock_model_state.ts";
 
 /** The model's commands and timers. */
-export class LockModel extends ModelMoves {
+export class LockModel extends ModelTransitions {
   readonly #highest = new Map<string, number>();
   readonly #limits: ModelLimits;
   #arrivals = 0;
@@ -55,7 +61,7 @@ export class LockModel extends ModelMoves {
     for (const name of new Set(ended.flatMap(({ names }) => names))) this.settle(name);
   }
 
-  acquire(wish: ModelWish): void {
+  acquire(wish: ModelAcquire): void {
     const { session, id, mode, wait } = wish;
     const refuse = (code: string) => void this.effects.push(`-${session}${id} ${code}`);
     const highest = this.#highest.get(session);
@@ -75,7 +81,7 @@ export class LockModel extends ModelMoves {
       return refuse("LIMIT");
     }
     const request = new ModelRequest(wish, ++this.#arrivals, this.now);
-    const answer = this.inTheWay(request).length > 0 ? undefined : this.askAll(request);
+    const answer = this.requestBlockers(request).length > 0 ? undefined : this.claimAll(request);
     if (typeof answer === "object" && answer.answer === "broken") return refuse("STORE_UNAVAILABLE");
     if (answer === "later") this.admitting(request);
     else if (answer === "yes") {
@@ -85,7 +91,7 @@ export class LockModel extends ModelMoves {
     else if (this.#waits(session) + wish.names.length > this.#limits.waitersPerSessionMax) refuse("LIMIT");
     else if (wish.names.some((name) => this.queue(name).length > queueLengthMax * 3 / 4)) {
       refuse("QUEUE_FULL");
-    } else if (this.#closesCircle(request)) refuse("DEADLOCK");
+    } else if (this.#closesCycle(request)) refuse("DEADLOCK");
     else this.wait(request);
   }
 
@@ -191,7 +197,7 @@ export class LockModel extends ModelMoves {
   }
 
   /** Delivers a deferred claim result whose request no longer exists. */
-  answerNobody({ key, name, mode }: Orphan): void {
+  answerOrphan({ key, name, mode }: Orphan): void {
     const index = this.orphans.findIndex((one) => one.key === key && one.name === name && one.mode === mode);
     if (index >= 0) this.orphans.splice(index, 1);
     this.settle(name);
@@ -238,24 +244,24 @@ export class LockModel extends ModelMoves {
     const due = this.now + wait;
     const arrival = ++this.#arrivals;
     const conversion: ModelConversion = { request: held, id, mode, wait, due, arrival, state: "waiting" };
-    const blocked = this.inTheWayOf(conversion).length > 0;
+    const blocked = this.conversionBlockers(conversion).length > 0;
     const full = this.#waits(held.wish.session) >= this.#limits.waitersPerSessionMax;
     if (blocked && wait === 0) return this.say(held, id, `BUSY ${this.by(conversion)}`);
     if (blocked && full) return this.say(held, id, "LIMIT");
     held.conversion = conversion;
     this.conversions.push(conversion);
-    if (this.refuseCircle(conversion)) return;
+    if (this.refuseCycle(conversion)) return;
     if (blocked) return this.notify(held, name, mode);
-    const answer = this.askFor(conversion);
+    const answer = this.claimConversion(conversion);
     if (answer === "outside" && full && wait > 0) this.endConversion(conversion, "LIMIT");
     else this.decideConversion(conversion, answer);
     if (held.conversion !== conversion) this.settle(name);
   }
 
   /** Whether a new request would deadlock. Requests without an owner are exempt. */
-  #closesCircle(newcomer: ModelRequest): boolean {
+  #closesCycle(newcomer: ModelRequest): boolean {
     this.requests.push(newcomer);
-    const closes = newcomer.wish.owner !== undefined && this.isInCircle(newcomer.actor);
+    const closes = newcomer.wish.owner !== undefined && this.isInCycle(newcomer.actor);
     if (closes) this.graphs.set(`${newcomer.wish.session}${newcomer.wish.id}`, this.graph());
     this.requests.pop();
     return closes;

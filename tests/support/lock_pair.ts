@@ -8,14 +8,19 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Party } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { Conversion } from "../../server/lock/request.ts";
-import { nameState } from "../../server/lock/answers.ts";
+import { nameState } from "../../server/lock/responses.ts";
 import type { Effect } from "../../server/lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../server/lock/claims.ts";
 import { LockBench } from "./lock_bench.ts";
 import { LockModel } from "./lock_model.ts";
-import { inTheWayInWords, type ModelLimits, type World } from "./lock_model_moves.ts";
-import { friends, type ModelConversion, type ModelRequest, type ModelWish } from "./lock_model_parts.ts";
-import { inWords } from "./lock_scenario.ts";
+import { formatBlockers, type ModelLimits, type World } from "./lock_model_transitions.ts";
+import {
+  areCompatible,
+  type ModelAcquire,
+  type ModelConversion,
+  type ModelRequest,
+} from "./lock_model_state.ts";
+import { formatEffect } from "./lock_scenario.ts";
 
 const BLOCKERS_MAX = 8;
 
@@ -33,7 +38,7 @@ export class LockPair {
   /** Conversion ids, which an acquire may reuse after the conversion finishes. */
   readonly #converts = new Set<string>();
   /** A trace of commands and effects for failure messages. */
-  readonly #trail: string[] = [];
+  readonly #trace: string[] = [];
 
   constructor(limits: ModelLimits) {
     this.bench = new LockBench(limits);
@@ -42,17 +47,17 @@ export class LockPair {
     this.bench.claims.answer = ({ resource: { name }, mode }) => {
       if (delayed.has(name)) return "later";
       if (broken.has(name)) return "STORE_UNAVAILABLE";
-      return friends(outside.get(name) ?? "NL", mode) ? "yes" : "outside";
+      return areCompatible(outside.get(name) ?? "NL", mode) ? "yes" : "outside";
     };
   }
 
   /** Applies a command to both, then compares effects and state. */
   step(what: string, act: (bench: LockBench, model: LockModel) => void): void {
-    this.#trail.push(what);
+    this.#trace.push(what);
     try {
       this.#step(act);
     } catch (cause) {
-      throw new Error(this.#trail.join("\n"), { cause });
+      throw new Error(this.#trace.join("\n"), { cause });
     }
   }
 
@@ -66,7 +71,7 @@ export class LockPair {
     this.model.open(session);
   }
 
-  acquire(wish: ModelWish): void {
+  acquire(wish: ModelAcquire): void {
     const { session, id, names, mode, wait, owner, ttl, maxHold, yields } = wish;
     this.step(`acquire ${session}${id} ${names} ${mode} wait ${wait} owner ${owner}`, (bench, model) => {
       const life = { ttlMs: ttl, maxHoldMs: maxHold, yieldNotice: yields };
@@ -121,7 +126,7 @@ export class LockPair {
     this.step(`late ${key} ${name} ${answer}${wanted ? "" : ", unwanted"}`, (bench, model) => {
       bench.admitted(candidate, answer === "broken" ? "STORE_UNAVAILABLE" : answer);
       if (!wanted) {
-        return model.answerNobody({
+        return model.answerOrphan({
           key: candidate instanceof Conversion ? "" : key,
           name,
           mode: candidate.mode,
@@ -142,14 +147,14 @@ export class LockPair {
     model.at(bench.now);
     act(bench, model);
     const { effects } = bench;
-    const words = effects.map(pairWords).sort();
-    this.#trail.push(`  -> ${words.join(", ")}`);
+    const words = effects.map(formatModelEffect).sort();
+    this.#trace.push(`  -> ${words.join(", ")}`);
     deepEqual(words, model.takeEffects());
-    for (const effect of effects) this.#judge(effect);
+    for (const effect of effects) this.#checkEffect(effect);
     bench.effects = [];
     bench.check();
     this.#compareNames();
-    deepEqual(model.circles(), [], "[P-33] nobody waits for itself");
+    deepEqual(model.deadlockedActors(), [], "[P-33] nobody waits for itself");
   }
 
   /** Checks that holders and waiters match, and that multi-name locks are all-or-nothing. */
@@ -180,25 +185,25 @@ export class LockPair {
   }
 
   /** Checks the invariants of a single effect. */
-  #judge(effect: Effect): void {
+  #checkEffect(effect: Effect): void {
     const { session } = effect;
     const word = effect.type === "refused" ? effect.code : effect.type;
     this.said[word] = (this.said[word] ?? 0) + 1;
     if (effect.type === "granted") {
       const key = `${session}${effect.request}`;
       ok(!this.#ended.has(key), `[P-27] ${key} is not granted after its end`);
-      for (const { name, token } of effect.fenced) this.#judgeToken(key, { name, token, mode: effect.mode });
+      for (const { name, token } of effect.fenced) this.#checkToken(key, { name, token, mode: effect.mode });
       this.#answered.add(key);
     } else if (effect.type === "converted") {
       const [name = ""] = this.model.find(session, effect.lock)?.names ?? [];
-      this.#judgeToken(`${session}${effect.lock}`, { name, token: effect.token, mode: effect.mode });
-    } else if (effect.type === "refused") this.#judgeRefusal(effect);
+      this.#checkToken(`${session}${effect.lock}`, { name, token: effect.token, mode: effect.mode });
+    } else if (effect.type === "refused") this.#checkRefusal(effect);
     else if (effect.type === "released" || effect.type === "lost") {
       this.#ended.add(`${session}${effect.lock}`);
     }
   }
 
-  #judgeRefusal(effect: Effect & { type: "refused" }): void {
+  #checkRefusal(effect: Effect & { type: "refused" }): void {
     const { session, request, code, cycle, blockedBy = [] } = effect;
     ok(blockedBy.length <= BLOCKERS_MAX, "[P-26] at most 8 blockers");
     if (code === "NOT_HELD" || code === "BAD_REQUEST" || code === "STALE_TOKEN") return;
@@ -221,14 +226,17 @@ export class LockPair {
     equal(new Set(actors).size, actors.length, "[P-33] nobody is in a circle twice");
   }
 
-  #judgeToken(key: string, { name, token, mode }: { name: string; token: number; mode: Mode }): void {
+  #checkToken(key: string, { name, token, mode }: { name: string; token: number; mode: Mode }): void {
     const place = `${key} ${name}`;
     const known = this.#tokens.get(place);
     if (known === token) return;
     const earlier = this.#grants.get(name) ?? [];
     for (const one of earlier) {
       ok(token >= one.token, "[P-24] tokens never go down");
-      ok(friends(one.mode, mode) || token > one.token, "[P-24] a conflicting grant has a greater token");
+      ok(
+        areCompatible(one.mode, mode) || token > one.token,
+        "[P-24] a conflicting grant has a greater token",
+      );
     }
     this.#tokens.set(place, token);
     this.#grants.set(name, [...earlier, { mode, token }]);
@@ -245,16 +253,16 @@ function found<T>(one: T | undefined): T {
 }
 
 /** Formats an effect in the model's notation. */
-function pairWords(effect: Effect): string {
+function formatModelEffect(effect: Effect): string {
   const { session } = effect;
   if (effect.type === "released") return `=${session}${effect.request} of ${effect.lock}`;
   if (effect.type === "granted") {
     const names = effect.fenced.map(({ name }) => name).join();
-    return inWords(effect).replace(/^\S+/, (grant) => `${grant} ${names}`);
+    return formatEffect(effect).replace(/^\S+/, (grant) => `${grant} ${names}`);
   }
-  if (effect.type === "broken") return inWords({ ...effect, parties: [...effect.parties].sort(byKey) });
-  if (effect.type !== "refused") return inWords(effect);
+  if (effect.type === "broken") return formatEffect({ ...effect, parties: [...effect.parties].sort(byKey) });
+  if (effect.type !== "refused") return formatEffect(effect);
   const words = `-${session}${effect.request} ${effect.code}`;
   if (!effect.blockedBy) return words;
-  return `${words} ${inTheWayInWords(effect.blockedBy.map((party) => `${party.session}${party.request}`))}`;
+  return `${words} ${formatBlockers(effect.blockedBy.map((party) => `${party.session}${party.request}`))}`;
 }

@@ -26,8 +26,8 @@
 import { deepEqual, ok } from "node:assert/strict";
 import type { CycleParty } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Effect, Happening, SessionId } from "../../server/lock/commands.ts";
-import type { LockTableLimits } from "../../server/lock/answers.ts";
+import type { Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
+import type { LockTableLimits } from "../../server/lock/responses.ts";
 import { LockBench, type ScriptedAnswer } from "./lock_bench.ts";
 
 /** Runs a scenario on a new table. */
@@ -43,30 +43,30 @@ export function playOn(bench: LockBench, scenario: string): void {
   for (const line of lines) {
     const [command = "", expected = ""] = line.split("->").map((part) => part.trim());
     const said = run(bench, command.split(/\s+/));
-    const words = [...takeWords(bench), ...said].join(", ");
+    const words = [...takeFormattedEffects(bench), ...said].join(", ");
     deepEqual(words, expected, line);
     bench.check();
   }
 }
 
 /** Returns and clears the recorded effects, in scenario notation. */
-export function takeWords(bench: LockBench): string[] {
-  const words = bench.effects.map(inWords);
+export function takeFormattedEffects(bench: LockBench): string[] {
+  const words = bench.effects.map(formatEffect);
   bench.effects = [];
   return words;
 }
 
 /** Returns and clears the recorded lock events, such as `granted a1 x`. */
-export function takeHappenings(bench: LockBench): string[] {
-  const words = bench.happenings.map(({ what, name, party, reason }: Happening) =>
+export function takeLockEvents(bench: LockBench): string[] {
+  const words = bench.lockEvents.map(({ what, name, party, reason }: LockEvent) =>
     `${what} ${party.session}${party.request} ${name}${reason === undefined ? "" : ` ${reason}`}`
   );
-  bench.happenings = [];
+  bench.lockEvents = [];
   return words;
 }
 
 /** Formats a deadlock cycle. */
-export function cycleInWords(cycle: readonly CycleParty[]): string {
+export function formatCycle(cycle: readonly CycleParty[]): string {
   return cycle.map(({ session, request, name }) => `${session}${request} ${name}`).join(" ");
 }
 
@@ -113,7 +113,7 @@ function runFor(bench: LockBench, session: SessionId, words: string[]): string[]
     table.break({ session, request: 0, name, token: Number(token), reason }, now);
   } else {
     if (!table.sessions.has(session) && Number(verb) === 1) bench.open(session);
-    bench.acquire(session, Number(verb), rest[0] as Mode, wishOf(rest.slice(1)));
+    bench.acquire(session, Number(verb), rest[0] as Mode, parseAcquire(rest.slice(1)));
   }
   return [];
 }
@@ -121,7 +121,7 @@ function runFor(bench: LockBench, session: SessionId, words: string[]): string[]
 const OPTIONS = ["wait", "owner", "ttl", "hold", "yield", "reason"];
 
 /** Parses an acquire's names and options. */
-export function wishOf(rest: string[]) {
+export function parseAcquire(rest: string[]) {
   const names = rest[0] === undefined || OPTIONS.includes(rest[0]) ? "x" : rest[0];
   return {
     names: names.split(","),
@@ -141,14 +141,14 @@ export function option(words: string[], key: string): string | undefined {
 }
 
 /** Formats an effect in scenario notation. */
-export function inWords(effect: Effect): string {
+export function formatEffect(effect: Effect): string {
   const { session } = effect;
   switch (effect.type) {
     case "granted":
       return `+${session}${effect.request}${until(effect.expires)}`;
     case "refused":
       return `-${session}${effect.request} ${effect.code}${
-        effect.cycle ? `: ${cycleInWords(effect.cycle)}` : ""
+        effect.cycle ? `: ${formatCycle(effect.cycle)}` : ""
       }`;
     case "released":
       return effect.request === effect.lock

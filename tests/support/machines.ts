@@ -9,7 +9,7 @@
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { eventually } from "./eventually.ts";
-import { NetSpaces, NO_SPACES } from "./net_spaces.ts";
+import { NetNamespaces, NO_NAMESPACES } from "./net_namespaces.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SYSTEMD = "/usr/lib/systemd/systemd";
@@ -17,7 +17,7 @@ const SYSTEMD = "/usr/lib/systemd/systemd";
 const START_MS = 60_000;
 
 /** The reason to skip these tests, if any. Printed once. */
-export const NO_MACHINES: string | undefined = NO_SPACES ?? missingSystemd();
+export const NO_MACHINES: string | undefined = NO_NAMESPACES ?? missingSystemd();
 
 function missingSystemd(): string | undefined {
   try {
@@ -34,7 +34,7 @@ function missingSystemd(): string | undefined {
  * Creates a cgroup for the machine's systemd, and runs the machine until stdin closes, so it stops even if
  * the test crashes. Takes the same arguments as {@link BOOT}.
  */
-const CARRY = `cd "$2"
+const SUPERVISOR = `cd "$2"
 mkdir groups
 mount -t cgroup2 cgroup2 groups
 group=groups/distrilock-test-$$
@@ -125,15 +125,15 @@ chmod +x dist/distrilock
 /** A set of machines and a shell to administer them. */
 export class Machines implements AsyncDisposable {
   readonly #directory: string;
-  readonly #spaces: NetSpaces;
+  readonly #spaces: NetNamespaces;
   /** Supervisor processes by machine name. */
-  readonly #carriers = new Map<string, Deno.ChildProcess>();
+  readonly #supervisors = new Map<string, Deno.ChildProcess>();
 
   /** Starts machines that resolve each other by name. Those in `services` run systemd. */
   constructor(directory: string, services: readonly string[], others: readonly string[] = []) {
     this.#directory = directory;
     const names = [...services, ...others];
-    this.#spaces = new NetSpaces(names.length);
+    this.#spaces = new NetNamespaces(names.length);
     const hosts = names.map((name, index) => `${this.#spaces.all[index]?.host} ${name}\n`);
     Deno.writeTextFileSync(`${directory}/hosts`, `127.0.0.1 localhost\n${hosts.join("")}`);
     for (const place of ["tools", "project"]) Deno.mkdirSync(`${directory}/${place}`);
@@ -147,9 +147,9 @@ export class Machines implements AsyncDisposable {
       const first = services.includes(name) ? `${SYSTEMD} --unit=basic.target` : "sleep infinity";
       const [program = "", ...through] = this.#spaces.all[index]?.through ?? [];
       const words = [BOOT, place, name, Deno.execPath(), packagesDirectory(), first];
-      const args = [...through, "sh", "-c", CARRY, "carry", ...words];
+      const args = [...through, "sh", "-c", SUPERVISOR, "carry", ...words];
       const options = { args, stdin: "piped", stdout: "null", stderr: "null" } as const;
-      this.#carriers.set(name, new Deno.Command(program, options).spawn());
+      this.#supervisors.set(name, new Deno.Command(program, options).spawn());
     }
   }
 
@@ -187,14 +187,14 @@ export class Machines implements AsyncDisposable {
 
   /** Simulates a power failure. */
   async crash(name: string): Promise<void> {
-    const carrier = this.#carriers.get(name);
-    this.#carriers.delete(name);
+    const carrier = this.#supervisors.get(name);
+    this.#supervisors.delete(name);
     await carrier?.stdin.close();
     await carrier?.status;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await Promise.all([...this.#carriers.keys()].map((name) => this.crash(name)));
+    await Promise.all([...this.#supervisors.keys()].map((name) => this.crash(name)));
     this.#spaces[Symbol.dispose]();
   }
 }

@@ -74,7 +74,7 @@ export class ManagedHost implements AsyncDisposable {
   }
 
   /** Waits until the starting daemon reports, on its member's address, that it has no data. */
-  async waitsForFounders(): Promise<void> {
+  async untilAwaitingBootstrap(): Promise<void> {
     const [host, port] = this.self.split(":");
     await eventually("it waits for others to found a cluster with", async () => {
       try {

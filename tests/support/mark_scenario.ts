@@ -24,7 +24,7 @@ export function marks(bench: StoreBench, file = "x.lck"): Mark[] {
 }
 
 /** Summarizes the marks as tuples for assertions. */
-export function said(bench: StoreBench, file?: string): [Mode, number][] {
+export function markSummaries(bench: StoreBench, file?: string): [Mode, number][] {
   return marks(bench, file).map((mark) => [mark.mode, graceOf(mark)]);
 }
 

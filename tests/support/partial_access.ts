@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { allows, allowsBelow, parseRule, type Rule } from "../../server/session/access_keys.ts";
+import { allows, allowsUnderPrefix, parseRule, type Rule } from "../../server/session/access_keys.ts";
 import type { Access } from "../../server/session/access.ts";
 
 /** Takes rules in the syntax of the access key file. */
@@ -25,8 +25,8 @@ export class PartialAccess implements Access {
   }
 
   readonly allows: Access["allows"] = (right, name) => !this.ended && allows(this.#rules, right, name);
-  readonly allowsBelow: Access["allowsBelow"] = (right, prefix) =>
-    !this.ended && allowsBelow(this.#rules, right, prefix);
+  readonly allowsUnderPrefix: Access["allowsUnderPrefix"] = (right, prefix) =>
+    !this.ended && allowsUnderPrefix(this.#rules, right, prefix);
 }
 
 function parse(rules: readonly string[]): Rule[] {

@@ -9,10 +9,10 @@
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
-import type { Ask } from "./history.ts";
+import type { RequestRecord } from "./history.ts";
 
 /** The timeline of one request. */
-export interface Wish extends Ask {
+export interface QueuedRequest extends RequestRecord {
   /** Identifies the request to the observer. */
   readonly id: string;
   readonly names: readonly string[];
@@ -36,7 +36,7 @@ export interface Wish extends Ask {
 }
 
 /** A lock event received by the observer. */
-export interface Sighting {
+export interface Observation {
   readonly what: "waiting" | "granted";
   readonly id: string;
   /** Set for grants. */
@@ -45,8 +45,8 @@ export interface Sighting {
 }
 
 export interface QueueHistory {
-  readonly wishes: Wish[];
-  readonly sightings: Sighting[];
+  readonly wishes: QueuedRequest[];
+  readonly sightings: Observation[];
   /** Intervals with injected faults, during which latency is not guaranteed. */
   readonly troubles: { readonly fromMs: number; toMs: number }[];
 }
@@ -60,7 +60,7 @@ export function checkQueues(history: QueueHistory, nowMs: number): string[] {
   for (const { what, id, seenMs } of history.sightings) {
     if (what === "waiting" && !queued.has(id)) queued.set(id, seenMs);
   }
-  const byName = new Map<string, Wish[]>();
+  const byName = new Map<string, QueuedRequest[]>();
   for (const wish of history.wishes) {
     for (const name of wish.names) {
       const others = byName.get(name);
@@ -71,12 +71,16 @@ export function checkQueues(history: QueueHistory, nowMs: number): string[] {
   return [
     ...[...byName].flatMap(([name, wishes]) => checkOrder(name, wishes, queued)),
     ...checkPhantoms(history),
-    ...checkForgotten(history, byName, { queued, nowMs }),
+    ...checkLostWakeups(history, byName, { queued, nowMs }),
   ];
 }
 
 /** Checks that no request overtakes an earlier conflicting request. */
-function checkOrder(name: string, wishes: readonly Wish[], queued: ReadonlyMap<string, number>): string[] {
+function checkOrder(
+  name: string,
+  wishes: readonly QueuedRequest[],
+  queued: ReadonlyMap<string, number>,
+): string[] {
   const sent = wishes.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
   return wishes.flatMap((first) => {
     const queuedMs = queued.get(first.id);
@@ -84,13 +88,13 @@ function checkOrder(name: string, wishes: readonly Wish[], queued: ReadonlyMap<s
     const token = first.tokens?.get(name);
     const { answeredMs, patienceEndsMs = Infinity } = first;
     const mayHaveLeftMs = answeredMs > patienceEndsMs ? patienceEndsMs : Infinity;
-    const passed = (later: Wish) =>
+    const passed = (later: QueuedRequest) =>
       later.answeredMs <= mayHaveLeftMs &&
       (token === undefined
         ? later.answeredMs < (first.leftMs ?? (first.answeredMs === Infinity ? Infinity : 0))
         : (later.tokens?.get(name) ?? Infinity) < token);
     return sent.slice(after(sent, queuedMs)).filter((later) => conflict(first, later) && passed(later))
-      .map((later) => `${shown(later)} passed ${shown(first)}`);
+      .map((later) => `${formatRequest(later)} passed ${formatRequest(first)}`);
   });
 }
 
@@ -113,14 +117,14 @@ function checkPhantoms({ wishes, sightings, troubles }: QueueHistory): string[] 
     // reconnect.
     const isTroubled = troubles.some(({ fromMs, toMs }) => fromMs <= wish.answeredMs && wish.sentMs <= toMs);
     const isLater = (least[after(sent, wish.answeredMs)] ?? Infinity) < token;
-    return isLater && !isTroubled ? [`${shown(wish)} was granted token ${token} after that`] : [];
+    return isLater && !isTroubled ? [`${formatRequest(wish)} was granted token ${token} after that`] : [];
   });
 }
 
 /** Checks that a waiter is granted once every request that could be ahead of it has finished. */
-function checkForgotten(
+function checkLostWakeups(
   { wishes, troubles }: QueueHistory,
-  byName: ReadonlyMap<string, readonly Wish[]>,
+  byName: ReadonlyMap<string, readonly QueuedRequest[]>,
   { queued, nowMs }: { readonly queued: ReadonlyMap<string, number>; readonly nowMs: number },
 ): string[] {
   return wishes.flatMap((wish) => {
@@ -134,12 +138,12 @@ function checkForgotten(
       return sum + Math.max(0, Math.min(toMs, endMs) - Math.max(fromMs, turnMs));
     }, 0);
     if (endMs - turnMs - troubledMs <= FORGOTTEN_MS) return [];
-    return [`${shown(wish)} was forgotten from ${turnMs.toFixed(1)} to ${endMs.toFixed(1)} ms`];
+    return [`${formatRequest(wish)} was forgotten from ${turnMs.toFixed(1)} to ${endMs.toFixed(1)} ms`];
   });
 }
 
 /** Returns the index of the first request sent after `ms`. */
-function after(sorted: readonly Wish[], ms: number): number {
+function after(sorted: readonly QueuedRequest[], ms: number): number {
   let [low, high] = [0, sorted.length];
   while (low < high) {
     const middle = (low + high) >> 1;
@@ -149,11 +153,11 @@ function after(sorted: readonly Wish[], ms: number): number {
   return low;
 }
 
-function conflict(one: Wish, other: Wish): boolean {
+function conflict(one: QueuedRequest, other: QueuedRequest): boolean {
   return !COMPATIBLE_MODES[one.mode].includes(other.mode);
 }
 
-function shown({ id, what, tokens, sentMs, answeredMs }: Wish): string {
+function formatRequest({ id, what, tokens, sentMs, answeredMs }: QueuedRequest): string {
   const came = tokens ? `tokens ${[...tokens.values()]}` : "no lock";
   return `request ${id} (${what}; ${sentMs.toFixed(1)} to ${answeredMs.toFixed(1)} ms, ${came})`;
 }

@@ -6,7 +6,7 @@
 import { readToEnd } from "./hostile_input.ts";
 import { within } from "./eventually.ts";
 
-export interface RawAnswer {
+export interface RawResponse {
   /** 0 if there was no response. */
   readonly status: number;
   /** The raw status line, headers and body. */
@@ -22,7 +22,7 @@ export const UPGRADE = [
 ] as const;
 
 /** Sends the request lines and reads the response. After an upgrade, reads only the headers. */
-export async function rawHttp(port: number, lines: readonly string[], body = ""): Promise<RawAnswer> {
+export async function rawHttp(port: number, lines: readonly string[], body = ""): Promise<RawResponse> {
   using socket = await Deno.connect({ port });
   const isUpgrade = lines.some((line) => line.toLowerCase().startsWith("upgrade:"));
   const head = isUpgrade ? lines : [...lines, "Connection: close", `Content-Length: ${body.length}`];

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { Place } from "./daemon.ts";
+import type { DaemonAddress } from "./daemon.ts";
 import { within } from "./eventually.ts";
 
 /** Timeout for an expected message. */
@@ -15,11 +15,11 @@ export type RawMessage = ReturnType<typeof JSON.parse>;
 /** One connection. */
 export interface RawPeer extends AsyncDisposable {
   /** Sends an object as JSON, or a string verbatim. */
-  say(frame: unknown): Promise<void>;
+  send(frame: unknown): Promise<void>;
   /** The next message, or undefined when the connection has ended. */
-  hear(): Promise<RawMessage | undefined>;
+  receive(): Promise<RawMessage | undefined>;
   /** Sends a request and waits for its response. Other messages are queued for `receive`. */
-  ask(request: { readonly id: number; readonly [field: string]: unknown }): Promise<RawMessage>;
+  request(request: { readonly id: number; readonly [field: string]: unknown }): Promise<RawMessage>;
   /** Ends the connection. */
   end(): void;
   /** The status of a closed WebSocket; undefined on TCP. */
@@ -34,14 +34,14 @@ export const TRANSPORTS: readonly Transport[] = ["tcp", "websocket"];
 
 /** Connects and sends a hello, unless `hello` is false. */
 export async function connectRaw(
-  place: Place,
+  place: DaemonAddress,
   transport: Transport,
   { hello = true, name }: { hello?: boolean; name?: string } = {},
 ): Promise<RawPeer> {
   const peer = transport === "tcp"
     ? await connectTcp(place.tcpPort)
     : await connectWebSocket(place.webSocketUrl);
-  if (hello) await peer.ask({ id: 1, op: "hello", version: 1, ...(name ? { client: { name } } : {}) });
+  if (hello) await peer.request({ id: 1, op: "hello", version: 1, ...(name ? { client: { name } } : {}) });
   return peer;
 }
 
@@ -52,12 +52,12 @@ class Inbox {
 
   put(text: string): void {
     this.#messages.push(JSON.parse(text));
-    this.#tell();
+    this.#notify();
   }
 
   end(): void {
     this.#ended = true;
-    this.#tell();
+    this.#notify();
   }
 
   async take(wanted: (message: RawMessage) => boolean): Promise<RawMessage | undefined> {
@@ -69,7 +69,7 @@ class Inbox {
     }
   }
 
-  #tell(): void {
+  #notify(): void {
     this.#news.resolve();
     this.#news = Promise.withResolvers<void>();
   }
@@ -145,9 +145,9 @@ function makePeer(
 ): RawPeer {
   const say = (frame: unknown) => write(typeof frame === "string" ? frame : JSON.stringify(frame));
   return {
-    say,
-    hear: () => inbox.take(() => true),
-    async ask(request) {
+    send: say,
+    receive: () => inbox.take(() => true),
+    async request(request) {
       await say(request);
       return await inbox.take((message) => message.id === request.id);
     },

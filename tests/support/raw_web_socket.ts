@@ -5,7 +5,7 @@
  *
  * @module
  */
-import type { Place } from "./daemon.ts";
+import type { DaemonAddress } from "./daemon.ts";
 
 /** Kinds of frames. */
 export const OPCODE = { continuation: 0, text: 1, binary: 2, close: 8, ping: 9, pong: 10 } as const;
@@ -29,7 +29,10 @@ export class RawWebSocket implements Disposable {
   }
 
   /** Connects and upgrades. */
-  static async connect({ httpPort }: Pick<Place, "httpPort">, path = "/v1/ws"): Promise<RawWebSocket> {
+  static async connect(
+    { httpPort }: Pick<DaemonAddress, "httpPort">,
+    path = "/v1/ws",
+  ): Promise<RawWebSocket> {
     const socket = await Deno.connect({ port: httpPort });
     socket.setNoDelay(true);
     const peer = new RawWebSocket(socket);
@@ -52,12 +55,12 @@ export class RawWebSocket implements Disposable {
   }
 
   /** Sends one text frame. */
-  say(text: string): Promise<void> {
+  sendText(text: string): Promise<void> {
     return this.write(webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(text) }));
   }
 
   /** The next frame, or undefined at the end. */
-  async hear(): Promise<WebSocketFrame | undefined> {
+  async receive(): Promise<WebSocketFrame | undefined> {
     for (;;) {
       const view = new DataView(this.#unread.buffer, this.#unread.byteOffset, this.#unread.length);
       const short = view.byteLength > 1 ? view.getUint8(1) & 0x7f : 0;
@@ -75,10 +78,10 @@ export class RawWebSocket implements Disposable {
   }
 
   /** Reads until the connection closes. Returns the messages and the close code, if any. */
-  async hearToEnd(): Promise<{ readonly messages: readonly string[]; readonly status: number | undefined }> {
+  async receiveAll(): Promise<{ readonly messages: readonly string[]; readonly status: number | undefined }> {
     const messages: string[] = [];
     let status: number | undefined;
-    for (let frame = await this.hear(); frame; frame = await this.hear()) {
+    for (let frame = await this.receive(); frame; frame = await this.receive()) {
       if (frame.opcode === OPCODE.text) messages.push(new TextDecoder().decode(frame.payload));
       if (frame.opcode !== OPCODE.close) continue;
       status = new DataView(frame.payload.buffer).getUint16(0);

@@ -9,10 +9,10 @@ import { connect, createServer, type Server, type Socket } from "node:net";
 export class Relay implements Disposable {
   readonly #server: Server;
   readonly #sockets = new Set<Socket>();
-  readonly #farSockets = new Set<Socket>();
+  readonly #serverSockets = new Set<Socket>();
   /** The number of upcoming connections to blackhole. */
   #muted = 0;
-  #lastWord: string | undefined;
+  #dropTrigger: string | undefined;
 
   private constructor(server: Server) {
     this.#server = server;
@@ -55,15 +55,15 @@ export class Relay implements Disposable {
   }
 
   /** Drops a connection's responses once the client has sent `word`. */
-  deafenAt(word: string): void {
-    this.#lastWord = word;
+  dropResponsesAfter(word: string): void {
+    this.#dropTrigger = word;
   }
 
   /** Closes only the daemon's side, leaving the client with a half-open connection. */
-  desert(): void {
+  closeServerSide(): void {
     this.mute();
     this.freeze();
-    for (const far of this.#farSockets) {
+    for (const far of this.#serverSockets) {
       far.removeAllListeners("close");
       far.destroy();
     }
@@ -82,8 +82,8 @@ export class Relay implements Disposable {
 
   #join(near: Socket, far: Socket): void {
     near.setNoDelay(true);
-    this.#farSockets.add(far);
-    const word = this.#lastWord;
+    this.#serverSockets.add(far);
+    const word = this.#dropTrigger;
     if (word) near.on("data", (bytes) => bytes.includes(word) && far.unpipe(near));
     for (const [one, other] of [[near, far], [far, near]] as const) {
       this.#sockets.add(one);
@@ -92,7 +92,7 @@ export class Relay implements Disposable {
       one.on("error", () => other.destroy());
       one.on("close", () => {
         this.#sockets.delete(one);
-        this.#farSockets.delete(one);
+        this.#serverSockets.delete(one);
         other.destroy();
       });
     }

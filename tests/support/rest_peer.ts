@@ -9,7 +9,7 @@ import { eventually, within } from "./eventually.ts";
 /** Untyped, because tests inspect bodies of any shape. */
 export type RestBody = ReturnType<typeof JSON.parse>;
 
-export interface RestAnswer {
+export interface RestResponse {
   readonly status: number;
   readonly headers: Headers;
   /** Parsed JSON, plain text, or undefined if empty. */
@@ -43,7 +43,7 @@ export class RestPeer {
   }
 
   /** Sends a request: `POST /v1/locks`. */
-  async ask(line: string, { body, key, headers = {}, signal }: RestOptions = {}): Promise<RestAnswer> {
+  async request(line: string, { body, key, headers = {}, signal }: RestOptions = {}): Promise<RestResponse> {
     const response = await this.open(line, { body, key, headers, ...(signal ? { signal } : {}) });
     const text = await response.text();
     const isJson = /json/.test(response.headers.get("content-type") ?? "");
@@ -76,21 +76,21 @@ export class RestPeer {
 
   /** Acquires a lock and asserts success. */
   async acquire(body: object, options: RestOptions = {}): Promise<RestGrant> {
-    const answer = await this.ask("POST /v1/locks", { ...options, body });
+    const answer = await this.request("POST /v1/locks", { ...options, body });
     equal(answer.status, 201, JSON.stringify(answer.body));
     return answer.body;
   }
 
   /** Releases a lock and asserts success. */
   async release({ lock, key }: Pick<RestGrant, "lock" | "key">): Promise<void> {
-    const answer = await this.ask(`DELETE /v1/locks/${lock}`, { key });
+    const answer = await this.request(`DELETE /v1/locks/${lock}`, { key });
     equal(answer.status, 200, JSON.stringify(answer.body));
   }
 
   /** Waits until the name has `count` waiters. */
   async untilWaiting(name: string, count: number): Promise<void> {
     await eventually(`${count} wait for ${name}`, async () => {
-      const { body } = await this.ask(`GET /v1/names/${name}`);
+      const { body } = await this.request(`GET /v1/names/${name}`);
       return body.waitingCount === count;
     });
   }

@@ -8,7 +8,7 @@ import { Libc } from "../../ffi/libc.ts";
 import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
 import { type Observer, observers, Sessions, type SessionsOptions } from "../../server/session/sessions.ts";
 import type { Session, SessionListener } from "../../server/session/session.ts";
-import { LockTally } from "../../server/observe/tallies.ts";
+import { LockCounters } from "../../server/observe/counters.ts";
 import { NameClasses } from "../../server/observe/name_classes.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
@@ -16,7 +16,7 @@ import type { Effect } from "../../server/store/store.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 
 /** Limits that no test reaches by accident. */
-const WIDE = {
+const HIGH_LIMITS = {
   graceMsMax: 60_000,
   detachedSessionsMax: 100,
   lossesPerSessionMax: 3,
@@ -34,7 +34,7 @@ export class SessionBench implements Disposable {
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
   /** Collects lock metrics. */
-  readonly tally = new LockTally(new NameClasses([{ prefix: "job/", className: "jobs" }]));
+  readonly tally = new LockCounters(new NameClasses([{ prefix: "job/", className: "jobs" }]));
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
   epochMs = 1_780_272_000_000;
@@ -73,15 +73,15 @@ export class SessionBench implements Disposable {
       gate,
       newId: () => `s${++this.#ids}`,
       newSecret: () => `secret of s${this.#ids + 1}`,
-      limits: { ...WIDE, ...limits },
+      limits: { ...HIGH_LIMITS, ...limits },
       audit: (event, fields) => this.audited.push([event, fields]),
       observer: observers(this.tally, ...onlookers),
     });
   }
 
   /** Opens a session and asserts success. */
-  open(ear: SessionListener, graceMs = 0, access: Access = OPEN_ACCESS): Session {
-    const session = this.sessions.open(ear, { name: "bench" }, { access, graceMs });
+  open(listener: SessionListener, graceMs = 0, access: Access = OPEN_ACCESS): Session {
+    const session = this.sessions.open(listener, { name: "bench" }, { access, graceMs });
     if (!session) throw new Error("the session was refused");
     return session;
   }
@@ -93,7 +93,7 @@ export class SessionBench implements Disposable {
     more: { waitMs?: number; ttlMs?: number; name?: string } = {},
   ): void {
     const { waitMs = Infinity, ttlMs, name = "x" } = more;
-    session.do({ id: request, op: "acquire", names: [name], mode: "EX", wait: waitMs, ttl: ttlMs });
+    session.execute({ id: request, op: "acquire", names: [name], mode: "EX", wait: waitMs, ttl: ttlMs });
   }
 
   /** Advances the clock and runs due timers. */
@@ -119,7 +119,7 @@ export class SessionBench implements Disposable {
 }
 
 /** A session listener that records what it receives. */
-export class Ear implements SessionListener {
+export class RecordingListener implements SessionListener {
   readonly effects: Effect[] = [];
   /** The disconnect reason: null if none was given, undefined while connected. */
   hungUp: string | null | undefined;
@@ -127,7 +127,7 @@ export class Ear implements SessionListener {
   /** Simulates output that the client has not read. */
   unsentBytes = 0;
 
-  hear(effect: Effect): void {
+  onEffect(effect: Effect): void {
     this.effects.push(effect);
   }
 
@@ -135,12 +135,12 @@ export class Ear implements SessionListener {
     this.drainedMs = closesInMs;
   }
 
-  hangUp(reason?: string): void {
+  disconnect(reason?: string): void {
     this.hungUp = reason ?? null;
   }
 
   /** The types of the recorded effects. */
-  get heard(): string[] {
+  get effectTypes(): string[] {
     return this.effects.map(({ type }) => type);
   }
 }

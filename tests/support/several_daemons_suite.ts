@@ -5,9 +5,9 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import { TIDY_INTERVAL_MS } from "../../server/store/directory/claims.ts";
-import { beliefOf } from "../../server/store/directory/nfs/belief.ts";
-import { friends } from "./lock_model_parts.ts";
+import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/claims.ts";
+import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
+import { areCompatible } from "./lock_model_state.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, type BenchOptions, StoreBench } from "./store_bench.ts";
 import { runsOf } from "./short_run.ts";
 
@@ -46,7 +46,10 @@ function possible(daemon: BenchDaemon, firstId: number): Mode[] {
 
 /** Maximum time to detect that a held lock's file was deleted. */
 function noticeMs({ options }: StoreKind): number {
-  return 1 + (options.over === "nfs" ? 1.2 * beliefOf(BENCH_LEASE_MS).beatMs : TIDY_INTERVAL_MS);
+  return 1 +
+    (options.over === "nfs"
+      ? 1.2 * leaseValidityOf(BENCH_LEASE_MS).heartbeatIntervalMs
+      : CLEANUP_INTERVAL_MS);
 }
 
 const CASES: Readonly<Record<string, Case>> = {
@@ -58,7 +61,7 @@ const CASES: Readonly<Record<string, Case>> = {
         id++;
         one.grant(id, held);
         const answer = other.acquire(id, wanted);
-        equal(answer?.type === "granted", friends(held, wanted), `${wanted} beside ${held}`);
+        equal(answer?.type === "granted", areCompatible(held, wanted), `${wanted} beside ${held}`);
         if (answer?.type === "granted") other.release(id);
         else equal(answer?.type === "refused" && answer.code, "BUSY");
         one.release(id);
@@ -75,15 +78,18 @@ const CASES: Readonly<Record<string, Case>> = {
         const [a, b] = [++id, ++id];
         one.grant(a, first, { session: "a" });
         const together = one.acquire(b, second, { session: "b", waitMs: Infinity })?.type === "granted";
-        equal(together, friends(first, second));
+        equal(together, areCompatible(first, second));
         const both = together ? [first, second] : [first];
-        deepEqual(possible(other, id), MODES.filter((mode) => both.every((held) => friends(held, mode))));
+        deepEqual(
+          possible(other, id),
+          MODES.filter((mode) => both.every((held) => areCompatible(held, mode))),
+        );
         one.release(a, "a");
         ok(one.holds(b, "b"));
         id += 10;
         deepEqual(
           possible(other, id),
-          MODES.filter((mode) => friends(second, mode)),
+          MODES.filter((mode) => areCompatible(second, mode)),
           `${first} then ${second}`,
         );
         one.release(b, "b");
@@ -101,7 +107,10 @@ const CASES: Readonly<Record<string, Case>> = {
       const mode = MODES[1 + (id * 7) % 5] as Mode;
       const one = daemons[id % 2] as BenchDaemon;
       const token = one.grant(id, mode);
-      ok(friends(last.mode, mode) ? token >= last.token : token > last.token, `${mode} after ${last.mode}`);
+      ok(
+        areCompatible(last.mode, mode) ? token >= last.token : token > last.token,
+        `${mode} after ${last.mode}`,
+      );
       last = { token, mode };
       one.release(id);
     }
@@ -115,7 +124,7 @@ const CASES: Readonly<Record<string, Case>> = {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const held of MODES) {
-      for (const wanted of MODES.filter((mode) => !friends(held, mode))) {
+      for (const wanted of MODES.filter((mode) => !areCompatible(held, mode))) {
         const token = one.grant(++id, held);
         other.wait(id, wanted);
         bench.pass(60);
@@ -347,7 +356,7 @@ const CASES: Readonly<Record<string, Case>> = {
     one.wait(2, "EX");
     Deno.removeSync(bench.path("x.lck"));
     other.grant(1, "EX");
-    bench.pass(TIDY_INTERVAL_MS + 1);
+    bench.pass(CLEANUP_INTERVAL_MS + 1);
     if (one.holds(1)) one.release(1);
     ok(!one.holds(2));
     other.release(1);

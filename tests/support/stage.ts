@@ -3,12 +3,12 @@
  *
  * @module
  */
-import { type Place, startDaemon, steppingClock, temporaryDirectory } from "./daemon.ts";
+import { type DaemonAddress, startDaemon, steppingClock, temporaryDirectory } from "./daemon.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "./raw_peer.ts";
 
 /** The context passed to a rule test. */
 export interface Stage {
-  readonly place: Place;
+  readonly place: DaemonAddress;
   readonly transport: Transport;
   readonly directory: string;
   /** Connects a peer, which sends a hello by default. */

@@ -6,16 +6,16 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Adopted, SessionId, Store } from "../../server/store/store.ts";
 import type { FakeEtcdStage, StoreStage } from "./store_stage.ts";
-import { turnsPass } from "./event_loop.ts";
+import { yieldEventLoop } from "./event_loop.ts";
 
-export { turnsPass };
+export { yieldEventLoop as turnsPass };
 
 /** Advances the clock while letting keep-alives run. */
 export async function pass(stage: FakeEtcdStage, ms: number): Promise<void> {
   for (const endMs = stage.nowMs + ms; stage.nowMs < endMs;) {
     stage.nowMs = Math.min(endMs, stage.nowMs + 500);
     stage.tick();
-    await breathe();
+    await runBackgroundTasks();
   }
 }
 
@@ -36,15 +36,15 @@ export async function steps(count: number): Promise<void> {
 }
 
 /** Gives background etcd calls and 1 ms delays time to progress, when there is nothing to await. */
-export async function breathe(): Promise<void> {
+export async function runBackgroundTasks(): Promise<void> {
   for (let pause = 0; pause < 4; pause++) {
-    await turnsPass(5);
+    await yieldEventLoop(5);
     await new Promise((resolve) => setTimeout(resolve, 1));
   }
 }
 
 /** Returns and clears the recorded effects, formatted and sorted. */
-export function said(stage: StoreStage): string[] {
+export function takeSortedEffects(stage: StoreStage): string[] {
   const words = stage.effects.map((effect) => {
     const what = effect.type === "refused" ? effect.code : effect.type === "lost" ? effect.reason : "";
     const request = "request" in effect ? effect.request : "lock" in effect ? effect.lock : "";

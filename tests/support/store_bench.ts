@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { TurnClock } from "../../server/runtime/clock.ts";
+import { BatchClock } from "../../server/runtime/clock.ts";
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
@@ -18,7 +18,7 @@ import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
 import type { Adopted } from "../../server/store/store.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { FaultyFiles } from "./faulty_files.ts";
-import { type InlineCourier, openedDirect } from "./inline_courier.ts";
+import { type InlineWorkerPool, openedDirect } from "./inline_worker_pool.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";
 import { IS_SHORT } from "./short_run.ts";
 
@@ -141,10 +141,10 @@ export class BenchDaemon {
   readonly timers = new Timers(() => this.runningMs());
   /** The clock that advances within a command. */
   runningMs = () => 0;
-  readonly clock: TurnClock;
+  readonly clock: BatchClock;
   readonly store: DirectoryStore;
   /** The worker pool, on NFS only. */
-  readonly courier: InlineCourier | undefined;
+  readonly pool: InlineWorkerPool | undefined;
   readonly effects: Effect[] = [];
   /** Recorded log events. */
   readonly reports: string[] = [];
@@ -160,7 +160,7 @@ export class BenchDaemon {
     const directory = directories[index % directories.length] as string;
     // Offset each daemon by 1 ms, because notes with the same timestamp are indistinguishable.
     const wallMs = () => bench.wallOffsetMs + bench.nowMs + index;
-    const clock = this.clock = new TurnClock({ now: () => bench.nowMs, wallMs });
+    const clock = this.clock = new BatchClock({ now: () => bench.nowMs, wallMs });
     const limits = {
       locksPerSessionMax: 10_000,
       waitersPerSessionMax: 10_000,
@@ -184,7 +184,7 @@ export class BenchDaemon {
         libc,
         keepFiles,
         sole,
-        onUnmarked,
+        onSlotsExhausted: onUnmarked,
         onBroken,
         saving,
       });
@@ -201,37 +201,37 @@ export class BenchDaemon {
       reports: this.reports,
       lookAt,
     });
-    this.courier = made.courier;
+    this.pool = made.courier;
     this.store = made.store;
   }
 
   /** Requests a lock. Returns the resulting effect, or undefined if the request is waiting. */
-  acquire(request: number, mode: Mode, wanted: BenchAcquire = {}): Effect | undefined {
-    const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = wanted;
+  acquire(request: number, mode: Mode, overrides: BenchAcquire = {}): Effect | undefined {
+    const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = overrides;
     this.#open(session, graceMs, account);
-    const asked = { session: session as SessionId, request, names: [name], mode, waitMs, ...wanted.terms };
+    const asked = { session: session as SessionId, request, names: [name], mode, waitMs, ...overrides.terms };
     this.store.acquire(asked, this.#bench.nowMs);
     this.work();
     return this.answer(request, session);
   }
 
   /** Requests a lock, asserts a grant, and returns the token. */
-  grant(request: number, mode: Mode, wanted: BenchAcquire = {}): number {
-    const answer = this.acquire(request, mode, wanted);
+  grant(request: number, mode: Mode, overrides: BenchAcquire = {}): number {
+    const answer = this.acquire(request, mode, overrides);
     ok(answer?.type === "granted", `request ${request} in ${mode} is granted: ${JSON.stringify(answer)}`);
     return answer.fenced[0].token;
   }
 
   /** Requests a lock, asserts a refusal, and returns the error code. */
-  refusal(request: number, mode: Mode, wanted: BenchAcquire = {}): string {
-    const answer = this.acquire(request, mode, wanted);
+  refusal(request: number, mode: Mode, overrides: BenchAcquire = {}): string {
+    const answer = this.acquire(request, mode, overrides);
     ok(answer?.type === "refused", `request ${request} in ${mode} is refused: ${JSON.stringify(answer)}`);
     return answer.code;
   }
 
   /** Requests a lock and asserts that the request waits. */
-  wait(request: number, mode: Mode, wanted: BenchAcquire = {}): void {
-    deepEqual(this.acquire(request, mode, { waitMs: Infinity, ...wanted }), undefined);
+  wait(request: number, mode: Mode, overrides: BenchAcquire = {}): void {
+    deepEqual(this.acquire(request, mode, { waitMs: Infinity, ...overrides }), undefined);
   }
 
   release(lock: number, session = "s"): void {
@@ -248,8 +248,8 @@ export class BenchDaemon {
     { graceMs = 0, take }: { graceMs?: number; take?: number } = {},
   ): Effect | undefined {
     this.#open("s", graceMs);
-    const wanted = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take } as const;
-    this.store.acquire(wanted, this.#bench.nowMs);
+    const overrides = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take } as const;
+    this.store.acquire(overrides, this.#bench.nowMs);
     this.work();
     return this.answer(request);
   }
@@ -314,9 +314,9 @@ export class BenchDaemon {
   /** Runs all pending NFS jobs and delivers their results. Does nothing on a local directory. */
   work(): void {
     do {
-      while (this.#alive && this.courier?.work()) this.#tick();
+      while (this.#alive && this.pool?.work()) this.#tick();
       if (this.#alive) this.store.commit();
-    } while (this.#alive && this.courier?.isAsked);
+    } while (this.#alive && this.pool?.hasPendingJobs);
   }
 
   /** Resumes a dead daemon's session. Undefined if there is none. */

@@ -9,7 +9,7 @@ import { Timers } from "../../server/runtime/deadlines.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Effect, SessionId } from "../../server/lock/commands.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
-import { TIDY_INTERVAL_MS } from "../../server/store/directory/claims.ts";
+import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/claims.ts";
 
 const [directory = "", racer = "", rounds = "0"] = Deno.args;
 const NAMES = ["a", "b"];
@@ -50,7 +50,7 @@ for (let held = 0; held < Number(rounds);) {
   held++;
   prove(name, token);
   store.release({ session: SESSION, request, lock: request }, now());
-  jumpedMs += TIDY_INTERVAL_MS;
+  jumpedMs += CLEANUP_INTERVAL_MS;
   timers.run(now());
 }
 store.close();

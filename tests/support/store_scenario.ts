@@ -14,7 +14,7 @@
 import { deepEqual, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { SessionId, StoreEffect } from "../../server/store/store.ts";
-import { inWords, option, wishOf } from "./lock_scenario.ts";
+import { formatEffect, option, parseAcquire } from "./lock_scenario.ts";
 import type { StoreStage } from "./store_stage.ts";
 
 export async function playOnStores(stage: StoreStage, scenario: string): Promise<void> {
@@ -23,19 +23,19 @@ export async function playOnStores(stage: StoreStage, scenario: string): Promise
   for (const line of lines) {
     const [command = "", expected = ""] = line.split("->").map((part) => part.trim());
     stage.effects = [];
-    await carryOut(stage, command.split(/\s+/), tokens);
+    await execute(stage, command.split(/\s+/), tokens);
     await stage.settle();
     for (const effect of stage.effects) {
       if (effect.type === "granted") tokens.set(`${effect.session}${effect.request}`, effect.fenced[0].token);
       if (effect.type === "converted") tokens.set(`${effect.session}${effect.lock}`, effect.token);
     }
-    const words = stage.effects.map(storeWords).sort();
+    const words = stage.effects.map(formatStoreEffect).sort();
     stage.effects = [];
     deepEqual(words, expected.split(", ").filter(Boolean).sort(), line);
   }
 }
 
-async function carryOut(stage: StoreStage, words: string[], tokens: Map<string, number>): Promise<void> {
+async function execute(stage: StoreStage, words: string[], tokens: Map<string, number>): Promise<void> {
   const [who = "", verb = "", ...rest] = words;
   if (who === "at") return await stage.at(Number(verb));
   const session = who as SessionId;
@@ -74,22 +74,22 @@ async function carryOut(stage: StoreStage, words: string[], tokens: Map<string, 
         session,
         request: Number(verb),
         mode: rest[0] as Mode,
-        ...wishOf(rest.slice(1)),
+        ...parseAcquire(rest.slice(1)),
       }, now);
   }
 }
 
-function storeWords(effect: StoreEffect): string {
+function formatStoreEffect(effect: StoreEffect): string {
   const { session } = effect;
   switch (effect.type) {
     case "granted":
     case "converted": {
       const { value } = effect.type === "granted" ? effect.fenced[0] : effect;
-      const plain = effect.type === "granted" ? `+${session}${effect.request}` : inWords(effect);
+      const plain = effect.type === "granted" ? `+${session}${effect.request}` : formatEffect(effect);
       return value ? `${plain} "${value.text}"${value.valid ? "" : "?"}` : plain;
     }
     case "refused":
-      return effect.cycle ? `-${session}${effect.request} DEADLOCK` : inWords(effect);
+      return effect.cycle ? `-${session}${effect.request} DEADLOCK` : formatEffect(effect);
     case "renewed":
       return `^${session}${effect.lock}`;
     case "cancelled":
@@ -107,6 +107,6 @@ function storeWords(effect: StoreEffect): string {
     case "explained":
       return effect.type;
     default:
-      return inWords(effect);
+      return formatEffect(effect);
   }
 }

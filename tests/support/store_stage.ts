@@ -10,12 +10,12 @@ import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
-import type { Happening } from "../../server/lock/commands.ts";
+import type { LockEvent } from "../../server/lock/commands.ts";
 import type { SessionId, Store, StoreEffect } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
-import { type InlineCourier, openedDirect } from "./inline_courier.ts";
+import { type InlineWorkerPool, openedDirect } from "./inline_worker_pool.ts";
 import { inlineNfsStore } from "./inline_nfs_store.ts";
-import { turnsPass } from "./event_loop.ts";
+import { yieldEventLoop } from "./event_loop.ts";
 import { LIBC, UNSYNCED_LIBC } from "./store_bench.ts";
 
 const LIMITS = {
@@ -27,7 +27,7 @@ const LIMITS = {
 /** The simulated NFS server's lease time. */
 const LEASE_MS = 10_000;
 /** Wall clock skew between daemons on etcd. */
-export const CLOCKS_APART_MS = 120_000;
+export const CLOCK_SKEW_MS = 120_000;
 /** 2026-06-01T00:00:00Z. */
 const EPOCH_MS = 1_780_272_000_000;
 
@@ -36,7 +36,7 @@ export abstract class StoreStage implements AsyncDisposable {
   abstract readonly stores: readonly Store[];
   nowMs = 0;
   effects: StoreEffect[] = [];
-  happenings: Happening[] = [];
+  happenings: LockEvent[] = [];
   readonly clock = { now: () => this.nowMs, wallMs: () => EPOCH_MS + this.nowMs };
   readonly timers = new Timers();
   readonly #homes = new Map<string, Store>();
@@ -91,12 +91,12 @@ export interface DirectoryStageOptions {
 /** Maximum time for daemons to notice each other's releases. */
 const HAND_OVER_MS = 500;
 /** Maximum polling interval while waiting for another daemon. */
-const LOOK_MS = 25;
+const POLL_INTERVAL_MS = 25;
 
 /** One store on a directory, or several. */
 export class DirectoryStage extends StoreStage {
   readonly stores: readonly [DirectoryStore, ...DirectoryStore[]];
-  readonly #courier: InlineCourier | undefined;
+  readonly #pool: InlineWorkerPool | undefined;
   readonly #directory: string;
 
   constructor({ mount, over = "local", sole = false, daemons = 1, limits }: DirectoryStageOptions = {}) {
@@ -120,14 +120,14 @@ export class DirectoryStage extends StoreStage {
     }
     const { store, courier } = inlineNfsStore({ ...common, calls, leaseMs: LEASE_MS });
     this.stores = [store];
-    this.#courier = courier;
+    this.#pool = courier;
   }
 
   settle(): Promise<void> {
-    while (this.#courier?.work()) this.tick();
+    while (this.#pool?.work()) this.tick();
     const endMs = this.nowMs + (this.stores.length > 1 ? HAND_OVER_MS : 0);
     while (this.nowMs < endMs) {
-      this.nowMs += LOOK_MS;
+      this.nowMs += POLL_INTERVAL_MS;
       this.tick();
     }
     return Promise.resolve();
@@ -169,9 +169,9 @@ export class EtcdStage extends StoreStage {
         calls: calls(),
         prefix,
         // Skew the hosts' wall clocks.
-        clock: { ...this.clock, wallMs: () => this.clock.wallMs() + index * CLOCKS_APART_MS },
+        clock: { ...this.clock, wallMs: () => this.clock.wallMs() + index * CLOCK_SKEW_MS },
         limits: { ...LIMITS, lossesPerSessionMax: 20, ...limits },
-        times: { leaseMs, callMs: 2_000, restMs: 1 },
+        times: { leaseMs, callMs: 2_000, backoffMs: 1 },
         run: `run-${index}`,
         host,
         daemon: `daemon-${index}`,
@@ -201,7 +201,7 @@ export class EtcdStage extends StoreStage {
     for (const store of this.stores) void store.close();
     await Promise.all(this.stores.map((store) => store.settled()));
     // Drain the fake etcd's pending callbacks.
-    await turnsPass(3);
+    await yieldEventLoop(3);
   }
 }
 

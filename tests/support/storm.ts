@@ -15,7 +15,7 @@ import {
   type Mode,
 } from "../../client/mod.ts";
 import type { DaemonProcess } from "./daemon.ts";
-import type { Ask, History, Hold, Life } from "./history.ts";
+import type { History, Hold, Lifetime, RequestRecord } from "./history.ts";
 import { oneOf, type Random } from "./random.ts";
 import { Relay } from "./relay.ts";
 
@@ -32,7 +32,7 @@ const REQUESTS_A_CONNECTION = 25;
 /** Daemons on one directory, which are killed and started again. */
 export class StormDaemons implements AsyncDisposable {
   readonly #start: (place: number) => Promise<DaemonProcess>;
-  readonly #running: { daemon: DaemonProcess; life: Life }[] = [];
+  readonly #running: { daemon: DaemonProcess; life: Lifetime }[] = [];
   /** How many were killed. */
   killed = 0;
 
@@ -42,7 +42,7 @@ export class StormDaemons implements AsyncDisposable {
   }
 
   /** The current daemons, possibly including one that was just killed. */
-  get places(): readonly { readonly daemon: DaemonProcess; readonly life: Life }[] {
+  get places(): readonly { readonly daemon: DaemonProcess; readonly life: Lifetime }[] {
     return this.#running;
   }
 
@@ -73,7 +73,7 @@ export class StormClient implements AsyncDisposable {
   readonly #random: Random;
   readonly #history: History;
   readonly #mayRefuse: readonly ErrorCode[];
-  #line: { client: Client; lives: readonly [Life, Life]; relay: Relay; ended: boolean } | undefined;
+  #line: { client: Client; lives: readonly [Lifetime, Lifetime]; relay: Relay; ended: boolean } | undefined;
 
   /** `mayRefuse` lists tolerated error codes, in addition to those expected from the wait option. */
   constructor(
@@ -103,7 +103,7 @@ export class StormClient implements AsyncDisposable {
     const random = this.#random;
     const line = await this.#connected();
     const [name, mode, kind] = [oneOf(random, NAMES), oneOf(random, MODES), oneOf(random, KINDS)];
-    const ask: Ask = { what: `${kind} ${name} in ${mode} at ${line.lives[0].what}`, outcomes: 0 };
+    const ask: RequestRecord = { what: `${kind} ${name} in ${mode} at ${line.lives[0].what}`, outcomes: 0 };
     this.#history.asks.push(ask);
     const lock = await acquireBy(line.client, {
       name,
@@ -126,7 +126,7 @@ export class StormClient implements AsyncDisposable {
     } else if (ending) await this.#end(oneOf(random, ["close", "cut"]));
   }
 
-  #hold({ name, mode, token, signal }: Lock, lives: readonly Life[]): Hold {
+  #hold({ name, mode, token, signal }: Lock, lives: readonly Lifetime[]): Hold {
     const hold: Hold = { name, mode, token, lives, fromMs: performance.now(), toMs: Infinity, lost: false };
     signal.addEventListener("abort", () => hold.toMs = Math.min(hold.toMs, performance.now()));
     this.#history.holds.push(hold);
@@ -201,7 +201,7 @@ async function acquireBy(
 
 let connections = 0;
 
-function newConnection(): Life {
+function newConnection(): Lifetime {
   return { what: `connection ${++connections}`, endedMs: Infinity };
 }
 

@@ -8,7 +8,7 @@
  * A command prefix that signals the program when the test process dies, even by SIGKILL (prctl(2),
  * `PR_SET_PDEATHSIG`).
  */
-export const BOUND: readonly string[] = ["setpriv", "--pdeathsig", "TERM"];
+export const DIE_WITH_PARENT: readonly string[] = ["setpriv", "--pdeathsig", "TERM"];
 
 /** The result of running a tool. */
 export interface ToolRun {

@@ -6,12 +6,12 @@
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { eventually } from "./eventually.ts";
-import { BOUND } from "./tools.ts";
+import { DIE_WITH_PARENT } from "./tools.ts";
 
 const PROGRAM = fileURLToPath(new URL("./victim_program.ts", import.meta.url));
 
 /** A status line printed by the subprocess. */
-interface Word {
+interface StatusLine {
   readonly what: "held" | "lost";
   readonly token: number;
   readonly bootMs: number;
@@ -20,19 +20,19 @@ interface Word {
 export class Victim implements AsyncDisposable {
   readonly token: number;
   readonly #child: Deno.ChildProcess;
-  readonly #words: readonly Word[];
+  readonly #statusLines: readonly StatusLine[];
   readonly #reading: Promise<void>;
 
   private constructor(
     child: Deno.ChildProcess,
     { words, reading, token }: {
-      readonly words: readonly Word[];
+      readonly words: readonly StatusLine[];
       readonly reading: Promise<void>;
       readonly token: number;
     },
   ) {
     this.#child = child;
-    this.#words = words;
+    this.#statusLines = words;
     this.#reading = reading;
     this.token = token;
   }
@@ -45,8 +45,8 @@ export class Victim implements AsyncDisposable {
     /** A wrapper command that execs the process. */
     readonly through: readonly string[];
   }): Promise<Victim> {
-    const [program = "", ...before] = [...BOUND, ...through, Deno.execPath()];
-    const words: Word[] = [];
+    const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
+    const words: StatusLine[] = [];
     const child = new Deno.Command(program, {
       args: [
         ...before,
@@ -63,7 +63,7 @@ export class Victim implements AsyncDisposable {
 
   /** When the process reported losing the lock, on this process's `performance.now()` clock. */
   get lostMs(): number | undefined {
-    const word = this.#words.find(({ what }) => what === "lost");
+    const word = this.#statusLines.find(({ what }) => what === "lost");
     if (!word) return undefined;
     using libc = Libc.open();
     return word.bootMs - libc.bootMs() + performance.now();
@@ -85,7 +85,7 @@ export class Victim implements AsyncDisposable {
   }
 }
 
-async function read(stream: ReadableStream<Uint8Array<ArrayBuffer>>, words: Word[]): Promise<void> {
+async function read(stream: ReadableStream<Uint8Array<ArrayBuffer>>, words: StatusLine[]): Promise<void> {
   let rest = "";
   for await (const text of stream.pipeThrough(new TextDecoderStream())) {
     const lines = (rest + text).split("\n");

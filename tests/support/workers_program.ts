@@ -5,7 +5,7 @@
  */
 import { connect } from "../../client/mod.ts";
 import { Libc } from "../../ffi/libc.ts";
-import { WorkerCourier } from "../../server/store/directory/nfs/calls.ts";
+import { ThreadPool } from "../../server/store/directory/nfs/worker_pool.ts";
 
 const [server = "", directory = ""] = Deno.args;
 
@@ -16,7 +16,7 @@ console.log(lock.name);
 using libc = Libc.open();
 const setup = { directory, libc: libc.path, run: 1, limits: { lockFilesMax: 10, idleFilesMax: 10 } };
 const answered = Promise.withResolvers<string>();
-const courier = new WorkerCourier(setup, { lanes: 1, onBroken: answered.reject, onCall() {} });
+const courier = new ThreadPool(setup, { workerCount: 1, onBroken: answered.reject, onCall() {} });
 courier.onReply = (_lane, { answer }) => answered.resolve(answer.type);
 courier.send(0, { id: 1, operation: { op: "drop", name: "x" } });
 console.log(await answered.promise);

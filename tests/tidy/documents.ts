@@ -10,7 +10,7 @@ const FIRST = "deno.json";
 const VERSION_FILES = [FIRST, "client/deno.json", "client/protocol/version.ts"];
 
 /** Reports links to missing files or headings. External links are not checked. */
-export function checkLinks(files: readonly SourceFile[], isThere = isOnDisk): string[] {
+export function checkLinks(files: readonly SourceFile[], exists = isOnDisk): string[] {
   const documents = new Map(
     files.filter(({ path }) => path.endsWith(".md")).map((file) => [file.path, file]),
   );
@@ -22,8 +22,8 @@ export function checkLinks(files: readonly SourceFile[], isThere = isOnDisk): st
           const { pathname, hash } = new URL(link, `file:///${file.path}`);
           const path = decodeURI(pathname.slice(1));
           const target = documents.get(path);
-          const leads = hash === "" || !target ? isThere(path) : anchorsOf(target.text).has(hash.slice(1));
-          return leads ? [] : [`${file.at(index + 1)}: broken link to ${link}`];
+          const resolves = hash === "" || !target ? exists(path) : anchorsOf(target.text).has(hash.slice(1));
+          return resolves ? [] : [`${file.at(index + 1)}: broken link to ${link}`];
         },
       )
     )
@@ -66,11 +66,11 @@ function isOnDisk(path: string): boolean {
 
 /** Reports versions that differ from the root deno.json. */
 export function checkVersions(files: readonly SourceFile[]): string[] {
-  const wanted = versionIn(files, FIRST);
+  const expected = versionIn(files, FIRST);
   return VERSION_FILES.flatMap((path) => {
     const version = versionIn(files, path);
-    if (version !== undefined && version === wanted) return [];
-    return [`${path}: version ${version} is not allowed; use ${wanted}, as ${FIRST} does`];
+    if (version !== undefined && version === expected) return [];
+    return [`${path}: version ${version} is not allowed; use ${expected}, as ${FIRST} does`];
   });
 }
 

@@ -7,7 +7,7 @@
 import type { SourceFile } from "./source_file.ts";
 
 /** The import rule for one layer. */
-export interface Floor {
+export interface Layer {
   /** A file, a folder with its subfolders (`client/`), or a folder's direct children (`server/*`). */
   readonly place: string;
   /** The files and folders that the layer may import. */
@@ -23,7 +23,7 @@ const UNDER_SESSION = [
 ];
 
 /** Ordered from most to least specific. The first match applies. */
-export const FLOORS: readonly Floor[] = [
+export const LAYERS: readonly Layer[] = [
   { place: "client/protocol/", may: ["client/protocol/"] },
   { place: "client/", may: ["client/"] },
   { place: "ffi/", may: ["ffi/", "server/runtime/"] },
@@ -117,26 +117,26 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
 };
 
 /** Reports imports that violate the layers. */
-export function checkFloors(files: readonly SourceFile[]): string[] {
+export function checkLayers(files: readonly SourceFile[]): string[] {
   return files.filter(({ isTypeScript }) => isTypeScript).flatMap((file) => {
-    const floor = FLOORS.find(({ place }) => isIn(file.path, place));
-    if (floor === undefined) {
+    const layer = LAYERS.find(({ place }) => isIn(file.path, place));
+    if (layer === undefined) {
       return [
         `${file.path}: a file outside all layers is not allowed; use a folder of the table in tests/tidy/imports.ts`,
       ];
     }
     return relativeImports(file)
-      .filter(({ path }) => !floor.may.some((place) => isIn(path, place)))
+      .filter(({ path }) => !layer.may.some((place) => isIn(path, place)))
       .map(({ path, line }) =>
-        `${file.at(line)}: import of ${path} is not allowed; use what ${floor.place} may import: ${
-          floor.may.join(" ")
+        `${file.at(line)}: import of ${path} is not allowed; use what ${layer.place} may import: ${
+          layer.may.join(" ")
         }`
       );
   });
 }
 
 /** Reports each import cycle once. Type-only imports count too. */
-export function checkCircles(files: readonly SourceFile[]): string[] {
+export function checkCycles(files: readonly SourceFile[]): string[] {
   const sources = files.filter(({ isTypeScript }) => isTypeScript);
   const graph = new Map(
     sources.map((
@@ -144,23 +144,23 @@ export function checkCircles(files: readonly SourceFile[]): string[] {
     ) => [file.path, relativeImports(file).map(({ path }) => path)]),
   );
   const done = new Set<string>();
-  const circles: string[] = [];
+  const cycles: string[] = [];
   const visit = (path: string, trail: readonly string[]): void => {
     const start = trail.indexOf(path);
-    if (start !== -1) circles.push([...trail.slice(start), path].join(" → "));
+    if (start !== -1) cycles.push([...trail.slice(start), path].join(" → "));
     if (start !== -1 || done.has(path)) return;
     for (const next of graph.get(path) ?? []) visit(next, [...trail, path]);
     done.add(path);
   };
   for (const path of graph.keys()) visit(path, []);
-  return circles.map((cycle) => `${cycle}: import cycle; move the shared code into a separate module`);
+  return cycles.map((cycle) => `${cycle}: import cycle; move the shared code into a separate module`);
 }
 
 /** Reports unapproved external imports. */
 export function checkPackages(files: readonly SourceFile[]): string[] {
   return files.flatMap((file) => {
     if (file.isTypeScript) {
-      return file.facts.imports.filter(({ what }) => !isAgreed(file.path, what)).map(({ what, line }) =>
+      return file.facts.imports.filter(({ what }) => !isApproved(file.path, what)).map(({ what, line }) =>
         `${
           file.at(line)
         }: import of ${what} is not allowed; use a relative path, node:, or what docs/internals/design/dependencies.md names`
@@ -170,7 +170,7 @@ export function checkPackages(files: readonly SourceFile[]): string[] {
   });
 }
 
-function isAgreed(importer: string, specifier: string): boolean {
+function isApproved(importer: string, specifier: string): boolean {
   if (/^(\.{1,2}\/|node:|new URL\("\.)/.test(specifier)) return true;
   if (!Object.hasOwn(PACKAGES, specifier)) return false;
   return PACKAGES[specifier]?.some((place) => isIn(importer, place)) ?? false;

@@ -1,5 +1,5 @@
 import { deepEqual } from "node:assert/strict";
-import { checkCircles, checkFloors, checkPackages } from "./imports.ts";
+import { checkCycles, checkLayers, checkPackages } from "./imports.ts";
 import { plant } from "./planted.ts";
 
 /** Importer, imported path, and whether the import is allowed. */
@@ -43,14 +43,14 @@ Deno.test("checkLayers enforces the layer table", async (t) => {
   for (const [importer, specifier, isAllowed] of IMPORTS) {
     await t.step(`${importer} imports ${specifier}`, () => {
       const what = importer.endsWith(".js") ? "" : "type ";
-      const found = checkFloors(plant({ [importer]: `\nimport ${what}{ A } from "${specifier}";\n` }));
+      const found = checkLayers(plant({ [importer]: `\nimport ${what}{ A } from "${specifier}";\n` }));
       deepEqual(found.map((line) => line.split(" import of")[0]), isAllowed ? [] : [`${importer}:2:`]);
     });
   }
 });
 
 Deno.test("checkLayers lists the allowed imports in its message", () => {
-  deepEqual(checkFloors(plant({ "server/lock/table.ts": 'export * from "../store/store.ts";' })), [
+  deepEqual(checkLayers(plant({ "server/lock/table.ts": 'export * from "../store/store.ts";' })), [
     "server/lock/table.ts:1: import of server/store/store.ts is not allowed; use what server/lock/ may import: " +
     "server/lock/ server/runtime/ client/protocol/",
   ]);
@@ -58,7 +58,7 @@ Deno.test("checkLayers lists the allowed imports in its message", () => {
 
 Deno.test("checkLayers rejects a file that belongs to no layer", () => {
   for (const path of ["server/elsewhere/x.ts", "scripts/x.ts", "x.ts"]) {
-    deepEqual(checkFloors(plant({ [path]: "" })), [
+    deepEqual(checkLayers(plant({ [path]: "" })), [
       `${path}: a file outside all layers is not allowed; use a folder of the table in tests/tidy/imports.ts`,
     ]);
   }
@@ -67,7 +67,7 @@ Deno.test("checkLayers rejects a file that belongs to no layer", () => {
 Deno.test("checkCycles finds cycles of any length", () => {
   const advice = "import cycle; move the shared code into a separate module";
   deepEqual(
-    checkCircles(plant({
+    checkCycles(plant({
       "a/one.ts": 'import "./two.ts";',
       "a/two.ts": 'import type { X } from "../b/three.ts"; import type { Y } from "./one.ts";',
       "b/three.ts": 'export * from "../a/one.ts";',
@@ -88,7 +88,7 @@ Deno.test("checkCycles allows diamond dependencies", () => {
     "c.ts": 'import "./d.ts";',
     "d.ts": "",
   });
-  deepEqual(checkCircles(files), []);
+  deepEqual(checkCycles(files), []);
 });
 
 /** Importer, specifier, and whether the import is approved. */

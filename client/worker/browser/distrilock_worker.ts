@@ -6,13 +6,13 @@
 import { STEADY_CLOCK } from "../../clock.ts";
 import { unsupported } from "../../transport/transport.ts";
 import { webSocketOpener } from "../../transport/websocket.ts";
-import type { Order, Report } from "../messages.ts";
+import type { WorkerCommand, WorkerReport } from "../messages.ts";
 import { RenewalWorker } from "../renewals.ts";
 
 /** The part of a worker's global object that is used here. */
 interface WorkerScope {
-  postMessage(message: Report): void;
-  addEventListener(type: "message", listener: (event: { readonly data: Order }) => void): void;
+  postMessage(message: WorkerReport): void;
+  addEventListener(type: "message", listener: (event: { readonly data: WorkerCommand }) => void): void;
 }
 
 const scope = globalThis as unknown as WorkerScope;

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { Report, Thread } from "../messages.ts";
+import type { Thread, WorkerReport } from "../messages.ts";
 
 /**
  * Starts the worker from `script`, or from the bundled script by default. Load errors are reported through
@@ -11,12 +11,12 @@ import type { Report, Thread } from "../messages.ts";
  *
  * @throws {Error} if workers are not supported.
  */
-export function startThread(program: string | URL | undefined): Thread {
-  const worker = program === undefined ? startOwn() : new Worker(program, { type: "module" });
+export function startThread(script: string | URL | undefined): Thread {
+  const worker = script === undefined ? startBundled() : new Worker(script, { type: "module" });
   return {
     post: (order) => worker.postMessage(order),
-    listen: (onMessage) => worker.addEventListener("message", ({ data }) => onMessage(data as Report)),
-    fail(onError) {
+    listen: (onMessage) => worker.addEventListener("message", ({ data }) => onMessage(data as WorkerReport)),
+    onFailure(onError) {
       worker.addEventListener("error", (event) => {
         // Keep the error from also reaching the page's global error handler.
         event.preventDefault();
@@ -27,7 +27,7 @@ export function startThread(program: string | URL | undefined): Thread {
   };
 }
 
-function startOwn(): Worker {
+function startBundled(): Worker {
   try {
     // Bundlers recognise this exact pattern and include the worker script.
     return new Worker(new URL("./distrilock_worker.ts", import.meta.url), { type: "module" });

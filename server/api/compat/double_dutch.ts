@@ -6,35 +6,35 @@
  * @module
  */
 import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../../client/protocol/limits.ts";
-import { escapedNameFault, lockNameOf, textOf } from "../../../client/protocol/names.ts";
-import { shown } from "../../../client/protocol/codec.ts";
+import { escapedNameFault, escapeLockName, unescapeLockName } from "../../../client/protocol/names.ts";
+import { formatValue } from "../../../client/protocol/codec.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
-import { type HttpLock, type HttpLocks, isSameText } from "../rest/locks.ts";
+import { constantTimeEqual, type HttpLock, type HttpLocks } from "../rest/locks.ts";
 import { badRequest, Refusal, retryAfter, STATUS_OF } from "../rest/problem.ts";
 import {
-  callerOf,
+  authenticate,
   ESCAPES,
   type HttpClient,
   type HttpRequest,
   percentDecoded,
   TTL_MS_DEFAULT,
 } from "../rest/request.ts";
-import { type Answer, json } from "../rest/response.ts";
-import type { HttpParts, Routes } from "../rest/context.ts";
+import { type HttpResponse, json } from "../rest/response.ts";
+import type { HttpContext, Routes } from "../rest/context.ts";
 
 /** Returns the handlers of `/getLock`, `/releaseLock`, `/getlock`, `/releaselock` and `/status`. */
-export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
+export function dutchRoutes(parts: HttpContext, locks: HttpLocks): Routes {
   const { serverName: servername } = parts;
   const dutch = new DutchLocks(parts, locks);
   return {
     "GET /getLock/:name/:lifetime?": (request) => {
       const { name = "", lifetime } = request.params;
       const timeout = new URLSearchParams(request.query).get("timeout");
-      return answerText(() => dutch.take(request, { name, lifetime, timeout }));
+      return textResponse(() => dutch.acquire(request, { name, lifetime, timeout }));
     },
     "GET /releaseLock/:name/:key": (request) => {
       const { name = "", key = "" } = request.params;
-      return answerText(() => dutch.release(request, { name, key }));
+      return textResponse(() => dutch.release(request, { name, key }));
     },
     "GET /getlock": (request) => {
       const query = queryOf(request);
@@ -42,27 +42,30 @@ export function dutchRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       const lifetime = query.get("lifetime") ?? undefined;
       const timeout = query.get("timeout");
       const body = { servername, lockname: name, sessiontoken: "", lockacquired: false };
-      return answerJson(body, async () => {
-        return { sessiontoken: await dutch.take(request, { name, lifetime, timeout }), lockacquired: true };
+      return jsonResponse(body, async () => {
+        return {
+          sessiontoken: await dutch.acquire(request, { name, lifetime, timeout }),
+          lockacquired: true,
+        };
       });
     },
     "DELETE /releaselock": (request) => {
       const query = queryOf(request);
       const [name, key] = [query.get("lockname") ?? "", query.get("token") ?? ""];
-      return answerJson({ servername, lockname: name, lockreleased: false }, async () => {
+      return jsonResponse({ servername, lockname: name, lockreleased: false }, async () => {
         await dutch.release(request, { name, key });
         return { lockreleased: true };
       });
     },
     "GET /status": (request) =>
-      answerJson({ servername, status: "error" }, () => ({ status: "ok", locks: dutch.list(request) })),
+      jsonResponse({ servername, status: "error" }, () => ({ status: "ok", locks: dutch.list(request) })),
   };
 }
 
 const TEXT = { "content-type": "text/plain; charset=utf-8", "cache-control": "no-store" };
 
 /** Builds an old-API response: the result, or `false`. Errors are rethrown for {@link errorAsFalse}. */
-async function answerText(work: () => Promise<string>): Promise<Answer> {
+async function textResponse(work: () => Promise<string>): Promise<HttpResponse> {
   try {
     return { status: 200, headers: TEXT, body: await work() };
   } catch (error) {
@@ -77,15 +80,15 @@ async function answerText(work: () => Promise<string>): Promise<Answer> {
  * Whether a path or request line belongs to DoubleDutch's old API, whose clients treat every body other than
  * `false` as a lock key [D-1].
  */
-export function wantsFalse(request: string): boolean {
+export function isPlainTextApi(request: string): boolean {
   // A misconfigured base URL may add a prefix. Under /v1 and /terraform the text is part of a lock name.
   return !/^([A-Z]+ )?\/(v1|terraform)\//.test(request) && /\/(get|release)Lock([/? ]|$)/.test(request);
 }
 
 /** Replaces the body of any error on an old-API path with `false`, including errors raised before routing. */
-export function errorAsFalse(path: string, answer: Answer): Answer {
-  if (answer.status < 400 || !wantsFalse(path)) return answer;
-  return { ...answer, headers: { ...answer.headers, ...TEXT }, body: "false" };
+export function errorAsFalse(path: string, response: HttpResponse): HttpResponse {
+  if (response.status < 400 || !isPlainTextApi(path)) return response;
+  return { ...response, headers: { ...response.headers, ...TEXT }, body: "false" };
 }
 
 /** Parses the query string, with the same Latin-1 fallback as path segments. */
@@ -94,7 +97,7 @@ function queryOf({ query }: HttpRequest): URLSearchParams {
 }
 
 /** Builds a new-API response by merging the result of `work`, or its error, into `body`. */
-async function answerJson(body: object, work: () => object | Promise<object>): Promise<Answer> {
+async function jsonResponse(body: object, work: () => object | Promise<object>): Promise<HttpResponse> {
   try {
     return json({ ...body, ...await work() });
   } catch (error) {
@@ -115,7 +118,7 @@ function statusOf({ status, error: { code } }: Refusal): number {
 
 /** The HTTP locks of DoubleDutch clients, which identify a lock by its name and key. */
 class DutchLocks {
-  readonly #parts: HttpParts;
+  readonly #parts: HttpContext;
   readonly #locks: HttpLocks;
   /**
    * Held locks by name. All are exclusive, so a name has at most one. The keys are cached because deriving
@@ -123,13 +126,13 @@ class DutchLocks {
    */
   readonly #held = new Map<string, { readonly lock: HttpLock; readonly key: string }>();
 
-  constructor(parts: HttpParts, locks: HttpLocks) {
+  constructor(parts: HttpContext, locks: HttpLocks) {
     this.#parts = parts;
     this.#locks = locks;
   }
 
   /** Acquires a lock, and resolves to its key. Rejects with a {@link Refusal}. */
-  async take(
+  async acquire(
     request: HttpRequest,
     { name: text, lifetime, timeout }: {
       readonly name: string;
@@ -137,7 +140,7 @@ class DutchLocks {
       readonly timeout: string | null;
     },
   ): Promise<string> {
-    const client = this.#clientOf(request);
+    const client = this.#authenticate(request);
     const name = readDutchName(text);
     const ttl = readLifetimeMs(lifetime);
     const { httpWaitMsMax } = this.#parts.limits;
@@ -154,16 +157,16 @@ class DutchLocks {
       ...client,
       signal: request.signal,
       onEnd,
-      foundBy: null,
+      recoveryKey: null,
     }).catch((error) => {
       // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
       // NOT_HELD means that a very short lifetime expired before the response. Report both as contention.
-      const isMissed = error instanceof Refusal && ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
-      throw isMissed ? new Refusal({ ...error.error, code: "BUSY" }) : error;
+      const isContention = error instanceof Refusal && ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
+      throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
     });
     const key = this.#locks.keyOf(lock);
     if (!held.hasEnded) this.#held.set(name, { lock, key });
-    request.onUnsent = () => this.#locks.unsent(lock);
+    request.onUndelivered = () => this.#locks.releaseUndelivered(lock);
     return key;
   }
 
@@ -172,12 +175,12 @@ class DutchLocks {
     request: HttpRequest,
     { name: text, key }: { readonly name: string; readonly key: string },
   ): Promise<string> {
-    const { caller } = this.#clientOf(request);
+    const { caller } = this.#authenticate(request);
     const name = readDutchName(text);
-    const { lock, key: wanted = name } = this.#held.get(name) ?? {};
+    const { lock, key: expectedKey = name } = this.#held.get(name) ?? {};
     // Compare even if the lock does not exist, to avoid a timing side channel.
-    const fits = isSameText(wanted, key);
-    if (!lock?.session.belongsTo(caller) || !fits) {
+    const keyMatches = constantTimeEqual(expectedKey, key);
+    if (!lock?.session.belongsTo(caller) || !keyMatches) {
       const message = `Lock "${name}" is not held with this key.`;
       throw new Refusal({ code: "NOT_HELD", message });
     }
@@ -190,14 +193,14 @@ class DutchLocks {
    * and only when an API key protects the route.
    */
   list(request: HttpRequest): object[] {
-    const { caller } = this.#clientOf(request);
+    const { caller } = this.#authenticate(request);
     const { sessions: { clock }, apiKey } = this.#parts;
     const wallMs = epochMsOf(clock) + clock.now();
     return [...this.#held].flatMap(([name, { lock, key }]) => {
       const { expires } = lock.session.holding(lock.request) ?? {};
       if (expires === undefined || !caller.allows("read", name)) return [];
       return {
-        lockname: textOf(name) ?? name,
+        lockname: unescapeLockName(name) ?? name,
         sessiontoken: apiKey !== null && lock.session.belongsTo(caller) ? key : "",
         remaining: Math.max(0, Math.ceil((expires - wallMs) / 1_000)),
       };
@@ -205,7 +208,7 @@ class DutchLocks {
   }
 
   /** Authenticates the request, or throws a {@link Refusal}. */
-  #clientOf(request: HttpRequest): HttpClient {
+  #authenticate(request: HttpRequest): HttpClient {
     const { sessions, apiKey } = this.#parts;
     const { headers, peer: host } = request;
     if (mayBeForged(headers, { wantsSecret: apiKey !== null })) {
@@ -215,21 +218,21 @@ class DutchLocks {
     if (apiKey !== null) {
       const auth = new URLSearchParams(request.query).get("auth");
       if (!auth) throw badRequest("API key required: pass it in the auth parameter.");
-      if (!isSameText(apiKey, auth)) {
+      if (!constantTimeEqual(apiKey, auth)) {
         throw new Refusal({ code: "UNAUTHENTICATED", message: "Invalid API key in the auth parameter." });
       }
     }
     // The API key only gates these routes. Permissions come from the access key, or from the rules for
     // anonymous clients.
-    return { caller: callerOf(request, sessions.gate), profile: { name: "a DoubleDutch client", host } };
+    return { caller: authenticate(request, sessions.gate), profile: { name: "a DoubleDutch client", host } };
   }
 }
 
 /** Escapes a `lockname`, which may be any string, into a valid lock name. Throws a {@link Refusal}. */
 function readDutchName(text: string): string {
   const fault = escapedNameFault(text);
-  if (fault === undefined) return lockNameOf(text);
-  throw badRequest(`Invalid lockname ${shown(text)}: ${fault}.`);
+  if (fault === undefined) return escapeLockName(text);
+  throw badRequest(`Invalid lockname ${formatValue(text)}: ${fault}.`);
 }
 
 /**
@@ -252,7 +255,7 @@ export function readLifetimeMs(text: string | undefined): number {
 function readSecondsMs(field: string, text: string): number {
   // Accept floats as other languages print them, such as 4.999871 and 1E-05.
   if (/^\d+(\.\d+)?(e[+-]?\d+)?$/i.test(text)) return Math.round(Number(text) * 1_000);
-  throw badRequest(`Invalid ${field} ${shown(text)}: expected a number of seconds.`);
+  throw badRequest(`Invalid ${field} ${formatValue(text)}: expected a number of seconds.`);
 }
 
 /**

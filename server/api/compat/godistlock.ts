@@ -20,15 +20,21 @@ import {
   LIFE_MS_MIN,
   WORD_BYTES_MAX,
 } from "../../../client/protocol/limits.ts";
-import { escapedNameFault, lockNameOf } from "../../../client/protocol/names.ts";
-import { shown } from "../../../client/protocol/codec.ts";
+import { escapedNameFault, escapeLockName } from "../../../client/protocol/names.ts";
+import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../store/store.ts";
-import { CLOSE, type CloseCode, type Conversation, profileAt, type Wire } from "../conversation.ts";
+import {
+  type Channel,
+  clientProfile,
+  CLOSE,
+  type CloseCode,
+  type ProtocolHandler,
+} from "../protocol_handler.ts";
 
 const TEXT_VERSION = 1;
 /** How these clients appear in lists of holders and waiters. */
@@ -58,7 +64,7 @@ interface Held {
   readonly fence: number;
 }
 
-interface Asked {
+interface PendingCommand {
   readonly verb: Verb;
   readonly nonce: string;
   readonly lock: string;
@@ -66,24 +72,24 @@ interface Asked {
   readonly fence: number;
 }
 
-export class TextConversation implements Conversation, SessionListener {
-  readonly silenceMsMax: number;
+export class TextHandler implements ProtocolHandler, SessionListener {
+  readonly idleTimeoutMs: number;
   readonly #sessions: Sessions;
-  readonly #wire: Wire;
+  readonly #channel: Channel;
   /** Commands awaiting a response, by request id. */
-  readonly #asked = new Map<number, Asked>();
+  readonly #pending = new Map<number, PendingCommand>();
   readonly #held = new Map<string, Held>();
   /** The request id of each pending acquire, by name. */
   readonly #waits = new Map<string, number>();
   /** The request id of each pending TRY or IS, by name. */
-  readonly #undecided = new Map<string, number>();
+  readonly #pendingChecks = new Map<string, number>();
   /**
    * Pending ON and TRY commands for names that the connection already holds. They run as renewals, and fall
    * back to a new acquire if the lock has just expired.
    */
-  readonly #retaken = new Map<string, { readonly request: number; readonly command: TextCommand }>();
+  readonly #reacquires = new Map<string, { readonly request: number; readonly command: TextCommand }>();
   /** A command that must wait for an earlier command on the same lock. Reading is paused meanwhile. */
-  #behind:
+  #blocked:
     | (PromiseWithResolvers<void> & { readonly request: number; readonly command: TextCommand })
     | undefined;
   /** Set by AUTH, and checked again when the session opens in case the key was revoked in between. */
@@ -93,140 +99,148 @@ export class TextConversation implements Conversation, SessionListener {
   /** Whether a lock was lost since the idle timeout last fired. The protocol has no message for a loss. */
   #hasLost = false;
 
-  constructor({ sessions, textSilenceMs }: TextOptions, wire: Wire) {
+  constructor({ sessions, textSilenceMs }: TextOptions, channel: Channel) {
     this.#sessions = sessions;
-    this.silenceMsMax = textSilenceMs;
-    this.#wire = wire;
+    this.idleTimeoutMs = textSilenceMs;
+    this.#channel = channel;
   }
 
-  get introduced(): boolean {
+  get isHandshakeDone(): boolean {
     return this.#session !== undefined;
   }
 
   get backlog(): Promise<void> | undefined {
-    return this.#behind?.promise ?? this.#session?.backlog;
+    return this.#blocked?.promise ?? this.#session?.backlog;
   }
 
   receive(line: string): void {
-    const command = readTextLine(line);
+    const command = parseTextLine(line);
     if ("fault" in command) {
-      return this.#endWith(command.nonce, { code: "BAD_REQUEST", message: command.message }, CLOSE.protocol);
+      return this.#closeWithError(
+        command.nonce,
+        { code: "BAD_REQUEST", message: command.message },
+        CLOSE.protocol,
+      );
     }
-    if (this.#session) return this.#carryOut(this.#session, command);
+    if (this.#session) return this.#execute(this.#session, command);
     if (command.verb === "AUTH") return this.#authenticate(command);
-    const access = this.#sessions.gate.identify(this.#accessKey, this.#wire.peer);
-    if (!isAccess(access)) return this.#turnAway(command.nonce, access);
-    const excess = this.#wire.admit(access.account);
-    if (excess) return this.#endWith(command.nonce, excess, CLOSE.policy);
-    this.#session = this.#sessions.open(this, profileAt(this.#wire, CLIENT), {
+    const access = this.#sessions.gate.authenticate(this.#accessKey, this.#channel.peer);
+    if (!isAccess(access)) return this.#rejectUnauthenticated(command.nonce, access);
+    const limitError = this.#channel.admit(access.account);
+    if (limitError) return this.#closeWithError(command.nonce, limitError, CLOSE.policy);
+    this.#session = this.#sessions.open(this, clientProfile(this.#channel, CLIENT), {
       access,
-      transport: this.#wire.transport,
+      transport: this.#channel.transport,
     });
-    if (this.#session) return this.#carryOut(this.#session, command);
+    if (this.#session) return this.#execute(this.#session, command);
     const message = "The server is shutting down. Retry, or use another server.";
-    this.#endWith(command.nonce, { code: "DRAINING", message }, CLOSE.goingAway);
+    this.#closeWithError(command.nonce, { code: "DRAINING", message }, CLOSE.goingAway);
   }
 
   fail(fault: Fault, close: CloseCode): void {
-    this.#endWith(NO_NONCE, fault, close);
+    this.#closeWithError(NO_NONCE, fault, close);
   }
 
-  timeOut(afterMs: number): void {
+  onTimeout(afterMs: number): void {
     // A client is not idle while it holds or waits for a lock, and gets a full timeout afterwards.
     const hasLost = this.#hasLost;
     this.#hasLost = false;
-    if (this.#asked.size > 0 || this.#held.size > 0 || hasLost) return;
+    if (this.#pending.size > 0 || this.#held.size > 0 || hasLost) return;
     const message = `Connection timed out: no command within ${afterMs} ms.`;
-    this.#endWith(NO_NONCE, { code: "TIMEOUT", message }, CLOSE.policy);
+    this.#closeWithError(NO_NONCE, { code: "TIMEOUT", message }, CLOSE.policy);
   }
 
-  lastAnswers(): Promise<void> | undefined {
-    return this.#session?.lastAnswers();
+  pendingResponses(): Promise<void> | undefined {
+    return this.#session?.finalResponses();
   }
 
-  ended(): void {
+  onClose(): void {
     this.#session?.end();
     this.#session = undefined;
-    this.#behind?.resolve();
+    this.#blocked?.resolve();
   }
 
-  hear(effect: Effect): void {
-    this.#keepBooks(effect);
-    const asked = "request" in effect ? this.#asked.get(effect.request) : undefined;
-    const line = asked && lineFor(effect, asked);
-    if (!asked || line === undefined || !("request" in effect)) return;
+  onEffect(effect: Effect): void {
+    this.#trackLocks(effect);
+    const pending = "request" in effect ? this.#pending.get(effect.request) : undefined;
+    const line = pending && lineFor(effect, pending);
+    if (!pending || line === undefined || !("request" in effect)) return;
     const { request } = effect;
-    if (this.#undecided.get(asked.lock) === request) this.#undecided.delete(asked.lock);
-    const isRetaken = this.#retaken.get(asked.lock)?.request === request;
-    const isAnew = isRetaken && effect.type === "refused" && effect.code === "NOT_HELD";
-    if (!isAnew) {
-      if (isRetaken) this.#retaken.delete(asked.lock);
-      this.#asked.delete(request);
-      this.#wire.send(line);
+    if (this.#pendingChecks.get(pending.lock) === request) this.#pendingChecks.delete(pending.lock);
+    const isReacquire = this.#reacquires.get(pending.lock)?.request === request;
+    const needsNewAcquire = isReacquire && effect.type === "refused" && effect.code === "NOT_HELD";
+    if (!needsNewAcquire) {
+      if (isReacquire) this.#reacquires.delete(pending.lock);
+      this.#pending.delete(request);
+      this.#channel.send(line);
     }
     // Defer to a later batch, because the store is not reentrant.
-    if (isAnew || this.#behind?.request === request) void this.#wire.defer(() => this.#goOn(request, asked));
+    if (needsNewAcquire || this.#blocked?.request === request) {
+      void this.#channel.defer(() => this.#runDeferred(request, pending));
+    }
   }
 
   /** Runs the commands that were waiting for `request` to complete. */
-  #goOn(request: number, { lock }: Asked): void {
-    const retaken = this.#retaken.get(lock);
-    if (retaken?.request === request) {
-      this.#retaken.delete(lock);
-      this.#asked.delete(request);
+  #runDeferred(request: number, { lock }: PendingCommand): void {
+    const reacquire = this.#reacquires.get(lock);
+    if (reacquire?.request === request) {
+      this.#reacquires.delete(lock);
+      this.#pending.delete(request);
       this.#held.delete(lock);
-      if (this.#session) this.#acquire(this.#session, retaken.command);
+      if (this.#session) this.#acquire(this.#session, reacquire.command);
     }
-    const behind = this.#behind;
-    if (behind?.request !== request) return;
-    this.#behind = undefined;
-    if (this.#session) this.#carryOut(this.#session, behind.command);
-    behind.resolve();
+    const blocked = this.#blocked;
+    if (blocked?.request !== request) return;
+    this.#blocked = undefined;
+    if (this.#session) this.#execute(this.#session, blocked.command);
+    blocked.resolve();
   }
 
-  hangUp(): void {
-    this.#wire.close(CLOSE.goingAway);
+  disconnect(): void {
+    this.#channel.close(CLOSE.goingAway);
   }
 
   #authenticate({ nonce, accessKey }: TextCommand): void {
     if (this.#session) {
       const message = "AUTH must be the first command on a connection.";
-      return this.#endWith(nonce, { code: "BAD_REQUEST", message }, CLOSE.protocol);
+      return this.#closeWithError(nonce, { code: "BAD_REQUEST", message }, CLOSE.protocol);
     }
-    const access = this.#sessions.gate.identify(accessKey, this.#wire.peer);
-    if (!isAccess(access)) return this.#turnAway(nonce, access);
+    const access = this.#sessions.gate.authenticate(accessKey, this.#channel.peer);
+    if (!isAccess(access)) return this.#rejectUnauthenticated(nonce, access);
     this.#accessKey = accessKey;
-    this.#wire.send(`OK ${nonce} ${access.subject}`);
+    this.#channel.send(`OK ${nonce} ${access.subject}`);
   }
 
-  #carryOut(session: Session, command: TextCommand): void {
+  #execute(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
-    const request = this.#retaken.get(lock)?.request ?? this.#undecided.get(lock);
+    const request = this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
     if (request !== undefined) {
-      this.#behind = { ...Promise.withResolvers<void>(), request, command };
+      this.#blocked = { ...Promise.withResolvers<void>(), request, command };
       return;
     }
     switch (verb) {
       case "AUTH":
         return this.#authenticate(command);
       case "HELLO":
-        return this.#wire.send(`HELLO ${nonce} ${session.id} ${TEXT_VERSION}`);
+        return this.#channel.send(`HELLO ${nonce} ${session.id} ${TEXT_VERSION}`);
       case "ON":
       case "TRY":
         return held ? this.#renew(session, command, held) : this.#acquire(session, command);
       case "OFF":
-        return this.#giveBack(session, command, held);
+        return this.#release(session, command, held);
       case "REFRESH":
-        return held?.fence === fence ? this.#renew(session, command, held) : this.#wire.send(`NO ${nonce}`);
+        return held?.fence === fence
+          ? this.#renew(session, command, held)
+          : this.#channel.send(`NO ${nonce}`);
       case "IS":
-        return session.do({ id: this.#ask(command), op: "who", name: lock });
+        return session.execute({ id: this.#register(command), op: "who", name: lock });
       case "STATS":
-        return this.#tellStats(session, nonce);
+        return this.#sendStats(session, nonce);
     }
   }
 
-  #keepBooks(effect: Effect): void {
+  #trackLocks(effect: Effect): void {
     switch (effect.type) {
       case "granted": {
         const { request, fenced: [{ name, token }] } = effect;
@@ -235,20 +249,20 @@ export class TextConversation implements Conversation, SessionListener {
         return;
       }
       case "refused": {
-        const { lock = "" } = this.#asked.get(effect.request) ?? {};
+        const { lock = "" } = this.#pending.get(effect.request) ?? {};
         if (this.#waits.get(lock) === effect.request) this.#waits.delete(lock);
         return;
       }
       case "cancelled": {
         // The lock may have been granted before the cancel arrived.
-        const { lock = "" } = this.#asked.get(effect.request) ?? {};
+        const { lock = "" } = this.#pending.get(effect.request) ?? {};
         if (this.#held.get(lock)?.lock === effect.target) this.#held.delete(lock);
         return;
       }
       case "lost":
         if (this.#held.get(effect.name)?.lock === effect.lock) this.#held.delete(effect.name);
         // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
-        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.hangUp();
+        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
         this.#hasLost = true;
     }
   }
@@ -257,34 +271,35 @@ export class TextConversation implements Conversation, SessionListener {
     const { verb, nonce, lock, timeoutMs: ttl } = command;
     if (this.#waits.has(lock)) {
       const message = `This connection is already waiting for lock "${lock}".`;
-      return this.#wire.send(
+      return this.#channel.send(
         verb === "TRY" ? `NO ${nonce}` : errorLine(nonce, { code: "DEADLOCK", message }),
       );
     }
-    const id = this.#ask(command);
+    const id = this.#register(command);
     this.#waits.set(lock, id);
     const wait = verb === "TRY" ? 0 : undefined;
-    session.do({ id, op: "acquire", names: [lock], mode: "EX", wait, ttl, owner: OWNER });
+    session.execute({ id, op: "acquire", names: [lock], mode: "EX", wait, ttl, owner: OWNER });
   }
 
   #renew(session: Session, command: TextCommand, { lock, fence }: Held): void {
-    const id = this.#ask(command, fence);
-    if (command.verb !== "REFRESH") this.#retaken.set(command.lock, { request: id, command });
-    session.do({ id, op: "renew", lock, ttl: command.timeoutMs });
+    const id = this.#register(command, fence);
+    if (command.verb !== "REFRESH") this.#reacquires.set(command.lock, { request: id, command });
+    session.execute({ id, op: "renew", lock, ttl: command.timeoutMs });
   }
 
-  #giveBack(session: Session, command: TextCommand, held: Held | undefined): void {
+  #release(session: Session, command: TextCommand, held: Held | undefined): void {
     const { nonce, lock } = command;
     const wait = this.#waits.get(lock);
     // Forget the lock now, so that the next ON or TRY is a new acquire even while the release is pending.
     this.#held.delete(lock);
     this.#waits.delete(lock);
-    if (held) session.do({ id: this.#ask(command), op: "release", lock: held.lock });
-    else if (wait !== undefined) session.do({ id: this.#ask(command), op: "cancel", request: wait });
-    else this.#wire.send(`NO ${nonce}`);
+    if (held) session.execute({ id: this.#register(command), op: "release", lock: held.lock });
+    else if (wait !== undefined) {
+      session.execute({ id: this.#register(command), op: "cancel", request: wait });
+    } else this.#channel.send(`NO ${nonce}`);
   }
 
-  #tellStats({ access }: Session, nonce: string): void {
+  #sendStats({ access }: Session, nonce: string): void {
     const { size, store, draining } = this.#sessions;
     const stats = {
       version: SOFTWARE_VERSION,
@@ -295,29 +310,29 @@ export class TextConversation implements Conversation, SessionListener {
       "own-locks": this.#held.size,
       "own-waits": this.#waits.size,
     };
-    for (const [name, value] of Object.entries(stats)) this.#wire.send(`STATS ${nonce} ${name} ${value}`);
-    this.#wire.send(`STATSEND ${nonce}`);
+    for (const [name, value] of Object.entries(stats)) this.#channel.send(`STATS ${nonce} ${name} ${value}`);
+    this.#channel.send(`STATSEND ${nonce}`);
   }
 
   /** Registers a command as pending and returns its request id. */
-  #ask({ verb, nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
-    this.#asked.set(++this.#lastId, { verb, nonce, lock, fence });
-    if (verb === "TRY" || verb === "IS") this.#undecided.set(lock, this.#lastId);
+  #register({ verb, nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
+    this.#pending.set(++this.#lastId, { verb, nonce, lock, fence });
+    if (verb === "TRY" || verb === "IS") this.#pendingChecks.set(lock, this.#lastId);
     return this.#lastId;
   }
 
-  #turnAway(nonce: string, error: Unauthenticated): void {
-    this.#wire.closeLater(errorLine(nonce, error), CLOSE.policy);
+  #rejectUnauthenticated(nonce: string, error: Unauthenticated): void {
+    this.#channel.closeLater(errorLine(nonce, error), CLOSE.policy);
   }
 
-  #endWith(nonce: string, error: Fault, close: CloseCode): void {
-    this.#wire.send(errorLine(nonce, error));
-    this.#wire.close(close);
+  #closeWithError(nonce: string, error: Fault, close: CloseCode): void {
+    this.#channel.send(errorLine(nonce, error));
+    this.#channel.close(close);
   }
 }
 
 /** Formats the response line for an effect, or returns undefined if the effect is not a response. */
-function lineFor(effect: Effect, { nonce, fence }: Asked): string | undefined {
+function lineFor(effect: Effect, { nonce, fence }: PendingCommand): string | undefined {
   switch (effect.type) {
     case "granted":
       return `GIVE ${nonce} ${effect.fenced[0].token}`;
@@ -395,15 +410,15 @@ const SYNOPSES = Object.keys(FIELDS_OF).map((verb) => synopsisOf(verb as Verb));
  * ```ts
  * import { deepEqual, match, ok } from "node:assert/strict";
  *
- * const command = readTextLine("TRY invoice/42 30000 n1");
+ * const command = parseTextLine("TRY invoice/42 30000 n1");
  * ok("verb" in command);
  * deepEqual([command.verb, command.lock, command.timeoutMs], ["TRY", "invoice/42", 30_000]);
- * const fault = readTextLine("help");
+ * const fault = parseTextLine("help");
  * ok("fault" in fault);
  * match(fault.message, /TRY lock timeout nonce/);
  * ```
  */
-export function readTextLine(line: string): TextCommand | TextFault {
+export function parseTextLine(line: string): TextCommand | TextFault {
   const [verb = "", ...values] = line.split(" ");
   if (!isVerb(verb)) return { fault: true, nonce: NO_NONCE, message: helpFor(line) };
   const fields = FIELDS_OF[verb];
@@ -416,15 +431,15 @@ export function readTextLine(line: string): TextCommand | TextFault {
       message: `Invalid ${verb} command: got ${count}, expected ${synopsisOf(verb)}.`,
     };
   }
-  const nonceFault = faultOf("nonce", nonce);
-  if (nonceFault !== undefined) return faulty("nonce", nonce, NO_NONCE, nonceFault);
+  const nonceFault = validateField("nonce", nonce);
+  if (nonceFault !== undefined) return invalidField("nonce", nonce, NO_NONCE, nonceFault);
   let [accessKey, lock, timeoutMs, fence] = ["", "", 0, UNKNOWN_FENCE];
   for (const [index, field] of fields.entries()) {
     const value = values[index] as string;
-    const fault = faultOf(field, value);
-    if (fault !== undefined) return faulty(field, value, nonce, fault);
+    const fault = validateField(field, value);
+    if (fault !== undefined) return invalidField(field, value, nonce, fault);
     if (field === "access-key") accessKey = value;
-    else if (field === "lock") lock = lockNameOf(value);
+    else if (field === "lock") lock = escapeLockName(value);
     else if (field === "timeout") timeoutMs = Math.min(Math.max(Number(value), LIFE_MS_MIN), LIFE_MS_MAX);
     else if (field === "fence" && Number.isSafeInteger(Number(value))) fence = Number(value);
   }
@@ -433,7 +448,7 @@ export function readTextLine(line: string): TextCommand | TextFault {
 }
 
 /** Validates a field. Returns the problem as a sentence fragment, or undefined if the value is valid. */
-function faultOf(field: Field | "nonce", value: string): string | undefined {
+function validateField(field: Field | "nonce", value: string): string | undefined {
   switch (field) {
     case "nonce":
     case "version":
@@ -453,7 +468,7 @@ function faultOf(field: Field | "nonce", value: string): string | undefined {
   }
 }
 
-function faulty(field: Field | "nonce", value: string, nonce: string, fault: string): TextFault {
+function invalidField(field: Field | "nonce", value: string, nonce: string, fault: string): TextFault {
   // Never echo an access key.
   const what = field === "access-key" ? field : `${field} ${quoted(value)}`;
   return { fault: true, nonce, message: `Invalid ${what}: ${fault}.` };
@@ -471,7 +486,10 @@ function helpFor(line: string): string {
 
 /** Quotes untrusted input, escaping line breaks and terminal control characters. */
 function quoted(text: string): string {
-  return shown(text).replace(/[^ -~…]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
+  return formatValue(text).replace(
+    /[^ -~…]/g,
+    (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
 }
 
 function synopsisOf(verb: Verb): string {

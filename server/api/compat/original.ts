@@ -15,7 +15,13 @@ import { type Access, isAccess } from "../../session/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../store/store.ts";
-import { CLOSE, type CloseCode, type Conversation, profileAt, type Wire } from "../conversation.ts";
+import {
+  type Channel,
+  clientProfile,
+  CLOSE,
+  type CloseCode,
+  type ProtocolHandler,
+} from "../protocol_handler.ts";
 
 export const COMMAND = { peek: 1, acquire: 2, release: 3, verify: 4 } as const;
 
@@ -62,13 +68,13 @@ const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
  * ```ts
  * import { deepEqual, equal } from "node:assert/strict";
  *
- * const { request, fault } = readLegacyRequest('{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"nightly"}');
+ * const { request, fault } = parseLegacyRequest('{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"nightly"}');
  * deepEqual(request, { VersionMajor: 0, VersionMinor: 1, Command: COMMAND.acquire, LockName: "nightly" });
  * equal(fault, undefined);
- * equal(readLegacyRequest('{"VersionMinor":1,"Command":2,"LockName":"a/b"}').fault, REASON.badName);
+ * equal(parseLegacyRequest('{"VersionMinor":1,"Command":2,"LockName":"a/b"}').fault, REASON.badName);
  * ```
  */
-export function readLegacyRequest(
+export function parseLegacyRequest(
   text: string,
 ): { readonly request: LegacyRequest; readonly fault: string | undefined } {
   const fields = parseObject(text);
@@ -121,155 +127,165 @@ const OUTCOME = {
   notFound: outcome(RESULT.failed, REASON.notFound, false),
 } as const;
 
-export class LegacyConversation implements Conversation, SessionListener {
+export class LegacyHandler implements ProtocolHandler, SessionListener {
   readonly #sessions: Sessions;
   #access: Access | undefined;
-  readonly #wire: Wire;
+  readonly #channel: Channel;
   /** Requests awaiting a response, by id. */
-  readonly #asked = new Map<number, LegacyRequest>();
+  readonly #pending = new Map<number, LegacyRequest>();
   /** The request id of the acquire for each held name. */
   readonly #held = new Map<string, number>();
   /** Resolves when the pending request completes. Created only when the transport needs to wait. */
-  #answered: PromiseWithResolvers<void> | undefined;
+  #completion: PromiseWithResolvers<void> | undefined;
   #session: Session | undefined;
   #lastId = 0;
 
-  constructor({ sessions, access }: LegacyOptions, wire: Wire) {
+  constructor({ sessions, access }: LegacyOptions, channel: Channel) {
     this.#sessions = sessions;
     this.#access = access;
-    this.#wire = wire;
+    this.#channel = channel;
   }
 
   /** After the handshake there is no idle timeout. */
-  get introduced(): boolean {
+  get isHandshakeDone(): boolean {
     return this.#access !== undefined;
   }
 
   /** Requests run one at a time, because a release depends on the result of the preceding acquire. */
   get backlog(): Promise<void> | undefined {
-    return this.#asked.size === 0 ? undefined : (this.#answered ??= Promise.withResolvers<void>()).promise;
+    return this.#pending.size === 0
+      ? undefined
+      : (this.#completion ??= Promise.withResolvers<void>()).promise;
   }
 
   /**
    * Opens an authenticated client's session immediately, so that connection limits and key revocation apply
    * even if the client never sends a request.
    */
-  begin(): void {
+  onOpen(): void {
     if (this.#access) this.#open(this.#access, NO_REQUEST);
   }
 
   receive(frame: string): void {
-    const { request, fault } = readLegacyRequest(frame);
-    const access = this.#access ?? this.#sessions.gate.identify(undefined, this.#wire.peer);
+    const { request, fault } = parseLegacyRequest(frame);
+    const access = this.#access ?? this.#sessions.gate.authenticate(undefined, this.#channel.peer);
     if (!isAccess(access)) {
-      return this.#wire.closeLater(JSON.stringify({ ...request, ...broken(access) }), CLOSE.policy);
+      return this.#channel.closeLater(JSON.stringify({ ...request, ...internalError(access) }), CLOSE.policy);
     }
     const session = this.#session ?? this.#open(access, request);
     if (!session) return;
-    if (fault === undefined) this.#carryOut(session, request);
-    else this.#say(request, outcome(RESULT.badRequest, fault, false));
+    if (fault === undefined) this.#execute(session, request);
+    else this.#respond(request, outcome(RESULT.badRequest, fault, false));
   }
 
   /** Opens the session. On failure, rejects `request` and closes the connection. */
   #open(access: Access, request: LegacyRequest): Session | undefined {
-    const wire = this.#wire;
-    const excess = wire.admit(access.account);
+    const channel = this.#channel;
+    const limitError = channel.admit(access.account);
     this.#access = access;
-    this.#session = excess
+    this.#session = limitError
       ? undefined
-      : this.#sessions.open(this, profileAt(wire, CLIENT), { access, transport: wire.transport });
+      : this.#sessions.open(this, clientProfile(channel, CLIENT), { access, transport: channel.transport });
     if (this.#session) return this.#session;
     const message = "The server is shutting down. Retry, or use another server.";
-    this.#say(request, broken(excess ?? { code: "DRAINING", message }));
-    wire.close(excess ? CLOSE.policy : CLOSE.goingAway);
+    this.#respond(request, internalError(limitError ?? { code: "DRAINING", message }));
+    channel.close(limitError ? CLOSE.policy : CLOSE.goingAway);
     return undefined;
   }
 
   fail(fault: Fault, close: CloseCode): void {
     // A client that sends binary frames would not understand text.
     if (close !== CLOSE.unsupportedData) {
-      this.#say(
+      this.#respond(
         NO_REQUEST,
-        close === CLOSE.policy ? broken(fault) : outcome(RESULT.badRequest, fault.message, false),
+        close === CLOSE.policy ? internalError(fault) : outcome(RESULT.badRequest, fault.message, false),
       );
     }
-    this.#wire.close(close);
+    this.#channel.close(close);
   }
 
-  timeOut(afterMs: number): void {
+  onTimeout(afterMs: number): void {
     const message = `Connection timed out: no request within ${afterMs} ms.`;
     this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
   }
 
-  ended(): void {
+  onClose(): void {
     this.#session?.end();
     this.#session = undefined;
-    this.#asked.clear();
-    this.#answered?.resolve();
+    this.#pending.clear();
+    this.#completion?.resolve();
   }
 
-  hear(effect: Effect): void {
+  onEffect(effect: Effect): void {
     switch (effect.type) {
       case "granted":
         this.#held.set(effect.fenced[0].name, effect.request);
-        return this.#answer(effect.request, OUTCOME.done);
+        return this.#complete(effect.request, OUTCOME.done);
       case "released":
-        return this.#answer(effect.request, OUTCOME.free);
+        return this.#complete(effect.request, OUTCOME.free);
       case "verified":
-        return this.#answer(effect.request, OUTCOME.done);
+        return this.#complete(effect.request, OUTCOME.done);
       case "refused":
-        return this.#answer(effect.request, refusalOutcome(effect));
+        return this.#complete(effect.request, refusalOutcome(effect));
       case "described": {
         const { request, state, outside } = effect;
-        const isPeek = this.#asked.get(request)?.Command === COMMAND.peek;
-        return this.#answer(request, isPeek ? peekOutcome(state, outside) : absenceOutcome(state));
+        const isPeek = this.#pending.get(request)?.Command === COMMAND.peek;
+        return this.#complete(request, isPeek ? peekOutcome(state, outside) : notHeldOutcome(state));
       }
       case "lost":
         if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
         // An etcd outage loses all locks, and disconnecting is the only way to signal that here [L-10].
-        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.hangUp();
+        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
         return;
       default:
         // This protocol has no representation for the remaining effects.
     }
   }
 
-  hangUp(): void {
-    this.#wire.close(CLOSE.goingAway);
+  disconnect(): void {
+    this.#channel.close(CLOSE.goingAway);
   }
 
-  #carryOut(session: Session, request: LegacyRequest): void {
+  #execute(session: Session, request: LegacyRequest): void {
     const { Command, LockName: name } = request;
     const held = this.#held.get(name);
     if (Command === COMMAND.acquire) {
-      if (held !== undefined) return this.#say(request, OUTCOME.noOp);
-      return session.do({ id: this.#ask(request), op: "acquire", names: [name], mode: "EX", wait: 0 });
+      if (held !== undefined) return this.#respond(request, OUTCOME.noOp);
+      return session.execute({
+        id: this.#register(request),
+        op: "acquire",
+        names: [name],
+        mode: "EX",
+        wait: 0,
+      });
     }
     // If this connection does not hold the lock, the response depends only on who does.
     if (held === undefined || Command === COMMAND.peek) {
-      return session.do({ id: this.#ask(request), op: "who", name });
+      return session.execute({ id: this.#register(request), op: "who", name });
     }
-    if (Command === COMMAND.verify) return session.do({ id: this.#ask(request), op: "verify", lock: held });
+    if (Command === COMMAND.verify) {
+      return session.execute({ id: this.#register(request), op: "verify", lock: held });
+    }
     this.#held.delete(name);
-    session.do({ id: this.#ask(request), op: "release", lock: held });
+    session.execute({ id: this.#register(request), op: "release", lock: held });
   }
 
-  #ask(request: LegacyRequest): number {
-    this.#asked.set(++this.#lastId, request);
+  #register(request: LegacyRequest): number {
+    this.#pending.set(++this.#lastId, request);
     return this.#lastId;
   }
 
-  #answer(id: number, came: LegacyOutcome): void {
-    const request = this.#asked.get(id);
+  #complete(id: number, result: LegacyOutcome): void {
+    const request = this.#pending.get(id);
     if (!request) return;
-    this.#asked.delete(id);
-    this.#answered?.resolve();
-    this.#answered = undefined;
-    this.#say(request, came);
+    this.#pending.delete(id);
+    this.#completion?.resolve();
+    this.#completion = undefined;
+    this.#respond(request, result);
   }
 
-  #say(request: LegacyRequest, came: LegacyOutcome): void {
-    this.#wire.send(JSON.stringify({ ...request, ...came }));
+  #respond(request: LegacyRequest, result: LegacyOutcome): void {
+    this.#channel.send(JSON.stringify({ ...request, ...result }));
   }
 }
 
@@ -278,7 +294,7 @@ function outcome(Result: LegacyOutcome["Result"], Reason: string, IsLocked: bool
 }
 
 /** Reports an error that the original protocol has no result for as an internal error. */
-function broken({ code, message }: Fault): LegacyOutcome {
+function internalError({ code, message }: Fault): LegacyOutcome {
   return outcome(RESULT.internalError, `${code}: ${message}`, false);
 }
 
@@ -297,7 +313,7 @@ function refusalOutcome(refused: Effect & { readonly type: "refused" }): LegacyO
     case "NOT_HELD":
       return OUTCOME.notFound;
     default:
-      return broken(refused);
+      return internalError(refused);
   }
 }
 
@@ -306,7 +322,7 @@ function peekOutcome(state: NameState, outside: Mode | null): LegacyOutcome {
 }
 
 /** Returns the outcome of releasing or verifying a lock that this connection does not hold. */
-function absenceOutcome(state: NameState): LegacyOutcome {
+function notHeldOutcome(state: NameState): LegacyOutcome {
   const here = { ...state, held: state.held.filter(({ daemon }) => daemon === undefined) };
   return isHeld(here) ? OUTCOME.otherSession : OUTCOME.notFound;
 }
@@ -334,7 +350,7 @@ const REQUEST_FIELDS: readonly Field[] = [
   ["Command", TYPE.unsigned],
   ["LockName", TYPE.text],
 ];
-const ANSWER_FIELDS: readonly Field[] = [
+const RESPONSE_FIELDS: readonly Field[] = [
   ["LockRequest", TYPE.request],
   ["Result", TYPE.unsigned],
   ["Reason", TYPE.text],
@@ -347,7 +363,7 @@ export function isGob(second: number | undefined): boolean {
 }
 
 /**
- * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link readLegacyRequest}. Only the
+ * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link parseLegacyRequest}. Only the
  * original client's request struct is supported. Decoding stops at the first error.
  *
  * A stream is a sequence of length-prefixed messages. A negative type id introduces a type definition, and a
@@ -355,7 +371,7 @@ export function isGob(second: number | undefined): boolean {
  *
  * Source: https://pkg.go.dev/encoding/gob, "Encoding Details".
  */
-export class GobRequests {
+export class GobDecoder {
   #unread: Uint8Array = new Uint8Array(0);
   /** The type id that the peer assigned to its request struct. */
   #type: number | undefined;
@@ -363,7 +379,7 @@ export class GobRequests {
   fault: FrameFault | undefined;
 
   /** Whether all input was decoded without error. */
-  get isWhole(): boolean {
+  get isComplete(): boolean {
     return this.#unread.length === 0 && !this.fault;
   }
 
@@ -389,7 +405,7 @@ export class GobRequests {
   #read(message: Uint8Array): LegacyRequest | undefined {
     const reader = new GobReader(message);
     const id = reader.signedNumber();
-    if (id < 0 && isSame(message, definition(-id, "LockRequest", REQUEST_FIELDS))) {
+    if (id < 0 && bytesEqual(message, definition(-id, "LockRequest", REQUEST_FIELDS))) {
       this.#type = -id;
       return undefined;
     }
@@ -406,28 +422,28 @@ export class GobRequests {
 /** Decodes a WebSocket frame. Returns undefined unless it is a gob stream with exactly one request. */
 export function readGobRequest(stream: Uint8Array): string | undefined {
   if (stream.length > MESSAGE_BYTES_MAX) return undefined;
-  const requests = new GobRequests();
+  const requests = new GobDecoder();
   const [request, another] = requests.push(stream);
-  return another === undefined && requests.isWhole ? request : undefined;
+  return another === undefined && requests.isComplete ? request : undefined;
 }
 
 /** The type definitions that precede the first response on a stream. */
 const DEFINITIONS = [
-  message(definition(TYPE.answer, "LockResponse", ANSWER_FIELDS)),
+  message(definition(TYPE.answer, "LockResponse", RESPONSE_FIELDS)),
   message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
 ];
 
 /** Encodes the responses on one stream as gob. */
-export class GobAnswers {
+export class GobEncoder {
   #hasDefined = false;
 
   /** Converts a JSON response to gob. */
   encode(frame: string): Uint8Array {
     const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as LegacyRequest & LegacyOutcome;
     const { VersionMajor, VersionMinor, Command, LockName } = request;
-    const asked = struct([VersionMajor, VersionMinor, Command, LockName]);
+    const echoed = struct([VersionMajor, VersionMinor, Command, LockName]);
     const answer = message(
-      join(signedNumber(TYPE.answer), struct([asked, Result, Reason, Number(IsLocked)])),
+      join(signedNumber(TYPE.answer), struct([echoed, Result, Reason, Number(IsLocked)])),
     );
     if (this.#hasDefined) return answer;
     this.#hasDefined = true;
@@ -437,7 +453,7 @@ export class GobAnswers {
 
 /** Encodes a standalone error response for a connection that is rejected before its request is read. */
 export function gobRefusal(message: string): Uint8Array {
-  return new GobAnswers().encode(
+  return new GobEncoder().encode(
     JSON.stringify({ ...NO_REQUEST, ...outcome(RESULT.badRequest, message, false) }),
   );
 }
@@ -541,6 +557,6 @@ function join(...parts: Uint8Array[]): Uint8Array {
   return bytes;
 }
 
-function isSame(one: Uint8Array, other: Uint8Array): boolean {
+function bytesEqual(one: Uint8Array, other: Uint8Array): boolean {
   return one.length === other.length && other.every((byte, index) => byte === one[index]);
 }

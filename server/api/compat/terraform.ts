@@ -10,27 +10,27 @@
  */
 import type { Party } from "../../../client/protocol/messages.ts";
 import type { Access } from "../../session/access.ts";
-import { askOnce, type HttpLocks } from "../rest/locks.ts";
+import { executeOnce, type HttpLocks } from "../rest/locks.ts";
 import { badRequest, Refusal } from "../rest/problem.ts";
-import { callerOf, type HttpRequest, readRest, readRestAcquire } from "../rest/request.ts";
+import { authenticate, type HttpRequest, readRest, readRestAcquire } from "../rest/request.ts";
 import { json } from "../rest/response.ts";
-import type { HttpParts, Routes } from "../rest/context.ts";
+import type { HttpContext, Routes } from "../rest/context.ts";
 
 /** The default TTL must outlast any apply, because Terraform never renews its lock. */
 const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
 
 /** Returns the handlers for `/terraform/NAME`, which locks the name `terraform/NAME`. */
-export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
+export function terraformRoutes(parts: HttpContext, locks: HttpLocks): Routes {
   const { limits, sessions: { gate, clock } } = parts;
   return {
     "LOCK /terraform/*": async (request) => {
-      const caller = callerOf(request, gate);
+      const caller = authenticate(request, gate);
       const { ID, Operation: reason, Who, Version = "" } = request.bodyFields();
       if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
         throw badRequest('Invalid field "ID": expected 1 to 64 printable ASCII characters.');
       }
       const name = nameOf(request);
-      const asked = readRestAcquire({
+      const acquireRequest = readRestAcquire({
         ttl: STATE_TTL_MS_DEFAULT,
         ...request.queryFields("ttl", "wait"),
         name,
@@ -39,16 +39,23 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
         labels: { Version },
         client: { host: request.peer, ...clientOf(Who) },
       }, limits.httpWaitMsMax);
-      const asker = { caller, profile: undefined, signal: request.signal, waitMs: asked.command.wait };
+      const requester = {
+        caller,
+        profile: undefined,
+        signal: request.signal,
+        waitMs: acquireRequest.command.wait,
+      };
       const sinceMs = clock.now();
-      const key = replayKeyOf(name, ID);
+      const key = idempotencyKeyOf(name, ID);
       // This may be a retry of a LOCK that the previous daemon granted before it exited.
-      if (!locks.repeated(caller, key) && await locks.foundBy(asker, key)) return json({ ID });
+      if (!locks.findByIdempotencyKey(caller, key) && await locks.recoverByKey(requester, key)) {
+        return json({ ID });
+      }
       try {
-        await locks.acquire(asked, {
-          ...asker,
+        await locks.acquire(acquireRequest, {
+          ...requester,
           idempotencyKey: key,
-          foundBy: key,
+          recoveryKey: key,
           waitedMs: clock.now() - sinceMs,
         });
         return json({ ID });
@@ -58,14 +65,15 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
       }
     },
     "UNLOCK /terraform/*": async (request) => {
-      const caller = callerOf(request, gate);
+      const caller = authenticate(request, gate);
       const { ID } = request.bodyFields();
       if (ID !== undefined && typeof ID !== "string") {
         throw badRequest('Invalid field "ID": expected a string.');
       }
       const name = nameOf(request);
-      const key = replayKeyOf(name, String(ID));
-      const own = locks.repeated(caller, key) ?? await locks.foundBy({ caller, signal: request.signal }, key);
+      const key = idempotencyKeyOf(name, String(ID));
+      const own = locks.findByIdempotencyKey(caller, key) ??
+        await locks.recoverByKey({ caller, signal: request.signal }, key);
       if (own) await locks.release(own);
       else if (ID !== undefined && locks.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
@@ -80,7 +88,7 @@ export function terraformRoutes(parts: HttpParts, locks: HttpLocks): Routes {
  * reported by a failed LOCK. Terraform's sends no ID.
  */
 async function forceUnlock(
-  parts: HttpParts,
+  parts: HttpContext,
   { caller, name, id, signal }: {
     readonly signal: AbortSignal;
     readonly caller: Access;
@@ -93,7 +101,7 @@ async function forceUnlock(
   if (!caller.allows("read", name)) {
     parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
   }
-  const { state, outsideHolder } = await askOnce(parts, client, "described", { op: "who", name });
+  const { state, outsideHolder } = await executeOnce(parts, client, "described", { op: "who", name });
   // The external holder may belong to a daemon that has exited, in which case it can be broken here.
   const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;
   const holder = holders.find((party) =>
@@ -104,7 +112,7 @@ async function forceUnlock(
     throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held on this server${whose}.` });
   }
   const { token, slot } = holder;
-  await askOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
+  await executeOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
 }
 
 /**
@@ -136,6 +144,6 @@ function nameOf({ params }: HttpRequest): string {
 }
 
 /** Returns the idempotency key for a LOCK. IDs are scoped to one lock name. */
-function replayKeyOf(name: string, id: string): string {
+function idempotencyKeyOf(name: string, id: string): string {
   return `${name} ${id}`;
 }

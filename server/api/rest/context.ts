@@ -8,25 +8,25 @@ import type { History } from "../../observe/history.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import type { Administration } from "../../session/administration.ts";
-import type { HttpLocksParts } from "./locks.ts";
+import type { HttpLocksContext } from "./locks.ts";
 import type { HttpRequest } from "./request.ts";
-import type { Answer } from "./response.ts";
+import type { HttpResponse } from "./response.ts";
 
-export interface HttpParts extends HttpLocksParts {
+export interface HttpContext extends HttpLocksContext {
   readonly administration: Administration;
   readonly history: History;
   readonly serverName: string;
   readonly limits: Limits;
   readonly log: Log;
-  readonly operation: OperationParts;
+  readonly monitoring: Monitoring;
   /** The API key that DoubleDutch clients must send, or null if none is required. */
   readonly apiKey: string | null;
   /** Generates a unique, unguessable id. */
-  readonly newWord: () => string;
+  readonly newStreamId: () => string;
 }
 
 /** Data sources for the health and metrics endpoints. */
-export interface OperationParts {
+export interface Monitoring {
   /** Runs the readiness checks. */
   readonly readiness: () => readonly Check[];
   /** Renders all metrics in the Prometheus text format. */
@@ -34,7 +34,7 @@ export interface OperationParts {
 }
 
 /** Handles a request for one route. Reports errors by throwing a `Refusal`. */
-export type Handler = (request: HttpRequest) => Answer | Promise<Answer>;
+export type Handler = (request: HttpRequest) => HttpResponse | Promise<HttpResponse>;
 
 /**
  * Handlers keyed by method and path, such as `GET /v1/locks/:lock`. A trailing `*` matches a lock name, which

@@ -5,31 +5,31 @@
  *
  * @module
  */
-import { SILENT_BEATS_MAX } from "../../../client/protocol/limits.ts";
-import { Shares } from "../../runtime/shares.ts";
-import { happeningText } from "../conversation.ts";
+import { MISSED_BEATS_MAX } from "../../../client/protocol/limits.ts";
+import { Quotas } from "../../runtime/quotas.ts";
+import { lockEventJson } from "../protocol_handler.ts";
 import type { Access } from "../../session/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
 import type { Effect } from "../../store/store.ts";
 import { Refusal } from "./problem.ts";
 import { type HttpClient, type HttpRequest, readRest } from "./request.ts";
-import { type Answer, ResponseStream } from "./response.ts";
-import type { HttpParts } from "./context.ts";
+import { type HttpResponse, ResponseStream } from "./response.ts";
+import type { HttpContext } from "./context.ts";
 
 export class EventStreams {
-  readonly #parts: HttpParts;
+  readonly #context: HttpContext;
   /** Keyed by stream id. */
   readonly #streams = new Map<string, EventStream>();
-  readonly #shares: Shares;
+  readonly #quotas: Quotas;
 
-  constructor(parts: HttpParts) {
-    this.#parts = parts;
-    this.#shares = new Shares("eventStreamsMax", parts.limits.eventStreamsMax);
+  constructor(context: HttpContext) {
+    this.#context = context;
+    this.#quotas = new Quotas("eventStreamsMax", context.limits.eventStreamsMax);
   }
 
   /** Handles `GET /v1/events` by resuming the stream in `Last-Event-ID`, or else opening a new one. */
-  answer(request: HttpRequest): Answer {
+  handle(request: HttpRequest): HttpResponse {
     const { prefix } = readRest("watch", request.queryFields());
     const headers = {
       "content-type": "text/event-stream",
@@ -41,9 +41,9 @@ export class EventStreams {
     const { client } = request;
     const access = client.caller;
     const last = request.headers.get("last-event-id");
-    const [, word = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
-    const known = this.#streams.get(word);
-    if (known?.isOf(access, prefix)) {
+    const [, streamId = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
+    const known = this.#streams.get(streamId);
+    if (known?.canResume(access, prefix)) {
       return { status: 200, headers, body: known.body({ access, seq: Number(seq) }) };
     }
     const stream = this.#open(client, prefix);
@@ -54,16 +54,16 @@ export class EventStreams {
 
   #open(client: HttpClient, prefix: string): EventStream {
     const { account } = client.caller;
-    const room = this.#roomFor(account);
-    const word = this.#parts.newWord();
+    const evicted = this.#pickEviction(account);
+    const streamId = this.#context.newStreamId();
     const onEnd = () => {
-      if (this.#streams.delete(word)) this.#shares.add(account, -1);
+      if (this.#streams.delete(streamId)) this.#quotas.add(account, -1);
     };
-    const stream = new EventStream(this.#parts, { client, word, prefix, onEnd });
+    const stream = new EventStream(this.#context, { client, streamId, prefix, onEnd });
     // Evict only after the watch succeeded, so that a rejected request cannot close another client's stream.
-    room?.end();
-    this.#streams.set(word, stream);
-    this.#shares.add(account, 1);
+    evicted?.end();
+    this.#streams.set(streamId, stream);
+    this.#quotas.add(account, 1);
     return stream;
   }
 
@@ -72,18 +72,18 @@ export class EventStreams {
    * one when the global limit is reached. Throws a {@link Refusal} if the account would still exceed its
    * quota.
    */
-  #roomFor(account: string): EventStream | undefined {
-    if (!this.#shares.refusal(account)) return undefined;
-    const unread = [...this.#streams.values()].filter(({ isRead }) => !isRead);
-    const own = unread.find(({ client }) => client.caller.account === account);
+  #pickEviction(account: string): EventStream | undefined {
+    if (!this.#quotas.refusal(account)) return undefined;
+    const detached = [...this.#streams.values()].filter(({ isAttached }) => !isAttached);
+    const own = detached.find(({ client }) => client.caller.account === account);
     if (own) return own;
-    const other = this.#shares.isFull ? unread[0] : undefined;
+    const other = this.#quotas.isFull ? detached[0] : undefined;
     // Check the quota as if the other stream had been evicted.
-    if (other) this.#shares.add(other.client.caller.account, -1);
-    const refusal = this.#shares.refusal(account);
-    if (other) this.#shares.add(other.client.caller.account, 1);
+    if (other) this.#quotas.add(other.client.caller.account, -1);
+    const refusal = this.#quotas.refusal(account);
+    if (other) this.#quotas.add(other.client.caller.account, 1);
     if (!refusal) return other;
-    this.#parts.sessions.counts.httpRefused++;
+    this.#context.sessions.counts.httpRefused++;
     throw new Refusal({ code: "LIMIT", message: `Too many event streams: ${refusal}.` });
   }
 }
@@ -103,7 +103,7 @@ interface Position {
 interface EventStreamOptions {
   readonly client: HttpClient;
   /** Must be unguessable. */
-  readonly word: string;
+  readonly streamId: string;
   readonly prefix: string;
   readonly onEnd: () => void;
 }
@@ -113,7 +113,7 @@ interface EventStreamOptions {
  *
  * ```text
  *   open ──▶ ATTACHED ◀──▶ DETACHED ──▶ CLOSED      [#attach, #detach; not resumed in time]
- *               └─────────────────────────▲         [hangUp, end]
+ *               └─────────────────────────▲         [disconnect, end]
  * ```
  *
  * - ATTACHED: events go to the reader and to the replay buffer.
@@ -125,9 +125,9 @@ interface EventStreamOptions {
  */
 class EventStream implements SessionListener {
   readonly client: HttpClient;
-  readonly #parts: HttpParts;
+  readonly #context: HttpContext;
   readonly #options: EventStreamOptions;
-  readonly #memory: Told[] = [];
+  readonly #replayBuffer: StreamEvent[] = [];
   #session: Session | undefined;
   #reader: ResponseStream | undefined;
   #refusal: Refusal | undefined;
@@ -136,17 +136,17 @@ class EventStream implements SessionListener {
   #timer: ReturnType<typeof setTimeout> | undefined;
 
   /** Starts the watch, or throws a {@link Refusal}. */
-  constructor(parts: HttpParts, options: EventStreamOptions) {
-    this.#parts = parts;
+  constructor(context: HttpContext, options: EventStreamOptions) {
+    this.#context = context;
     this.#options = options;
     this.client = options.client;
-    const { sessions, batch } = parts;
+    const { sessions, batch } = context;
     const refusal = sessions.refusal();
     if (refusal) throw new Refusal(refusal);
     const { caller: access, profile } = options.client;
     batch(() => {
       this.#session = sessions.open(this, profile, { access, transport: "http" });
-      this.#session?.do({ id: WATCH, op: "watch", prefix: options.prefix });
+      this.#session?.execute({ id: WATCH, op: "watch", prefix: options.prefix });
     });
     if (!this.#refusal) return;
     batch(() => this.#session?.end());
@@ -154,12 +154,12 @@ class EventStream implements SessionListener {
   }
 
   /** Whether a client with this access and prefix may resume the stream. */
-  isOf(access: Access, prefix: string): boolean {
+  canResume(access: Access, prefix: string): boolean {
     return this.#options.prefix === prefix && this.client.caller.subject === access.subject &&
-      access.allowsBelow("read", prefix);
+      access.allowsUnderPrefix("read", prefix);
   }
 
-  get isRead(): boolean {
+  get isAttached(): boolean {
     return this.#reader !== undefined;
   }
 
@@ -170,7 +170,7 @@ class EventStream implements SessionListener {
   /** Attaches a new reader and returns it as a response body. */
   body(from: Position): ResponseStream {
     const reader = new ResponseStream();
-    this.#tell(reader, from);
+    this.#attach(reader, from);
     return reader;
   }
 
@@ -178,72 +178,72 @@ class EventStream implements SessionListener {
    * Replaces the current reader and replays the events after `seq`, if given. The session takes on the new
    * reader's permissions, because the client may have changed access keys.
    */
-  #tell(reader: ResponseStream, { access, seq }: Position): void {
+  #attach(reader: ResponseStream, { access, seq }: Position): void {
     if (!this.#session) return reader.end();
     // Closing a lagging reader gracefully would keep its unsent events in memory.
     if (this.unsentBytes > 0) this.#reader?.abort();
-    this.#stopTelling();
+    this.#closeReader();
     this.#session.access = access;
     this.#reader = reader;
     void reader.done.then(() => this.#detach(reader));
-    this.#beatLater(reader);
+    this.#scheduleHeartbeat(reader);
     // Report the position before the replay, in case the connection drops before the replay arrives.
-    reader.write(openingText({ word: this.#options.word, seq: seq ?? this.#lastSeq }));
+    reader.write(openingText({ streamId: this.#options.streamId, seq: seq ?? this.#lastSeq }));
     if (seq === undefined) return;
-    const firstSeq = this.#memory[0]?.seq ?? this.#lastSeq + 1;
+    const firstSeq = this.#replayBuffer[0]?.seq ?? this.#lastSeq + 1;
     const isKnown = seq <= this.#lastSeq && seq + 1 >= firstSeq;
     if (!isKnown) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
-    for (const told of this.#memory) {
-      const isFull = this.unsentBytes > this.#parts.limits.outputBytesMax;
+    for (const event of this.#replayBuffer) {
+      const isFull = this.unsentBytes > this.#context.limits.outputBytesMax;
       if (isFull) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
-      const mayRead = told.type === "resync" || access.allows("read", told.happening.name);
-      if (told.seq > seq && mayRead) this.#writeEvent(told);
+      const mayRead = event.type === "resync" || access.allows("read", event.event.name);
+      if (event.seq > seq && mayRead) this.#writeEvent(event);
     }
   }
 
-  hear(effect: Effect | WatchEffect): void {
+  onEffect(effect: Effect | WatchEffect): void {
     if (effect.type === "refused") this.#refusal = new Refusal(effect);
     if (effect.type !== "event" && effect.type !== "resync") return;
     this.#lastSeq = effect.seq;
-    this.#memory.push(effect);
-    if (this.#memory.length > this.#parts.limits.eventReplayMax) this.#memory.shift();
+    this.#replayBuffer.push(effect);
+    if (this.#replayBuffer.length > this.#context.limits.eventReplayMax) this.#replayBuffer.shift();
     this.#writeEvent(effect);
   }
 
-  hangUp(reason?: string): void {
+  disconnect(reason?: string): void {
     this.#reader?.write(endText(reason));
-    this.#ended();
+    this.#cleanUp();
   }
 
   /** Closes the stream. Idempotent. */
   end(): void {
     const session = this.#session;
-    this.#ended();
-    if (session) this.#parts.batch(() => session.end());
+    this.#cleanUp();
+    if (session) this.#context.batch(() => session.end());
   }
 
-  #ended(): void {
+  #cleanUp(): void {
     this.#session = undefined;
-    this.#stopTelling();
+    this.#closeReader();
     this.#options.onEnd();
   }
 
-  #writeEvent(told: Told): void {
-    this.#reader?.write(eventText(this.#options.word, told));
+  #writeEvent(event: StreamEvent): void {
+    this.#reader?.write(eventText(this.#options.streamId, event));
   }
 
   /**
    * Sends heartbeats to keep an idle stream open, and disconnects a reader that stalls for several of them.
    */
-  #beatLater(reader: ResponseStream, stalledBeats = 0): void {
-    const { heartbeatMs } = this.#parts.limits;
+  #scheduleHeartbeat(reader: ResponseStream, stalledBeats = 0): void {
+    const { heartbeatMs } = this.#context.limits;
     if (heartbeatMs === 0) return;
     const { chunksRead } = reader;
     this.#timer = setTimeout(() => {
       const stalled = reader.unsentBytes > 0 && reader.chunksRead === chunksRead ? stalledBeats + 1 : 0;
-      if (stalled >= SILENT_BEATS_MAX) return reader.abort();
+      if (stalled >= MISSED_BEATS_MAX) return reader.abort();
       if (reader.unsentBytes === 0) reader.write(HEARTBEAT_TEXT);
-      this.#beatLater(reader, stalled);
+      this.#scheduleHeartbeat(reader, stalled);
     }, heartbeatMs);
   }
 
@@ -251,12 +251,12 @@ class EventStream implements SessionListener {
     if (this.#reader !== reader) return;
     clearTimeout(this.#timer);
     this.#reader = undefined;
-    const { eventReplayMs } = this.#parts.limits;
+    const { eventReplayMs } = this.#context.limits;
     if (eventReplayMs === 0) return this.end();
     this.#timer = setTimeout(() => this.end(), eventReplayMs);
   }
 
-  #stopTelling(): void {
+  #closeReader(): void {
     clearTimeout(this.#timer);
     const reader = this.#reader;
     this.#reader = undefined;
@@ -265,7 +265,7 @@ class EventStream implements SessionListener {
 }
 
 /** An event of a stream, with its sequence number. */
-export type Told = Omit<WatchEvent, "session" | "watch"> | Omit<WatchResync, "session" | "watch">;
+export type StreamEvent = Omit<WatchEvent, "session" | "watch"> | Omit<WatchResync, "session" | "watch">;
 
 /** An SSE comment, which clients ignore. */
 export const HEARTBEAT_TEXT = ":\n\n";
@@ -274,14 +274,14 @@ export const HEARTBEAT_TEXT = ":\n\n";
  * Formats the stream preamble: the reconnect delay in milliseconds, and an event id so that the client can
  * resume even if it disconnects before the first event.
  */
-export function openingText({ word, seq }: { readonly word: string; readonly seq: number }): string {
-  return `retry: 1000\nid: ${word}.${seq}\n\n`;
+export function openingText({ streamId, seq }: { readonly streamId: string; readonly seq: number }): string {
+  return `retry: 1000\nid: ${streamId}.${seq}\n\n`;
 }
 
-export function eventText(word: string, told: Told): string {
-  const id = `id: ${word}.${told.seq}`;
-  if (told.type === "resync") return `${id}\nevent: resync\ndata: {"event":"resync"}\n\n`;
-  return `${id}\nevent: ${told.happening.what}\ndata: ${happeningText(told.happening)}\n\n`;
+export function eventText(streamId: string, event: StreamEvent): string {
+  const id = `id: ${streamId}.${event.seq}`;
+  if (event.type === "resync") return `${id}\nevent: resync\ndata: {"event":"resync"}\n\n`;
+  return `${id}\nevent: ${event.event.what}\ndata: ${lockEventJson(event.event)}\n\n`;
 }
 
 /** Formats the final event: `closing` if the session was closed for a reason, or else `draining`. */

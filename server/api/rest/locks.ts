@@ -18,9 +18,9 @@ import { Buffer } from "node:buffer";
 import { createHash, timingSafeEqual } from "node:crypto";
 import type { HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
 import { assert } from "../../runtime/assert.ts";
-import { noOption } from "../../runtime/random_text.ts";
+import { withoutLeadingDash } from "../../runtime/random_string.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
-import { Shares } from "../../runtime/shares.ts";
+import { Quotas } from "../../runtime/quotas.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
 import type { Access } from "../../session/access.ts";
 import type { Command, Session, SessionListener } from "../../session/session.ts";
@@ -33,7 +33,7 @@ import type { HttpClient, RestAcquire } from "./request.ts";
 /** How long a request without `wait` may spend searching the journals of exited daemons. */
 const SEARCH_MS = 10_000;
 
-export interface HttpLocksParts extends HttpSessionParts {
+export interface HttpLocksContext extends HttpSessionContext {
   readonly limits: { readonly httpLocksMax: number; readonly idempotencyKeysMax: number };
   /** The random secret for {@link LockKeys}. */
   readonly keySecret: Uint8Array;
@@ -54,7 +54,7 @@ export interface HttpLock {
 }
 
 /** The caller of an acquire. */
-export interface Asker extends HttpClient {
+export interface Requester extends HttpClient {
   readonly signal: AbortSignal;
   /** Identifies retries of the same request. */
   readonly idempotencyKey?: string | undefined;
@@ -62,16 +62,16 @@ export interface Asker extends HttpClient {
   readonly key?: string | undefined;
   readonly onEnd?: () => void;
   /**
-   * Lets a client without a lock key recover the lock after a restart, see {@link HttpLocks.foundBy}. If
+   * Lets a client without a lock key recover the lock after a restart, see {@link HttpLocks.recoverByKey}. If
    * null, the lock does not survive this daemon.
    */
-  readonly foundBy?: string | null;
+  readonly recoveryKey?: string | null;
   /** How much of the wait time has already elapsed. */
   readonly waitedMs?: number;
 }
 
 /** The caller of a request that may have to recover a lock from an exited daemon's journal. */
-interface Searcher {
+interface RecoveryCaller {
   readonly caller: Access;
   readonly signal?: AbortSignal;
   /** The `wait` of an acquire or convert, which also limits the journal search. */
@@ -90,39 +90,39 @@ interface Entry extends HttpLock {
    * Wake-up callbacks of the waiting HTTP requests. Awaiting `granted` directly would keep disconnected
    * requests in memory.
    */
-  readonly askers: Set<() => void>;
+  readonly waiters: Set<() => void>;
   wasGranted: boolean;
   /**
    * Whether to keep the grant for a retry when the client disconnects. True once a response was sent, or if
    * cancelling would leave the names reserved anyway (`atLeast`, `every`).
    */
-  isForRepetition: boolean;
+  keepForRetry: boolean;
   /** The number of pending releases. Another client may get the lock before they complete. */
   releases: number;
   hasEnded: boolean;
 }
 
 /** Returns the remaining wait time. A nonzero wait never drops to 0, which would turn TIMEOUT into BUSY. */
-export function restOfWait(waitMs: number, waitedMs: number): number {
+export function remainingWaitMs(waitMs: number, waitedMs: number): number {
   return waitMs && Math.max(1, Math.ceil(waitMs - waitedMs));
 }
 
 /** All HTTP locks on this daemon. */
 export class HttpLocks {
-  readonly #parts: HttpLocksParts;
+  readonly #context: HttpLocksContext;
   /** Keyed by session id, then by lock id. */
   readonly #locks = new Map<string, Map<string, Entry>>();
   readonly #keys: LockKeys;
   /** Journal searches in progress, keyed by session id and subject. */
-  readonly #continuing = new Map<string, Search>();
-  readonly #replays: Replays<Entry>;
-  readonly #shares: Shares;
+  readonly #searches = new Map<string, Search>();
+  readonly #idempotencyKeys: IdempotencyKeys<Entry>;
+  readonly #quotas: Quotas;
 
-  constructor(parts: HttpLocksParts) {
-    this.#parts = parts;
+  constructor(parts: HttpLocksContext) {
+    this.#context = parts;
     this.#keys = new LockKeys(parts.keySecret);
-    this.#shares = new Shares("--http-locks-max", parts.limits.httpLocksMax);
-    this.#replays = new Replays({ endedMax: parts.limits.idempotencyKeysMax });
+    this.#quotas = new Quotas("--http-locks-max", parts.limits.httpLocksMax);
+    this.#idempotencyKeys = new IdempotencyKeys({ endedMax: parts.limits.idempotencyKeysMax });
   }
 
   /** The number of held locks and pending acquires. */
@@ -131,20 +131,24 @@ export class HttpLocks {
   }
 
   /** Requests a lock; resolves when it is held. Rejects with a {@link Refusal}. */
-  async acquire(asked: RestAcquire, asker: Asker): Promise<HttpLock> {
-    const { signal, key, caller } = asker;
-    if (asked.session !== undefined && key !== undefined) {
-      const { clock } = this.#parts.sessions;
+  async acquire(acquireRequest: RestAcquire, requester: Requester): Promise<HttpLock> {
+    const { signal, key, caller } = requester;
+    if (acquireRequest.session !== undefined && key !== undefined) {
+      const { clock } = this.#context.sessions;
       const sinceMs = clock.now();
-      await this.#continue(asked.session, key, { caller, signal, waitMs: asked.command.wait });
-      asker = { ...asker, waitedMs: clock.now() - sinceMs };
+      await this.#recover(acquireRequest.session, key, {
+        caller,
+        signal,
+        waitMs: acquireRequest.command.wait,
+      });
+      requester = { ...requester, waitedMs: clock.now() - sinceMs };
     }
-    const entry = this.#repeated(asked, asker) ?? this.#begin(asked, asker);
-    const waits = entry.session.awaits(entry.request);
+    const entry = this.#findOriginal(acquireRequest, requester) ?? this.#begin(acquireRequest, requester);
+    const waits = entry.session.isPending(entry.request);
     const { promise: woken, resolve: wake } = Promise.withResolvers<void>();
-    entry.askers.add(wake);
+    entry.waiters.add(wake);
     const leave = () => {
-      if (entry.askers.delete(wake)) this.#leave(entry);
+      if (entry.waiters.delete(wake)) this.#onDisconnect(entry);
       wake();
     };
     if (signal.aborted) leave();
@@ -152,7 +156,7 @@ export class HttpLocks {
     try {
       if (waits) await woken;
       // This request has disconnected. The acquire stays pending for other retries, or until it is cancelled.
-      if ((signal.aborted || !entry.hasEnded) && entry.session.awaits(entry.request)) {
+      if ((signal.aborted || !entry.hasEnded) && entry.session.isPending(entry.request)) {
         throw new Refusal({ code: "CANCELLED", message: "The client disconnected." });
       }
       await entry.granted;
@@ -161,14 +165,14 @@ export class HttpLocks {
     } finally {
       signal.removeEventListener("abort", leave);
     }
-    entry.askers.delete(wake);
-    if (entry.hasEnded) throw entry.session.ending ?? notHeld(entry.id);
-    entry.isForRepetition = true;
+    entry.waiters.delete(wake);
+    if (entry.hasEnded) throw entry.session.closeError ?? notHeld(entry.id);
+    entry.keepForRetry = true;
     return entry;
   }
 
   /** Releases a lock whose grant response was not delivered, unless an idempotent retry can still get it. */
-  unsent(lock: HttpLock): void {
+  releaseUndelivered(lock: HttpLock): void {
     const entry = this.#find(lock.id);
     if (!entry || entry.replay !== undefined) return;
     entry.session.cancel(entry.request);
@@ -178,34 +182,38 @@ export class HttpLocks {
   /** Looks up a held lock and verifies the caller's key. Rejects with a {@link Refusal}. */
   async find(
     id: string,
-    searcher: Searcher & { readonly key: string | null },
+    searcher: RecoveryCaller & { readonly key: string | null },
   ): Promise<HttpLock> {
     const { key, caller } = searcher;
     if (key === null) throw badRequest("Lock key required: pass it in the Distrilock-Key header.");
-    if (!this.#find(id)) await this.#continue(id, key, searcher);
+    if (!this.#find(id)) await this.#recover(id, key, searcher);
     const entry = this.#find(id);
-    if (!entry) throw this.#isAt(id);
-    if (entry.session.awaits(entry.request)) throw notHeld(id);
+    if (!entry) throw this.#notFoundError(id);
+    if (entry.session.isPending(entry.request)) throw notHeld(id);
     this.#checkKey(entry.session, { key, caller, id });
     return entry;
   }
 
   /** Returns the caller's held or pending lock for an idempotency key. */
-  repeated(caller: Access, idempotencyKey: string): HttpLock | undefined {
-    return this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now())?.living;
+  findByIdempotencyKey(caller: Access, idempotencyKey: string): HttpLock | undefined {
+    return this.#idempotencyKeys.find(scopedKey(caller, idempotencyKey), this.#context.sessions.clock.now())
+      ?.active;
   }
 
   /** Whether the caller's lock for an idempotency key has been released or lost. */
   hasEnded(caller: Access, idempotencyKey: string): boolean {
-    const replay = this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now());
-    return replay !== undefined && !replay.living;
+    const replay = this.#idempotencyKeys.find(
+      scopedKey(caller, idempotencyKey),
+      this.#context.sessions.clock.now(),
+    );
+    return replay !== undefined && !replay.active;
   }
 
-  /** Recovers the lock that the caller acquired from an exited daemon with this {@link Asker.foundBy}. */
-  async foundBy(searcher: Searcher, text: string): Promise<HttpLock | undefined> {
+  /** Recovers the lock that the caller acquired from an exited daemon with this {@link Requester.recoveryKey}. */
+  async recoverByKey(searcher: RecoveryCaller, text: string): Promise<HttpLock | undefined> {
     const { caller } = searcher;
-    const id = this.#keys.sessionOf(replayKey(caller, text));
-    await this.#continue(id, this.#keys.keyOf(id), searcher);
+    const id = this.#keys.sessionOf(scopedKey(caller, text));
+    await this.#recover(id, this.#keys.keyOf(id), searcher);
     const [entry] = this.#locks.get(id)?.values() ?? [];
     // Ignore an entry that a concurrent retry created meanwhile, because it may not be granted yet.
     return entry?.session.belongsTo(caller) && entry.replay === undefined ? entry : undefined;
@@ -219,7 +227,7 @@ export class HttpLocks {
    * Returns how long the client may rely on a lock: the remaining TTL, capped by the lease validity [P-18].
    */
   expiresInMs({ session }: HttpLock, expires = Infinity): number {
-    const { clock } = this.#parts.sessions;
+    const { clock } = this.#context.sessions;
     const leftMs = expires - epochMsOf(clock) - clock.now();
     return Math.max(0, Math.floor(Math.min(leftMs, session.validForMs ?? Infinity)));
   }
@@ -228,28 +236,28 @@ export class HttpLocks {
   async release(lock: HttpLock): Promise<void> {
     const entry = this.#find(lock.id);
     if (entry) entry.releases++;
-    let isLeaving = true;
+    let willBeReleased = true;
     try {
-      await lock.session.ask("released", { op: "release", lock: lock.request });
+      await lock.session.execute("released", { op: "release", lock: lock.request });
     } catch (error) {
       // After a store timeout the release still completes in the background.
-      isLeaving = error instanceof Refusal && error.error.code === "STORE_UNAVAILABLE";
+      willBeReleased = error instanceof Refusal && error.error.code === "STORE_UNAVAILABLE";
       throw error;
     } finally {
       if (entry) entry.releases--;
-      if (entry && isLeaving) this.#forget(entry);
+      if (entry && willBeReleased) this.#forget(entry);
     }
   }
 
   /** Builds the most specific error for an unknown lock id. */
-  #isAt(id: string): Refusal {
+  #notFoundError(id: string): Refusal {
     if (!/\.\d+$/.test(id)) {
       const shown = JSON.stringify(id);
       const message = `Invalid lock id ${shown}: use the "lock" field of the acquire response.`;
       return new Refusal({ code: "NOT_HELD", message });
     }
     const [session = ""] = id.split(".", 1);
-    const { store } = this.#parts.sessions;
+    const { store } = this.#context.sessions;
     const daemon = store.daemonOf?.(session as SessionId);
     if (daemon === undefined) return notHeld(id, { isAlone: store.daemonOf !== undefined });
     return badRequest(`Lock ${JSON.stringify(id)} is held on server ${daemon}. Send the request there.`);
@@ -261,45 +269,48 @@ export class HttpLocks {
   }
 
   /** Returns the lock of an earlier request with the same idempotency key. */
-  #repeated(asked: RestAcquire, { caller, idempotencyKey }: Asker): Entry | undefined {
+  #findOriginal(asked: RestAcquire, { caller, idempotencyKey }: Requester): Entry | undefined {
     if (idempotencyKey === undefined) return undefined;
-    const replay = this.#replays.find(replayKey(caller, idempotencyKey), this.#parts.sessions.clock.now());
+    const replay = this.#idempotencyKeys.find(
+      scopedKey(caller, idempotencyKey),
+      this.#context.sessions.clock.now(),
+    );
     if (!replay) return undefined;
-    if (replay.asked !== digestOf(asked)) {
+    if (replay.fingerprint !== digestOf(asked)) {
       throw badRequest("This Idempotency-Key was already used for a different request.");
     }
-    replay.living?.session.goOnAs(caller, replay.living.request);
-    if (replay.living?.releases === 0) return replay.living;
+    replay.active?.session.updateAccess(caller, replay.active.request);
+    if (replay.active?.releases === 0) return replay.active;
     const message = "The lock acquired with this Idempotency-Key is no longer held. Use a new key.";
     throw new Refusal({ code: "NOT_HELD", message });
   }
 
-  #begin(asked: RestAcquire, asker: Asker): Entry {
-    const { caller, idempotencyKey, onEnd, waitedMs = 0 } = asker;
+  #begin(asked: RestAcquire, requester: Requester): Entry {
+    const { caller, idempotencyKey, onEnd, waitedMs = 0 } = requester;
     const { account } = caller;
-    const refusal = this.#shares.refusal(account);
+    const refusal = this.#quotas.refusal(account);
     if (refusal) {
-      this.#parts.sessions.counts.httpRefused++;
+      this.#context.sessions.counts.httpRefused++;
       throw new Refusal({ code: "LIMIT", message: `Too many HTTP locks: ${refusal}.` });
     }
-    const session = this.#sessionFor(asked, asker);
-    const wait = asked.command.wait && restOfWait(asked.command.wait, waitedMs);
-    const granted = session.ask("granted", { ...asked.command, wait });
+    const session = this.#sessionFor(asked, requester);
+    const wait = asked.command.wait && remainingWaitMs(asked.command.wait, waitedMs);
+    const granted = session.execute("granted", { ...asked.command, wait });
     const entry = this.#add({
       session,
       request: session.lastRequest,
       granted,
       ttlMs: asked.command.ttl,
       account,
-      replay: idempotencyKey === undefined ? undefined : replayKey(caller, idempotencyKey),
+      replay: idempotencyKey === undefined ? undefined : scopedKey(caller, idempotencyKey),
       onEnd,
     });
-    entry.isForRepetition = (asked.command.atLeast ?? asked.command.every) !== undefined;
-    if (entry.replay !== undefined) this.#replays.begin(entry.replay, digestOf(asked), entry);
+    entry.keepForRetry = (asked.command.atLeast ?? asked.command.every) !== undefined;
+    if (entry.replay !== undefined) this.#idempotencyKeys.begin(entry.replay, digestOf(asked), entry);
     granted.then(({ fenced: [{ value }] }) => {
       entry.value = value;
       entry.wasGranted = true;
-    }, () => this.#forget(entry)).then(() => entry.askers.forEach((wake) => wake()));
+    }, () => this.#forget(entry)).then(() => entry.waiters.forEach((wake) => wake()));
     return entry;
   }
 
@@ -318,24 +329,24 @@ export class HttpLocks {
       hasEnded: false,
     };
     // Only locks recovered after a restart can exceed the quota here.
-    this.#shares.addPromised(account);
+    this.#quotas.forceAdd(account);
     const locks = this.#locks.get(session.id) ?? new Map<string, Entry>();
     this.#locks.set(session.id, locks.set(entry.id, entry));
     return entry;
   }
 
   /** Recovers a session and its locks from an exited daemon's journal, if the caller has the right key. */
-  async #continue(
+  async #recover(
     lock: string,
     key: string,
-    { caller, signal, waitMs = SEARCH_MS }: Searcher,
+    { caller, signal, waitMs = SEARCH_MS }: RecoveryCaller,
   ): Promise<void> {
-    const { sessions: { store } } = this.#parts;
+    const { sessions: { store } } = this.#context;
     const [id = ""] = lock.split(".", 1);
-    if (!store.savesSessions || this.#locks.has(id) || !this.#keys.fits(id, key)) return;
+    if (!store.savesSessions || this.#locks.has(id) || !this.#keys.matches(id, key)) return;
     // Concurrent requests share a search, but only per subject: another subject must find nothing.
     const name = `${id} ${caller.subject}`;
-    const search = this.#continuing.getOrInsertComputed(name, () => this.#search(name, { id, caller }));
+    const search = this.#searches.getOrInsertComputed(name, () => this.#search(name, { id, caller }));
     const request = Promise.withResolvers<void>();
     const message = "Lock recovery timed out: the file server is not responding. Retry later.";
     const giveUp = () => request.reject(new Refusal({ code: "STORE_UNAVAILABLE", message }));
@@ -355,39 +366,39 @@ export class HttpLocks {
   #search(name: string, { id, caller }: { readonly id: string; readonly caller: Access }): Search {
     const search: Search = new Set();
     const end = () => {
-      if (this.#continuing.get(name) === search) this.#continuing.delete(name);
+      if (this.#searches.get(name) === search) this.#searches.delete(name);
     };
     const isWanted = () => {
       // Unregister a skipped search now, or a later request could join it and conclude "not found".
       if (search.size === 0) end();
       return search.size > 0;
     };
-    this.#goOn(caller, { id, isWanted }).finally(end).then(
+    this.#adoptLocks(caller, { id, isWanted }).finally(end).then(
       () => search.forEach(({ resolve }) => resolve()),
       (error) => search.forEach(({ reject }) => reject(error)),
     );
     return search;
   }
 
-  async #goOn(caller: Access, before: FormerSession): Promise<void> {
-    const { sessions: { store } } = this.#parts;
+  async #adoptLocks(caller: Access, before: FormerSession): Promise<void> {
+    const { sessions: { store } } = this.#context;
     const session = this.#newSession({ caller, profile: undefined }, { before });
     // Rely on the recovery result, not on the holdings: a closed session can still have minimum holds.
-    if (!await session.continued) return;
+    if (!await session.recovered) return;
     const { locks } = store.holdingsOf(session.id as SessionId);
     if (locks.length === 0) return session.end();
     for (const { lock: request } of locks) {
       const granted = Promise.reject(new Error("The lock was granted by another daemon."));
       granted.catch(() => {});
       const { account } = caller;
-      const told = { ttlMs: undefined, replay: undefined, onEnd: undefined };
-      const entry = this.#add({ session, request, granted, account, ...told });
-      entry.value = store.blockOf?.(session.id as SessionId, request);
+      const unknownFields = { ttlMs: undefined, replay: undefined, onEnd: undefined };
+      const entry = this.#add({ session, request, granted, account, ...unknownFields });
+      entry.value = store.valueBlockOf?.(session.id as SessionId, request);
     }
   }
 
-  #newSession(client: HttpClient, terms: HttpSessionTerms): HttpSession {
-    const session = new HttpSession(this.#parts, client, (lost) => {
+  #newSession(client: HttpClient, terms: HttpSessionOptions): HttpSession {
+    const session = new HttpSession(this.#context, client, (lost) => {
       const all = this.#locks.get(session.id);
       const ended = lost === "all" ? [...all?.values() ?? []] : [all?.get(`${session.id}.${lost}`)];
       for (const entry of ended) if (entry) this.#forget(entry);
@@ -398,13 +409,17 @@ export class HttpLocks {
   /** Opens a session for a new lock, or returns the existing session that the request names. */
   #sessionFor(
     { client, command, session: id }: RestAcquire,
-    { key, caller, profile, foundBy }: Asker,
+    { key, caller, profile, recoveryKey }: Requester,
   ): HttpSession {
     if (id === undefined) {
       // Use the maximum grace period, because each lock is already limited by its own TTL.
-      const graceMs = foundBy === null ? 0 : Infinity;
-      const terms = foundBy
-        ? { graceMs: command.ttl, neverRenews: true, id: this.#keys.sessionOf(replayKey(caller, foundBy)) }
+      const graceMs = recoveryKey === null ? 0 : Infinity;
+      const terms = recoveryKey
+        ? {
+          graceMs: command.ttl,
+          neverRenews: true,
+          id: this.#keys.sessionOf(scopedKey(caller, recoveryKey)),
+        }
         : { graceMs };
       return this.#newSession({ caller, profile: client ?? profile }, terms);
     }
@@ -427,20 +442,20 @@ export class HttpLocks {
     { key, caller, id }: { readonly key: string; readonly caller: Access; readonly id: string },
   ): void {
     // A wrong subject is treated like a wrong key, so a leaked key is useless to other subjects.
-    if (!this.#keys.fits(session.id, key) || !session.belongsTo(caller)) {
+    if (!this.#keys.matches(session.id, key) || !session.belongsTo(caller)) {
       const message = `The Distrilock-Key header does not match ${JSON.stringify(id)}.`;
       throw new Refusal({ code: "DENIED", message });
     }
-    session.goOnAs(caller);
+    session.updateAccess(caller);
   }
 
   /** Cancels an acquire once its last waiting request has disconnected. */
-  #leave(entry: Entry): void {
-    if (entry.askers.size > 0 || entry.hasEnded) return;
+  #onDisconnect(entry: Entry): void {
+    if (entry.waiters.size > 0 || entry.hasEnded) return;
     if (entry.replay !== undefined) {
-      if (entry.isForRepetition && !entry.session.awaits(entry.request)) return;
+      if (entry.keepForRetry && !entry.session.isPending(entry.request)) return;
       // No client has seen a grant, so the idempotency key can be reused.
-      this.#replays.forget(entry.replay);
+      this.#idempotencyKeys.forget(entry.replay);
     }
     entry.session.cancel(entry.request);
     this.#forget(entry);
@@ -453,17 +468,17 @@ export class HttpLocks {
     if (entry.hasEnded) return;
     entry.hasEnded = true;
     const { session, id, replay, wasGranted, account } = entry;
-    this.#shares.add(account, -1);
-    const now = this.#parts.sessions.clock.now();
-    if (replay !== undefined && wasGranted) this.#replays.end(replay, { account, now });
+    this.#quotas.add(account, -1);
+    const now = this.#context.sessions.clock.now();
+    if (replay !== undefined && wasGranted) this.#idempotencyKeys.end(replay, { account, now });
     // The request was never granted, so its idempotency key can be reused.
-    else if (replay !== undefined) this.#replays.forget(replay);
+    else if (replay !== undefined) this.#idempotencyKeys.forget(replay);
     entry.onEnd?.();
     const locks = this.#locks.get(session.id);
     locks?.delete(id);
     if (locks?.size !== 0) return;
     this.#locks.delete(session.id);
-    queueMicrotask(() => entry.isForRepetition && !wasGranted ? session.endAfterReleases() : session.end());
+    queueMicrotask(() => entry.keepForRetry && !wasGranted ? session.endAfterReleases() : session.end());
   }
 }
 
@@ -475,7 +490,7 @@ function digestOf({ command, session }: RestAcquire): string {
 }
 
 /** Scopes an idempotency key to its subject, so that guessing another subject's key yields no lock. */
-function replayKey({ subject }: Access, key: string): string {
+function scopedKey({ subject }: Access, key: string): string {
   return JSON.stringify([subject, key]);
 }
 
@@ -493,7 +508,7 @@ function lockEnded(): Refusal {
   return new Refusal({ code: "NOT_HELD", message: "The lock is no longer held." });
 }
 
-export interface HttpSessionParts {
+export interface HttpSessionContext {
   readonly sessions: Sessions;
   /**
    * Runs `work`, which must not throw, in a batch. Every call into a session needs one, see
@@ -502,7 +517,7 @@ export interface HttpSessionParts {
   readonly batch: (work: () => void) => void;
 }
 
-export interface HttpSessionTerms {
+export interface HttpSessionOptions {
   /** How long the session survives its daemon, if the store persists sessions. */
   readonly graceMs?: number;
   /** Set for clients that never renew. Their grace period is not shortened on NFS. */
@@ -523,13 +538,13 @@ interface FormerSession {
 export type EffectOf<T extends Effect["type"]> = Extract<Effect, { readonly type: T }>;
 
 /** The effect types that are responses to a request. */
-type AnswerType = (Effect & { readonly request: number })["type"];
+type ResponseEffectType = (Effect & { readonly request: number })["type"];
 
 /** A command without its id, which the session assigns. */
-type Question<C = Command> = C extends Command ? Omit<C, "id"> : never;
+type CommandWithoutId<C = Command> = C extends Command ? Omit<C, "id"> : never;
 
-interface Asked {
-  readonly wanted: AnswerType;
+interface PendingCommand {
+  readonly expectedType: ResponseEffectType;
   access: Access;
   resolve(effect: Effect): void;
   reject(refusal: Refusal): void;
@@ -538,35 +553,35 @@ interface Asked {
 /** A promise-based wrapper around a session: each command resolves to its response effect. */
 export class HttpSession implements SessionListener {
   readonly id: string;
-  readonly #parts: HttpSessionParts;
+  readonly #context: HttpSessionContext;
   readonly #subject: string;
   readonly #onLoss: (lock: number | "all") => void;
-  readonly #asked = new Map<number, Asked>();
+  readonly #pending = new Map<number, PendingCommand>();
   /** The id of the latest pending command for each operation and lock. */
   readonly #lastOf = new Map<string, number>();
   /** When recovering, resolves to whether the session was found. Rejects with a {@link Refusal}. */
-  readonly continued: Promise<boolean> | undefined;
+  readonly recovered: Promise<boolean> | undefined;
   /** The id of the last command. */
   lastRequest = 0;
   #session: Session | undefined;
   /** Set if the daemon closed the session, for example after a kick or during a drain. */
-  ending: Refusal | undefined;
+  closeError: Refusal | undefined;
 
   /**
    * Opens a session, or throws a {@link Refusal}. `onLoss` receives the id of a lost lock, or "all" when the
    * daemon closes the session. It must not call back into the session.
    */
   constructor(
-    parts: HttpSessionParts,
+    parts: HttpSessionContext,
     { caller, profile }: HttpClient,
     onLoss: (lock: number | "all") => void = () => {},
-    { before, ...saved }: HttpSessionTerms = {},
+    { before, ...saved }: HttpSessionOptions = {},
   ) {
-    this.#parts = parts;
+    this.#context = parts;
     this.#subject = caller.subject;
     this.#onLoss = onLoss;
     const { sessions, batch } = parts;
-    if (before !== undefined) this.continued = this.#continue(before, caller);
+    if (before !== undefined) this.recovered = this.#recover(before, caller);
     else {
       const refusal = sessions.refusal();
       if (refusal) throw new Refusal(refusal);
@@ -579,14 +594,14 @@ export class HttpSession implements SessionListener {
     this.id = before?.id ?? this.#session?.id ?? "";
   }
 
-  #continue({ id: session, isWanted }: FormerSession, access: Access): Promise<boolean> {
-    const { sessions, batch } = this.#parts;
+  #recover({ id: session, isWanted }: FormerSession, access: Access): Promise<boolean> {
+    const { sessions, batch } = this.#context;
     const { promise, resolve, reject } = Promise.withResolvers<boolean>();
     // HTTP clients prove ownership with the lock key, so the session secret is only a placeholder.
     const resume = { session, secret: crypto.randomUUID() };
     const how = { attempt: 1, access, listener: this, transport: "http", isWanted, isProven: true };
     batch(() => {
-      const isAsked = adoptSession(sessions, resume, how, (found) => {
+      const isLookupStarted = adoptSession(sessions, resume, how, (found) => {
         if (found && "code" in found) return reject(new Refusal(found));
         if (found) {
           this.#session = found;
@@ -596,11 +611,11 @@ export class HttpSession implements SessionListener {
           const unused = Math.ceil(sessions.clock.wallMs());
           this.lastRequest = Math.max(unused, ...locks.map(({ lock }) => lock), ...waiting);
           // The HTTP requests behind these waits died with the daemon. Cancel them before any is granted.
-          for (const request of waiting) found.do({ op: "cancel", id: ++this.lastRequest, request });
+          for (const request of waiting) found.execute({ op: "cancel", id: ++this.lastRequest, request });
         }
         resolve(found !== undefined);
       });
-      if (!isAsked) resolve(false);
+      if (!isLookupStarted) resolve(false);
     });
     return promise;
   }
@@ -614,37 +629,37 @@ export class HttpSession implements SessionListener {
    * Applies the caller's current permissions to later commands, and to the pending request being retried, if
    * any. The caller may have changed access keys since the session opened.
    */
-  goOnAs(caller: Access, repeated = 0): void {
+  updateAccess(caller: Access, repeated = 0): void {
     if (this.#session) this.#session.access = caller;
-    const asked = this.#asked.get(repeated);
+    const asked = this.#pending.get(repeated);
     if (asked) asked.access = caller;
   }
 
   accessOf(request: number): Access | undefined {
-    return this.#asked.get(request)?.access;
+    return this.#pending.get(request)?.access;
   }
 
   /**
    * Sends a command and resolves to its response effect. Throws or rejects with a {@link Refusal}. If given,
    * `read` transforms the effect synchronously, before any later effect is delivered.
    */
-  ask<T extends AnswerType, R = EffectOf<T>>(
-    wanted: T,
-    question: Question,
+  execute<T extends ResponseEffectType, R = EffectOf<T>>(
+    expectedType: T,
+    command: CommandWithoutId,
     read = (effect: EffectOf<T>) => effect as R,
   ): Promise<R> {
-    if (!this.#session) throw this.ending ?? lockEnded();
-    const kind = "lock" in question ? `${question.op} ${question.lock}` : undefined;
+    if (!this.#session) throw this.closeError ?? lockEnded();
+    const kind = "lock" in command ? `${command.op} ${command.lock}` : undefined;
     // The HTTP equivalent of backpressure [P-86]. Nothing else bounds commands from disconnected requests.
     if (kind && this.#lastOf.has(kind) && this.#session.backlog) {
       const state = "the previous one is still pending and this client has too many requests in progress";
-      throw new Refusal({ code: "LIMIT", message: `Cannot ${question.op} again: ${state}. Retry later.` });
+      throw new Refusal({ code: "LIMIT", message: `Cannot ${command.op} again: ${state}. Retry later.` });
     }
     const request = ++this.lastRequest;
     if (kind) this.#lastOf.set(kind, request);
     const { promise, resolve, reject } = Promise.withResolvers<R>();
-    this.#asked.set(request, {
-      wanted,
+    this.#pending.set(request, {
+      expectedType,
       access: this.#session.access,
       resolve: (effect) => resolve(read(effect as EffectOf<T>)),
       reject,
@@ -652,18 +667,18 @@ export class HttpSession implements SessionListener {
     const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
     // This also prevents an unhandled rejection if the client has disconnected.
     promise.then(answered, answered);
-    this.#parts.batch(() => this.#session?.do({ ...question, id: request } as Command));
+    this.#context.batch(() => this.#session?.execute({ ...command, id: request } as Command));
     return promise;
   }
 
   /** Whether a request is still awaiting its response. */
-  awaits(request: number): boolean {
-    return this.#asked.has(request);
+  isPending(request: number): boolean {
+    return this.#pending.has(request);
   }
 
   /** Cancels a request, undoing its grant if it was already granted. */
   cancel(target: number): void {
-    if (this.#session) void this.ask("cancelled", { op: "cancel", request: target });
+    if (this.#session) void this.execute("cancelled", { op: "cancel", request: target });
   }
 
   /** See {@link Session.validForMs}. 0 once the session has closed. */
@@ -674,7 +689,7 @@ export class HttpSession implements SessionListener {
   /** Returns the lock that a request acquired, or undefined if it is no longer held. */
   holding(request: number): HeldLock | undefined {
     const session = this.#session;
-    return session && this.#parts.sessions.store.holdingOf(session.id, request);
+    return session && this.#context.sessions.store.holdingOf(session.id, request);
   }
 
   /** Closes the session, dropping all its locks and waits. Idempotent. */
@@ -682,8 +697,8 @@ export class HttpSession implements SessionListener {
     const session = this.#session;
     if (!session) return;
     this.#session = undefined;
-    this.#parts.batch(() => session.end());
-    if (this.#asked.size === 0) return;
+    this.#context.batch(() => session.end());
+    if (this.#pending.size === 0) return;
     this.#refuseAll(lockEnded());
   }
 
@@ -692,52 +707,52 @@ export class HttpSession implements SessionListener {
    * closing earlier would report that lock as lost.
    */
   endAfterReleases(): void {
-    const { sessions, batch } = this.#parts;
-    batch(() => sessions.kept.letGo(sessions.clock.now()));
-    const released = this.#session?.lastAnswers();
+    const { sessions, batch } = this.#context;
+    batch(() => sessions.kept.releaseDue(sessions.clock.now()));
+    const released = this.#session?.finalResponses();
     if (released) void released.then(() => this.end());
     else this.end();
   }
 
-  hear(effect: Effect | WatchEffect): void {
+  onEffect(effect: Effect | WatchEffect): void {
     if (effect.type === "lost") return this.#onLoss(effect.lock);
     if (!("request" in effect) || effect.type === "watching") return;
-    const asked = this.#asked.get(effect.request);
+    const asked = this.#pending.get(effect.request);
     if (!asked) return;
-    this.#asked.delete(effect.request);
+    this.#pending.delete(effect.request);
     if (effect.type === "refused") return asked.reject(new Refusal(effect));
-    assert(effect.type === asked.wanted, `the response has type ${asked.wanted}`);
+    assert(effect.type === asked.expectedType, `the response has type ${asked.expectedType}`);
     asked.resolve(effect);
   }
 
-  hangUp(reason?: string): void {
+  disconnect(reason?: string): void {
     this.#session = undefined;
-    this.ending = new Refusal(
+    this.closeError = new Refusal(
       reason === undefined
         ? { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." }
         : { code: "SESSION_GONE", message: `Session closed: ${reason}.` },
     );
-    this.#refuseAll(this.ending);
+    this.#refuseAll(this.closeError);
     this.#onLoss("all");
   }
 
   #refuseAll(refusal: Refusal): void {
-    for (const { reject } of this.#asked.values()) reject(refusal);
-    this.#asked.clear();
+    for (const { reject } of this.#pending.values()) reject(refusal);
+    this.#pending.clear();
   }
 }
 
 /** Runs one command in a temporary session. Rejects with a {@link Refusal}. */
-export async function askOnce<T extends AnswerType, R = EffectOf<T>>(
-  parts: HttpSessionParts,
+export async function executeOnce<T extends ResponseEffectType, R = EffectOf<T>>(
+  parts: HttpSessionContext,
   client: HttpClient,
-  ...asked: Parameters<typeof HttpSession.prototype.ask<T, R>>
+  ...asked: Parameters<typeof HttpSession.prototype.execute<T, R>>
 ): Promise<R> {
   const session = new HttpSession(parts, client);
   client.signal?.addEventListener("abort", () => session.end());
   if (client.signal?.aborted) session.end();
   try {
-    return await session.ask(...asked);
+    return await session.execute(...asked);
   } finally {
     session.end();
   }
@@ -767,31 +782,31 @@ export class LockKeys {
 
   /** Derives a session id from a recovery key. Session ids contain no spaces, so this is never a lock key. */
   sessionOf(text: string): string {
-    return noOption(this.keyOf(`by ${text}`));
+    return withoutLeadingDash(this.keyOf(`by ${text}`));
   }
 
   /** Checks a session's lock key in constant time. */
-  fits(session: string, key: string): boolean {
-    return isSameText(this.keyOf(session), key);
+  matches(session: string, key: string): boolean {
+    return constantTimeEqual(this.keyOf(session), key);
   }
 }
 
 /** Compares strings in constant time. Only the secret's length can leak. */
-export function isSameText(secret: string, shown: string): boolean {
+export function constantTimeEqual(secret: string, shown: string): boolean {
   const [one, other] = [Buffer.from(secret), Buffer.from(shown)];
   const isAsLong = one.length === other.length;
   return timingSafeEqual(one, isAsLong ? other : one) && isAsLong;
 }
 
 /** How long an idempotency key is remembered after its lock is released or lost. */
-export const REMEMBERED_MS = 600_000;
+export const RETENTION_MS = 600_000;
 
 /** The state of one idempotency key. */
-export interface Replay<T> {
+export interface IdempotencyRecord<T> {
   /** The fingerprint of the only request that the key is valid for. */
-  readonly asked: string;
+  readonly fingerprint: string;
   /** The lock, or undefined once it is released or lost. */
-  readonly living: T | undefined;
+  readonly active: T | undefined;
 }
 
 /**
@@ -807,11 +822,11 @@ export interface Replay<T> {
  *
  * Source: draft-ietf-httpapi-idempotency-key-header.
  */
-export class Replays<T> {
+export class IdempotencyKeys<T> {
   readonly #endedMax: number;
-  readonly #living = new Map<string, Replay<T>>();
+  readonly #active = new Map<string, IdempotencyRecord<T>>();
   readonly #ended = new Map<string, {
-    readonly replay: Replay<T>;
+    readonly replay: IdempotencyRecord<T>;
     readonly untilMs: number;
     readonly account: string;
   }>();
@@ -824,37 +839,43 @@ export class Replays<T> {
 
   /** The number of known keys. */
   get size(): number {
-    return this.#living.size + this.#ended.size;
+    return this.#active.size + this.#ended.size;
   }
 
-  find(key: string, now: number): Replay<T> | undefined {
+  find(key: string, now: number): IdempotencyRecord<T> | undefined {
     this.#purge(now);
-    return this.#living.get(key) ?? this.#ended.get(key)?.replay;
+    return this.#active.get(key) ?? this.#ended.get(key)?.replay;
   }
 
   /** Registers a new key. */
-  begin(key: string, asked: string, living: T): void {
-    assert(!this.#living.has(key) && !this.#ended.has(key), "the idempotency key is unused");
-    this.#living.set(key, { asked, living });
+  begin(key: string, fingerprint: string, active: T): void {
+    assert(!this.#active.has(key) && !this.#ended.has(key), "the idempotency key is unused");
+    this.#active.set(key, { fingerprint, active });
   }
 
   /** Removes a key whose request was never granted. */
   forget(key: string): void {
-    this.#living.delete(key);
+    this.#active.delete(key);
   }
 
   /** Marks a key as ended. Over the limit, evicts the oldest key of the account that has the most. */
   end(key: string, { account, now }: { readonly account: string; readonly now: number }): void {
-    const replay = this.#living.get(key);
+    const replay = this.#active.get(key);
     if (!replay) return;
-    this.#living.delete(key);
-    const untilMs = now + REMEMBERED_MS;
-    this.#ended.set(key, { replay: { asked: replay.asked, living: undefined }, untilMs, account });
+    this.#active.delete(key);
+    const untilMs = now + RETENTION_MS;
+    this.#ended.set(key, {
+      replay: { fingerprint: replay.fingerprint, active: undefined },
+      untilMs,
+      account,
+    });
     this.#endedOf.set(account, (this.#endedOf.get(account) ?? 0) + 1);
     this.#purge(now);
     if (this.#ended.size <= this.#endedMax) return;
-    const most = Math.max(...this.#endedOf.values());
-    const [oldest] = this.#ended.entries().find(([, { account }]) => this.#endedOf.get(account) === most)!;
+    const maxCount = Math.max(...this.#endedOf.values());
+    const [oldest] = this.#ended.entries().find(([, { account }]) =>
+      this.#endedOf.get(account) === maxCount
+    )!;
     this.#drop(oldest);
   }
 

@@ -25,7 +25,12 @@ import {
 } from "../../../client/protocol/limits.ts";
 import type { Operation } from "../../../client/protocol/messages.ts";
 import { MODE_ALIASES, MODES } from "../../../client/protocol/modes.ts";
-import { OPERATIONS, RECORDS, type Row, type Words } from "../../../client/protocol/operations.ts";
+import {
+  type FieldSchema,
+  OPERATIONS,
+  type OperationSchema,
+  RECORDS,
+} from "../../../client/protocol/operations.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { STATUS_OF } from "./problem.ts";
 import { NOT_IN_BODIES } from "./request.ts";
@@ -40,15 +45,15 @@ export interface RestOperation {
   /** The schema name of the request body, if any. */
   readonly body?: string;
   /** The schema name of the response. Absent for the event stream and for this document. */
-  readonly answer?: string;
+  readonly response?: string;
   /** The HTTP status on success. */
   readonly status: number;
-  /** Possible errors in addition to {@link ALWAYS} and {@link WITH_BODY}. */
+  /** Possible errors in addition to {@link COMMON_ERRORS} and {@link BODY_ERRORS}. */
   readonly refusals: readonly ErrorCode[];
 }
 
 /** Errors that any operation can return. */
-export const ALWAYS: readonly ErrorCode[] = [
+export const COMMON_ERRORS: readonly ErrorCode[] = [
   "BAD_REQUEST",
   "UNAUTHENTICATED",
   "DENIED",
@@ -58,7 +63,7 @@ export const ALWAYS: readonly ErrorCode[] = [
 ];
 
 /** Errors that any operation with a request body can return: reading the body may time out. */
-export const WITH_BODY: readonly ErrorCode[] = ["TIMEOUT"];
+export const BODY_ERRORS: readonly ErrorCode[] = ["TIMEOUT"];
 
 const STORE: readonly ErrorCode[] = ["STORE_UNAVAILABLE"];
 const OWN_LOCK: readonly ErrorCode[] = ["NOT_HELD", ...STORE];
@@ -80,73 +85,73 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     parameters: ["idempotency", "keyIfSession"],
     body: "AcquireRequest",
     status: 201,
-    answer: "Grant",
+    response: "Grant",
     refusals: [...WAITING, "DONE", ...OWN_LOCK],
   }),
   operation("getLock", "GET /v1/locks/{lock}", {
     summary: "Get a lock",
     description: "Returns the current mode, fencing token and expiry of a lock that you hold.",
-    answer: "HeldLock",
+    response: "HeldLock",
     refusals: ["NOT_HELD"],
   }),
   operation("releaseLock", "DELETE /v1/locks/{lock}", {
     summary: "Release a lock",
     description: "Frees the lock for the next waiter, once any minimum hold has elapsed.",
-    answer: "LockReference",
+    response: "LockReference",
     refusals: OWN_LOCK,
   }),
   operation("markDone", "POST /v1/locks/{lock}/done", {
     summary: "Mark the work as done and release the lock",
     description: "Later acquires that use `every` fail with DONE until the work is due again.",
     body: "EmptyRequest",
-    answer: "LockReference",
+    response: "LockReference",
     refusals: OWN_LOCK,
   }),
   operation("renewLock", "POST /v1/locks/{lock}/renew", {
     summary: "Renew a lock",
     description: "Restarts the TTL. Call this well before `expiresIn` elapses.",
     body: "RenewRequest",
-    answer: "RenewResponse",
+    response: "RenewResponse",
     refusals: OWN_LOCK,
   }),
   operation("convertLock", "POST /v1/locks/{lock}/convert", {
     summary: "Change the mode of a lock",
     description: "The conversion is atomic. The lock stays held in its current mode while the request waits.",
     body: "ConvertRequest",
-    answer: "ConvertResponse",
+    response: "ConvertResponse",
     refusals: [...WAITING, ...OWN_LOCK],
   }),
   operation("verifyLock", "POST /v1/locks/{lock}/verify", {
     summary: "Verify that a lock is still held",
     description: "Checks the lock against the store. A lost lock is never reacquired.",
     body: "EmptyRequest",
-    answer: "VerifyResponse",
+    response: "VerifyResponse",
     refusals: OWN_LOCK,
   }),
   operation("setLockValue", "PUT /v1/locks/{lock}/value", {
     summary: "Set the value of a lock",
     description: "Stores a string on the name. Later holders receive it with their grant.",
     body: "ValueRequest",
-    answer: "LockReference",
+    response: "LockReference",
     refusals: OWN_LOCK,
   }),
   operation("listNames", "GET /v1/names", {
     summary: "List locked names",
     description: "Returns one page of the names that have holders or waiters.",
     parameters: ["prefix", "after", "limit"],
-    answer: "NameList",
+    response: "NameList",
     refusals: STORE,
   }),
   operation("getName", "GET /v1/names/{name}", {
     summary: "Get the state of a name",
     description: "Returns the holders and waiters of a name, and whether it is free.",
-    answer: "NameDetails",
+    response: "NameDetails",
     refusals: STORE,
   }),
   operation("explainName", "GET /v1/explain/{name}", {
     summary: "Explain why a name is blocked",
     description: "Follows the chain of holders and waiters that starts at a name.",
-    answer: "Explanation",
+    response: "Explanation",
     refusals: STORE,
   }),
   operation("breakLock", "POST /v1/break", {
@@ -154,31 +159,31 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     description:
       "Forcibly releases the locks with the given name and token. The holder may still be running.",
     body: "BreakRequest",
-    answer: "BreakResponse",
+    response: "BreakResponse",
     refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
   operation("listSessions", "GET /v1/sessions", {
     summary: "List sessions",
     description: "Returns one page of this server's sessions. Requires the admin permission.",
     parameters: ["after", "limit"],
-    answer: "SessionList",
+    response: "SessionList",
   }),
   operation("kickSession", "POST /v1/kick", {
     summary: "Terminate a session",
     description: "Closes a session and releases its locks. Requires the admin permission.",
     body: "KickRequest",
-    answer: "KickResponse",
+    response: "KickResponse",
     refusals: ["SESSION_GONE", ...STORE],
   }),
   operation("getStatus", "GET /v1/status", {
     summary: "Get the server status",
     description: "Returns the version, store, limits and usage. Requires the admin permission.",
-    answer: "Status",
+    response: "Status",
   }),
   operation("getHistory", "GET /v1/history", {
     summary: "Get recent lock statistics",
     description: "Returns samples for the last ten minutes, oldest first. Requires the admin permission.",
-    answer: "History",
+    response: "History",
   }),
   operation("drainServer", "POST /v1/drain", {
     summary: "Shut the server down gracefully",
@@ -186,7 +191,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
       "Requires the admin permission.",
     body: "EmptyRequest",
     status: 202,
-    answer: "DrainResponse",
+    response: "DrainResponse",
   }),
   operation("streamEvents", "GET /v1/events", {
     summary: "Stream lock events",
@@ -214,7 +219,7 @@ function operation(
 }
 
 /** HTTP-level errors, which all have the code BAD_REQUEST. */
-const OF_HTTP = {
+const HTTP_ERRORS = {
   406: "The Accept header does not allow the response's content type",
   413: "The request body exceeds the server's size limit (frameBytesMax)",
   415: "The request body is not application/json",
@@ -251,19 +256,22 @@ function describe(operation: RestOperation): object {
     description,
     ...(parameters.length > 0 ? { parameters: parameters.map((name) => PARAMETERS[name]) } : {}),
     ...(body === undefined ? {} : {
-      requestBody: { required: isNeeded(body), content: { "application/json": { schema: ref(body) } } },
+      requestBody: {
+        required: hasRequiredFields(body),
+        content: { "application/json": { schema: ref(body) } },
+      },
     }),
     responses: { [operation.status]: success(operation), ...refusals(operation) },
   };
 }
 
 /** Whether a body has required fields. */
-function isNeeded(body: string): boolean {
+function hasRequiredFields(body: string): boolean {
   const { required, oneOf } = SCHEMAS[body]!;
   return required !== undefined || oneOf !== undefined;
 }
 
-function success({ answer, id, status }: RestOperation): object {
+function success({ response, id, status }: RestOperation): object {
   const description = status === 201 ? "Lock acquired" : status === 202 ? "Accepted" : "Success";
   if (id === "streamEvents") {
     return {
@@ -271,20 +279,20 @@ function success({ answer, id, status }: RestOperation): object {
       content: { "text/event-stream": { schema: TEXT } },
     };
   }
-  const schema = answer === undefined ? { type: "object" } : ref(answer);
+  const schema = response === undefined ? { type: "object" } : ref(response);
   const headers = status === 201 ? { headers: { Location: { schema: TEXT } } } : {};
   return { description, ...headers, content: { "application/json": { schema } } };
 }
 
 function refusals({ refusals: own, body }: RestOperation): Record<string, object> {
   const meanings = new Map<number, string[]>();
-  const codes = new Set<ErrorCode>([...ALWAYS, ...own, ...(body === undefined ? [] : WITH_BODY)]);
+  const codes = new Set<ErrorCode>([...COMMON_ERRORS, ...own, ...(body === undefined ? [] : BODY_ERRORS)]);
   for (const code of codes) {
     const status = STATUS_OF[code];
     meanings.set(status, [...meanings.get(status) ?? [], `${code}: ${ERROR_CODES[code]}`]);
   }
-  meanings.set(406, [OF_HTTP[406]]);
-  if (body !== undefined) meanings.set(413, [OF_HTTP[413]]).set(415, [OF_HTTP[415]]);
+  meanings.set(406, [HTTP_ERRORS[406]]);
+  if (body !== undefined) meanings.set(413, [HTTP_ERRORS[413]]).set(415, [HTTP_ERRORS[415]]);
   const content = { "application/problem+json": { schema: ref("Problem") } };
   return Object.fromEntries(
     [...meanings].map(([status, texts]) => [status, { description: texts.join("\n\n"), content }]),
@@ -302,11 +310,14 @@ const COUNT = { type: "integer", minimum: 0 };
 const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
-const LIFE = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
-const SURE = { ...COUNT, description: "Milliseconds for which the lock is guaranteed, from this response" };
+const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
+const EXPIRES_IN = {
+  ...COUNT,
+  description: "Milliseconds for which the lock is guaranteed, from this response",
+};
 
 /** Schemas for the field types of requests. */
-const ASKED: Schemas = {
+const REQUEST_TYPES: Schemas = {
   name: ref("LockName"),
   names: {
     type: "array",
@@ -322,7 +333,7 @@ const ASKED: Schemas = {
     maximum: WAIT_MS_MAX,
     description: "Milliseconds to wait, up to the server's httpWaitMsMax. Default: 0 (try once).",
   },
-  life: LIFE,
+  life: DURATION,
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
   text: { type: "string", maxLength: TEXT_BYTES_MAX },
   reason: ref("Reason"),
@@ -339,7 +350,7 @@ const ASKED: Schemas = {
 };
 
 /** Schemas for the field types of responses. */
-const TOLD: Schemas = {
+const RESPONSE_TYPES: Schemas = {
   id: INTEGER,
   token: TOKEN,
   time: TIME,
@@ -421,26 +432,28 @@ function closed(properties: Schemas, required?: readonly string[]): Schema {
 }
 
 /** Builds the schema of a response or nested record. `own` adds or overrides fields for HTTP. */
-function answer(fields: Words, own: Schemas = {}): Schema {
-  const properties = Object.entries(fields).map(([name, word]) => [name, told(word.replace("?", ""))]);
+function response(fields: FieldSchema, own: Schemas = {}): Schema {
+  const properties = Object.entries(fields).map((
+    [name, fieldType],
+  ) => [name, responseType(fieldType.replace("?", ""))]);
   const required = Object.keys(fields).filter((name) => !fields[name]!.endsWith("?"));
   const all = [...new Set([...required, ...Object.keys(own)])];
   return open({ ...Object.fromEntries(properties), ...own }, all);
 }
 
-function told(word: string): Schema {
-  if (word.endsWith("[]")) return { type: "array", items: told(word.slice(0, -2)) };
-  const name = NAMES[word];
+function responseType(fieldType: string): Schema {
+  if (fieldType.endsWith("[]")) return { type: "array", items: responseType(fieldType.slice(0, -2)) };
+  const name = NAMES[fieldType];
   if (name !== undefined) return ref(name);
-  return TOLD[word] ?? answer(RECORDS[word as keyof typeof RECORDS]);
+  return RESPONSE_TYPES[fieldType] ?? response(RECORDS[fieldType as keyof typeof RECORDS]);
 }
 
 /** Builds a request body schema from the native request's fields, omitting those not allowed in a body. */
 function body(operation: Operation, descriptions: Readonly<Record<string, string>> = {}): Schema {
-  const { fields, defaults = {} }: Row = OPERATIONS[operation];
+  const { fields, defaults = {} }: OperationSchema = OPERATIONS[operation];
   const names = Object.keys(fields).filter((name) => !NOT_IN_BODIES.includes(name));
   const properties = names.map((name) => {
-    const schema = ASKED[fields[name]!.replace("?", "")];
+    const schema = REQUEST_TYPES[fields[name]!.replace("?", "")];
     const description = descriptions[name];
     return [name, description === undefined ? schema : { ...schema, description }];
   });
@@ -457,12 +470,12 @@ const HELD = {
   token: TOKEN,
   expires: TIME,
 };
-const HELD_PERHAPS = {
+const HELD_OPTIONAL = {
   slot: COUNT,
   keptUntil: TIME,
-  every: LIFE,
+  every: DURATION,
   value: ref("Value"),
-  all: told("fenced[]"),
+  all: responseType("fenced[]"),
 };
 const { properties: ACQUIRE } = body("acquire", {
   mode: "The lock mode. Default: EX (exclusive).",
@@ -485,12 +498,14 @@ const SCHEMAS: Schemas = {
   },
   Reason: { type: "string", minLength: 1, maxLength: TEXT_BYTES_MAX },
   ...Object.fromEntries(
-    Object.entries(NAMES).map(([word, name]) => [name, answer(RECORDS[word as keyof typeof RECORDS])]),
+    Object.entries(NAMES).map((
+      [fieldType, name],
+    ) => [name, response(RECORDS[fieldType as keyof typeof RECORDS])]),
   ),
   AcquireRequest: {
     ...closed({
       ...ACQUIRE as Schemas,
-      client: { ...answer(RECORDS.profile), additionalProperties: false },
+      client: { ...response(RECORDS.profile), additionalProperties: false },
       session: { type: "string", description: "An existing session to join. Requires Distrilock-Key." },
     }, []),
     oneOf: [{ required: ["name"] }, { required: ["names"] }],
@@ -502,37 +517,44 @@ const SCHEMAS: Schemas = {
   KickRequest: body("kick"),
   EmptyRequest: closed({}),
   Grant: open(
-    { ...HELD, ...HELD_PERHAPS, key: TEXT, ttl: LIFE, expiresIn: SURE, guarantee: TOLD.guarantee! },
+    {
+      ...HELD,
+      ...HELD_OPTIONAL,
+      key: TEXT,
+      ttl: DURATION,
+      expiresIn: EXPIRES_IN,
+      guarantee: RESPONSE_TYPES.guarantee!,
+    },
     [...Object.keys(HELD), "key", "ttl", "expiresIn", "guarantee"],
   ),
-  HeldLock: open({ ...HELD, ...HELD_PERHAPS }, Object.keys(HELD)),
+  HeldLock: open({ ...HELD, ...HELD_OPTIONAL }, Object.keys(HELD)),
   LockReference: open(LOCK),
-  RenewResponse: open({ ...LOCK, ttl: LIFE, expires: TIME, expiresIn: SURE }),
-  ConvertResponse: answer(OPERATIONS.convert.answer, LOCK),
-  VerifyResponse: answer(OPERATIONS.verify.answer, LOCK),
-  NameDetails: answer(OPERATIONS.who.answer, {
+  RenewResponse: open({ ...LOCK, ttl: DURATION, expires: TIME, expiresIn: EXPIRES_IN }),
+  ConvertResponse: response(OPERATIONS.convert.answer, LOCK),
+  VerifyResponse: response(OPERATIONS.verify.answer, LOCK),
+  NameDetails: response(OPERATIONS.who.answer, {
     free: { ...BOOLEAN, description: "True if the name has no holders other than in NL mode" },
   }),
-  NameList: answer(OPERATIONS.list.answer),
-  Explanation: answer(OPERATIONS.explain.answer),
-  BreakResponse: answer(OPERATIONS.break.answer),
-  SessionList: answer(OPERATIONS.sessions.answer),
+  NameList: response(OPERATIONS.list.answer),
+  Explanation: response(OPERATIONS.explain.answer),
+  BreakResponse: response(OPERATIONS.break.answer),
+  SessionList: response(OPERATIONS.sessions.answer),
   KickResponse: open({ session: TEXT }),
-  Status: answer(OPERATIONS.status.answer),
+  Status: response(OPERATIONS.status.answer),
   History: open({
     step: { ...COUNT, description: "The sampling interval in milliseconds" },
     samples: { type: "array", items: open({ locks: COUNT, waiters: COUNT, grants: COUNT }) },
   }),
-  DrainResponse: answer(OPERATIONS.drain.answer),
+  DrainResponse: response(OPERATIONS.drain.answer),
   Problem: open({
     type: TEXT,
     title: TEXT,
     status: INTEGER,
     detail: { type: "string", description: "A human-readable message. Match on `code` instead of this." },
     code: { enum: Object.keys(ERROR_CODES) },
-    blockedBy: told("party[]"),
-    cycle: told("cycleParty[]"),
-    done: told("done"),
+    blockedBy: responseType("party[]"),
+    cycle: responseType("cycleParty[]"),
+    done: responseType("done"),
   }, ["type", "title", "status", "detail", "code"]),
   EventData: open({ event: TEXT, name: TEXT, party: ref("Party"), reason: TEXT }, ["event"]),
 };

@@ -8,7 +8,7 @@
  */
 import type { ErrorCode } from "../../../client/protocol/codes.ts";
 import type { ErrorBody } from "../../../client/protocol/messages.ts";
-import type { Answer } from "./response.ts";
+import type { HttpResponse } from "./response.ts";
 
 export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   TIMEOUT: 408,
@@ -64,16 +64,16 @@ export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
  * import { equal } from "node:assert/strict";
  *
  * const busy = { code: "BUSY", message: "Cannot lock a in EX: held in EX by billing-1" } as const;
- * equal(problemAnswer(busy).status, 423);
+ * equal(problemResponse(busy).status, 423);
  * ```
  */
-export function problemAnswer(
+export function problemResponse(
   { code, message: detail, blockedBy, cycle, done }: ErrorBody,
   { status: own, headers }: {
     readonly status?: HttpStatus | undefined;
-    readonly headers?: Answer["headers"];
+    readonly headers?: HttpResponse["headers"];
   } = {},
-): Answer {
+): HttpResponse {
   const type = `urn:distrilock:error:${code}`;
   const status = own ?? STATUS_OF[code];
   return {
@@ -90,7 +90,7 @@ export function problemAnswer(
 }
 
 /** Returns a Retry-After header for retryable statuses. */
-export function retryAfter(status: number): Answer["headers"] {
+export function retryAfter(status: number): HttpResponse["headers"] {
   return status === 503 || status === 429 ? { "retry-after": "1" } : {};
 }
 

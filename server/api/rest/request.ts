@@ -11,9 +11,9 @@ import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import { type Access, accessOf, type Denial, type Gate, isAccess } from "../../session/access.ts";
 import { badRequest, Refusal } from "./problem.ts";
-import type { Answer } from "./response.ts";
+import type { HttpResponse } from "./response.ts";
 
-export type Answerer = (request: HttpRequest) => Promise<Answer>;
+export type RequestHandler = (request: HttpRequest) => Promise<HttpResponse>;
 
 export class HttpRequest {
   readonly method: string;
@@ -24,14 +24,14 @@ export class HttpRequest {
   readonly peer: string;
   /** Decoded path parameters. */
   params: Readonly<Record<string, string>> = {};
-  /** The client's permissions, set by {@link callerOf}. For `/v1/` routes that happens before the handler. */
+  /** The client's permissions, set by {@link authenticate}. For `/v1/` routes that happens before the handler. */
   caller!: Access;
   /** Called if the response could not be delivered. */
-  onUnsent: (() => void) | undefined;
+  onUndelivered: (() => void) | undefined;
   readonly #body: Body;
-  readonly #left = new AbortController();
+  readonly #disconnect = new AbortController();
   /** Aborted if the client disconnects before the response. */
-  readonly signal = this.#left.signal;
+  readonly signal = this.#disconnect.signal;
 
   constructor(
     { method, url: absolute, headers }: Pick<Request, "method" | "url" | "headers">,
@@ -57,7 +57,7 @@ export class HttpRequest {
   /** Signals that the client has disconnected. */
   abort(): void {
     // Pass a reason, because constructing the default DOMException is slow.
-    this.#left.abort("left");
+    this.#disconnect.abort("left");
   }
 
   /** Parses the query string, rejecting duplicates. Parameters named in `numbers` are converted. */
@@ -180,15 +180,15 @@ function basicPassword({ path, headers }: HttpRequest): string | undefined {
 }
 
 /** Authenticates a request by its access key. Throws a {@link Refusal} when that fails. */
-export function callerOf(request: HttpRequest, gate: Gate): Access {
+export function authenticate(request: HttpRequest, gate: Gate): Access {
   const { peer } = request;
   const password = basicPassword(request);
-  const access = password === undefined ? accessOf(request, gate, peer) : gate.identify(password, peer);
+  const access = password === undefined ? accessOf(request, gate, peer) : gate.authenticate(password, peer);
   if (!isAccess(access)) throw new Refusal(access);
   return request.caller = access;
 }
 
-export interface PageGuardOptions {
+export interface OriginGuardOptions {
   /** Allowed origins, in the format of the Origin header. */
   readonly origins: readonly string[];
   /** The host that the port listens on, as configured. */
@@ -196,7 +196,7 @@ export interface PageGuardOptions {
   /** Whether the port is bound to a loopback address. */
   readonly isLoopback: boolean;
   /** Whether anonymous clients currently have any permissions. */
-  readonly admitsStrangers: () => boolean;
+  readonly allowsAnonymous: () => boolean;
 }
 
 /** Headers added to every cross-origin response. */
@@ -208,7 +208,7 @@ const CORS_HEADERS = {
 };
 
 /** The response to a CORS preflight from an allowed origin. */
-export const PREFLIGHT_ANSWER: Answer = {
+export const PREFLIGHT_RESPONSE: HttpResponse = {
   status: 204,
   headers: {
     "access-control-allow-methods": "GET, HEAD, POST, PUT, DELETE",
@@ -234,11 +234,11 @@ export const PREFLIGHT_ANSWER: Answer = {
  * Sources: RFC 6454 (origins), RFC 6455 section 10.2, Fetch (WHATWG) section 3.2 (CORS), Fetch Metadata
  * (W3C).
  */
-export class PageGuard {
-  readonly #options: PageGuardOptions;
+export class OriginGuard {
+  readonly #options: OriginGuardOptions;
   readonly #hosts: ReadonlySet<string>;
 
-  constructor(options: PageGuardOptions) {
+  constructor(options: OriginGuardOptions) {
     this.#options = options;
     // A reverse proxy forwards its own public host name, so accept the hosts of allowed origins.
     const origins = options.origins.filter((origin) => URL.canParse(origin));
@@ -251,17 +251,17 @@ export class PageGuard {
 
   /** Returns the error if the request must be denied. */
   refusal(headers: Headers): Denial | undefined {
-    const { origins, isLoopback, admitsStrangers } = this.#options;
+    const { origins, isLoopback, allowsAnonymous } = this.#options;
     const host = headers.get("host");
-    if (host !== null && isLoopback && admitsStrangers() && !this.#isOurs(host)) {
+    if (host !== null && isLoopback && allowsAnonymous() && !this.#isKnownHost(host)) {
       return denied(
-        `Host ${shown(host)} is not allowed. Use an IP address or localhost, or add it with --allow-origin.`,
+        `Host ${quote(host)} is not allowed. Use an IP address or localhost, or add it with --allow-origin.`,
       );
     }
     const origin = headers.get("origin");
     if (origin !== null) {
       if (isSameOrigin(origin, host) || origins.includes(origin)) return undefined;
-      return denied(`Origin ${shown(origin)} is not allowed. Add it with --allow-origin.`);
+      return denied(`Origin ${quote(origin)} is not allowed. Add it with --allow-origin.`);
     }
     // Cross-site images and scripts are requested without an Origin header. Following a link is allowed.
     const isForeign = ["cross-site", "same-site"].includes(headers.get("sec-fetch-site") ?? "none");
@@ -270,7 +270,7 @@ export class PageGuard {
   }
 
   /** Returns the CORS response headers if the request is cross-origin and its origin is allowed. */
-  corsHeaders(headers: Headers): Answer["headers"] | undefined {
+  corsHeaders(headers: Headers): HttpResponse["headers"] | undefined {
     const origin = headers.get("origin");
     if (origin === null || isSameOrigin(origin, headers.get("host"))) return undefined;
     return this.#options.origins.includes(origin)
@@ -278,7 +278,7 @@ export class PageGuard {
       : undefined;
   }
 
-  #isOurs(host: string): boolean {
+  #isKnownHost(host: string): boolean {
     const name = host.replace(/:\d*$/, "").toLowerCase();
     return this.#hosts.has(name) || name.endsWith(".localhost") || isIPv4(name) ||
       isIPv6(name.replace(/^\[|\]$/g, ""));
@@ -289,7 +289,7 @@ function isSameOrigin(origin: string, host: string | null): boolean {
   return origin === `http://${host}` || origin === `https://${host}`;
 }
 
-function shown(text: string): string {
+function quote(text: string): string {
   return JSON.stringify(text.slice(0, 100));
 }
 

@@ -4,13 +4,13 @@
  * @module
  */
 
-export interface Answer {
+export interface HttpResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
   readonly body?: string | ResponseStream;
 }
 
-export function json(body: object, status = 200, headers: Answer["headers"] = {}): Answer {
+export function json(body: object, status = 200, headers: HttpResponse["headers"] = {}): HttpResponse {
   return {
     status,
     headers: { "content-type": "application/json", "cache-control": "no-store", ...headers },

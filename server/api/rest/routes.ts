@@ -14,41 +14,41 @@ import type { AdministrationVerb, Administrator } from "../../session/administra
 import type { Sessions } from "../../session/sessions.ts";
 import { ASSETS } from "../../web/assets.ts";
 import { dutchRoutes } from "../compat/double_dutch.ts";
-import type { Handler, HttpParts, Routes } from "./context.ts";
+import type { Handler, HttpContext, Routes } from "./context.ts";
 import { EventStreams } from "./events.ts";
-import { askOnce, type HttpLock, HttpLocks, restOfWait } from "./locks.ts";
+import { executeOnce, type HttpLock, HttpLocks, remainingWaitMs } from "./locks.ts";
 import { openApiDocument } from "./openapi.ts";
-import { badRequest, problemAnswer, Refusal } from "./problem.ts";
+import { badRequest, problemResponse, Refusal } from "./problem.ts";
 import {
-  type Answerer,
-  callerOf,
+  authenticate,
   type HttpRequest,
   percentDecoded,
   readRest,
   readRestAcquire,
   readRestWait,
+  type RequestHandler,
 } from "./request.ts";
-import { type Answer, json } from "./response.ts";
+import { type HttpResponse, json } from "./response.ts";
 import { terraformRoutes } from "../compat/terraform.ts";
 
 /** Handles all HTTP requests except WebSocket upgrades. */
 export interface HttpApp {
   readonly routes: readonly { readonly method: string; readonly path: string }[];
-  readonly answer: Answerer;
+  readonly handle: RequestHandler;
 }
 
-export function createApp(parts: HttpParts): HttpApp {
-  const locks = new HttpLocks(parts);
-  const streams = new EventStreams(parts);
+export function createApp(context: HttpContext): HttpApp {
+  const locks = new HttpLocks(context);
+  const streams = new EventStreams(context);
   const all: Routes = {
-    ...lockRoutes(parts, locks),
-    ...nameRoutes(parts),
-    ...daemonRoutes(parts),
-    "GET /v1/events": (request) => streams.answer(request),
-    ...documentRoutes(),
-    ...operationRoutes(parts),
-    ...dutchRoutes(parts, locks),
-    ...terraformRoutes(parts, locks),
+    ...lockRoutes(context, locks),
+    ...nameRoutes(context),
+    ...daemonRoutes(context),
+    "GET /v1/events": (request) => streams.handle(request),
+    ...staticRoutes(),
+    ...monitoringRoutes(context),
+    ...dutchRoutes(context, locks),
+    ...terraformRoutes(context, locks),
   };
   const router = new RegExpRouter<Handler>();
   const routes = Object.entries(all).map(([line, handler]) => {
@@ -57,37 +57,37 @@ export function createApp(parts: HttpParts): HttpApp {
     return { method, path };
   });
   const find = (method: string, path: string) =>
-    router.match(method, path) as [[Handler, Places][], string[]];
-  const answer = async (request: HttpRequest): Promise<Answer> => {
+    router.match(method, path) as [[Handler, ParamIndexes][], string[]];
+  const handle = async (request: HttpRequest): Promise<HttpResponse> => {
     const { method, path } = request;
     try {
-      if (path.startsWith("/v1/")) admit(request, parts.sessions);
+      if (path.startsWith("/v1/")) admit(request, context.sessions);
       // HEAD runs the GET handler. The HTTP server omits the body.
       const [[found], values] = find(method === "HEAD" ? "GET" : method, path);
-      if (!found) return answerUnknown(request, METHODS.filter((one) => find(one, path)[0].length > 0));
-      const [handler, places] = found;
-      request.params = decodeParams(places, values);
+      if (!found) return unmatchedResponse(request, METHODS.filter((one) => find(one, path)[0].length > 0));
+      const [handler, indexes] = found;
+      request.params = decodeParams(indexes, values);
       return await handler(request);
     } catch (error) {
-      if (error instanceof Refusal) return problemAnswer(error.error, { status: error.status });
-      parts.log.error("http.failed", { error });
+      if (error instanceof Refusal) return problemResponse(error.error, { status: error.status });
+      context.log.error("http.failed", { error });
       const message = "Internal error. See the server log.";
-      return problemAnswer({ code: "INTERNAL", message });
+      return problemResponse({ code: "INTERNAL", message });
     }
   };
-  return { routes, answer };
+  return { routes, handle };
 }
 
 /** Methods that a route can have; HEAD is handled as GET. */
 const METHODS = ["GET", "POST", "PUT", "DELETE", "LOCK", "UNLOCK"];
 
 /** Maps each path parameter to its index in the router's match array. */
-type Places = Readonly<Record<string, number>>;
+type ParamIndexes = Readonly<Record<string, number>>;
 
-function decodeParams(places: Places, values: readonly string[]): Record<string, string> {
+function decodeParams(indexes: ParamIndexes, values: readonly string[]): Record<string, string> {
   const params: Record<string, string> = {};
-  for (const name in places) {
-    const text = values[places[name] as number];
+  for (const name in indexes) {
+    const text = values[indexes[name] as number];
     if (text !== undefined) params[name] = percentDecoded(text);
   }
   return params;
@@ -107,7 +107,7 @@ function admit(request: HttpRequest, { gate }: Sessions): void {
   // Reject unknown parameters, in particular keys, which must never appear in a URL.
   const [field] = query === "" || WITH_QUERY.includes(path) ? [] : new URLSearchParams(query).keys();
   if (field !== undefined) throw badRequest(`Unknown field "${field}" in the query string.`);
-  callerOf(request, gate);
+  authenticate(request, gate);
 }
 
 /**
@@ -136,22 +136,22 @@ export function accepts(header: string | null, type: string): boolean {
 }
 
 /** Handles an unmatched request. `methods` lists the methods that the path does support. */
-function answerUnknown({ method, path }: HttpRequest, methods: readonly string[]): Answer {
+function unmatchedResponse({ method, path }: HttpRequest, methods: readonly string[]): HttpResponse {
   if (methods.length === 0) {
     const message = `No route matches ${path}.`;
-    return problemAnswer({ code: "BAD_REQUEST", message }, { status: 404 });
+    return problemResponse({ code: "BAD_REQUEST", message }, { status: 404 });
   }
   const allow = [...methods, ...(methods.includes("GET") ? ["HEAD"] : []), "OPTIONS"].join(", ");
   if (method === "OPTIONS") return { status: 204, headers: { allow } };
   const message = `Method ${method} is not allowed for ${path}. Use one of ${allow}.`;
-  return problemAnswer({ code: "BAD_REQUEST", message }, { status: 405, headers: { allow } });
+  return problemResponse({ code: "BAD_REQUEST", message }, { status: 405, headers: { allow } });
 }
 
 /** Routes for acquiring and managing locks (section 2). */
-function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
+function lockRoutes(context: HttpContext, locks: HttpLocks): Routes {
   const find = (request: HttpRequest) => findLock(request, locks);
   return {
-    "POST /v1/locks": (request) => acquire(request, parts, locks),
+    "POST /v1/locks": (request) => acquire(request, context, locks),
     "GET /v1/locks/:lock": async (request) => json(describe(await find(request))),
     "DELETE /v1/locks/:lock": async (request) => {
       const lock = await find(request);
@@ -161,29 +161,29 @@ function lockRoutes(parts: HttpParts, locks: HttpLocks): Routes {
     "POST /v1/locks/:lock/done": async (request) => {
       const lock = await find(request);
       readRest("verify", request.bodyFields(), { lock: lock.request });
-      const marked = lock.session.ask("value-set", { op: "set", lock: lock.request, done: true });
+      const marked = lock.session.execute("value-set", { op: "set", lock: lock.request, done: true });
       await marked.then(() => locks.release(lock));
       return json({ lock: lock.id });
     },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lock = await find(request);
       const command = readRest("renew", request.bodyFields(), { lock: lock.request });
-      const { expires, ttlMs } = await lock.session.ask("renewed", command);
+      const { expires, ttlMs } = await lock.session.execute("renewed", command);
       lock.ttlMs = ttlMs;
       return json({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
     },
-    "POST /v1/locks/:lock/convert": (request) => convert(request, parts, locks),
+    "POST /v1/locks/:lock/convert": (request) => convert(request, context, locks),
     "POST /v1/locks/:lock/verify": async (request) => {
       const { id, session, request: lock } = await find(request);
       const command = readRest("verify", request.bodyFields(), { lock });
-      const { token } = await session.ask("verified", command);
+      const { token } = await session.execute("verified", command);
       return json({ lock: id, token });
     },
     "PUT /v1/locks/:lock/value": async (request) => {
       const lock = await find(request);
       const command = readRest("set", request.bodyFields(), { lock: lock.request });
       const remember = () => lock.value = { text: command.value ?? "", valid: true };
-      await lock.session.ask("value-set", command, remember);
+      await lock.session.execute("value-set", command, remember);
       return json({ lock: lock.id });
     },
   };
@@ -209,18 +209,18 @@ function describe({ id, session, request, value }: HttpLock) {
 /** Acquires a lock and responds with the grant and the lock key. */
 async function acquire(
   request: HttpRequest,
-  { limits, sessions }: HttpParts,
+  { limits, sessions }: HttpContext,
   locks: HttpLocks,
-): Promise<Answer> {
+): Promise<HttpResponse> {
   const { headers, signal, client } = request;
   const idempotencyKey = headers.get("idempotency-key") ?? undefined;
   if (idempotencyKey !== undefined && !/^[!-~]{1,255}$/.test(idempotencyKey)) {
     throw badRequest("Invalid Idempotency-Key: expected 1 to 255 printable ASCII characters.");
   }
-  const asked = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
+  const acquireRequest = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
   const key = headers.get("distrilock-key") ?? undefined;
-  const lock = await locks.acquire(asked, { ...client, signal, idempotencyKey, key });
-  request.onUnsent = () => locks.unsent(lock);
+  const lock = await locks.acquire(acquireRequest, { ...client, signal, idempotencyKey, key });
+  request.onUndelivered = () => locks.releaseUndelivered(lock);
   const { fenced: all } = await lock.granted;
   // Report the current state: on a retry, the lock may have been converted or renewed since the grant.
   const held = describe(lock);
@@ -241,20 +241,20 @@ async function acquire(
 /** Converts a lock. A pending conversion is cancelled if the client disconnects. */
 async function convert(
   request: HttpRequest,
-  { limits, sessions: { clock } }: HttpParts,
+  { limits, sessions: { clock } }: HttpContext,
   locks: HttpLocks,
-): Promise<Answer> {
+): Promise<HttpResponse> {
   // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
   const command = readRest("convert", request.bodyFields(), { lock: 1 });
   const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
   const sinceMs = clock.now();
   const held = await findLock(request, locks, waitMs);
   const { id, session, request: lock } = held;
-  const wait = restOfWait(waitMs, clock.now() - sinceMs);
+  const wait = remainingWaitMs(waitMs, clock.now() - sinceMs);
   // A concurrent request may have changed the session's permissions since the lookup.
-  session.goOnAs(request.caller);
+  session.updateAccess(request.caller);
   const before = session.holding(lock)?.mode ?? "NL";
-  const converted = session.ask("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
+  const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
     if (!covers(before, mode)) held.value = value;
     return { lock: id, mode, token, value: held.value };
   });
@@ -270,48 +270,54 @@ async function convert(
 }
 
 /** Routes for inspecting names and breaking locks (section 3). */
-function nameRoutes(parts: HttpParts): Routes {
+function nameRoutes(context: HttpContext): Routes {
   return {
     "GET /v1/names": (request) => {
       const command = readRest("list", request.queryFields("limit"));
-      return askOnce(parts, request.client, "listed", command, ({ names, next }) => json({ names, next }));
+      return executeOnce(
+        context,
+        request.client,
+        "listed",
+        command,
+        ({ names, next }) => json({ names, next }),
+      );
     },
     "GET /v1/names/*": ({ client, params }) =>
-      askOnce(parts, client, "described", readRest("who", params), (described) => {
+      executeOnce(context, client, "described", readRest("who", params), (described) => {
         const { state, outside, outsideHolder, paths, done } = described;
         const free = outside === null && state.held.every(({ mode }) => mode === "NL");
         return json({ ...state, free, outside, outsideHolder, paths, done });
       }),
     "GET /v1/explain/*": ({ client, params }) =>
-      askOnce(parts, client, "explained", readRest("explain", params), ({ names }) => json({ names })),
+      executeOnce(context, client, "explained", readRest("explain", params), ({ names }) => json({ names })),
     "POST /v1/break": async (request) => {
       const command = readRest("break", request.bodyFields());
-      const { parties } = await askOnce(parts, request.client, "broken", command);
+      const { parties } = await executeOnce(context, request.client, "broken", command);
       return json({ broken: parties });
     },
   };
 }
 
 /** Administrative routes (section 4). */
-function daemonRoutes({ administration, history, sessions, batch }: HttpParts): Routes {
-  const admitted = ({ client }: HttpRequest, verb: AdministrationVerb): Administrator => {
-    const administrator = administration.admit({ access: client.caller, client: client.profile }, verb);
+function daemonRoutes({ administration, history, sessions, batch }: HttpContext): Routes {
+  const requireAdmin = ({ client }: HttpRequest, verb: AdministrationVerb): Administrator => {
+    const administrator = administration.authorize({ access: client.caller, client: client.profile }, verb);
     if ("code" in administrator) throw new Refusal(administrator);
     return administrator;
   };
   return {
-    "GET /v1/status": (request) => json(admitted(request, "status").status()),
+    "GET /v1/status": (request) => json(requireAdmin(request, "status").status()),
     "GET /v1/history": (request) => {
-      admitted(request, "status");
+      requireAdmin(request, "status");
       return json({ step: HISTORY_STEP_MS, samples: history.samples });
     },
     "GET /v1/sessions": (request) => {
       const command = readRest("sessions", request.queryFields("limit"));
-      return json(admitted(request, "sessions").list(command));
+      return json(requireAdmin(request, "sessions").list(command));
     },
     "POST /v1/kick": async (request) => {
       const { session, reason } = readRest("kick", request.bodyFields());
-      const administrator = admitted(request, "kick");
+      const administrator = requireAdmin(request, "kick");
       if (!sessions.find(session)) {
         const message = `Session "${session}" was not found on this server.`;
         throw new Refusal({ code: "SESSION_GONE", message });
@@ -324,7 +330,7 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpParts): 
     },
     "POST /v1/drain": (request) => {
       readRest("drain", request.bodyFields());
-      return json({ closesIn: admitted(request, "drain").drain() }, 202);
+      return json({ closesIn: requireAdmin(request, "drain").drain() }, 202);
     },
   };
 }
@@ -334,25 +340,25 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpParts): 
  * credentials and learn no more than a connection attempt would. `/metrics` contains no lock names but
  * reveals load, so it requires read permission on at least one name.
  */
-function operationRoutes({ operation, sessions }: HttpParts): Routes {
+function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
   return {
     // Liveness ignores the store, because restarting the daemon would not fix a store outage.
-    "GET /livez": (request) => answerHealth(request, [{ name: "ping", fault: undefined }]),
-    "GET /readyz": (request) => answerHealth(request, operation.readiness()),
+    "GET /livez": (request) => healthResponse(request, [{ name: "ping", fault: undefined }]),
+    "GET /readyz": (request) => healthResponse(request, monitoring.readiness()),
     "GET /metrics": (request) => {
-      const caller = callerOf(request, sessions.gate);
-      if (!caller.allowsBelow("read", "")) {
+      const caller = authenticate(request, sessions.gate);
+      if (!caller.allowsUnderPrefix("read", "")) {
         const state = caller.ended ?? `${caller.subject} needs read permission on at least one name`;
         throw new Refusal({ code: "DENIED", message: `Cannot read metrics: ${state}.` });
       }
       const headers = { "content-type": EXPOSITION_TYPE, "cache-control": "no-store" };
-      return { status: 200, headers, body: operation.metrics() };
+      return { status: 200, headers, body: monitoring.metrics() };
     },
   };
 }
 
 /** Responds with `ok`, or lists every check if there is a failure, a warning or a `verbose` parameter. */
-function answerHealth({ path, query }: HttpRequest, checks: readonly Check[]): Answer {
+function healthResponse({ path, query }: HttpRequest, checks: readonly Check[]): HttpResponse {
   const isVerbose = new URLSearchParams(query).has("verbose");
   const isPerfect = checks.every(({ fault, warning }) => fault === undefined && warning === undefined);
   return {
@@ -382,7 +388,7 @@ const PAGE_HEADERS = {
 };
 
 /** Routes for static content: the OpenAPI document and the web UI's assets. */
-function documentRoutes(): Routes {
+function staticRoutes(): Routes {
   const routes: Record<string, Handler> = {};
   const document = json(openApiDocument());
   routes["GET /v1/openapi.json"] = () => document;

@@ -30,8 +30,8 @@ import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
-import { isBelow } from "../../lock/paths.ts";
-import type { LockRequest, Place } from "../../lock/request.ts";
+import { isSubtreeName } from "../../lock/paths.ts";
+import type { LockRequest, QueueEntry } from "../../lock/request.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
@@ -47,9 +47,9 @@ import {
   SUFFIX,
 } from "./lock_files.ts";
 import {
+  type FairnessTiming,
   type HolderNote,
   readHolderNote,
-  type Turns,
   ValueBlocks,
   type ValueReader,
   WaitNotes,
@@ -73,8 +73,8 @@ export const RETRY_MS_MIN = 1;
 const REOPEN_TRIES = 100;
 
 /** Claims released per batch during a {@link Claims.settle | bulk release}. */
-const SETTLED_AT_ONCE = 256;
-const SETTLED_EVERY_MS = 1;
+const RELEASE_BATCH_SIZE = 256;
+const RELEASE_INTERVAL_MS = 1;
 /**
  * Attempts to reclaim a lock before starting to sleep between them. A competing daemon holds the kernel lock
  * only until it has checked the grace mark, which takes microseconds unless it is paused or reading a long
@@ -96,10 +96,10 @@ const RECLAIM_MS_MAX = 500;
  */
 const RECLAIM_PAUSE_MS = 10_000;
 /** Interval for clearing dead daemons' grace marks from files that are still held. */
-export const FORMER_MARKS_INTERVAL_MS = 600_000;
+export const STALE_MARKS_INTERVAL_MS = 600_000;
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 /** Interval for polling for waiters on other daemons, for holders that requested a yield notice. */
-const YIELD_LOOK_MS = 500;
+const YIELD_POLL_MS = 500;
 
 /** Options of {@link LocalClaims}. */
 export interface LocalClaimsOptions {
@@ -112,14 +112,14 @@ export interface LocalClaimsOptions {
   /** No other daemon uses the directory, and no kernel locks are taken. */
   readonly sole?: boolean;
   /** Defaults to the timing for daemons on one host. */
-  readonly turns?: Turns;
+  readonly fairness?: FairnessTiming;
   /** Absent in a worker, where the main thread decides when to try again. */
   readonly timers?: Timers;
   readonly host?: Pick<ArbiterHost, "retry" | "holderOf" | "awaited">;
 }
 
 /** The fields of a `Candidate` that a claim depends on. */
-type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
+type ClaimRequest = Pick<Candidate, "mode" | "graceMs"> & {
   readonly resource: { readonly name: string };
   readonly request?: { readonly wanted: { readonly yieldNotice?: boolean | undefined } };
   /** For a conversion, the lock's current mode. */
@@ -137,7 +137,7 @@ type Wanted = Pick<Candidate, "mode" | "graceMs"> & {
 };
 
 /** A dead daemon's lock that is to be restored, with its fencing token. */
-export type ClaimedLock = Wanted & { readonly token: number; readonly valueOpen: boolean };
+export type ClaimedLock = ClaimRequest & { readonly token: number; readonly valueOpen: boolean };
 
 /** The claims of one daemon on a local directory. */
 export class LocalClaims implements Claims {
@@ -152,99 +152,100 @@ export class LocalClaims implements Claims {
   readonly #marks: GraceMarks;
   readonly #isSole: boolean;
   readonly #isOnNfs: boolean;
-  readonly #unnoted: LockFile[] = [];
+  readonly #pendingHolderNotes: LockFile[] = [];
   /** Files whose grace mark must be cleared. */
-  readonly #marked: LockFile[] = [];
+  readonly #pendingMarkClears: LockFile[] = [];
   readonly #host: LocalClaimsOptions["host"];
   readonly #timers: Timers;
   /** Files locked by other processes, ordered by next retry time. */
   readonly #retries: Deadlines<LockFile>;
   readonly #notesTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#writeNotes(now) };
-  readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#settleSome(now) };
+  readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#releaseBatch(now) };
   /** Unused claims that are waiting to be released in batches. */
-  readonly #unsettled: LockFile[] = [];
+  readonly #pendingReleases: LockFile[] = [];
   /** Files whose claim or grace mark could not be downgraded because a system call failed. */
-  readonly #tooStrong = new Set<LockFile>();
+  readonly #failedDowngrades = new Set<LockFile>();
   /** Files whose holders requested a yield notice. */
-  readonly #yielding = new Set<LockFile>();
-  readonly #yieldTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tellYielding(now) };
+  readonly #yieldSubscribers = new Set<LockFile>();
+  readonly #yieldTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#sendYieldNotices(now) };
   readonly #head = new Uint8Array(HEAD_BYTES);
   /** How long {@link reclaim} has slept in the current batch, which is identified by its timestamp. */
-  readonly #reclaimed = { waitedMs: 0, now: -1 };
+  readonly #reclaimWait = { waitedMs: 0, now: -1 };
   /** The monotonic time from which reclaims may wait for other daemons again. */
   #waitsFromMs = 0;
-  /** The files that {@link wipeEndedMarks} has yet to check, and when its next pass starts. */
-  #unwiped: { readonly files: LockFile[]; readonly dueMs: number };
+  /** The files that {@link clearFinishedMarks} has yet to check, and when its next pass starts. */
+  #staleMarkScan: { readonly files: LockFile[]; readonly dueMs: number };
 
   constructor(options: LocalClaimsOptions) {
-    const { calls, files, ledger, clock, sole = false, turns = LOCAL_TURNS, timers = new Timers() } = options;
+    const { calls, files, ledger, clock, sole = false, fairness = LOCAL_FAIRNESS, timers = new Timers() } =
+      options;
     this.#host = options.host;
-    this.#isOnNfs = turns === NFS_TURNS;
+    this.#isOnNfs = fairness === NFS_FAIRNESS;
     this.#timers = timers;
     this.#retries = new Deadlines(timers, (file, now) => {
       this.#host?.retry(file.name, now);
       // Any request that is still waiting has scheduled another retry by now.
       if (file.heapIndex === -1) this.endAwaiting(file.name);
     });
-    this.#unwiped = { files: [], dueMs: clock.now() + FORMER_MARKS_INTERVAL_MS };
+    this.#staleMarkScan = { files: [], dueMs: clock.now() + STALE_MARKS_INTERVAL_MS };
     this.#isSole = sole;
     this.#calls = calls;
     this.#libc = options.libc;
     this.#files = files;
     this.#tokens = new Tokens(calls, files, { ledger, isAlone: sole });
     this.#values = new ValueBlocks(calls);
-    this.#notes = new WaitNotes(calls, clock, turns);
+    this.#notes = new WaitNotes(calls, clock, fairness);
     this.#marks = new GraceMarks(calls, clock, ledger);
-    files.beforeClosing = (file) => this.#marks.wipeBeforeClosing(file);
+    files.beforeClosing = (file) => this.#marks.clearBeforeClosing(file);
   }
 
   get available(): boolean {
     return true;
   }
 
-  admit(wanted: Wanted, union: Mode, now: number): Admission {
-    const { resource, mode, graceMs: sessionMs, request, from = "NL", competes = false } = wanted;
+  admit(claimRequest: ClaimRequest, union: Mode, now: number): Admission {
+    const { resource, mode, graceMs: sessionMs, request, from = "NL", competes = false } = claimRequest;
     const file = this.#files.open(resource.name, now);
     if ("code" in file) return file;
-    if (file.isUnsettled) this.#settle(file, "NL", now);
+    if (file.isReleasePending) this.#settle(file, "NL", now);
     // NL conflicts with no other mode.
     const graceMs = mode === "NL" ? 0 : sessionMs;
     const before = file.claim;
     const covered = before !== "NL" && covers(before, union);
     if (!covered) {
-      if (this.#notes.staysAway(file, { from, union }, now)) return "outside";
+      if (this.#notes.isDeferring(file, { from, union }, now)) return "outside";
       const refused = this.#claim(file, union, now);
       if (refused) return refused;
     }
     try {
-      if (file.record && this.#isPlain(file, file.record, { mode, graceMs })) {
-        if (request?.wanted.yieldNotice) this.#lookForWaiters(file, mode, now);
+      if (file.record && this.#canSkipRead(file, file.record, { mode, graceMs })) {
+        if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
         return this.#tokens.next(file, mode, this.#head);
       }
       this.#readHead(file);
-      const waits = this.#marks.keepOut(file, this.#head, { mode, graceMs }, now) ||
-        this.#notes.goFirst(file, this.#head, { from, mode, before, covered, competes, now });
+      const waits = this.#marks.blocksGrant(file, this.#head, { mode, graceMs }, now) ||
+        this.#notes.mustDefer(file, this.#head, { from, mode, before, covered, competes, now });
       if (waits) {
-        if (!covered) file.move(before);
+        if (!covered) file.convert(before);
         return "outside";
       }
       const token = this.#tokens.next(file, mode, this.#head);
-      if (!covered) this.#notes.wipe(file);
+      if (!covered) this.#notes.clear(file);
       file.value = this.#valueFor(file, { mode });
-      if (wanted.isOnly && file.marks.graceMs > graceMs) this.#marks.weaken(file, "NL");
-      if (graceMs > 0) this.#marks.leave(file, this.#head, { mode, graceMs });
+      if (claimRequest.isOnly && file.marks.graceMs > graceMs) this.#marks.weaken(file, "NL");
+      if (graceMs > 0) this.#marks.ensureMark(file, this.#head, { mode, graceMs });
       // Marks of other daemons must be checked at every grant.
-      if (file.record && file.marks.isBesideOthers(this.#head)) file.record = undefined;
-      this.#noteHolder(file, now);
-      if (request?.wanted.yieldNotice) this.#lookForWaiters(file, mode, now);
-      if (file.isNew) this.#files.cannotMake = undefined;
+      if (file.record && file.marks.hasForeignMarks(this.#head)) file.record = undefined;
+      this.#scheduleHolderNote(file, now);
+      if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
+      if (file.isNew) this.#files.creationFailure = undefined;
       file.isNew = false;
       return token;
     } catch (error) {
       if (error instanceof LedgerBusyError) {
         // Another daemon is in a ledger transaction. Retry as if that daemon held the lock.
-        if (!covered) file.move(before);
-        return wanted.isTry && error.isLasting
+        if (!covered) file.convert(before);
+        return claimRequest.isTry && error.isStalled
           ? { code: "STORE_UNAVAILABLE", message: error.message }
           : "outside";
       }
@@ -266,7 +267,7 @@ export class LocalClaims implements Claims {
   }
 
   knownValue(name: string): ValueBlock | undefined {
-    const found = this.#files.look(name, (fd) => this.#values.look(fd));
+    const found = this.#files.inspect(name, (fd) => this.#values.peek(fd));
     return found && typeof found === "object" ? { text: found.text, valid: found.state === "V" } : undefined;
   }
 
@@ -277,20 +278,26 @@ export class LocalClaims implements Claims {
    */
   sweep(fileName: string): void {
     const name = lockNameOf(fileName);
-    if (name === undefined) return this.#files.removeHashed(fileName, (head) => !this.#marks.areOver(head));
+    if (name === undefined) {
+      return this.#files.removeHashed(fileName, (head) => !this.#marks.areFinished(head));
+    }
     const file = this.#files.find(name);
     if (!file) return;
-    const isFree = file.move("EX") >= 0 && this.#calls.read(file.fd, this.#head.fill(0), 0) >= 0;
+    const isFree = file.convert("EX") >= 0 && this.#calls.read(file.fd, this.#head.fill(0), 0) >= 0;
     if (!isFree) return this.#files.discard(name);
     this.#marks.sweep(file, this.#head);
-    file.move("NL");
+    file.convert("NL");
   }
 
   /**
    * Whether a grant can skip reading the file: there is no value block, and our existing grace mark covers
    * the grant.
    */
-  #isPlain({ marks }: LockFile, { origin }: FileRecord, wanted: { mode: Mode; graceMs: number }): boolean {
+  #canSkipRead(
+    { marks }: LockFile,
+    { origin }: FileRecord,
+    wanted: { mode: Mode; graceMs: number },
+  ): boolean {
     return !hasValue(origin) && (wanted.graceMs === 0 || marks.suffices(wanted));
   }
 
@@ -302,64 +309,64 @@ export class LocalClaims implements Claims {
   reclaim(place: ClaimedLock, run: number, union: Mode, now: number): boolean | Fault {
     const file = this.#files.open(place.resource.name, now);
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
-    if (file.isUnsettled) this.#settle(file, "NL", now);
+    if (file.isReleasePending) this.#settle(file, "NL", now);
     const before = file.claim;
     // An NFS worker reads the file first, and so has already reopened it.
-    const unopened = this.#host && this.#files.reopenIfDeleted(file);
-    if (unopened) return { code: "STORE_UNAVAILABLE", message: unopened.message };
+    const openFault = this.#host && this.#files.reopenIfDeleted(file);
+    if (openFault) return { code: "STORE_UNAVAILABLE", message: openFault.message };
     try {
-      if (!this.#isUntaken(file, place, run)) return false;
+      if (!this.#isIntact(file, place, run)) return false;
       // An earlier request may have started a backoff because of this lock's own grace mark.
-      file.leaveUntilMs = 0;
-      const isClaimed = union === "NL" || covers(before, union) || this.#claimSoon(file, union, now);
+      file.deferUntilMs = 0;
+      const isClaimed = union === "NL" || covers(before, union) || this.#claimWithRetry(file, union, now);
       if (isClaimed !== true) return isClaimed;
-      if (!this.#isUntaken(file, place, run)) {
-        if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
+      if (!this.#isIntact(file, place, run)) {
+        if (this.#marks.weaken(file, before) && file.claim !== before) file.convert(before);
         return false;
       }
       file.value = this.#valueFor(file, place);
       // This comes last because it may clear the old mark, which a retry after a failure would need.
-      this.#marks.take(file, this.#head, run, place);
+      this.#marks.takeOver(file, this.#head, run, place);
     } catch (error) {
       if (!(error instanceof LockFileError)) throw error;
       return this.#fail(file, before, error.message);
     }
-    if (place.valueOpen) this.#values.goesOn(file);
-    this.#noteHolder(file, now);
-    if (place.request?.wanted.yieldNotice) this.#lookForWaiters(file, place.mode, now);
+    if (place.valueOpen) this.#values.restoreWriter(file);
+    this.#scheduleHolderNote(file, now);
+    if (place.request?.wanted.yieldNotice) this.#watchForWaiters(file, place.mode, now);
     return true;
   }
 
-  /** See {@link GraceMarks.wipeFormer}. Separate from {@link reclaim}, which may still be rolled back. */
-  wipeFormerMarks(name: string): void {
+  /** See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back. */
+  clearPredecessorMarks(name: string): void {
     const file = this.#files.get(name);
     // Unreadable marks are left to expire with their grace periods.
     if (!file || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) return;
-    this.#marks.wipeFormer(file, this.#head);
+    this.#marks.clearPredecessors(file, this.#head);
   }
 
   /**
    * Clears the marks of finished runs from a batch of held files. A lock may be held for months, but the
    * tombstone that invalidates those marks is kept for only a week.
    */
-  protected wipeEndedMarks(now: number): void {
-    if (this.#unwiped.files.length === 0 && now >= this.#unwiped.dueMs) {
-      this.#unwiped = { files: this.#files.all(), dueMs: now + FORMER_MARKS_INTERVAL_MS };
+  protected clearFinishedMarks(now: number): void {
+    if (this.#staleMarkScan.files.length === 0 && now >= this.#staleMarkScan.dueMs) {
+      this.#staleMarkScan = { files: this.#files.all(), dueMs: now + STALE_MARKS_INTERVAL_MS };
     }
-    for (const file of this.#timers.takeSome(this.#unwiped.files, SWEPT_AT_ONCE)) {
+    for (const file of this.#timers.takeBatch(this.#staleMarkScan.files, SWEEP_BATCH_SIZE)) {
       if (file.claim === "NL" || file.fd < 0 || this.#calls.read(file.fd, this.#head.fill(0), 0) < 0) {
         continue;
       }
-      this.#marks.wipeEnded(file, this.#head);
+      this.#marks.clearFinished(file, this.#head);
     }
   }
 
-  prolong({ resource, mode, graceMs }: Wanted): Fault | undefined {
+  extend({ resource, mode, graceMs }: ClaimRequest): Fault | undefined {
     const file = this.#files.get(resource.name);
     if (!file || mode === "NL" || graceMs === 0 || file.marks.suffices({ mode, graceMs })) return undefined;
     try {
       this.#calls.read(file.fd, this.#head.fill(0), 0);
-      this.#marks.leave(file, this.#head, { mode, graceMs });
+      this.#marks.ensureMark(file, this.#head, { mode, graceMs });
       return undefined;
     } catch (error) {
       if (error instanceof LockFileError) return { code: "STORE_UNAVAILABLE", message: error.message };
@@ -371,7 +378,7 @@ export class LocalClaims implements Claims {
    * Whether a dead daemon's token and grace mark are intact, which proves that no conflicting lock has been
    * granted since.
    */
-  #isUntaken(file: LockFile, place: ClaimedLock, run: number): boolean {
+  #isIntact(file: LockFile, place: ClaimedLock, run: number): boolean {
     const head = this.#readHead(file);
     return this.#marks.covers(head, run, place.mode) && hasToken(file, head, place);
   }
@@ -384,8 +391,8 @@ export class LocalClaims implements Claims {
   }
 
   /** Claims a file for a lock whose grace mark is intact. Returns false if another program has locked it. */
-  #claimSoon(file: LockFile, union: Exclude<Mode, "NL">, now: number): boolean | Fault {
-    const reclaimed = this.#reclaimed;
+  #claimWithRetry(file: LockFile, union: Exclude<Mode, "NL">, now: number): boolean | Fault {
+    const reclaimed = this.#reclaimWait;
     if (reclaimed.now !== now) Object.assign(reclaimed, { now, waitedMs: 0 });
     const { type, start, length } = claimRange(union, FIELD);
     for (let tries = 0;; tries++) {
@@ -413,100 +420,108 @@ export class LocalClaims implements Claims {
   }
 
   /** Starts polling on behalf of a new holder for waiters on other daemons, including existing waiters. */
-  #lookForWaiters(file: LockFile, mode: Mode, now: number): void {
+  #watchForWaiters(file: LockFile, mode: Mode, now: number): void {
     if (!this.#host || this.#isSole) return;
-    this.#yielding.add(file);
-    if (!compatible(file.toldOf, mode)) file.toldOf = "NL";
-    if (this.#yieldTask.heapIndex === -1) this.#timers.set(this.#yieldTask, now + YIELD_LOOK_MS);
+    this.#yieldSubscribers.add(file);
+    if (!compatible(file.notifiedMode, mode)) file.notifiedMode = "NL";
+    if (this.#yieldTask.heapIndex === -1) this.#timers.set(this.#yieldTask, now + YIELD_POLL_MS);
   }
 
-  #noteHolder(file: LockFile, now: number): void {
+  #scheduleHolderNote(file: LockFile, now: number): void {
     file.grantedMs = now;
-    if (file.unnoted || this.#isSole || !this.#host) return;
-    file.unnoted = true;
-    this.#unnoted.push(file);
-    this.#noteSoon(now);
+    if (file.needsHolderNote || this.#isSole || !this.#host) return;
+    file.needsHolderNote = true;
+    this.#pendingHolderNotes.push(file);
+    this.#scheduleNotes(now);
   }
 
   settle(name: string, union: Mode, now: number, isOneOfMany = false): void {
     const file = this.#files.get(name);
     if (!file || file.claim === union) return;
     if (union === "NL" && isOneOfMany && !this.#isSole) {
-      if (!file.isUnsettled) this.#unsettled.push(file);
-      file.isUnsettled = true;
+      if (!file.isReleasePending) this.#pendingReleases.push(file);
+      file.isReleasePending = true;
       if (this.#settleTask.heapIndex === -1) this.#timers.set(this.#settleTask, now);
     } else this.#settle(file, union, now);
   }
 
   /** Releases some of the unused claims whose release was delayed. */
-  #settleSome(now: number, files = this.#timers.takeSome(this.#unsettled, SETTLED_AT_ONCE)): void {
+  #releaseBatch(
+    now: number,
+    files = this.#timers.takeBatch(this.#pendingReleases, RELEASE_BATCH_SIZE),
+  ): void {
     for (const file of files) {
-      if (file.isUnsettled && file.fd >= 0) this.#settle(file, "NL", now);
+      if (file.isReleasePending && file.fd >= 0) this.#settle(file, "NL", now);
     }
-    this.#timers.set(this.#settleTask, this.#unsettled.length > 0 ? now + SETTLED_EVERY_MS : Infinity);
+    this.#timers.set(
+      this.#settleTask,
+      this.#pendingReleases.length > 0 ? now + RELEASE_INTERVAL_MS : Infinity,
+    );
   }
 
   /** Completes all deferred releases. */
   protected settleAll(now: number): void {
-    this.#settleSome(now, this.#unsettled.splice(0));
-    this.#wipeMarks(this.#marked.splice(0));
+    this.#releaseBatch(now, this.#pendingReleases.splice(0));
+    this.#clearMarks(this.#pendingMarkClears.splice(0));
   }
 
   #settle(file: LockFile, union: Mode, now: number): void {
-    file.isUnsettled = false;
+    file.isReleasePending = false;
     if (file.value && !covers(union, "PW")) this.#values.forgetWriter(file);
-    if (union === "NL" && file.marks.knowsDead && this.#calls.read(file.fd, this.#head.fill(0), 0) > 0) {
-      this.#marks.wipeExpired(file, this.#head);
+    if (
+      union === "NL" && file.marks.hasSeenDeadMarks && this.#calls.read(file.fd, this.#head.fill(0), 0) > 0
+    ) {
+      this.#marks.clearExpired(file, this.#head);
     }
     if (this.#isSole && union === "NL") {
       // No other daemon could mistake the leftover mark for a dead daemon's, so clear it later in a batch.
-      if (file.marks.number !== 0 && !file.isMarked) {
-        file.isMarked = true;
-        this.#marked.push(file);
-        this.#noteSoon(now);
+      if (file.marks.number !== 0 && !file.isMarkClearPending) {
+        file.isMarkClearPending = true;
+        this.#pendingMarkClears.push(file);
+        this.#scheduleNotes(now);
       }
-      file.move("NL");
-    } else if (this.#marks.weaken(file, union)) file.move(union);
+      file.convert("NL");
+    } else if (this.#marks.weaken(file, union)) file.convert(union);
     if (union === "NL") file.idleMs = Math.max(file.idleMs, now);
-    else this.#noteHolder(file, now);
+    else this.#scheduleHolderNote(file, now);
     this.#notes.yield(file, union, now);
-    if (this.#host && (file.claim !== union || file.marks.number < 0)) this.#tooStrong.add(file);
+    if (this.#host && (file.claim !== union || file.marks.number < 0)) this.#failedDowngrades.add(file);
   }
 
   /** Retries failed downgrades of claims and grace marks in files that are still open. */
-  protected settleAgain(now: number): void {
-    for (const file of [...this.#tooStrong]) {
-      this.#tooStrong.delete(file);
+  protected retryDowngrades(now: number): void {
+    for (const file of [...this.#failedDowngrades]) {
+      this.#failedDowngrades.delete(file);
       if (file.fd < 0) continue;
       if (file.marks.mode === "NL") this.#marks.weaken(file, "NL");
       // Only the lock table knows what is held by now.
       if (file.claim !== "NL") this.#host?.retry(file.name, now);
-      if (file.marks.number < 0) this.#tooStrong.add(file);
+      if (file.marks.number < 0) this.#failedDowngrades.add(file);
     }
   }
 
   /** Sends yield notices to holders whose lock another daemon is waiting for [P-53]. */
-  #tellYielding(now: number): void {
-    for (const file of this.#yielding) {
+  #sendYieldNotices(now: number): void {
+    for (const file of this.#yieldSubscribers) {
       const isHeld = file.fd >= 0 && file.claim !== "NL";
-      if (!isHeld) this.#yielding.delete(file);
+      if (!isHeld) this.#yieldSubscribers.delete(file);
       const bytes = isHeld ? this.#calls.read(file.fd, this.#head, 0) : -1;
       const mode = bytes < 0 ? undefined : this.#notes.awaited(file, this.#head.fill(0, bytes), now);
       // Waiting daemons overwrite each other's notes, so accumulate the modes to avoid repeating a notice.
-      if (mode !== undefined && covers(file.toldOf, mode)) continue;
-      file.toldOf = mode === undefined ? "NL" : unionOf(MODE_BIT[file.toldOf] | MODE_BIT[mode]);
-      this.#host?.awaited(file.name, file.toldOf, now);
+      if (mode !== undefined && covers(file.notifiedMode, mode)) continue;
+      file.notifiedMode = mode === undefined ? "NL" : unionOf(MODE_BIT[file.notifiedMode] | MODE_BIT[mode]);
+      this.#host?.awaited(file.name, file.notifiedMode, now);
     }
-    this.#timers.set(this.#yieldTask, this.#yielding.size > 0 ? now + YIELD_LOOK_MS : Infinity);
+    this.#timers.set(this.#yieldTask, this.#yieldSubscribers.size > 0 ? now + YIELD_POLL_MS : Infinity);
   }
 
   /** Makes the next poll repeat the yield notice for a name. */
-  tellAgain(name: string): void {
+  resendYieldNotice(name: string): void {
     const file = this.#files.get(name);
-    if (file) file.toldOf = "NL";
+    if (file) file.notifiedMode = "NL";
   }
 
-  keptOut({ resource: { name }, mode, request }: Candidate): boolean {
+  isBlockedExternally({ resource: { name }, mode, request }: Candidate): boolean {
     // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
     // thousands of them would each take and release many claims.
     if (!request?.hasWaited || request.wanted.names.length === 1) return false;
@@ -548,14 +563,14 @@ export class LocalClaims implements Claims {
   }
 
   outsideHolder(name: string): Party | undefined {
-    return this.outside(name).holder;
+    return this.externalLocks(name).holder;
   }
 
   break({ name, token, slot, reason: why }: Break, now: number, done: OnBroken): void {
     const free = ({ name: each }: { readonly name: string }) => {
-      const { mode, fault } = this.outside(each);
+      const { mode, fault } = this.externalLocks(each);
       const file = this.#files.get(each);
-      if (file && mode !== null) file.leaveUntilMs = 0;
+      if (file && mode !== null) file.deferUntilMs = 0;
       return fault ?? mode !== null;
     };
     done(this.#marks.runs.break?.({ name, token, slot, why }, free) ?? [], now);
@@ -567,7 +582,7 @@ export class LocalClaims implements Claims {
    *
    * @param run The run whose journal lists the lock, if any.
    */
-  wipeMarksOf(
+  clearMarksOf(
     { name, token }: Pick<Break, "name" | "token">,
     run: number | undefined,
     now: number,
@@ -575,7 +590,7 @@ export class LocalClaims implements Claims {
     const file = this.#files.open(name, now);
     if ("code" in file) return file;
     if (file.claim !== "NL") return false;
-    file.leaveUntilMs = 0;
+    file.deferUntilMs = 0;
     let refused = this.#claim(file, "EX", now);
     for (let tries = 1; refused === "outside" && tries < BREAK_TRIES; tries++) {
       refused = this.#claim(file, "EX", now);
@@ -592,14 +607,14 @@ export class LocalClaims implements Claims {
       if (!isLast || mark?.mode !== "EX") return false;
       // The mark may belong to a live daemon that holds the lock.
       if (refused && mark.run !== run) return false;
-      if (!refused && this.#marks.wipeFormer(file, head)) return true;
+      if (!refused && this.#marks.clearPredecessors(file, head)) return true;
       const why = refused ? "another process has its file locked" : `${file.path} cannot be written`;
       return { code: "STORE_UNAVAILABLE", message: `Cannot break lock "${name}": ${why}. Retry later.` };
     } catch (error) {
       if (!(error instanceof LockFileError)) throw error;
       return { code: "STORE_UNAVAILABLE", message: error.message };
     } finally {
-      file.move("NL");
+      file.convert("NL");
     }
   }
 
@@ -613,41 +628,41 @@ export class LocalClaims implements Claims {
     if (!file) return lock.mode === "NL";
     // With `--sole` there are no kernel locks. On NFS, a successful read proves that the lock is held.
     const verdict = this.#isSole || !this.#host
-      ? covers(file.claim, lock.mode) && countsToken(this.#calls, file, lock)
+      ? covers(file.claim, lock.mode) && checkToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
     return { code: "STORE_UNAVAILABLE", message: `Cannot verify lock "${name}": ${errnoText(-verdict)}.` };
   }
 
-  #noteSoon(now: number): void {
+  #scheduleNotes(now: number): void {
     if (this.#notesTask.heapIndex === -1) this.#timers.set(this.#notesTask, now + NOTE_INTERVAL_MS);
   }
 
   /**
    * Writes holder notes, so that other daemons can show who holds a lock. A note is written once, when the
-   * lock is {@link NOTED_AFTER_MS} old; most locks are released sooner. Also clears the deferred grace marks
+   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace marks
    * of released files.
    */
   #writeNotes(now: number): void {
-    for (const file of this.#timers.takeSome(this.#unnoted)) {
+    for (const file of this.#timers.takeBatch(this.#pendingHolderNotes)) {
       const isHeld = file.fd >= 0 && file.claim !== "NL";
-      if (isHeld && now < file.grantedMs + NOTED_AFTER_MS) {
-        this.#unnoted.push(file);
+      if (isHeld && now < file.grantedMs + HOLDER_NOTE_DELAY_MS) {
+        this.#pendingHolderNotes.push(file);
         continue;
       }
-      file.unnoted = false;
+      file.needsHolderNote = false;
       const holder = isHeld ? this.#host?.holderOf(file.name) : undefined;
       if (holder) writeHolderNote(this.#calls, file.fd, holder, this.#writer);
     }
-    this.#wipeMarks(this.#timers.takeSome(this.#marked));
-    const hasMore = this.#unnoted.length + this.#marked.length > 0;
+    this.#clearMarks(this.#timers.takeBatch(this.#pendingMarkClears));
+    const hasMore = this.#pendingHolderNotes.length + this.#pendingMarkClears.length > 0;
     this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
   }
 
   /** Clears the grace marks that {@link settle} deferred. */
-  #wipeMarks(files: Iterable<LockFile>): void {
+  #clearMarks(files: Iterable<LockFile>): void {
     for (const file of files) {
-      file.isMarked = false;
+      file.isMarkClearPending = false;
       if (file.claim === "NL" && file.fd >= 0) this.#marks.weaken(file, "NL");
     }
   }
@@ -659,7 +674,7 @@ export class LocalClaims implements Claims {
     this.beginAwaiting(name, mode, now);
     file.refusedModes = MODE_BIT[mode] | (file.heapIndex === -1 ? 0 : file.refusedModes);
     if (file.heapIndex !== -1) return;
-    file.dueMs = Math.max(now + file.backoffMs * (0.5 + Math.random() / 2), file.leaveUntilMs);
+    file.dueMs = Math.max(now + file.backoffMs * (0.5 + Math.random() / 2), file.deferUntilMs);
     file.backoffMs = Math.min(file.backoffMs * 1.5, RETRY_MS_MAX);
     this.#retries.add(file);
   }
@@ -672,7 +687,7 @@ export class LocalClaims implements Claims {
     const file = this.#files.get(name);
     if (!file) return;
     file.awaiting = true;
-    this.#notes.leave(file, mode, now);
+    this.#notes.announce(file, mode, now);
   }
 
   /** Records that no request waits for the name any more. */
@@ -680,47 +695,47 @@ export class LocalClaims implements Claims {
     const file = this.#files.get(name);
     if (!file) return;
     file.awaiting = false;
-    this.#notes.wipe(file);
+    this.#notes.clear(file);
   }
 
-  /** See {@link WaitNotes.wipeOld}. */
-  wipeOldNotes(now: number): void {
-    this.#notes.wipeOld(now);
+  /** See {@link WaitNotes.clearStale}. */
+  clearStaleNotes(now: number): void {
+    this.#notes.clearStale(now);
   }
 
   /** Whether the file of a name has a grace mark of a run, or cannot be read. */
   mayHaveMark(name: string, run: number): boolean {
     const isIn = (fd: number) => this.#calls.read(fd, this.#head.fill(0), 0) < 0 || hasMarks(this.#head, run);
-    return Boolean(this.#files.look(name, isIn));
+    return Boolean(this.#files.inspect(name, isIn));
   }
 
   /**
    * Returns the locks that other processes hold on a name, including those of dead daemons within their grace
    * period.
    */
-  outside(name: string): Outside {
-    if (name.endsWith(OTHER_SLOTS)) return this.#outsideInSlots(name.slice(0, -OTHER_SLOTS.length));
-    const seen = this.#files.look(name, (fd) => this.#outsideIn(fd, name));
-    if (typeof seen !== "number") return seen ?? NOTHING_OUTSIDE;
-    return unknownOutside(name, `reading its file failed: ${errnoText(-seen)}`);
+  externalLocks(name: string): ExternalLocks {
+    if (name.endsWith(OTHER_SLOTS)) return this.#externalLocksInSlots(name.slice(0, -OTHER_SLOTS.length));
+    const seen = this.#files.inspect(name, (fd) => this.#externalLocksIn(fd, name));
+    if (typeof seen !== "number") return seen ?? NO_EXTERNAL_LOCKS;
+    return unknownExternalLocks(name, `reading its file failed: ${errnoText(-seen)}`);
   }
 
   /** Returns the first semaphore slot after slot 0 that another process holds. */
-  #outsideInSlots(name: string): Outside {
+  #externalLocksInSlots(name: string): ExternalLocks {
     for (const slot of slotNames(name, SLOTS_MAX).slice(1)) {
-      const seen = this.#files.look(slot, (fd) => this.#outsideIn(fd, slot));
+      const seen = this.#files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
       if (typeof seen === "number") {
-        return unknownOutside(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);
+        return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);
       }
       if (seen?.mode) return seen;
       // Slots are tried in order and NFS lock files are never removed, so the first missing file is the end.
       if (!seen && this.#isOnNfs) break;
     }
-    return NOTHING_OUTSIDE;
+    return NO_EXTERNAL_LOCKS;
   }
 
   /** Reads other processes' locks from an open file. Returns a negative errno on failure. */
-  #outsideIn(fd: number, name: string): Outside | number {
+  #externalLocksIn(fd: number, name: string): ExternalLocks | number {
     const bytes = this.#calls.read(fd, this.#head.fill(0), 0);
     if (bytes < 0) return bytes;
     const marked = this.#marks.strongest(this.#files.get(name) ?? { name }, this.#head);
@@ -729,12 +744,12 @@ export class LocalClaims implements Claims {
     // A mark stronger than the kernel lock belongs to a dead daemon, whose client may still resume.
     const kept = marked && MODES.indexOf(marked.mode) > MODES.indexOf(locked) ? marked : undefined;
     const mode = kept?.mode ?? locked;
-    if (mode === "NL") return NOTHING_OUTSIDE;
+    if (mode === "NL") return NO_EXTERNAL_LOCKS;
     const party = readHolderNote(this.#calls, fd, this.#writer);
     // The kernel is authoritative. A note that contradicts it was left by an earlier holder.
-    const isFitting = party &&
-      (isBelow(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
-    const holder = isFitting ? party : marked ? this.#marks.runs.holderOf?.(name, marked.run) : undefined;
+    const isConsistent = party &&
+      (isSubtreeName(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
+    const holder = isConsistent ? party : marked ? this.#marks.runs.holderOf?.(name, marked.run) : undefined;
     const keptUntil = kept?.untilWallMs;
     return { mode, holder: holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder };
   }
@@ -751,20 +766,20 @@ export class LocalClaims implements Claims {
     }
     for (let tries = REOPEN_TRIES; tries > 0; tries--) {
       const fresh = file.claim === "NL";
-      const result = file.move(union);
+      const result = file.convert(union);
       if (result < 0) {
         if (lockRefused(-result)) return "outside";
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
       if (!fresh) return undefined;
       // With `--sole` no other daemon removes files, so one check per interval is enough.
-      const hasLooked = this.#isSole &&
+      const wasChecked = this.#isSole &&
         Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
-      if (hasLooked || this.#calls.links(file.fd) > 0) return undefined;
+      if (wasChecked || this.#calls.links(file.fd) > 0) return undefined;
       // Reset our grace mark, which the replacement file will not contain.
       this.#marks.weaken(file, "NL");
-      file.move("NL");
+      file.convert("NL");
       const refusal = this.#files.reopen(file);
       if (refusal) return refusal;
     }
@@ -775,8 +790,8 @@ export class LocalClaims implements Claims {
   }
 
   #fail(file: LockFile, before: Mode, message: string): Fault {
-    if (file.isNew) this.#files.cannotMake = "the disk may be full";
-    if (this.#marks.weaken(file, before) && file.claim !== before) file.move(before);
+    if (file.isNew) this.#files.creationFailure = "the disk may be full";
+    if (this.#marks.weaken(file, before) && file.claim !== before) file.convert(before);
     return { code: "STORE_UNAVAILABLE", message };
   }
 }
@@ -798,17 +813,17 @@ export interface LocalArbiterOptions {
    */
   readonly sole?: boolean;
   /** Called if other daemons occupy all grace mark slots. Grace periods then do not outlast this daemon. */
-  readonly onUnmarked?: (() => void) | undefined;
+  readonly onSlotsExhausted?: (() => void) | undefined;
   /** See {@link Journals.onDropped}. */
   readonly onDropped?: ((locks: number) => void) | undefined;
 }
 
 /** Interval for checking idle and deleted files, in milliseconds. */
-export const TIDY_INTERVAL_MS = 1_000;
+export const CLEANUP_INTERVAL_MS = 1_000;
 /** Interval for writing holder notes, in milliseconds. */
 export const NOTE_INTERVAL_MS = 50;
 /** How long a lock must be held before its holder note is written. */
-const NOTED_AFTER_MS = 100;
+const HOLDER_NOTE_DELAY_MS = 100;
 /** How long a file stays open without a lock, in milliseconds. */
 export const IDLE_FILE_MS = 10_000;
 /** Interval for scanning the directory for files left by dead daemons. */
@@ -816,11 +831,11 @@ export const SWEEP_INTERVAL_MS = 3_600_000;
 /** The sweep interval while the file system is full. */
 const FULL_SWEEP_INTERVAL_MS = 5_000;
 /** Files checked per batch, which takes a few milliseconds. */
-const SWEPT_AT_ONCE = 256;
+const SWEEP_BATCH_SIZE = 256;
 
 /** Idle files closed per batch, and the delay between batches. */
-const CLOSED_AT_ONCE = 64;
-const CLOSED_EVERY_MS = 5;
+const CLOSE_BATCH_SIZE = 64;
+const CLOSE_INTERVAL_MS = 5;
 
 /** The arbiter for a local directory, where every system call completes immediately. */
 export class LocalArbiter extends LocalClaims implements Arbiter {
@@ -829,10 +844,10 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   readonly #ledger: Ledger;
   readonly #host: ArbiterHost;
   readonly #options: LocalArbiterOptions;
-  readonly #tidyTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#tidy(now) };
+  readonly #cleanupTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#cleanUp(now) };
   readonly #closeTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#closeIdle(now) };
   readonly #sweepTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#beginSweep(now) };
-  readonly #sweepStep: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#sweepSome(now) };
+  readonly #sweepStep: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#sweepBatch(now) };
   /** When the last sweep began. */
   #sweptMs = 0;
   /** The next batch of file names to sweep, and an iterator over the rest of the directory. */
@@ -843,7 +858,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   constructor(options: LocalArbiterOptions, host: ArbiterHost) {
     const { directory, clock, timers, limits, keepFiles, sole = false } = options;
     const calls = sole ? soleCalls(options.calls) : options.calls;
-    const onOpen = () => this.#tidySoon();
+    const onOpen = () => this.#scheduleCleanup();
     const onFull = () => {
       if (!this.#isSweeping) timers.set(this.#sweepTask, this.#sweptMs + FULL_SWEEP_INTERVAL_MS);
     };
@@ -856,7 +871,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
       avoidance: Journals.slotsToAvoid(options.calls, directory, options),
     });
     super({ calls, libc: options.libc, files, ledger, clock, sole, timers, host });
-    if (ledger.slot < 0) options.onUnmarked?.();
+    if (ledger.slot < 0) options.onSlotsExhausted?.();
     this.#files = files;
     this.#ledger = ledger;
     this.#host = host;
@@ -878,27 +893,27 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     if (count > 0) {
       return `Permission denied for ${count} lock file(s). Run "distrilock doctor" to see what to chown or chmod.`;
     }
-    const { cannotMake } = this.#files;
-    return cannotMake &&
-      `The last new lock was refused because its file could not be written: ${cannotMake}.`;
+    const { creationFailure } = this.#files;
+    return creationFailure &&
+      `The last new lock was refused because its file could not be written: ${creationFailure}.`;
   }
 
   verify(name: string, lock: KnownLock, now: number, answer: (verdict: Verdict, now: number) => void): void {
     answer(this.verdict(name, lock), now);
   }
 
-  look(_names: readonly string[], _now: number, done: (outside: Outsiders) => void): void {
-    done((name) => this.outside(name));
+  inspect(_names: readonly string[], _now: number, done: (outside: ExternalLookup) => void): void {
+    done((name) => this.externalLocks(name));
   }
 
   validForMs(): number {
     return Infinity;
   }
 
-  #tidySoon(): void {
-    if (this.#tidyTask.heapIndex !== -1) return;
+  #scheduleCleanup(): void {
+    if (this.#cleanupTask.heapIndex !== -1) return;
     const { timers, clock } = this.#options;
-    timers.set(this.#tidyTask, clock.now() + TIDY_INTERVAL_MS);
+    timers.set(this.#cleanupTask, clock.now() + CLEANUP_INTERVAL_MS);
   }
 
   #beginSweep(now: number): void {
@@ -908,53 +923,61 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     if (this.#isSweeping || keepFiles) return;
     // If listing fails, for example with EMFILE, the next sweep picks up the files.
     this.#unlisted = libc.list(directory);
-    this.#listSome();
-    if (this.#isSweeping) this.#tidySoon();
+    this.#listBatch();
+    if (this.#isSweeping) this.#scheduleCleanup();
   }
 
   get #isSweeping(): boolean {
     return this.#unswept.length > 0 || this.#unlisted !== undefined;
   }
 
-  #listSome(): void {
-    for (let count = 0; count < SWEPT_AT_ONCE && this.#unlisted; count++) {
+  #listBatch(): void {
+    for (let count = 0; count < SWEEP_BATCH_SIZE && this.#unlisted; count++) {
       const { done, value } = this.#unlisted.next();
       if (done) this.#unlisted = undefined;
       else if (value.endsWith(SUFFIX)) this.#unswept.push(value);
     }
   }
 
-  #tidy(now: number): void {
-    this.#ledger.tidy();
+  #cleanUp(now: number): void {
+    this.#ledger.retryUnlock();
     const { sole, timers } = this.#options;
-    const lost = this.#ledger.look() ? this.#files.giveUpAll() : sole ? [] : this.#files.giveUpDeleted();
+    const lost = this.#ledger.checkPath()
+      ? this.#files.releaseAll()
+      : sole
+      ? []
+      : this.#files.releaseDeleted();
     for (const name of lost) this.#host.lose(name, now);
-    this.settleAgain(now);
-    this.wipeEndedMarks(now);
-    this.#sweepSome(now);
+    this.retryDowngrades(now);
+    this.clearFinishedMarks(now);
+    this.#sweepBatch(now);
     this.#closeIdle(now);
     const isNeeded = this.#files.size > 0 || this.#isSweeping || !this.#ledger.usable;
-    timers.set(this.#tidyTask, isNeeded ? now + TIDY_INTERVAL_MS : Infinity);
+    timers.set(this.#cleanupTask, isNeeded ? now + CLEANUP_INTERVAL_MS : Infinity);
   }
 
   /** Sweeps the listed files, in several time slices if the disk is slow, then lists the next batch. */
-  #sweepSome(now: number): void {
+  #sweepBatch(now: number): void {
     const { timers } = this.#options;
-    for (const fileName of timers.takeSome(this.#unswept)) this.sweep(fileName);
-    timers.set(this.#sweepStep, this.#unswept.length > 0 ? now + CLOSED_EVERY_MS : Infinity);
-    if (this.#unswept.length === 0) this.#listSome();
+    for (const fileName of timers.takeBatch(this.#unswept)) this.sweep(fileName);
+    timers.set(this.#sweepStep, this.#unswept.length > 0 ? now + CLOSE_INTERVAL_MS : Infinity);
+    if (this.#unswept.length === 0) this.#listBatch();
   }
 
   /** Closes idle files in steps: each takes some microseconds, most of them in the file system. */
   #closeIdle(now: number): void {
     const { timers } = this.#options;
-    const hasMore = this.#files.tidy(now, IDLE_FILE_MS, (all) => timers.takeSome(all, CLOSED_AT_ONCE));
-    timers.set(this.#closeTask, hasMore ? now + CLOSED_EVERY_MS : Infinity);
+    const hasMore = this.#files.closeIdle(
+      now,
+      IDLE_FILE_MS,
+      (all) => timers.takeBatch(all, CLOSE_BATCH_SIZE),
+    );
+    timers.set(this.#closeTask, hasMore ? now + CLOSE_INTERVAL_MS : Infinity);
   }
 
   unlockAll(): void {
     this.settleAll(this.#options.clock.now());
-    this.#files.giveUpAll();
+    this.#files.releaseAll();
   }
 
   close(): Promise<void> {
@@ -966,7 +989,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 }
 
 /** The locks of other daemons and programs on a name. */
-export interface Outside {
+export interface ExternalLocks {
   /** The strongest mode held, or null if there is no lock. */
   readonly mode: Mode | null;
   /** One of the holders, if its daemon has written a holder note. */
@@ -978,15 +1001,15 @@ export interface Outside {
 }
 
 /** Returns other processes' locks on one of the queried names. */
-export type Outsiders = (name: string) => Outside;
+export type ExternalLookup = (name: string) => ExternalLocks;
 
 /** No other process holds the name. */
-export const NOTHING_OUTSIDE: Outside = { mode: null, holder: undefined };
+export const NO_EXTERNAL_LOCKS: ExternalLocks = { mode: null, holder: undefined };
 
 /** Returns the result for a name whose file could not be read. */
-export function unknownOutside(name: string, why: string): Outside {
+export function unknownExternalLocks(name: string, why: string): ExternalLocks {
   const message = `Cannot determine who holds lock "${name}": ${why}.`;
-  return { ...NOTHING_OUTSIDE, fault: { code: "STORE_UNAVAILABLE", message } };
+  return { ...NO_EXTERNAL_LOCKS, fault: { code: "STORE_UNAVAILABLE", message } };
 }
 
 /** Whether a lock is still held, or the fault that prevented the check. */
@@ -1004,7 +1027,7 @@ export interface ArbiterHost {
   /** Delivers the result of an admission that returned `"later"`. */
   admitted(candidate: Candidate, answer: Exclude<Admission, "later">, now: number): void;
   /** Calls back, possibly synchronously, once the journal no longer contradicts a grant to the request. */
-  beforeTelling(request: LockRequest, tell: () => void): void;
+  beforeResponding(request: LockRequest, respond: () => void): void;
   /** Delivers the result of a value write that returned `"later"`. */
   valueSet(command: SetValue, refusal: Fault | undefined): void;
   /** Whether a session is still open. */
@@ -1026,18 +1049,23 @@ export interface Arbiter extends Claims {
   /** See {@link Store.trouble}. */
   readonly trouble?: string | undefined;
   /** Checks that the daemon still holds the lock, with its mode and token. */
-  verify(name: string, lock: Place, now: number, answer: (verdict: Verdict, now: number) => void): void;
+  verify(name: string, lock: QueueEntry, now: number, answer: (verdict: Verdict, now: number) => void): void;
   /**
    * Breaks dead daemons' locks with the given name and token. Their clients receive the reason when they
    * resume.
    */
   break(command: Break, now: number, done: OnBroken): void;
-  /** See {@link LocalClaims.tellAgain}. Absent if yield notices do not work across daemons. */
-  tellAgain?(name: string): void;
+  /** See {@link LocalClaims.resendYieldNotice}. Absent if yield notices do not work across daemons. */
+  resendYieldNotice?(name: string): void;
   /** See {@link Store.knownValue}. Absent on NFS, where reads are asynchronous. */
   knownValue?(name: string): ValueBlock | undefined;
   /** Reads other processes' locks on the names, and calls `done` within one second. */
-  look(names: readonly string[], now: number, done: (outside: Outsiders) => void, session: SessionId): void;
+  inspect(
+    names: readonly string[],
+    now: number,
+    done: (outside: ExternalLookup) => void,
+    session: SessionId,
+  ): void;
   /** See {@link Store.backlogOf}. */
   backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
@@ -1058,8 +1086,8 @@ export interface Arbiter extends Claims {
    * directory.
    */
   prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
-  /** See {@link LocalClaims.wipeFormerMarks}. Absent where {@link prepare} does that. */
-  wipeFormerMarks?(name: string): void;
+  /** See {@link LocalClaims.clearPredecessorMarks}. Absent where {@link prepare} does that. */
+  clearPredecessorMarks?(name: string): void;
   /**
    * Releases all claims ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS, where a
    * worker also closes the journal.
@@ -1102,7 +1130,7 @@ export interface KnownLock {
  * (fcntl_locking(2)). The token is compared with the file's record.
  */
 function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
-  const isCounted = countsToken(calls, file, lock);
+  const isCounted = checkToken(calls, file, lock);
   if (isCounted !== true) return isCounted;
   return file.claim === "NL" ? lock.mode === "NL" : isLocked(calls, file);
 }
@@ -1116,7 +1144,7 @@ function hasToken(file: LockFile, head: Uint8Array, { mode, token }: KnownLock):
 }
 
 /** Like {@link hasToken}, but reads the file if necessary. Returns a negative errno on failure. */
-function countsToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
+function checkToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const line = new Uint8Array(LINE_BYTES);
   const bytes = lock.mode === "NL" || file.record ? 0 : calls.read(file.fd, line, 0);
   return bytes < 0 ? bytes : hasToken(file, line, lock);
@@ -1139,19 +1167,19 @@ function isLocked(calls: FileCalls, file: LockFile): boolean | number {
 /** Maximum delay between retries of a name that another local daemon holds. */
 export const RETRY_MS_MAX = 25;
 /** How long a daemon may keep using a claim while another one waits, in milliseconds. */
-export const TURN_MS = 20;
+export const TIME_SLICE_MS = 20;
 /**
  * How long a daemon backs off after its time slice. Longer than any retry delay, so that a waiting daemon
  * gets the name.
  */
-export const LEAVE_MS = 2 * RETRY_MS_MAX;
+export const YIELD_BACKOFF_MS = 2 * RETRY_MS_MAX;
 /** Wait notes older than this, by the wall clock, are ignored. */
 export const NOTE_FRESH_MS = 250;
 
 /** Fairness timing for daemons on one host. */
-export const LOCAL_TURNS: Turns = {
-  turnMs: TURN_MS,
-  leaveMs: LEAVE_MS,
+export const LOCAL_FAIRNESS: FairnessTiming = {
+  timeSliceMs: TIME_SLICE_MS,
+  yieldBackoffMs: YIELD_BACKOFF_MS,
   noteFreshMs: NOTE_FRESH_MS,
   noteRenewMs: 50,
   noteAge: "by clock",
@@ -1163,9 +1191,9 @@ export const NFS_RETRY_MS_MIN = 2;
 export const NFS_RETRY_MS_MAX = 50;
 
 /** Fairness timing for NFS, where clocks differ between hosts and every call is a round trip. */
-export const NFS_TURNS: Turns = {
-  turnMs: 50,
-  leaveMs: 3 * NFS_RETRY_MS_MAX,
+export const NFS_FAIRNESS: FairnessTiming = {
+  timeSliceMs: 50,
+  yieldBackoffMs: 3 * NFS_RETRY_MS_MAX,
   noteFreshMs: 1_500,
   noteRenewMs: 300,
   noteAge: "by sight",

@@ -19,33 +19,33 @@ import { type Clock, epochMsOf, runningOf } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import {
   distinct,
-  doneOf,
   explain,
   type LockTableLimits,
   nameState,
+  parseCompletionRecord,
   partyOf,
   pathHolders,
   termsOf,
   wallTime,
-} from "../../lock/answers.ts";
-import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionTerms } from "../../lock/commands.ts";
+} from "../../lock/responses.ts";
+import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionParams } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
-import { isRelated, meetingPoints } from "../../lock/paths.ts";
-import { named, refuseBreak, slotsElsewhere, toBreak, withoutSlot } from "../../lock/slots.ts";
-import type { ContinuedRequest, LockRequest, SessionLocks } from "../../lock/request.ts";
+import { enclosingSubtrees, isRelated } from "../../lock/paths.ts";
+import { findBreakTargets, publicName, refuseBreak, slotsElsewhere, withoutSlot } from "../../lock/slots.ts";
+import type { LockRequest, RestoredRequest, SessionLocks } from "../../lock/request.ts";
 import { LockTable } from "../../lock/table.ts";
 import {
+  type AbandonedNames,
   type Adopted,
   CONGESTION_POLL_MS,
   type Holdings,
-  type LeftNames,
   listNames,
   type ListQuery,
   type Store,
 } from "../store.ts";
 import {
-  type Asker,
   Journals,
+  type ResumeCaller,
   type SavedRequest,
   type SessionJournals,
   slotsOfJournals,
@@ -57,11 +57,11 @@ import { SavedSessions, type SavedSessionsOptions } from "./saved_sessions.ts";
 import {
   type Arbiter,
   type ArbiterHost,
+  type ExternalLocks,
+  type ExternalLookup,
   LocalArbiter,
   type LocalArbiterOptions,
-  NOTHING_OUTSIDE,
-  type Outside,
-  type Outsiders,
+  NO_EXTERNAL_LOCKS,
 } from "./claims.ts";
 
 /** Pending NFS reads at which a session is paused. Their responses may all be built in one go. */
@@ -123,7 +123,7 @@ export class DirectoryStore extends LockTable implements Store {
   /** Undefined if journaling is disabled. */
   #saved: SavedSessions | undefined;
   /** Dead daemons' sessions whose takeover is in progress. */
-  readonly #continuing = new Set<SessionId>();
+  readonly #restoring = new Set<SessionId>();
   /** Sessions that have been removed from their old journal but are not in the lock table yet. */
   readonly #taken = new Set<TakenSession>();
   /** The timeout of each lock's latest renewal that had to wait for a journal write. */
@@ -139,11 +139,12 @@ export class DirectoryStore extends LockTable implements Store {
       retry: (name, now) => table.retry(name, now),
       lose: (name, now) => table.lose(name, "store", now),
       admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
-      beforeTelling: (request, tell) => table.#saved ? table.#saved.beforeTelling(request, tell) : tell(),
+      beforeResponding: (request, tell) =>
+        table.#saved ? table.#saved.beforeResponding(request, tell) : tell(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
       hasSession: (id) => table.sessions.has(id),
-      awaited: (name, mode, now) => table.awaited(name, mode, now),
+      awaited: (name, mode, now) => table.notifyExternalWait(name, mode, now),
     });
     super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
     // deno-lint-ignore no-this-alias -- the arbiter's callbacks only run after construction
@@ -180,13 +181,13 @@ export class DirectoryStore extends LockTable implements Store {
     arbiter.runs = {
       run,
       commit: () => store.commit(),
-      leftOn: (slot, run, name) => journals.leftOn({ slot, run }, name),
-      isOver: (slot, run) => journals.isOver({ slot, run }),
+      abandonedOn: (slot, run, name) => journals.abandonedOn({ slot, run }, name),
+      isFinished: (slot, run) => journals.isFinished({ slot, run }),
       slotsOfJournals: () => slotsOfJournals(directory),
       holderOf: (name, run) => journals.holderOf(name, run),
       break: (breaking, free) => journals.break(breaking, free),
     };
-    store.#save({ ...saving, journals });
+    store.#enableJournal({ ...saving, journals });
     return store;
   }
 
@@ -198,21 +199,21 @@ export class DirectoryStore extends LockTable implements Store {
     const arbiters: ReturnType<typeof arbiter>[] = [];
     const store = new DirectoryStore({ ...options, arbiter: (host) => arbiters[0] = arbiter(host) });
     const [{ journals } = {}] = arbiters;
-    if (options.saving && journals) store.#save({ ...options.saving, journals });
+    if (options.saving && journals) store.#enableJournal({ ...options.saving, journals });
     return store;
   }
 
   /** Starts journaling sessions that have a grace period, so that another daemon can restore them. */
-  #save(saving: Pick<SavedSessionsOptions, "log" | "journals">): void {
+  #enableJournal(saving: Pick<SavedSessionsOptions, "log" | "journals">): void {
     const { sessions } = this;
     const requests = function* () {
       for (const { requests } of sessions.values()) yield* requests.values();
     };
-    const [clock, timers, onWeighed] = [this.#clock, this.#timers, this.#weighed.bind(this)];
+    const [clock, timers, onWeighed] = [this.#clock, this.#timers, this.#updateReservations.bind(this)];
     this.#saved = new SavedSessions({ ...saving, clock, timers, requests, onWeighed });
   }
 
-  #weighed(inJournals: Weights): void {
+  #updateReservations(inJournals: Weights): void {
     const weights = new Map(inJournals);
     for (const { saved: { account = "" }, weight = 0 } of this.#taken) {
       weights.set(account, (weights.get(account) ?? 0) + weight);
@@ -225,7 +226,7 @@ export class DirectoryStore extends LockTable implements Store {
     id: SessionId,
     client?: ClientProfile,
     now = 0,
-    terms: Partial<SessionTerms> = {},
+    terms: Partial<SessionParams> = {},
   ): void {
     super.openSession(id, client, now, terms);
     this.#saved?.open(id, client, terms, this.#epochMs + now);
@@ -251,13 +252,13 @@ export class DirectoryStore extends LockTable implements Store {
     const isBehind = (this.#renewing.get(held)?.heapIndex ?? -1) !== -1;
     if (ttlMs <= held.ttlMs && !isBehind) return super.renew(command, now);
     // Restart the current TTL so that the lock does not expire during the write.
-    this.startLife(held, now);
+    this.resetExpiry(held, now);
     const message = `Cannot change the TTL of lock ${lock}: the NFS server is not responding. Retry later.`;
     const run = () => this.#emit({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
     const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
     this.#renewing.set(held, refusal);
     this.#timers.set(refusal, now + TRY_ADMISSION_MS);
-    this.#saved.beforeTelling(held, () => {
+    this.#saved.beforeResponding(held, () => {
       if (refusal.heapIndex === -1) return;
       this.#timers.set(refusal, Infinity);
       super.renew(command, this.#clock.now());
@@ -265,11 +266,11 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   override break(command: Break, now: number): void {
-    const { meant } = toBreak(this.resources, command);
-    const refusal = refuseBreak(command, meant);
+    const { targets } = findBreakTargets(this.resources, command);
+    const refusal = refuseBreak(command, targets);
     if (refusal) return super.break(command, now, refusal);
     // Breaking a locally held lock must not wait for the NFS server or fail because of a journal.
-    const isHere = meant.length > 0;
+    const isHere = targets.length > 0;
     if (isHere && this.guarantee === "nfs") return super.break(command, now);
     this.#arbiter.break(command, now, (left, then) => {
       super.break(command, then, isHere && "code" in left ? [] : left);
@@ -286,7 +287,7 @@ export class DirectoryStore extends LockTable implements Store {
 
   adoptSession(
     id: SessionId,
-    { isProven, isWanted, account = "" }: Partial<Asker> & {
+    { isProven, isConnected, account = "" }: Partial<ResumeCaller> & {
       readonly isProven: (digest: string, subject: string) => boolean;
     },
     done: (adopted: Adopted | undefined | Fault) => void,
@@ -295,22 +296,22 @@ export class DirectoryStore extends LockTable implements Store {
     if (!this.#saved || this.sessions.has(id)) return done(undefined);
     const message = "Cannot resume the session: another resume is still in progress. Retry later.";
     const refuse = () => done({ code: "STORE_UNAVAILABLE", message });
-    if (this.#continuing.has(id)) return refuse();
+    if (this.#restoring.has(id)) return refuse();
     // Only an authenticated resume may block other attempts.
     let isFirst = false;
     const begin = (digest: string, subject: string) => {
-      isFirst = !this.#continuing.has(id) && isProven(digest, subject);
-      if (isFirst) this.#continuing.add(id);
+      isFirst = !this.#restoring.has(id) && isProven(digest, subject);
+      if (isFirst) this.#restoring.add(id);
       return isFirst;
     };
-    this.#saved.take({ id, account, isWanted }, begin, (taken) => {
-      if (!isFirst && (this.#continuing.has(id) || this.sessions.has(id))) {
+    this.#saved.take({ id, account, isConnected }, begin, (taken) => {
+      if (!isFirst && (this.#restoring.has(id) || this.sessions.has(id))) {
         refuse();
         return false;
       }
       const proceed = () => {
-        this.#continuing.delete(id);
-        if (taken && "saved" in taken) return this.#continue(id, taken, done);
+        this.#restoring.delete(id);
+        if (taken && "saved" in taken) return this.#restoreSession(id, taken, done);
         done(taken);
         return true;
       };
@@ -320,7 +321,7 @@ export class DirectoryStore extends LockTable implements Store {
         this.#taken.delete(taken);
         proceed();
         this.commit();
-        return [...taken.requests.keys()].filter((request) => !this.repeats(id, request));
+        return [...taken.requests.keys()].filter((request) => !this.hasRequest(id, request));
       });
       return true;
     });
@@ -330,7 +331,7 @@ export class DirectoryStore extends LockTable implements Store {
    * Restores a dead daemon's session with its locks and waits, and calls `done`. On a temporary failure, such
    * as a full disk, rolls back and returns false.
    */
-  #continue(
+  #restoreSession(
     id: SessionId,
     { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId, weight = 0 }: TakenSession,
     done: (adopted: Adopted | Fault) => void,
@@ -340,7 +341,7 @@ export class DirectoryStore extends LockTable implements Store {
     const session = this.sessions.get(id) as SessionLocks;
     const lost: LostLock[] = [];
     const waited = new Set<string>();
-    for (const [request, before] of inOrder(requests)) {
+    for (const [request, before] of inRestoreOrder(requests)) {
       const wanted = { ...before.wanted, waitMs: before.wanted.waitMs ?? Infinity, session: id, request };
       const { places: [place], brokenWhy: why } = before;
       const endsMs = before.endsMs === null ? Infinity : before.endsMs - this.#epochMs;
@@ -358,7 +359,7 @@ export class DirectoryStore extends LockTable implements Store {
         });
         continue;
       }
-      const isContinued = this.continue(session, wanted, {
+      const restoreResult = this.restore(session, wanted, {
         places: before.places,
         arrival: before.arrival,
         sinceMs: before.sinceMs - this.#epochMs,
@@ -367,26 +368,26 @@ export class DirectoryStore extends LockTable implements Store {
         run,
         generations,
       }, now);
-      if (typeof isContinued === "object") {
+      if (typeof restoreResult === "object") {
         // The rollback must not invalidate value blocks: their writer is alive and may still release cleanly.
         for (const { place } of session.requests.values()) place.valueOpen = false;
         this.#saved?.end(id);
         super.endSession(id, now, { mayResume: true });
-        done(this.#report?.(isContinued) ?? isContinued);
+        done(this.#report?.(restoreResult) ?? restoreResult);
         return false;
       }
-      if (isContinued || !place) continue;
+      if (restoreResult || !place) continue;
       lost.push({ lock: request, name: withoutSlot(place.name), token: place.token, reason: "store" });
     }
     this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
     // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
     if (!terms.countsTtl && !session.requests.has(highestId)) {
       session.highestId = highestId;
-      this.#saved?.noteEnded(id, highestId);
+      this.#saved?.recordFinishedId(id, highestId);
     }
     for (const { state, places } of session.requests.values()) {
       for (const { mode, resource } of state === "held" ? places : []) {
-        if (mode === "EX") this.#arbiter.wipeFormerMarks?.(resource.name);
+        if (mode === "EX") this.#arbiter.clearPredecessorMarks?.(resource.name);
       }
     }
     done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
@@ -422,7 +423,7 @@ export class DirectoryStore extends LockTable implements Store {
     return this.sessions.get(session)?.requests.size ?? 0;
   }
 
-  repeats(session: SessionId, request: number): boolean {
+  hasRequest(session: SessionId, request: number): boolean {
     return this.sessions.get(session)?.requests.has(request) ?? false;
   }
 
@@ -442,8 +443,8 @@ export class DirectoryStore extends LockTable implements Store {
     return held && heldLock(held, this.#epochMs);
   }
 
-  continuedOf(session: SessionId): ContinuedRequest[] {
-    return this.sessions.get(session)?.continued() ?? [];
+  restoredRequestsOf(session: SessionId): RestoredRequest[] {
+    return this.sessions.get(session)?.restoredRequests() ?? [];
   }
 
   conversionsOf(session: SessionId, lock: number): number[] {
@@ -451,7 +452,7 @@ export class DirectoryStore extends LockTable implements Store {
     return conversion ? [conversion.id] : [];
   }
 
-  blockOf(session: SessionId, lock: number): ValueBlock | undefined {
+  valueBlockOf(session: SessionId, lock: number): ValueBlock | undefined {
     const place = this.lockOf({ session, lock })?.place;
     return place?.valueOpen ? this.#arbiter.value(place.resource.name) : place?.value;
   }
@@ -502,20 +503,20 @@ export class DirectoryStore extends LockTable implements Store {
   }
 
   who(session: SessionId, request: number, name: string, now: number): void {
-    const meetings = meetingPoints(name);
-    const answer = this.#trackRead<Outsiders>(session, (outsideOf) => {
+    const meetings = enclosingSubtrees(name);
+    const answer = this.#trackRead<ExternalLookup>(session, (externalOf) => {
       const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
-      const [own, atMeetings] = [outsideOf(name), meetings.map(outsideOf)];
-      const fault = state.heldCount === 0 ? whyUnknown([own, ...atMeetings]) : undefined;
+      const [own, atMeetings] = [externalOf(name), meetings.map(externalOf)];
+      const fault = state.heldCount === 0 ? lookupFault([own, ...atMeetings]) : undefined;
       if (fault) return this.#emit({ type: "refused", session, request, ...fault });
       const { mode: outside, holder } = own;
       const outsidePaths = atMeetings.flatMap(({ holder }) => holder ?? [])
         .filter(({ path }) => path !== undefined && isRelated(path, name));
       const paths = distinct([
-        ...pathHolders(this.resources, name, { most: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
+        ...pathHolders(this.resources, name, { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
         ...outsidePaths,
       ]);
-      const done = doneOf(own.value ?? this.knownValue(name));
+      const done = parseCompletionRecord(own.value ?? this.knownValue(name));
       this.#emit({
         type: "described",
         session,
@@ -527,36 +528,36 @@ export class DirectoryStore extends LockTable implements Store {
         ...(done ? { done } : {}),
       });
     });
-    this.#look(name, meetings, { session, now }, answer);
+    this.#inspect(name, meetings, { session, now }, answer);
   }
 
   explain(session: SessionId, request: number, name: string, now: number): void {
-    const names = this.#explain(name, () => NOTHING_OUTSIDE).map((explained) => explained.name);
-    const own = [name, ...meetingPoints(name)];
-    const answer = this.#trackRead<Outsiders>(session, (outsideOf) => {
-      const explained = this.#explain(name, outsideOf);
-      const fault = explained[0]?.heldCount === 0 ? whyUnknown(own.map(outsideOf)) : undefined;
+    const names = this.#explain(name, () => NO_EXTERNAL_LOCKS).map((explained) => explained.name);
+    const own = [name, ...enclosingSubtrees(name)];
+    const answer = this.#trackRead<ExternalLookup>(session, (externalOf) => {
+      const explained = this.#explain(name, externalOf);
+      const fault = explained[0]?.heldCount === 0 ? lookupFault(own.map(externalOf)) : undefined;
       if (fault) this.#emit({ type: "refused", session, request, ...fault });
       else this.#emit({ type: "explained", session, request, names: explained });
     });
-    this.#look(name, [...own, ...names], { session, now }, answer);
+    this.#inspect(name, [...own, ...names], { session, now }, answer);
   }
 
   /** Reads other processes' locks on `name`, its semaphore slots, and `others`. */
-  #look(
+  #inspect(
     name: string,
     others: readonly string[],
     { session, now }: { readonly session: SessionId; readonly now: number },
-    done: (outsideOf: Outsiders) => void,
+    done: (externalOf: ExternalLookup) => void,
   ): void {
     const slots = slotsElsewhere(this.resources, name);
-    const withSlots = (outsideOf: Outsiders) => (each: string) => {
-      const outside = outsideOf(each);
+    const withSlots = (externalOf: ExternalLookup) => (each: string) => {
+      const outside = externalOf(each);
       if (each !== name || outside.mode || outside.fault) return outside;
-      return slots.values().map(outsideOf).find(({ mode, fault }) => mode || fault) ?? outside;
+      return slots.values().map(externalOf).find(({ mode, fault }) => mode || fault) ?? outside;
     };
     const names = [...new Set([name, ...others, ...slots])];
-    this.#arbiter.look(names, now, (outsideOf) => done(withSlots(outsideOf)), session);
+    this.#arbiter.inspect(names, now, (externalOf) => done(withSlots(externalOf)), session);
   }
 
   /** Counts a read towards the session's backlog until the returned callback has sent the response. */
@@ -588,21 +589,21 @@ export class DirectoryStore extends LockTable implements Store {
     return this.#arbiter.backlogOf?.(id);
   }
 
-  override tellOfWaiters(id: SessionId): void {
-    super.tellOfWaiters(id);
+  override resendYieldNotices(id: SessionId): void {
+    super.resendYieldNotices(id);
     for (const { wanted, places } of this.sessions.get(id)?.requests.values() ?? []) {
       if (wanted.yieldNotice) {
-        for (const { resource: { name } } of places) this.#arbiter.tellAgain?.(name);
+        for (const { resource: { name } } of places) this.#arbiter.resendYieldNotice?.(name);
       }
     }
   }
 
   list(session: SessionId, request: number, query: ListQuery): void {
-    const answer = this.#trackRead<LeftNames>(session, (left) => {
+    const answer = this.#trackRead<AbandonedNames>(session, (left) => {
       const page = listNames(this.resources, query, this.#epochMs, left);
       this.#emit({ type: "listed", session, request, ...page });
     });
-    if (this.#saved) this.#saved.left(answer);
+    if (this.#saved) this.#saved.abandoned(answer);
     else answer(new Map());
   }
 
@@ -621,7 +622,7 @@ export class DirectoryStore extends LockTable implements Store {
     // Release the claims first: other daemons may start restoring the locks as soon as the journal is closed.
     this.commit();
     this.#arbiter.unlockAll?.();
-    this.#saved?.close({ isTaking: this.#continuing.size > 0 });
+    this.#saved?.close({ isTaking: this.#restoring.size > 0 });
     return this.#closed = this.#arbiter.close();
   }
 
@@ -635,7 +636,7 @@ export class DirectoryStore extends LockTable implements Store {
     return epochMsOf(this.#clock);
   }
 
-  #explain(name: string, outside: (name: string) => Outside): ExplainedName[] {
+  #explain(name: string, outside: (name: string) => ExternalLocks): ExplainedName[] {
     const { resources } = this;
     return explain(name, { resources, epochMs: this.#epochMs, namesMax: EXPLAIN_NAMES_MAX, outside });
   }
@@ -654,12 +655,12 @@ export class DirectoryStore extends LockTable implements Store {
  * Returns the fault, if any, that prevents us from reporting a name as free. The first element describes the
  * name itself, and the rest its related paths.
  */
-function whyUnknown(outsides: readonly Outside[]): Fault | undefined {
-  return outsides[0]?.mode ? undefined : outsides.find(({ fault }) => fault)?.fault;
+function lookupFault(externals: readonly ExternalLocks[]): Fault | undefined {
+  return externals[0]?.mode ? undefined : externals.find(({ fault }) => fault)?.fault;
 }
 
 /** Sorts requests for restoring: held locks from strongest to weakest, then waits in arrival order. */
-function inOrder(requests: ReadonlyMap<number, SavedRequest>): [number, SavedRequest][] {
+function inRestoreOrder(requests: ReadonlyMap<number, SavedRequest>): [number, SavedRequest][] {
   const rank = ({ places: [first] }: SavedRequest) =>
     first?.token === 0 ? -1 : MODES.indexOf(first?.mode ?? "NL");
   return [...requests].sort(([, one], [, other]) => rank(other) - rank(one) || one.arrival - other.arrival);
@@ -672,10 +673,10 @@ const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {
 
 function heldLock({ id, place, places, endsMs, sinceMs, wanted }: LockRequest, epochMs: number): HeldLock {
   const expires = wallTime(endsMs, epochMs);
-  const all = places.map(({ resource: { name }, token }) => ({ ...named(name, wanted), token }));
+  const all = places.map(({ resource: { name }, token }) => ({ ...publicName(name, wanted), token }));
   return {
     lock: id,
-    ...named(place.resource.name, wanted),
+    ...publicName(place.resource.name, wanted),
     mode: place.mode,
     token: place.token,
     ...(expires === undefined ? {} : { expires }),

@@ -22,7 +22,7 @@ import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import { type Clock, runningOf } from "../../runtime/clock.ts";
-import { isOfSystem } from "../../runtime/system_error.ts";
+import { isSystemError } from "../../runtime/system_error.ts";
 import { compatible, covers, MODE_BIT, union } from "../../lock/mode.ts";
 import type { Ledger } from "./ledger.ts";
 import {
@@ -44,9 +44,9 @@ interface MarkedFile {
   readonly claim: Mode;
   readonly marks: FileMarks;
   idleMs: number;
-  leaveUntilMs: number;
-  leftTo: Mode;
-  move(mode: Mode): number;
+  deferUntilMs: number;
+  deferredTo: Mode;
+  convert(mode: Mode): number;
 }
 
 /** Interval for checking whether a mark still exists while waiting out its grace period. */
@@ -62,14 +62,14 @@ export const RUNS = 2 ** 14;
  */
 const SERIALS = 2 ** 18;
 /** The multiplier for the grace period in a mark's number. The lower bits hold the run and serial number. */
-const BESIDE = RUNS * SERIALS;
+const GRACE_MULTIPLIER = RUNS * SERIALS;
 /**
  * The grace period is stored in ms as a 16-bit mantissa and an exponent. It is exact up to 65 s, then rounded
  * up.
  */
 const MANTISSAS = 2 ** 16;
 assert(
-  encodeGrace(LIFE_MS_MAX) * BESIDE + BESIDE <= Number.MAX_SAFE_INTEGER,
+  encodeGrace(LIFE_MS_MAX) * GRACE_MULTIPLIER + GRACE_MULTIPLIER <= Number.MAX_SAFE_INTEGER,
   "every grace period fits in a mark",
 );
 
@@ -89,7 +89,7 @@ export function slotOf(run: number): number {
 }
 
 /** What the clients of a dead daemon still hold on a name. */
-export interface Left {
+export interface AbandonedLocks {
   /** The union of the locks' modes, or NL if there are none. */
   readonly mode: Mode;
   /** The maximum remaining time, or Infinity if only the mark limits it. */
@@ -98,10 +98,10 @@ export interface Left {
   readonly deadForMs: number;
 }
 
-export const NOTHING_LEFT: Left = { mode: "NL", forMs: 0, deadForMs: 0 };
+export const NOTHING_ABANDONED: AbandonedLocks = { mode: "NL", forMs: 0, deadForMs: 0 };
 
 /** Which locks are to be broken, and why. */
-export interface Breaking {
+export interface BreakRequest {
   readonly name: string;
   readonly token: number;
   /** A semaphore slot (not a grace mark slot), or undefined for any. */
@@ -119,16 +119,16 @@ export interface Runs {
    * Returns what a dead run's clients still hold on `name`, or undefined if the mark is the only evidence.
    * Absent if journals are not consulted.
    */
-  leftOn?(slot: number, run: number, name: string): Left | undefined;
+  abandonedOn?(slot: number, run: number, name: string): AbandonedLocks | undefined;
   /** Whether all locks of the run have expired, on every name. */
-  isOver?(slot: number, run: number): boolean;
+  isFinished?(slot: number, run: number): boolean;
   /** Returns the slots of all runs that have a journal. May throw an OS error. */
   slotsOfJournals?(): ReadonlySet<number>;
   /** Returns a holder of `name` in a dead run. */
   holderOf?(name: string, run: number): Party | undefined;
   /** Breaks dead daemons' locks and returns their holders. See `Journals.break`. */
   break?(
-    breaking: Breaking,
+    breaking: BreakRequest,
     free: (place: { readonly name: string }) => boolean | Fault,
   ): readonly Party[] | Fault;
 }
@@ -137,7 +137,7 @@ export interface Runs {
 export type Slots = Pick<Ledger, "slot" | "whileFree">;
 
 /** A grant to be made. */
-interface Wanted {
+interface PendingGrant {
   readonly mode: Mode;
   /** The session's grace period. */
   readonly graceMs: number;
@@ -164,11 +164,11 @@ export class GraceMarks {
    * Whether a dead daemon's grace period blocks a grant. If so, starts a backoff on the file. Also clears
    * expired marks. `head` must have been read under the current claim. Throws a LockFileError.
    */
-  keepOut(file: MarkedFile, head: Uint8Array, { mode, graceMs }: Wanted, now: number): boolean {
+  blocksGrant(file: MarkedFile, head: Uint8Array, { mode, graceMs }: PendingGrant, now: number): boolean {
     file.marks.forgetGone(head);
     if (!hasLines(head)) return false;
     let waits = false;
-    const over: number[] = [];
+    const expiredSlots: number[] = [];
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       if (!mark) continue;
@@ -177,20 +177,22 @@ export class GraceMarks {
       // In any other slot, a compatible mark may belong to a live daemon.
       if (compatible(mark.mode, mode) && !isOverwritten) continue;
       const untilMs = file.marks.untilMs(slot, mark, this.#clock.now());
-      const { mode: left, deadForMs } = untilMs <= now ? NOTHING_LEFT : this.#left(slot, mark, file.name);
+      const { mode: left, deadForMs } = untilMs <= now
+        ? NOTHING_ABANDONED
+        : this.#abandonedLocks(slot, mark, file.name);
       if (left === "NL" || deadForMs > graceOf(mark)) {
-        over.push(slot);
+        expiredSlots.push(slot);
         continue;
       }
       if (compatible(left, mode) && !isOverwritten) continue;
       waits = true;
-      file.leftTo = left;
-      file.leaveUntilMs = Math.min(untilMs, now + MARK_RETRY_MS);
+      file.deferredTo = left;
+      file.deferUntilMs = Math.min(untilMs, now + MARK_RETRY_MS);
       // Keep the file open, or we would forget when we first saw the mark.
       file.idleMs = Math.max(file.idleMs, untilMs);
     }
     // A leftover mark would let its expired lock be restored after this grant.
-    if (over.length > 0 && !this.#wipe(file, head, over)) {
+    if (expiredSlots.length > 0 && !this.#clear(file, head, expiredSlots)) {
       throw new LockFileError(
         `Cannot write ${file.path}: clearing an expired grace mark failed. Check the server's disk.`,
       );
@@ -199,12 +201,12 @@ export class GraceMarks {
   }
 
   /** Writes a mark ahead of a grant, unless the existing mark covers it. Throws a LockFileError. */
-  leave(file: MarkedFile, head: Uint8Array, { mode, graceMs }: Wanted): void {
+  ensureMark(file: MarkedFile, head: Uint8Array, { mode, graceMs }: PendingGrant): void {
     const { marks } = file;
     if (marks.number === 0) marks.slot = this.#ledger.slot;
     if (marks.slot < 0) return;
-    const stands = readMark(head, marks.slot)?.number === marks.number;
-    if (stands && covers(marks.mode, mode) && marks.graceMs >= graceMs) return;
+    const isIntact = readMark(head, marks.slot)?.number === marks.number;
+    if (isIntact && covers(marks.mode, mode) && marks.graceMs >= graceMs) return;
     marks.mode = union(MODE_BIT[marks.mode] | MODE_BIT[mode]);
     marks.graceMs = Math.max(marks.graceMs, graceMs);
     const written = this.#write(file, marks.mode);
@@ -212,28 +214,30 @@ export class GraceMarks {
   }
 
   /** Before a claim is released, clears dead daemons' marks that have expired or whose locks we took over. */
-  wipeExpired(file: MarkedFile, head: Uint8Array<ArrayBuffer>): void {
-    const isUntold = (slot: number, mark: Mark) => this.#isUntold(slot, mark, file.name);
+  clearExpired(file: MarkedFile, head: Uint8Array<ArrayBuffer>): void {
+    const isObsolete = (slot: number, mark: Mark) => this.#isObsolete(slot, mark, file.name);
     const now = this.#clock.now();
-    const over = file.marks.over(head, now, isUntold);
-    if (over.length > 0) this.#wipe(file, head, over);
+    const expiredSlots = file.marks.expiredSlots(head, now, isObsolete);
+    if (expiredSlots.length > 0) this.#clear(file, head, expiredSlots);
     // With no marks left, the file need not stay open to track a grace period.
     if (file.idleMs <= now || this.#calls.read(file.fd, head, 0) < 0) return;
-    if (file.marks.over(head, Infinity).length === 0) file.idleMs = now;
+    if (file.marks.expiredSlots(head, Infinity).length === 0) file.idleMs = now;
   }
 
   /**
    * Clears expired marks from an idle file. Closing the file forgets that they expired, so a client that
    * tries only occasionally would otherwise restart the grace period every time.
    */
-  wipeBeforeClosing(file: MarkedFile): void {
+  clearBeforeClosing(file: MarkedFile): void {
     // Hold a claim, so that an NFS server rejects the write if our lease has expired.
-    if (!file.marks.knowsDead || file.fd < 0 || file.move("CR") < 0) return;
+    if (!file.marks.hasSeenDeadMarks || file.fd < 0 || file.convert("CR") < 0) return;
     const head = new Uint8Array(HEAD_BYTES);
-    const over = this.#calls.read(file.fd, head, 0) < 0 ? [] : file.marks.over(head, this.#clock.now());
-    if (over.length > 0) this.#wipe(file, head, over);
+    const expiredSlots = this.#calls.read(file.fd, head, 0) < 0
+      ? []
+      : file.marks.expiredSlots(head, this.#clock.now());
+    if (expiredSlots.length > 0) this.#clear(file, head, expiredSlots);
     // A lock held across several restarts leaves marks that this daemon has never tracked.
-    if (!this.runs.leftOn || !hasLines(head) || file.move("EX") < 0) return;
+    if (!this.runs.abandonedOn || !hasLines(head) || file.convert("EX") < 0) return;
     if (this.#calls.read(file.fd, head, 0) >= 0) this.sweep(file, head);
   }
 
@@ -243,31 +247,31 @@ export class GraceMarks {
    * used, unless another client has requested the name.
    */
   sweep(file: MarkedFile, head: Uint8Array): void {
-    const untold: number[] = [];
+    const obsolete: number[] = [];
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = readMark(head, slot);
       if (!mark) continue;
-      const left = this.runs.leftOn?.(slot, runOf(mark), file.name);
-      if (left?.mode === "NL") untold.push(slot);
+      const left = this.runs.abandonedOn?.(slot, runOf(mark), file.name);
+      if (left?.mode === "NL") obsolete.push(slot);
       // Keep the file open, or we would forget when we first saw the mark.
       if (!left) file.idleMs = Math.max(file.idleMs, file.marks.untilMs(slot, mark, this.#clock.now()));
     }
-    if (untold.length > 0) this.#wipe(file, head, untold);
+    if (obsolete.length > 0) this.#clear(file, head, obsolete);
   }
 
   /** Whether all marks in a file belong to finished runs. */
-  areOver(head: Uint8Array): boolean {
+  areFinished(head: Uint8Array): boolean {
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = readMark(head, slot);
-      if (mark && !this.runs.isOver?.(slot, runOf(mark))) return false;
+      if (mark && !this.runs.isFinished?.(slot, runOf(mark))) return false;
     }
     return true;
   }
 
   /** Writes our mark for a lock that we take over from a dead run. Throws a LockFileError. */
-  take(file: MarkedFile, head: Uint8Array, run: number, wanted: Wanted): void {
-    if (wanted.mode === "NL" || file.marks.suffices(wanted)) return;
-    if (this.#wouldOverwrite(file, head, run) && !this.#moveAside(file, head, run)) {
+  takeOver(file: MarkedFile, head: Uint8Array, run: number, grant: PendingGrant): void {
+    if (grant.mode === "NL" || file.marks.suffices(grant)) return;
+    if (this.#wouldOverwrite(file, head, run) && !this.#relocate(file, head, run)) {
       throw new LockFileError(
         `Cannot write ${file.path}: this server's grace mark slot still protects another lock. Retry later.`,
       );
@@ -278,11 +282,11 @@ export class GraceMarks {
       if (mark && runOf(mark) === run) file.marks.untilMs(slot, mark, this.#clock.now());
       return mark && runOf(mark) === run;
     });
-    this.leave(file, head, wanted);
+    this.ensureMark(file, head, grant);
     // The old mark normally stays to protect the dead daemon's other locks, and its journal shows when there
     // are none (see {@link Runs}). Without journal lookups, clear it now for EX, which has no co-holders.
-    if (wanted.mode === "EX" && !this.runs.leftOn) {
-      this.#wipe(file, head, slots.filter((slot) => slot !== file.marks.slot));
+    if (grant.mode === "EX" && !this.runs.abandonedOn) {
+      this.#clear(file, head, slots.filter((slot) => slot !== file.marks.slot));
     }
   }
 
@@ -290,16 +294,17 @@ export class GraceMarks {
    * Clears marks without a journal from the file of an EX lock that was restored or broken. They cannot
    * protect any other lock, but would block the name after this lock ends. Returns false on an I/O error.
    */
-  wipeFormer(file: MarkedFile, head: Uint8Array): boolean {
+  clearPredecessors(file: MarkedFile, head: Uint8Array): boolean {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
       if (!mark) return false;
-      return this.runs.isOver?.(slot, runOf(mark)) || !this.runs.leftOn?.(slot, runOf(mark), file.name);
+      return this.runs.isFinished?.(slot, runOf(mark)) ||
+        !this.runs.abandonedOn?.(slot, runOf(mark), file.name);
     });
     if (slots.length === 0) return true;
     // Once the old marks are gone, the lock can be restored only from this run's journal.
     this.runs.commit?.();
-    return this.#wipe(file, head, slots);
+    return this.#clear(file, head, slots);
   }
 
   /**
@@ -310,8 +315,8 @@ export class GraceMarks {
   #wouldOverwrite({ name, marks }: MarkedFile, head: Uint8Array, run: number): boolean {
     const { slot } = this.#ledger;
     const mark = marks.number === 0 && slot >= 0 ? readMark(head, slot) : undefined;
-    if (!mark || runOf(mark) === run || marks.isOver(slot, mark, this.#clock.now())) return false;
-    const { mode, deadForMs } = this.#left(slot, mark, name);
+    if (!mark || runOf(mark) === run || marks.isExpired(slot, mark, this.#clock.now())) return false;
+    const { mode, deadForMs } = this.#abandonedLocks(slot, mark, name);
     return mode !== "NL" && deadForMs <= graceOf(mark);
   }
 
@@ -320,10 +325,10 @@ export class GraceMarks {
    * empty, it replaces a mark that it subsumes, but never a mark of `run`. Returns whether it succeeded.
    * Throws a LockFileError.
    */
-  #moveAside({ fd, name, path }: MarkedFile, head: Uint8Array, run: number): boolean {
+  #relocate({ fd, name, path }: MarkedFile, head: Uint8Array, run: number): boolean {
     const own = this.#ledger.slot;
     const mark = readMark(head, own) as Mark;
-    if (this.runs.leftOn?.(own, runOf(mark), name)) return false;
+    if (this.runs.abandonedOn?.(own, runOf(mark), name)) return false;
     const spare = this.#spareSlots();
     const empty = spare.filter((slot) => !readMark(head, slot));
     const covered = spare.filter((slot) => {
@@ -334,7 +339,7 @@ export class GraceMarks {
     let written: number | undefined;
     for (const slot of [...empty, ...covered]) {
       // In this slot, the tombstone of an earlier run with the same number would invalidate the mark.
-      if (this.runs.isOver?.(slot, runOf(mark))) continue;
+      if (this.runs.isFinished?.(slot, runOf(mark))) continue;
       this.#ledger.whileFree(slot, () => {
         if (this.#calls.read(fd, this.#line.fill(0), slotAt(slot)) < 0) return;
         // Another daemon may have written its mark since `head` was read.
@@ -356,18 +361,18 @@ export class GraceMarks {
       const needed = this.runs.slotsOfJournals?.();
       return ALL_SLOTS.filter((slot) => slot !== this.#ledger.slot && !needed?.has(slot));
     } catch (error) {
-      if (!isOfSystem(error)) throw error;
+      if (!isSystemError(error)) throw error;
       throw new LockFileError(`Cannot list the journals: ${error.message}`);
     }
   }
 
   /** Clears the marks of finished runs from a held file. */
-  wipeEnded(file: MarkedFile, head: Uint8Array): void {
+  clearFinished(file: MarkedFile, head: Uint8Array): void {
     const slots = ALL_SLOTS.filter((slot) => {
       const mark = file.marks.isOwn(slot) ? undefined : readMark(head, slot);
-      return mark && this.runs.isOver?.(slot, runOf(mark));
+      return mark && this.runs.isFinished?.(slot, runOf(mark));
     });
-    this.#wipe(file, head, slots, { keepsClaim: true });
+    this.#clear(file, head, slots, { keepsClaim: true });
   }
 
   /**
@@ -415,8 +420,8 @@ export class GraceMarks {
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       const mark = marks?.isOwn(slot) ? undefined : readMark(head, slot);
       const isStronger = (other: Mode) => MODES.indexOf(other) > MODES.indexOf(mode);
-      if (!mark || !isStronger(mark.mode) || marks?.isOver(slot, mark, now)) continue;
-      const left = this.#left(slot, mark, name);
+      if (!mark || !isStronger(mark.mode) || marks?.isExpired(slot, mark, now)) continue;
+      const left = this.#abandonedLocks(slot, mark, name);
       if (!isStronger(left.mode) || left.deadForMs > graceOf(mark)) continue;
       mode = left.mode;
       run = runOf(mark);
@@ -428,19 +433,21 @@ export class GraceMarks {
   }
 
   /** Whether a mark protects no lock, because the grant never reached a client or has expired. */
-  #isUntold(slot: number, mark: Mark, name: string): boolean {
-    return this.#left(slot, mark, name).mode === "NL";
+  #isObsolete(slot: number, mark: Mark, name: string): boolean {
+    return this.#abandonedLocks(slot, mark, name).mode === "NL";
   }
 
-  #left(slot: number, mark: Mark, name: string): Left {
-    return this.runs.leftOn?.(slot, runOf(mark), name) ??
+  #abandonedLocks(slot: number, mark: Mark, name: string): AbandonedLocks {
+    return this.runs.abandonedOn?.(slot, runOf(mark), name) ??
       { mode: mark.mode, forMs: Infinity, deadForMs: 0 };
   }
 
   #write(file: MarkedFile, mode: Mode): number {
     const { marks } = file;
     const serial = this.#serial = (this.#serial + 1) % SERIALS;
-    const number = mode === "NL" ? 0 : encodeGrace(marks.graceMs) * BESIDE + this.runs.run * SERIALS + serial;
+    const number = mode === "NL"
+      ? 0
+      : encodeGrace(marks.graceMs) * GRACE_MULTIPLIER + this.runs.run * SERIALS + serial;
     if (mode === "NL") this.#line.fill(0);
     else writeLine(this.#line, 0, { letter: LETTER, number, mode, origin: "d" });
     const written = this.#calls.write(file.fd, this.#line, slotAt(marks.slot));
@@ -453,11 +460,11 @@ export class GraceMarks {
    * unless `keepsClaim` is set. Otherwise locks each slot in the ledger, since a new owner could be writing
    * to it. Returns false on an I/O error.
    */
-  #wipe(file: MarkedFile, head: Uint8Array, slots: readonly number[], { keepsClaim = false } = {}): boolean {
+  #clear(file: MarkedFile, head: Uint8Array, slots: readonly number[], { keepsClaim = false } = {}): boolean {
     const before = file.claim;
-    const isAlone = before === "EX" || (!keepsClaim && file.move("EX") >= 0);
+    const isAlone = before === "EX" || (!keepsClaim && file.convert("EX") >= 0);
     let hasFailed = false;
-    const wipe = (slot: number) => {
+    const clear = (slot: number) => {
       if (before !== "EX") {
         if (this.#calls.read(file.fd, this.#line.fill(0), slotAt(slot)) < 0) hasFailed = true;
         // Another daemon may have written its mark since `head` was read.
@@ -466,10 +473,10 @@ export class GraceMarks {
       if (this.#calls.write(file.fd, this.#line.fill(0), slotAt(slot)) < LINE_BYTES) hasFailed = true;
     };
     for (const slot of slots) {
-      if (isAlone) wipe(slot);
-      else this.#ledger.whileFree(slot, () => wipe(slot));
+      if (isAlone) clear(slot);
+      else this.#ledger.whileFree(slot, () => clear(slot));
     }
-    if (isAlone && before !== "EX") file.move(before);
+    if (isAlone && before !== "EX") file.convert(before);
     return !hasFailed;
   }
 }
@@ -515,7 +522,7 @@ export function hasMarks(head: Uint8Array, run?: number): boolean {
 
 /** Returns a mark's grace period in milliseconds. */
 export function graceOf({ number }: Mark): number {
-  const grace = Math.floor(number / BESIDE);
+  const grace = Math.floor(number / GRACE_MULTIPLIER);
   return grace % MANTISSAS * 2 ** Math.floor(grace / MANTISSAS);
 }
 
@@ -577,7 +584,7 @@ export class FileMarks {
   }
 
   /** Whether the file has any mark other than ours. */
-  isBesideOthers(head: Uint8Array): boolean {
+  hasForeignMarks(head: Uint8Array): boolean {
     for (let slot = 0; slot < MARK_SLOTS; slot++) {
       if (head[slotAt(slot)] !== 0 && !this.isOwn(slot)) return true;
     }
@@ -585,19 +592,19 @@ export class FileMarks {
   }
 
   /** Whether marks of dead daemons were found. */
-  get knowsDead(): boolean {
+  get hasSeenDeadMarks(): boolean {
     return this.#dead !== undefined;
   }
 
   /** Returns the slots whose marks have expired or protect no lock. See {@link Runs}. */
-  over(
+  expiredSlots(
     head: Uint8Array,
     now: number,
-    isUntold: (slot: number, mark: Mark) => boolean = () => false,
+    isObsolete: (slot: number, mark: Mark) => boolean = () => false,
   ): number[] {
     return [...this.#dead?.keys() ?? []].filter((slot) => {
       const mark = readMark(head, slot);
-      return mark !== undefined && (this.isOver(slot, mark, now) || isUntold(slot, mark));
+      return mark !== undefined && (this.isExpired(slot, mark, now) || isObsolete(slot, mark));
     });
   }
 
@@ -610,7 +617,7 @@ export class FileMarks {
   }
 
   /** Whether a mark is known to have expired. */
-  isOver(slot: number, mark: Mark, now: number): boolean {
+  isExpired(slot: number, mark: Mark, now: number): boolean {
     const known = this.#known(slot, mark);
     return known !== undefined && known.untilMs <= now;
   }

@@ -15,7 +15,7 @@
  *
  * The owner locks byte 0 for its lifetime. A daemon locks byte 1 while it takes over a session.
  *
- * See `docs/internals/design/0027-restarts.md` for the rationale.
+ * See `docs/internals/design/0027-session-journal.md` for the rationale.
  *
  * @module
  */
@@ -35,12 +35,12 @@ import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
 import { LOCK_BYTES } from "../../runtime/limits.ts";
 import type { Acquire } from "../../lock/commands.ts";
-import { distinct, partyOf } from "../../lock/answers.ts";
-import type { Continued } from "../../lock/table.ts";
+import { distinct, partyOf } from "../../lock/responses.ts";
+import type { RestoredState } from "../../lock/table.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
 import { isInSlot, withoutSlot } from "../../lock/slots.ts";
-import type { LeftName, LeftNames } from "../store.ts";
-import { type Breaking, type Left, newRun, NOTHING_LEFT } from "./grace_marks.ts";
+import type { AbandonedName, AbandonedNames } from "../store.ts";
+import { type AbandonedLocks, type BreakRequest, newRun, NOTHING_ABANDONED } from "./grace_marks.ts";
 import { tryFor } from "./ledger.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import { MARK_SLOTS } from "./record.ts";
@@ -48,17 +48,17 @@ import { MARK_SLOTS } from "./record.ts";
 /** A journal is compacted when it exceeds this size. */
 const BYTES_MAX = 4 * 2 ** 20;
 /** How much of a journal is read or written at once, in bytes. */
-const PIECE_BYTES = 2 ** 20;
+const CHUNK_BYTES = 2 ** 20;
 const OWNER_BYTE = 0;
-const TAKER_BYTE = 1;
+const TAKEOVER_BYTE = 1;
 /** Maximum wait for another daemon's takeover lock. Kept short because the wait blocks all clients. */
-const TAKING_MS = 20;
+const TAKEOVER_WAIT_MS = 20;
 /** Maximum wait for the takeover lock when deleting duplicates of a session that we have restored. */
-const ENDING_MS_MAX = 2_000;
+const DUPLICATE_WAIT_MS = 2_000;
 /** Backoff after a wait for the takeover lock has timed out. */
 const BUSY_MS = 1_000;
 /** Minimum time that a journal is retained after its daemon has exited. */
-const KEPT_MS_MIN = 60_000;
+const RETENTION_MS_MIN = 60_000;
 /**
  * Limits on the number and total size of journals that are retained past their grace periods because a lock's
  * TTL is still running. Each uses a slot, a descriptor, and memory in every daemon.
@@ -71,26 +71,26 @@ const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
 const NAME_BYTES = 2_048;
 const CHARACTER_BYTES = 4;
 /** Wall clock differences below this are measurement noise, not a clock step. */
-const CLOCK_READ_MS = 10;
+const CLOCK_TOLERANCE_MS = 10;
 /** The tolerance for an NFS server's clock, which is read from coarse file timestamps. */
-const SERVER_CLOCK_READ_MS = 50;
+const SERVER_CLOCK_TOLERANCE_MS = 50;
 /** Padding after the header on NFS, so that `serverEpochMs` and `isClosed` can be added in place. */
-const HEAD_ROOM = " ".repeat(48);
+const HEADER_PADDING = " ".repeat(48);
 /** Maximum combined length of `endsMs`, `ttlMs`, `token` and `valueOpen`. See {@link lineOf}. */
-const CHANGING_LENGTH_MAX = 13 + 11 + 16 + 5;
+const MUTABLE_LENGTH_MAX = 13 + 11 + 16 + 5;
 /** File name suffix of a journal that is still being built. */
-const NEW = ".new";
+const TEMP_SUFFIX = ".new";
 const NAME = /^journal-(\d+)-(\d+)-[^.]+$/;
 /**
  * A deleted journal leaves an empty tombstone file, which invalidates the grace marks of its run. Tombstones
  * have their own subdirectory because the journal directory is listed often.
  */
-export const ENDED = "ended";
-const ENDED_MS = 7 * 86_400_000;
+export const TOMBSTONE_DIRECTORY = "ended";
+const TOMBSTONE_RETENTION_MS = 7 * 86_400_000;
 /** Maximum attempts to pick a run number that has no tombstone. */
 const TRIES_MAX = 100;
 /** Maximum number of tombstones checked for expiry at startup. */
-const ENDED_LOOKS_MAX = 1_000;
+const TOMBSTONE_CHECKS_MAX = 1_000;
 
 /** Returns the grace mark slots reserved by the journals in a directory, ignoring the run `own`. */
 export function slotsOfJournals(directory: string, own?: number): ReadonlySet<number> {
@@ -99,11 +99,11 @@ export function slotsOfJournals(directory: string, own?: number): ReadonlySet<nu
 }
 
 /** The client that is trying to resume a session. */
-export interface Asker {
+export interface ResumeCaller {
   readonly id: string;
   readonly account: string;
   /** Returns false once the result is no longer needed. */
-  readonly isWanted?: (() => boolean) | undefined;
+  readonly isConnected?: (() => boolean) | undefined;
 }
 
 /** A session's journal record. Timestamps are Unix milliseconds. */
@@ -126,7 +126,7 @@ export interface SavedSession {
 export interface SavedRequest {
   readonly wanted: Omit<Acquire, "session" | "request">;
   /** One entry per name, in order. A token of 0 means that the request is waiting. */
-  readonly places: Continued["places"];
+  readonly places: RestoredState["places"];
   readonly arrival: number;
   readonly sinceMs: number;
   /** When the wait times out or the lock expires. */
@@ -143,7 +143,7 @@ export type Entry = readonly [session: string, lock: number | null, value?: Save
 export interface TakenSession {
   /** The run number in the dead daemon's grace marks. */
   readonly run: number;
-  /** See {@link Continued.generations}. */
+  /** See {@link RestoredState.generations}. */
   readonly generations: number;
   readonly saved: SavedSession;
   readonly requests: ReadonlyMap<number, SavedRequest>;
@@ -189,7 +189,7 @@ export interface Run {
 /** The journal operations that {@link SavedSessions} uses. On NFS a worker performs them asynchronously. */
 export interface SessionJournals {
   /** Whether this daemon's journal is mostly obsolete and should be compacted with {@link replace}. */
-  readonly isLong: boolean;
+  readonly needsCompaction: boolean;
   /**
    * On NFS, receives the errors that would otherwise be thrown. `isFirst` means that the previous write
    * succeeded.
@@ -203,12 +203,12 @@ export interface SessionJournals {
   /** Creates the journal or replaces its content. Throws like {@link append}. */
   replace(entries: readonly Entry[]): void;
   /**
-   * Starts an incremental compaction with these entries. Appends go to both files until {@link finishNext}
+   * Starts an incremental compaction with these entries. Appends go to both files until {@link finishCompaction}
    * renames the new file into place. A failure or a {@link replace} aborts the compaction. Both methods throw
    * if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
    */
-  beginNext?(entries: readonly Entry[]): void;
-  finishNext?(): void;
+  beginCompaction?(entries: readonly Entry[]): void;
+  finishCompaction?(): void;
   /** On NFS, calls `done` once the worker has processed all changes so far. */
   afterWrites?(done: () => void): void;
   /**
@@ -218,15 +218,15 @@ export interface SessionJournals {
    */
   take(
     session: string,
-    isProven: (saved: SavedSession) => boolean,
+    isAuthentic: (saved: SavedSession) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
-    asker?: Asker,
+    caller?: ResumeCaller,
   ): void;
   /**
    * Lists the abandoned locks: those of dead daemons whose clients may still resume. Calls `done` within one
    * second, with an empty list if the journals cannot be read in time.
    */
-  left(done: (left: LeftNames) => void): void;
+  listAbandoned(done: (left: AbandonedNames) => void): void;
   /**
    * Deletes journals that no client can resume from. Calls `done`, possibly later, with the quota used by the
    * rest.
@@ -244,7 +244,7 @@ interface DeadJournal {
   bytes: number;
   run: Run | undefined;
   /** How far our wall clock is ahead of the writer's. Already applied to the timestamps in memory. */
-  setMs: number;
+  clockShiftMs: number;
   /** See {@link Run.deadMs}. */
   deadMs: number;
   /** The longest grace period of any session or lock that the journal ever contained. */
@@ -252,7 +252,7 @@ interface DeadJournal {
   /** Locks by name, without the semaphore slot suffix. Built on demand by {@link indexOf}. */
   index: Map<string, IndexedName> | undefined;
   /** The takeover lock is assumed to be busy until this time. */
-  busyMs: number;
+  busyUntilMs: number;
   readonly sessions: Map<string, DeadSession>;
 }
 
@@ -279,7 +279,7 @@ function weightOf({ requests }: DeadSession): number {
   return Math.ceil(weight);
 }
 
-type IsProven = (saved: SavedSession, id: string) => boolean;
+type IsAuthentic = (saved: SavedSession, id: string) => boolean;
 type Proceed = (taken: ReadonlyMap<string, TakenSession>) => boolean;
 
 /**
@@ -315,9 +315,9 @@ interface IndexedName {
 interface HeldName {
   /** Infinity means for as long as the client may resume. */
   readonly modes: Map<Mode, number>;
-  keptMs: number;
+  minHoldUntilMs: number;
   /** How long after their daemon's death the holders may resume. */
-  awaitedMs: number;
+  resumableMs: number;
 }
 
 /** Writes this daemon's journal and reads the journals of dead daemons. */
@@ -328,7 +328,7 @@ export class Journals implements SessionJournals {
   #run: Run;
   #generation = 0;
   /** The first line of the journal. */
-  #head: Run | undefined;
+  #header: Run | undefined;
   #path: string;
   /**
    * Whether the journal could be neither updated nor deleted, so that the next daemon would trust stale data.
@@ -343,14 +343,14 @@ export class Journals implements SessionJournals {
   #bytes = 0;
   #bytesMax = BYTES_MAX;
   /** The journal that is being written to replace this one. */
-  #next: { readonly fd: number; readonly head: Run; bytes: number } | undefined;
+  #compaction: { readonly fd: number; readonly head: Run; bytes: number } | undefined;
   /** Line positions for patching in place. Set once an append has failed. */
   #lines: Lines | undefined;
   readonly #dead = new Map<string, DeadJournal>();
   /**
    * Takeovers in progress. No journal is closed during a takeover, because its descriptor could be reused.
    */
-  #takings = 0;
+  #takeovers = 0;
   readonly #status = emptyStatus();
   /**
    * Whether a name's file may still contain a run's grace mark. Always true on NFS, where checking is slow.
@@ -377,7 +377,7 @@ export class Journals implements SessionJournals {
     }
     const journals = new Journals(calls, directory, clock, { run: -1, slot: -1 });
     journals.onDropped = onDropped;
-    const all = journals.#all() ?? [];
+    const all = journals.#loadDeadJournals() ?? [];
     journals.close(false);
     // A death that has not been recorded yet is the most recent, even after a reboot.
     const noted = ({ run }: DeadJournal) => run?.deadMs ?? Number.MAX_VALUE;
@@ -393,7 +393,10 @@ export class Journals implements SessionJournals {
   static newRun(calls: FileCalls, directory: string, slot: number): number {
     for (let tries = 1;; tries++) {
       const run = newRun();
-      const fd = calls.open(`${directory}/${PRIVATE_DIRECTORY}/${ENDED}/${slot}-${run}`, "existing");
+      const fd = calls.open(
+        `${directory}/${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}/${slot}-${run}`,
+        "existing",
+      );
       if (fd >= 0) calls.close(fd);
       if (fd < 0 || tries === TRIES_MAX) return run;
     }
@@ -417,31 +420,31 @@ export class Journals implements SessionJournals {
     return this.#fd < 0 || this.#calls.read(this.#fd, new Uint8Array(1), 0) < 0;
   }
 
-  get isLong(): boolean {
-    return this.#bytes > this.#bytesMax && !this.#next;
+  get needsCompaction(): boolean {
+    return this.#bytes > this.#bytesMax && !this.#compaction;
   }
 
   /**
    * Records that the NFS server's clock read `serverMs` at some point after the monotonic time `sinceMs`.
    * Call this regularly, because the server's clock may drift or step.
    */
-  noteServerClock(serverMs: number, sinceMs: number): void {
+  recordServerClock(serverMs: number, sinceMs: number): void {
     const knownMs = this.#run.serverEpochMs ?? this.#epochMs;
     // Clamp the previous estimate to the possible range, so that a slow response does not move it.
     const nearestMs = Math.min(Math.max(knownMs, serverMs - this.#clock.now()), serverMs - sinceMs);
-    const serverEpochMs = Math.abs(nearestMs - knownMs) < SERVER_CLOCK_READ_MS
+    const serverEpochMs = Math.abs(nearestMs - knownMs) < SERVER_CLOCK_TOLERANCE_MS
       ? knownMs
       : Math.round(nearestMs);
     this.#run = { ...this.#run, serverEpochMs };
-    if (this.#head?.serverEpochMs !== serverEpochMs) this.#changeHead({ serverEpochMs });
+    if (this.#header?.serverEpochMs !== serverEpochMs) this.#updateHeader({ serverEpochMs });
   }
 
   /** Overwrites the header, on a best-effort basis. */
-  #changeHead(change: Partial<Run>): void {
-    if (this.#fd < 0 || !this.#head) return;
-    const head = { ...this.#head, ...change };
+  #updateHeader(change: Partial<Run>): void {
+    if (this.#fd < 0 || !this.#header) return;
+    const head = { ...this.#header, ...change };
     const line = new TextEncoder().encode(`${JSON.stringify(head)}\n`);
-    if (this.#calls.write(this.#fd, line, 0) === line.length) this.#head = head;
+    if (this.#calls.write(this.#fd, line, 0) === line.length) this.#header = head;
   }
 
   append(entries: readonly Entry[]): void {
@@ -450,34 +453,35 @@ export class Journals implements SessionJournals {
         throw new Error("Cannot write the journal: it must be rewritten after an earlier failure.");
       }
       this.#bytes += write(this.#calls, this.#fd, this.#bytes, entries);
-      const next = this.#next;
+      const next = this.#compaction;
       if (next) next.bytes += write(this.#calls, next.fd, next.bytes, entries);
     } catch (error) {
-      this.#dropNext();
-      this.#correct(entries);
+      this.#abortCompaction();
+      this.#patch(entries);
       throw error;
     }
   }
 
   replace(entries: readonly Entry[]): void {
     // NFS has no tombstones, because grace marks are always honoured there.
-    if (this.#generation === 0 && !this.#run.isLate) this.#forgetEnded();
-    this.#generation ||= 1 + Math.max(0, ...this.#all()?.map(({ run }) => run?.generation ?? 0) ?? []);
-    if (this.#run.isLate && this.#head && this.isLost()) {
+    if (this.#generation === 0 && !this.#run.isLate) this.#pruneTombstones();
+    this.#generation ||= 1 +
+      Math.max(0, ...this.#loadDeadJournals()?.map(({ run }) => run?.generation ?? 0) ?? []);
+    if (this.#run.isLate && this.#header && this.isLost()) {
       // Other daemons may have cached this file name as a dead daemon's journal, so switch to a new name.
       this.#discard();
       if (this.isOutdated) throw new Error(`Cannot delete the outdated journal ${this.#path}.`);
       this.#path = this.#newPath();
     }
     try {
-      this.beginNext(entries);
-      this.finishNext();
+      this.beginCompaction(entries);
+      this.finishCompaction();
     } catch (error) {
       // After the first failure, appends keep the file patched. A full pass is still needed on NFS, where
       // some changes reach the worker only through this list, and after a clock step, which moves all
       // timestamps.
-      const isNews = this.#run.isLate || this.#head?.epochMs !== this.#epochMs;
-      if (!this.#lines || isNews) this.#correct(entries, { isAll: true });
+      const needsFullPatch = this.#run.isLate || this.#header?.epochMs !== this.#epochMs;
+      if (!this.#lines || needsFullPatch) this.#patch(entries, { isAll: true });
       throw error;
     }
   }
@@ -486,17 +490,17 @@ export class Journals implements SessionJournals {
    * Applies changes on a full disk, by overwriting the lines that they supersede or using space left at the
    * end. With `isAll`, records missing from `entries` are tombstoned.
    */
-  #correct(entries: readonly Entry[], { isAll = false } = {}): void {
+  #patch(entries: readonly Entry[], { isAll = false } = {}): void {
     if (this.#fd < 0) return;
     try {
       const lines = this.#lines ??= this.#findLines();
-      for (const end of isAll ? endsIn(lines, entries) : []) this.#note(end, lines);
-      const lacking = entries.filter((entry) => !this.#note(entry, lines));
-      if (isAll && this.#head) this.#head = { ...this.#head, epochMs: this.#epochMs };
-      if (lacking.length > 0 && this.#head) this.#head = { ...this.#head, isLate: true };
-      this.#put(0, `${JSON.stringify(this.#head)}\n`);
+      for (const end of isAll ? tombstonesFor(lines, entries) : []) this.#patchEntry(end, lines);
+      const unwritten = entries.filter((entry) => !this.#patchEntry(entry, lines));
+      if (isAll && this.#header) this.#header = { ...this.#header, epochMs: this.#epochMs };
+      if (unwritten.length > 0 && this.#header) this.#header = { ...this.#header, isLate: true };
+      this.#overwrite(0, `${JSON.stringify(this.#header)}\n`);
       // Tombstone the records whose update did not fit.
-      for (const [id, lock] of lacking) this.#note([id, lock], lines);
+      for (const [id, lock] of unwritten) this.#patchEntry([id, lock], lines);
     } catch (error) {
       const result = this.#discard();
       if (!this.isOutdated) return;
@@ -515,14 +519,14 @@ export class Journals implements SessionJournals {
   }
 
   /** Applies one change, in place if possible. Returns whether it fit. */
-  #note(entry: Entry, lines: Lines): boolean {
+  #patchEntry(entry: Entry, lines: Lines): boolean {
     const [id, lock, value] = entry;
     const line = lines.get(id)?.get(lock);
     const text = JSON.stringify(entry);
     const length = new TextEncoder().encode(text).length;
     if (line && length <= line.length) {
-      this.#put(line.at, text + " ".repeat(line.length - length));
-      if (!value) placeLine(lines, entry, line);
+      this.#overwrite(line.at, text + " ".repeat(line.length - length));
+      if (!value) indexLine(lines, entry, line);
       return true;
     }
     if (!value) return true;
@@ -532,30 +536,30 @@ export class Journals implements SessionJournals {
     const bytes = new TextEncoder().encode(lineOf(entry));
     const written = this.#calls.write(this.#fd, bytes, this.#bytes);
     if (written < bytes.length) {
-      this.#put(this.#bytes, " ".repeat(Math.max(0, written)));
+      this.#overwrite(this.#bytes, " ".repeat(Math.max(0, written)));
       return false;
     }
-    placeLine(lines, entry, { at: this.#bytes, length: written - 1 });
+    indexLine(lines, entry, { at: this.#bytes, length: written - 1 });
     this.#bytes += written;
     return true;
   }
 
   /** Overwrites part of the journal, which needs no new disk space. */
-  #put(at: number, text: string): void {
-    writePiece(this.#calls, this.#fd, at, text);
+  #overwrite(at: number, text: string): void {
+    writeChunk(this.#calls, this.#fd, at, text);
   }
 
   /** Indexes the lines of our journal, and blanks out a partially written tail. */
   #findLines(): Lines {
     const lines: Lines = new Map();
     if (this.#calls.status(this.#fd, this.#status) < 0) throw new Error("Cannot read the journal.");
-    this.#put(this.#bytes, " ".repeat(Math.max(0, this.#status.size - this.#bytes)));
+    this.#overwrite(this.#bytes, " ".repeat(Math.max(0, this.#status.size - this.#bytes)));
     const encoder = new TextEncoder();
     let at = 0;
-    const isRead = this.#readPieces(this.#fd, 0, (text) => {
+    const isRead = this.#readChunks(this.#fd, 0, (text) => {
       for (const line of text.split("\n").slice(0, -1)) {
         const [entry, length] = [parse(line), encoder.encode(line).length];
-        if (entry && !("run" in entry)) placeLine(lines, entry, { at, length });
+        if (entry && !("run" in entry)) indexLine(lines, entry, { at, length });
         at += length + 1;
       }
     });
@@ -564,9 +568,9 @@ export class Journals implements SessionJournals {
   }
 
   close(isEmpty: boolean): void {
-    this.#dropNext();
+    this.#abortCompaction();
     if (isEmpty || this.isOutdated) this.#calls.unlink(this.#path);
-    else if (this.#run.isLate) this.#changeHead({ isClosed: true });
+    else if (this.#run.isLate) this.#updateHeader({ isClosed: true });
     this.#closeOwn();
     for (const { fd } of this.#dead.values()) this.#calls.close(fd);
     this.#dead.clear();
@@ -582,15 +586,15 @@ export class Journals implements SessionJournals {
     return Math.round(epochMsOf(this.#clock));
   }
 
-  beginNext(entries: readonly Entry[]): void {
-    this.#dropNext();
-    const scratch = this.#path + NEW;
+  beginCompaction(entries: readonly Entry[]): void {
+    this.#abortCompaction();
+    const scratch = this.#path + TEMP_SUFFIX;
     const fd = this.#calls.open(scratch, "open-or-create" satisfies OpenMode);
     if (fd < 0) throw new Error(`Cannot write ${scratch}: ${errnoName(-fd)}.`);
     // Write every field, so that a later header with `isLate: true` or a new epoch fits in the same space.
     const [epochMs, generation] = [this.#epochMs, this.#generation];
     const head: Run = { ...this.#run, epochMs, generation, isLate: this.#run.isLate ?? false };
-    const next = this.#next = { fd, head, bytes: 0 };
+    const next = this.#compaction = { fd, head, bytes: 0 };
     try {
       const locked = this.#calls.tryLock(fd, LOCK_WRITE, OWNER_BYTE, 1);
       if (locked < 0) throw new Error(`Cannot lock ${scratch}: ${errnoName(-locked)}.`);
@@ -599,44 +603,44 @@ export class Journals implements SessionJournals {
         fd,
         0,
         entries,
-        `${JSON.stringify(head)}${head.isLate ? HEAD_ROOM : ""}\n`,
+        `${JSON.stringify(head)}${head.isLate ? HEADER_PADDING : ""}\n`,
       );
     } catch (error) {
-      this.#dropNext();
+      this.#abortCompaction();
       throw error;
     }
   }
 
-  finishNext(): void {
-    const next = this.#next;
+  finishCompaction(): void {
+    const next = this.#compaction;
     assert(next, "a compaction is in progress");
     try {
-      Deno.renameSync(this.#path + NEW, this.#path);
+      Deno.renameSync(this.#path + TEMP_SUFFIX, this.#path);
     } catch (error) {
-      this.#dropNext();
+      this.#abortCompaction();
       throw error;
     }
     this.#closeOwn();
-    this.#next = undefined;
+    this.#compaction = undefined;
     this.isOutdated = false;
     this.#fd = next.fd;
-    this.#head = next.head;
+    this.#header = next.head;
     this.#bytes = next.bytes;
     this.#bytesMax = Math.max(BYTES_MAX, 2 * next.bytes);
   }
 
-  #dropNext(): void {
-    if (!this.#next) return;
-    this.#calls.close(this.#next.fd);
-    this.#calls.unlink(this.#path + NEW);
-    this.#next = undefined;
+  #abortCompaction(): void {
+    if (!this.#compaction) return;
+    this.#calls.close(this.#compaction.fd);
+    this.#calls.unlink(this.#path + TEMP_SUFFIX);
+    this.#compaction = undefined;
   }
 
   /**
    * Reads all dead daemons' journals to the end. Returns undefined if some may be missing, for example after
    * EMFILE.
    */
-  #all(): DeadJournal[] | undefined {
+  #loadDeadJournals(): DeadJournal[] | undefined {
     let names: ReadonlySet<string>;
     try {
       names = new Set([...Deno.readDirSync(this.#directory)].map(({ name }) => name));
@@ -644,7 +648,7 @@ export class Journals implements SessionJournals {
       return undefined;
     }
     for (const [name, { fd }] of this.#dead) {
-      if (names.has(name) || this.#takings > 0) continue;
+      if (names.has(name) || this.#takeovers > 0) continue;
       this.#calls.close(fd);
       this.#dead.delete(name);
     }
@@ -655,7 +659,7 @@ export class Journals implements SessionJournals {
       if (!journal) continue;
       if (!this.#read(journal) && !this.#isOverdue(journal)) return undefined;
       if (!this.#isOverdue(journal)) awaited.push(journal);
-      else if (this.#living(journal.sessions.values()).next().done) this.#remove(journal);
+      else if (this.#unexpiredLocks(journal.sessions.values()).next().done) this.#remove(journal);
       else {
         overdue.push(journal);
         // Enforce the limits before reading the next journal, since all of them may not fit in memory.
@@ -663,7 +667,7 @@ export class Journals implements SessionJournals {
       }
     }
     const journals = [...awaited, ...overdue];
-    for (const journal of journals) this.#noteDeath(journal);
+    for (const journal of journals) this.#recordDeath(journal);
     return journals;
   }
 
@@ -673,7 +677,7 @@ export class Journals implements SessionJournals {
     while (isLarge() || overdue.length > OVERDUE_MAX) {
       overdue.sort(isLarge() ? (a, b) => a.bytes - b.bytes : (a, b) => b.deadMs - a.deadMs);
       const journal = overdue.pop() as DeadJournal;
-      const locks = [...this.#living(journal.sessions.values())].length;
+      const locks = [...this.#unexpiredLocks(journal.sessions.values())].length;
       if (this.#remove(journal)) this.onDropped?.(locks);
     }
   }
@@ -687,25 +691,25 @@ export class Journals implements SessionJournals {
     // An incomplete journal cannot prove that all marks have expired. Without a grace period there are no
     // marks.
     if (run && !run.isLate && graceMs > 0) {
-      const fd = this.#calls.open(this.#endedPath(run), "open-or-create");
+      const fd = this.#calls.open(this.#tombstonePath(run), "open-or-create");
       if (fd < 0) return false;
       this.#calls.close(fd);
     }
     // The daemon may have died during a compaction.
-    for (const each of [path + NEW, path]) this.#calls.unlink(each);
+    for (const each of [path + TEMP_SUFFIX, path]) this.#calls.unlink(each);
     journal.sessions.clear();
     journal.index = undefined;
     return true;
   }
 
-  #endedPath({ run, slot }: Run): string {
-    return `${this.#directory}/${ENDED}/${slot}-${run}`;
+  #tombstonePath({ run, slot }: Run): string {
+    return `${this.#directory}/${TOMBSTONE_DIRECTORY}/${slot}-${run}`;
   }
 
   /** Deletes old tombstones and temporary journals, and any tombstone with this run's number. */
-  #forgetEnded(): void {
-    this.#calls.unlink(this.#endedPath(this.#run));
-    const directory = `${this.#directory}/${ENDED}`;
+  #pruneTombstones(): void {
+    this.#calls.unlink(this.#tombstonePath(this.#run));
+    const directory = `${this.#directory}/${TOMBSTONE_DIRECTORY}`;
     try {
       Deno.mkdirSync(directory, { recursive: true });
       // Match only our own file names. If we run as root, the directory's owner could have replaced the
@@ -713,9 +717,9 @@ export class Journals implements SessionJournals {
       const filesIn = (folder: string, ours: RegExp) =>
         [...Deno.readDirSync(folder)].flatMap(({ name }) => ours.test(name) ? [`${folder}/${name}`] : []);
       const left = [...filesIn(this.#directory, /^journal-.+\.new$/), ...filesIn(directory, /^\d+-\d+$/)];
-      for (const path of left.slice(0, ENDED_LOOKS_MAX)) {
+      for (const path of left.slice(0, TOMBSTONE_CHECKS_MAX)) {
         const { mtime } = Deno.statSync(path);
-        const isOld = mtime !== null && this.#clock.wallMs() - mtime.getTime() > ENDED_MS;
+        const isOld = mtime !== null && this.#clock.wallMs() - mtime.getTime() > TOMBSTONE_RETENTION_MS;
         if (isOld) this.#calls.unlink(path);
       }
     } catch {
@@ -727,10 +731,10 @@ export class Journals implements SessionJournals {
    * Records when a journal's daemon was first seen dead, so that later daemons do not restart the grace
    * period. Skipped on NFS, where hosts share no boot clock.
    */
-  #noteDeath(journal: DeadJournal): void {
+  #recordDeath(journal: DeadJournal): void {
     const { run, deadMs } = journal;
     if (!run || run.deadMs !== undefined || this.#run.isLate || this.#run.slot < 0) return;
-    this.#whileTaking(journal, (write) => write([{ ...run, deadMs }]));
+    this.#withTakeoverLock(journal, (write) => write([{ ...run, deadMs }]));
   }
 
   /** Opens a journal if its daemon is dead. */
@@ -765,11 +769,11 @@ export class Journals implements SessionJournals {
    * Whether all clients must have stopped trying to resume, and all of the daemon's grace marks have expired.
    */
   #isOverdue({ deadMs, graceMs }: DeadJournal): boolean {
-    return this.#clock.now() >= deadMs + Math.max(2 * graceMs, KEPT_MS_MIN);
+    return this.#clock.now() >= deadMs + Math.max(2 * graceMs, RETENTION_MS_MIN);
   }
 
   /** Yields the sessions' locks that have an unexpired TTL. */
-  #living(sessions: Iterable<DeadSession>): IteratorObject<SavedRequest> {
+  #unexpiredLocks(sessions: Iterable<DeadSession>): IteratorObject<SavedRequest> {
     const wallMs = this.#clock.wallMs();
     const lives = ({ endsMs, places }: SavedRequest) =>
       places[0]?.token !== 0 && endsMs !== null && endsMs > wallMs;
@@ -779,36 +783,39 @@ export class Journals implements SessionJournals {
   /**
    * Returns what a dead run's clients still hold on `name`, or undefined if no complete journal is available.
    */
-  leftOn({ run, slot }: Run, name: string): Left | undefined {
-    const isIts = (journal: DeadJournal) => journal.run?.run === run && journal.run.slot === slot;
-    const known = [...this.#dead.values()].find(isIts);
+  abandonedOn({ run, slot }: Run, name: string): AbandonedLocks | undefined {
+    const matchesRun = (journal: DeadJournal) => journal.run?.run === run && journal.run.slot === slot;
+    const known = [...this.#dead.values()].find(matchesRun);
     if (known && !this.#read(known)) return undefined;
-    const journal = known ?? this.#all()?.find(isIts);
-    if (journal) return journal.run?.isLate ? undefined : this.#leftIn(journal, name);
-    return this.isOver({ run, slot }) ? NOTHING_LEFT : undefined;
+    const journal = known ?? this.#loadDeadJournals()?.find(matchesRun);
+    if (journal) return journal.run?.isLate ? undefined : this.#abandonedIn(journal, name);
+    return this.isFinished({ run, slot }) ? NOTHING_ABANDONED : undefined;
   }
 
   /** Whether a run has a tombstone, which invalidates all its grace marks. */
-  isOver(run: Run): boolean {
-    const fd = this.#calls.open(this.#endedPath(run), "existing");
+  isFinished(run: Run): boolean {
+    const fd = this.#calls.open(this.#tombstonePath(run), "existing");
     if (fd >= 0) this.#calls.close(fd);
     return fd >= 0;
   }
 
-  #leftIn(journal: DeadJournal, name: string): Left {
+  #abandonedIn(journal: DeadJournal, name: string): AbandonedLocks {
     const now = this.#clock.now();
     const wallMs = epochMsOf(this.#clock) + now;
     let [modes, forMs] = [0, 0];
     const indexed = indexOf(journal).get(withoutSlot(name));
     const held = indexed && (indexed.held ??= heldIn(indexed)).get(name);
-    const awaitedMs = Math.max(journal.deadMs + (held?.awaitedMs ?? 0) - now, (held?.keptMs ?? 0) - wallMs);
+    const resumableMs = Math.max(
+      journal.deadMs + (held?.resumableMs ?? 0) - now,
+      (held?.minHoldUntilMs ?? 0) - wallMs,
+    );
     for (const [mode, untilMs] of held?.modes ?? []) {
       // No holder is expected after the longest grace period. The whole mark must then be cleared at once,
       // because a late client can resume for as long as the mark exists.
-      if (untilMs === Infinity && awaitedMs < 0) return NOTHING_LEFT;
+      if (untilMs === Infinity && resumableMs < 0) return NOTHING_ABANDONED;
       if (untilMs <= wallMs) continue;
       modes |= MODE_BIT[mode];
-      forMs = Math.max(forMs, untilMs === Infinity ? awaitedMs : untilMs - wallMs);
+      forMs = Math.max(forMs, untilMs === Infinity ? resumableMs : untilMs - wallMs);
     }
     return { mode: union(modes), forMs, deadForMs: now - journal.deadMs };
   }
@@ -818,12 +825,12 @@ export class Journals implements SessionJournals {
    * journal.
    */
   holderOf(name: string, run: number): Party | undefined {
-    const isIts = (journal: DeadJournal) =>
-      journal.run?.run === run && this.#leftIn(journal, name).mode !== "NL";
-    const journal = this.#dead.values().find(isIts);
+    const matchesRun = (journal: DeadJournal) =>
+      journal.run?.run === run && this.#abandonedIn(journal, name).mode !== "NL";
+    const journal = this.#dead.values().find(matchesRun);
     const found = journal &&
       locksOn(journal, withoutSlot(name)).find(([place]) => place.name === name && place.mode !== "NL");
-    return found && partyAt(...found);
+    return found && holderAt(...found);
   }
 
   /**
@@ -834,28 +841,28 @@ export class Journals implements SessionJournals {
    * protect the lock, and the lock is skipped.
    */
   break(
-    { name, token, slot, why }: Breaking,
+    { name, token, slot, why }: BreakRequest,
     free: (place: SavedPlace, lock: SavedRequest, run: number | undefined) => boolean | Fault,
   ): Party[] | Fault {
     const refusal = (state: string): Fault => {
       return { code: "STORE_UNAVAILABLE", message: `Cannot break lock "${name}": ${state}. Retry later.` };
     };
-    const journals = this.#all();
+    const journals = this.#loadDeadJournals();
     if (!journals) return refusal("the session journals cannot be read");
     const broken: Party[] = [];
     let fault: Fault | undefined;
     for (const journal of journals) {
-      const isRead = this.#whileTaking(journal, (write) => {
+      const isRead = this.#withTakeoverLock(journal, (write) => {
         for (const [place, found] of locksOn(journal, name)) {
           if (fault || place.token !== token || place.mode === "NL" || !isInSlot(place.name, slot)) continue;
           const freed = free(place, found.saved, journal.run?.run);
           if (typeof freed === "object") fault = freed;
           if (freed !== true) continue;
-          const entry = moved({ ...found.saved, brokenWhy: why }, -journal.setMs);
+          const entry = shiftTimes({ ...found.saved, brokenWhy: why }, -journal.clockShiftMs);
           if (!write([[found.id, found.lock, entry]])) {
             fault = refusal("there is no disk space for the session journal");
           }
-          broken.push(partyAt(place, found));
+          broken.push(holderAt(place, found));
         }
       });
       if (!isRead) fault ??= refusal("a session journal is unreadable or locked by another server");
@@ -865,11 +872,11 @@ export class Journals implements SessionJournals {
 
   take(
     session: string,
-    isProven: (saved: SavedSession) => boolean,
+    isAuthentic: (saved: SavedSession) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
   ): void {
     let isFound = false;
-    const faults = this.takeAll([session], isProven, (taken) => {
+    const faults = this.takeAll([session], isAuthentic, (taken) => {
       isFound = true;
       return proceed(taken.get(session));
     });
@@ -880,8 +887,8 @@ export class Journals implements SessionJournals {
    * Batch version of {@link take} that needs no more system calls than a single session. Calls `proceed` once
    * per journal with matches. Returns a fault for each session that cannot be taken now.
    */
-  takeAll(ids: readonly string[], isProven: IsProven, proceed: Proceed): Map<string, Fault> {
-    const journals = this.#all();
+  takeAll(ids: readonly string[], isAuthentic: IsAuthentic, proceed: Proceed): Map<string, Fault> {
+    const journals = this.#loadDeadJournals();
     const faults = new Map<string, Fault>();
     const refuse = (refused: readonly string[], why: string) => {
       const fault: Fault = {
@@ -892,27 +899,27 @@ export class Journals implements SessionJournals {
       return faults;
     };
     if (!journals) return refuse(ids, "the session journals cannot be read");
-    for (const [journal, its] of Map.groupBy(ids, (id) => bestCopy(journals, id))) {
-      const taken = journal ? this.#takeFrom(journal, its, isProven, proceed) : [];
+    for (const [journal, sessionIds] of Map.groupBy(ids, (id) => bestCopy(journals, id))) {
+      const taken = journal ? this.#takeFrom(journal, sessionIds, isAuthentic, proceed) : [];
       if (typeof taken === "string") {
-        refuse(its, taken);
+        refuse(sessionIds, taken);
         continue;
       }
       const copies = journals.filter((other) =>
         other !== journal && taken.some((id) => other.sessions.has(id))
       );
-      for (const copy of copies) this.#takeFrom(copy, taken, () => true, () => true, ENDING_MS_MAX);
+      for (const copy of copies) this.#takeFrom(copy, taken, () => true, () => true, DUPLICATE_WAIT_MS);
     }
     return faults;
   }
 
-  left(done: (left: LeftNames) => void): void {
-    const journals = this.#all() ?? [];
+  listAbandoned(done: (left: AbandonedNames) => void): void {
+    const journals = this.#loadDeadJournals() ?? [];
     // Evaluate lazily: a page shows only a few of possibly hundreds of thousands of names.
     done({
       keys: () => journals.values().flatMap((journal) => indexOf(journal).keys()),
-      has: (name) => !this.#awaitedOn(journals, name).next().done,
-      get: (name) => describeLeft(this.#withMarks(this.#awaitedOn(journals, name))),
+      has: (name) => !this.#resumableOn(journals, name).next().done,
+      get: (name) => describeAbandoned(this.#withMarks(this.#resumableOn(journals, name))),
     });
   }
 
@@ -920,7 +927,7 @@ export class Journals implements SessionJournals {
    * Drops locks whose files were deleted from the result and the index. They are lost, and their names may
    * have new holders. Only the files of holders that a list displays are read.
    */
-  #withMarks(locks: Iterable<AwaitedLock>): AwaitedLock[] {
+  #withMarks(locks: Iterable<ResumableLock>): ResumableLock[] {
     const marked = [];
     for (const awaited of locks) {
       const { journal, place } = awaited;
@@ -932,11 +939,11 @@ export class Journals implements SessionJournals {
   }
 
   /** Yields the unexpired locks on a name or its semaphore slots. */
-  *#awaitedOn(journals: readonly DeadJournal[], name: string): Generator<AwaitedLock> {
+  *#resumableOn(journals: readonly DeadJournal[], name: string): Generator<ResumableLock> {
     const [epochMs, wallMs] = [epochMsOf(this.#clock), this.#clock.wallMs()];
     for (const journal of journals) {
       const left = new Map<string, boolean>();
-      const isLeft = (slot: string) => this.#leftIn(journal, slot).mode !== "NL";
+      const isLeft = (slot: string) => this.#abandonedIn(journal, slot).mode !== "NL";
       for (const [place, found] of locksOn(journal, name)) {
         if (!left.getOrInsertComputed(place.name, isLeft)) continue;
         const { saved: { wanted, sinceMs, endsMs }, session: { graceMs, countsTtl } } = found;
@@ -949,15 +956,16 @@ export class Journals implements SessionJournals {
   }
 
   tidy(done: (weights: Weights) => void): void {
-    this.#all();
+    this.#loadDeadJournals();
     const weights = new Map<string, number>();
     for (const journal of this.#dead.values()) {
       const isOverdue = this.#isOverdue(journal);
       for (const [id, session] of journal.sessions) {
         const { account = "" } = session.saved;
         // Free expired sessions now, since another session's TTL may keep the journal for a year.
-        if (isOverdue && this.#living([session]).next().done) this.#readLines(journal, lineOf([id, null]));
-        else weights.set(account, (weights.get(account) ?? 0) + (session.weight ??= weightOf(session)));
+        if (isOverdue && this.#unexpiredLocks([session]).next().done) {
+          this.#replay(journal, lineOf([id, null]));
+        } else weights.set(account, (weights.get(account) ?? 0) + (session.weight ??= weightOf(session)));
       }
     }
     done(weights);
@@ -967,19 +975,19 @@ export class Journals implements SessionJournals {
   #takeFrom(
     journal: DeadJournal,
     ids: readonly string[],
-    isProven: IsProven,
+    isAuthentic: IsAuthentic,
     proceed: Proceed,
     waitMs?: number,
   ): string[] | string {
     let result: string[] | string = [];
-    const isRead = this.#whileTaking(journal, (write, size) => {
+    const isRead = this.#withTakeoverLock(journal, (write, size) => {
       const { run = -1, generation = 0 } = journal.run ?? {};
       const mayLackRenewals = this.#run.isLate && !journal.run?.isClosed;
       const deadWallMs = this.#epochMs + Math.ceil(journal.deadMs);
       const taken = new Map<string, TakenSession>();
       for (const id of ids) {
         const session = journal.sessions.get(id);
-        if (!session || !isProven(session.saved, id)) continue;
+        if (!session || !isAuthentic(session.saved, id)) continue;
         const requests = mayLackRenewals ? renewedAt(session.requests, deadWallMs) : session.requests;
         taken.set(id, { ...session, requests, run, generations: Math.max(1, this.#generation - generation) });
       }
@@ -993,7 +1001,7 @@ export class Journals implements SessionJournals {
       } else if (proceed(taken)) {
         // If the tombstones cannot be written, apply them in memory so that a release still clears the old
         // marks.
-        if (!write(ends)) this.#readLines(journal, ends.map(lineOf).join(""));
+        if (!write(ends)) this.#replay(journal, ends.map(lineOf).join(""));
         result = [...taken.keys()];
       }
     }, waitMs);
@@ -1011,18 +1019,18 @@ export class Journals implements SessionJournals {
    * Runs `work` under the journal's takeover lock. `write` appends entries and returns whether they fit.
    * Returns false if the lock times out or the journal is unreadable.
    */
-  #whileTaking(
+  #withTakeoverLock(
     journal: DeadJournal,
     work: (write: (entries: readonly (Entry | Run)[]) => boolean, size: number) => void,
-    waitMs = TAKING_MS,
+    waitMs = TAKEOVER_WAIT_MS,
   ): boolean {
     const { fd } = journal;
-    if (this.#clock.now() < journal.busyMs && waitMs === TAKING_MS) return false;
-    if (!tryFor(waitMs, () => this.#calls.tryLock(fd, LOCK_WRITE, TAKER_BYTE, 1) >= 0)) {
-      journal.busyMs = this.#clock.now() + BUSY_MS;
+    if (this.#clock.now() < journal.busyUntilMs && waitMs === TAKEOVER_WAIT_MS) return false;
+    if (!tryFor(waitMs, () => this.#calls.tryLock(fd, LOCK_WRITE, TAKEOVER_BYTE, 1) >= 0)) {
+      journal.busyUntilMs = this.#clock.now() + BUSY_MS;
       return false;
     }
-    this.#takings++;
+    this.#takeovers++;
     try {
       if (!this.#read(journal)) return false;
       let { size } = this.#status;
@@ -1035,8 +1043,8 @@ export class Journals implements SessionJournals {
       }, size);
       return true;
     } finally {
-      this.#takings--;
-      this.#calls.tryLock(fd, LOCK_UNLOCK, TAKER_BYTE, 1);
+      this.#takeovers--;
+      this.#calls.tryLock(fd, LOCK_UNLOCK, TAKEOVER_BYTE, 1);
     }
   }
 
@@ -1045,9 +1053,9 @@ export class Journals implements SessionJournals {
    * memory.
    */
   #read(journal: DeadJournal): boolean {
-    this.#followClock(journal);
-    return this.#readPieces(journal.fd, journal.bytes, (text, end) => {
-      this.#readLines(journal, text);
+    this.#adjustForClockStep(journal);
+    return this.#readChunks(journal.fd, journal.bytes, (text, end) => {
+      this.#replay(journal, text);
       journal.bytes = end;
     });
   }
@@ -1056,10 +1064,10 @@ export class Journals implements SessionJournals {
    * Reads complete lines in chunks, since a journal may exceed the maximum string length. Returns false on
    * error.
    */
-  #readPieces(fd: number, from: number, use: (text: string, end: number) => void): boolean {
+  #readChunks(fd: number, from: number, use: (text: string, end: number) => void): boolean {
     if (this.#calls.status(fd, this.#status) < 0) return false;
     const { size } = this.#status;
-    for (let length = PIECE_BYTES; from < size;) {
+    for (let length = CHUNK_BYTES; from < size;) {
       const bytes = new Uint8Array(Math.min(length, size - from));
       if (this.#calls.read(fd, bytes, from) < bytes.length) return false;
       const end = bytes.lastIndexOf(0x0a) + 1;
@@ -1076,27 +1084,27 @@ export class Journals implements SessionJournals {
    * Shifts a journal's timestamps to compensate for wall clock steps since it was written. The reference is
    * the boot clock, or the server's clock on NFS. Without a shared reference, timestamps are used unchanged.
    */
-  #followClock(journal: DeadJournal): void {
-    const { run, setMs, sessions } = journal;
+  #adjustForClockStep(journal: DeadJournal): void {
+    const { run, clockShiftMs, sessions } = journal;
     const apartMs = run && msBetweenBoots(run, this.#run);
     if (run?.epochMs === undefined || apartMs === undefined) return;
-    const ms = epochMsOf(this.#clock) - apartMs - run.epochMs - setMs;
-    if (Math.abs(ms) < CLOCK_READ_MS) return;
-    journal.setMs += ms;
+    const ms = epochMsOf(this.#clock) - apartMs - run.epochMs - clockShiftMs;
+    if (Math.abs(ms) < CLOCK_TOLERANCE_MS) return;
+    journal.clockShiftMs += ms;
     journal.index = undefined;
     for (const session of sessions.values()) {
-      session.saved = moved(session.saved, ms);
-      for (const [lock, request] of session.requests) session.requests.set(lock, moved(request, ms));
+      session.saved = shiftTimes(session.saved, ms);
+      for (const [lock, request] of session.requests) session.requests.set(lock, shiftTimes(request, ms));
     }
   }
 
   /** Replays journal lines into the state in memory. */
-  #readLines(journal: DeadJournal, lines: string): void {
+  #replay(journal: DeadJournal, lines: string): void {
     for (const line of lines.split("\n")) {
       const entry = parse(line);
       if (entry && "run" in entry) {
         journal.run = entry;
-        this.#followClock(journal);
+        this.#adjustForClockStep(journal);
         // After a reboot this underestimates the time since the death, which is safe.
         journal.deadMs = Math.min(journal.deadMs, entry.deadMs ?? Infinity);
       }
@@ -1108,7 +1116,7 @@ export class Journals implements SessionJournals {
       for (const request of replaced) if (request && journal.index) removeFromIndex(journal.index, request);
       if (typeof lock === "number") {
         if (session) session.highestId = Math.max(session.highestId, lock);
-        const request = value && moved(value as SavedRequest, journal.setMs);
+        const request = value && shiftTimes(value as SavedRequest, journal.clockShiftMs);
         if (request) requests?.set(lock, request);
         else requests?.delete(lock);
         if (request && saved && journal.index) {
@@ -1117,7 +1125,7 @@ export class Journals implements SessionJournals {
         const ttlMs = saved?.countsTtl ? Math.min(request?.ttlMs ?? 0, saved.graceMs) : 0;
         journal.graceMs = Math.max(journal.graceMs, ttlMs, request?.wanted.atLeastMs ?? 0);
       } else if (value) {
-        const saved = moved(value as SavedSession, journal.setMs);
+        const saved = shiftTimes(value as SavedSession, journal.clockShiftMs);
         if (!saved.countsTtl) journal.graceMs = Math.max(journal.graceMs, saved.graceMs);
         journal.sessions.set(id, { saved, requests: new Map(), highestId: 0 });
       } else journal.sessions.delete(id);
@@ -1144,7 +1152,7 @@ function msBetweenBoots(one: Run, other: Run): number | undefined {
 }
 
 /** Returns a session or request with its times moved by `ms`. */
-function moved<T extends SavedSession | SavedRequest>(saved: T, ms: number): T {
+function shiftTimes<T extends SavedSession | SavedRequest>(saved: T, ms: number): T {
   const ends = "endsMs" in saved && saved.endsMs !== null ? { endsMs: saved.endsMs + ms } : {};
   return { ...saved, sinceMs: saved.sinceMs + ms, ...ends };
 }
@@ -1163,14 +1171,14 @@ interface Line {
 /**
  * Records an entry's position. A session record or session tombstone discards that session's earlier locks.
  */
-function placeLine(lines: Lines, [id, lock, value]: Entry, line: Line): void {
+function indexLine(lines: Lines, [id, lock, value]: Entry, line: Line): void {
   if (lock !== null) lines.get(id)?.set(lock, line);
   else if (value) lines.set(id, new Map([[lock, line]]));
   else lines.delete(id);
 }
 
 /** Returns tombstones for all sessions and locks that are missing from `entries`. */
-function endsIn(lines: Lines, entries: readonly Entry[]): Entry[] {
+function tombstonesFor(lines: Lines, entries: readonly Entry[]): Entry[] {
   const known = new Set(entries.map(([id, lock]) => `${id} ${lock}`));
   const all = [...lines].flatMap(([id, locks]) => [...locks.keys()].map((lock): Entry => [id, lock]));
   return all.filter(([id, lock]) => !known.has(`${id} ${lock}`));
@@ -1217,7 +1225,7 @@ function locksOn(journal: DeadJournal, name: string): IteratorObject<[SavedPlace
 }
 
 /** Describes the holder of one of a lock's names. */
-function partyAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Party {
+function holderAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Party {
   const places = saved.places.map((each) => ({ ...each, resource: each }));
   const endsMs = saved.endsMs ?? Infinity;
   const request = { ...saved, id: lock, session: { id, client: session.client }, places, endsMs };
@@ -1225,16 +1233,16 @@ function partyAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Pa
 }
 
 /** One name of an abandoned lock, and the deadline for its client to resume, if any. */
-interface AwaitedLock {
+interface ResumableLock {
   readonly journal: DeadJournal;
   readonly place: SavedPlace;
   readonly found: SavedLock;
   readonly detachedUntil: number | undefined;
 }
 
-function describeLeft(locks: readonly AwaitedLock[]): LeftName | undefined {
+function describeAbandoned(locks: readonly ResumableLock[]): AbandonedName | undefined {
   const held = locks.slice(0, LIST_PARTIES_MAX).map(({ place, found, detachedUntil }) => {
-    return { ...partyAt(place, found), ...detachedUntil === undefined ? {} : { detachedUntil } };
+    return { ...holderAt(place, found), ...detachedUntil === undefined ? {} : { detachedUntil } };
   });
   return locks[0] && { held, heldCount: locks.length, slots: locks[0].found.saved.wanted.slots };
 }
@@ -1245,10 +1253,16 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
     const { sinceMs, endsMs, ttlMs, wanted: { atLeastMs = 0 } } = saved;
     // A session without a grace period cannot be resumed. It is journaled only for its minimum holds.
     const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
-    const known = held.getOrInsertComputed(name, () => ({ modes: new Map(), keptMs: 0, awaitedMs: 0 }));
-    known.awaitedMs = Math.max(known.awaitedMs, countsTtl ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs);
+    const known = held.getOrInsertComputed(
+      name,
+      () => ({ modes: new Map(), minHoldUntilMs: 0, resumableMs: 0 }),
+    );
+    known.resumableMs = Math.max(
+      known.resumableMs,
+      countsTtl ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs,
+    );
     known.modes.set(mode, Math.max(sinceMs + atLeastMs, lifeMs, known.modes.get(mode) ?? 0));
-    if (atLeastMs > 0) known.keptMs = Math.max(known.keptMs, sinceMs + atLeastMs);
+    if (atLeastMs > 0) known.minHoldUntilMs = Math.max(known.minHoldUntilMs, sinceMs + atLeastMs);
   }
   return held;
 }
@@ -1259,7 +1273,7 @@ function lineOf(entry: Entry): string {
   if (!value || !("places" in value)) return `${text}\n`;
   const { endsMs, ttlMs, places: [first] } = value;
   const { length } = `${endsMs}${ttlMs}${first?.token}${first?.valueOpen}`;
-  return `${text}${" ".repeat(Math.max(0, CHANGING_LENGTH_MAX - length))}\n`;
+  return `${text}${" ".repeat(Math.max(0, MUTABLE_LENGTH_MAX - length))}\n`;
 }
 
 function write(
@@ -1272,14 +1286,14 @@ function write(
   let [text, size] = [start, 0];
   for (const entry of entries) {
     text += lineOf(entry);
-    if (text.length < PIECE_BYTES) continue;
-    size += writePiece(calls, fd, offset + size, text);
+    if (text.length < CHUNK_BYTES) continue;
+    size += writeChunk(calls, fd, offset + size, text);
     text = "";
   }
-  return size + writePiece(calls, fd, offset + size, text);
+  return size + writeChunk(calls, fd, offset + size, text);
 }
 
-function writePiece(calls: FileCalls, fd: number, offset: number, text: string): number {
+function writeChunk(calls: FileCalls, fd: number, offset: number, text: string): number {
   const bytes = new TextEncoder().encode(text);
   const written = bytes.length === 0 ? 0 : calls.write(fd, bytes, offset);
   if (written === bytes.length) return written;
@@ -1290,8 +1304,8 @@ function writePiece(calls: FileCalls, fd: number, offset: number, text: string):
 function parse(line: string): Entry | Run | undefined {
   try {
     const entry = JSON.parse(line);
-    const isMeant = Array.isArray(entry) ? typeof entry[0] === "string" : typeof entry?.run === "number";
-    return isMeant ? entry : undefined;
+    const isValid = Array.isArray(entry) ? typeof entry[0] === "string" : typeof entry?.run === "number";
+    return isValid ? entry : undefined;
   } catch (error) {
     if (error instanceof SyntaxError) return undefined;
     throw error;

@@ -51,7 +51,7 @@ const TRANSACTION_MS_MAX = 20;
  * A daemon whose transaction lasts this long is considered stalled. We then wait for it only once per such
  * interval.
  */
-const LASTING_MS = 1_000;
+const STALLED_MS = 1_000;
 /** Maximum wait for other daemons that are starting, each of which may need an fsync. */
 const STARTING_MS_MAX = 5_000;
 /** Lock attempts before starting to sleep. The lock is usually held for only microseconds. */
@@ -74,13 +74,13 @@ export interface LedgerOptions {
   /** Prevents other daemons from using the directory. */
   readonly sole?: boolean | undefined;
   /** The NFS worker's index, by default 0. Each worker has its own lock files and grace mark slots. */
-  readonly lane?: number;
+  readonly workerIndex?: number;
   /** The preferred grace mark slot. Absent or -1 means any. */
   readonly slot?: number;
   /** Returns a slot's penalty. The free slot with the lowest penalty is chosen. */
   readonly avoidance?: (slot: number) => number;
   /** Maximum wait for another daemon's transaction. Ignored if the previous wait timed out. */
-  readonly patienceMs?: number;
+  readonly timeoutMs?: number;
 }
 
 /** The ledger of an open directory. Failures throw a LedgerError, unless a method says otherwise. */
@@ -92,7 +92,7 @@ export class Ledger {
   readonly #wallMs: () => number;
   readonly #sole: boolean;
   readonly #slotsAt: number;
-  readonly #patienceMs: number | undefined;
+  readonly #timeoutMs: number | undefined;
   readonly #line = new Uint8Array(LINE_BYTES);
   #fd: number;
   #floor: number;
@@ -106,7 +106,7 @@ export class Ledger {
   /** The transaction lock could not be released, which blocks all other daemons. */
   #isStuck = false;
   /** Set if the last wait for the transaction lock timed out. Its holder may be stalled. */
-  #busy: { readonly sinceMs: number; readonly isLasting: boolean } | undefined;
+  #busy: { readonly sinceMs: number; readonly isStalled: boolean } | undefined;
   /** The file was moved or deleted, so other daemons may have created a new ledger. */
   #isGone = false;
 
@@ -115,14 +115,14 @@ export class Ledger {
     path: string,
     options: LedgerOptions & { readonly fd: number },
   ) {
-    const { fd, wallMs, sole = false, lane = 0, slot = -1, avoidance = () => 0, patienceMs } = options;
+    const { fd, wallMs, sole = false, workerIndex = 0, slot = -1, avoidance = () => 0, timeoutMs } = options;
     this.#calls = calls;
     this.#path = path;
     this.#fd = fd;
     this.#wallMs = wallMs;
     this.#sole = sole;
-    this.#slotsAt = SLOT_BYTES + lane * MARK_SLOTS;
-    this.#patienceMs = patienceMs;
+    this.#slotsAt = SLOT_BYTES + workerIndex * MARK_SLOTS;
+    this.#timeoutMs = timeoutMs;
     // After an error nothing is unlocked here: the caller closes the file.
     if (!tryFor(STARTING_MS_MAX, () => this.#tryLock(LOCK_WRITE, STARTING_BYTE))) {
       throw new LedgerError(`Cannot lock ${path}: timed out waiting for another daemon to finish starting.`);
@@ -133,7 +133,7 @@ export class Ledger {
         `Cannot use --sole: other daemons are using ${path}. Stop them, or remove --sole.`,
       );
     }
-    this.#floor = this.#knownTop = isAlone ? this.#begin() : this.#join();
+    this.#floor = this.#knownTop = isAlone ? this.#resetFloor() : this.#join();
     if (this.#floor < 0) {
       throw new LedgerError(
         `Cannot use ${path}: its token floor is corrupt. Stop all daemons that use the directory, then restart them.`,
@@ -219,7 +219,7 @@ export class Ledger {
   }
 
   /** Tries again to end a stuck transaction: unlocking can fail only for lack of kernel memory. */
-  tidy(): void {
+  retryUnlock(): void {
     if (this.#isStuck) this.#unlock();
   }
 
@@ -227,10 +227,10 @@ export class Ledger {
    * Checks whether the ledger file was moved or deleted. Returns true if that breaks the exclusivity of
    * `--sole`, since other daemons could now start with a new ledger.
    */
-  look(): boolean {
-    const isNamed = leadsTo(this.#calls, this.#path, this.#fd);
+  checkPath(): boolean {
+    const isNamed = refersTo(this.#calls, this.#path, this.#fd);
     if (isNamed === false) this.#isGone = true;
-    if (isNamed === true && this.#isGone) this.#return();
+    if (isNamed === true && this.#isGone) this.#recover();
     // The next token then needs a transaction, which reports the problem.
     if (this.#isGone && this.#sole) this.#knownTop = -1;
     return this.#isGone && this.#sole;
@@ -238,13 +238,13 @@ export class Ledger {
 
   /**
    * Recovers after the file or its file system has reappeared. Other daemons may have issued tokens from
-   * another ledger in the meantime, so the floor is reset. On failure, the next {@link look} retries.
+   * another ledger in the meantime, so the floor is reset. On failure, the next {@link checkPath} retries.
    */
-  #return(): void {
+  #recover(): void {
     try {
       if (!this.#tryLock(LOCK_WRITE, STARTING_BYTE) || !this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE)) return;
       // Add a margin, since the other ledger may have been created within the same second.
-      this.#floor = this.#knownTop = this.#begin(LIMIT_STEP);
+      this.#floor = this.#knownTop = this.#resetFloor(LIMIT_STEP);
       this.#isGone = false;
     } catch (error) {
       if (!(error instanceof LedgerError)) throw error;
@@ -257,7 +257,7 @@ export class Ledger {
    * Sets and returns a new floor, above any token lost with the page cache or issued from another copy. It
    * exceeds the clock-derived number by at least `ahead`.
    */
-  #begin(ahead = 0): number {
+  #resetFloor(ahead = 0): number {
     const old = Math.max(this.#read(TOP_AT), ...LIMITS_AT.map((at) => this.#read(at)));
     if (old < 0 && this.#calls.read(this.#fd, this.#line, 0) > 0) {
       throw new LedgerError(
@@ -308,13 +308,13 @@ export class Ledger {
     const lock = () => this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE);
     const busy = this.#busy;
     const now = this.#wallMs();
-    const isNewSecond = !busy || Math.abs(now - busy.sinceMs) >= LASTING_MS;
+    const isNewSecond = !busy || Math.abs(now - busy.sinceMs) >= STALLED_MS;
     // Every waiting name retries through here. If each retry slept, the daemon would be blocked permanently.
-    const waits = isNewSecond || !busy.isLasting;
-    const waitMs = busy ? TRANSACTION_MS_MAX : this.#patienceMs ?? TRANSACTION_MS_MAX;
+    const waits = isNewSecond || !busy.isStalled;
+    const waitMs = busy ? TRANSACTION_MS_MAX : this.#timeoutMs ?? TRANSACTION_MS_MAX;
     if (waits ? tryFor(waitMs, lock) : lock()) return this.#busy = undefined;
-    this.#busy = isNewSecond ? { sinceMs: now, isLasting: busy !== undefined } : busy;
-    throw new LedgerBusyError(this.#path, this.#busy.isLasting);
+    this.#busy = isNewSecond ? { sinceMs: now, isStalled: busy !== undefined } : busy;
+    throw new LedgerBusyError(this.#path, this.#busy.isStalled);
   }
 
   #raise(top: number): void {
@@ -404,7 +404,7 @@ export function ledgerClockMs(calls: FileCalls, path: string): number | undefine
  * Whether a path still refers to an open file, or a negative errno. The link count is not enough: a moved
  * file keeps its link, while other processes create a new file at the path.
  */
-function leadsTo(calls: FileCalls, path: string, fd: number): boolean | number {
+function refersTo(calls: FileCalls, path: string, fd: number): boolean | number {
   const other = calls.open(path, "existing");
   if (other < 0) return errnoClass(-other) === "gone" ? false : other;
   const [opened, named] = [emptyStatus(), emptyStatus()];
@@ -422,7 +422,7 @@ export class LedgerError extends Error {
 export class LedgerBusyError extends Error {
   override readonly name = "LedgerBusyError";
 
-  constructor(path: string, readonly isLasting: boolean) {
+  constructor(path: string, readonly isStalled: boolean) {
     super(
       `Cannot issue a fencing token: another server has ${path} locked. It may be paused or disconnected.`,
     );

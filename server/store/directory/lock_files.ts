@@ -51,7 +51,7 @@ export interface LockFilesOptions {
 }
 
 /** Files closed per eviction. Batching avoids scanning a full cache for every new file. */
-const EVICTED_AT_ONCE = 32;
+const EVICTION_BATCH_SIZE = 32;
 /** Maximum attempts to open a file that other processes keep creating and removing. */
 const OPEN_TRIES = 100;
 /** Maximum number of inaccessible paths to track. */
@@ -62,10 +62,10 @@ export class LockFiles {
   readonly #options: LockFilesOptions;
   readonly #files = new Map<string, LockFile>();
   readonly #head = new Uint8Array(HEAD_BYTES);
-  /** Files to be closed by {@link tidy}, the longest idle ones first. */
-  #unneeded: { readonly file: LockFile; readonly idleMs: number }[] = [];
+  /** Files to be closed by {@link closeIdle}, the longest idle ones first. */
+  #closeQueue: { readonly file: LockFile; readonly idleMs: number }[] = [];
   /** Why the last new file could not be created or written, if it failed. Never contains a lock name. */
-  cannotMake: string | undefined;
+  creationFailure: string | undefined;
   /** Called with each idle file that leaves the cache. */
   beforeClosing: (file: LockFile) => void = () => {};
   /** Paths of files that this user could not open. */
@@ -96,7 +96,7 @@ export class LockFiles {
     if (known) return known.fd >= 0 ? known : this.reopen(known) ?? known;
     const { calls, lockFilesMax } = this.#options;
     // The lock table enforces the limit for new names, but restored locks may exceed it.
-    if (this.#files.size >= lockFilesMax) this.#evict(EVICTED_AT_ONCE);
+    if (this.#files.size >= lockFilesMax) this.#evict(EVICTION_BATCH_SIZE);
     const file = new LockFile(calls, name, this.#path(name), -1, false, now);
     const refusal = this.reopen(file);
     if (refusal) return refusal;
@@ -114,7 +114,7 @@ export class LockFiles {
     if (this.#files.has(name) || this.#files.size >= lockFilesMax) return undefined;
     const file = new LockFile(calls, name, this.#path(name), -1, false, -Infinity);
     const fd = calls.open(file.path, "existing");
-    if (fd < 0) this.#note(file.path, -fd);
+    if (fd < 0) this.#recordOpenError(file.path, -fd);
     if (fd < 0 || this.#adopt(file, fd)) return undefined;
     this.#files.set(name, file);
     this.#options.onOpen?.();
@@ -130,7 +130,7 @@ export class LockFiles {
     if (this.#files.values().some((file) => file.path === path)) return;
     const fd = calls.open(path, "existing");
     const file = new LockFile(calls, fileName, path, fd, false, 0);
-    if (fd < 0) this.#note(path, -fd);
+    if (fd < 0) this.#recordOpenError(path, -fd);
     if (fd < 0 || this.#adopt(file, fd)) return;
     this.#remove(file, isMarked);
     calls.close(fd);
@@ -151,7 +151,7 @@ export class LockFiles {
    * Passes a descriptor of the name's file to the callback, without creating or caching the file. Returns
    * null if the file does not exist, or a negative errno if it cannot be opened.
    */
-  look<T>(name: string, look: (fd: number) => T): T | null | number {
+  inspect<T>(name: string, look: (fd: number) => T): T | null | number {
     const known = this.#files.get(name);
     const { calls } = this.#options;
     // A cached idle file may have been deleted.
@@ -167,22 +167,22 @@ export class LockFiles {
    * Releases the claims on deleted files, and returns their names. A claim on such a file excludes no other
    * daemon, so nothing more may be granted under it.
    */
-  giveUpDeleted(): string[] {
-    return this.#giveUp((file) => this.#options.calls.links(file.fd) === 0);
+  releaseDeleted(): string[] {
+    return this.#releaseWhere((file) => this.#options.calls.links(file.fd) === 0);
   }
 
   /** Releases all claims, and returns their names. */
-  giveUpAll(): string[] {
+  releaseAll(): string[] {
     // Drop the cached records, or grants would continue without checking the ledger.
     for (const file of this.#files.values()) file.record = undefined;
-    return this.#giveUp(() => true);
+    return this.#releaseWhere(() => true);
   }
 
   /** Releases the claim on a name, and closes its file, as if it had never been opened. */
   discard(name: string): void {
     const file = this.#files.get(name);
     if (!file) return;
-    file.move("NL");
+    file.convert("NL");
     this.#files.delete(name);
     if (file.fd >= 0) this.#options.calls.close(file.fd);
     file.fd = -1;
@@ -213,8 +213,10 @@ export class LockFiles {
         return { code: "LIMIT", message };
       }
       if (fd === -ERRNO.EEXIST) continue;
-      this.#note(file.path, -fd);
-      if (file.created || (keepFiles && !this.#forbidden.has(file.path))) this.cannotMake = errnoText(-fd);
+      this.#recordOpenError(file.path, -fd);
+      if (file.created || (keepFiles && !this.#forbidden.has(file.path))) {
+        this.creationFailure = errnoText(-fd);
+      }
       const hint = fd === -ERRNO.ENOENT
         ? " If the lock directory was removed, restart the server."
         : fd === -ERRNO.EACCES
@@ -241,7 +243,7 @@ export class LockFiles {
   #makeRoom(errno: number, needed: LockFile): boolean {
     const kind = errnoClass(errno);
     const isFreed = kind === "descriptors" || (kind === "space" && !this.#options.keepFiles);
-    if (isFreed && this.#evict(EVICTED_AT_ONCE, needed) > 0) return true;
+    if (isFreed && this.#evict(EVICTION_BATCH_SIZE, needed) > 0) return true;
     if (kind === "space") this.#options.onFull?.();
     return false;
   }
@@ -250,37 +252,37 @@ export class LockFiles {
    * Closes files that have been idle for more than `forMs`, and the least recently used files above the idle
    * limit. `take` selects the batch, by default everything. Returns whether more files remain.
    */
-  tidy(now: number, forMs: number, take = <T>(queue: T[]): Iterable<T> => queue.splice(0)): boolean {
-    if (this.#unneeded.length === 0) {
+  closeIdle(now: number, forMs: number, take = <T>(queue: T[]): Iterable<T> => queue.splice(0)): boolean {
+    if (this.#closeQueue.length === 0) {
       const { idleFilesMax } = this.#options;
       // Keep a file open while a grace period is running in it. Reopening would restart the period.
       const idle = [...this.#files.values()].filter((file) => file.idle && file.idleMs <= now).sort((a, b) =>
         b.idleMs - a.idleMs
       );
-      this.#unneeded = idle.filter((file, index) => file.idleMs < now - forMs || index >= idleFilesMax)
+      this.#closeQueue = idle.filter((file, index) => file.idleMs < now - forMs || index >= idleFilesMax)
         .map((file) => ({ file, idleMs: file.idleMs })).reverse();
     }
-    for (const { file, idleMs } of take(this.#unneeded)) {
+    for (const { file, idleMs } of take(this.#closeQueue)) {
       // It may have been used, or closed, since it was listed.
       if (!file.idle || file.idleMs !== idleMs || this.#files.get(file.name) !== file) continue;
       this.beforeClosing(file);
       this.#close(file);
     }
-    return this.#unneeded.length > 0;
+    return this.#closeQueue.length > 0;
   }
 
   /** Closes all files; their locks end with the descriptors. */
   close(): void {
     // Release all claims first, since other processes may be waiting for them.
-    for (const file of this.#files.values()) if (file.claim !== "NL") file.move("NL");
+    for (const file of this.#files.values()) if (file.claim !== "NL") file.convert("NL");
     for (const file of [...this.#files.values()]) this.#close(file);
   }
 
-  #giveUp(isWorthless: (file: LockFile) => boolean): string[] {
+  #releaseWhere(shouldRelease: (file: LockFile) => boolean): string[] {
     const names: string[] = [];
     for (const file of this.#files.values()) {
-      if (file.claim === "NL" || !isWorthless(file)) continue;
-      file.move("NL");
+      if (file.claim === "NL" || !shouldRelease(file)) continue;
+      file.convert("NL");
       file.yieldsTo = "NL";
       file.record = undefined;
       file.marks = new FileMarks();
@@ -289,7 +291,7 @@ export class LockFiles {
     return names;
   }
 
-  #note(path: string, errno: number): void {
+  #recordOpenError(path: string, errno: number): void {
     const isForbidden = errno === ERRNO.EACCES || errno === ERRNO.EPERM;
     if (isForbidden && this.#forbidden.size < FORBIDDEN_MAX) this.#forbidden.add(path);
   }
@@ -312,14 +314,16 @@ export class LockFiles {
   }
 
   /** Closes up to `limit` idle files other than `needed`, and returns how many. */
-  #evict(most: number, needed?: LockFile): number {
+  #evict(limit: number, needed?: LockFile): number {
     let closed = 0;
     // Files that may be tracking a grace period are evicted only as a last resort.
     for (const knowsDead of [false, true]) {
       for (const file of this.#files.values()) {
-        if (closed === most) break;
+        if (closed === limit) break;
         // A file without a descriptor frees nothing.
-        if (!file.idle || file.fd < 0 || file === needed || file.marks.knowsDead !== knowsDead) continue;
+        if (!file.idle || file.fd < 0 || file === needed || file.marks.hasSeenDeadMarks !== knowsDead) {
+          continue;
+        }
         this.beforeClosing(file);
         this.#close(file);
         closed++;
@@ -341,9 +345,9 @@ export class LockFiles {
   /** Unlinks a file if it is safe to remove and no other process has it locked. */
   #remove(file: LockFile, isMarked = hasMarks): void {
     const { calls } = this.#options;
-    if (file.move("EX") < 0) return;
+    if (file.convert("EX") < 0) return;
     const [opened, named] = [emptyStatus(), emptyStatus()];
-    if (!this.#ours(file, isMarked) || calls.status(file.fd, opened) < 0 || opened.links !== 1) return;
+    if (!this.#isRemovable(file, isMarked) || calls.status(file.fd, opened) < 0 || opened.links !== 1) return;
     const other = calls.open(file.path, "existing");
     if (other < 0) return;
     const same = calls.status(other, named) >= 0 && sameFile(opened, named);
@@ -351,7 +355,7 @@ export class LockFiles {
     if (same) calls.unlink(file.path);
   }
 
-  #ours(file: LockFile, isMarked: typeof hasMarks): boolean {
+  #isRemovable(file: LockFile, isMarked: typeof hasMarks): boolean {
     const head = this.#head.fill(0);
     if (this.#options.calls.read(file.fd, head, 0) < 0 || isMarked(head)) return false;
     if (readNumber(head, 0, "T") >= 0) {
@@ -404,21 +408,21 @@ export class LockFile implements Timed {
   /** The monotonic time at which `yieldsTo` expires unless the wait note is seen again. */
   yieldsUntilMs = 0;
   /** Until this monotonic time, we take no claim that conflicts with `deferredTo`. */
-  leaveUntilMs = 0;
-  leftTo: Mode = "NL";
+  deferUntilMs = 0;
+  deferredTo: Mode = "NL";
   /** The monotonic time of the last downgrade to a mode above NL. */
   weakenedMs = -Infinity;
   /** The union of the modes awaited on other daemons for which all holders have had a yield notice. */
-  toldOf: Mode = "NL";
+  notifiedMode: Mode = "NL";
   /** The value block at the last grant. */
   value: ValueBlock | undefined = undefined;
   /** The monotonic time of the last grant or downgrade, and whether a holder note is pending. */
   grantedMs = 0;
-  unnoted = false;
+  needsHolderNote = false;
   /** Whether the claim is unused, and still has to be released. */
-  isUnsettled = false;
+  isReleasePending = false;
   /** Whether the claim was released, and its grace mark still has to be cleared. */
-  isMarked = false;
+  isMarkClearPending = false;
   /** The cached token record. Used only with `--sole`, and only if the file has no marks of other daemons. */
   record: FileRecord | undefined = undefined;
   /** The token number on disk, which runs ahead of `record`, and how far ahead the next write goes. */
@@ -461,11 +465,11 @@ export class LockFile implements Timed {
 
   /** Whether the file is unused and may be closed. */
   get idle(): boolean {
-    return this.claim === "NL" && !this.awaiting && !this.isMarked;
+    return this.claim === "NL" && !this.awaiting && !this.isMarkClearPending;
   }
 
   /** Converts the claim to `mode`. Returns 0, or a negative errno with the claim unchanged. */
-  move(mode: Mode): number {
+  convert(mode: Mode): number {
     const from = this.claim;
     if (mode === "NL") {
       this.#unlock(0, LOCK_TO_END);
@@ -545,7 +549,7 @@ const RANGES: Readonly<Record<Exclude<Mode, "NL" | "CW">, ByteRange>> = {
  *
  * CR locks only the gate, so only EX (and other programs that lock the whole file) excludes it. Two CW claims
  * lock different bytes of the field; PR and PW lock the whole of it, PW exclusively. A program that
- * write-locks the whole file has EX; one that read-locks it has PR. `docs/internals/design/0002-claims.md` says why
+ * write-locks the whole file has EX; one that read-locks it has PR. `docs/internals/design/0002-byte-range-locks.md` says why
  * there is no third byte.
  */
 export function claimRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRange {

@@ -59,7 +59,7 @@ export class ValueBlocks {
    */
   read(file: LockFile, { mode, valueOpen }: ValueReader, isWriting: () => boolean): ValueBlock | undefined {
     const look = () => {
-      const block = this.look(file.fd);
+      const block = this.peek(file.fd);
       if (typeof block !== "number") return block;
       throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-block)}.`);
     };
@@ -79,7 +79,7 @@ export class ValueBlocks {
   }
 
   /** Reads the raw value block, which needs no lock. Returns a negative errno on failure. */
-  look(fd: number): Readonly<{ text: string; state: State; number: number }> | undefined | number {
+  peek(fd: number): Readonly<{ text: string; state: State; number: number }> | undefined | number {
     const count = this.#calls.read(fd, this.#block.fill(0), VALUE_AT);
     if (count < 0) return count;
     const state = STATES.find((letter) => readNumber(this.#block, 0, letter) >= 0);
@@ -105,11 +105,11 @@ export class ValueBlocks {
   }
 
   /** Records that the value's writer still holds the lock after a restart. */
-  goesOn(file: LockFile): void {
+  restoreWriter(file: LockFile): void {
     this.#open.add(file);
   }
 
-  /** Undoes {@link goesOn} without changing the value, since its writer may still resume later. */
+  /** Undoes {@link restoreWriter} without changing the value, since its writer may still resume later. */
   forgetWriter(file: LockFile): void {
     this.#open.delete(file);
   }
@@ -140,7 +140,7 @@ export const NOTE_TEXT_AT = HEAD_BYTES;
 
 const NOTE_BYTES_MAX = VALUE_AT - NOTE_TEXT_AT;
 /** How much of a daemon's name fits in a note with the longest path and an agent's owner string. */
-const DAEMON_CUT_LENGTH = 8;
+const TRUNCATED_DAEMON_LENGTH = 8;
 
 /**
  * Writes the holder note, tagged with its writer's id. To make it fit, drops the labels, the reason, the
@@ -152,7 +152,7 @@ export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote
   const { labels: _labels, ...short } = party;
   const { reason: _reason, ...shorter } = short;
   const { client: _client, ...shortest } = shorter;
-  const cut = { ...shortest, daemon: holder.daemon?.slice(0, DAEMON_CUT_LENGTH) };
+  const cut = { ...shortest, daemon: holder.daemon?.slice(0, TRUNCATED_DAEMON_LENGTH) };
   for (const shown of [party, short, shorter, shortest, cut]) {
     const bytes = new TextEncoder().encode(JSON.stringify({ ...shown, writer }) + "\n");
     if (bytes.length > NOTE_BYTES_MAX) continue;
@@ -186,17 +186,17 @@ export interface HolderNote extends Party {
 }
 
 /** A note as it is stored. */
-interface SignedParty extends HolderNote {
+interface StoredHolderNote extends HolderNote {
   readonly writer?: string;
 }
 
 /** Parses the holder note from a lock file's content. The note may be stale. */
-export function parseHolderNote(bytes: Uint8Array): SignedParty | undefined {
+export function parseHolderNote(bytes: Uint8Array): StoredHolderNote | undefined {
   const text = new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT, VALUE_AT));
   const end = text.indexOf("\n");
   if (end < 0 || !text.startsWith("{")) return undefined;
   try {
-    const party = JSON.parse(text.slice(0, end)) as SignedParty;
+    const party = JSON.parse(text.slice(0, end)) as StoredHolderNote;
     // Validate the note before forwarding it, because clients close their session on an invalid message.
     return isParties([party]) ? party : undefined;
   } catch (error) {
@@ -214,25 +214,25 @@ const NOTE_AT = LINE_BYTES;
  * for free when they read the token.
  *
  * - A new request that finds a fresh conflicting note releases the claim and waits too.
- * - A daemon that has held its claim for {@link Turns.turnMs} stops granting locks that conflict with a fresh
+ * - A daemon that has held its claim for {@link FairnessTiming.timeSliceMs} stops granting locks that conflict with a fresh
  *   note. After its last holder leaves, it releases the claim and backs off for longer than any retry delay.
  * - A waiting daemon does not join holders on other daemons that are blocking the writer of a fresh note.
  *
  * Notes affect only ordering, never exclusion, so an unreadable note is ignored. A dead daemon's note expires
- * after {@link Turns.noteFreshMs}.
+ * after {@link FairnessTiming.noteFreshMs}.
  */
 export class WaitNotes {
   readonly #calls: FileCalls;
   readonly #clock: Clock;
-  readonly #turns: Turns;
+  readonly #fairness: FairnessTiming;
   readonly #line = new Uint8Array(LINE_BYTES);
   /** Files with a note whose age counts from when we first saw it. */
   readonly #seen = new Set<LockFile>();
 
-  constructor(calls: FileCalls, clock: Clock, turns: Turns) {
+  constructor(calls: FileCalls, clock: Clock, fairness: FairnessTiming) {
     this.#calls = calls;
     this.#clock = clock;
-    this.#turns = turns;
+    this.#fairness = fairness;
   }
 
   /**
@@ -240,7 +240,7 @@ export class WaitNotes {
    * that the previous claim (`before`) suffices, and `from` is the current mode for a conversion, otherwise
    * NL.
    */
-  goFirst(
+  mustDefer(
     file: LockFile,
     lines: Uint8Array,
     { from, mode, before, covered, competes, now }: {
@@ -252,39 +252,40 @@ export class WaitNotes {
       now: number;
     },
   ): boolean {
-    if (covered && now - file.claimedMs < this.#turns.turnMs) return false;
+    if (covered && now - file.claimedMs < this.#fairness.timeSliceMs) return false;
     const awaited = this.awaited(file, lines, now);
     this.#checkYielding(file, awaited, now);
-    if (this.#passes(file, from, awaited ?? "NL", now)) return false;
+    if (this.#mayOvertake(file, from, awaited ?? "NL", now)) return false;
     if (covered && compatible(file.yieldsTo, from) && !compatible(file.yieldsTo, mode)) return true;
     if (awaited === undefined || compatible(awaited, mode)) return false;
     // Once we have backed off, we compete with the other waiting daemons on equal terms.
-    if (!covered && (competes || (file.awaiting && now >= file.leaveUntilMs))) {
+    if (!covered && (competes || (file.awaiting && now >= file.deferUntilMs))) {
       // Keep deferring while a third daemon blocks them, unless our claim blocks them too: then their
       // progress may depend on this grant.
       const held = compatible(awaited, before) ? lockedByOthers(this.#calls, file.fd) : "NL";
       if (typeof held !== "string" || compatible(awaited, held)) return false;
-      this.#leaveTo(file, awaited, now);
+      this.#deferTo(file, awaited, now);
       return true;
     }
-    if (covered) [file.yieldsTo, file.yieldsUntilMs] = [awaited, now + this.#turns.noteFreshMs];
+    if (covered) [file.yieldsTo, file.yieldsUntilMs] = [awaited, now + this.#fairness.noteFreshMs];
     // Without a shared clock the note may be stale, so keep retrying and succeed as soon as it is gone.
-    else if (!file.awaiting) this.#leaveTo(file, this.#turns.noteAge === "by clock" ? awaited : "NL", now);
+    else if (!file.awaiting) this.#deferTo(file, this.#fairness.noteAge === "by clock" ? awaited : "NL", now);
     return true;
   }
 
   /** Whether we are backing off in favour of a waiter that a claim in `union` would block. */
-  staysAway(file: LockFile, { from, union }: { from: Mode; union: Mode }, now: number): boolean {
-    const { leaveUntilMs, leftTo } = file;
-    return now < leaveUntilMs && !compatible(leftTo, union) && !this.#passes(file, from, leftTo, now);
+  isDeferring(file: LockFile, { from, union }: { from: Mode; union: Mode }, now: number): boolean {
+    const { deferUntilMs, deferredTo } = file;
+    return now < deferUntilMs && !compatible(deferredTo, union) &&
+      !this.#mayOvertake(file, from, deferredTo, now);
   }
 
   /**
    * Whether a conversion from `from` may overtake a waiter, because the converting lock is what blocks that
    * waiter. Not right after a downgrade: the note shows only one waiter, and others may now be compatible.
    */
-  #passes(file: LockFile, from: Mode, awaited: Mode, now: number): boolean {
-    return !compatible(awaited, from) && now >= file.weakenedMs + this.#turns.leaveMs;
+  #mayOvertake(file: LockFile, from: Mode, awaited: Mode, now: number): boolean {
+    return !compatible(awaited, from) && now >= file.weakenedMs + this.#fairness.yieldBackoffMs;
   }
 
   /**
@@ -292,7 +293,7 @@ export class WaitNotes {
    * overwritten it.
    */
   #checkYielding(file: LockFile, awaited: Mode | undefined, now: number): void {
-    if (covers(awaited ?? "NL", file.yieldsTo)) file.yieldsUntilMs = now + this.#turns.noteFreshMs;
+    if (covers(awaited ?? "NL", file.yieldsTo)) file.yieldsUntilMs = now + this.#fairness.noteFreshMs;
     else if (now >= file.yieldsUntilMs) file.yieldsTo = "NL";
   }
 
@@ -307,32 +308,32 @@ export class WaitNotes {
   yield(file: LockFile, union: Mode, now: number): void {
     if (union !== "NL") file.weakenedMs = now;
     if (file.yieldsTo === "NL" || !compatible(file.yieldsTo, union)) return;
-    this.#leaveTo(file, file.yieldsTo, now);
+    this.#deferTo(file, file.yieldsTo, now);
     file.yieldsTo = "NL";
   }
 
-  #leaveTo(file: LockFile, awaited: Mode, now: number): void {
-    file.leaveUntilMs = now + this.#turns.leaveMs;
-    file.leftTo = awaited;
+  #deferTo(file: LockFile, awaited: Mode, now: number): void {
+    file.deferUntilMs = now + this.#fairness.yieldBackoffMs;
+    file.deferredTo = awaited;
   }
 
   /** Writes a wait note for `mode`, unless there is a recent one. */
-  leave(file: LockFile, mode: Mode, now: number): void {
+  announce(file: LockFile, mode: Mode, now: number): void {
     if (file.yieldsTo !== "NL" && now >= file.yieldsUntilMs) {
       const lines = new Uint8Array(NOTE_AT + LINE_BYTES);
       this.#calls.read(file.fd, lines, 0);
       this.#checkYielding(file, this.awaited(file, lines, now), now);
     }
-    if (file.yieldsTo !== "NL" || now < file.leaveUntilMs) return;
+    if (file.yieldsTo !== "NL" || now < file.deferUntilMs) return;
     const wallMs = this.#clock.wallMs();
     // Use the absolute difference, so that the note is still renewed after the clock steps backwards.
-    if (Math.abs(wallMs - file.noteMs) < this.#turns.noteRenewMs) return;
+    if (Math.abs(wallMs - file.noteMs) < this.#fairness.noteRenewMs) return;
     writeLine(this.#line, 0, { letter: "W", number: wallMs, mode, origin: "d" });
     if (this.#calls.write(file.fd, this.#line, NOTE_AT) === LINE_BYTES) file.noteMs = wallMs;
   }
 
   /** Clears the wait note of this daemon, if there is one. */
-  wipe(file: LockFile): void {
+  clear(file: LockFile): void {
     if (file.noteMs === 0) return;
     this.#line.fill(0);
     this.#calls.write(file.fd, this.#line, NOTE_AT);
@@ -343,9 +344,9 @@ export class WaitNotes {
    * Clears notes that have not been renewed. They would otherwise look fresh whenever the file is reopened,
    * and make every try-lock fail.
    */
-  wipeOld(now: number): void {
+  clearStale(now: number): void {
     for (const file of this.#seen) {
-      if (now - file.seenNoteMs <= this.#turns.noteFreshMs) continue;
+      if (now - file.seenNoteMs <= this.#fairness.noteFreshMs) continue;
       this.#seen.delete(file);
       const isThere = file.fd >= 0 && this.#calls.read(file.fd, this.#line, NOTE_AT) === LINE_BYTES &&
         readNumber(this.#line, 0, "W") === file.seenNote;
@@ -354,7 +355,7 @@ export class WaitNotes {
   }
 
   #isFresh(file: LockFile, noteMs: number, now: number): boolean {
-    const { noteAge, noteFreshMs } = this.#turns;
+    const { noteAge, noteFreshMs } = this.#fairness;
     if (noteAge === "by clock") return Math.abs(this.#clock.wallMs() - noteMs) <= noteFreshMs;
     if (file.seenNote !== noteMs) {
       file.seenNote = noteMs;
@@ -366,11 +367,11 @@ export class WaitNotes {
 }
 
 /** Timing parameters for fairness between daemons. */
-export interface Turns {
+export interface FairnessTiming {
   /** How long a daemon may keep using a claim while another daemon waits. */
-  readonly turnMs: number;
+  readonly timeSliceMs: number;
   /** How long a daemon backs off after its time slice. */
-  readonly leaveMs: number;
+  readonly yieldBackoffMs: number;
   /** Wait notes older than this are ignored. */
   readonly noteFreshMs: number;
   /** Age at which a daemon that still waits renews its note, in milliseconds. */

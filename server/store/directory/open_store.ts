@@ -11,15 +11,15 @@ import { newRun } from "./grace_marks.ts";
 import { DirectoryStore, type DirectoryStoreOptions, type LocalStoreOptions } from "./directory_store.ts";
 import { slotsOfJournals } from "./journal.ts";
 import { SharingError } from "./ledger.ts";
-import { beliefOf, silenceMsMax } from "./nfs/belief.ts";
-import { type CallNote, checkWorkersAllowed, WorkerCourier } from "./nfs/calls.ts";
+import { idleTimeoutMs, leaseValidityOf } from "./nfs/lease_validity.ts";
+import { type CallSample, checkWorkersAllowed, ThreadPool } from "./nfs/worker_pool.ts";
 import { type NfsFacts, nfsFacts } from "./nfs/mount.ts";
 import { NfsClaims } from "./nfs/nfs_claims.ts";
 import { Registration } from "./nfs/roster.ts";
 import { MARK_SLOTS } from "./record.ts";
 
 /** Number of NFS workers, which bounds the concurrent calls to the server. */
-const LANES = 4;
+const WORKER_COUNT = 4;
 /** Number of missed heartbeats after which a client disconnects. */
 const SILENT_HEARTBEATS = 4;
 
@@ -30,7 +30,7 @@ export interface OpenStoreOptions extends Omit<DirectoryStoreOptions, "arbiter">
   /** The file calls of a local store. */
   readonly calls: FileCalls;
   /** Called for each file call of the workers on NFS. */
-  readonly onCall: (note: CallNote) => void;
+  readonly onCall: (note: CallSample) => void;
   /** The C library; each worker on NFS opens its own copy. */
   readonly libc: Pick<Libc, "path" | "bootMs" | "list" | "hasProcessLock">;
   readonly keepFiles: boolean;
@@ -44,7 +44,7 @@ export interface OpenStoreOptions extends Omit<DirectoryStoreOptions, "arbiter">
 }
 
 /** Returns the properties of a directory's NFS mount, or undefined if it is not on NFS. */
-export function lookAtNfs(libc: Libc, directory: string): NfsFacts | undefined {
+export function detectNfs(libc: Libc, directory: string): NfsFacts | undefined {
   const fd = libc.openForReading(`${directory}/.`);
   if (fd < 0) return undefined;
   try {
@@ -65,7 +65,7 @@ export function clientLimits(
   log: Log,
 ): Pick<Limits, "heartbeatMs" | "graceMsMax"> {
   if (leaseMs === undefined) return { heartbeatMs, graceMsMax };
-  const silenceMs = Math.floor(silenceMsMax(beliefOf(leaseMs)));
+  const silenceMs = Math.floor(idleTimeoutMs(leaseValidityOf(leaseMs)));
   const limits = {
     heartbeatMs: Math.min(heartbeatMs, Math.floor(silenceMs / SILENT_HEARTBEATS)),
     graceMsMax: Math.min(graceMsMax, silenceMs),
@@ -81,8 +81,9 @@ export function clientLimits(
  */
 export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions): DirectoryStore {
   if (facts?.leaseMs === undefined) {
-    const onUnmarked = () => options.log.warn("store.grace_slots_exhausted", { daemonsMax: MARK_SLOTS });
-    return DirectoryStore.local({ ...options, onUnmarked });
+    const onSlotsExhausted = () =>
+      options.log.warn("store.grace_slots_exhausted", { daemonsMax: MARK_SLOTS });
+    return DirectoryStore.local({ ...options, onSlotsExhausted });
   }
   if (options.sole) {
     throw new SharingError(
@@ -97,23 +98,23 @@ export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions
     libc: libc.path,
     run: newRun(slotsOfJournals(options.directory)),
     limits: {
-      lockFilesMax: Math.floor(limits.lockFilesMax / LANES),
-      idleFilesMax: Math.floor(limits.idleFilesMax / LANES),
+      lockFilesMax: Math.floor(limits.lockFilesMax / WORKER_COUNT),
+      idleFilesMax: Math.floor(limits.idleFilesMax / WORKER_COUNT),
     },
   };
-  const courier = new WorkerCourier(setup, { lanes: LANES, onBroken, onCall });
+  const courier = new ThreadPool(setup, { workerCount: WORKER_COUNT, onBroken, onCall });
   const entry = new Registration({
     daemon,
     host: facts.host,
     wallMs: () => clock.wallMs(),
-    onTwin: (twin) =>
+    onCollision: (peer) =>
       onBroken(
         new Error(
-          `This host has the same NFS client identity as the host of ${twin.daemon}. Give each host a unique hostname.`,
+          `This host has the same NFS client identity as the host of ${peer.daemon}. Give each host a unique hostname.`,
         ),
       ),
   });
-  const belief = beliefOf(facts.leaseMs);
+  const belief = leaseValidityOf(facts.leaseMs);
   const nfs = { ...options, courier, belief, entry, bootMs: () => libc.bootMs() };
   return DirectoryStore.remote(options, (host) => new NfsClaims(nfs, host));
 }

@@ -11,13 +11,13 @@ import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
-import type { SessionId, SessionTerms } from "../../lock/commands.ts";
+import type { SessionId, SessionParams } from "../../lock/commands.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import type { LockRequest } from "../../lock/request.ts";
-import type { LeftNames } from "../store.ts";
+import type { AbandonedNames } from "../store.ts";
 import type {
-  Asker,
   Entry,
+  ResumeCaller,
   SavedRequest,
   SavedSession,
   SessionJournals,
@@ -44,10 +44,10 @@ const REPAIR_INTERVAL_MS = 1_000;
 /**
  * Interval for rescanning dead daemons' journals, while this daemon is active or any such sessions remain.
  */
-const TIDY_INTERVAL_MS = 5_000;
+const CLEANUP_INTERVAL_MS = 5_000;
 /** Requests copied per batch during compaction, and the delay between batches. */
-const COPIED_AT_ONCE = 256;
-const COPIED_EVERY_MS = 1;
+const COPY_BATCH_SIZE = 256;
+const COPY_INTERVAL_MS = 1;
 
 /**
  * Returns the secret from which HTTP lock keys are derived, creating it on first use. All daemons of a
@@ -114,7 +114,7 @@ interface OwnSession {
 }
 
 /** Returns the entries that open a session in a journal. */
-function beginningOf(id: SessionId, { saved, endedId }: OwnSession): Entry[] {
+function openingEntries(id: SessionId, { saved, endedId }: OwnSession): Entry[] {
   return endedId === 0 ? [[id, null, saved]] : [[id, null, saved], [id, endedId]];
 }
 
@@ -125,16 +125,16 @@ export class SavedSessions {
   readonly #changed = new Set<LockRequest>();
   readonly #ended: SessionId[] = [];
   /**
-   * Requests temporarily omitted from the journal, with their number of pending {@link beforeTelling} calls.
+   * Requests temporarily omitted from the journal, with their number of pending {@link beforeResponding} calls.
    */
   readonly #withheld = new Map<LockRequest, number>();
   /** Rewrites the journal after a failed write. Due at Infinity while the journal is healthy. */
   readonly #repair: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.commit() };
   /** Requests that the running compaction has yet to copy, or undefined if none is running. */
   #uncopied: LockRequest[] | undefined;
-  readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copySome(now) };
+  readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copyBatch(now) };
   #tidyMs = 0;
-  readonly #nextTidy: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#tidy() };
+  readonly #nextTidy: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#cleanUp() };
   #isClosed = false;
   /** The wall clock time at monotonic zero that the journal's timestamps are based on. */
   #epochMs: number;
@@ -145,7 +145,7 @@ export class SavedSessions {
     options.journals.onFailed = (error, { isFirst }) =>
       this.#failed(error, { isFirst, repairMs: this.#repair.dueMs });
     this.#write(() => options.journals.replace([]));
-    this.#tidy();
+    this.#cleanUp();
   }
 
   /** A health warning while the journal cannot be written. */
@@ -158,7 +158,7 @@ export class SavedSessions {
   open(
     id: SessionId,
     client: ClientProfile | undefined,
-    terms: Partial<SessionTerms>,
+    terms: Partial<SessionParams>,
     sinceMs: number,
   ): void {
     const { graceMs = 0, digest, subject, account, countsTtl } = terms;
@@ -168,7 +168,7 @@ export class SavedSessions {
   }
 
   /** Records the highest acquire id that a restored session finished on an earlier daemon. */
-  noteEnded(id: SessionId, request: number): void {
+  recordFinishedId(id: SessionId, request: number): void {
     const session = this.#sessions.get(id);
     if (session) session.endedId = request;
   }
@@ -192,9 +192,9 @@ export class SavedSessions {
    * its predecessor is not: the next daemon would restore that record and could grant the name to someone
    * else.
    */
-  beforeTelling(request: LockRequest, tell: () => void): void {
+  beforeResponding(request: LockRequest, respond: () => void): void {
     const { journals } = this.#options;
-    if (!journals.afterWrites) return tell();
+    if (!journals.afterWrites) return respond();
     const withhold = (change: 1 | -1) => {
       const count = (this.#withheld.get(request) ?? 0) + change;
       if (count > 0) this.#withheld.set(request, count);
@@ -205,7 +205,7 @@ export class SavedSessions {
     this.commit();
     journals.afterWrites(() => {
       withhold(-1);
-      tell();
+      respond();
     });
   }
 
@@ -219,41 +219,41 @@ export class SavedSessions {
     if (now >= this.#tidyMs && !this.#isClosed) timers.set(this.#nextTidy, this.#tidyMs);
     const epochMs = epochMsOf(clock);
     // After a clock step, the old timestamps would make the next daemon expire locks too early or too late.
-    const isClockSet = epochMs !== this.#epochMs;
-    for (const session of isClockSet ? this.#sessions.values() : []) {
+    const hasClockStepped = epochMs !== this.#epochMs;
+    for (const session of hasClockStepped ? this.#sessions.values() : []) {
       const { saved } = session;
       session.saved = { ...saved, sinceMs: saved.sinceMs + epochMs - this.#epochMs };
     }
     const { dueMs } = this.#repair;
-    const isWritten = dueMs === Infinity && !isClockSet;
+    const isWritten = dueMs === Infinity && !hasClockStepped;
     if (this.#changed.size === 0 && this.#ended.length === 0 && isWritten) return;
     const entries: Entry[] = this.#ended.splice(0).map((id) => [id, null]);
-    for (const request of this.#changed) this.#note(request, entries);
+    for (const request of this.#changed) this.#serialize(request, entries);
     this.#changed.clear();
     this.#epochMs = epochMs;
     if (dueMs !== Infinity) {
       // Keep the old journal's records accurate until it can be replaced.
       this.#write(() => journals.append(entries), dueMs);
-      if (now < dueMs && !isClockSet) return;
+      if (now < dueMs && !hasClockStepped) return;
     }
     this.#write(() => {
-      if (!isWritten || (journals.isLong && !journals.beginNext)) {
+      if (!isWritten || (journals.needsCompaction && !journals.beginCompaction)) {
         this.#uncopied = undefined;
-        return journals.replace(this.#all());
+        return journals.replace(this.#snapshot());
       }
       journals.append(entries);
-      if (journals.isLong) this.#beginNext(now);
+      if (journals.needsCompaction) this.#beginCompaction(now);
     });
   }
 
-  #tidy(): void {
+  #cleanUp(): void {
     const { journals, timers, clock, onWeighed } = this.#options;
     // Run one cleanup at a time, since the NFS server may hang.
     this.#tidyMs = Infinity;
     journals.tidy((weights) => {
       if (this.#isClosed) return;
       onWeighed(weights);
-      this.#tidyMs = clock.now() + TIDY_INTERVAL_MS;
+      this.#tidyMs = clock.now() + CLEANUP_INTERVAL_MS;
       if (weights.size > 0) timers.set(this.#nextTidy, this.#tidyMs);
     });
   }
@@ -262,22 +262,22 @@ export class SavedSessions {
    * Starts a compaction. Requests are copied in batches by marking them as changed, because copying all at
    * once would block the daemon for seconds.
    */
-  #beginNext(now: number): void {
+  #beginCompaction(now: number): void {
     const { journals, requests, timers } = this.#options;
     const sessions = [...this.#sessions].filter(([, { isSaved }]) => isSaved);
-    journals.beginNext?.(sessions.flatMap(([id, session]) => beginningOf(id, session)));
+    journals.beginCompaction?.(sessions.flatMap(([id, session]) => openingEntries(id, session)));
     this.#uncopied = [...requests()];
     timers.set(this.#copy, now);
   }
 
-  #copySome(now: number): void {
+  #copyBatch(now: number): void {
     const { journals, timers } = this.#options;
-    for (const request of this.#uncopied?.splice(-COPIED_AT_ONCE) ?? []) this.change(request);
+    for (const request of this.#uncopied?.splice(-COPY_BATCH_SIZE) ?? []) this.change(request);
     this.commit();
     if (!this.#uncopied) return;
-    if (this.#uncopied.length > 0) return timers.set(this.#copy, now + COPIED_EVERY_MS);
+    if (this.#uncopied.length > 0) return timers.set(this.#copy, now + COPY_INTERVAL_MS);
     this.#uncopied = undefined;
-    this.#write(() => journals.finishNext?.());
+    this.#write(() => journals.finishCompaction?.());
   }
 
   /** `repairMs` is when the journal must be replaced even if this write succeeds. */
@@ -305,25 +305,25 @@ export class SavedSessions {
    * SessionJournals.take}.
    */
   take(
-    asker: Asker,
-    isProven: (digest: string, subject: string) => boolean,
+    caller: ResumeCaller,
+    isAuthentic: (digest: string, subject: string) => boolean,
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
   ): void {
     // A session without a grace period is journaled only for its minimum holds, and cannot be resumed.
-    const isIts = ({ graceMs, digest = "", subject = "" }: SavedSession) =>
-      graceMs > 0 && isProven(digest, subject);
+    const matches = ({ graceMs, digest = "", subject = "" }: SavedSession) =>
+      graceMs > 0 && isAuthentic(digest, subject);
     const { journals } = this.#options;
-    journals.take(asker.id, isIts, (taken) => {
-      const goesOn = proceed(taken);
+    journals.take(caller.id, matches, (taken) => {
+      const isAccepted = proceed(taken);
       // Write the session to our journal before it is deleted from the old one.
       if (taken) this.commit();
-      return goesOn;
-    }, asker);
+      return isAccepted;
+    }, caller);
   }
 
-  /** See {@link SessionJournals.left}. */
-  left(done: (left: LeftNames) => void): void {
-    this.#options.journals.left(done);
+  /** See {@link SessionJournals.listAbandoned}. */
+  abandoned(done: (abandoned: AbandonedNames) => void): void {
+    this.#options.journals.listAbandoned(done);
   }
 
   /**
@@ -340,21 +340,21 @@ export class SavedSessions {
     this.commit();
     journals.onFailed = () => {};
     for (const task of [this.#repair, this.#copy, this.#nextTidy]) timers.set(task, Infinity);
-    journals.close(!isTaking && this.#all().length === 0);
+    journals.close(!isTaking && this.#snapshot().length === 0);
   }
 
-  #note(request: LockRequest, entries: Entry[]): void {
+  #serialize(request: LockRequest, entries: Entry[]): void {
     const { session: { id, client, account }, state } = request;
     let session = this.#sessions.get(id);
     if (state === "ended" || request.isKept) {
       // If the session has ended, its tombstone already covers its locks.
       if (session) {
-        const isNews = request.isSaved || (session.isSaved && request.id > session.endedId);
-        if (isNews) entries.push([id, request.id]);
+        const needsTombstone = request.isSaved || (session.isSaved && request.id > session.endedId);
+        if (needsTombstone) entries.push([id, request.id]);
         session.endedId = Math.max(session.endedId, request.id);
       }
       request.isSaved = false;
-      return request.isKept ? this.#noteKept(request, entries) : undefined;
+      return request.isKept ? this.#serializeMinHold(request, entries) : undefined;
     }
     if (this.#withheld.has(request)) {
       if (request.isSaved) entries.push([id, request.id]);
@@ -366,13 +366,13 @@ export class SavedSessions {
       const saved = { client, account, graceMs: 0, sinceMs: 0 };
       this.#sessions.set(id, session = { saved, isSaved: false, endedId: 0 });
     }
-    if (!session.isSaved) entries.push(...beginningOf(id, session));
+    if (!session.isSaved) entries.push(...openingEntries(id, session));
     session.isSaved = request.isSaved = true;
     entries.push([id, request.id, savedRequest(request, epochMsOf(this.#options.clock))]);
   }
 
   /** Journals a lock retained for its minimum hold, under a synthetic session that cannot be resumed. */
-  #noteKept(request: LockRequest, entries: Entry[]): void {
+  #serializeMinHold(request: LockRequest, entries: Entry[]): void {
     const id = `${request.session.id}.${request.id}`;
     if (request.state === "ended") return void entries.push([id, null]);
     const { client, account } = request.session;
@@ -385,10 +385,10 @@ export class SavedSessions {
   }
 
   /** Returns a snapshot of the current state. */
-  #all(): Entry[] {
+  #snapshot(): Entry[] {
     const entries: Entry[] = [];
     for (const session of this.#sessions.values()) session.isSaved = false;
-    for (const request of this.#options.requests()) this.#note(request, entries);
+    for (const request of this.#options.requests()) this.#serialize(request, entries);
     return entries;
   }
 }

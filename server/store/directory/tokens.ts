@@ -123,8 +123,8 @@ export class Tokens {
       // The record predates a restart, so a CR or NL grant on another daemon may be reinitializing it.
       this.#ledger.reserve(() => mark(this.recordOf(file)));
     } catch (error) {
-      const isOfLedger = error instanceof LedgerError || error instanceof LedgerBusyError;
-      throw isOfLedger ? new LockFileError(error.message) : error;
+      const isLedgerError = error instanceof LedgerError || error instanceof LedgerBusyError;
+      throw isLedgerError ? new LockFileError(error.message) : error;
     }
   }
 

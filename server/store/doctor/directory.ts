@@ -27,45 +27,45 @@ import {
   planDescriptors,
 } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
-import { isOfSystem } from "../../runtime/system_error.ts";
-import { ENDED } from "../directory/journal.ts";
+import { isSystemError } from "../../runtime/system_error.ts";
+import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
 import { CLOCK_START_MS, Ledger, ledgerClockMs, LedgerError } from "../directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../directory/nfs/mount.ts";
-import { type Finding, findings, sentence } from "./finding.ts";
+import { type Finding, findings, formatFinding } from "./finding.ts";
 import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
-import { judgeNfs, tryNfs } from "./nfs.ts";
+import { assessNfs, probeNfs } from "./nfs.ts";
 
 /** The system calls that the checks use. */
-export type ExaminationCalls =
+export type CheckCalls =
   & DirectCalls
   & KernelTextCalls
   & LimitCalls
   & Pick<Libc, "fileSystem" | "list">;
 
-/** Options of {@link examineDirectory}. */
-export interface ExaminationOptions {
-  readonly calls: ExaminationCalls;
+/** Options of {@link checkDirectory}. */
+export interface CheckOptions {
+  readonly calls: CheckCalls;
   readonly directory: string;
   readonly limits: Pick<Limits, "connectionsMax">;
   /** The current time in Unix milliseconds. */
   readonly wallMs: number;
-  readonly rival: Rival;
+  readonly rival: SecondProcess;
 }
 
 /**
  * Tries, from a second process, to lock a file that this process has locked. The expected result is
  * "refused". "nothing" means that no second process was started.
  */
-export type Rival = (path: string) => RivalAnswer;
+export type SecondProcess = (path: string) => SecondProcessResult;
 
-/** See {@link Rival}. */
-export type RivalAnswer =
-  | { readonly told: "refused" | "granted" }
-  | { readonly told: "error" | "nothing"; readonly text: string };
+/** See {@link SecondProcess}. */
+export type SecondProcessResult =
+  | { readonly result: "refused" | "granted" }
+  | { readonly result: "error" | "nothing"; readonly text: string };
 
 /** The lock directory is unusable, or may not provide mutual exclusion. */
-export class UnfitDirectoryError extends Error {
+export class UnsupportedDirectoryError extends Error {
   override readonly name = "UnsupportedDirectoryError";
   /** The results of all checks, including those that passed. */
   readonly findings: readonly Finding[];
@@ -73,34 +73,37 @@ export class UnfitDirectoryError extends Error {
   constructor(directory: string, found: readonly Finding[]) {
     const faults = found.filter(({ verdict }) => verdict === "fail");
     // --force cannot help if the directory cannot be opened or written.
-    const isClosed = faults.some(({ check }) => check === "directory" || check === "writing");
-    const force = isClosed ? "" : " To accept the risk and start anyway, pass --force.";
-    super(`Cannot serve ${directory}: ${faults.map(sentence).join("; ")}.${force}`);
+    const isInaccessible = faults.some(({ check }) => check === "directory" || check === "writing");
+    const force = isInaccessible ? "" : " To accept the risk and start anyway, pass --force.";
+    super(`Cannot serve ${directory}: ${faults.map(formatFinding).join("; ")}.${force}`);
     this.findings = found;
   }
 }
 
 /**
  * Runs the startup checks and logs any problems. Skips the two-process test, which would double the startup
- * time. Throws an {@link UnfitDirectoryError} if a check fails, unless `force` is set.
+ * time. Throws an {@link UnsupportedDirectoryError} if a check fails, unless `force` is set.
  */
-export function admitDirectory(
-  { log, force, ...options }: Omit<ExaminationOptions, "rival"> & {
+export function checkDirectoryAtStartup(
+  { log, force, ...options }: Omit<CheckOptions, "rival"> & {
     readonly log: Log;
     readonly force: boolean;
   },
 ): void {
-  const rival = (): RivalAnswer => ({ told: "nothing", text: "only distrilock doctor runs this check" });
-  const found = examineDirectory({ ...options, rival });
-  const isUnfit = found.some(({ verdict }) => verdict === "fail");
-  if (isUnfit && !force) throw new UnfitDirectoryError(options.directory, found);
+  const rival = (): SecondProcessResult => ({
+    result: "nothing",
+    text: "only distrilock doctor runs this check",
+  });
+  const found = checkDirectory({ ...options, rival });
+  const hasFailed = found.some(({ verdict }) => verdict === "fail");
+  if (hasFailed && !force) throw new UnsupportedDirectoryError(options.directory, found);
   for (const { verdict, event = "directory.check_warning", ...finding } of found) {
     if (verdict === "warn" || verdict === "fail") log.warn(event, { verdict, ...finding });
   }
 }
 
 /** Checks a directory and returns the findings in report order. Leaves no files behind. */
-export function examineDirectory(options: ExaminationOptions): Finding[] {
+export function checkDirectory(options: CheckOptions): Finding[] {
   const { calls, directory, limits, wallMs, rival } = options;
   // The trailing dot makes the kernel follow a symlink to the directory, as it does for any path inside it.
   const fd = calls.openForReading(`${directory}/.`);
@@ -113,8 +116,8 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
     // Check NFS before taking any lock. If the server confuses this host with another, every call can destroy
     // the other host's locks.
     const onNfs = !facts ? [] : [
-      ...judgeNfs(facts),
-      ...tryNfs({
+      ...assessNfs(facts),
+      ...probeNfs({
         calls,
         facts,
         trialPath,
@@ -123,21 +126,21 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
         sleep: (ms) => void Atomics.wait(SLEEPER, 0, 0, ms),
       }),
     ];
-    const isUnfit = onNfs.some(({ verdict }) => verdict === "fail");
-    const tried = isUnfit ? [] : tryDirectory(calls, trialPath, rival);
+    const hasFailed = onNfs.some(({ verdict }) => verdict === "fail");
+    const tried = hasFailed ? [] : probeDirectory(calls, trialPath, rival);
     // Skip the ownership checks for an unwritable directory. Their advice assumes the current owner, and
     // would contradict the advice to change the owner.
-    const isClosed = tried.some(({ check, verdict }) => check === "writing" && verdict === "fail");
+    const isInaccessible = tried.some(({ check, verdict }) => check === "writing" && verdict === "fail");
     // On NFS, a plain open would give this host a delegation on a file that other hosts need.
     const files = facts ? new DirectFiles(calls) : calls;
     const open = (path: string) => facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
     return [
-      ...judgeKernel(calls, fd),
+      ...checkFileSystem(calls, fd),
       ...onNfs,
       ...tried,
-      ...isUnfit || isClosed ? [] : tryOwners(calls, directory, open),
-      judgeDescriptors(descriptorLimit(calls).hard, limits),
-      judgeClock(wallMs, ledgerClockMs(files, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
+      ...hasFailed || isInaccessible ? [] : probeOwners(calls, directory, open),
+      assessDescriptors(descriptorLimit(calls).hard, limits),
+      assessClock(wallMs, ledgerClockMs(files, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
     ];
   } finally {
     calls.close(fd);
@@ -148,7 +151,7 @@ export function examineDirectory(options: ExaminationOptions): Finding[] {
  * Checks with a dry run that a daemon could open the ledger. Only `distrilock doctor` needs this, because a
  * daemon opens the ledger for real.
  */
-export function examineLedger(calls: ExaminationCalls, directory: string, wallMs: number): Finding[] {
+export function checkLedger(calls: CheckCalls, directory: string, wallMs: number): Finding[] {
   const fd = calls.openForReading(`${directory}/.`);
   if (fd < 0) return [cannotOpen(directory, -fd)];
   const files = nfsFacts(calls, fd) ? new DirectFiles(calls) : calls;
@@ -187,12 +190,12 @@ function findLedgerFault(files: FileCalls, path: string, wallMs: number): string
 }
 
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
-const GIVE = "make the daemon's user its owner";
-const LET_IN =
-  `${GIVE}: chown -R USER DIRECTORY/ && chmod u+rwx DIRECTORY; if a group shares it: usermod -aG GROUP USER`;
-const ANOTHER = "pass a valid directory to --directory";
+const CHOWN_ADVICE = "make the daemon's user its owner";
+const PERMISSION_ADVICE =
+  `${CHOWN_ADVICE}: chown -R USER DIRECTORY/ && chmod u+rwx DIRECTORY; if a group shares it: usermod -aG GROUP USER`;
+const PATH_ADVICE = "pass a valid directory to --directory";
 const ADVICE: { readonly [C in ErrnoClass]?: string } = {
-  permission: LET_IN,
+  permission: PERMISSION_ADVICE,
   space: "free up disk space or inodes, or raise the disk quota",
   gone: "create the directory, and do not move or delete it while it is in use",
   descriptors: "raise the open file limit",
@@ -205,10 +208,10 @@ function adviceOn(errno: number): string {
 function cannotOpen(directory: string, errno: number): Finding {
   const advice: Record<number, string> = {
     [ERRNO.ENOENT]: `create it: mkdir -p ${directory}`,
-    [ERRNO.EACCES]: `${LET_IN}; the user also needs execute permission on all parent directories`,
-    [ERRNO.ENOTDIR]: ANOTHER,
-    [ERRNO.ELOOP]: ANOTHER,
-    [ERRNO.ENAMETOOLONG]: ANOTHER,
+    [ERRNO.EACCES]: `${PERMISSION_ADVICE}; the user also needs execute permission on all parent directories`,
+    [ERRNO.ENOTDIR]: PATH_ADVICE,
+    [ERRNO.ELOOP]: PATH_ADVICE,
+    [ERRNO.ENAMETOOLONG]: PATH_ADVICE,
     [ERRNO.ESTALE]: "remount it: the NFS file handle is stale",
   };
   const why = errno === ERRNO.ENOTDIR ? "not a directory" : errnoName(errno);
@@ -220,34 +223,34 @@ function cannotOpen(directory: string, errno: number): Finding {
  * files at its target.
  */
 function findLink(directory: string): Finding | undefined {
-  for (const folder of [PRIVATE_DIRECTORY, `${PRIVATE_DIRECTORY}/${ENDED}`]) {
+  for (const folder of [PRIVATE_DIRECTORY, `${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}`]) {
     try {
       if (!Deno.lstatSync(`${directory}/${folder}`).isSymlink) continue;
       return findings("directory").fail(`${folder} is a symbolic link`, "replace it with a real directory");
     } catch (error) {
       // Other checks report a missing or inaccessible directory.
-      if (!isOfSystem(error)) throw error;
+      if (!isSystemError(error)) throw error;
     }
   }
   return undefined;
 }
 
-function judgeKernel(calls: ExaminationCalls, fd: number): Finding[] {
-  const told = calls.fileSystem(fd);
-  if (typeof told === "number") {
-    const text = `not checked: fstatfs failed with ${errnoName(-told)}`;
+function checkFileSystem(calls: CheckCalls, fd: number): Finding[] {
+  const result = calls.fileSystem(fd);
+  if (typeof result === "number") {
+    const text = `not checked: fstatfs failed with ${errnoName(-result)}`;
     return [findings("file system").warn(text, "verify that the directory is on a local file system")];
   }
   const mount = mountOf(calls, fd);
   return [
-    judgeType(told.type, mount),
-    judgeMount(mount, told.readOnly),
-    judgeSpace(told.freeBytes, told.freeInodes),
+    assessFileSystem(result.type, mount),
+    assessMount(mount, result.readOnly),
+    assessSpace(result.freeBytes, result.freeInodes),
   ];
 }
 
 /** Why each class of file system is unsafe. Each text follows the file system's name in a finding. */
-const TROUBLES = {
+const PROBLEMS = {
   network:
     "is a network file system: its server can silently drop a lock, which two processes may then hold at once",
   oldNfs: "is NFS without leases: lock behaviour is undefined when a host crashes or is partitioned",
@@ -261,14 +264,14 @@ const TROUBLES = {
   unknown: "is not a recognized file system",
 } as const;
 
-type Judgement = "fine" | keyof typeof TROUBLES;
+type FileSystemClass = "fine" | keyof typeof PROBLEMS;
 
 /**
  * File systems by fstatfs(2) magic number. We require open file description (OFD) locks that exclude every
  * process with access to the directory, are released when their process exits, and are never lost otherwise.
  * A local file system used by a single kernel provides that.
  */
-const BY_MAGIC: ReadonlyMap<number, readonly [name: string, judgement: Judgement]> = new Map([
+const BY_MAGIC: ReadonlyMap<number, readonly [name: string, judgement: FileSystemClass]> = new Map([
   [0xef51, ["ext2", "fine"]],
   [0xef53, ["ext2, ext3 or ext4", "fine"]],
   [0x58465342, ["xfs", "fine"]],
@@ -303,7 +306,7 @@ const BY_MAGIC: ReadonlyMap<number, readonly [name: string, judgement: Judgement
 ]);
 
 /** Types that share a magic number and can be told apart only in the mount table. */
-const BY_MOUNT_TYPE: ReadonlyMap<string | undefined, Judgement> = new Map([
+const BY_MOUNT_TYPE: ReadonlyMap<string | undefined, FileSystemClass> = new Map([
   ["virtiofs", "shared"],
   ["nfs", "oldNfs"],
   // Whether NFSv4 is safe depends on the mount options and the server, which `nfs.ts` checks.
@@ -311,22 +314,22 @@ const BY_MOUNT_TYPE: ReadonlyMap<string | undefined, Judgement> = new Map([
 ]);
 
 /** Classifies a file system by its magic number and, if known, its type in the mount table. */
-export function judgeType(magic: number, mount: Mount | undefined): Finding {
+export function assessFileSystem(magic: number, mount: Mount | undefined): Finding {
   const { ok, warn, fail } = findings("file system");
   const [known, byMagic = "unknown"] = BY_MAGIC.get(magic) ?? [];
-  const judgement = BY_MOUNT_TYPE.get(mount?.type) ?? byMagic;
+  const category = BY_MOUNT_TYPE.get(mount?.type) ?? byMagic;
   const name = mount?.type ?? known ?? `0x${magic.toString(16)}`;
   const where = mount === undefined ? "" : ` (${mount.source} on ${mount.point})`;
-  if (judgement === "fine") return ok(`${name}${where}`);
-  const text = `${name}${where} ${TROUBLES[judgement]}`;
+  if (category === "fine") return ok(`${name}${where}`);
+  const text = `${name}${where} ${PROBLEMS[category]}`;
   const advice = "put the directory on a local disk, or on NFSv4 (vers=4.2,hard) to share it between hosts";
-  return judgement === "unknown"
+  return category === "unknown"
     ? warn(text, `unless you know that its locks are reliable, ${advice}`)
     : fail(text, advice);
 }
 
 /** Mount options that let fsync return before the data is durable. */
-const LAX_OPTIONS = [
+const UNSAFE_SYNC_OPTIONS = [
   "nobarrier",
   "barrier=0",
   "volatile",
@@ -336,13 +339,13 @@ const LAX_OPTIONS = [
 ];
 
 /** Checks that the mount is writable and honours fsync. */
-export function judgeMount(mount: Mount | undefined, readOnly: boolean): Finding {
+export function assessMount(mount: Mount | undefined, readOnly: boolean): Finding {
   const { ok, skip, warn, fail } = findings("mount");
   if (readOnly || mount?.options.includes("ro")) {
     return fail("mounted read-only", `remount it: mount -o remount,rw ${mount?.point ?? "…"}`);
   }
   if (mount === undefined) return skip("not checked: the mount options are not available in /proc");
-  const lax = LAX_OPTIONS.filter((option) => mount.options.includes(option)).join(", ");
+  const lax = UNSAFE_SYNC_OPTIONS.filter((option) => mount.options.includes(option)).join(", ");
   if (lax === "") return ok([...new Set(mount.options)].join(","));
   const text = `mounted with ${lax}: synced data may not reach the disk, so fencing tokens may be ` +
     "reused after a power failure";
@@ -355,7 +358,7 @@ const FREE_BYTES_LOW = 16 * 1024 * 1024;
 const FREE_INODES_LOW = 1_000;
 
 /** Warns if disk space or inodes are running low. */
-export function judgeSpace(freeBytes: number, freeInodes: number): Finding {
+export function assessSpace(freeBytes: number, freeInodes: number): Finding {
   const { ok, warn } = findings("free space");
   const mebibytes = Math.floor(freeBytes / 1024 / 1024);
   const shown = mebibytes < 10_240 ? `${mebibytes} MiB` : `${Math.floor(mebibytes / 1024)} GiB`;
@@ -369,19 +372,21 @@ export function judgeSpace(freeBytes: number, freeInodes: number): Finding {
 }
 
 /** Warn if the descriptor limit allows less than this fraction of `--connections-max`. */
-const ENOUGH = 0.9;
+const CONNECTIONS_FRACTION_MIN = 0.9;
 
 /** Checks that the hard limit on open files is enough for the configured connections. */
-export function judgeDescriptors(hard: number, limits: Pick<Limits, "connectionsMax">): Finding {
+export function assessDescriptors(hard: number, limits: Pick<Limits, "connectionsMax">): Finding {
   const { ok, warn, fail } = findings("open files");
   try {
     const { connectionsMax, lockFilesMax } = planDescriptors(hard, limits);
     const text = `${hard}: enough for ${connectionsMax} connections and ${lockFilesMax} lock files`;
     // The default is a generous ceiling, not something the operator asked for.
     const isDefault = limits.connectionsMax === DEFAULT_LIMITS.connectionsMax;
-    if (connectionsMax >= (isDefault ? 1_000 : limits.connectionsMax * ENOUGH)) return ok(text);
-    const wanted = 2 * DESCRIPTORS_PER_CONNECTION * limits.connectionsMax + 100;
-    const advice = `raise the hard limit to ${wanted} or more (LimitNOFILE=, ulimit -Hn), or lower ` +
+    if (connectionsMax >= (isDefault ? 1_000 : limits.connectionsMax * CONNECTIONS_FRACTION_MIN)) {
+      return ok(text);
+    }
+    const recommended = 2 * DESCRIPTORS_PER_CONNECTION * limits.connectionsMax + 100;
+    const advice = `raise the hard limit to ${recommended} or more (LimitNOFILE=, ulimit -Hn), or lower ` +
       `--connections-max, which is ${limits.connectionsMax}`;
     return warn(text, advice);
   } catch (error) {
@@ -402,7 +407,7 @@ const CLOCK_BEHIND_MS = 24 * 3_600_000;
 /**
  * Checks the wall clock against the ledger's time. `ledgerMs` is undefined if there is no readable ledger.
  */
-export function judgeClock(wallMs: number, ledgerMs: number | undefined): Finding {
+export function assessClock(wallMs: number, ledgerMs: number | undefined): Finding {
   const { ok, warn } = findings("clock");
   const advice = "set the clock and keep it synchronized (chrony, systemd-timesyncd)";
   if (wallMs < CLOCK_START_MS) {
@@ -421,28 +426,28 @@ export function judgeClock(wallMs: number, ledgerMs: number | undefined): Findin
 }
 
 /** The modes CW, PR and PW lock byte ranges beyond 4 GiB, so the test does too. */
-const FAR = 2 ** 32;
-const MOVE = "put the directory on a file system with working locks, such as a local disk";
+const HIGH_OFFSET = 2 ** 32;
+const MOVE_ADVICE = "put the directory on a file system with working locks, such as a local disk";
 
 /**
  * Creates, writes, locks, unlocks and removes a scratch file, because a file system may not behave as its
  * type suggests.
  */
-export function tryDirectory(calls: FileCalls, path: string, rival: Rival): Finding[] {
+export function probeDirectory(calls: FileCalls, path: string, rival: SecondProcess): Finding[] {
   const first = calls.open(path, "create-new");
-  if (first < 0) return [judgeWriting({ verb: "create", errno: -first })];
+  if (first < 0) return [assessWriting({ verb: "create", errno: -first })];
   try {
     const second = calls.open(path, "existing");
-    if (second < 0) return [judgeWriting({ verb: "open", errno: -second })];
+    if (second < 0) return [assessWriting({ verb: "open", errno: -second })];
     try {
       const fault = findLockFault(calls, { path, first, second });
       const { ok, fail } = findings("locks");
       return [
-        tryWriting(calls, first),
+        probeWriting(calls, first),
         fault === undefined
           ? ok("a lock on one file descriptor blocks another until it is released")
-          : fail(fault, MOVE),
-        tryRival(calls, first, () => rival(path)),
+          : fail(fault, MOVE_ADVICE),
+        probeSecondProcess(calls, first, () => rival(path)),
       ];
     } finally {
       calls.close(second);
@@ -453,7 +458,7 @@ export function tryDirectory(calls: FileCalls, path: string, rival: Rival): Find
   }
 }
 
-function tryWriting(calls: FileCalls, fd: number): Finding {
+function probeWriting(calls: FileCalls, fd: number): Finding {
   const bytes = new TextEncoder().encode("trial");
   const steps = [
     ["write", () => calls.write(fd, bytes, 0)],
@@ -461,14 +466,14 @@ function tryWriting(calls: FileCalls, fd: number): Finding {
     ["read", () => calls.read(fd, new Uint8Array(bytes.length), 0)],
   ] as const;
   for (const [verb, call] of steps) {
-    const answer = call();
-    if (answer < 0) return judgeWriting({ verb, errno: -answer });
+    const outcome = call();
+    if (outcome < 0) return assessWriting({ verb, errno: -outcome });
   }
-  return judgeWriting(undefined);
+  return assessWriting(undefined);
 }
 
 /** Reports the result of the write test. `failure` gives the operation that failed and its errno. */
-export function judgeWriting(
+export function assessWriting(
   failure: { readonly verb: string; readonly errno: number } | undefined,
 ): Finding {
   const { ok, warn, fail } = findings("writing");
@@ -490,10 +495,10 @@ function findLockFault(
   // Detect classic POSIX record locks, which are released when any descriptor of the file is closed.
   const third = calls.open(path, "existing");
   if (third >= 0) calls.close(third);
-  const theirs = calls.tryLock(second, LOCK_WRITE, FAR, 1);
+  const theirs = calls.tryLock(second, LOCK_WRITE, HIGH_OFFSET, 1);
   if (theirs >= 0) return "two descriptors were granted the same lock";
   if (!lockRefused(-theirs)) return `cannot lock: ${errnoName(-theirs)}`;
-  const seen = calls.conflicting(second, LOCK_WRITE, FAR, 1);
+  const seen = calls.conflicting(second, LOCK_WRITE, HIGH_OFFSET, 1);
   if (seen !== LOCK_WRITE) return "F_OFD_GETLK does not report a held lock";
   const unlocked = calls.tryLock(first, LOCK_UNLOCK, 0, LOCK_TO_END);
   if (unlocked < 0) return `cannot unlock: ${errnoName(-unlocked)}`;
@@ -503,39 +508,47 @@ function findLockFault(
   return undefined;
 }
 
-function tryRival(calls: FileCalls, fd: number, ask: () => RivalAnswer): Finding {
+function probeSecondProcess(calls: FileCalls, fd: number, ask: () => SecondProcessResult): Finding {
   const { ok, skip, fail } = findings("two processes");
   const mine = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
-  if (mine < 0) return fail(`cannot lock: ${errnoName(-mine)}`, MOVE);
-  const answer = ask();
-  switch (answer.told) {
+  if (mine < 0) return fail(`cannot lock: ${errnoName(-mine)}`, MOVE_ADVICE);
+  const outcome = ask();
+  switch (outcome.result) {
     case "refused":
       return ok("a lock held by one process blocks another");
     case "granted":
-      return fail("two processes were granted the same lock", MOVE);
+      return fail("two processes were granted the same lock", MOVE_ADVICE);
     case "error":
-      return fail(`the other process cannot lock: ${answer.text}`, MOVE);
+      return fail(`the other process cannot lock: ${outcome.text}`, MOVE_ADVICE);
     case "nothing":
-      return skip(`not checked: ${answer.text}`);
+      return skip(`not checked: ${outcome.text}`);
   }
 }
 
 /** Limits the number of files checked, because the checks delay startup. */
 const FILES_MAX = 1_000;
 /** The paths that a daemon must be able to open in order to start. */
-const NEEDED = ["./", ...["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`)];
+const REQUIRED_PATHS = [
+  "./",
+  ...["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`),
+];
 
 /**
  * Checks the ownership of the directory and its files, and tries to open them. Root can open anything, so the
  * permission bits are also checked against the directory's owner, or its group if root created it for a
  * group.
  */
-function tryOwners(calls: ExaminationCalls, directory: string, open: (path: string) => number): Finding[] {
+function probeOwners(calls: CheckCalls, directory: string, open: (path: string) => number): Finding[] {
   const own = Deno.statSync(directory);
   const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
-  const paths = [...NEEDED, `${PRIVATE_DIRECTORY}/${ENDED}`, ...journalsIn(directory), ...lockFiles];
+  const paths = [
+    ...REQUIRED_PATHS,
+    `${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}`,
+    ...journalsIn(directory),
+    ...lockFiles,
+  ];
   const [status, irregular] = [emptyStatus(), new Array<string>()];
-  const closed = paths.filter((path) => {
+  const inaccessible = paths.filter((path) => {
     const fd = open(`${directory}/${path}`);
     // Opening a FIFO with O_DIRECT fails with EINVAL.
     const isNoFile = fd >= 0
@@ -547,8 +560,8 @@ function tryOwners(calls: ExaminationCalls, directory: string, open: (path: stri
     const isForGroup = own.gid !== 0 && ((own.mode ?? 0) & 0o022) === 0o020;
     return (own.uid !== 0 || isForGroup) && !isOpenTo(own, `${directory}/${path}`);
   });
-  const isOutsider = closed.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
-  const found = judgeOwners(directory, own, { closed, isOutsider });
+  const isOutsider = inaccessible.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
+  const found = assessOwners(directory, own, { inaccessible, isOutsider });
   if (irregular.length === 0) return found;
   const text = `not regular files, so their names cannot be locked: ${
     irregular[0]
@@ -562,7 +575,7 @@ function journalsIn(directory: string): string[] {
     return [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)]
       .filter(({ name }) => name.startsWith("journal-")).map(({ name }) => `${PRIVATE_DIRECTORY}/${name}`);
   } catch (error) {
-    if (!isOfSystem(error)) throw error;
+    if (!isSystemError(error)) throw error;
     return [];
   }
 }
@@ -590,44 +603,46 @@ function isOpenTo(directory: Deno.FileInfo, path: string, { asOwner = true } = {
  * Reports whether other users have access, and whether a daemon running as the directory's user or group can
  * open every file. `isOutsider` means that the current user cannot open a file that the group can.
  */
-function judgeOwners(
+function assessOwners(
   directory: string,
   { mode, uid, gid }: Deno.FileInfo,
-  { closed, isOutsider }: { readonly closed: readonly string[]; readonly isOutsider: boolean },
+  { inaccessible, isOutsider }: { readonly inaccessible: readonly string[]; readonly isOutsider: boolean },
 ): Finding[] {
   const [access, owners] = [findings("access"), findings("owners")];
   const isForGroup = ((mode ?? 0) & 0o020) !== 0;
-  const place = `'${directory.replaceAll("'", "'\\''")}'`;
+  const quoted = `'${directory.replaceAll("'", "'\\''")}'`;
   const isExposed = ((mode ?? 0) & 0o007) !== 0;
   // The trailing slash follows a symlink to the directory. `chown -H` would also change the targets of
   // symlinks inside it.
-  const tree = `${place}/`;
-  const close = `chmod -R o-rwx ${place}`;
+  const tree = `${quoted}/`;
+  const close = `chmod -R o-rwx ${quoted}`;
   // A world-writable directory's owner and group do not reveal its intended user. With the sticky bit it is a
   // shared directory such as /run/lock, where a recursive chown would break other programs.
-  const forAll = ((mode ?? 0) & 0o002) === 0
+  const worldWritableAdvice = ((mode ?? 0) & 0o002) === 0
     ? undefined
     : ((mode ?? 0) & 0o1000) === 0
-    ? `${GIVE}: chown -R USER ${tree} && ${close}`
-    : `use a dedicated directory: --directory ${place}/distrilock`;
+    ? `${CHOWN_ADVICE}: chown -R USER ${tree} && ${close}`
+    : `use a dedicated directory: --directory ${quoted}/distrilock`;
   const exposed = access.warn(
     "other users can access the directory: they may read lock names and values, and block any lock",
-    forAll ?? close,
+    worldWritableAdvice ?? close,
   );
   // Never suggest joining group 0, which grants access to far more than these files.
-  const admit = gid
+  const groupAdvice = gid
     ? `add this user to group ${gid}, even if it owns the directory: usermod -aG ${gid} USER`
     : `chown -R ${uid || "USER"} ${tree}`;
-  const give = isOutsider
-    ? admit
+  const ownerAdvice = isOutsider
+    ? groupAdvice
     : isForGroup
     ? `chgrp -R ${gid ?? 0} ${tree} && chmod -R ug+rwX ${tree}`
     : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree} && chmod -R u+rwX ${tree}`;
-  const [first] = closed;
-  const forbidden = first === undefined ? undefined : owners[NEEDED.includes(first) ? "fail" : "warn"](
-    `the daemon's user or group cannot open some files, such as ${first} (${closed.length} in total): wrong owner or mode`,
-    forAll ?? give,
-  );
+  const [first] = inaccessible;
+  const forbidden = first === undefined
+    ? undefined
+    : owners[REQUIRED_PATHS.includes(first) ? "fail" : "warn"](
+      `the daemon's user or group cannot open some files, such as ${first} (${inaccessible.length} in total): wrong owner or mode`,
+      worldWritableAdvice ?? ownerAdvice,
+    );
   return [
     isExposed
       ? { ...exposed, event: "directory.exposed" }

@@ -20,32 +20,32 @@ import type { GrpcCalls } from "../etcd/grpc_calls.ts";
 import { type Finding, findings } from "./finding.ts";
 
 /** TTL of the test lease, which cleans up after an interrupted check. */
-const TRIAL_TTL_S = 10;
+const TEST_TTL_S = 10;
 /** Warning threshold for the write test. Slow writes delay every lock operation. */
 const SLOW_MS = 500;
 /** etcd's default quota for the database, in bytes. */
 const QUOTA_BYTES = 2 ** 31;
 /** Warn when the database exceeds this fraction of the quota. */
-const QUOTA_SHARE = 0.8;
+const QUOTA_FRACTION = 0.8;
 /** Fragmentation is reported only for databases above this size. */
-const HOLLOW_BYTES = 2 ** 28;
+const FRAGMENTED_BYTES_MIN = 2 ** 28;
 /** For each 3.x minor version, the first patch release without known lease bugs. */
-const SOUND: Readonly<Record<number, number>> = { 4: 38, 5: 23, 6: 5 };
+const LEASE_FIX_PATCH: Readonly<Record<number, number>> = { 4: 38, 5: 23, 6: 5 };
 
 /** Checks a cluster. The test key is written under `prefix`. */
-export async function examineCluster(calls: GrpcCalls, prefix: string): Promise<Finding[]> {
+export async function checkCluster(calls: GrpcCalls, prefix: string): Promise<Finding[]> {
   const [members, isFull] = await Promise.all([calls.status(), orFault(() => calls.isFull())]);
   const trial = await orFault(async () => {
     const key = `${prefix}doctor/${crypto.randomUUID()}`;
     const lease = Math.floor(Math.random() * Number.MAX_SAFE_INTEGER) + 1;
     const sinceMs = SYSTEM_CLOCK.now();
-    await calls.grantLease(lease, TRIAL_TTL_S);
+    await calls.grantLease(lease, TEST_TTL_S);
     await calls.transact({ when: [], then: [put(key, "", lease)], otherwise: [] });
     await calls.transact({ when: [], then: [remove(key)], otherwise: [] });
     await calls.revokeLease(lease);
     return SYSTEM_CLOCK.now() - sinceMs;
   });
-  const found = judgeCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
+  const found = assessCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
   if (calls.isUserIgnored) {
     const text = "authentication is disabled in etcd, so --etcd-user has no effect";
     found.push(findings("user").warn(text, "set --etcd-user on all daemons, then run etcdctl auth enable"));
@@ -73,19 +73,19 @@ export interface ClusterState {
 }
 
 /** Turns the collected state into findings. No I/O. */
-export function judgeCluster({ members, isFull, trial }: ClusterState): Finding[] {
-  const answering = members.filter((member) => "hasLeader" in member);
+export function assessCluster({ members, isFull, trial }: ClusterState): Finding[] {
+  const responding = members.filter((member) => "hasLeader" in member);
   const detailed = members.filter((member) => "version" in member);
   return [
-    judgeMembers(members, answering),
-    ...detailed.map(judgeVersion),
-    ...detailed.map(judgeSpace),
+    assessMembers(members, responding),
+    ...detailed.map(assessVersion),
+    ...detailed.map(assessSpace),
     ...detailed.filter(({ errors }) => errors.length > 0).map(({ endpoint, errors }) =>
       findings("errors").warn(`${endpoint} reports: ${errors.join(", ")}`)
     ),
-    ...skippedChecks(answering.filter((member) => !("version" in member))),
-    judgeAlarm(isFull),
-    judgeTrial(trial),
+    ...skippedChecks(responding.filter((member) => !("version" in member))),
+    assessAlarm(isFull),
+    assessWriteTest(trial),
   ];
 }
 
@@ -97,22 +97,22 @@ function skippedChecks(restricted: readonly MemberHealth[]): Finding[] {
   return ["version", "space", "errors"].map((check) => findings(check).skip(text));
 }
 
-function judgeMembers(members: ClusterState["members"], answering: readonly MemberHealth[]): Finding {
+function assessMembers(members: ClusterState["members"], responding: readonly MemberHealth[]): Finding {
   const { ok, warn, fail } = findings("members");
-  const silent = members.flatMap((member) =>
+  const unreachable = members.flatMap((member) =>
     "fault" in member ? [`${member.endpoint} (${member.fault.message})`] : []
   );
-  const text = `${answering.length} of ${members.length} endpoints respond`;
-  if (answering.length === 0) {
+  const text = `${responding.length} of ${members.length} endpoints respond`;
+  if (responding.length === 0) {
     // A member that rejects a certificate just closes the connection, so the cause is unknown.
     const advice =
       "check that etcd is running, the URL scheme (http or https), and --etcd-ca, --etcd-cert and --etcd-key";
-    return fail(`${text}: ${silent.join("; ")}`, advice);
+    return fail(`${text}: ${unreachable.join("; ")}`, advice);
   }
-  if (!answering.some(({ hasLeader }) => hasLeader)) {
+  if (!responding.some(({ hasLeader }) => hasLeader)) {
     return fail(`${text}, but the cluster has no leader`, "start a majority of the members");
   }
-  const clusters = Map.groupBy(answering, ({ clusterId }) => clusterId);
+  const clusters = Map.groupBy(responding, ({ clusterId }) => clusterId);
   if (clusters.size > 1) {
     const parts = [...clusters.values()].map((members) => members.map(({ endpoint }) => endpoint).join(", "));
     return fail(
@@ -120,7 +120,7 @@ function judgeMembers(members: ClusterState["members"], answering: readonly Memb
       "list the members of only one cluster: separate clusters would grant the same locks",
     );
   }
-  if (silent.length > 0) return warn(`${text}; unreachable: ${silent.join("; ")}`);
+  if (unreachable.length > 0) return warn(`${text}; unreachable: ${unreachable.join("; ")}`);
   if (members.length > 1) return ok(text);
   return warn(
     "only one endpoint, which is a single point of failure",
@@ -128,7 +128,7 @@ function judgeMembers(members: ClusterState["members"], answering: readonly Memb
   );
 }
 
-function judgeVersion({ endpoint, version }: MemberStatus): Finding {
+function assessVersion({ endpoint, version }: MemberStatus): Finding {
   const { ok, warn, fail } = findings("version");
   const [, major, minor, patch] = /^(\d+)\.(\d+)\.(\d+)/.exec(version)?.map(Number) ?? [];
   if (major === undefined || minor === undefined || patch === undefined) {
@@ -137,25 +137,25 @@ function judgeVersion({ endpoint, version }: MemberStatus): Finding {
   const text = `${endpoint} runs ${version}`;
   const advice = major === 3 && minor === 6 ? "use 3.6.5 or later" : "use 3.5.23 or later";
   if (major < 3 || (major === 3 && minor < 4)) return fail(`${text}, which is not supported`, advice);
-  if (major > 3 || patch >= (SOUND[minor] ?? 0)) return ok(text);
+  if (major > 3 || patch >= (LEASE_FIX_PATCH[minor] ?? 0)) return ok(text);
   return warn(`${text}, which has known lease bugs: renewing a revoked lease may succeed`, advice);
 }
 
-function judgeSpace({ endpoint, dbBytes, dbBytesInUse }: MemberStatus): Finding {
+function assessSpace({ endpoint, dbBytes, dbBytesInUse }: MemberStatus): Finding {
   const { ok, warn } = findings("space");
   const inUse = megabytes(dbBytesInUse);
   const text = `${endpoint} has a ${megabytes(dbBytes)} MB database with ${inUse} MB in use`;
-  if (dbBytes > QUOTA_SHARE * QUOTA_BYTES) {
+  if (dbBytes > QUOTA_FRACTION * QUOTA_BYTES) {
     return warn(
       `${text}; the default quota is ${megabytes(QUOTA_BYTES)} MB`,
       "compact (--auto-compaction-retention=1m), defragment, or raise --quota-backend-bytes",
     );
   }
-  const isHollow = dbBytes > HOLLOW_BYTES && dbBytesInUse < dbBytes / 4;
-  return isHollow ? warn(text, "defragment one member at a time (etcdctl defrag)") : ok(text);
+  const isFragmented = dbBytes > FRAGMENTED_BYTES_MIN && dbBytesInUse < dbBytes / 4;
+  return isFragmented ? warn(text, "defragment one member at a time (etcdctl defrag)") : ok(text);
 }
 
-function judgeAlarm(isFull: boolean | undefined): Finding {
+function assessAlarm(isFull: boolean | undefined): Finding {
   const { ok, skip, fail } = findings("alarm");
   if (isFull === undefined) return skip("not checked: the cluster's alarms could not be read");
   if (!isFull) return ok("no NOSPACE alarm");
@@ -165,7 +165,7 @@ function judgeAlarm(isFull: boolean | undefined): Finding {
   );
 }
 
-function judgeTrial(trial: number | EtcdFault): Finding {
+function assessWriteTest(trial: number | EtcdFault): Finding {
   const { ok, warn, fail } = findings("trial");
   if (typeof trial !== "number") {
     const isDenied = trial.reason === "denied";

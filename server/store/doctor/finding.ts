@@ -58,12 +58,12 @@ export function worstOf(found: readonly Finding[]): Verdict {
  * equal(sentence(findings("mount").fail("read-only", "remount it")), "mount: read-only; remount it");
  * ```
  */
-export function sentence({ check, text, advice }: Finding): string {
+export function formatFinding({ check, text, advice }: Finding): string {
   return `${check}: ${text}${advice === undefined ? "" : `; ${advice}`}`;
 }
 
 /** Formats findings as a report with one line per finding, and any advice on the line below. */
-export function findingLines(found: readonly Finding[]): string {
+export function formatReport(found: readonly Finding[]): string {
   const width = Math.max(...found.map(({ check }) => check.length));
   return found.map(({ verdict, check, text, advice }) => {
     const head = `${verdict.padEnd(4)}  ${check.padEnd(width)}  `;

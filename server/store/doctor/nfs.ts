@@ -6,13 +6,13 @@
  *
  * @module
  */
-import { beliefOf, LEASE_MS_LEAST } from "../directory/nfs/belief.ts";
+import { LEASE_MS_MIN, leaseValidityOf } from "../directory/nfs/lease_validity.ts";
 import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
 import { type NfsFacts, optionOf } from "../directory/nfs/mount.ts";
 import {
-  areTwins,
   type HostIdentity,
-  parseRosterText,
+  identitiesCollide,
+  parseRosterEntry,
   Roster,
   RosterError,
   type RosterText,
@@ -22,24 +22,24 @@ import { type Finding, findings } from "./finding.ts";
 /** Warning threshold for the NFS lease time, which is how long a dead host's locks stay held. */
 const LEASE_MS_LONG = 180_000;
 /** Warning threshold for clock skew between this host and the NFS server. */
-const CLOCK_OFF_MS = 2_000;
+const CLOCK_SKEW_MS_MAX = 2_000;
 
 const REMOUNT = "mount it with vers=4.2,hard";
 const NAME_ADVICE =
   "before mounting, give each host a unique host name, or a unique id in /sys/fs/nfs/net/nfs_client/identifier (nfs.nfs4_unique_id=)";
 
 /** Checks the settings of a mount. */
-export function judgeNfs(facts: NfsFacts): Finding[] {
+export function assessNfs(facts: NfsFacts): Finding[] {
   return [
-    judgeVersion(facts),
-    judgeOptions(facts),
-    judgeLostLocks(facts),
-    judgeLease(facts),
-    judgeName(facts),
+    assessVersion(facts),
+    assessOptions(facts),
+    assessLostLocks(facts),
+    assessLease(facts),
+    assessHostName(facts),
   ];
 }
 
-function judgeVersion({ mount }: NfsFacts): Finding {
+function assessVersion({ mount }: NfsFacts): Finding {
   const { ok, fail } = findings("NFS version");
   const version = optionOf(mount, "vers") ?? "unknown";
   if (version === "4.1" || version === "4.2") return ok(version);
@@ -49,7 +49,7 @@ function judgeVersion({ mount }: NfsFacts): Finding {
   return fail(`${version} ${trouble}`, REMOUNT);
 }
 
-function judgeOptions({ mount }: NfsFacts): Finding {
+function assessOptions({ mount }: NfsFacts): Finding {
   const { ok, fail } = findings("NFS options");
   const soft = ["soft", "softerr"].find((option) => mount.options.includes(option));
   if (soft) {
@@ -66,7 +66,7 @@ function judgeOptions({ mount }: NfsFacts): Finding {
   );
 }
 
-function judgeLostLocks({ recoversLostLocks }: NfsFacts): Finding {
+function assessLostLocks({ recoversLostLocks }: NfsFacts): Finding {
   const { ok, warn, fail } = findings("lost locks");
   const parameter = "/sys/module/nfs/parameters/recover_lost_locks";
   if (recoversLostLocks === undefined) {
@@ -79,12 +79,12 @@ function judgeLostLocks({ recoversLostLocks }: NfsFacts): Finding {
   );
 }
 
-function judgeLease({ leaseMs }: NfsFacts): Finding {
+function assessLease({ leaseMs }: NfsFacts): Finding {
   const { ok, warn, fail } = findings("lease time");
   if (leaseMs === undefined) return fail("unknown: not listed in /proc/self/mountstats", REMOUNT);
   const text = `${leaseMs / 1000} s`;
   const where = "lease-time= and grace-time= under [nfsd] in /etc/nfs.conf";
-  if (leaseMs < LEASE_MS_LEAST) {
+  if (leaseMs < LEASE_MS_MIN) {
     return fail(`${text} is too short to notify holders of a lost lock`, `on the NFS server, raise ${where}`);
   }
   if (leaseMs <= LEASE_MS_LONG) return ok(text);
@@ -94,7 +94,7 @@ function judgeLease({ leaseMs }: NfsFacts): Finding {
   );
 }
 
-function judgeName({ host: { hostname, identifier } }: NfsFacts): Finding {
+function assessHostName({ host: { hostname, identifier } }: NfsFacts): Finding {
   const { ok, fail } = findings("host name");
   const isCommon = ["", "localhost", "(none)", "localhost.localdomain"].includes(hostname);
   if (identifier !== "") return ok(`${hostname} (${identifier})`);
@@ -107,7 +107,7 @@ function judgeName({ host: { hostname, identifier } }: NfsFacts): Finding {
 }
 
 /** Reports `twin`, if given: another host in the roster with the same NFS client identity as this host. */
-export function judgeTwin(me: HostIdentity, twin: RosterText | undefined): Finding {
+export function assessDuplicateHost(me: HostIdentity, twin: RosterText | undefined): Finding {
   const { ok, fail } = findings("other hosts");
   if (!twin) return ok("none has the same NFS client identity as this host");
   const text = `${twin.daemon} at ${twin.address} runs on another host that is also named ${me.hostname}: ` +
@@ -116,18 +116,18 @@ export function judgeTwin(me: HostIdentity, twin: RosterText | undefined): Findi
 }
 
 /** Checks clock skew. `offsetMs` is how far this host is ahead of the NFS server. */
-export function judgeServerClock(offMs: number): Finding {
+export function assessServerClock(offsetMs: number): Finding {
   const { ok, warn } = findings("server clock");
-  const text = `${Math.abs(Math.round(offMs))} ms ${offMs < 0 ? "ahead of" : "behind"} this host`;
-  if (Math.abs(offMs) <= CLOCK_OFF_MS) return ok(text);
+  const text = `${Math.abs(Math.round(offsetMs))} ms ${offsetMs < 0 ? "ahead of" : "behind"} this host`;
+  if (Math.abs(offsetMs) <= CLOCK_SKEW_MS_MAX) return ok(text);
   return warn(
     text,
     "synchronize the clocks of all hosts (chrony, systemd-timesyncd): `once` and displayed times depend on them",
   );
 }
 
-/** Options of {@link tryNfs}. */
-export interface NfsTrialOptions {
+/** Options of {@link probeNfs}. */
+export interface NfsProbeOptions {
   readonly calls: DirectCalls;
   readonly rosterPath: string;
   /** A scratch file, which the test creates and removes. */
@@ -143,10 +143,10 @@ export interface NfsTrialOptions {
  * How many heartbeat intervals to watch a suspected duplicate host. A live daemon writes on every heartbeat,
  * but may first have to reclaim its roster entry.
  */
-const DOUBT_BEATS = 2.5;
-const LOOKS_A_BEAT = 8;
+const WATCH_HEARTBEATS = 2.5;
+const POLLS_PER_HEARTBEAT = 8;
 /** A host whose last heartbeat is older than this is considered dead, even allowing for clock skew. */
-const LONG_AGO_MS = 300_000;
+const STALE_ENTRY_MS = 300_000;
 
 interface RosterEntry {
   readonly text: string;
@@ -159,15 +159,15 @@ interface RosterEntry {
  * Tests a mount: whether other daemons' locks are visible, whether another host has the same NFS client
  * identity, and how far the server's clock is off.
  */
-export function tryNfs(options: NfsTrialOptions): Finding[] {
+export function probeNfs(options: NfsProbeOptions): Finding[] {
   const roster = new Roster(new DirectFiles(options.calls), options.rosterPath);
   try {
     const entries = [...roster.read()].flatMap(([place, text]) => {
-      const peer = parseRosterText(text);
-      return peer ? [{ text, peer, lives: roster.lives(place) }] : [];
+      const peer = parseRosterEntry(text);
+      return peer ? [{ text, peer, lives: roster.isAlive(place) }] : [];
     });
-    const twin = findTwin(roster, entries, options);
-    const found = judgeTwin(options.facts.host, twin);
+    const twin = findDuplicateHost(roster, entries, options);
+    const found = assessDuplicateHost(options.facts.host, twin);
     // Stop here: every call from either host makes the server drop the other host's locks.
     if (twin) return [found];
     const living = entries.filter(({ lives }) => lives).map(({ peer }) => peer.daemon);
@@ -175,7 +175,7 @@ export function tryNfs(options: NfsTrialOptions): Finding[] {
     const peers = living.length > 0
       ? ok(`the locks of ${living.join(", ")} are visible from this host`)
       : skip("not checked: no other daemon is using the directory");
-    return [found, peers, ...tryClock(options)];
+    return [found, peers, ...probeClock(options)];
   } catch (error) {
     if (!(error instanceof RosterError)) throw error;
     const advice = "give the daemon's user read and write permission on the roster file";
@@ -189,27 +189,27 @@ export function tryNfs(options: NfsTrialOptions): Finding[] {
  * Finds a live daemon on another host with the same NFS client identity. The server may have dropped that
  * daemon's lock because of the clash, so a recent entry without a lock is watched for heartbeats.
  */
-function findTwin(
+function findDuplicateHost(
   roster: Roster,
   entries: readonly RosterEntry[],
-  { facts: { host, leaseMs = 0 }, wallMs, sleep }: NfsTrialOptions,
+  { facts: { host, leaseMs = 0 }, wallMs, sleep }: NfsProbeOptions,
 ): RosterText | undefined {
-  const twins = entries.filter(({ peer }) => areTwins(host, peer));
+  const twins = entries.filter(({ peer }) => identitiesCollide(host, peer));
   const living = twins.find(({ lives }) => lives);
   if (living) return living.peer;
-  const isDoubtful = twins.some(({ peer }) => Math.abs(wallMs() - peer.written) < LONG_AGO_MS);
+  const mayBeAlive = twins.some(({ peer }) => Math.abs(wallMs() - peer.written) < STALE_ENTRY_MS);
   const known = new Set(twins.map(({ text }) => text));
-  for (let looks = isDoubtful ? DOUBT_BEATS * LOOKS_A_BEAT : 0; looks > 0; looks--) {
-    sleep(beliefOf(leaseMs).beatMs / LOOKS_A_BEAT);
+  for (let polls = mayBeAlive ? WATCH_HEARTBEATS * POLLS_PER_HEARTBEAT : 0; polls > 0; polls--) {
+    sleep(leaseValidityOf(leaseMs).heartbeatIntervalMs / POLLS_PER_HEARTBEAT);
     for (const text of roster.read().values()) {
-      const peer = known.has(text) ? undefined : parseRosterText(text);
-      if (peer && areTwins(host, peer)) return peer;
+      const peer = known.has(text) ? undefined : parseRosterEntry(text);
+      if (peer && identitiesCollide(host, peer)) return peer;
     }
   }
   return undefined;
 }
 
-function tryClock({ calls, trialPath, wallMs }: NfsTrialOptions): Finding[] {
+function probeClock({ calls, trialPath, wallMs }: NfsProbeOptions): Finding[] {
   const fd = calls.openDirect(trialPath, "create-new");
   if (fd < 0) return [];
   try {
@@ -217,7 +217,7 @@ function tryClock({ calls, trialPath, wallMs }: NfsTrialOptions): Finding[] {
     const written = calls.write(fd, new Uint8Array(32), 0);
     const middleMs = (beforeMs + wallMs()) / 2;
     const changedMs = calls.changedMs(fd);
-    return written < 0 || changedMs < 0 ? [] : [judgeServerClock(middleMs - changedMs)];
+    return written < 0 || changedMs < 0 ? [] : [assessServerClock(middleMs - changedMs)];
   } finally {
     calls.close(fd);
     calls.unlink(trialPath);

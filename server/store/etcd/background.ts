@@ -8,12 +8,12 @@ import type { Clock } from "../../runtime/clock.ts";
 import { WORK_BUDGET_MS } from "../../runtime/deadlines.ts";
 
 /** Caps the exponential backoff. */
-const REST_DOUBLINGS_MAX = 5;
+const BACKOFF_DOUBLINGS_MAX = 5;
 
 /** Tracks a store's background tasks so that they can be awaited. Closing it interrupts all sleeps. */
 export class BackgroundWork {
   isClosed = false;
-  readonly #restMs: number;
+  readonly #backoffMs: number;
   readonly #onBroken: (error: unknown) => void;
   readonly #running = new Set<Promise<unknown>>();
   readonly #pauses = new Set<() => void>();
@@ -22,9 +22,9 @@ export class BackgroundWork {
   #computedMs = 0;
 
   /** `backoffMs` is the initial retry delay. The callback receives internal errors. */
-  constructor(clock: Clock, restMs: number, onBroken: (error: unknown) => void) {
+  constructor(clock: Clock, backoffMs: number, onBroken: (error: unknown) => void) {
     this.#clock = clock;
-    this.#restMs = restMs;
+    this.#backoffMs = backoffMs;
     this.#onBroken = onBroken;
   }
 
@@ -56,9 +56,9 @@ export class BackgroundWork {
   }
 
   /** Sleeps with exponential backoff and jitter. `attempt` is the zero-based number of the failed attempt. */
-  rest(attempt: number): Promise<void> {
-    const mostMs = this.#restMs * 2 ** Math.min(attempt, REST_DOUBLINGS_MAX);
-    return this.pause(mostMs * (0.5 + Math.random() / 2));
+  backoff(attempt: number): Promise<void> {
+    const maxMs = this.#backoffMs * 2 ** Math.min(attempt, BACKOFF_DOUBLINGS_MAX);
+    return this.pause(maxMs * (0.5 + Math.random() / 2));
   }
 
   /** Resolves after `ms` milliseconds, or when the store closes. */

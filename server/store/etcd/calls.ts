@@ -74,15 +74,15 @@ export interface PageQuery {
 }
 
 /** A stream that renews leases. */
-export interface KeepAlives {
+export interface KeepAliveStream {
   /** Requests a lease renewal. Responses arrive in request order. */
-  ask(lease: number): void;
+  renew(lease: number): void;
   close(): void;
   /** Closes an unresponsive stream and fails over to another member. */
-  giveUp(): void;
+  abandon(): void;
 }
 
-/** Receives the responses of a {@link KeepAlives} stream. */
+/** Receives the responses of a {@link KeepAliveStream} stream. */
 export interface KeepAliveListener {
   /** Reports that the lease lasts `ttlS` seconds from the renewal request. 0 means that it was not found. */
   renewed(lease: number, ttlS: number): void;
@@ -93,7 +93,7 @@ export interface KeepAliveListener {
 /** Receives the events of a watch. */
 export interface ChangeListener {
   /** Called once the watch is established. Every change after `revision` will be delivered. */
-  begun(revision: number): void;
+  started(revision: number): void;
   /** Delivers changes in order. A revision is never split across calls. */
   changed(changes: readonly Change[]): void;
   /** Called at most once, if the stream terminates without being closed by the caller. */
@@ -138,7 +138,7 @@ export interface EtcdCalls {
   grantLease(lease: number, ttlS: number): Promise<"created" | "existed">;
   /** Revokes a lease, which deletes its keys. Does nothing if the lease no longer exists. */
   revokeLease(lease: number): Promise<void>;
-  keepAlive(listener: KeepAliveListener): KeepAlives;
+  keepAlive(listener: KeepAliveListener): KeepAliveStream;
   /** Watches the keys in [key, end), starting at revision `from` or, by default, now. */
   watch(
     range: { readonly key: string; readonly end: string; readonly from?: number },
@@ -184,8 +184,8 @@ export const OPERATIONS_MAX = 128;
  * Counts a transaction's operations as etcd does: the longest of its three lists, plus the count of its
  * largest nested transaction. Source: `checkTxnRequest` in etcd's server/etcdserver/api/v3rpc/key.go.
  */
-export function operationsOf({ when, then, otherwise }: Transaction): number {
-  const nested = [...then, ...otherwise].map((each) => each.do === "try" ? operationsOf(each.txn) : 0);
+export function countOperations({ when, then, otherwise }: Transaction): number {
+  const nested = [...then, ...otherwise].map((each) => each.do === "try" ? countOperations(each.txn) : 0);
   return Math.max(when.length, then.length, otherwise.length) + Math.max(0, ...nested);
 }
 
@@ -205,7 +205,7 @@ export interface Entry {
  * The result of one operation: `entries` for a get, `branch` for a nested transaction, and `changed` for a
  * put or delete.
  */
-export interface Answered {
+export interface OperationResult {
   readonly entries: readonly Entry[];
   readonly changed?: boolean;
   readonly branch?: Branch;
@@ -214,7 +214,7 @@ export interface Answered {
 /** The branch that a transaction took, with one result per operation. */
 export interface Branch {
   readonly succeeded: boolean;
-  readonly answers: readonly Answered[];
+  readonly results: readonly OperationResult[];
 }
 
 /** The response to a top-level transaction. */
@@ -229,8 +229,8 @@ export type Change =
   | { readonly deleted: string; readonly revision: number };
 
 /** Whether a branch changed any key. If not, the watch will not deliver an event for its revision. */
-export function hasChanged({ answers }: Branch): boolean {
-  return answers.some(({ changed = false, branch }) => changed || (branch && hasChanged(branch)));
+export function hasChanged({ results }: Branch): boolean {
+  return results.some(({ changed = false, branch }) => changed || (branch && hasChanged(branch)));
 }
 
 /** Condition: the key does not exist, or the range is empty. */
@@ -244,7 +244,7 @@ export function present(key: string): Comparison {
 }
 
 /** Condition: the key was created at `revision` and has not been deleted since. */
-export function since(key: string, revision: number): Comparison {
+export function createdAt(key: string, revision: number): Comparison {
   return { key, of: "created", is: "equal", revision };
 }
 

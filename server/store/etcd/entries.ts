@@ -67,7 +67,7 @@ export class Layout {
 
   /** The half-open range [key, end) that covers every key of the store. */
   get all(): { readonly key: string; readonly end: string } {
-    return { key: this.#prefix, end: after(this.#prefix) };
+    return { key: this.#prefix, end: prefixEnd(this.#prefix) };
   }
 
   /** The barrier key. Once a watch has delivered a write to this key, it has delivered all earlier writes. */
@@ -111,19 +111,19 @@ export class Layout {
   sameSlots(name: string, slots: number | undefined): Comparison[] {
     if (slots === undefined) {
       const key = this.request("c", name, "EX", "*");
-      return [absent(key, after(key))];
+      return [absent(key, prefixEnd(key))];
     }
     return (["h", "w", "c"] as const).flatMap((section) => {
-      const { key, end } = this.named(section, name);
-      const same = this.request(section, name, "EX", slotsMark(slots));
-      return [absent(key, same), absent(after(same), end)];
+      const { key, end } = this.nameRange(section, name);
+      const same = this.request(section, name, "EX", slotsPrefix(slots));
+      return [absent(key, same), absent(prefixEnd(same), end)];
     });
   }
 
   /** Returns the range of all keys of a section for a name. */
-  named(section: Section, name: string): { readonly key: string; readonly end: string } {
+  nameRange(section: Section, name: string): { readonly key: string; readonly end: string } {
     const key = `${this.#prefix}${section}/${name}\0`;
-    return { key, end: after(key) };
+    return { key, end: prefixEnd(key) };
   }
 
   /** Returns the key ranges that can contain a waiting conversion of lock `id`. */
@@ -131,7 +131,7 @@ export class Layout {
     const waits = MODES.filter((mode) => BOUNDS[mode] !== undefined);
     return waits.map((mode) => {
       const key = this.request("c", name, mode, `${id}.`);
-      return { key, end: after(key) };
+      return { key, end: prefixEnd(key) };
     });
   }
 
@@ -167,7 +167,7 @@ export class Layout {
 }
 
 /** Returns the exclusive end of the range of keys that start with `prefix`. */
-function after(prefix: string): string {
+function prefixEnd(prefix: string): string {
   const last = prefix.length - 1;
   return prefix.slice(0, last) + String.fromCharCode(prefix.charCodeAt(last) + 1);
 }
@@ -207,7 +207,7 @@ export interface SessionValue {
  * A timestamp on a host's monotonic clock, from which a daemon that takes over a session computes ages. Wall
  * clocks can differ by minutes between hosts, so they are used only for display.
  */
-export interface Stamp {
+export interface MonotonicStamp {
   /** Identifies the clock by the host's boot id. */
   readonly clock: string;
   readonly atMs: number;
@@ -216,12 +216,12 @@ export interface Stamp {
 /**
  * A monotonic timestamp plus Unix milliseconds, which are displayed if the host's clock offset is unknown.
  */
-export interface Moment extends Stamp {
+export interface Timestamp extends MonotonicStamp {
   readonly sinceMs: number;
 }
 
 /** A clock reading that a daemon publishes in the barrier key. */
-export interface TimeValue extends Stamp {
+export interface ClockReading extends MonotonicStamp {
   /** Whether the other daemons should respond with their own clock readings. */
   readonly asks: boolean;
 }
@@ -230,7 +230,7 @@ export interface TimeValue extends Stamp {
  * The value of a lock or wait key: the request, with its names sorted. Only the first name's key stores it;
  * the other keys are empty. The timestamp is the start of the wait, or the time of the grant.
  */
-export interface RequestValue extends Moment, Omit<Acquire, "session" | "request" | "mode" | "waitMs"> {
+export interface RequestValue extends Timestamp, Omit<Acquire, "session" | "request" | "mode" | "waitMs"> {
   /** Time from the timestamp until the lock expires. Absent if the lock never expires. */
   readonly lifeMs?: number | undefined;
   /** How long the lock had been held when this value was written. Set only with `maxHoldMs`. */
@@ -244,7 +244,7 @@ export interface RequestValue extends Moment, Omit<Acquire, "session" | "request
 }
 
 /** The value of a conversion key. The timestamp is the start of the wait. */
-export interface ConversionValue extends Moment {
+export interface ConversionValue extends Timestamp {
   readonly from: Mode;
   readonly lock: number;
   /** The id of the convert request. */
@@ -254,7 +254,7 @@ export interface ConversionValue extends Moment {
 }
 
 /** A loss note, which records why a lock ended without being released. */
-export interface NoteValue {
+export interface LossNote {
   readonly reason: LossReason;
   /** The reason given in the break request. */
   readonly why?: string;
@@ -278,19 +278,19 @@ export interface BlockValue {
 /** Validates one field of a stored value. */
 type Check = (value: unknown) => boolean;
 
-const isText: Check = (value) => typeof value === "string";
+const isString: Check = (value) => typeof value === "string";
 const isNumber: Check = (value) => typeof value === "number";
-const isFlag: Check = (value) => typeof value === "boolean";
+const isBoolean: Check = (value) => typeof value === "boolean";
 const isMode: Check = (value) => MODES.some((mode) => mode === value);
-const areTexts: Check = (value) => Array.isArray(value) && value.every(isText);
-const areLabels: Check = (value) => isObject(value) && Object.values(value).every(isText);
+const isStringArray: Check = (value) => Array.isArray(value) && value.every(isString);
+const areLabels: Check = (value) => isObject(value) && Object.values(value).every(isString);
 const isClient = withFields<ClientProfile>({
-  name: maybe(isText),
-  host: maybe(isText),
-  pid: maybe(isNumber),
+  name: optional(isString),
+  host: optional(isString),
+  pid: optional(isNumber),
 });
 
-function maybe(check: Check): Check {
+function optional(check: Check): Check {
   return (value) => value === undefined || check(value);
 }
 
@@ -319,85 +319,89 @@ function parserOf<T>(checks: Readonly<Record<keyof T, Check>>): (text: string | 
   };
 }
 
-const STAMP = { clock: isText, atMs: isNumber };
+const STAMP = { clock: isString, atMs: isNumber };
 const MOMENT = { ...STAMP, sinceMs: isNumber };
 
 export const parseSession = parserOf<SessionValue>({
-  run: isText,
-  daemon: isText,
-  client: maybe(isClient),
+  run: isString,
+  daemon: isString,
+  client: optional(isClient),
   leaseMs: isNumber,
   graceMs: isNumber,
-  digest: maybe(isText),
-  subject: maybe(isText),
-  account: maybe(isText),
+  digest: optional(isString),
+  subject: optional(isString),
+  account: optional(isString),
   sinceMs: isNumber,
-  attempt: maybe(isNumber),
-  hasEnded: maybe(isFlag),
+  attempt: optional(isNumber),
+  hasEnded: optional(isBoolean),
 });
 export const parseRequest = parserOf<RequestValue>({
   ...MOMENT,
-  names: areTexts,
-  paths: maybe(areTexts),
-  take: maybe(isNumber),
-  slots: maybe(isNumber),
-  owner: maybe(isText),
-  reason: maybe(isText),
-  labels: maybe(areLabels),
-  ttlMs: maybe(isNumber),
-  maxHoldMs: maybe(isNumber),
-  yieldNotice: maybe(isFlag),
-  atLeastMs: maybe(isNumber),
-  everyMs: maybe(isNumber),
-  askedWallMs: maybe(isNumber),
-  lifeMs: maybe(isNumber),
-  heldMs: maybe(isNumber),
-  waitMs: maybe(isNumber),
-  token: maybe(isNumber),
-  isKept: maybe(isFlag),
+  names: isStringArray,
+  paths: optional(isStringArray),
+  take: optional(isNumber),
+  slots: optional(isNumber),
+  owner: optional(isString),
+  reason: optional(isString),
+  labels: optional(areLabels),
+  ttlMs: optional(isNumber),
+  maxHoldMs: optional(isNumber),
+  yieldNotice: optional(isBoolean),
+  atLeastMs: optional(isNumber),
+  everyMs: optional(isNumber),
+  askedWallMs: optional(isNumber),
+  lifeMs: optional(isNumber),
+  heldMs: optional(isNumber),
+  waitMs: optional(isNumber),
+  token: optional(isNumber),
+  isKept: optional(isBoolean),
 });
 export const parseConversion = parserOf<ConversionValue>({
   ...MOMENT,
   from: isMode,
   lock: isNumber,
   request: isNumber,
-  waitMs: maybe(isNumber),
+  waitMs: optional(isNumber),
 });
-export const parseTime = parserOf<TimeValue>({ ...STAMP, asks: isFlag });
-export const parseNote = parserOf<NoteValue>({
-  reason: isText,
-  why: maybe(isText),
-  name: isText,
+export const parseTime = parserOf<ClockReading>({ ...STAMP, asks: isBoolean });
+export const parseNote = parserOf<LossNote>({
+  reason: isString,
+  why: optional(isString),
+  name: isString,
   token: isNumber,
-  by: maybe(isText),
-  isKept: maybe(isFlag),
+  by: optional(isString),
+  isKept: optional(isBoolean),
 });
-export const parseBlock = parserOf<BlockValue>({ text: isText, valid: isFlag, open: maybe(isText) });
+export const parseBlock = parserOf<BlockValue>({
+  text: isString,
+  valid: isBoolean,
+  open: optional(isString),
+});
 
 /** Returns the value of a request. Undefined fields are not written. */
 export function requestValue(
-  wanted: Omit<Acquire, "session" | "request" | "mode" | "waitMs">,
-  more: Moment & Pick<RequestValue, "lifeMs" | "heldMs" | "waitMs" | "token" | "isKept">,
+  request: Omit<Acquire, "session" | "request" | "mode" | "waitMs">,
+  extra: Timestamp & Pick<RequestValue, "lifeMs" | "heldMs" | "waitMs" | "token" | "isKept">,
 ): RequestValue {
-  const { paths, take, slots, owner, reason, labels } = wanted;
-  const { ttlMs, maxHoldMs, yieldNotice, atLeastMs, everyMs, askedWallMs } = wanted;
+  const { paths, take, slots, owner, reason, labels } = request;
+  const { ttlMs, maxHoldMs, yieldNotice, atLeastMs, everyMs, askedWallMs } = request;
   const terms = { ttlMs, maxHoldMs, yieldNotice, atLeastMs, everyMs, askedWallMs };
-  return { names: sortNames(wanted), paths, take, slots, owner, reason, labels, ...terms, ...more };
+  return { names: sortNames(request), paths, take, slots, owner, reason, labels, ...terms, ...extra };
 }
 
 /** Converts a wait's value into that of a lock granted at `moment`, when its TTL and maximum hold start. */
-export function grantedValue(value: RequestValue, moment: Moment): RequestValue {
+export function grantedValue(value: RequestValue, moment: Timestamp): RequestValue {
   const lifeMs = Math.min(value.ttlMs ?? Infinity, value.maxHoldMs ?? Infinity);
   return { ...value, ...moment, waitMs: undefined, lifeMs: lifeMs === Infinity ? undefined : lifeMs };
 }
 
 /** Returns the cluster-wide id of a request. */
 export function requestId(session: string, request: number, slots?: number): string {
-  return `${slots === undefined ? "" : slotsMark(slots)}${session}.${request}`;
+  return `${slots === undefined ? "" : slotsPrefix(slots)}${session}.${request}`;
 }
 
 /** Returns the id prefix shared by all semaphore requests with this slot count. */
-function slotsMark(slots: number): string {
+function slotsPrefix(slots: number): string {
   return `*${slots}.`;
 }
 

@@ -30,16 +30,15 @@ import type {
 } from "../../../client/protocol/messages.ts";
 import { epochMsOf, runningOf } from "../../runtime/clock.ts";
 import { Heap, WORK_BUDGET_MS } from "../../runtime/deadlines.ts";
-import { Shares } from "../../runtime/shares.ts";
+import { Quotas } from "../../runtime/quotas.ts";
 import {
-  Answers,
-  describeWish,
-  doneOf,
+  describeRequest,
   explain,
   holdersToYield,
   locksToYield,
   type LockTableLimits,
   nameState,
+  parseCompletionRecord,
   partyOf,
   pathHolders,
   refuseConversion,
@@ -47,39 +46,40 @@ import {
   refuseRepeat,
   refuseValue,
   renewed,
-} from "../../lock/answers.ts";
+  Responder,
+} from "../../lock/responses.ts";
 import {
   type Acquire,
   type Break,
   type Command,
   type Convert,
   type Effect,
-  type Happening,
+  INTERNAL_REQUEST_ID,
   type LockCommand,
-  OWN_REQUEST,
+  type LockEvent,
   type Refused,
   type Release,
+  type ReleaseAllOptions,
   type Renew,
   type SessionId,
   type SetValue,
-  type Spared,
 } from "../../lock/commands.ts";
 import { covers } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
 import {
   addTo,
-  type ContinuedRequest,
   Conversion,
   LockRequest,
-  Place,
-  placesOf,
+  QueueEntry,
   removeFrom,
   requestOf,
   Resource,
+  type RestoredRequest,
   SessionLocks,
+  waitEntriesOf,
   type Waiter,
 } from "../../lock/request.ts";
-import { breakText, refuseSlots, toBreak, withoutSlot } from "../../lock/slots.ts";
+import { describeBreak, findBreakTargets, refuseSlots, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
@@ -95,10 +95,11 @@ import { BackgroundWork, batched, CallLimiter, SESSION_CALLS_MAX } from "./backg
 import { EtcdFault, get, type Outcome, put, remove, unchanged } from "./calls.ts";
 import {
   type BlockValue,
+  type ClockReading,
   grantedValue,
   Layout,
-  type Moment,
-  type NoteValue,
+  type LossNote,
+  type MonotonicStamp,
   parseBlock,
   parseConversion,
   parseRequest,
@@ -106,10 +107,16 @@ import {
   type RequestValue,
   requestValue,
   splitId,
-  type Stamp,
-  type TimeValue,
+  type Timestamp,
 } from "./entries.ts";
-import { type ClusterEvent, Follower, grantable, mayBeWritten, Mirror, type News } from "./mirror.ts";
+import {
+  type ClusterEvent,
+  Follower,
+  grantable,
+  mayHaveLiveWriter,
+  Mirror,
+  type MirrorUpdate,
+} from "./mirror.ts";
 import {
   convertsOf,
   type EtcdSession,
@@ -117,17 +124,22 @@ import {
   heldLock,
   type LocalConversion,
   LocalRequest,
-  mayCloseCircle,
+  mayDeadlock,
   notHeld,
   queuedConvertsOf,
   refused,
   refuseWait,
   type Reply,
   SendOrder,
-  tooLate,
+  storeBusy,
   unavailable,
 } from "./requests.ts";
-import { ANSWER_MS, EtcdSessions, type EtcdSessionsOptions, type Resuming } from "./sessions.ts";
+import {
+  EtcdSessions,
+  type EtcdSessionsOptions,
+  RESPONSE_TIMEOUT_MS,
+  type ResumeRequest,
+} from "./sessions.ts";
 import { type Guard, type Promotion, Transactions } from "./transactions.ts";
 
 /** Options of an etcd store. */
@@ -145,16 +157,16 @@ export interface EtcdStoreOptions extends EtcdSessionsOptions {
  * If etcd is unresponsive, a request gets its response at most this long after its wait timeout, even with
  * `wait: 0`.
  */
-const TRY_ANSWER_MS = 900;
+const RESPONSE_SLACK_MS = 900;
 /**
  * How long a response may wait for the mirror to catch up, in order to name the blockers or to tell whether a
  * value's writer still holds its lock.
  */
-const BLOCKER_MS = 200;
+const MIRROR_WAIT_MS = 200;
 /** How often reads and resumes poll for the watch to be restored. */
-const LOOK_MS = 50;
+const POLL_MS = 50;
 /** How long a resume waits for the watch. Kept short, so that the client has time to try another daemon. */
-const FOLLOW_MS = 500;
+const RESUME_WAIT_MS = 500;
 /** How far two daemons may disagree about when a minimum hold expires. */
 const HOLD_SLACK_MS = 1_000;
 /** Minimum loss notes retained per session, because a break reads its own note back. */
@@ -179,12 +191,12 @@ const UNANSWERED_MAX = 40_000;
  * How long a command on a lock may be queued behind the session's other calls. Bounds how long later tasks
  * are retained.
  */
-const TURN_MS_MAX = 60_000;
+const QUEUED_MS_MAX = 60_000;
 
 /**
  * The locks that a break has sent a transaction for, by cluster-wide id. `isDone` marks confirmed successes.
  */
-type TriedBreaks = Map<string, { readonly party: Party; isDone: boolean }>;
+type BreakAttempts = Map<string, { readonly party: Party; isDone: boolean }>;
 
 /** The store on an etcd cluster. */
 export class EtcdStore implements Store {
@@ -214,17 +226,17 @@ export class EtcdStore implements Store {
   /** Sessions whose waits are being searched for deadlocks. */
   readonly #searching = new Set<EtcdSession>();
   /** Builds effects from the mirror's data, and leaves the latest in `#lastEffect`. */
-  readonly #answers: Answers;
-  #said: Effect | undefined;
+  readonly #responses: Responder;
+  #lastEffect: Effect | undefined;
   /** Called when watches have missed events. */
   #onMissed: (() => void) | undefined;
   #lockCount = 0;
   /** A counter for unique break ids. */
   #breaks = 0;
   readonly #awaitedRevisions = new Set<{ readonly revision: number; readonly resolve: () => void }>();
-  readonly #unanswered = new Shares("unanswered commands", UNANSWERED_MAX);
+  readonly #unanswered = new Quotas("unanswered commands", UNANSWERED_MAX);
   /** Counts the names that each account holds or waits for. */
-  readonly #used: Shares;
+  readonly #used: Quotas;
   readonly #probe = batched(() => this.#isCurrent());
   readonly #writeBarrier = batched(() => {
     const write = { when: [], then: [put(this.#layout.barrier, "")], otherwise: [] };
@@ -237,42 +249,42 @@ export class EtcdStore implements Store {
   /** For each known host clock, its reading when this daemon's clock was zero. */
   readonly #clocks = new Map<string, number>();
   /** The local start time of each wait or grant that was observed live. Its age needs no remote clock. */
-  readonly #heardMs = new WeakMap<Waiter, number>();
+  readonly #observedMs = new WeakMap<Waiter, number>();
 
   constructor(options: EtcdStoreOptions) {
     const { calls, prefix, times, host, run, log, wake, onBroken } = options;
     this.#options = options;
-    this.#used = new Shares("locksMax", options.limits.locksMax ?? Infinity);
+    this.#used = new Quotas("locksMax", options.limits.locksMax ?? Infinity);
     // etcd responses arrive outside batches, so a new deadline must wake the daemon.
     this.#deadlines = new Heap(wake);
     this.#clocks.set(host.clock, host.zeroMs);
-    const work = this.#work = new BackgroundWork(runningOf(options.clock), times.restMs, onBroken);
+    const work = this.#work = new BackgroundWork(runningOf(options.clock), times.backoffMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
     this.#transactions = new Transactions(layout);
     const mirror = this.#mirror = new Mirror(layout, run, (moment) => this.#monotonic(moment));
-    this.#answers = new Answers((effect) => this.#said = effect, {
+    this.#responses = new Responder((effect) => this.#lastEffect = effect, {
       epochMs: () => this.#epochMs,
-      world: { available: true, outsideHolder: () => undefined },
+      claims: { available: true, outsideHolder: () => undefined },
     });
     const listener = {
-      suspended: (session: EtcdSession) => this.#suspended(session),
-      active: (session: EtcdSession) => this.#active(session),
-      gone: (session: EtcdSession, movedTo: string | undefined) => this.#gone(session, movedTo),
+      suspended: (session: EtcdSession) => this.#onSessionSuspended(session),
+      active: (session: EtcdSession) => this.#onSessionActive(session),
+      gone: (session: EtcdSession, movedTo: string | undefined) => this.#onSessionGone(session, movedTo),
     };
     this.#sessions = new EtcdSessions(options, { layout, work, listener });
     this.#follower = new Follower(calls, mirror, {
-      news: (news) => this.#handle(news),
+      updated: (news) => this.#handleUpdate(news),
       following: (isFollowing, fault) => {
         if (isFollowing) {
           log.info("etcd.connected", { revision: mirror.revision });
-          void work.run(this.#tellTime(true));
+          void work.run(this.#publishClock(true));
         } else {
           log.warn("etcd.disconnected", { error: fault?.message });
           this.#sessions.noSpace = undefined;
         }
         wake();
       },
-      broken: onBroken,
+      internalError: onBroken,
     });
     this.#follower.start();
   }
@@ -293,31 +305,31 @@ export class EtcdStore implements Store {
     const wasUsed = number <= session.highestId || converts || session.restoredIds.has(number) ||
       this.#mirror.sessions.get(id)?.ended.has(number);
     const refusal = wasUsed
-      ? refuseRepeat(wanted, known, { converts })
+      ? refuseRepeat(wanted, known, { isConversionId: converts })
       : refuseLock(session, wanted, this.#options.limits, this.#used);
     session.highestId = Math.max(session.highestId, number);
     if (refusal) return this.#emit(refused(wanted, refusal.code, refusal.message));
     if (known?.state === "held") {
       this.#emit(granted(known, this.#epochMs));
       // Repeat the yield notices: the client ignored any that arrived before it knew of the lock.
-      return this.#tellNewHolder(known);
+      return this.#notifyNewHolder(known);
     }
     // If the request was refused and is still being withdrawn, the client missed the refusal, so resend it.
     if (known) return known.isAnswered && known.refusal ? this.#emit(known.refusal) : undefined;
 
     const request = new LocalRequest(session, wanted, now);
     this.#used.add(session.account, wanted.names.length);
-    this.#setDue(request, now + Math.min(ANSWER_MS, waitMs + TRY_ANSWER_MS));
+    this.#setDue(request, now + Math.min(RESPONSE_TIMEOUT_MS, waitMs + RESPONSE_SLACK_MS));
     // Requests that may wait are bounded by the wait limits instead.
-    if (waitMs === 0) this.#count(session, request);
+    if (waitMs === 0) this.#addOutstanding(session, request);
     // Requests that will wait are ordered as if exclusive, so that they queue in arrival order even if
     // compatible.
     const willWait = waitMs > 0 && this.#freeNames(request).length < request.enough;
     const sending = { names: request.names, mode: willWait ? "EX" : mode, paths: wanted.paths } as const;
-    const turn = this.#order.enter(sending);
+    const ready = this.#order.enter(sending);
     this.#sessions.begin(session);
-    request.pending = Promise.resolve(turn);
-    if (turn) request.sending = sending;
+    request.pending = Promise.resolve(ready);
+    if (ready) request.sending = sending;
     void this.#queue(request, async () => {
       request.sending = undefined;
       try {
@@ -325,8 +337,8 @@ export class EtcdStore implements Store {
         if (request.state === "ended") return;
         // A try-lock never joins the queue, so later requests need not wait for its response.
         if (waitMs === 0) this.#order.leave(sending);
-        if (request.enough < request.places.length) await this.#askForAny(request);
-        else await this.#ask(request, request.names);
+        if (request.enough < request.places.length) await this.#acquireAny(request);
+        else await this.#sendAcquire(request, request.names);
       } finally {
         this.#order.leave(sending);
       }
@@ -343,21 +355,21 @@ export class EtcdStore implements Store {
    * were taken but others are free. After a lost response, retries only once the mirror shows that the
    * transaction was not applied.
    */
-  async #askForAny(request: LocalRequest): Promise<void> {
+  async #acquireAny(request: LocalRequest): Promise<void> {
     const { session, wanted, names, enough, key } = request;
     let revision = this.#sessions.writtenRevision;
     while (request.state === "pending") {
       // Keep waiting even if the request has timed out, because only the mirror shows which keys to withdraw.
       while (!await this.reached(revision)) if (this.#work.isClosed || session.stage === "over") return;
       const known = this.#mirror.requests.get(key);
-      if (known) return this.#waits(request, this.#mirror.waitOf(known)?.created ?? 0, revision);
+      if (known) return this.#onQueued(request, this.#mirror.waitOf(known)?.created ?? 0, revision);
       // The transaction covers only the chosen names, so check the others for semaphore use here.
       const slotted = wanted.slots ? undefined : refuseSlots(this.#mirror.resources, wanted, () => true);
       if (slotted) return this.#refuse(request, refused(wanted, slotted.code, slotted.message));
       const free = this.#freeNames(request);
       const others = names.filter((name) => !free.includes(name));
       const chosen = [...free, ...others].slice(0, enough);
-      const next = await this.#ask(request, names.filter((name) => chosen.includes(name)));
+      const next = await this.#sendAcquire(request, names.filter((name) => chosen.includes(name)));
       if (next === undefined) return;
       revision = next;
     }
@@ -368,10 +380,10 @@ export class EtcdStore implements Store {
    * of its names. Resolves to a revision if the caller should choose names again once the mirror has reached
    * it. For `enqueueOnly`, see {@link Transactions.acquire}.
    */
-  async #ask(
+  async #sendAcquire(
     request: LocalRequest,
     taken: readonly string[],
-    { onlyWaits = false } = {},
+    { onlyWaits: enqueueOnly = false } = {},
   ): Promise<number | undefined> {
     const { session, wanted, wanted: { waitMs }, names, id } = request;
     const hasChoice = taken.length < names.length;
@@ -379,16 +391,16 @@ export class EtcdStore implements Store {
     let isTry = waitMs === 0;
     // A client that already queued to open its session does not go to the back of the queue again.
     const isNew = session.opened === undefined;
-    let isUnsure = false;
+    let isAmbiguous = false;
     try {
-      const build = (guard: Guard, isRepeated: boolean) => {
+      const build = (guard: Guard, isRetry: boolean) => {
         // The request was withdrawn before it was sent.
-        if (request.isLeaving && !isRepeated) return undefined;
+        if (request.isLeaving && !isRetry) return undefined;
         // The lost attempt may have queued the request, and another daemon may have granted it different
         // names.
-        if (isRepeated && hasChoice) isUnsure = true;
-        if (isUnsure) return undefined;
-        if (!isTry && !isRepeated) {
+        if (isRetry && hasChoice) isAmbiguous = true;
+        if (isAmbiguous) return undefined;
+        if (!isTry && !isRetry) {
           limit = this.#refuseWait(session, { names, count: names.length, request: id });
         }
         if (limit) isTry = true;
@@ -398,27 +410,27 @@ export class EtcdStore implements Store {
           waitMs: waitMs === Infinity ? undefined : waitMs,
         });
         const values = { waiting, granted: grantedValue(waiting, this.#moment) };
-        return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRepeated, onlyWaits });
+        return this.#transactions.acquire(guard, request, { taken, ...values, isTry, isRetry, enqueueOnly });
       };
-      const outcome = await this.#sessions.decide(session, build, { fences: true, isNew });
-      if (isUnsure) return session.epoch;
+      const outcome = await this.#sessions.execute(session, build, { fences: true, isNew });
+      if (isAmbiguous) return session.epoch;
       if (!outcome || request.state === "ended") return undefined;
-      const { succeeded, answers, revision } = outcome;
-      const [, hold, wait, ...rest] = succeeded ? [] : answers;
+      const { succeeded, results, revision } = outcome;
+      const [, hold, wait, ...rest] = succeeded ? [] : results;
       const queued = rest.find(({ branch }) => branch);
-      const held = succeeded ? answers.at(-1)?.entries[0] : hold?.entries[0];
+      const held = succeeded ? results.at(-1)?.entries[0] : hold?.entries[0];
       if (succeeded || held) {
         // Use the value blocks from the response, one per name, because the mirror may be behind.
-        const values = succeeded ? answers.slice(-1 - taken.length, -1) : rest;
-        await this.#takePlaces(request, { taken, created: held?.created ?? revision, values });
-        return void this.#holds(request, revision);
+        const values = succeeded ? results.slice(-1 - taken.length, -1) : rest;
+        await this.#recordGrant(request, { taken, created: held?.created ?? revision, values });
+        return void this.#onAcquired(request, revision);
       }
       const waits = wait?.entries[0]?.created ?? (queued?.branch?.succeeded ? revision : undefined);
-      if (waits !== undefined) return void this.#waits(request, waits, revision);
-      if (!isTry && !queued) return await this.#ask(request, taken, { onlyWaits: true });
+      if (waits !== undefined) return void this.#onQueued(request, waits, revision);
+      if (!isTry && !queued) return await this.#sendAcquire(request, taken, { onlyWaits: true });
       if (hasChoice || !this.#blocked(request, "BUSY").blockedBy?.length) {
         // The revision may belong to a write outside our prefix, which the watch never delivers.
-        if (!await this.reached(revision, BLOCKER_MS) && hasChoice) await this.#catchUp();
+        if (!await this.reached(revision, MIRROR_WAIT_MS) && hasChoice) await this.#catchUp();
       }
       const others = refuseSlots(this.#mirror.resources, wanted, () => true);
       if (others) return void this.#refuse(request, refused(wanted, others.code, others.message));
@@ -426,28 +438,28 @@ export class EtcdStore implements Store {
       if (isFree) return this.#mirror.revision;
       if (limit) return void this.#refuse(request, refused(wanted, limit.code, limit.message));
       // Queueing failed on a slot count mismatch that has since disappeared.
-      if (!isTry) return await this.#ask(request, taken);
+      if (!isTry) return await this.#sendAcquire(request, taken);
       this.#refuse(request, this.#blocked(request, "BUSY"));
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
       // The transaction may have been applied despite the error.
       if (error.ambiguous || error.reason === "no-space") this.#deleteKeys(request);
-      this.#refuse(request, unavailable(wanted, `lock ${describeWish(request)}`, error));
+      this.#refuse(request, unavailable(wanted, `lock ${describeRequest(request)}`, error));
     }
     return undefined;
   }
 
   /** Records the granted names on the request, with their tokens and the value blocks that etcd returned. */
-  async #takePlaces(request: LocalRequest, { taken, created, values }: {
+  async #recordGrant(request: LocalRequest, { taken, created, values }: {
     readonly taken: readonly string[];
     readonly created: number;
-    readonly values: Outcome["answers"];
+    readonly values: Outcome["results"];
   }): Promise<void> {
     const texts = taken.map((_name, index) => values[index]?.entries[0]?.value ?? "");
     // Only the mirror knows whether an open block's writer still holds its lock. Take the block from the
     // mirror too, because the writer may have released since etcd responded.
-    const mayLive = texts.some((text) => mayBeWritten(parseBlock(text), request));
-    const isMirrored = mayLive && await this.reached(created, BLOCKER_MS);
+    const mayHaveWriter = texts.some((text) => mayHaveLiveWriter(parseBlock(text), request));
+    const isMirrored = mayHaveWriter && await this.reached(created, MIRROR_WAIT_MS);
     request.places = request.places.filter(({ name }) => taken.includes(name));
     request.places.forEach((place, index) => {
       place.created = place.token = created;
@@ -456,7 +468,7 @@ export class EtcdStore implements Store {
   }
 
   /** Handles etcd's confirmation that the request's lock keys exist at `revision`. */
-  #holds(request: LocalRequest, revision: number): void {
+  #onAcquired(request: LocalRequest, revision: number): void {
     const { session, isLeaving, key } = request;
     const canHold = this.#sessions.canHold(session, this.#now);
     if (session.stage === "over") return;
@@ -465,7 +477,7 @@ export class EtcdStore implements Store {
     if (!canHold) {
       // #onSessionActive delivers the grant once the lease has been renewed.
       request.state = "waiting";
-      return this.#setDue(request, Math.max(request.waitEndsMs, request.arrivedMs + TRY_ANSWER_MS));
+      return this.#setDue(request, Math.max(request.waitEndsMs, request.arrivedMs + RESPONSE_SLACK_MS));
     }
     this.#grant(request);
     // The watch was faster than the response, and shows that the lock has already been broken.
@@ -473,7 +485,7 @@ export class EtcdStore implements Store {
   }
 
   /** Handles etcd's confirmation that the request is queued. */
-  #waits(request: LocalRequest, created: number, revision: number): void {
+  #onQueued(request: LocalRequest, created: number, revision: number): void {
     request.state = "waiting";
     request.waitCreated = created;
     if (!request.isLeaving) this.#setDue(request, request.waitEndsMs);
@@ -488,7 +500,7 @@ export class EtcdStore implements Store {
     if (state !== "waiting" || isLeaving || !this.#sessions.canHold(session, this.#now)) return;
     const known = this.#mirror.requests.get(key);
     // A lock older than the wait came from an earlier attempt of this request, and has been broken.
-    if (known?.state === "held" && known.place.token > waitCreated) this.#copyPlaces(request, known);
+    if (known?.state === "held" && known.place.token > waitCreated) this.#copyGrant(request, known);
     else if (waitCreated > 0) return;
     else if (this.#mirror.revision >= created) return this.#vanished(request);
     this.#grant(request);
@@ -498,13 +510,13 @@ export class EtcdStore implements Store {
     request.state = "held";
     this.#lockCount++;
     request.grantedMs = this.#now;
-    this.#startLife(request);
-    this.#answer(request, granted(request, this.#epochMs));
-    this.#tellNewHolder(request);
+    this.#resetExpiry(request);
+    this.#respondToAcquire(request, granted(request, this.#epochMs));
+    this.#notifyNewHolder(request);
   }
 
   /** Copies the tokens and values of a lock from the mirror. */
-  #copyPlaces(request: LocalRequest, known: LockRequest): void {
+  #copyGrant(request: LocalRequest, known: LockRequest): void {
     const held = new Set(known.places.map(({ resource }) => resource.name));
     if (held.size < request.places.length) {
       request.places = request.places.filter(({ name }) => held.has(name));
@@ -531,17 +543,23 @@ export class EtcdStore implements Store {
    * Withdraws a pending or waiting request and responds with `refusal`. If etcd granted the request first,
    * the grant is delivered when `acceptsGrant` is set, and released otherwise.
    */
-  #withdraw(request: LocalRequest, refusal: Effect, { grants }: { readonly grants: boolean }): void {
+  #withdraw(
+    request: LocalRequest,
+    refusal: Effect,
+    { acceptsGrant }: { readonly acceptsGrant: boolean },
+  ): void {
     request.isLeaving = true;
     request.refusal = refusal;
-    this.#answerSoon(request);
+    this.#setResponseDeadline(request);
     void this.#queue(request, async () => {
       if (request.state === "pending") return this.#refuse(request, refusal);
       if (request.state !== "waiting") return;
       try {
         const created = await this.#deleteWait(request);
         // Delivering the grant requires the tokens and values from the mirror.
-        if (created && grants && await this.reached(created, TRY_ANSWER_MS) && !request.isAnswered) {
+        if (
+          created && acceptsGrant && await this.reached(created, RESPONSE_SLACK_MS) && !request.isAnswered
+        ) {
           request.isLeaving = false;
           this.#grantIfHeld(request);
           if (request.state !== "waiting") return;
@@ -563,11 +581,11 @@ export class EtcdStore implements Store {
   async #deleteWait(request: LocalRequest): Promise<number | undefined> {
     const { session, waitCreated } = request;
     if (waitCreated === 0) return undefined;
-    const outcome = await this.#sessions.decide(session, (guard) => {
+    const outcome = await this.#sessions.execute(session, (guard) => {
       return this.#transactions.withdraw(guard, request, waitCreated);
     });
     if (!outcome || outcome.succeeded) return undefined;
-    return outcome.answers.slice(1).flatMap(({ entries }) => entries)[0]?.created;
+    return outcome.results.slice(1).flatMap(({ entries }) => entries)[0]?.created;
   }
 
   /** Builds a refusal that lists the holders and waiters blocking a request. */
@@ -575,38 +593,38 @@ export class EtcdStore implements Store {
     const { session: { id, client }, wanted, names, key, arrivedMs } = request;
     let waiter = this.#mirror.requests.get(key);
     // Nothing blocks the request: etcd granted it, but the response is late.
-    if (waiter?.state === "held") return tooLate(wanted, `lock ${describeWish(request)}`);
+    if (waiter?.state === "held") return storeBusy(wanted, `lock ${describeRequest(request)}`);
     if (waiter?.state !== "waiting") {
       // Describe the request with a temporary waiter that is not added to the mirror.
       const newcomer = waiter = new LockRequest(new SessionLocks(id, client), wanted, Infinity, arrivedMs);
       newcomer.places = names.map((name) => {
         const resource = this.#mirror.resources.get(name) ?? new Resource(name);
-        return new Place(newcomer, resource, modeAt(wanted, name));
+        return new QueueEntry(newcomer, resource, modeAt(wanted, name));
       });
     }
-    this.#answers.blocked(waiter, code, { mayBeFree: code === "TIMEOUT" });
-    return this.#said as Refused;
+    this.#responses.blocked(waiter, code, { mayBeFree: code === "TIMEOUT" });
+    return this.#lastEffect as Refused;
   }
 
   /** Releases a lock, and responds once etcd has confirmed the release. */
   release(command: Release): void {
     const { session, request, lock: id, hasDied, isKept = false } = command;
     const known = this.#find(session, id);
-    if (known?.state === "held") known.isGivenUp = true;
+    if (known?.state === "held") known.isReleaseRequested = true;
     this.#withLock(command, "release", async (lock, reply) => {
       // Leave a dead writer's value block open, so that the next holder sees it as invalid.
       if (hasDied) lock.openValue = undefined;
       lock.isKept = isKept;
-      if (!isKept) await this.#free(lock);
+      if (!isKept) await this.#releaseLock(lock);
       else {
         const { openValue: text } = lock;
         const closed = text === undefined ? {} : { block: { text, valid: true } };
-        await this.#rewrite(lock, () => ({ ...this.#present(lock), ...closed })).catch((error) => {
+        await this.#rewrite(lock, () => ({ ...this.#currentValue(lock), ...closed })).catch((error) => {
           // Tolerate a full database: only a daemon that takes the session over needs the `isKept` mark.
           if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
         });
       }
-      this.#giveEnd(reply, { type: "released", session, request, lock: id });
+      this.#respondReleased(reply, { type: "released", session, request, lock: id });
     }, { isOrdered: true, isVital: true });
   }
 
@@ -615,9 +633,9 @@ export class EtcdStore implements Store {
     session: SessionId,
     request: number,
     _now = 0,
-    { stays, released: kept = 0, hasDied = false }: Spared = {},
+    { isRetained, released: kept = 0, hasDied = false }: ReleaseAllOptions = {},
   ): void {
-    const reply = this.#owe({ session, request }, "release all locks");
+    const reply = this.#trackCommand({ session, request }, "release all locks");
     const holder = this.#sessions.all.get(session);
     const held: LocalRequest[] = [];
     // A client can pipeline thousands of these commands, so retain no memory for locks that are skipped. For
@@ -627,23 +645,23 @@ export class EtcdStore implements Store {
       if (lock.state !== "held" || (!hasDied && lock.id >= request)) continue;
       if (lock.isReleasedWithAll) earlier = lock.session.releasingAll;
       // Wait for pending minimum-hold writes.
-      else if (stays?.(lock.id)) noted = lock.session.pending;
+      else if (isRetained?.(lock.id)) noted = lock.session.pending;
       else held.push(lock);
     }
     const release = async () => {
       const groups: Promise<number>[] = [];
       for (const locks of this.#grouped(held)) {
-        groups.push(this.#freeTogether(locks, { last: groups.at(-RELEASES_MAX), hasDied }));
+        groups.push(this.#releaseBatch(locks, { last: groups.at(-RELEASES_MAX), hasDied }));
       }
       const released = await Promise.all(groups);
       await Promise.all([noted, earlier]);
       const count = released.reduce((sum, each) => sum + each, kept);
       const ended = held.map(({ id }) => id);
-      this.#giveEnd(reply, { type: "released-all", session, request, locks: count, ended });
+      this.#respondReleased(reply, { type: "released-all", session, request, locks: count, ended });
     };
     const released = this.#work.run(release());
     this.#countUntil(reply, released);
-    for (const lock of held) lock.isReleasedWithAll = lock.isGivenUp = true;
+    for (const lock of held) lock.isReleasedWithAll = lock.isReleaseRequested = true;
     if (holder && held.length > 0) holder.releasingAll = holder.releasingAll.then(() => released);
   }
 
@@ -668,7 +686,7 @@ export class EtcdStore implements Store {
    * no waiter to promote and nothing to write share one transaction. Resolves to the number that were still
    * held.
    */
-  async #freeTogether(
+  async #releaseBatch(
     locks: readonly LocalRequest[],
     { last, hasDied }: { readonly last: Promise<unknown> | undefined; readonly hasDied: boolean },
   ): Promise<number> {
@@ -691,14 +709,14 @@ export class EtcdStore implements Store {
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
       }
-      await Promise.all(held.map((lock) => lock.state === "held" ? this.#free(lock) : undefined));
+      await Promise.all(held.map((lock) => lock.state === "held" ? this.#releaseLock(lock) : undefined));
     };
     const freed = free();
     await Promise.all(locks.map((lock) => this.#queue(lock, () => freed, { isOrdered: true })));
     return count;
   }
 
-  async #free(lock: LocalRequest): Promise<void> {
+  async #releaseLock(lock: LocalRequest): Promise<void> {
     lock.isLeaving = true;
     if (lock.conversion) lock.conversion.isLeaving = true;
     await this.#deleteLock(lock);
@@ -716,14 +734,14 @@ export class EtcdStore implements Store {
    * Deletes a lock's keys and its waiting conversion, and promotes the waiters that this unblocks. `note`
    * records the reason if the holder did not release the lock.
    */
-  async #deleteLock(lock: LocalRequest, note?: NoteValue): Promise<void> {
+  async #deleteLock(lock: LocalRequest, note?: LossNote): Promise<void> {
     const { openValue, place, conversion, session } = lock;
     const block = openValue === undefined || note ? undefined : { text: openValue, valid: true };
     for (let attempt = 0, isFull = false;; attempt++) {
       // Remember the mode that was sent, because a conversion can change `lock.mode` during the call.
       let { mode } = lock;
       try {
-        const outcome = await this.#sessions.decide(session, (guard) => {
+        const outcome = await this.#sessions.execute(session, (guard) => {
           mode = lock.mode;
           return this.#transactions.release(guard, lock, {
             // A full database refuses puts, but not the deletes that free a lock.
@@ -734,9 +752,9 @@ export class EtcdStore implements Store {
             moment: this.#moment,
           });
         });
-        const alone = outcome?.answers[1]?.branch;
-        if (!outcome || outcome.succeeded || alone?.succeeded) return;
-        const converted = alone?.answers[0]?.entries[0];
+        const releaseOnly = outcome?.results[1]?.branch;
+        if (!outcome || outcome.succeeded || releaseOnly?.succeeded) return;
+        const converted = releaseOnly?.results[0]?.entries[0];
         // Unless a conversion moved the lock to another key, someone else has already deleted it.
         if (!conversion || !converted || mode === conversion.mode) return;
         lock.mode = conversion.mode;
@@ -744,50 +762,52 @@ export class EtcdStore implements Store {
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         isFull = true;
-        if (attempt > 0) await this.#work.rest(attempt);
+        if (attempt > 0) await this.#work.backoff(attempt);
       }
     }
   }
 
   /** Cancels an acquire, whether it waits or is held, or a waiting conversion. */
   cancel(session: SessionId, request: number, target: number): void {
-    const reply = this.#owe({ session, request }, `cancel request ${target}`);
+    const reply = this.#trackCommand({ session, request }, `cancel request ${target}`);
     const cancel = async () => {
       const was = await this.#cancel(this.#sessions.all.get(session), target);
-      this.#giveEnd(reply, { type: "cancelled", session, request, target, was });
+      this.#respondReleased(reply, { type: "cancelled", session, request, target, was });
     };
     this.#countUntil(reply, this.#work.run(cancel()));
   }
 
   async #cancel(session: EtcdSession | undefined, target: number): Promise<"waiting" | "held" | "ended"> {
     if (!session) return "ended";
-    const asked = { session: session.id, request: target };
+    const command = { session: session.id, request: target };
     // Responding is enough to cancel a queued convert, because its task then skips the work.
     const queued = [...session.queuedConverts.byId.get(target) ?? []];
     for (const reply of queued) {
-      this.#give(reply, refused(asked, "CANCELLED", `Cannot ${reply.what}: the request was cancelled.`));
+      this.#respond(reply, refused(command, "CANCELLED", `Cannot ${reply.what}: the request was cancelled.`));
     }
     const conversion = session.converting.get(target);
     if (conversion) {
       const message = `The conversion of "${conversion.lock.place.name}" was cancelled.`;
-      const isBack = await this.#withdrawConversion(conversion, refused(asked, "CANCELLED", message));
-      return isBack ? "waiting" : "ended";
+      const isWithdrawn = await this.#withdrawConversion(conversion, refused(command, "CANCELLED", message));
+      return isWithdrawn ? "waiting" : "ended";
     }
     if (queued.length > 0) return "waiting";
     const request = session.requests.get(target);
     // Mark the id as used, so that an acquire that arrives after its own cancel is refused.
     if (!request) session.highestId = Math.max(session.highestId, target);
     if (!request) return "ended";
-    request.isGivenUp = true;
+    request.isReleaseRequested = true;
     let was: "waiting" | "held" | "ended" = request.state === "held" ? "ended" : "waiting";
     if (was === "waiting") {
-      this.#withdraw(request, refused(asked, "CANCELLED", "The request was cancelled."), { grants: false });
+      this.#withdraw(request, refused(command, "CANCELLED", "The request was cancelled."), {
+        acceptsGrant: false,
+      });
     }
     // Needed for a waiting request too: a concurrent timeout may find it granted and deliver the grant.
     await this.#queue(request, async () => {
       if (request.state !== "held") return;
       was = "held";
-      if (!request.isKept) await this.#free(request);
+      if (!request.isKept) await this.#releaseLock(request);
     }, { isOrdered: request.mayHaveKeys });
     return was;
   }
@@ -796,19 +816,19 @@ export class EtcdStore implements Store {
   break(command: Break): void {
     const { name, token, reason: why } = command;
     const by = `${this.#options.run}.${++this.#breaks}`;
-    const note: NoteValue = { reason: "broken", why, name, token, by };
-    const reply = this.#owe(command, `break lock "${name}"`);
-    const tried: TriedBreaks = new Map();
-    const isWanted = () => !reply.isGiven && !reply.asker?.isSilent && !this.#work.isClosed;
+    const note: LossNote = { reason: "broken", why, name, token, by };
+    const reply = this.#trackCommand(command, `break lock "${name}"`);
+    const tried: BreakAttempts = new Map();
+    const isWanted = () => !reply.isSent && !reply.caller?.isSilent && !this.#work.isClosed;
     const breakLocks = async () => {
       for (let attempt = 0; isWanted(); attempt++) {
         try {
-          const effect = await this.#break(command, { note, tried, isWanted, caller: reply.asker });
-          if (effect) return this.#give(reply, effect);
+          const effect = await this.#break(command, { note, tried, isWanted, caller: reply.caller });
+          if (effect) return this.#respond(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
-          if (!error.isTransient) return this.#give(reply, unavailable(command, reply.what, error));
-          await this.#work.rest(attempt);
+          if (!error.isTransient) return this.#respond(reply, unavailable(command, reply.what, error));
+          await this.#work.backoff(attempt);
         }
       }
     };
@@ -819,16 +839,16 @@ export class EtcdStore implements Store {
    * Makes one break attempt. Resolves to undefined if a lock changed concurrently and the caller must retry.
    */
   async #break(command: Break, { note, tried, isWanted, caller }: {
-    readonly note: NoteValue;
+    readonly note: LossNote;
     readonly caller: EtcdSession | undefined;
-    readonly tried: TriedBreaks;
+    readonly tried: BreakAttempts;
     readonly isWanted: () => boolean;
   }): Promise<Effect | undefined> {
     const { session, request } = command;
     await this.#catchUp();
     if (!isWanted()) return undefined;
-    const { meant, other } = toBreak(this.#mirror.resources, command);
-    for (const place of meant) {
+    const { targets, other } = findBreakTargets(this.#mirror.resources, command);
+    for (const place of targets) {
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
       const key = requestId(id, place.request.id, slots);
@@ -845,14 +865,14 @@ export class EtcdStore implements Store {
       if (!(await this.#sessions.transactIf(isWanted, plan, caller))?.succeeded) return undefined;
       attempt.isDone = true;
     }
-    if (meant.length > 0) await this.#catchUp();
+    if (targets.length > 0) await this.#catchUp();
     // After a lost response, the loss note shows whether this break succeeded. The note alone is not enough,
     // because it disappears with the holder's session.
     const parties = [...tried].filter(([key, { isDone }]) => isDone || this.#mirror.note(key)?.by === note.by)
       .map(([, { party }]) => party);
     if (parties.length > 0) return { type: "broken", session, request, parties };
     const state = other ? `it is held with token ${other.token}` : "nobody holds it";
-    const message = `Cannot break ${breakText(command)}: ${state}.`;
+    const message = `Cannot break ${describeBreak(command)}: ${state}.`;
     return refused(command, other ? "STALE_TOKEN" : "NOT_HELD", message);
   }
 
@@ -875,19 +895,19 @@ export class EtcdStore implements Store {
     };
     const known = this.#find(command.session, id);
     const isDone = known?.state === "held" && !known.isLeaving && known.mode === mode &&
-      !known.session.unanswered.values().some((one) => "lock" in one && one.lock === id && !one.isGiven);
+      !known.session.unanswered.values().some((one) => "lock" in one && one.lock === id && !one.isSent);
     if (isDone && !refusalFor(known)) {
       // This may be a retry after a lost response. Respond synchronously, so that a following cancel cannot
       // report the completed conversion as cancelled.
-      return this.#giveConverted(known, this.#owe(command, `convert lock ${id}`));
+      return this.#respondConverted(known, this.#trackCommand(command, `convert lock ${id}`));
     }
     this.#withLock(command, "convert", async (lock, reply) => {
       const { session, conversion } = lock;
       // A retry of the conversion in progress shares the original's response.
-      if (conversion?.request === request && conversion.mode === mode) return this.#close(reply);
+      if (conversion?.request === request && conversion.mode === mode) return this.#finishReply(reply);
       const refusal = refusalFor(lock);
-      if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
-      if (lock.mode === mode) return this.#giveConverted(lock, reply);
+      if (refusal) return this.#respond(reply, refused(command, refusal.code, refusal.message));
+      if (lock.mode === mode) return this.#respondConverted(lock, reply);
       const key = `${lock.key}.${session.epoch}.${++session.conversions}`;
       const begun: LocalConversion = lock.conversion = {
         lock,
@@ -904,33 +924,33 @@ export class EtcdStore implements Store {
         heapIndex: -1,
       };
       this.#deadlines.remove(reply);
-      this.#settle(session, reply);
+      this.#removeOutstanding(session, reply);
       this.#setDue(begun, reply.dueMs);
       await this.#convert(begun);
-      if (reply.isGiven) await this.#takeConversionBack(begun);
+      if (reply.isSent) await this.#rollBackConversion(begun);
     }, { isOrdered: true, waitMs, isConvert: true, needsMode: true });
   }
 
   async #convert(conversion: LocalConversion): Promise<void> {
     const { lock, mode, request, waitMs, waitEndsMs, key, reply } = conversion;
     const { session, openValue, place } = lock;
-    const isWeaker = covers(lock.mode, mode);
+    const isDowngrade = covers(lock.mode, mode);
     const limit = waitMs === 0 ? undefined : this.#refuseWait(session, { names: [], count: 1, request });
-    const isTry = waitMs === 0 || limit !== undefined || isWeaker;
+    const isTry = waitMs === 0 || limit !== undefined || isDowngrade;
     // Neither PR nor CW is weaker than the other, so no response is safe while a delayed attempt could still
     // be applied.
-    const needsRoom = !isWeaker && !covers(mode, lock.mode);
-    const outcome = await this.#sessions.decide(session, (guard, isRepeated) => {
+    const waitsForSpace = !isDowngrade && !covers(mode, lock.mode);
+    const outcome = await this.#sessions.execute(session, (guard, isRetry) => {
       // The task that ended the lock has also handled the conversion.
-      if (isRepeated && lock.state === "ended") return undefined;
-      if (reply.isGiven && !isWeaker) return undefined;
+      if (isRetry && lock.state === "ended") return undefined;
+      if (reply.isSent && !isDowngrade) return undefined;
       const now = this.#now;
       return this.#transactions.convert(guard, lock, {
         key,
         mode,
-        isWeaker,
-        mayPass: !mayCloseCircle(lock, isTry ? 0 : waitMs),
-        value: this.#valueOf(lock, isWeaker ? place.token : undefined),
+        isDowngrade,
+        mayOvertake: !mayDeadlock(lock, isTry ? 0 : waitMs),
+        value: this.#valueOf(lock, isDowngrade ? place.token : undefined),
         // Close the value block if the new mode does not allow writing.
         block: openValue !== undefined && !covers(mode, "PW") ? { text: openValue, valid: true } : undefined,
         waiting: isTry ? undefined : {
@@ -941,14 +961,14 @@ export class EtcdStore implements Store {
           waitMs: waitMs === Infinity ? undefined : Math.max(0, waitEndsMs - now),
         },
       });
-    }, { fences: true, needsRoom });
-    const block = outcome && !isWeaker ? await this.#blockFor(conversion, outcome) : undefined;
+    }, { fences: true, needsRoom: waitsForSpace });
+    const block = outcome && !isDowngrade ? await this.#blockFor(conversion, outcome) : undefined;
     // If an upgrade was refused during the call, the caller rolls it back.
-    if (!outcome || (reply.isGiven && !isWeaker)) return;
-    const { succeeded, answers, revision } = outcome;
-    const [, old, next, queued] = succeeded ? [] : answers;
+    if (!outcome || (reply.isSent && !isDowngrade)) return;
+    const { succeeded, results, revision } = outcome;
+    const [, old, next, queued] = succeeded ? [] : results;
     const created = succeeded ? revision : next?.entries[0]?.created;
-    if (created !== undefined) return this.#finishConversion(conversion, created, { isWeaker, block });
+    if (created !== undefined) return this.#finishConversion(conversion, created, { isDowngrade, block });
     if (!old?.entries[0]) return this.#endConversion(conversion, notHeld(reply, reply.what));
     if (!queued?.branch?.succeeded) {
       const busy = () => this.#blockedConversion(conversion, "BUSY");
@@ -963,7 +983,7 @@ export class EtcdStore implements Store {
   /** Completes a waiting conversion if the mirror shows the lock in the new mode. */
   #finishIfConverted({ conversion, key, state, place: own }: LocalRequest): void {
     const place = this.#mirror.requests.get(key)?.place;
-    if (!conversion?.isWaiting || conversion.reply.isGiven) return;
+    if (!conversion?.isWaiting || conversion.reply.isSent) return;
     if (state !== "held" || place?.mode !== conversion.mode) return;
     const created = this.#mirror.known("h", place)?.created ?? place.token;
     // An older revision means that the mirror is behind, and shows an earlier period in the same mode.
@@ -973,15 +993,15 @@ export class EtcdStore implements Store {
   /**
    * Resolves to the value block from etcd's response, or to undefined if the mirror's copy should be used.
    */
-  async #blockFor(conversion: LocalConversion, { answers, revision }: Outcome): Promise<string | undefined> {
-    const text = answers.at(-1)?.entries[0]?.value ?? "";
-    const mayLive = mayBeWritten(parseBlock(text), conversion);
-    return mayLive && await this.reached(revision, BLOCKER_MS) ? undefined : text;
+  async #blockFor(conversion: LocalConversion, { results, revision }: Outcome): Promise<string | undefined> {
+    const text = results.at(-1)?.entries[0]?.value ?? "";
+    const mayHaveWriter = mayHaveLiveWriter(parseBlock(text), conversion);
+    return mayHaveWriter && await this.reached(revision, MIRROR_WAIT_MS) ? undefined : text;
   }
 
   /** Records a successful conversion and responds. `block` defaults to the mirror's value block. */
-  #finishConversion(conversion: LocalConversion, created: number, { isWeaker, block }: {
-    readonly isWeaker?: boolean;
+  #finishConversion(conversion: LocalConversion, created: number, { isDowngrade, block }: {
+    readonly isDowngrade?: boolean;
     readonly block?: string | undefined;
   } = {}): void {
     const { lock, mode, reply } = conversion;
@@ -990,27 +1010,27 @@ export class EtcdStore implements Store {
     if (!covers(mode, "PW")) lock.openValue = undefined;
     lock.mode = mode;
     lock.place.created = created;
-    if (!isWeaker) {
+    if (!isDowngrade) {
       lock.place.token = created;
       lock.place.value = this.#mirror.valueFor(lock.place.name, lock, block);
     }
-    this.#giveConverted(lock, reply);
-    this.#tellNewHolder(lock);
+    this.#respondConverted(lock, reply);
+    this.#notifyNewHolder(lock);
   }
 
-  #giveConverted(lock: LocalRequest, reply: Reply, mode = lock.mode): void {
+  #respondConverted(lock: LocalRequest, reply: Reply, mode = lock.mode): void {
     const { session, id, place, place: { token }, openValue: text } = lock;
     // This may be a retried upgrade after a takeover, when only the holder's own value is known.
     const value = place.value ?? (text === undefined ? undefined : { text, valid: true });
     const { request } = reply;
-    this.#give(reply, { type: "converted", session: session.id, request, lock: id, mode, token, value });
+    this.#respond(reply, { type: "converted", session: session.id, request, lock: id, mode, token, value });
   }
 
   #endConversion(conversion: LocalConversion, refusal: Effect): void {
     const { lock, reply } = conversion;
     this.#setDue(conversion, Infinity);
     if (lock.conversion === conversion) lock.conversion = undefined;
-    this.#give(reply, refusal);
+    this.#respond(reply, refusal);
   }
 
   /**
@@ -1018,44 +1038,45 @@ export class EtcdStore implements Store {
    * the lock has ended, or a response was already sent, in which case a rollback is under way.
    */
   async #withdrawConversion(conversion: LocalConversion, refusal: Effect): Promise<boolean> {
-    if (conversion.reply.isGiven) return false;
+    if (conversion.reply.isSent) return false;
     conversion.isLeaving = true;
     conversion.refusal = refusal;
-    this.#answerSoon(conversion);
-    let isBack = false;
+    this.#setResponseDeadline(conversion);
+    let isWithdrawn = false;
     await this.#queue(conversion.lock, async () => {
-      isBack = await this.#takeConversionBack(conversion, refusal);
+      isWithdrawn = await this.#rollBackConversion(conversion, refusal);
     }, { isOrdered: true });
-    return isBack;
+    return isWithdrawn;
   }
 
   /** Removes a conversion from etcd. Resolves to false if it had already succeeded or the lock has ended. */
-  async #takeConversionBack(conversion: LocalConversion, refusal?: Effect): Promise<boolean> {
+  async #rollBackConversion(conversion: LocalConversion, refusal?: Effect): Promise<boolean> {
     const { lock, mode, reply } = conversion;
     const isOver = () => lock.conversion !== conversion || lock.state === "ended";
     if (isOver()) return false;
     let converted: number | undefined;
     let block: string | undefined;
     try {
-      const outcome = await this.#sessions.decide(lock.session, (guard) => {
+      const outcome = await this.#sessions.execute(lock.session, (guard) => {
         return this.#transactions.withdrawConversion(guard, lock, conversion);
       });
       // An earlier attempt may have been granted, which shows only once the mirror catches up.
       if (outcome?.succeeded) await this.reached(outcome.revision, 1_000);
       else if (outcome) {
-        converted = outcome.answers[1]?.entries[0]?.created;
+        converted = outcome.results[1]?.entries[0]?.created;
         block = await this.#blockFor(conversion, outcome);
       }
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
       // Keep retrying, because the lock's mode is unknown until etcd responds.
-      await this.#work.pause(TRY_ANSWER_MS);
-      return this.#takeConversionBack(conversion, refusal);
+      await this.#work.pause(RESPONSE_SLACK_MS);
+      return this.#rollBackConversion(conversion, refusal);
     }
     if (isOver()) return false;
-    const isWeaker = covers(lock.mode, mode);
-    if (reply.isGiven && isWeaker === (converted === undefined)) await this.#lower(conversion, converted);
-    else if (converted !== undefined) this.#finishConversion(conversion, converted, { isWeaker, block });
+    const isDowngrade = covers(lock.mode, mode);
+    if (reply.isSent && isDowngrade === (converted === undefined)) {
+      await this.#downgrade(conversion, converted);
+    } else if (converted !== undefined) this.#finishConversion(conversion, converted, { isDowngrade, block });
     else this.#endConversion(conversion, refusal ?? unavailable(reply, reply.what));
     return converted === undefined;
   }
@@ -1064,20 +1085,20 @@ export class EtcdStore implements Store {
    * Downgrades a lock in etcd to the weaker mode that was already reported to the client. `converted` is set
    * if etcd applied an upgrade that the client saw refused, and is the revision of that upgrade.
    */
-  async #lower(conversion: LocalConversion, converted: number | undefined): Promise<void> {
+  async #downgrade(conversion: LocalConversion, converted: number | undefined): Promise<void> {
     const { lock, mode } = conversion;
-    let lowering = conversion;
+    let downgrade = conversion;
     // Remove the conversion from the heap first, so that the copy does not inherit its heap index.
     this.#setDue(conversion, Infinity);
     if (converted !== undefined) {
-      lowering = lock.conversion = { ...conversion, mode: lock.mode, isWaiting: false };
+      downgrade = lock.conversion = { ...conversion, mode: lock.mode, isWaiting: false };
       lock.mode = mode;
       lock.place.created = converted;
     }
-    const isNeeded = () => lock.conversion === lowering && lock.state === "held" && !this.#work.isClosed;
-    const lower = async () => {
+    const isNeeded = () => lock.conversion === downgrade && lock.state === "held" && !this.#work.isClosed;
+    const tryDowngrade = async () => {
       try {
-        if (isNeeded()) await this.#convert(lowering);
+        if (isNeeded()) await this.#convert(downgrade);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
       }
@@ -1085,11 +1106,11 @@ export class EtcdStore implements Store {
     // Requeue each attempt so that other commands can run. A full database may reject the write for hours.
     const retry = async () => {
       for (let attempt = 0; isNeeded(); attempt++) {
-        await this.#work.rest(attempt);
-        await this.#queue(lock, lower, { isOrdered: true });
+        await this.#work.backoff(attempt);
+        await this.#queue(lock, tryDowngrade, { isOrdered: true });
       }
     };
-    await lower();
+    await tryDowngrade();
     void this.#work.run(retry());
   }
 
@@ -1099,8 +1120,11 @@ export class EtcdStore implements Store {
     if (known?.state === "held") {
       // A lagging mirror may show an earlier conversion, or none of the current blockers.
       const waiting = known.conversion?.id === request ? known.conversion : undefined;
-      this.#answers.blocked(waiting ?? new Conversion(known.place, request, mode, waitMs, Infinity, 0), code);
-      const refusal = this.#said as Refused;
+      this.#responses.blocked(
+        waiting ?? new Conversion(known.place, request, mode, waitMs, Infinity, 0),
+        code,
+      );
+      const refusal = this.#lastEffect as Refused;
       if (refusal.blockedBy?.length) return refusal;
     }
     const message =
@@ -1113,21 +1137,21 @@ export class EtcdStore implements Store {
     this.#withLock(command, "renew", async (lock, reply) => {
       const before = lock.ttlMs;
       if (ttlMs !== undefined) lock.ttlMs = ttlMs;
-      this.#startLife(lock);
-      const isThere = await this.#rewrite(lock, () => this.#present(lock)).catch((error) => {
+      this.#resetExpiry(lock);
+      const isHeld = await this.#rewrite(lock, () => this.#currentValue(lock)).catch((error) => {
         if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
         // The stored expiry is only for display, so a full database need not fail the renewal. A longer TTL
         // must be stored, however, because a daemon that takes the session over enforces the stored TTL.
         if (lock.ttlMs <= before) return this.#rewrite(lock, () => ({}));
         lock.ttlMs = before;
-        this.#startLife(lock);
+        this.#resetExpiry(lock);
         throw error;
       });
-      if (!isThere) return this.#give(reply, notHeld(command, reply.what));
+      if (!isHeld) return this.#respond(reply, notHeld(command, reply.what));
       // The TTL counts from the response [P-43].
       const now = this.#now;
-      this.#startLife(lock, now);
-      this.#give(reply, renewed(command, lock, { now, epochMs: this.#epochMs }));
+      this.#resetExpiry(lock, now);
+      this.#respond(reply, renewed(command, lock, { now, epochMs: this.#epochMs }));
     });
   }
 
@@ -1136,21 +1160,21 @@ export class EtcdStore implements Store {
     const { session, request, lock: id, value: text } = command;
     this.#withLock(command, "set the value of", async (lock, reply) => {
       const refusal = refuseValue(lock, lock.mode);
-      if (refusal) return this.#give(reply, refused(command, refusal.code, refusal.message));
+      if (refusal) return this.#respond(reply, refused(command, refusal.code, refusal.message));
       const block = { text, valid: true, open: lock.key };
       const isSet = await this.#rewrite(lock, () => ({ block })).catch(async (error) => {
         // etcd reports an error for the write that exceeds its quota but still applies it, so read the value
         // back.
         if (!(error instanceof EtcdFault) || error.reason !== "no-space") throw error;
         const read = { when: [], then: [get(this.#layout.value(lock.place.name))], otherwise: [] };
-        const outcome = await this.#sessions.decide(lock.session, () => read);
-        const found = parseBlock(outcome?.answers[0]?.entries[0]?.value ?? "");
+        const outcome = await this.#sessions.execute(lock.session, () => read);
+        const found = parseBlock(outcome?.results[0]?.entries[0]?.value ?? "");
         if (found?.open !== lock.key || found.text !== text) throw error;
         return lock.state === "held";
       });
-      if (!isSet) return this.#give(reply, notHeld(command, reply.what));
+      if (!isSet) return this.#respond(reply, notHeld(command, reply.what));
       lock.openValue = text;
-      this.#give(reply, { type: "value-set", session, request, lock: id });
+      this.#respond(reply, { type: "value-set", session, request, lock: id });
     }, { needsMode: true });
   }
 
@@ -1158,16 +1182,22 @@ export class EtcdStore implements Store {
   verify(command: LockCommand): void {
     const { session, request, lock: id } = command;
     this.#withLock(command, "verify", async (lock, reply) => {
-      const isThere = await this.#rewrite(lock, () => ({}));
-      if (isThere) {
-        return this.#give(reply, { type: "verified", session, request, lock: id, token: lock.place.token });
+      const isHeld = await this.#rewrite(lock, () => ({}));
+      if (isHeld) {
+        return this.#respond(reply, {
+          type: "verified",
+          session,
+          request,
+          lock: id,
+          token: lock.place.token,
+        });
       }
       if (lock.state === "held") {
         this.#lose(lock, "store");
         this.#deleteKeys(lock);
       }
       const message = `Cannot verify lock ${id}: it is no longer held in etcd.`;
-      this.#give(reply, refused(command, "NOT_HELD", message));
+      this.#respond(reply, refused(command, "NOT_HELD", message));
     });
   }
 
@@ -1180,21 +1210,21 @@ export class EtcdStore implements Store {
     const fences = Object.keys(written()).length > 0;
     for (;;) {
       const { created } = lock.place;
-      const outcome = await this.#sessions.decide(lock.session, (guard) => {
+      const outcome = await this.#sessions.execute(lock.session, (guard) => {
         return this.#transactions.rewrite(guard, lock, written());
       }, { fences });
       // The lock may have expired while the call was in flight.
       if (!outcome || outcome.succeeded) return outcome !== undefined && lock.state === "held";
       // A waiting conversion may have been granted, which moves the lock to another key.
-      if (lock.conversion?.reply.isGiven === false) await this.#catchUp();
+      if (lock.conversion?.reply.isSent === false) await this.#catchUp();
       this.#finishIfConverted(lock);
-      if (lock.conversion?.reply.isGiven) await this.#takeConversionBack(lock.conversion);
+      if (lock.conversion?.reply.isSent) await this.#rollBackConversion(lock.conversion);
       if (lock.place.created === created) return false;
     }
   }
 
   /** Returns the up-to-date value of a lock's key. */
-  #present(lock: LocalRequest): { readonly value: RequestValue } {
+  #currentValue(lock: LocalRequest): { readonly value: RequestValue } {
     const { token, created } = lock.place;
     return { value: this.#valueOf(lock, token === created ? undefined : token) };
   }
@@ -1223,7 +1253,13 @@ export class EtcdStore implements Store {
     command: LockCommand,
     verb: string,
     work: (lock: LocalRequest, reply: Reply) => Promise<void> | void,
-    { isOrdered = false, waitMs = Infinity, isVital = false, isConvert = false, needsMode = false } = {},
+    {
+      isOrdered = false,
+      waitMs = Infinity,
+      isVital: runsAfterTimeout = false,
+      isConvert = false,
+      needsMode = false,
+    } = {},
   ): void {
     const lock = this.#find(command.session, command.lock);
     const what = lock ? `${verb} lock "${withoutSlot(lock.place.name)}"` : `${verb} lock ${command.lock}`;
@@ -1231,24 +1267,26 @@ export class EtcdStore implements Store {
     // bypass the hold [P-30].
     const isEarly = lock?.state !== "held" && (lock?.wanted.atLeastMs ?? lock?.wanted.everyMs) !== undefined;
     if (!lock || isEarly) return this.#emit(notHeld(command, what));
-    const reply = this.#owe(command, what, { waitMs, lock: command.lock, isConvert });
+    const reply = this.#trackCommand(command, what, { waitMs, lock: command.lock, isConvert });
     const task = this.#queue(lock, async () => {
       try {
-        if (needsMode && !reply.isGiven && lock.toldMode !== lock.mode) await this.#convert(lock.conversion!);
-        if (reply.isGiven && !isVital) return;
-        if (lock.state !== "held") return this.#give(reply, notHeld(command, what));
+        if (needsMode && !reply.isSent && lock.reportedMode !== lock.mode) {
+          await this.#convert(lock.conversion!);
+        }
+        if (reply.isSent && !runsAfterTimeout) return;
+        if (lock.state !== "held") return this.#respond(reply, notHeld(command, what));
         await work(lock, reply);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         const refusal = unavailable(command, what, error);
         const { conversion, mode } = lock;
-        if (conversion?.reply !== reply) return this.#give(reply, refusal);
+        if (conversion?.reply !== reply) return this.#respond(reply, refusal);
         // An earlier attempt may have been applied, or may be later. Report the downgrade as successful, so
         // that the client stops relying on the stronger mode.
         if (error.ambiguous && covers(mode, conversion.mode)) {
-          this.#giveConverted(lock, reply, conversion.mode);
+          this.#respondConverted(lock, reply, conversion.mode);
         }
-        await this.#takeConversionBack(conversion, refusal);
+        await this.#rollBackConversion(conversion, refusal);
       }
     }, { isOrdered });
     this.#countUntil(reply, task);
@@ -1264,12 +1302,12 @@ export class EtcdStore implements Store {
       ? { names: request.names, mode: "EX", paths: request.paths } as const
       : undefined;
     if (sending) this.#order.join(sending);
-    const whole = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
-    return request.pending = this.#follow(request.session, whole);
+    const task = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
+    return request.pending = this.#trackTask(request.session, task);
   }
 
   /** Adds a task to `session.pending`, so that the session's later reads wait for it. */
-  #follow(session: EtcdSession, work: Promise<void>): Promise<void> {
+  #trackTask(session: EtcdSession, work: Promise<void>): Promise<void> {
     const done = this.#work.run(work);
     session.pending = session.pending.then(() => done);
     return done;
@@ -1289,15 +1327,15 @@ export class EtcdStore implements Store {
   /** Refuses a request, and ends it. */
   #refuse(request: LocalRequest, refusal: Effect): void {
     this.#end(request);
-    this.#answer(request, refusal);
+    this.#respondToAcquire(request, refusal);
   }
 
   /** Sends the response to an acquire, at most once. */
-  #answer(request: LocalRequest, effect: Effect): void {
+  #respondToAcquire(request: LocalRequest, effect: Effect): void {
     if (request.isAnswered) return;
     request.isAnswered = true;
     if (request.state !== "held" && request.state !== "ended") request.session.refused.add(request);
-    this.#settle(request.session, request);
+    this.#removeOutstanding(request.session, request);
     if (!request.session.isSilent) this.#emit(effect);
   }
 
@@ -1323,7 +1361,7 @@ export class EtcdStore implements Store {
     if (state === "held") this.#lockCount--;
     request.state = "ended";
     this.#setDue(request, Infinity);
-    this.#settle(session, request);
+    this.#removeOutstanding(session, request);
     // The request no longer counts towards any limit, so leaving it queued would allow unbounded growth.
     if (request.sending) this.#order.leave(request.sending);
     session.refused.delete(request);
@@ -1336,7 +1374,7 @@ export class EtcdStore implements Store {
     this.#setDue(conversion, Infinity);
     conversion.isLeaving = true;
     const message = `Cannot convert "${name}": lock ${id} is no longer held.`;
-    this.#give(conversion.reply, refused(conversion.reply, "NOT_HELD", message));
+    this.#respond(conversion.reply, refused(conversion.reply, "NOT_HELD", message));
   }
 
   /** Deletes all keys that an ended request may have, as soon as etcd is reachable. */
@@ -1359,7 +1397,7 @@ export class EtcdStore implements Store {
   /** Deletes keys of a session in one transaction; resolves to undefined when the session has ended. */
   #deleteNow(session: EtcdSession, keys: readonly string[]): Promise<Outcome | undefined> {
     const own = this.#layout.session(session.id);
-    return this.#sessions.decide(session, ({ epoch }) => {
+    return this.#sessions.execute(session, ({ epoch }) => {
       return { when: [unchanged(own, epoch)], then: keys.map(remove), otherwise: [get(own)] };
     });
   }
@@ -1370,12 +1408,12 @@ export class EtcdStore implements Store {
     if (staleKeys.size === 0) return;
     // Send all batches concurrently. Each waits behind the session's other calls, which produce more stale
     // keys, so sequential deletes could fall behind.
-    session.clean ??= batched(() => {
+    session.deleteStaleKeys ??= batched(() => {
       const [all, deletes] = [[...staleKeys], [] as Promise<void>[]];
       while (all.length > 0) deletes.push(this.#deleteStale(session, all.splice(-DELETES_MAX)));
       return Promise.all(deletes).then(() => {});
     });
-    void this.#follow(session, session.clean());
+    void this.#trackTask(session, session.deleteStaleKeys());
   }
 
   async #deleteStale(session: EtcdSession, keys: readonly string[]): Promise<void> {
@@ -1386,7 +1424,7 @@ export class EtcdStore implements Store {
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         if (error.reason === "invalid" && keys.length > 1) break;
-        await this.#work.pause(TRY_ANSWER_MS);
+        await this.#work.pause(RESPONSE_SLACK_MS);
       }
     }
     // The batch exceeds this cluster's transaction limit, so split it.
@@ -1406,22 +1444,22 @@ export class EtcdStore implements Store {
   /** Takes a session over from another daemon, and restores its locks and waits from the mirror. */
   adoptSession(
     id: SessionId,
-    client: Resuming,
+    client: ResumeRequest,
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void {
     const adopt = async () => {
       done(await this.#adopt(id, client));
       const session = this.#sessions.all.get(id);
-      if (session) this.#active(session);
+      if (session) this.#onSessionActive(session);
       this.#options.wake();
     };
     void this.#work.run(adopt());
   }
 
-  async #adopt(id: SessionId, client: Resuming): Promise<Adopted | undefined | Fault> {
-    for (let waitedMs = 0; !this.available; waitedMs += LOOK_MS) {
-      if (waitedMs >= FOLLOW_MS || this.#work.isClosed) return this.#sessions.cannotResume();
-      await this.#work.pause(LOOK_MS);
+  async #adopt(id: SessionId, client: ResumeRequest): Promise<Adopted | undefined | Fault> {
+    for (let waitedMs = 0; !this.available; waitedMs += POLL_MS) {
+      if (waitedMs >= RESUME_WAIT_MS || this.#work.isClosed) return this.#sessions.cannotResume();
+      await this.#work.pause(POLL_MS);
     }
     const session = await this.#sessions.takeOver(id, client);
     if (!session || "code" in session) return session;
@@ -1467,7 +1505,7 @@ export class EtcdStore implements Store {
     const wanted = { ...known.wanted, ttlMs: value.ttlMs, waitMs };
     const request = new LocalRequest(session, wanted, now);
     session.restoredIds.add(request.id);
-    this.#used.addPromised(session.account, wanted.names.length);
+    this.#used.forceAdd(session.account, wanted.names.length);
     request.mode = known.place.mode;
     if (section === "w") {
       request.state = "waiting";
@@ -1480,9 +1518,9 @@ export class EtcdStore implements Store {
     this.#lockCount++;
     request.grantedMs = now - ageMs;
     // The client may have missed the grant, so restore the value blocks too.
-    this.#copyPlaces(request, known);
+    this.#copyGrant(request, known);
     // Restart the TTL, because the client could not renew during the failover.
-    this.#startLife(request);
+    this.#resetExpiry(request);
     const block = this.#mirror.blockOf(request.place.name);
     if (block?.open === request.key) {
       request.openValue = block.text;
@@ -1499,14 +1537,14 @@ export class EtcdStore implements Store {
     if (!entry || !value) return;
     // The session is not registered yet, so pass it explicitly.
     const { id, session } = lock;
-    const reply = this.#owe({ session: session.id, request }, `convert lock ${id} to ${mode}`, {
+    const reply = this.#trackCommand({ session: session.id, request }, `convert lock ${id} to ${mode}`, {
       asker: session,
       lock: id,
       isConvert: true,
     });
     // The conversion's wait timeout replaces the response deadline.
     this.#deadlines.remove(reply);
-    this.#settle(session, reply);
+    this.#removeOutstanding(session, reply);
     const waitMs = Math.max(0, (value.waitMs ?? Infinity) - this.#ageMs(value, known));
     const waitEndsMs = this.#now + waitMs;
     const states = { isWaiting: true, isLeaving: false, refusal: undefined, dueMs: Infinity, heapIndex: -1 };
@@ -1570,7 +1608,7 @@ export class EtcdStore implements Store {
    * the client can resume it on a daemon that can reach etcd. Any other session loses its locks, but its
    * waiters stay queued.
    */
-  #suspended(session: EtcdSession): void {
+  #onSessionSuspended(session: EtcdSession): void {
     // The client has already asked to end the session, and will not resume it.
     if (session.end) return session.end();
     if (session.terms.graceMs > 0) {
@@ -1590,11 +1628,11 @@ export class EtcdStore implements Store {
    * Catches up on a session's grants, deadlocks and cleanup after its lease is valid again or after a
    * takeover.
    */
-  #active(session: EtcdSession): void {
+  #onSessionActive(session: EtcdSession): void {
     this.#deleteLater(session, []);
     for (const request of [...session.requests.values()]) this.#grantIfHeld(request);
     for (const waiter of this.#mirror.victims) {
-      if (requestOf(waiter).session.id === session.id) this.#breakCircle(waiter, findCycle(waiter) ?? []);
+      if (requestOf(waiter).session.id === session.id) this.#resolveDeadlock(waiter, findCycle(waiter) ?? []);
     }
     this.#searchLater(session.id);
     const waits = [...session.requests.values()].filter((one) => one.state === "waiting" || one.conversion);
@@ -1602,7 +1640,7 @@ export class EtcdStore implements Store {
   }
 
   /** Handles a session whose lease has expired or that another daemon has taken over. */
-  #gone(session: EtcdSession, movedTo: string | undefined): void {
+  #onSessionGone(session: EtcdSession, movedTo: string | undefined): void {
     const { log } = this.#options;
     const isMoved = movedTo !== undefined;
     const message = isMoved
@@ -1625,7 +1663,7 @@ export class EtcdStore implements Store {
     return session ? session.requests.size - session.refused.size : 0;
   }
 
-  repeats(session: SessionId, request: number): boolean {
+  hasRequest(session: SessionId, request: number): boolean {
     return this.#sessions.all.get(session)?.requests.has(request) ?? false;
   }
 
@@ -1654,8 +1692,8 @@ export class EtcdStore implements Store {
     return next && covers(held.mode, next) ? { ...held, mode: next } : held;
   }
 
-  continuedOf(id: SessionId): ContinuedRequest[] {
-    return this.#mirror.sessions.get(id)?.locks.continued() ?? [];
+  restoredRequestsOf(id: SessionId): RestoredRequest[] {
+    return this.#mirror.sessions.get(id)?.locks.restoredRequests() ?? [];
   }
 
   conversionsOf(id: SessionId, lock: number): number[] {
@@ -1663,7 +1701,7 @@ export class EtcdStore implements Store {
     if (!session) return [];
     const { reply } = session.requests.get(lock)?.conversion ?? {};
     const queued = session.queuedConverts.byLock.get(lock) ?? [];
-    return [...(reply?.isGiven === false ? [reply] : []), ...queued].map(({ request }) => request);
+    return [...(reply?.isSent === false ? [reply] : []), ...queued].map(({ request }) => request);
   }
 
   deferEnd(id: SessionId, end: () => void): boolean {
@@ -1679,7 +1717,7 @@ export class EtcdStore implements Store {
     const done = Promise.all([session.pending, backlog?.promise]);
     // `backlogOf` returns this promise, which pauses reading from the client.
     session.deferred = this.#work.run(
-      Promise.race([done, this.#work.pause(TRY_ANSWER_MS)]).then(() => {
+      Promise.race([done, this.#work.pause(RESPONSE_SLACK_MS)]).then(() => {
         session.deferred = undefined;
         session.end?.();
       }),
@@ -1720,7 +1758,7 @@ export class EtcdStore implements Store {
       const about = { most: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;
-      const done = doneOf(this.knownValue(name));
+      const done = parseCompletionRecord(this.knownValue(name));
       return { ...described, ...(paths.length > 0 ? { paths } : {}), ...(done ? { done } : {}) };
     });
   }
@@ -1746,30 +1784,30 @@ export class EtcdStore implements Store {
    * Serves a read from the mirror, once the mirror reflects this daemon's writes and the session's earlier
    * commands. A session's reads are served one at a time.
    */
-  #read(asked: Command, what: string, describe: () => Effect): void {
-    const reply = this.#owe(asked, what);
-    const { asker } = reply;
-    const isOver = () => reply.isGiven || asker?.isSilent || this.#work.isClosed;
+  #read(command: Command, what: string, describe: () => Effect): void {
+    const reply = this.#trackCommand(command, what);
+    const { caller } = reply;
+    const isOver = () => reply.isSent || caller?.isSilent || this.#work.isClosed;
     const answer = async () => {
-      while (!isOver() && this.isCongested?.(asked.session)) await this.#work.pause(CONGESTION_POLL_MS);
+      while (!isOver() && this.isCongested?.(command.session)) await this.#work.pause(CONGESTION_POLL_MS);
       await this.#work.compute(() => {
-        if (!isOver()) this.#give(reply, describe());
+        if (!isOver()) this.#respond(reply, describe());
       });
     };
     // A full etcd accepts no new sessions, so their tasks can block indefinitely. Requests that were refused
     // before the session opened wrote nothing, and the read need not wait for them.
-    const isUnknown = asker?.stage === "opening" &&
-      [...asker.requests.values()].every(({ isAnswered }) => isAnswered);
-    const earlier = isUnknown ? undefined : asker?.pending;
+    const isUnknown = caller?.stage === "opening" &&
+      [...caller.requests.values()].every(({ isAnswered }) => isAnswered);
+    const earlier = isUnknown ? undefined : caller?.pending;
     const read = async () => {
       await earlier;
       while (!isOver() && !await this.#probe());
       // The response no longer depends on etcd.
       this.#deadlines.remove(reply);
-      if (!asker) return await answer();
-      await (asker.reading = asker.reading.then(answer));
+      if (!caller) return await answer();
+      await (caller.reading = caller.reading.then(answer));
       // No response was sent because the client has disconnected.
-      if (!reply.isGiven) this.#close(reply);
+      if (!reply.isSent) this.#finishReply(reply);
     };
     this.#countUntil(reply, this.#work.run(read()));
   }
@@ -1787,17 +1825,17 @@ export class EtcdStore implements Store {
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
     }
-    await this.#work.pause(LOOK_MS);
+    await this.#work.pause(POLL_MS);
     return false;
   }
 
-  watch(watcher: ((happening: Happening) => void) | undefined, missed?: () => void): void {
-    this.#answers.onHappening = watcher;
+  watch(watcher: ((happening: LockEvent) => void) | undefined, missed?: () => void): void {
+    this.#responses.onEvent = watcher;
     this.#onMissed = watcher && missed;
   }
 
   /** Handles changes in the cluster. */
-  #handle({ events, touched, hasGap = false }: News): void {
+  #handleUpdate({ events, touched, hasGap = false }: MirrorUpdate): void {
     if (hasGap) this.#onMissed?.();
     for (const event of events) this.#handleEvent(event);
     if (hasGap) this.#compareWithMirror();
@@ -1828,11 +1866,11 @@ export class EtcdStore implements Store {
   }
 
   /** Handles a conversion whose key was deleted without a grant. */
-  #notConverted(known: Conversion): void {
+  #onConversionRemoved(known: Conversion): void {
     this.#deadlines.remove(known);
     // The lock's "ended" event follows, and ends the conversion too.
     if (known.request.state === "ended") return;
-    this.#answers.happened("gave-up", known.request);
+    this.#responses.publish("gave-up", known.request);
     const conversion = this.#localOf(known.request)?.conversion;
     if (conversion?.request !== known.id || !conversion.isWaiting || conversion.isLeaving) return;
     const message =
@@ -1846,45 +1884,45 @@ export class EtcdStore implements Store {
       : event.what === "waiting" || event.what === "granted"
       ? event.request
       : undefined;
-    if (begun && this.#follower.isFollowing) this.#heardMs.set(begun, this.#now);
-    else if (begun) this.#heardMs.delete(begun);
+    if (begun && this.#follower.isFollowing) this.#observedMs.set(begun, this.#now);
+    else if (begun) this.#observedMs.delete(begun);
     switch (event.what) {
       case "waiting":
-        for (const place of event.request.places) this.#tellHolders(place, place.mode);
-        this.#expectEnd(event.request);
-        return this.#answers.happened("waiting", event.request);
+        for (const place of event.request.places) this.#notifyHolders(place, place.mode);
+        this.#scheduleOverdueCleanup(event.request);
+        return this.#responses.publish("waiting", event.request);
       case "granted": {
         this.#deadlines.remove(event.request);
-        this.#answers.happened("granted", event.request);
+        this.#responses.publish("granted", event.request);
         const request = this.#localOf(event.request);
-        this.#tellNewHolder(request);
+        this.#notifyNewHolder(request);
         return request && this.#grantIfHeld(request);
       }
       case "aged":
         // The maximum hold counts from when the holder was sent the grant, which can be later than when this
         // daemon observed it.
-        if (this.#follower.isFollowing) this.#heardMs.set(event.request, this.#now - event.heldMs);
-        else this.#heardMs.delete(event.request);
+        if (this.#follower.isFollowing) this.#observedMs.set(event.request, this.#now - event.heldMs);
+        else this.#observedMs.delete(event.request);
         return;
       case "gave-up":
-        return this.#gaveUp(event.request, event.session);
+        return this.#onWaitRemoved(event.request, event.session);
       case "ended":
-        return this.#ended(event);
+        return this.#onLockEnded(event);
       case "converting":
-        this.#tellHolders(event.conversion.place, event.conversion.mode);
-        this.#answers.happened("waiting", event.conversion.request);
-        return this.#expectEnd(event.conversion);
+        this.#notifyHolders(event.conversion.place, event.conversion.mode);
+        this.#responses.publish("waiting", event.conversion.request);
+        return this.#scheduleOverdueCleanup(event.conversion);
       case "converted": {
         if (event.conversion) this.#deadlines.remove(event.conversion);
-        this.#answers.happened("converted", event.request);
+        this.#responses.publish("converted", event.request);
         const lock = this.#localOf(event.request);
-        this.#tellNewHolder(lock);
+        this.#notifyNewHolder(lock);
         return lock && this.#finishIfConverted(lock);
       }
       case "not-converted":
-        return this.#notConverted(event.conversion);
+        return this.#onConversionRemoved(event.conversion);
       case "deadlock":
-        return this.#breakCircle(event.waiter, event.cycle);
+        return this.#resolveDeadlock(event.waiter, event.cycle);
       case "unsearched":
         return this.#searchLater(event.id);
       case "session": {
@@ -1902,14 +1940,14 @@ export class EtcdStore implements Store {
         return isLeft ? void this.#sessions.end(session, []) : undefined;
       }
       case "time":
-        return this.#heardTime(event.value);
+        return this.#onClockReading(event.value);
     }
   }
 
   /** Schedules the cleanup of a wait, in case its own daemon fails to withdraw it after the timeout. */
-  #expectEnd(known: Waiter): void {
+  #scheduleOverdueCleanup(known: Waiter): void {
     const leftMs = this.#waitLeftMs(known);
-    if (leftMs !== Infinity) this.#setDue(known, this.#now + leftMs + ANSWER_MS);
+    if (leftMs !== Infinity) this.#setDue(known, this.#now + leftMs + RESPONSE_TIMEOUT_MS);
   }
 
   #waitLeftMs(known: Waiter): number {
@@ -1940,13 +1978,13 @@ export class EtcdStore implements Store {
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
     }
-    if (known.state === "waiting") this.#setDue(known, this.#now + ANSWER_MS);
+    if (known.state === "waiting") this.#setDue(known, this.#now + RESPONSE_TIMEOUT_MS);
   }
 
   /** Handles a wait that ended without a grant. */
-  #gaveUp(known: LockRequest, isSessionGone: boolean): void {
+  #onWaitRemoved(known: LockRequest, isSessionGone: boolean): void {
     this.#deadlines.remove(known);
-    this.#answers.happened("gave-up", known, isSessionGone ? "session" : undefined);
+    this.#responses.publish("gave-up", known, isSessionGone ? "session" : undefined);
     const request = this.#localOf(known);
     if (request?.state !== "waiting" || request.isLeaving || isSessionGone) return;
     const message = `Cannot lock "${request.place.name}": the waiting request was deleted from etcd.`;
@@ -1954,13 +1992,13 @@ export class EtcdStore implements Store {
     this.#deleteKeys(request);
   }
 
-  #ended({ request, reason, why }: ClusterEvent & { readonly what: "ended" }): void {
+  #onLockEnded({ request, reason, why }: ClusterEvent & { readonly what: "ended" }): void {
     // A session that remained only for a minimum hold ends when the hold expires. Report that as a release.
     const { isKept, sinceMs, wanted: { atLeastMs = 0 } } = request;
     const isOver = isKept && this.#now + HOLD_SLACK_MS >= sinceMs + atLeastMs;
     if (reason === undefined || (isOver && reason === "session")) {
-      this.#answers.happened("released", request);
-    } else this.#answers.happened(reason === "broken" ? "broken" : "lost", request, why ?? reason);
+      this.#responses.publish("released", request);
+    } else this.#responses.publish(reason === "broken" ? "broken" : "lost", request, why ?? reason);
     if (reason !== undefined && reason !== "session") this.#dropOldNote(request);
     const lock = this.#localOf(request);
     // The end of a session is reported separately.
@@ -1985,8 +2023,8 @@ export class EtcdStore implements Store {
     const session = this.#sessions.all.get(id);
     if (!session) return;
     session.notes.push(this.#layout.note(requestId(id, lock, wanted.slots)));
-    const most = Math.max(NOTES_MIN, this.#options.limits.lossesPerSessionMax);
-    if (session.notes.length > most) this.#deleteLater(session, session.notes.splice(0, 1));
+    const notesMax = Math.max(NOTES_MIN, this.#options.limits.lossesPerSessionMax);
+    if (session.notes.length > notesMax) this.#deleteLater(session, session.notes.splice(0, 1));
   }
 
   /** Runs a session's deferred deadlock searches in the background, within the work budget. */
@@ -1999,8 +2037,8 @@ export class EtcdStore implements Store {
     if (!session || this.#searching.has(session) || !next()) return;
     const searchNext = () => {
       const waiter = next();
-      const cycle = waiter && this.#mirror.search(waiter, (other) => this.#isOver(other));
-      if (cycle) this.#breakCircle(waiter, cycle);
+      const cycle = waiter && this.#mirror.search(waiter, (other) => this.#isWithdrawing(other));
+      if (cycle) this.#resolveDeadlock(waiter, cycle);
     };
     const search = async () => {
       while (next()) await this.#work.compute(searchNext);
@@ -2011,45 +2049,45 @@ export class EtcdStore implements Store {
   }
 
   /** Withdraws a deadlock victim, if this daemon serves its session. */
-  #breakCircle(waiter: Waiter, cycle: Cycle): void {
+  #resolveDeadlock(waiter: Waiter, cycle: Cycle): void {
     const request = this.#localOf(requestOf(waiter));
     if (!request) return;
-    this.#answers.deadlocked(waiter, cycle);
-    const refusal = this.#said as Refused;
+    this.#responses.deadlocked(waiter, cycle);
+    const refusal = this.#lastEffect as Refused;
     // If the mirror is behind, the victim may already have ended, and the lock may have a newer conversion.
     const { state, conversion } = request;
     if (waiter instanceof Conversion) {
       if (conversion?.request === waiter.id) void this.#withdrawConversion(conversion, refusal);
-    } else if (state !== "held") this.#withdraw(request, refusal, { grants: true });
+    } else if (state !== "held") this.#withdraw(request, refusal, { acceptsGrant: true });
   }
 
   /** Sends yield notices to the local holders that block `waiter` and have opted in. */
-  #tellHolders(waiter: Place, mode: Place["mode"]): void {
-    for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#tellHolder(holder, waiter);
+  #notifyHolders(waiter: QueueEntry, mode: QueueEntry["mode"]): void {
+    for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#notifyHolder(holder, waiter);
   }
 
-  tellOfWaiters(id: SessionId): void {
+  resendYieldNotices(id: SessionId): void {
     const locks = this.#mirror.sessions.get(id)?.locks.requests.values();
-    for (const pair of locksToYield(locks)) this.#tellHolder(...pair);
+    for (const pair of locksToYield(locks)) this.#notifyHolder(...pair);
   }
 
   /**
    * Sends yield notices for a newly granted or converted lock. Called both when the response is sent and when
    * the mirror shows the change. Only the later call has an effect.
    */
-  #tellNewHolder(lock: LocalRequest | undefined): void {
+  #notifyNewHolder(lock: LocalRequest | undefined): void {
     if (!lock?.wanted.yieldNotice || lock.state !== "held") return;
     const { key, mode, place: { token, created } } = lock;
     const known = this.#mirror.requests.get(key);
     // A token that differs from the create revision indicates a downgrade, which blocks no new waiters.
     if (known?.place.token !== token || known.place.mode !== mode || token !== created) return;
-    for (const pair of locksToYield([known])) this.#tellHolder(...pair);
+    for (const pair of locksToYield([known])) this.#notifyHolder(...pair);
   }
 
-  #tellHolder(holder: Place, waiter: Place): void {
+  #notifyHolder(holder: QueueEntry, waiter: QueueEntry): void {
     if (!this.#localOf(holder.request)) return;
-    this.#answers.yieldTo(holder, waiter);
-    this.#emit(this.#said as Effect);
+    this.#responses.notifyYield(holder, waiter);
+    this.#emit(this.#lastEffect as Effect);
   }
 
   /** Returns the local counterpart of a mirrored request, or undefined if another daemon serves it. */
@@ -2069,7 +2107,7 @@ export class EtcdStore implements Store {
       // At least two holders remain in this mode, so nobody is unblocked, even if one of them is converting.
       if (resource.countOf(mode) > 2 && !known.conversion) continue;
       for (const waiter of grantable(resource, known)) {
-        const promotion = found.has(waiter) || this.#isOver(waiter)
+        const promotion = found.has(waiter) || this.#isWithdrawing(waiter)
           ? undefined
           : this.#mirror.promotionOf(waiter, known);
         // Skip expired waits. A partitioned daemon may already have reported the timeout to the client.
@@ -2088,7 +2126,7 @@ export class EtcdStore implements Store {
     if (!resource) return;
     for (const waiter of grantable(resource)) {
       const session = this.#sessions.all.get(requestOf(waiter).session.id);
-      if (session?.stage !== "active" || this.#isOver(waiter)) continue;
+      if (session?.stage !== "active" || this.#isWithdrawing(waiter)) continue;
       if (this.#promotions >= PROMOTIONS_MAX) return void this.#unpromoted.add(name);
       let promotion = this.#mirror.promotionOf(waiter);
       const mark = promotion && `${promotion.key} ${promotion.created}`;
@@ -2100,9 +2138,9 @@ export class EtcdStore implements Store {
           this.#promoteSkipped();
           if (isDone) break;
           // Give the mirror time to receive the change that made the promotion fail.
-          await this.#work.rest(attempt);
+          await this.#work.backoff(attempt);
           // An any-of request may now be grantable on a different name.
-          const isFirst = placesOf(waiter).some(({ resource }) =>
+          const isFirst = waitEntriesOf(waiter).some(({ resource }) =>
             grantable(resource).some((one) => one === waiter)
           );
           promotion = isFirst ? this.#mirror.promotionOf(waiter) : undefined;
@@ -2130,10 +2168,11 @@ export class EtcdStore implements Store {
         const lock = converts && session.requests.get(splitId(key).request);
         // Use the local lock value. With frequent renewals, the mirror's copy could be stale on every
         // attempt.
-        const present = lock && { ...this.#present(lock), converts: { ...converts, modified: undefined } };
+        const present = lock &&
+          { ...this.#currentValue(lock), converts: { ...converts, modified: undefined } };
         return this.#transactions.promote(guard, { ...promotion, ...present }, this.#moment);
       };
-      const outcome = await this.#sessions.decide(session, build);
+      const outcome = await this.#sessions.execute(session, build);
       // Wait for the mirror, which would otherwise offer the same waiter for promotion again.
       if (outcome?.succeeded) await this.reached(outcome.revision);
       return outcome?.succeeded ?? true;
@@ -2146,7 +2185,7 @@ export class EtcdStore implements Store {
   }
 
   /** Whether a wait is about to be withdrawn, as a deadlock victim or after a cancel or timeout. */
-  #isOver(waiter: Waiter): boolean {
+  #isWithdrawing(waiter: Waiter): boolean {
     const { session, id } = requestOf(waiter);
     const request = this.#sessions.all.get(session.id)?.requests.get(id);
     const { isLeaving = false } = (waiter instanceof Conversion ? request?.conversion : request) ?? {};
@@ -2165,14 +2204,14 @@ export class EtcdStore implements Store {
 
   get nextDueMs(): number {
     if (this.#isYielding) return this.#sessions.nextDueMs;
-    const silentMs = this.#undecided.size > 0 ? this.#silentMs : Infinity;
+    const silentMs = this.#undecided.size > 0 ? this.#unresponsiveAtMs : Infinity;
     return Math.min(this.#sessions.nextDueMs, this.#deadlines.nextMs(), silentMs);
   }
 
   tick(now: number): void {
     this.#sessions.tick(now);
     if (this.#isYielding) return;
-    if (now >= this.#silentMs) { for (const request of this.#undecided) this.#setDue(request, now); }
+    if (now >= this.#unresponsiveAtMs) { for (const request of this.#undecided) this.#setDue(request, now); }
     const clock = runningOf(this.#options.clock);
     const endMs = clock.now() + WORK_BUDGET_MS;
     for (let due = this.#deadlines.takeDue(now); due; due = this.#deadlines.takeDue(now)) {
@@ -2195,8 +2234,8 @@ export class EtcdStore implements Store {
   }
 
   /** The time at which etcd is considered unresponsive, unless a response arrives first. */
-  get #silentMs(): number {
-    return this.#sessions.answeredMs + TRY_ANSWER_MS;
+  get #unresponsiveAtMs(): number {
+    return this.#sessions.lastResponseMs + RESPONSE_SLACK_MS;
   }
 
   /**
@@ -2204,13 +2243,13 @@ export class EtcdStore implements Store {
    * has queued calls. Otherwise a burst of thousands of renewals would each fail just before completing.
    */
   #replyDue(reply: Reply, now: number): void {
-    const { asker, lock, isConvert, what, arrivedMs } = reply;
-    const untilMs = Math.min(this.#silentMs, arrivedMs + TURN_MS_MAX);
-    const mayWait = asker && lock !== undefined && !isConvert && now < untilMs;
-    if (!mayWait || asker.queuedCalls === 0) {
-      return this.#give(reply, unavailable(reply, what, this.#sessions.refusal));
+    const { caller, lock, isConvert, what, arrivedMs } = reply;
+    const untilMs = Math.min(this.#unresponsiveAtMs, arrivedMs + QUEUED_MS_MAX);
+    const mayWait = caller && lock !== undefined && !isConvert && now < untilMs;
+    if (!mayWait || caller.queuedCalls === 0) {
+      return this.#respond(reply, unavailable(reply, what, this.#sessions.refusal));
     }
-    reply.dueMs = now + TRY_ANSWER_MS;
+    reply.dueMs = now + RESPONSE_SLACK_MS;
     this.#deadlines.add(reply);
   }
 
@@ -2220,11 +2259,11 @@ export class EtcdStore implements Store {
     if (state === "waiting" && !isLeaving) {
       // A request that was never queued already has its lock keys, and was waiting for a lease renewal.
       const refusal = request.waitCreated === 0
-        ? unavailable(wanted, `lock ${describeWish(request)}`, this.#sessions.refusal)
+        ? unavailable(wanted, `lock ${describeRequest(request)}`, this.#sessions.refusal)
         : this.#blocked(request, "TIMEOUT");
-      return this.#withdraw(request, refusal, { grants: true });
+      return this.#withdraw(request, refusal, { acceptsGrant: true });
     }
-    if (!isLeaving && this.#awaitsTurn(request, wanted.waitMs, now)) return;
+    if (!isLeaving && this.#extendDeadline(request, wanted.waitMs, now)) return;
     // Report TIMEOUT only if there are known blockers and the mirror is current. Otherwise the cause is that
     // etcd is not responding or is rejecting the new session.
     const isOver = wanted.waitMs > 0 && now >= waitEndsMs && this.available;
@@ -2233,17 +2272,17 @@ export class EtcdStore implements Store {
       ? request.refusal
       : timeout?.blockedBy?.length
       ? timeout
-      : now < this.#silentMs && this.available && !this.#sessions.noSpace
-      ? tooLate(wanted, `lock ${describeWish(request)}`)
+      : now < this.#unresponsiveAtMs && this.available && !this.#sessions.noSpace
+      ? storeBusy(wanted, `lock ${describeRequest(request)}`)
       : unavailable(
         wanted,
-        `lock ${describeWish(request)}`,
+        `lock ${describeRequest(request)}`,
         this.#sessions.refusal ?? this.#sessions.noSpace,
       );
-    this.#answer(request, refusal);
+    this.#respondToAcquire(request, refusal);
     if (isLeaving) return;
-    this.#withdraw(request, refusal, { grants: false });
-    if (!this.available) this.#sessions.giveUp(request.session, now);
+    this.#withdraw(request, refusal, { acceptsGrant: false });
+    if (!this.available) this.#sessions.abandon(request.session, now);
   }
 
   /** Handles a conversion's wait timeout or response deadline. */
@@ -2252,17 +2291,17 @@ export class EtcdStore implements Store {
     if (isWaiting && !isLeaving) {
       return void this.#withdrawConversion(conversion, this.#blockedConversion(conversion, "TIMEOUT"));
     }
-    if (!isLeaving && this.#awaitsTurn(conversion, waitMs, now)) return;
+    if (!isLeaving && this.#extendDeadline(conversion, waitMs, now)) return;
     // The lock may have either mode in etcd. Report the weaker mode, and apply it once etcd responds. Neither
     // PR nor CW is weaker than the other, so a conversion between them must wait for etcd.
-    if (covers(lock.mode, mode)) this.#giveConverted(lock, reply, mode);
+    if (covers(lock.mode, mode)) this.#respondConverted(lock, reply, mode);
     else if (covers(mode, lock.mode)) {
       // A waiting conversion lacks a stored refusal only while its lock is being released.
       const own = () =>
         isWaiting
           ? this.#blockedConversion(conversion, "TIMEOUT")
           : unavailable(reply, reply.what, this.#sessions.refusal);
-      this.#give(reply, refusal ?? own());
+      this.#respond(reply, refusal ?? own());
     }
   }
 
@@ -2270,9 +2309,9 @@ export class EtcdStore implements Store {
    * Extends a pending request's deadline, even with `wait: 0`, as long as etcd is responding to other calls.
    * Returns false if the request must get its response now.
    */
-  #awaitsTurn(request: LocalRequest | LocalConversion, waitMs: number, now: number): boolean {
-    const endMs = request.waitEndsMs + (waitMs === 0 ? ANSWER_MS : TRY_ANSWER_MS);
-    if (now >= Math.min(endMs, this.#silentMs)) return false;
+  #extendDeadline(request: LocalRequest | LocalConversion, waitMs: number, now: number): boolean {
+    const endMs = request.waitEndsMs + (waitMs === 0 ? RESPONSE_TIMEOUT_MS : RESPONSE_SLACK_MS);
+    if (now >= Math.min(endMs, this.#unresponsiveAtMs)) return false;
     this.#setDue(request, endMs);
     this.#undecided.add(request);
     return true;
@@ -2284,7 +2323,7 @@ export class EtcdStore implements Store {
     if (lock.isLeaving) return;
     const { dueMs, endsMs, grantedMs, session, id, wanted: { maxHoldMs = Infinity } } = lock;
     if (dueMs >= endsMs && lock.isKept) {
-      return this.release({ session: session.id, request: OWN_REQUEST, lock: id });
+      return this.release({ session: session.id, request: INTERNAL_REQUEST_ID, lock: id });
     }
     if (dueMs >= endsMs) return this.#expire(lock, endsMs === grantedMs + maxHoldMs ? "max-hold" : "expired");
     this.#setDue(lock, endsMs);
@@ -2301,14 +2340,16 @@ export class EtcdStore implements Store {
     const message = "The server is shutting down. Retry, or use another server.";
     for (const session of this.#sessions.all.values()) {
       if (session.terms.graceMs > 0 || stays?.(session.id)) continue;
-      for (const reply of queuedConvertsOf(session)) this.#give(reply, refused(reply, "DRAINING", message));
+      for (const reply of queuedConvertsOf(session)) {
+        this.#respond(reply, refused(reply, "DRAINING", message));
+      }
       for (const request of session.requests.values()) {
         const { conversion, state, isLeaving, wanted } = request;
         if (conversion && !conversion.isLeaving) {
           void this.#withdrawConversion(conversion, refused(conversion.reply, "DRAINING", message));
         }
         if (state === "held" || isLeaving) continue;
-        this.#withdraw(request, refused(wanted, "DRAINING", message), { grants: false });
+        this.#withdraw(request, refused(wanted, "DRAINING", message), { acceptsGrant: false });
       }
     }
   }
@@ -2337,7 +2378,7 @@ export class EtcdStore implements Store {
   }
 
   /** Waits up to `ms` for the mirror to reach a revision. Resolves to false on timeout. */
-  async reached(revision: number, ms = ANSWER_MS): Promise<boolean> {
+  async reached(revision: number, ms = RESPONSE_TIMEOUT_MS): Promise<boolean> {
     if (this.#mirror.revision >= revision) return true;
     const { promise, resolve } = Promise.withResolvers<void>();
     const awaited = { revision, resolve };
@@ -2353,12 +2394,12 @@ export class EtcdStore implements Store {
   }
 
   /** Registers a command that must get a response by a deadline, even if etcd is unresponsive. */
-  #owe(
+  #trackCommand(
     { session, request }: Command,
     what: string,
     {
       waitMs = Infinity,
-      asker = this.#sessions.all.get(session),
+      asker: caller = this.#sessions.all.get(session),
       lock = undefined as Reply["lock"],
       isConvert = false,
     } = {},
@@ -2367,40 +2408,40 @@ export class EtcdStore implements Store {
     const reply: Reply = {
       session,
       request,
-      asker,
+      caller,
       what,
       lock,
       isConvert,
       arrivedMs,
-      isGiven: false,
-      dueMs: arrivedMs + Math.min(ANSWER_MS, waitMs + TRY_ANSWER_MS),
+      isSent: false,
+      dueMs: arrivedMs + Math.min(RESPONSE_TIMEOUT_MS, waitMs + RESPONSE_SLACK_MS),
       heapIndex: -1,
     };
     this.#deadlines.add(reply);
-    this.#count(asker, reply);
+    this.#addOutstanding(caller, reply);
     return reply;
   }
 
   /** Sends the response to a command, at most once. */
-  #give(reply: Reply, effect: Effect): void {
-    if (reply.isGiven) return;
-    this.#close(reply);
-    if (!reply.asker?.isSilent) this.#emit(effect);
+  #respond(reply: Reply, effect: Effect): void {
+    if (reply.isSent) return;
+    this.#finishReply(reply);
+    if (!reply.caller?.isSilent) this.#emit(effect);
   }
 
   /**
    * Responds to a command that released locks. After a timeout, emits the effect only for metrics and traces.
    */
-  #giveEnd(reply: Reply, effect: Extract<Effect, Command>): void {
-    if (!reply.isGiven) this.#give(reply, effect);
-    else if (!reply.asker?.isSilent) this.#emit({ ...effect, request: OWN_REQUEST });
+  #respondReleased(reply: Reply, effect: Extract<Effect, Command>): void {
+    if (!reply.isSent) this.#respond(reply, effect);
+    else if (!reply.caller?.isSilent) this.#emit({ ...effect, request: INTERNAL_REQUEST_ID });
   }
 
-  #close(reply: Reply): void {
-    reply.isGiven = true;
+  #finishReply(reply: Reply): void {
+    reply.isSent = true;
     this.#deadlines.remove(reply);
-    if (reply.hasTask) this.#unqueue(reply.asker, reply);
-    else this.#settle(reply.asker, reply);
+    if (reply.hasTask) this.#unqueue(reply.caller, reply);
+    else this.#removeOutstanding(reply.caller, reply);
   }
 
   /** Keeps a command counted as outstanding until its task finishes, because the task is what uses memory. */
@@ -2408,7 +2449,7 @@ export class EtcdStore implements Store {
     reply.hasTask = true;
     void task.then(() => {
       reply.hasTask = false;
-      if (reply.isGiven) this.#settle(reply.asker, reply);
+      if (reply.isSent) this.#removeOutstanding(reply.caller, reply);
     });
   }
 
@@ -2419,7 +2460,7 @@ export class EtcdStore implements Store {
   }
 
   /** Counts a command as outstanding, for backpressure. */
-  #count(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
+  #addOutstanding(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session) return;
     session.unanswered.add(command);
     this.#unanswered.add(session.account, 1);
@@ -2429,7 +2470,7 @@ export class EtcdStore implements Store {
   }
 
   /** Stops counting a command as outstanding, because it has a response or is now waiting for a lock. */
-  #settle(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
+  #removeOutstanding(session: EtcdSession | undefined, command: Reply | LocalRequest): void {
     if (!session?.unanswered.delete(command)) return;
     this.#unqueue(session, command);
     this.#unanswered.add(session.account, -1);
@@ -2457,16 +2498,16 @@ export class EtcdStore implements Store {
   /**
    * Sets the response deadline of a request being withdrawn, without extending an earlier deadline [I-17].
    */
-  #answerSoon(request: LocalRequest | LocalConversion): void {
+  #setResponseDeadline(request: LocalRequest | LocalConversion): void {
     const now = this.#now;
     // The wait timeout does not count as a response deadline.
-    const hasOne = request.dueMs > now && request.dueMs !== request.waitEndsMs;
-    this.#setDue(request, Math.min(now + TRY_ANSWER_MS, hasOne ? request.dueMs : Infinity));
+    const hasDeadline = request.dueMs > now && request.dueMs !== request.waitEndsMs;
+    this.#setDue(request, Math.min(now + RESPONSE_SLACK_MS, hasDeadline ? request.dueMs : Infinity));
   }
 
-  #startLife(lock: LocalRequest, now = this.#now): void {
+  #resetExpiry(lock: LocalRequest, now = this.#now): void {
     this.#setDue(lock, Infinity);
-    lock.startLife(now);
+    lock.resetExpiry(now);
     if (lock.dueMs !== Infinity) this.#deadlines.add(lock);
   }
 
@@ -2480,22 +2521,22 @@ export class EtcdStore implements Store {
   }
 
   /** The current time, in the format stored in etcd. */
-  get #moment(): Moment {
+  get #moment(): Timestamp {
     return this.#momentAt(this.#now);
   }
 
-  #momentAt(ms: number): Moment {
+  #momentAt(ms: number): Timestamp {
     return { ...this.#stamp(ms), sinceMs: Math.round(this.#epochMs + ms) };
   }
 
   /** Converts a timestamp stored by any daemon to this daemon's monotonic clock. */
-  #monotonic({ clock, atMs, sinceMs }: Moment): number {
+  #monotonic({ clock, atMs, sinceMs }: Timestamp): number {
     const zeroMs = this.#clocks.get(clock);
     return zeroMs === undefined ? sinceMs - this.#epochMs : atMs - zeroMs;
   }
 
   /** Converts a local monotonic time to a timestamp that other daemons can interpret. */
-  #stamp(ms: number): Stamp {
+  #stamp(ms: number): MonotonicStamp {
     const { clock, zeroMs } = this.#options.host;
     return { clock, atMs: Math.round(zeroMs + ms) };
   }
@@ -2504,35 +2545,35 @@ export class EtcdStore implements Store {
    * Returns the age of a timestamp. If its host has not published a clock reading since this daemon started,
    * returns 0 so that nothing expires early.
    */
-  #ageMs({ clock, atMs }: Stamp, known: Waiter): number {
-    const heardMs = this.#heardMs.get(known);
-    if (heardMs !== undefined) return this.#now - heardMs;
+  #ageMs({ clock, atMs }: MonotonicStamp, known: Waiter): number {
+    const observedMs = this.#observedMs.get(known);
+    if (observedMs !== undefined) return this.#now - observedMs;
     const zeroMs = this.#clocks.get(clock);
     return zeroMs === undefined ? 0 : Math.max(0, zeroMs + this.#now - atMs);
   }
 
   /** Publishes this host's clock reading. If `asks` is set, the other daemons respond with theirs. */
-  async #tellTime(asks: boolean): Promise<void> {
+  async #publishClock(asks: boolean): Promise<void> {
     for (let attempt = 0; !this.#work.isClosed; attempt++) {
-      const time: TimeValue = { ...this.#stamp(this.#now), asks };
-      const tell = put(this.#layout.barrier, JSON.stringify(time));
+      const time: ClockReading = { ...this.#stamp(this.#now), asks };
+      const write = put(this.#layout.barrier, JSON.stringify(time));
       try {
-        await this.#sessions.transact({ when: [], then: [tell], otherwise: [] });
+        await this.#sessions.transact({ when: [], then: [write], otherwise: [] });
         return;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         // Give up if the database is full. No timestamps that need this reading can be written either.
         if (!error.isTransient) return;
-        await this.#work.rest(attempt);
+        await this.#work.backoff(attempt);
       }
     }
   }
 
-  #heardTime({ clock, atMs, asks }: TimeValue): void {
+  #onClockReading({ clock, atMs, asks }: ClockReading): void {
     if (clock === this.#options.host.clock) return;
     const isNew = !this.#clocks.has(clock);
     this.#clocks.set(clock, atMs - this.#now);
-    if (isNew) this.#mirror.retime();
-    if (asks) void this.#work.run(this.#tellTime(false));
+    if (isNew) this.#mirror.recomputeTimes();
+    if (asks) void this.#work.run(this.#publishClock(false));
   }
 }

@@ -16,7 +16,6 @@ import type { ClientHttp2Stream, Http2Session } from "node:http2";
 import { DenoTlsStream } from "../../../client/transport/deno_tls.ts";
 import { assert } from "../../runtime/assert.ts";
 import {
-  type Answered,
   type Branch,
   type Change,
   type ChangeListener,
@@ -27,9 +26,10 @@ import {
   EtcdFault,
   type FaultReason,
   type KeepAliveListener,
-  type KeepAlives,
+  type KeepAliveStream,
   type MemberStatus,
   type Operation,
+  type OperationResult,
   type Outcome,
   type Page,
   type PageQuery,
@@ -60,7 +60,7 @@ import {
 } from "./gen/etcd_pb.ts";
 
 /** PEM-encoded credentials. `cert` and `key` must be given together. */
-export interface TlsTexts {
+export interface TlsCredentials {
   readonly ca?: string | undefined;
   readonly cert?: string | undefined;
   readonly key?: string | undefined;
@@ -71,7 +71,7 @@ export interface ClusterOptions {
   /** `http://host:2379` or `https://…`, one for each member. */
   readonly endpoints: readonly string[];
   /** Returns the credentials for a new connection. */
-  readonly tls?: () => TlsTexts;
+  readonly tls?: () => TlsCredentials;
   /** Sets TCP_NODELAY on the TLS connection with this local port. Deno has no API for that. */
   readonly tune?: (port: number) => void;
   /** `password` is called for each login. */
@@ -95,7 +95,7 @@ export class GrpcCalls implements EtcdCalls {
     this.#callMs = options.callMs;
     this.#identity = new ClusterIdentity((fault) => {
       // Abort the streams too, because their events would come from the wrong cluster.
-      this.#endpoints.cut();
+      this.#endpoints.disconnect();
       onReplaced(fault);
     });
   }
@@ -103,15 +103,15 @@ export class GrpcCalls implements EtcdCalls {
   transact(transaction: Transaction): Promise<Outcome> {
     return this.#call(async ({ kv }, options) => {
       const since = this.#identity.revision;
-      const answer = await kv.txn(create(TxnRequestSchema, txnInit(transaction)), options);
-      this.#identity.check(answer.header, since);
-      return { ...branchOf(answer), revision: Number(answer.header?.revision ?? 0n) };
+      const response = await kv.txn(create(TxnRequestSchema, txnInit(transaction)), options);
+      this.#identity.check(response.header, since);
+      return { ...branchOf(response), revision: Number(response.header?.revision ?? 0n) };
     });
   }
 
   list({ key, end, revision = 0, limit }: PageQuery): Promise<Page> {
     const range = { ...rangeInit({ key, end }), revision: BigInt(revision), limit: BigInt(limit) };
-    return this.#anywhere(async ({ kv }, options) => {
+    return this.#callAnyMember(async ({ kv }, options) => {
       const since = this.#identity.revision;
       const { header, kvs, more } = await kv.range(range, options);
       this.#identity.check(header, since);
@@ -120,7 +120,7 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   grantLease(id: number, ttlS: number): Promise<"created" | "existed"> {
-    return this.#anywhere(async ({ lease }, options) => {
+    return this.#callAnyMember(async ({ lease }, options) => {
       try {
         await lease.leaseGrant({ ID: BigInt(id), TTL: BigInt(ttlS) }, options);
         return "created";
@@ -135,7 +135,7 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   revokeLease(id: number): Promise<void> {
-    return this.#anywhere(async ({ lease }, options) => {
+    return this.#callAnyMember(async ({ lease }, options) => {
       try {
         await lease.leaseRevoke({ ID: BigInt(id) }, options);
       } catch (error) {
@@ -144,21 +144,21 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
-  keepAlive(listener: KeepAliveListener): KeepAlives {
-    const questions = new AsyncQueue<LeaseKeepAliveRequest>();
+  keepAlive(listener: KeepAliveListener): KeepAliveStream {
+    const requests = new AsyncQueue<LeaseKeepAliveRequest>();
     const endpoint = this.#endpoints.current;
-    const close = this.#stream(endpoint, listener, questions, async (signal) => {
-      for await (const { ID, TTL, header } of endpoint.lease.leaseKeepAlive(questions, { signal })) {
+    const close = this.#stream(endpoint, listener, requests, async (signal) => {
+      for await (const { ID, TTL, header } of endpoint.lease.leaseKeepAlive(requests, { signal })) {
         this.#identity.check(header);
         listener.renewed(Number(ID), Number(TTL));
       }
     });
     return {
-      ask: (lease) => questions.push({ ID: BigInt(lease) } as LeaseKeepAliveRequest),
+      renew: (lease) => requests.push({ ID: BigInt(lease) } as LeaseKeepAliveRequest),
       close,
-      giveUp: () => {
+      abandon: () => {
         close();
-        this.#endpoints.leave(endpoint);
+        this.#endpoints.failOver(endpoint);
       },
     };
   }
@@ -167,15 +167,15 @@ export class GrpcCalls implements EtcdCalls {
     { key, end, from = 0 }: { readonly key: string; readonly end: string; readonly from?: number },
     listener: ChangeListener,
   ): Disposable {
-    const questions = new AsyncQueue<WatchRequest>();
+    const requests = new AsyncQueue<WatchRequest>();
     const value = { ...rangeInit({ key, end }), startRevision: BigInt(from), progressNotify: true };
     const endpoint = this.#endpoints.current;
-    questions.push({ requestUnion: { case: "createRequest", value } } as WatchRequest);
-    const close = this.#stream(endpoint, listener, questions, async (signal) => {
+    requests.push({ requestUnion: { case: "createRequest", value } } as WatchRequest);
+    const close = this.#stream(endpoint, listener, requests, async (signal) => {
       const read = () => this.list({ key, end: `${key}\0`, limit: 1 });
-      using _probing = this.#whileQuiet(read);
-      for await (const answer of endpoint.watch.watch(questions, { signal })) {
-        const { created, canceled, compactRevision, cancelReason, header } = answer;
+      using _probing = this.#probeWhenIdle(read);
+      for await (const response of endpoint.watch.watch(requests, { signal })) {
+        const { created, canceled, compactRevision, cancelReason, header } = response;
         const revision = Number(header?.revision ?? 0n);
         this.#identity.check(header);
         // Either the member is lagging, or the cluster was reset and a watch on a future revision would stay
@@ -186,8 +186,8 @@ export class GrpcCalls implements EtcdCalls {
           throw new EtcdFault(message, { ambiguous: false, reason: "compacted" });
         }
         if (canceled) throw faultOfWatch(cancelReason);
-        if (created) listener.begun(revision);
-        else listener.changed(changesOf(answer));
+        if (created) listener.started(revision);
+        else listener.changed(changesOf(response));
       }
     });
     return { [Symbol.dispose]: close };
@@ -195,12 +195,12 @@ export class GrpcCalls implements EtcdCalls {
 
   async status(): ReturnType<EtcdCalls["status"]> {
     // Log in through any reachable member. If there is none, each endpoint's error is reported below.
-    await this.#anywhere(() => Promise.resolve()).catch(() => {});
+    await this.#callAnyMember(() => Promise.resolve()).catch(() => {});
     return await Promise.all(this.#endpoints.all.map(async (endpoint) => {
       const { url, maintenance } = endpoint;
       try {
         this.#identity.check();
-        const status = await this.#endpoints.ask((options) => maintenance.status({}, options));
+        const status = await this.#endpoints.callAuthenticated((options) => maintenance.status({}, options));
         const { header, version, dbSize, dbSizeInUse, leader, errors } = status;
         return {
           endpoint: url,
@@ -225,7 +225,7 @@ export class GrpcCalls implements EtcdCalls {
    */
   async #probe({ url, kv }: Endpoint): Promise<EndpointStatus> {
     const send = (headers: HeadersInit) =>
-      this.#endpoints.ask((options) => kv.txn({}, { ...options, headers }));
+      this.#endpoints.callAuthenticated((options) => kv.txn({}, { ...options, headers }));
     try {
       const { header } = await send({});
       const hasLeader = await send({ hasleader: "true" }).then(() => true, (error) => {
@@ -239,7 +239,7 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   isFull(): Promise<boolean> {
-    return this.#anywhere(async ({ maintenance }, options) => {
+    return this.#callAnyMember(async ({ maintenance }, options) => {
       const { alarms } = await maintenance.alarm({}, options);
       return alarms.some(({ alarm }) => alarm === AlarmType.NOSPACE);
     });
@@ -258,7 +258,7 @@ export class GrpcCalls implements EtcdCalls {
    * Runs `call` as a probe whenever the client is idle. A member with a stalled disk still responds to pings
    * and renews leases, but delivers no watch events, so grants and breaks would go unnoticed.
    */
-  #whileQuiet(call: () => Promise<unknown>): Disposable {
+  #probeWhenIdle(call: () => Promise<unknown>): Disposable {
     let seen = this.#calls;
     const timer = setInterval(() => {
       const isQuiet = seen === this.#calls;
@@ -270,14 +270,14 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   /** Calls the current member, without retrying. */
-  async #call<T>(ask: Ask<T>): Promise<T> {
+  async #call<T>(ask: Call<T>): Promise<T> {
     this.#calls++;
     this.#identity.check();
-    return await this.#endpoints.askCurrent(ask);
+    return await this.#endpoints.callCurrent(ask);
   }
 
   /** Tries each member in turn. Only for idempotent calls. */
-  async #anywhere<T>(ask: Ask<T>): Promise<T> {
+  async #callAnyMember<T>(ask: Call<T>): Promise<T> {
     for (let left = this.#endpoints.all.length;; left--) {
       try {
         return await this.#call(ask);
@@ -292,12 +292,12 @@ export class GrpcCalls implements EtcdCalls {
   #stream(
     endpoint: Endpoint,
     listener: { ended(fault: EtcdFault): void },
-    questions: AsyncQueue<unknown>,
+    requests: AsyncQueue<unknown>,
     run: (signal: AbortSignal) => Promise<void>,
   ): () => void {
     const abort = new AbortController();
     const signal = AbortSignal.any([abort.signal, this.#endpoints.signal]);
-    const whole = async () => {
+    const runToEnd = async () => {
       try {
         await this.#endpoints.login();
         this.#identity.check();
@@ -306,14 +306,14 @@ export class GrpcCalls implements EtcdCalls {
       } catch (error) {
         if (signal.aborted) return;
         const fault = faultOf(error, endpoint.url);
-        if (fault.ambiguous) this.#endpoints.leave(endpoint);
+        if (fault.ambiguous) this.#endpoints.failOver(endpoint);
         if (isStaleLogin(error)) await this.#endpoints.login(true).catch(() => {});
         listener.ended(fault);
       }
     };
-    void whole();
+    void runToEnd();
     return () => {
-      questions.end();
+      requests.end();
       abort.abort();
     };
   }
@@ -343,20 +343,20 @@ export class GrpcMembership implements Disposable {
   }
 
   async list(): Promise<readonly ClusterMember[]> {
-    const asked = this.#endpoints.askCurrent(({ cluster }, options) => cluster.memberList({}, options));
-    return (await asked).members.map(memberOf);
+    const call = this.#endpoints.callCurrent(({ cluster }, options) => cluster.memberList({}, options));
+    return (await call).members.map(memberOf);
   }
 
   /** Adds a voting member; resolves to all members. */
   async add(peerUrl: string): Promise<readonly ClusterMember[]> {
-    const wanted = { peerURLs: [peerUrl] };
-    const asked = this.#endpoints.askCurrent(({ cluster }, options) => cluster.memberAdd(wanted, options));
-    return (await asked).members.map(memberOf);
+    const request = { peerURLs: [peerUrl] };
+    const call = this.#endpoints.callCurrent(({ cluster }, options) => cluster.memberAdd(request, options));
+    return (await call).members.map(memberOf);
   }
 
   async remove(id: string): Promise<void> {
-    const wanted = { ID: BigInt(`0x${id}`) };
-    await this.#endpoints.askCurrent(({ cluster }, options) => cluster.memberRemove(wanted, options));
+    const request = { ID: BigInt(`0x${id}`) };
+    await this.#endpoints.callCurrent(({ cluster }, options) => cluster.memberRemove(request, options));
   }
 
   [Symbol.dispose](): void {
@@ -380,12 +380,12 @@ const PING_INTERVAL_MS = 6_000;
 const IDLE_MS = 100;
 
 type Endpoint = ReturnType<typeof endpointOf>;
-type Ask<T> = (endpoint: Endpoint, options: CallOptions) => Promise<T>;
+type Call<T> = (endpoint: Endpoint, options: CallOptions) => Promise<T>;
 
 /** Creates the connection and the service clients for one member. */
 function endpointOf(url: string, options: ClusterOptions, interceptors: Interceptor[]) {
-  const createConnection = (place: URL) =>
-    new DenoTlsStream(() => connectSecurely(place, options)).on("error", (error) => TLS_ERRORS.add(error));
+  const createConnection = (target: URL) =>
+    new DenoTlsStream(() => connectSecurely(target, options)).on("error", (error) => TLS_ERRORS.add(error));
   const secured = url.startsWith("https:") ? { createConnection } : {};
   const pings = {
     pingIntervalMs: PING_INTERVAL_MS,
@@ -463,19 +463,19 @@ class Endpoints {
   }
 
   /** Calls the current member once. After an ambiguous failure, the next call goes to another member. */
-  async askCurrent<T>(ask: Ask<T>): Promise<T> {
+  async callCurrent<T>(ask: Call<T>): Promise<T> {
     const endpoint = this.current;
     try {
-      return await this.ask((options) => ask(endpoint, options));
+      return await this.callAuthenticated((options) => ask(endpoint, options));
     } catch (error) {
       const fault = faultOf(error, endpoint.url);
-      if (fault.ambiguous) this.leave(endpoint);
+      if (fault.ambiguous) this.failOver(endpoint);
       throw fault;
     }
   }
 
   /** Makes an authenticated call. If the token is no longer valid, logs in again and retries once. */
-  async ask<T>(ask: (options: CallOptions) => Promise<T>): Promise<T> {
+  async callAuthenticated<T>(ask: (options: CallOptions) => Promise<T>): Promise<T> {
     const options = { timeoutMs: this.#options.callMs, signal: this.signal };
     await this.login();
     const { isUserIgnored } = this;
@@ -484,27 +484,27 @@ class Endpoints {
     } catch (error) {
       // Authentication may have been enabled since the last login. Without a token, etcd then treats the
       // certificate's common name as the user, and denies permission.
-      const isLoginWanted = isUserIgnored && codeOf(error) === Code.PermissionDenied;
-      if (!isLoginWanted && !isStaleLogin(error)) throw error;
+      const needsLogin = isUserIgnored && codeOf(error) === Code.PermissionDenied;
+      if (!needsLogin && !isStaleLogin(error)) throw error;
       await this.login(true);
       return await ask(options);
     }
   }
 
   /** Fails over to the next member, unless another call has already moved on from `failed`. */
-  leave(failed: Endpoint): void {
+  failOver(failed: Endpoint): void {
     if (failed !== this.current) return;
     this.#index = (this.#index + 1) % this.all.length;
-    cut(failed);
+    disconnect(failed);
   }
 
   /** Logs in if a user is configured and there is no token yet. `force` discards the current token. */
-  login(again = false): Promise<void> {
+  login(force = false): Promise<void> {
     const { user, callMs: timeoutMs } = this.#options;
-    if (!user || (this.#token !== undefined && !again)) return Promise.resolve();
-    const enter = async (password: string) => {
-      const asked = this.current.auth.authenticate({ name: user.name, password }, { timeoutMs });
-      this.#token = await asked.then(({ token }) => token, (error) => {
+    if (!user || (this.#token !== undefined && !force)) return Promise.resolve();
+    const authenticate = async (password: string) => {
+      const call = this.current.auth.authenticate({ name: user.name, password }, { timeoutMs });
+      this.#token = await call.then(({ token }) => token, (error) => {
         // Not an error: daemons must be given their credentials before authentication is enabled.
         if (/authentication is not enabled/.test(String(error))) return "";
         throw error;
@@ -513,31 +513,31 @@ class Endpoints {
     };
     const login = async () => {
       this.#token = undefined;
-      const [password, former] = [user.password(), this.#password];
+      const [password, previous] = [user.password(), this.#password];
       try {
-        await enter(password);
+        await authenticate(password);
       } catch (error) {
         const isRefused = codeOf(error) === Code.InvalidArgument;
-        if (!isRefused || former === undefined || former === password) throw error;
+        if (!isRefused || previous === undefined || previous === password) throw error;
         // During a rotation, the password file is updated before etcd is.
-        await enter(former);
+        await authenticate(previous);
       }
     };
     return this.#login ??= login().finally(() => this.#login = undefined);
   }
 
   /** Aborts all calls and streams. Later calls reconnect. */
-  cut(): void {
-    this.all.forEach(cut);
+  disconnect(): void {
+    this.all.forEach(disconnect);
   }
 
   close(): void {
     this.#ended.abort();
-    this.cut();
+    this.disconnect();
   }
 }
 
-function cut({ connection }: Endpoint): void {
+function disconnect({ connection }: Endpoint): void {
   connection.abort(new ConnectError("the daemon closed its connection to this member", Code.Unavailable));
 }
 
@@ -589,14 +589,14 @@ class Http2Sessions extends Http2SessionManager {
   readonly #known = new WeakSet<Http2Session>();
 
   override async request(
-    ...asked: Parameters<Http2SessionManager["request"]>
+    ...call: Parameters<Http2SessionManager["request"]>
   ): ReturnType<Http2SessionManager["request"]> {
-    const stream = await super.request(...asked);
+    const stream = await super.request(...call);
     if (stream.session && !this.#known.has(stream.session)) {
       this.#known.add(stream.session);
       deferDestroyOnGoaway(stream.session);
     }
-    if (asked[1].endsWith("/LeaseKeepAlive")) writeWithoutWaiting(stream);
+    if (call[1].endsWith("/LeaseKeepAlive")) writeWithoutWaiting(stream);
     return stream;
   }
 }
@@ -639,8 +639,9 @@ const TLS_ERRORS = new WeakSet<Error>();
 function ignoreLostConnections(event: ErrorEvent): void {
   const { stack } = (event.error ?? {}) as { readonly stack?: string };
   const frames = stack?.split("\n").filter((line) => /^\s+at /.test(line)) ?? [];
-  const isOfSockets = frames.length > 0 && frames.every((frame) => frame.includes("ext:deno_node/internal"));
-  if (isOfSockets || TLS_ERRORS.has(event.error)) event.preventDefault();
+  const isSocketError = frames.length > 0 &&
+    frames.every((frame) => frame.includes("ext:deno_node/internal"));
+  if (isSocketError || TLS_ERRORS.has(event.error)) event.preventDefault();
 }
 
 /** Status codes that guarantee that the call was not applied. */
@@ -746,10 +747,10 @@ function rangeInit(
 }
 
 function branchOf({ succeeded, responses }: TxnResponse): Branch {
-  return { succeeded, answers: responses.map(answeredOf) };
+  return { succeeded, results: responses.map(resultOf) };
 }
 
-function answeredOf({ response }: ResponseOp): Answered {
+function resultOf({ response }: ResponseOp): OperationResult {
   if (response.case === "responseRange") return { entries: response.value.kvs.map(entryOf) };
   if (response.case === "responsePut") return { entries: [], changed: true };
   if (response.case === "responseDeleteRange") return { entries: [], changed: response.value.deleted > 0n };

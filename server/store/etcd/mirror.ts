@@ -20,7 +20,7 @@ import {
   addTo,
   Conversion,
   LockRequest,
-  Place,
+  QueueEntry,
   removeFrom,
   requestOf,
   Resource,
@@ -31,10 +31,10 @@ import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import { type Change, type Entry, type EtcdCalls, EtcdFault } from "./calls.ts";
 import {
   type BlockValue,
+  type ClockReading,
   type KeyParts,
   type Layout,
-  type Moment,
-  type NoteValue,
+  type LossNote,
   parseBlock,
   parseConversion,
   parseNote,
@@ -45,7 +45,7 @@ import {
   type RequestValue,
   type SessionValue,
   splitId,
-  type TimeValue,
+  type Timestamp,
 } from "./entries.ts";
 import type { Promotion } from "./transactions.ts";
 
@@ -74,12 +74,12 @@ export type ClusterEvent =
   | { readonly what: "deadlock"; readonly waiter: Waiter; readonly cycle: Cycle }
   /** The session has a wait whose deadlock search was deferred. See {@link Mirror.unsearched}. */
   | { readonly what: "unsearched"; readonly id: SessionId }
-  | { readonly what: "session"; readonly id: SessionId; readonly session: KnownSession }
+  | { readonly what: "session"; readonly id: SessionId; readonly session: MirroredSession }
   | { readonly what: "session-gone"; readonly id: SessionId }
-  | { readonly what: "time"; readonly value: TimeValue };
+  | { readonly what: "time"; readonly value: ClockReading };
 
 /** The result of applying a batch of changes to the mirror. */
-export interface News {
+export interface MirrorUpdate {
   readonly events: readonly ClusterEvent[];
   /** Names whose waiters may have become grantable. */
   readonly touched: ReadonlySet<string>;
@@ -88,13 +88,13 @@ export interface News {
 }
 
 /** An etcd entry with its parsed key. */
-export interface Known {
+export interface MirroredKey {
   readonly entry: Entry;
   readonly at: KeyParts;
 }
 
 /** A session of any daemon in the cluster. */
-export interface KnownSession {
+export interface MirroredSession {
   readonly locks: SessionLocks;
   readonly value: SessionValue;
   readonly epoch: number;
@@ -128,37 +128,37 @@ class EndedIds {
 }
 
 /** The changes to one request's keys within one revision. */
-interface Fate {
+interface RequestDelta {
   /** Lock keys written. */
-  readonly holds: Known[];
+  readonly holds: MirroredKey[];
   /** Wait keys written. */
-  readonly waits: Known[];
+  readonly waits: MirroredKey[];
   isHoldGone: boolean;
   isWaitGone: boolean;
 }
 
 /** Working state while one revision is applied. */
-interface Step {
+interface RevisionState {
   readonly events: ClusterEvent[];
   readonly touched: Set<string>;
-  readonly fates: Map<string, Fate>;
-  readonly conversions: Known[];
+  readonly deltas: Map<string, RequestDelta>;
+  readonly conversions: MirroredKey[];
   readonly conversionsGone: string[];
   readonly sessionsGone: SessionId[];
 }
 
 /** Maximum locks and waits visited by the inline deadlock search for a new wait. */
-const SEARCHED_AT_ONCE_MAX = 64;
+const INLINE_SEARCH_MAX = 64;
 
 /** The state of the cluster at one revision. */
 export class Mirror {
   readonly layout: Layout;
   /** All keys of the store. */
-  readonly keys = new Map<string, Known>();
+  readonly keys = new Map<string, MirroredKey>();
   /** For each session, the cluster-wide ids of the locks that have a loss {@link note}. */
   readonly notes = new Map<string, Set<string>>();
   readonly resources = new Map<string, Resource>();
-  readonly sessions = new Map<SessionId, KnownSession>();
+  readonly sessions = new Map<SessionId, MirroredSession>();
   /** Locks and waits by cluster-wide id. */
   readonly requests = new Map<string, LockRequest>();
   /**
@@ -173,21 +173,21 @@ export class Mirror {
   readonly unsearched = new Map<SessionId, Set<Waiter>>();
   revision = 0;
   readonly #run: string;
-  readonly #monotonic: (moment: Moment) => number;
+  readonly #monotonic: (moment: Timestamp) => number;
   /** Waiting conversions, by their keys. */
   readonly #conversions = new Map<string, Conversion>();
   /** The reverse index of `#conversions`. */
   readonly #keyOf = new Map<Waiter, string>();
 
   /** `run` is this daemon's run id. `monotonic` converts a stored timestamp to this daemon's clock. */
-  constructor(layout: Layout, run: string, monotonic: (moment: Moment) => number) {
+  constructor(layout: Layout, run: string, monotonic: (moment: Timestamp) => number) {
     this.layout = layout;
     this.#run = run;
     this.#monotonic = monotonic;
   }
 
   /** Recomputes the times of all locks and waits after learning another host's clock offset. */
-  retime(): void {
+  recomputeTimes(): void {
     for (const { entry, at } of this.keys.values()) {
       const request = "id" in at ? this.requests.get(at.id) : undefined;
       const value = request && parseRequest(entry.value);
@@ -198,7 +198,7 @@ export class Mirror {
   }
 
   /** Returns the etcd entry that backs a queue entry. */
-  known(section: "h" | "w", { request, resource, mode }: Place): Entry | undefined {
+  known(section: "h" | "w", { request, resource, mode }: QueueEntry): Entry | undefined {
     const id = requestId(request.session.id, request.id, request.wanted.slots);
     return this.keys.get(this.layout.request(section, resource.name, mode, id))?.entry;
   }
@@ -220,9 +220,9 @@ export class Mirror {
     const { created, modified } = entry;
     const places = isConversion
       ? [place]
-      : waiter.enough === waiter.places.length
+      : waiter.requiredCount === waiter.places.length
       ? waiter.places
-      : waiter.places.filter((place) => isFree(place, leaving)).slice(0, waiter.enough);
+      : waiter.places.filter((place) => isFree(place, leaving)).slice(0, waiter.requiredCount);
     return {
       lease: entry.lease,
       value,
@@ -236,7 +236,7 @@ export class Mirror {
   }
 
   /** Returns a lock's loss note, if it has one. */
-  note(id: string): NoteValue | undefined {
+  note(id: string): LossNote | undefined {
     return parseNote(this.keys.get(this.layout.note(id))?.entry.value);
   }
 
@@ -262,7 +262,7 @@ export class Mirror {
       if (writer?.state !== "held" || writer.isKept) return false;
       return writer.places.some(({ resource }) => resource.name === name);
     };
-    const isDone = open === undefined || open === key || (mayBeWritten(block, { mode }) && isWriting());
+    const isDone = open === undefined || open === key || (mayHaveLiveWriter(block, { mode }) && isWriting());
     return { text: block.text, valid: block.valid && isDone };
   }
 
@@ -271,7 +271,7 @@ export class Mirror {
    * last change. The revision in the watch response header cannot be used: it is the cluster's current
    * revision, even while the watch is still catching up.
    */
-  apply(changes: readonly Change[]): News {
+  apply(changes: readonly Change[]): MirrorUpdate {
     const news = { events: [], touched: new Set<string>() };
     const fresh = changes.filter((change) => revisionOf(change) > this.revision);
     for (const [revision, ofRevision] of Map.groupBy(fresh, revisionOf)) {
@@ -285,7 +285,7 @@ export class Mirror {
    * Resynchronizes the mirror from a full listing in one step. Intermediate events are lost, but the net
    * change to each lock and wait is reported.
    */
-  applyListing(entries: readonly Entry[], revision: number): News {
+  applyListing(entries: readonly Entry[], revision: number): MirrorUpdate {
     const news = { events: [], touched: new Set<string>(), hasGap: this.revision > 0 };
     const listed = new Set(entries.map(({ key }) => key));
     const gone = [...this.keys.keys()].filter((key) => !listed.has(key));
@@ -301,24 +301,30 @@ export class Mirror {
     return news;
   }
 
-  #apply(changes: readonly Change[], news: Pick<Step, "events" | "touched">): void {
-    const step: Step = { ...news, fates: new Map(), conversions: [], conversionsGone: [], sessionsGone: [] };
+  #apply(changes: readonly Change[], news: Pick<RevisionState, "events" | "touched">): void {
+    const step: RevisionState = {
+      ...news,
+      deltas: new Map(),
+      conversions: [],
+      conversionsGone: [],
+      sessionsGone: [],
+    };
     for (const change of changes) {
       if ("put" in change) this.#putKey(change.put, step);
       else this.#deleteKey(change.deleted, step);
     }
     for (const key of step.conversionsGone) this.#endConversion(key, step);
     // Apply removals first, because new locks may conflict with the locks they replace.
-    const begins = ([, { holds, waits }]: [string, Fate]) => Number(holds.length + waits.length > 0);
-    const fates = [...step.fates].sort((one, other) => begins(one) - begins(other));
+    const begins = ([, { holds, waits }]: [string, RequestDelta]) => Number(holds.length + waits.length > 0);
+    const deltas = [...step.deltas].sort((one, other) => begins(one) - begins(other));
     const waits = step.conversions.map((known) => ({
       known,
       begin: () => this.#beginConversion(known, step),
     }));
-    for (const [id, fate] of fates) {
-      const [known] = fate.waits;
-      if (known) waits.push({ known, begin: () => this.#applyFate(id, fate, step) });
-      else this.#applyFate(id, fate, step);
+    for (const [id, delta] of deltas) {
+      const [known] = delta.waits;
+      if (known) waits.push({ known, begin: () => this.#applyDelta(id, delta, step) });
+      else this.#applyDelta(id, delta, step);
     }
     // A listing spans many revisions. Add waits in creation order, because the newest wait in a cycle is the
     // deadlock victim.
@@ -330,7 +336,7 @@ export class Mirror {
     }
   }
 
-  #putKey(entry: Entry, { events, fates, conversions, touched }: Step): void {
+  #putKey(entry: Entry, { events, deltas, conversions, touched }: RevisionState): void {
     const at = this.layout.parse(entry.key);
     if (!at) return;
     if (at.section === "b") {
@@ -343,19 +349,19 @@ export class Mirror {
       const id = at.id as SessionId;
       const session = this.#putSession(id, entry);
       if (session) events.push({ what: "session", id, session });
-    } else if (at.section === "h") fateOf(fates, at.id).holds.push(known);
-    else if (at.section === "w") fateOf(fates, at.id).waits.push(known);
+    } else if (at.section === "h") deltaOf(deltas, at.id).holds.push(known);
+    else if (at.section === "w") deltaOf(deltas, at.id).waits.push(known);
     else if (at.section === "c") conversions.push(known);
     else if (at.section === "n") this.notes.getOrInsert(splitId(at.id).session, new Set()).add(at.id);
     if ("mode" in at) touched.add(at.name);
   }
 
-  #deleteKey(key: string, { fates, conversionsGone, sessionsGone, touched }: Step): void {
+  #deleteKey(key: string, { deltas, conversionsGone, sessionsGone, touched }: RevisionState): void {
     const at = this.keys.get(key)?.at;
     if (!at) return;
     this.keys.delete(key);
-    if (at.section === "h") fateOf(fates, at.id).isHoldGone = true;
-    else if (at.section === "w") fateOf(fates, at.id).isWaitGone = true;
+    if (at.section === "h") deltaOf(deltas, at.id).isHoldGone = true;
+    else if (at.section === "w") deltaOf(deltas, at.id).isWaitGone = true;
     else if (at.section === "c") conversionsGone.push(key);
     else if (at.section === "s") sessionsGone.push(at.id as SessionId);
     else if (at.section === "n") {
@@ -366,7 +372,7 @@ export class Mirror {
     if ("mode" in at) touched.add(at.name);
   }
 
-  #putSession(id: SessionId, { value: text, modified: epoch, lease }: Entry): KnownSession | undefined {
+  #putSession(id: SessionId, { value: text, modified: epoch, lease }: Entry): MirroredSession | undefined {
     const value = parseSession(text);
     if (!value) return undefined;
     const before = this.sessions.get(id);
@@ -379,16 +385,16 @@ export class Mirror {
   }
 
   /** Applies one request's key changes. At most two of the four kinds of change occur together. */
-  #applyFate(id: string, { holds, waits, isHoldGone, isWaitGone }: Fate, step: Step): void {
+  #applyDelta(id: string, { holds, waits, isHoldGone, isWaitGone }: RequestDelta, step: RevisionState): void {
     const { events } = step;
     const request = this.requests.get(id);
     if (!request) {
       const isHeld = waits.length === 0;
-      const begun = this.#begin(isHeld ? holds : waits, isHeld);
+      const begun = this.#addRequest(isHeld ? holds : waits, isHeld);
       if (begun) events.push({ what: isHeld ? "granted" : "waiting", request: begun });
-      if (begun && !isHeld) this.#findCircle(begun, events);
+      if (begun && !isHeld) this.#detectDeadlock(begun, events);
     } else if (holds.length === 0) {
-      if (isHoldGone || isWaitGone) this.#end(id, request, step);
+      if (isHoldGone || isWaitGone) this.#removeRequest(id, request, step);
     } else if (request.state === "waiting") {
       this.#dequeue(request);
       this.#hold(request, holds);
@@ -405,7 +411,7 @@ export class Mirror {
   }
 
   /** Adds a lock or wait. Returns undefined if the keys do not belong to this store. */
-  #begin(entries: readonly Known[], isHeld: boolean): LockRequest | undefined {
+  #addRequest(entries: readonly MirroredKey[], isHeld: boolean): LockRequest | undefined {
     // Only the first name's key has the value and, for a path lock, the requested mode.
     const first = entries.find(({ entry }) => entry.value !== "");
     const value = parseRequest(first?.entry.value);
@@ -421,7 +427,7 @@ export class Mirror {
     const request = new LockRequest(locks, wanted, created, this.#monotonic(value));
     request.places = value.names.map((name) => {
       const resource = this.resources.getOrInsertComputed(name, () => new Resource(name));
-      return new Place(request, resource, modeAt(wanted, name));
+      return new QueueEntry(request, resource, modeAt(wanted, name));
     });
     this.requests.set(id, request);
     locks.add(request);
@@ -429,15 +435,15 @@ export class Mirror {
     else {
       request.hasWaited = true;
       for (const place of request.places) place.resource.enqueue(place);
-      locks.waits(request);
+      locks.addWait(request);
     }
     return request;
   }
 
-  #hold(request: LockRequest, entries: readonly Known[]): void {
+  #hold(request: LockRequest, entries: readonly MirroredKey[]): void {
     const at = entries[0]?.at;
     request.state = "held";
-    if (request.enough < request.places.length) this.#chooseAmong(request, entries);
+    if (request.requiredCount < request.places.length) this.#narrowToGranted(request, entries);
     for (const place of request.places) {
       // After a listing, the lock may have been both granted and converted since it was last seen.
       if (at && "mode" in at && request.places.length === 1) place.mode = at.mode;
@@ -447,7 +453,7 @@ export class Mirror {
   }
 
   /** Narrows an any-of request to the names that it was granted. */
-  #chooseAmong(request: LockRequest, entries: readonly Known[]): void {
+  #narrowToGranted(request: LockRequest, entries: readonly MirroredKey[]): void {
     const held = new Set(entries.map(({ at }) => "name" in at ? at.name : ""));
     const { places } = request;
     request.places = places.filter(({ resource }) => held.has(resource.name));
@@ -457,7 +463,7 @@ export class Mirror {
   }
 
   /** Updates a lock from its keys. Returns the value stored at its first name. */
-  #refresh(request: LockRequest, entries: readonly Known[]): RequestValue | undefined {
+  #refresh(request: LockRequest, entries: readonly MirroredKey[]): RequestValue | undefined {
     let first: RequestValue | undefined;
     for (const { entry, at } of entries) {
       const place = request.places.find(({ resource: { name } }) => "name" in at && at.name === name);
@@ -475,16 +481,16 @@ export class Mirror {
 
   #dequeue(request: LockRequest): void {
     for (const place of request.places) place.resource.queue?.remove(place);
-    this.#waitedEnough(request);
+    this.#stopWaiting(request);
   }
 
-  #waitedEnough(waiter: Waiter): void {
+  #stopWaiting(waiter: Waiter): void {
     const { session } = requestOf(waiter);
     removeFrom(this.unsearched, session.id, waiter);
-    if (!this.victims.delete(waiter)) session.waitedEnough(waiter);
+    if (!this.victims.delete(waiter)) session.removeWait(waiter);
   }
 
-  #end(id: string, request: LockRequest, { events, touched, sessionsGone }: Step): void {
+  #removeRequest(id: string, request: LockRequest, { events, touched, sessionsGone }: RevisionState): void {
     const { session, state, conversion, places } = request;
     if (conversion) {
       this.#dropConversion(conversion);
@@ -509,7 +515,7 @@ export class Mirror {
     events.push(why === undefined ? ended : { ...ended, why });
   }
 
-  #beginConversion({ entry, at }: Known, { events }: Step): void {
+  #beginConversion({ entry, at }: MirroredKey, { events }: RevisionState): void {
     const value = parseConversion(entry.value);
     if (!value || !("mode" in at) || this.#conversions.has(entry.key)) return;
     const request = this.requests.get(requestId(splitId(at.id).session, value.lock));
@@ -519,20 +525,20 @@ export class Mirror {
     const conversion = new Conversion(request.place, id, at.mode, Infinity, entry.created, sinceMs);
     request.conversion = conversion;
     request.session.conversions.set(id, conversion);
-    request.session.waits(conversion);
+    request.session.addWait(conversion);
     conversion.resource.addConversion(conversion);
     this.#conversions.set(entry.key, conversion);
     this.#keyOf.set(conversion, entry.key);
     events.push({ what: "converting", conversion });
-    this.#findCircle(conversion, events);
+    this.#detectDeadlock(conversion, events);
   }
 
-  #endConversion(key: string, { events, fates }: Step): void {
+  #endConversion(key: string, { events, deltas }: RevisionState): void {
     const conversion = this.#conversions.get(key);
     if (!conversion) return;
     const { session, id } = conversion.request;
     // The lock key was deleted in the same revision, so #applyDelta reports the outcome.
-    if (fates.get(requestId(session.id, id))?.isHoldGone) return;
+    if (deltas.get(requestId(session.id, id))?.isHoldGone) return;
     this.#dropConversion(conversion);
     events.push({ what: "not-converted", conversion });
   }
@@ -542,22 +548,22 @@ export class Mirror {
     conversion.state = "ended";
     request.conversion = undefined;
     request.session.conversions.delete(id);
-    this.#waitedEnough(conversion);
+    this.#stopWaiting(conversion);
     resource.removeConversion(conversion);
     this.#conversions.delete(this.#keyOf.get(conversion) ?? "");
     this.#keyOf.delete(conversion);
   }
 
   /** Marks a new wait as a deadlock victim if it closes a short cycle. Longer searches are deferred. */
-  #findCircle(waiter: Waiter, events: ClusterEvent[]): void {
-    const cycle = findCycle(waiter, { most: SEARCHED_AT_ONCE_MAX });
+  #detectDeadlock(waiter: Waiter, events: ClusterEvent[]): void {
+    const cycle = findCycle(waiter, { stepsMax: INLINE_SEARCH_MAX });
     const { session } = requestOf(waiter);
     if (cycle === "too long") {
       addTo(this.unsearched, session.id, waiter);
       events.push({ what: "unsearched", id: session.id });
     } else if (cycle) {
       this.victims.add(waiter);
-      session.waitedEnough(waiter);
+      session.removeWait(waiter);
       events.push({ what: "deadlock", waiter, cycle });
     }
   }
@@ -568,17 +574,17 @@ export class Mirror {
    */
   search(waiter: Waiter, isOver: (waiter: Waiter) => boolean): Cycle | undefined {
     removeFrom(this.unsearched, requestOf(waiter).session.id, waiter);
-    return findCycle(waiter, { isOver });
+    return findCycle(waiter, { isEnding: isOver });
   }
 }
 
 /** Whether a block is open and its writer could still hold its lock alongside a holder in `mode`. */
-export function mayBeWritten(block: BlockValue | undefined, { mode }: { readonly mode: Mode }): boolean {
+export function mayHaveLiveWriter(block: BlockValue | undefined, { mode }: { readonly mode: Mode }): boolean {
   return block?.open !== undefined && compatible(mode, "PW");
 }
 
-function fateOf(fates: Map<string, Fate>, id: string): Fate {
-  return fates.getOrInsertComputed(id, () => {
+function deltaOf(deltas: Map<string, RequestDelta>, id: string): RequestDelta {
+  return deltas.getOrInsertComputed(id, () => {
     return { holds: [], waits: [], isHoldGone: false, isWaitGone: false };
   });
 }
@@ -617,25 +623,25 @@ export function* grantable(resource: Resource, leaving?: LockRequest): Generator
 }
 
 /** Caches, for each multi-name waiter, entries that sufficed to block it at the last check. */
-const blockedAt = new WeakMap<LockRequest, readonly Place[]>();
+const blockedAt = new WeakMap<LockRequest, readonly QueueEntry[]>();
 
 /** Whether enough of a waiter's names are free. Runs for each name after every change, hence the cache. */
 function hasEnough(request: LockRequest, leaving?: LockRequest): boolean {
   if (blockedAt.get(request)?.every((place) => !isFree(place, leaving))) return false;
-  const spare = request.places.length - request.enough;
+  const spare = request.places.length - request.requiredCount;
   const blocked = request.places.filter((place) => !isFree(place, leaving));
   if (blocked.length > spare) blockedAt.set(request, blocked.slice(0, spare + 1));
   return blocked.length <= spare;
 }
 
 /** Whether a queue entry is unblocked once `leaving` is released. */
-function isFree({ resource, mode, request: { arrival } }: Place, leaving?: LockRequest): boolean {
+function isFree({ resource, mode, request: { arrival } }: QueueEntry, leaving?: LockRequest): boolean {
   const modes = heldModes(resource, leaving) | resource.convertingModes;
   return (CONFLICTS[mode] & modes) === 0 && !resource.queue?.conflictsBefore(mode, arrival);
 }
 
 /** Returns the bit mask of modes held on a name, excluding the holders `leaving` and `converted`. */
-function heldModes(resource: Resource, leaving?: LockRequest, converted?: Place): number {
+function heldModes(resource: Resource, leaving?: LockRequest, converted?: QueueEntry): number {
   const own = leaving?.places.find((place) => place.resource === resource);
   const [one, other] = [own?.mode, converted === own ? undefined : converted?.mode];
   const count = one === other ? 2 : 1;
@@ -645,7 +651,7 @@ function heldModes(resource: Resource, leaving?: LockRequest, converted?: Place)
 
 /** Keys per page of a listing: initially, and the minimum after timeouts. An entry can be 5 KB. */
 const PAGE_KEYS = 1_000;
-const PAGE_KEYS_LEAST = 50;
+const PAGE_KEYS_MIN = 50;
 /** Initial and maximum backoff before reopening the watch. */
 const RETRY_MS = 100;
 const RETRY_MS_MAX = 1_000;
@@ -653,11 +659,11 @@ const RETRY_MS_MAX = 1_000;
 /** Listens to a {@link Follower}. */
 export interface FollowerListener {
   /** Called when the mirror has changed. */
-  news(news: News): void;
+  updated(news: MirrorUpdate): void;
   /** Called when the watch is established or lost. */
   following(isFollowing: boolean, fault?: EtcdFault): void;
   /** Called with an internal error. */
-  broken(error: unknown): void;
+  internalError(error: unknown): void;
 }
 
 /**
@@ -677,7 +683,7 @@ export class Follower {
   /** Set at startup and after a compaction, when the watch cannot supply the missing changes. */
   #mustList = true;
   /** Watch events received while a listing is in progress. */
-  #early: Change[] | undefined;
+  #buffered: Change[] | undefined;
   #isClosed = false;
 
   constructor(calls: EtcdCalls, mirror: Mirror, listener: FollowerListener) {
@@ -692,12 +698,12 @@ export class Follower {
     // Resume at the last applied revision rather than the next. If etcd 3.4 has compacted at exactly the
     // start revision, it silently omits that revision's deletes.
     const range = this.#mustList ? all : { ...all, from: this.#mirror.revision };
-    this.#early = this.#mustList ? [] : undefined;
+    this.#buffered = this.#mustList ? [] : undefined;
     const watch = this.#watch = this.#calls.watch(range, {
-      begun: () => {
+      started: () => {
         if (watch !== this.#watch) return;
-        if (this.#mustList) void this.#list(watch).catch((error) => this.#listener.broken(error));
-        else this.#follows();
+        if (this.#mustList) void this.#list(watch).catch((error) => this.#listener.internalError(error));
+        else this.#connected();
       },
       changed: (changes) => {
         if (watch === this.#watch) this.#changed(changes);
@@ -730,25 +736,25 @@ export class Follower {
       }
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      if (error.ambiguous) this.#pageKeys = Math.max(PAGE_KEYS_LEAST, Math.floor(this.#pageKeys / 4));
+      if (error.ambiguous) this.#pageKeys = Math.max(PAGE_KEYS_MIN, Math.floor(this.#pageKeys / 4));
       return watch === this.#watch ? this.#failed(error) : undefined;
     }
     if (watch !== this.#watch) return;
-    const early = this.#early ?? [];
-    this.#early = undefined;
+    const buffered = this.#buffered ?? [];
+    this.#buffered = undefined;
     this.#mustList = false;
     this.#pageKeys = PAGE_KEYS;
-    this.#listener.news(this.#mirror.applyListing(entries, revision ?? 0));
-    this.#changed(early);
-    this.#follows();
+    this.#listener.updated(this.#mirror.applyListing(entries, revision ?? 0));
+    this.#changed(buffered);
+    this.#connected();
   }
 
   #changed(changes: readonly Change[]): void {
-    if (this.#early) this.#early.push(...changes);
-    else this.#listener.news(this.#mirror.apply(changes));
+    if (this.#buffered) this.#buffered.push(...changes);
+    else this.#listener.updated(this.#mirror.apply(changes));
   }
 
-  #follows(): void {
+  #connected(): void {
     this.#retryMs = RETRY_MS;
     this.isFollowing = true;
     this.#listener.following(true);
@@ -756,13 +762,13 @@ export class Follower {
 
   #failed(fault: EtcdFault): void {
     const wasFollowing = this.isFollowing;
-    const isForgotten = fault.reason === "compacted";
+    const isCompacted = fault.reason === "compacted";
     this.#watch?.[Symbol.dispose]();
     this.#watch = undefined;
     this.isFollowing = false;
-    if (isForgotten) this.#mustList = true;
+    if (isCompacted) this.#mustList = true;
     if (wasFollowing || this.#retryMs === RETRY_MS) this.#listener.following(false, fault);
-    this.#timer = setTimeout(() => this.start(), isForgotten ? 0 : this.#retryMs);
+    this.#timer = setTimeout(() => this.start(), isCompacted ? 0 : this.#retryMs);
     this.#retryMs = Math.min(2 * this.#retryMs, RETRY_MS_MAX);
   }
 }

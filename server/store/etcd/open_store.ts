@@ -8,13 +8,13 @@ import { type Libc, readKernelText } from "../../../ffi/libc.ts";
 import { zeroMsOf } from "../../runtime/clock.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "../../runtime/log.ts";
-import { randomText } from "../../runtime/random_text.ts";
-import { orSay, TlsFilesError } from "../../runtime/system_error.ts";
+import { randomString } from "../../runtime/random_string.ts";
+import { TlsFilesError, withErrorContext } from "../../runtime/system_error.ts";
 import type { Config } from "../../config/config.ts";
-import { examineCluster } from "../doctor/etcd.ts";
-import { sentence } from "../doctor/finding.ts";
+import { checkCluster } from "../doctor/etcd.ts";
+import { formatFinding } from "../doctor/finding.ts";
 import { EtcdStore, type EtcdStoreOptions } from "./etcd_store.ts";
-import { type ClusterOptions, GrpcCalls, type TlsTexts } from "./grpc_calls.ts";
+import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "./grpc_calls.ts";
 
 /** What the store needs besides the configuration. */
 export interface EtcdOpenOptions
@@ -27,10 +27,10 @@ export interface EtcdOpenOptions
 /** Length of the random run id, which must be unique across all daemon processes. */
 const RUN_BYTES = 12;
 /** Initial backoff between retries. */
-const REST_MS = 50;
+const BACKOFF_MS = 50;
 /** The first health check is delayed because the etcd members may still be starting. */
-const FIRST_EXAMINATION_MS = 5_000;
-const EXAMINATION_INTERVAL_MS = 3_600_000;
+const FIRST_CHECK_MS = 5_000;
+const CHECK_INTERVAL_MS = 3_600_000;
 
 /**
  * Opens the store, which connects in the background once the cluster is reachable. Anything that must be
@@ -43,36 +43,38 @@ export function openEtcdStore(
 ): EtcdStore {
   const { etcdLeaseMs: leaseMs, etcdCallMs: callMs } = limits;
   const prefix = config.etcdPrefix;
-  const run = randomText(RUN_BYTES);
+  const run = randomString(RUN_BYTES);
   const calls = openCluster(config, callMs, { log, tune: (port) => libc.tuneSocket(port, 0) });
-  let isOver = false;
-  const examine = async () => {
-    const findings = await examineCluster(calls, prefix);
-    if (isOver) return;
+  let isClosed = false;
+  const runChecks = async () => {
+    const findings = await checkCluster(calls, prefix);
+    if (isClosed) return;
     for (const finding of findings) {
-      if (finding.verdict === "fail") log.error("etcd.check_failed", { finding: sentence(finding) });
-      else if (finding.verdict === "warn") log.warn("etcd.check_warning", { finding: sentence(finding) });
+      if (finding.verdict === "fail") log.error("etcd.check_failed", { finding: formatFinding(finding) });
+      else if (finding.verdict === "warn") {
+        log.warn("etcd.check_warning", { finding: formatFinding(finding) });
+      }
     }
-    timer = setTimeout(() => void examine(), EXAMINATION_INTERVAL_MS);
+    timer = setTimeout(() => void runChecks(), CHECK_INTERVAL_MS);
   };
-  let timer = setTimeout(() => void examine(), FIRST_EXAMINATION_MS);
+  let timer = setTimeout(() => void runChecks(), FIRST_CHECK_MS);
   resources.defer(() => {
-    isOver = true;
+    isClosed = true;
     clearTimeout(timer);
   });
   // The kernel's monotonic clock is shared by all daemons on this host, across daemon restarts. Like their
   // own clocks, it stops while the host is suspended.
   const boot = readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
   const host = { clock: boot ?? run, zeroMs: zeroMsOf(clock, () => libc.monotonicMs()) };
-  const times: EtcdStoreOptions["times"] = { leaseMs, callMs, restMs: REST_MS };
+  const times: EtcdStoreOptions["times"] = { leaseMs, callMs, backoffMs: BACKOFF_MS };
   const events = { emit, wake, onBroken };
   // An etcd outage affects all sessions at once, so throttle the per-session log events.
-  const counted = throttledLog(
+  const throttled = throttledLog(
     log,
     resources.use(new Throttle()),
     (event) => event.startsWith("etcd.session_") || event === "etcd.request_rejected",
   );
-  return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log: counted, ...events });
+  return new EtcdStore({ calls, prefix, clock, limits, times, run, host, daemon, log: throttled, ...events });
 }
 
 /**
@@ -98,7 +100,7 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
   const texts = new Map<string, string>();
   const read = (path: string | null) => {
     if (path === null) return undefined;
-    return orSay(`Cannot read ${JSON.stringify(path)} for etcd`, () => {
+    return withErrorContext(`Cannot read ${JSON.stringify(path)} for etcd`, () => {
       // A pipe can be read only once.
       if (texts.has(path) && !Deno.statSync(path).isFile) return texts.get(path);
       const text = Deno.readTextFileSync(path).trimEnd();
@@ -113,8 +115,8 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
     checkTls(texts, [etcdCa, etcdCert, etcdKey].filter((path) => path !== null));
     return texts;
   };
-  const tls = renewable(readTls, log);
-  const password = renewable(() => read(etcdPasswordFile) ?? "", log);
+  const tls = reloadable(readTls, log);
+  const password = reloadable(() => read(etcdPasswordFile) ?? "", log);
   return { endpoints: etcd ?? [], callMs, tls, ...(name === null ? {} : { user: { name, password } }) };
 }
 
@@ -122,7 +124,7 @@ export function clusterOptions(config: Config, callMs: number, log?: Log): Clust
  * Reads credentials now, and returns a function that reloads them. If a reload fails, as it can halfway
  * through a rotation, the function logs a warning and returns the last valid credentials.
  */
-function renewable<T>(read: () => T, log: Log | undefined): () => T {
+function reloadable<T>(read: () => T, log: Log | undefined): () => T {
   let last = read();
   let problem: string | undefined;
   return () => {
@@ -141,16 +143,16 @@ function renewable<T>(read: () => T, log: Log | undefined): () => T {
 }
 
 /** Throws if the PEM data is invalid, or the certificate does not match its key or is server-only. */
-function checkTls({ ca, cert, key }: TlsTexts, paths: readonly string[]): void {
+function checkTls({ ca, cert, key }: TlsCredentials, paths: readonly string[]): void {
   if (paths.length === 0) return;
-  const shown = cert !== undefined && key !== undefined ? { cert, key } : {};
+  const identity = cert !== undefined && key !== undefined ? { cert, key } : {};
   try {
     // Deno silently treats text without a certificate as an empty CA list.
     if (ca && !ca.includes("-----BEGIN CERTIFICATE-----")) {
       throw new Error("--etcd-ca contains no PEM certificate");
     }
-    Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...shown }).close();
-    if (cert !== undefined && !isForClients(cert)) {
+    Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...identity }).close();
+    if (cert !== undefined && !allowsClientAuth(cert)) {
       throw new Error(
         "--etcd-cert is not a client certificate: its extendedKeyUsage must include clientAuth",
       );
@@ -167,7 +169,7 @@ const KEY_USAGE = { extension: "0603551d25", any: "0604551d2500", clientAuth: "0
  * Whether the first certificate allows client authentication. If not, etcd disconnects without an error
  * message.
  */
-function isForClients(pem: string): boolean {
+function allowsClientAuth(pem: string): boolean {
   const { raw } = new X509Certificate(pem.slice(pem.indexOf("-----BEGIN CERTIFICATE-----")));
   const has = (identifier: string) => raw.includes(identifier, 0, "hex");
   return !has(KEY_USAGE.extension) || has(KEY_USAGE.any) || has(KEY_USAGE.clientAuth);

@@ -19,12 +19,12 @@ import type { ErrorCode, Fault } from "../../../client/protocol/codes.ts";
 import type { ClientProfile, Fenced, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
-import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/answers.ts";
+import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/responses.ts";
 import type { Acquire, Command, Effect, Granted, Refused, SessionId } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { modeAt, sortNames } from "../../lock/paths.ts";
-import { WARNING_SHARE } from "../../lock/request.ts";
-import { named } from "../../lock/slots.ts";
+import { WARNING_FRACTION } from "../../lock/request.ts";
+import { publicName } from "../../lock/slots.ts";
 import type { SessionTerms } from "../store.ts";
 import { CallLimiter, OrderedMap, SESSION_CALLS_MAX } from "./background.ts";
 import type { EtcdFault } from "./calls.ts";
@@ -32,7 +32,7 @@ import { requestId, type SessionValue } from "./entries.ts";
 import type { Mirror } from "./mirror.ts";
 
 /** Fraction of the lease reserved for clock drift and for the delay in notifying a holder. */
-const MARGIN = 0.05;
+const LEASE_MARGIN = 0.05;
 
 /** See the diagram in `sessions.ts`. */
 export type SessionStage = "local" | "opening" | "active" | "suspended" | "over";
@@ -48,7 +48,7 @@ export class EtcdSession {
    */
   opened: Promise<void> | undefined;
   /** Resolves {@link opened} of a session that was taken over. */
-  proven: (() => void) | undefined;
+  resolveOpened: (() => void) | undefined;
   /** The lease id, or 0 if there is no lease. */
   lease = 0;
   /** False once the session has ended and remains only for the minimum hold of its locks. */
@@ -56,10 +56,10 @@ export class EtcdSession {
   /** The number of the latest resume attempt, or 0. */
   attempt = 0;
   /** Writes `attempt` to etcd. Resolves to a fault on failure. */
-  record: (() => Promise<Fault | undefined>) | undefined;
+  recordResume: (() => Promise<Fault | undefined>) | undefined;
   epoch = 0;
   /** The latest epoch with a transaction whose response was lost, and which must be fenced off. */
-  doubtfulEpoch = -1;
+  ambiguousEpoch = -1;
   /**
    * Monotonic time until which no other session can acquire this session's locks, including any granted while
    * OPENING.
@@ -81,7 +81,7 @@ export class EtcdSession {
   /** Keys to delete as soon as etcd is reachable. */
   readonly staleKeys = new Set<string>();
   /** Deletes `staleKeys`. */
-  clean: (() => Promise<void>) | undefined;
+  deleteStaleKeys: (() => Promise<void>) | undefined;
   /** The keys of the session's loss notes, oldest first. */
   readonly notes: string[] = [];
   /** Resolves when all tasks started so far have finished. */
@@ -126,12 +126,12 @@ export class EtcdSession {
   }
 
   /** Returns the end of lease validity, given that the lease was alive at `sentMs`. */
-  reliedUntil(sentMs: number): number {
-    return sentMs + this.terms.leaseMs * (1 - MARGIN);
+  validityEndMs(sentMs: number): number {
+    return sentMs + this.terms.leaseMs * (1 - LEASE_MARGIN);
   }
 
   /** Counts the names that requests with ids below `before` are waiting for, or may soon wait for. */
-  waits(before: number): number {
+  countWaits(before: number): number {
     let count = 0;
     for (const { id, state, places, conversion } of this.requests.values()) {
       if (id < before && (state === "waiting" || state === "pending")) count += places.length;
@@ -142,7 +142,7 @@ export class EtcdSession {
 }
 
 /** One name of a request. */
-export interface LocalPlace {
+export interface LocalEntry {
   readonly name: string;
   token: number;
   /** The create revision of the lock key. */
@@ -156,7 +156,7 @@ export class LocalRequest implements Timed {
   state: "pending" | "waiting" | "held" | "ended" = "pending";
   mode: Mode;
   /** The requested names, sorted. A granted any-of request keeps only the names that it holds. */
-  places: readonly LocalPlace[];
+  places: readonly LocalEntry[];
   /** The cluster-wide request id. */
   readonly key: string;
   /** Monotonic time of the next deadline: the wait timeout, the expiry warning or the expiry. */
@@ -171,7 +171,7 @@ export class LocalRequest implements Timed {
   /** The value set by the holder, for as long as the holder can still overwrite it. */
   openValue: string | undefined = undefined;
   /** Set while the request is queued in the {@link SendOrder}. */
-  sending: Sending | undefined = undefined;
+  sending: SendTicket | undefined = undefined;
   /** Whether this daemon has sent the acquire transaction. */
   wasSent = false;
   /** Whether the response to the acquire has been sent. */
@@ -179,7 +179,7 @@ export class LocalRequest implements Timed {
   /** Whether the lock was released, but stays in force until its minimum hold expires. */
   isKept = false;
   /** Whether a release or cancel has arrived. That command may still be queued or in flight. */
-  isGivenUp = false;
+  isReleaseRequested = false;
   /** Set during a release or withdrawal, when cluster events for the request are ignored. */
   isLeaving = false;
   /** Whether a `releaseAll` in progress includes this lock. */
@@ -204,7 +204,7 @@ export class LocalRequest implements Timed {
 
   /** Whether the client is waiting for a response to the acquire or to a conversion. */
   get isAwaited(): boolean {
-    return !this.isAnswered || this.conversion?.reply.isGiven === false;
+    return !this.isAnswered || this.conversion?.reply.isSent === false;
   }
 
   get conversion(): LocalConversion | undefined {
@@ -226,7 +226,7 @@ export class LocalRequest implements Timed {
 
   /** Whether a release is in progress. Another session may acquire the names before etcd responds. */
   get isReleasing(): boolean {
-    return this.state === "held" && (this.isGivenUp || this.isLeaving);
+    return this.state === "held" && (this.isReleaseRequested || this.isLeaving);
   }
 
   /** Whether the request may have reached etcd. If not, its withdrawal need not delay other requests. */
@@ -235,9 +235,9 @@ export class LocalRequest implements Timed {
   }
 
   /** The mode last reported to the client. The key in etcd may still have a stronger mode. */
-  get toldMode(): Mode {
+  get reportedMode(): Mode {
     const { mode, conversion } = this;
-    return conversion?.reply.isGiven && covers(mode, conversion.mode) ? conversion.mode : mode;
+    return conversion?.reply.isSent && covers(mode, conversion.mode) ? conversion.mode : mode;
   }
 
   get names(): string[] {
@@ -255,8 +255,8 @@ export class LocalRequest implements Timed {
   }
 
   /** The first name, the only one of most requests. */
-  get place(): LocalPlace {
-    return this.places[0] as LocalPlace;
+  get place(): LocalEntry {
+    return this.places[0] as LocalEntry;
   }
 
   /** Monotonic time at which the wait times out. */
@@ -268,26 +268,26 @@ export class LocalRequest implements Timed {
    * Sets the expiry and warning times after a grant or renewal. The request must not be in a heap, because
    * `dueMs` changes.
    */
-  startLife(now: number): void {
+  resetExpiry(now: number): void {
     const { ttlMs, grantedMs, wanted: { maxHoldMs = Infinity } } = this;
     this.endsMs = Math.min(now + ttlMs, grantedMs + maxHoldMs);
     this.dueMs = this.endsMs === Infinity
       ? Infinity
-      : Math.max(now, this.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_SHARE);
+      : Math.max(now, this.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION);
   }
 }
 
 /** Tracks a command until its response is sent. */
 export interface Reply extends Timed, Command {
   /** The session object that issued the command. Moving to another daemon and back creates a new object. */
-  readonly asker: EtcdSession | undefined;
+  readonly caller: EtcdSession | undefined;
   /** Describes the command for error messages, completing "Cannot …". */
   readonly what: string;
   /** The id of the lock that the command applies to. */
   readonly lock: number | undefined;
   readonly isConvert: boolean;
   readonly arrivedMs: number;
-  isGiven: boolean;
+  isSent: boolean;
   /** Whether the command's task is unfinished. It can stay queued long after the command has timed out. */
   hasTask?: boolean;
 }
@@ -331,17 +331,17 @@ export function unavailable(command: Command, what: string, fault?: EtcdFault): 
 }
 
 /** Builds the response to a command that timed out although etcd is responding to other calls. */
-export function tooLate(command: Command, what: string): Refused {
+export function storeBusy(command: Command, what: string): Refused {
   const why = "etcd is slow or overloaded. Retry later";
   return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}.`);
 }
 
 /** Builds the response to a granted acquire. `epochMs` is the wall clock at monotonic zero. */
 export function granted(request: LocalRequest, epochMs: number): Granted {
-  const { session, id, toldMode: mode, places, endsMs, wanted, grantedMs } = request;
+  const { session, id, reportedMode: mode, places, endsMs, wanted, grantedMs } = request;
   const expires = wallTime(endsMs, epochMs);
   const fenced = places.map(({ name, token, value }) => {
-    return { ...named(name, wanted), token, ...(value ? { value } : {}) };
+    return { ...publicName(name, wanted), token, ...(value ? { value } : {}) };
   });
   return {
     type: "granted",
@@ -356,16 +356,16 @@ export function granted(request: LocalRequest, epochMs: number): Granted {
 
 /** Describes a lock for its own client. */
 export function heldLock(request: LocalRequest, epochMs: number): HeldLock {
-  const { id, toldMode: mode, place, places, endsMs, wanted, grantedMs } = request;
+  const { id, reportedMode: mode, place, places, endsMs, wanted, grantedMs } = request;
   const expires = wallTime(endsMs, epochMs);
   return {
     lock: id,
-    ...named(place.name, wanted),
+    ...publicName(place.name, wanted),
     mode,
     token: place.token,
     ...(expires === undefined ? {} : { expires }),
     ...(places.length > 1
-      ? { all: places.map(({ name, token }) => ({ ...named(name, wanted), token })) }
+      ? { all: places.map(({ name, token }) => ({ ...publicName(name, wanted), token })) }
       : {}),
     ...termsOf(wanted, epochMs + grantedMs),
   };
@@ -389,7 +389,7 @@ export function refuseWait(
 ): Fault | undefined {
   // Counting takes linear time, so skip it for sessions that cannot be at the limit.
   const hasMany = session.names + session.requests.size >= limits.waitersPerSessionMax;
-  const waiting = hasMany ? session.waits(request) : 0;
+  const waiting = hasMany ? session.countWaits(request) : 0;
   const account = mirror.sessions.get(session.id)?.locks.account ?? session.account;
   return refuseWaits({ waiting }, { subject: "Cannot wait", limits, names: count }) ??
     refuseQueues(names.flatMap((name) => mirror.resources.get(name) ?? []), account, limits);
@@ -403,7 +403,7 @@ const CHECKED_WAIT_MS_MIN = 1_000;
  * conversion must be queued in etcd first, because deadlock detection runs only when a wait starts. With a
  * short timeout, only the owner's existing waits are considered, not later ones that could reach etcd first.
  */
-export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
+export function mayDeadlock(lock: LocalRequest, waitMs: number): boolean {
   const { session, wanted: { owner } } = lock;
   if (owner === undefined) return false;
   return waitMs >= CHECKED_WAIT_MS_MIN || session.requests.values().some((other) => {
@@ -414,7 +414,7 @@ export function mayCloseCircle(lock: LocalRequest, waitMs: number): boolean {
 /** Returns a session's converts that are awaiting a response. */
 export function convertsOf(session: EtcdSession | undefined): Reply[] {
   if (!session) return [];
-  const begun = session.converting.values().map(({ reply }) => reply).filter(({ isGiven }) => !isGiven);
+  const begun = session.converting.values().map(({ reply }) => reply).filter(({ isSent }) => !isSent);
   return [...begun, ...queuedConvertsOf(session)];
 }
 
@@ -424,7 +424,7 @@ export function queuedConvertsOf({ queuedConverts }: EtcdSession): Reply[] {
 }
 
 /** A transaction in the {@link SendOrder}, either in flight or queued. */
-export interface Sending {
+export interface SendTicket {
   readonly names: readonly string[];
   /** Later transactions whose mode conflicts with this mode must wait. */
   readonly mode: Mode;
@@ -433,9 +433,9 @@ export interface Sending {
 }
 
 /** The transactions for one name and mode, in arrival order. */
-interface Line {
+interface ModeQueue {
   /** Maps each transaction to its sequence number. */
-  readonly all: OrderedMap<Sending, number>;
+  readonly all: OrderedMap<SendTicket, number>;
   /** Wake-up callbacks of the transactions blocked on this name, by sequence number. */
   readonly waiting: OrderedMap<number, () => void>;
 }
@@ -446,11 +446,11 @@ interface Line {
  * thousands may be queued, so only the oldest transaction of each mode is inspected.
  */
 export class SendOrder {
-  readonly #queues = new Map<string, Map<Mode, Line>>();
+  readonly #queues = new Map<string, Map<Mode, ModeQueue>>();
   #count = 0;
 
   /** Queues an acquire. Resolves when it may be sent, or returns undefined if it may be sent immediately. */
-  enter(sending: Sending): Promise<void> | undefined {
+  enter(sending: SendTicket): Promise<void> | undefined {
     this.join(sending);
     const lines = sending.names.flatMap((name) => {
       const [queue, mode] = [this.#queues.get(name)!, modeAt(sending, name)];
@@ -464,7 +464,7 @@ export class SendOrder {
   }
 
   /** Registers a transaction that is sent immediately, but that later acquires must wait for. */
-  join(sending: Sending): void {
+  join(sending: SendTicket): void {
     this.#count++;
     for (const name of sending.names) {
       this.#queues.getOrInsertComputed(name, () => new Map())
@@ -477,7 +477,7 @@ export class SendOrder {
   }
 
   /** Removes a transaction and wakes those that it blocked. If it was still queued, it is woken too. */
-  leave(sending: Sending): void {
+  leave(sending: SendTicket): void {
     for (const name of sending.names) {
       const [queue, ownMode] = [this.#queues.get(name), modeAt(sending, name)];
       const own = queue?.get(ownMode);
@@ -499,7 +499,7 @@ export class SendOrder {
 }
 
 /** Whether no transaction with a lower sequence number conflicts with `mode`. */
-function isFirst(queue: ReadonlyMap<Mode, Line>, mode: Mode, number: number): boolean {
+function isFirst(queue: ReadonlyMap<Mode, ModeQueue>, mode: Mode, number: number): boolean {
   return queue.entries().every(([other, { all }]) =>
     compatible(mode, other) || all.get(all.firstKey)! >= number
   );

@@ -26,14 +26,14 @@ import type { Clock } from "../../runtime/clock.ts";
 import { Heap, type Timed } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
 import type { SessionId } from "../../lock/commands.ts";
-import { overtaken, type SessionTerms } from "../store.ts";
+import { refuseStaleResume, type SessionTerms } from "../store.ts";
 import { type BackgroundWork, batched, CallLimiter, CALLS_MAX } from "./background.ts";
 import {
   type EtcdCalls,
   EtcdFault,
   get,
   hasChanged,
-  type KeepAlives,
+  type KeepAliveStream,
   type Outcome,
   put,
   remove,
@@ -45,7 +45,7 @@ import { EtcdSession, type SessionStage } from "./requests.ts";
 import type { Guard } from "./transactions.ts";
 
 /** Every command gets a response within this time, even if etcd is unresponsive. */
-export const ANSWER_MS = 5_000;
+export const RESPONSE_TIMEOUT_MS = 5_000;
 /** Lease ids are random, and must fit in a JavaScript number. */
 const LEASE_ID_MAX = Number.MAX_SAFE_INTEGER;
 
@@ -59,7 +59,7 @@ export interface EtcdSessionsOptions {
     /** Timeout of one etcd call. */
     readonly callMs: number;
     /** Initial backoff between retries. */
-    readonly restMs: number;
+    readonly backoffMs: number;
   };
   /** The run id, unique to this daemon process. */
   readonly run: string;
@@ -81,7 +81,7 @@ export interface SessionsListener {
 }
 
 /** A client's request to resume a session that another daemon served. */
-export interface Resuming {
+export interface ResumeRequest {
   /** Increases with each of the client's resume attempts. */
   readonly attempt: number;
   readonly isProven: (digest: string, subject: string) => boolean;
@@ -98,7 +98,7 @@ export interface Resuming {
 const DENIED_RETRY_MS = 1_000;
 
 /** The response to kicking a session that has been resumed on another daemon. */
-const IS_ELSEWHERE: Fault = {
+const RESUMED_ELSEWHERE: Fault = {
   code: "SESSION_GONE",
   message: "Cannot end the session: it was resumed on another server. Send the request there.",
 };
@@ -109,7 +109,7 @@ export class EtcdSessions {
   /** The newest revision of this daemon's own writes. */
   writtenRevision = 0;
   /** Monotonic time of the last successful transaction or lease grant. */
-  answeredMs = -Infinity;
+  lastResponseMs = -Infinity;
   /** Set if the last write failed because the database is full. Cleared when the watch is lost. */
   noSpace: EtcdFault | undefined;
   /**
@@ -132,7 +132,7 @@ export class EtcdSessions {
   readonly #ending = new Set<SessionId>();
   readonly #byLease = new Map<number, EtcdSession>();
   /** While etcd rejects new sessions, only this session retries, on behalf of possibly thousands. */
-  #trying: EtcdSession | undefined;
+  #retryingSession: EtcdSession | undefined;
   /** The earliest time at which a session may need to be suspended or abandoned. */
   #checkDueMs = Infinity;
 
@@ -197,11 +197,11 @@ export class EtcdSessions {
     const key = this.#layout.session(session.id);
     session.lease = Math.floor(Math.random() * (LEASE_ID_MAX - 1)) + 1;
     const firstMs = clock.now();
-    session.validUntilMs = session.reliedUntil(firstMs);
+    session.validUntilMs = session.validityEndMs(firstMs);
     for (let attempt = 0;; attempt++) {
       if (session.stage !== "opening" || this.#work.isClosed) return;
-      if (attempt > 0 && this.#trying !== session && this.#trying?.stage === "opening") {
-        await this.#work.rest(attempt);
+      if (attempt > 0 && this.#retryingSession !== session && this.#retryingSession?.stage === "opening") {
+        await this.#work.backoff(attempt);
         continue;
       }
       try {
@@ -211,30 +211,32 @@ export class EtcdSessions {
           sentMs = clock.now();
           return session.stage === "opening" && await calls.grantLease(session.lease, ttlS);
         };
-        const was = await this.#limiter.run(grant, { isNew: true });
-        if (!was && attempt === 0) session.lease = 0;
-        if (!was) return;
-        if (!this.denied) this.answeredMs = clock.now();
+        const leaseResult = await this.#limiter.run(grant, { isNew: true });
+        if (!leaseResult && attempt === 0) session.lease = 0;
+        if (!leaseResult) return;
+        if (!this.denied) this.lastResponseMs = clock.now();
         const outcome = await this.transact({
           when: [unchanged(key, 0)],
-          then: [put(key, this.#textOf(session), session.lease)],
+          then: [put(key, this.#serialize(session), session.lease)],
           otherwise: [get(key)],
         });
-        this.#trying = undefined;
-        session.epoch = outcome.succeeded ? outcome.revision : outcome.answers[0]?.entries[0]?.modified ?? 0;
+        this.#retryingSession = undefined;
+        session.epoch = outcome.succeeded ? outcome.revision : outcome.results[0]?.entries[0]?.modified ?? 0;
         // If the session ended during the calls, #end is waiting to clean up the lease and key.
         if (session.stage !== "opening") return;
         // A lease that already existed may date from the first attempt, so count its validity from then.
-        const aliveMs = was === "created" ? sentMs : firstMs;
+        const aliveMs = leaseResult === "created" ? sentMs : firstMs;
         this.#byLease.set(session.lease, session);
         this.#leases.add(session.lease, aliveMs, { leaseMs });
         return this.#renewed(session.lease, aliveMs);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
-        if (!error.isTransient && !this.#trying) log.error("etcd.request_rejected", { error: error.message });
-        if (!error.ambiguous && this.#trying?.stage !== "opening") this.#trying = session;
-        this.#noteFault(error);
-        await this.#work.rest(attempt);
+        if (!error.isTransient && !this.#retryingSession) {
+          log.error("etcd.request_rejected", { error: error.message });
+        }
+        if (!error.ambiguous && this.#retryingSession?.stage !== "opening") this.#retryingSession = session;
+        this.#recordFault(error);
+        await this.#work.backoff(attempt);
       }
     }
   }
@@ -250,12 +252,12 @@ export class EtcdSessions {
     if (stage === "local") return undefined;
     this.#ending.add(session.id);
     session.ended = this.#end(session, keys).finally(() => this.#ending.delete(session.id));
-    return await this.#inTime(session.ended);
+    return await this.#withTimeout(session.ended);
   }
 
   /** Waits for `ending`, or resolves to a fault after the response timeout while `ending` keeps running. */
-  async #inTime(ending: Promise<Fault | undefined>): Promise<Fault | undefined> {
-    const late = this.#work.pause(ANSWER_MS).then((): Fault => {
+  async #withTimeout(ending: Promise<Fault | undefined>): Promise<Fault | undefined> {
+    const late = this.#work.pause(RESPONSE_TIMEOUT_MS).then((): Fault => {
       const why = this.noSpace
         ? "etcd's database is full. The session will end once there is space, unless it is resumed first"
         : this.refusal?.message ??
@@ -279,19 +281,19 @@ export class EtcdSessions {
           then: [remove(key), ...keys.map(remove)],
           otherwise: [get(key)],
         });
-        const entry = outcome.answers[0]?.entries[0];
+        const entry = outcome.results[0]?.entries[0];
         if (!entry) {
           await this.#limiter.run(() => calls.revokeLease(session.lease));
           return undefined;
         }
         // Another daemon has taken the session over, so its lease must stay.
-        if (parseSession(entry.value)?.run !== run) return IS_ELSEWHERE;
+        if (parseSession(entry.value)?.run !== run) return RESUMED_ELSEWHERE;
         session.epoch = entry.modified;
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         // The deletes exceed this cluster's transaction limit. Revoking the lease removes the keys anyway.
         if (error.reason === "invalid") keys = [];
-        await this.#work.rest(attempt);
+        await this.#work.backoff(attempt);
       }
     }
     return undefined;
@@ -318,7 +320,7 @@ export class EtcdSessions {
   #forget(session: EtcdSession): void {
     session.isSilent = true;
     session.stage = "over";
-    session.proven?.();
+    session.resolveOpened?.();
     this.all.delete(session.id);
     this.#byLease.delete(session.lease);
     this.#leases.remove(session.lease);
@@ -339,10 +341,10 @@ export class EtcdSessions {
    * Throws an {@link EtcdFault} only if the database is full or the transaction is invalid. The fault is
    * ambiguous if an earlier attempt may have been applied.
    */
-  async decide(
+  async execute(
     session: EtcdSession,
-    build: (guard: Guard, isRepeated: boolean) => Transaction | undefined,
-    { fences = false, isNew = false, needsRoom = false } = {},
+    build: (guard: Guard, isRetry: boolean) => Transaction | undefined,
+    { fences = false, isNew = false, needsRoom: waitsForSpace = false } = {},
   ): Promise<Outcome | undefined> {
     let isRepeated = false;
     let sentEpoch = 0;
@@ -356,8 +358,8 @@ export class EtcdSessions {
       await session.opened;
       if (isOver()) return undefined;
       try {
-        if (fences && session.epoch <= session.doubtfulEpoch) {
-          await this.#fence(session, { above: session.doubtfulEpoch });
+        if (fences && session.epoch <= session.ambiguousEpoch) {
+          await this.#fence(session, { above: session.ambiguousEpoch });
           continue;
         }
         const outcome = await this.#callFor(session, send, { isNew: isNew && !isRepeated });
@@ -366,22 +368,22 @@ export class EtcdSessions {
         if (!(error instanceof EtcdFault)) throw error;
         const { message, reason, ambiguous } = error;
         if (reason === "lease-gone") return void this.gone(session);
-        if (!error.isTransient && !(needsRoom && isRepeated && reason === "no-space")) {
+        if (!error.isTransient && !(waitsForSpace && isRepeated && reason === "no-space")) {
           throw isRepeated ? new EtcdFault(message, { ambiguous: true, reason, cause: error }) : error;
         }
         if (ambiguous || reason === "no-space") {
           isRepeated = true;
-          if (fences) session.doubtfulEpoch = Math.max(session.doubtfulEpoch, sentEpoch);
+          if (fences) session.ambiguousEpoch = Math.max(session.ambiguousEpoch, sentEpoch);
         }
-        await this.#work.rest(attempt);
+        await this.#work.backoff(attempt);
       }
     }
   }
 
   /** Whether a failed transaction used the current epoch. If not, updates the epoch or drops the session. */
-  #isCurrent(session: EtcdSession, epoch: number, { answers }: Outcome): boolean {
+  #isCurrent(session: EtcdSession, epoch: number, { results }: Outcome): boolean {
     if (session.stage === "over") return false;
-    const entry = answers[0]?.entries[0];
+    const entry = results[0]?.entries[0];
     if (entry?.modified === epoch) return true;
     const value = parseSession(entry?.value);
     if (!entry) this.gone(session);
@@ -400,8 +402,8 @@ export class EtcdSessions {
    */
   async #fence(session: EtcdSession, { above = Infinity, isFull = false }): Promise<void> {
     const key = this.#layout.session(session.id);
-    const outcome = await this.decide(session, ({ epoch, lease }) => {
-      const then = isFull ? [] : [put(key, this.#textOf(session), lease)];
+    const outcome = await this.execute(session, ({ epoch, lease }) => {
+      const then = isFull ? [] : [put(key, this.#serialize(session), lease)];
       return epoch > above ? undefined : { when: [unchanged(key, epoch)], then, otherwise: [get(key)] };
     });
     if (outcome?.succeeded && !isFull) session.epoch = Math.max(session.epoch, outcome.revision);
@@ -436,7 +438,7 @@ export class EtcdSessions {
   async #send(transaction: Transaction): Promise<Outcome> {
     try {
       const outcome = await this.#options.calls.transact(transaction);
-      if (!this.denied) this.answeredMs = this.#options.clock.now();
+      if (!this.denied) this.lastResponseMs = this.#options.clock.now();
       this.#overload = undefined;
       if (hasChanged(outcome)) this.writtenRevision = Math.max(this.writtenRevision, outcome.revision);
       // A full database rejects any transaction that contains a put, even in the branch not taken. Success
@@ -444,19 +446,19 @@ export class EtcdSessions {
       if (transaction.then.some((operation) => operation.do === "put")) this.noSpace = undefined;
       return outcome;
     } catch (error) {
-      if (error instanceof EtcdFault) this.#noteFault(error);
+      if (error instanceof EtcdFault) this.#recordFault(error);
       throw error;
     }
   }
 
-  #noteFault(fault: EtcdFault): void {
+  #recordFault(fault: EtcdFault): void {
     const { denied, refusal } = this;
     if (fault.reason === "no-space") this.noSpace = fault;
     if (fault.reason === "denied") this.denied = fault;
     this.#overload = fault.reason === "failed" && !fault.ambiguous ? fault : undefined;
     const isNew = this.refusal === fault && fault.reason !== refusal?.reason;
     if (isNew) this.#options.log.error("etcd.request_rejected", { error: fault.message });
-    if (this.denied && !denied) void this.#work.run(this.#awaitRights());
+    if (this.denied && !denied) void this.#work.run(this.#awaitPermission());
   }
 
   /**
@@ -464,12 +466,12 @@ export class EtcdSessions {
    * requests, so it would not otherwise notice that access is restored. The probes are separate calls because
    * a full etcd skips the permission check for a transaction that deletes.
    */
-  async #awaitRights(): Promise<void> {
+  async #awaitPermission(): Promise<void> {
     const key = this.#layout.session("");
     while (!this.#work.isClosed) {
       try {
-        for (const trial of [get(key), remove(key)]) {
-          await this.transact({ when: [], then: [trial], otherwise: [] });
+        for (const probe of [get(key), remove(key)]) {
+          await this.transact({ when: [], then: [probe], otherwise: [] });
         }
         this.denied = undefined;
         return this.#options.wake();
@@ -501,13 +503,13 @@ export class EtcdSessions {
       return this.cannotResume();
     };
     // Concurrent writes would invalidate each other's epoch.
-    session.record ??= batched(() => this.#work.run(record()));
+    session.recordResume ??= batched(() => this.#work.run(record()));
     const fault = await Promise.race([
-      session.record(),
-      this.#work.pause(ANSWER_MS).then(() => this.cannotResume()),
+      session.recordResume(),
+      this.#work.pause(RESPONSE_TIMEOUT_MS).then(() => this.cannotResume()),
     ]);
     // Thousands of resumes can share one write. Only the latest gets the response that lists all locks.
-    return fault ?? (attempt < session.attempt ? overtaken(attempt, session.attempt) : undefined);
+    return fault ?? (attempt < session.attempt ? refuseStaleResume(attempt, session.attempt) : undefined);
   }
 
   /**
@@ -519,7 +521,7 @@ export class EtcdSessions {
     session.isResumable = false;
     const revoked = this.#revokeSecret(session);
     session.opened = revoked.then(() => {}, () => {});
-    return this.#inTime(revoked.then(async (fault) => {
+    return this.#withTimeout(revoked.then(async (fault) => {
       await session.pending;
       // If the session ended in the meantime, those tasks were aborted, so wait for its removal instead.
       return fault ?? await session.ended;
@@ -533,15 +535,15 @@ export class EtcdSessions {
       try {
         const outcome = await this.transact({
           when: [unchanged(key, session.epoch)],
-          then: [put(key, this.#textOf(session), session.lease)],
+          then: [put(key, this.#serialize(session), session.lease)],
           otherwise: [get(key)],
         });
-        const entry = outcome.answers[0]?.entries[0];
+        const entry = outcome.results[0]?.entries[0];
         if (!outcome.succeeded && !entry) return undefined;
         const { run, daemon } = parseSession(entry?.value) ?? {};
         if (entry && run !== this.#options.run) {
           this.gone(session, daemon ?? "another daemon");
-          return IS_ELSEWHERE;
+          return RESUMED_ELSEWHERE;
         }
         session.epoch = entry?.modified ?? outcome.revision;
         if (outcome.succeeded) return undefined;
@@ -550,7 +552,7 @@ export class EtcdSessions {
         // Without a secret, the mark only tells watchers why the locks ended. That is not worth delaying
         // their release until there is space.
         if (error.reason === "no-space" && session.terms.digest === undefined) return undefined;
-        await this.#work.rest(attempt);
+        await this.#work.backoff(attempt);
       }
     }
     return undefined;
@@ -561,11 +563,11 @@ export class EtcdSessions {
    */
   async takeOver(
     id: SessionId,
-    client: Resuming,
+    client: ResumeRequest,
   ): Promise<EtcdSession | undefined | Fault> {
     const { calls, clock, run } = this.#options;
     const key = this.#layout.session(id);
-    const endsMs = clock.now() + ANSWER_MS;
+    const endsMs = clock.now() + RESPONSE_TIMEOUT_MS;
     const read = () => calls.list({ key, end: `${key}\0`, limit: 1 });
     for (let attempt = 0; clock.now() < endsMs && !this.#work.isClosed; attempt++) {
       try {
@@ -576,14 +578,14 @@ export class EtcdSessions {
         if (value.run === run && this.#ending.has(id)) return undefined;
         // This daemon may have recorded the resume already: in this loop, or while it still had the session.
         const isOurs = value.run === run && value.attempt === client.attempt;
-        const refusal = isOurs ? undefined : overtaken(client.attempt, value.attempt ?? 0);
+        const refusal = isOurs ? undefined : refuseStaleResume(client.attempt, value.attempt ?? 0);
         if (refusal) return refusal;
         const session = new EtcdSession(id, value.client, { ...value, account: client.account });
         session.attempt = client.attempt;
         session.lease = found.lease;
         const outcome = await this.transact({
           when: [unchanged(key, found.modified)],
-          then: [put(key, this.#textOf(session), found.lease)],
+          then: [put(key, this.#serialize(session), found.lease)],
           otherwise: [],
         });
         // Another daemon, or an attempt whose response was lost, rewrote the key. Read it again.
@@ -593,10 +595,10 @@ export class EtcdSessions {
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         if (error.reason === "lease-gone") return undefined;
-        this.#noteFault(error);
+        this.#recordFault(error);
         if (error.reason === "no-space") return this.cannotResume("etcd's database is full");
         if (error.reason === "denied") break;
-        await this.#work.rest(attempt);
+        await this.#work.backoff(attempt);
       }
     }
     return this.cannotResume();
@@ -614,10 +616,10 @@ export class EtcdSessions {
     session.stage = "opening";
     const { promise, resolve } = Promise.withResolvers<void>();
     session.opened = promise;
-    session.proven = resolve;
+    session.resolveOpened = resolve;
     this.#leases.add(session.lease, now - leaseMs, { leaseMs });
     this.#leases.tick(now);
-    await Promise.race([promise, this.#work.pause(ANSWER_MS)]);
+    await Promise.race([promise, this.#work.pause(RESPONSE_TIMEOUT_MS)]);
     const { stage } = session;
     if (stage === "opening") this.#listener.suspended(session);
     return stage;
@@ -628,7 +630,7 @@ export class EtcdSessions {
    * can acquire them before the client is notified of the loss.
    */
   validForMs(session: EtcdSession, now: number): number {
-    const untilMs = session.stage === "local" ? session.reliedUntil(now) : session.validUntilMs;
+    const untilMs = session.stage === "local" ? session.validityEndMs(now) : session.validUntilMs;
     // The lease's TTL exceeds `validUntilMs` by the grace period, during which the client can resume on
     // another daemon.
     return untilMs + session.terms.graceMs - now;
@@ -651,15 +653,15 @@ export class EtcdSessions {
    */
   canHold(session: EtcdSession, now: number): boolean {
     this.check(session, now);
-    return session.stage === "active" && !this.#isLate(session, now);
+    return session.stage === "active" && !this.#isRenewalOverdue(session, now);
   }
 
   /**
    * Whether so little lease validity remains that a new lock could be lost right after its grant. This
    * happens when etcd has just recovered from an outage and has not renewed the lease yet.
    */
-  #isLate(session: EtcdSession, now: number): boolean {
-    return this.validForMs(session, now) < session.terms.leaseMs / TRIES;
+  #isRenewalOverdue(session: EtcdSession, now: number): boolean {
+    return this.validForMs(session, now) < session.terms.leaseMs / RENEWALS_PER_LEASE;
   }
 
   tick(now: number): void {
@@ -672,7 +674,7 @@ export class EtcdSessions {
       if (stage !== "active" && stage !== "suspended") continue;
       const dueMs = validUntilMs + (stage === "suspended" ? session.terms.leaseMs : 0);
       if (now < dueMs) this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
-      else if (session.requests.values().some(({ state }) => state === "waiting")) this.giveUp(session, now);
+      else if (session.requests.values().some(({ state }) => state === "waiting")) this.abandon(session, now);
     }
   }
 
@@ -680,7 +682,7 @@ export class EtcdSessions {
    * Ends a session that etcd has not confirmed for a whole lease period. If only this daemon is partitioned,
    * the client can then fail over to another daemon.
    */
-  giveUp(session: EtcdSession, now: number): void {
+  abandon(session: EtcdSession, now: number): void {
     const { stage, validUntilMs } = session;
     if ((stage !== "suspended" && stage !== "opening") || now < validUntilMs) return;
     this.gone(session);
@@ -695,8 +697,8 @@ export class EtcdSessions {
     const session = this.#byLease.get(lease);
     if (!session) return;
     const now = this.#options.clock.now();
-    const wasLate = this.#isLate(session, now);
-    session.validUntilMs = Math.max(session.validUntilMs, session.reliedUntil(sentMs));
+    const wasLate = this.#isRenewalOverdue(session, now);
+    session.validUntilMs = Math.max(session.validUntilMs, session.validityEndMs(sentMs));
     this.#checkDueMs = Math.min(this.#checkDueMs, session.validUntilMs);
     if (session.stage === "suspended" && now < session.validUntilMs) {
       session.stage = "active";
@@ -705,13 +707,13 @@ export class EtcdSessions {
     } else if (session.stage === "opening") {
       session.stage = "active";
       session.opened = undefined;
-      session.proven?.();
+      session.resolveOpened?.();
     } else if (session.stage === "active" && wasLate) this.#listener.active(session);
     this.#options.wake();
   }
 
   /** Returns the value of a session's key. */
-  #textOf(session: EtcdSession): string {
+  #serialize(session: EtcdSession): string {
     const { client, attempt, isResumable, account } = session;
     const { leaseMs, graceMs, digest, subject, sinceMs } = session.terms;
     const { run, daemon } = this.#options;
@@ -722,19 +724,19 @@ export class EtcdSessions {
 }
 
 /** Renewals sent per lease validity period. */
-const TRIES = 3;
+const RENEWALS_PER_LEASE = 3;
 /** Backoff after the stream fails or a lease is not found. */
 const RETRY_MS = 200;
 /** Acknowledged renewals are removed from the queue in batches of this size. */
-const ANSWERED_MAX = 1_000;
+const ACKNOWLEDGED_MAX = 1_000;
 /** A stream that delivers this many responses per call timeout is considered busy rather than stalled. */
-const PROGRESS_ANSWERS = 100;
+const PROGRESS_RESPONSES = 100;
 
 interface Renewal extends Timed {
   readonly lease: number;
   readonly intervalMs: number;
   /** Whether a renewal is awaiting its response. */
-  isAsked: boolean;
+  isInFlight: boolean;
 }
 
 /** Options of {@link LeaseRenewal}. */
@@ -756,11 +758,11 @@ export class LeaseRenewal {
   readonly #options: LeaseRenewalOptions;
   readonly #renewals = new Map<number, Renewal>();
   readonly #due: Heap<Renewal>;
-  #stream: KeepAlives | undefined;
+  #stream: KeepAliveStream | undefined;
   /** Renewals sent on the stream, in response order. The first `#acknowledged` have received a response. */
-  #questions: { readonly renewal: Renewal; readonly sentMs: number }[] = [];
-  #answered = 0;
-  /** The total response count, and when it last reached a multiple of {@link PROGRESS_ANSWERS}. */
+  #sent: { readonly renewal: Renewal; readonly sentMs: number }[] = [];
+  #acknowledged = 0;
+  /** The total response count, and when it last reached a multiple of {@link PROGRESS_RESPONSES}. */
   readonly #progress = { answers: 0, atMs: -Infinity };
 
   constructor(options: LeaseRenewalOptions) {
@@ -770,14 +772,14 @@ export class LeaseRenewal {
 
   /** The next time at which {@link tick} must run. */
   get nextDueMs(): number {
-    return Math.min(this.#due.nextMs(), this.#hangsMs);
+    return Math.min(this.#due.nextMs(), this.#stallDeadlineMs);
   }
 
   /** Starts renewing a lease that was alive at `sinceMs` and is valid for `leaseMs` after each renewal. */
   add(lease: number, sinceMs: number, { leaseMs }: { leaseMs: number }): void {
-    const intervalMs = leaseMs / TRIES;
+    const intervalMs = leaseMs / RENEWALS_PER_LEASE;
     const dueMs = sinceMs + intervalMs;
-    const renewal: Renewal = { lease, intervalMs, isAsked: false, dueMs, heapIndex: -1 };
+    const renewal: Renewal = { lease, intervalMs, isInFlight: false, dueMs, heapIndex: -1 };
     this.#renewals.set(lease, renewal);
     this.#due.add(renewal);
   }
@@ -794,13 +796,13 @@ export class LeaseRenewal {
   /** Renews a lease as soon as possible. */
   renewNow(lease: number): void {
     const renewal = this.#renewals.get(lease);
-    if (renewal && !renewal.isAsked) this.#schedule(renewal, this.#options.clock.now());
+    if (renewal && !renewal.isInFlight) this.#schedule(renewal, this.#options.clock.now());
   }
 
   tick(now: number): void {
-    if (now >= this.#hangsMs) this.#startOver(now, "stalled");
+    if (now >= this.#stallDeadlineMs) this.#resetStream(now, "stalled");
     for (let renewal = this.#due.takeDue(now); renewal; renewal = this.#due.takeDue(now)) {
-      this.#ask(renewal, now);
+      this.#sendRenewal(renewal, now);
     }
   }
 
@@ -811,39 +813,39 @@ export class LeaseRenewal {
     this.#forgetStream();
   }
 
-  #ask(renewal: Renewal, now: number): void {
-    renewal.isAsked = true;
+  #sendRenewal(renewal: Renewal, now: number): void {
+    renewal.isInFlight = true;
     this.#schedule(renewal, now + renewal.intervalMs);
     this.#stream ??= this.#open();
-    this.#questions.push({ renewal, sentMs: now });
-    this.#stream.ask(renewal.lease);
+    this.#sent.push({ renewal, sentMs: now });
+    this.#stream.renew(renewal.lease);
   }
 
-  #open(): KeepAlives {
+  #open(): KeepAliveStream {
     const stream = this.#options.calls.keepAlive({
       renewed: (lease, ttlS) => {
-        if (stream === this.#stream) this.#heard(lease, ttlS);
+        if (stream === this.#stream) this.#onResponse(lease, ttlS);
       },
       ended: () => {
-        if (stream === this.#stream) this.#startOver(this.#options.clock.now(), "ended");
+        if (stream === this.#stream) this.#resetStream(this.#options.clock.now(), "ended");
       },
     });
     return stream;
   }
 
-  #heard(lease: number, ttlS: number): void {
-    const question = this.#questions[this.#answered++];
-    if (this.#answered === this.#questions.length || this.#answered > ANSWERED_MAX) {
-      this.#questions.splice(0, this.#answered);
-      this.#answered = 0;
+  #onResponse(lease: number, ttlS: number): void {
+    const sent = this.#sent[this.#acknowledged++];
+    if (this.#acknowledged === this.#sent.length || this.#acknowledged > ACKNOWLEDGED_MAX) {
+      this.#sent.splice(0, this.#acknowledged);
+      this.#acknowledged = 0;
     }
     const now = this.#options.clock.now();
-    if (question?.renewal.lease !== lease) return this.#startOver(now, "stalled");
-    if (++this.#progress.answers % PROGRESS_ANSWERS === 0) this.#progress.atMs = now;
+    if (sent?.renewal.lease !== lease) return this.#resetStream(now, "stalled");
+    if (++this.#progress.answers % PROGRESS_RESPONSES === 0) this.#progress.atMs = now;
     const renewal = this.#renewals.get(lease);
     if (!renewal) return;
-    renewal.isAsked = false;
-    if (ttlS > 0) return this.#options.renewed(lease, question.sentMs);
+    renewal.isInFlight = false;
+    if (ttlS > 0) return this.#options.renewed(lease, sent.sentMs);
     // A TTL of 0 is not conclusive: a newly elected leader may not know all leases yet
     // (https://github.com/etcd-io/etcd/issues/13675). If the lease really has expired, the watch reports the
     // deletion of its keys.
@@ -851,25 +853,25 @@ export class LeaseRenewal {
   }
 
   /** Discards the stream and reschedules the renewals that were in flight. */
-  #startOver(now: number, why: "stalled" | "ended"): void {
-    if (why === "stalled") this.#stream?.giveUp();
+  #resetStream(now: number, why: "stalled" | "ended"): void {
+    if (why === "stalled") this.#stream?.abandon();
     this.#forgetStream();
     for (const renewal of this.#renewals.values()) {
-      if (!renewal.isAsked) continue;
-      renewal.isAsked = false;
+      if (!renewal.isInFlight) continue;
+      renewal.isInFlight = false;
       this.#schedule(renewal, why === "stalled" ? now : now + RETRY_MS);
     }
   }
 
   #forgetStream(): void {
     this.#stream = undefined;
-    this.#questions = [];
-    this.#answered = 0;
+    this.#sent = [];
+    this.#acknowledged = 0;
   }
 
   /** The time at which the stream is considered stalled, unless a response arrives first. */
-  get #hangsMs(): number {
-    const sentMs = this.#questions[this.#answered]?.sentMs ?? Infinity;
+  get #stallDeadlineMs(): number {
+    const sentMs = this.#sent[this.#acknowledged]?.sentMs ?? Infinity;
     return Math.max(sentMs, this.#progress.atMs) + this.#options.callMs;
   }
 

@@ -13,14 +13,14 @@ import { modeAt } from "../../lock/paths.ts";
 import {
   absent,
   type Comparison,
+  countOperations,
+  createdAt,
   get,
   type Operation,
   OPERATIONS_MAX,
-  operationsOf,
   present,
   put,
   remove,
-  since,
   type Transaction,
   unchanged,
 } from "./calls.ts";
@@ -29,10 +29,10 @@ import {
   type ConversionValue,
   grantedValue,
   type Layout,
-  type Moment,
+  type LossNote,
   type NamedRequest,
-  type NoteValue,
   type RequestValue,
+  type Timestamp,
 } from "./entries.ts";
 
 /** The session state that a transaction is conditional on. */
@@ -91,10 +91,10 @@ export class Transactions {
     readonly granted: RequestValue;
     readonly waiting: RequestValue;
     readonly isTry: boolean;
-    readonly isRepeated: boolean;
-    readonly onlyWaits: boolean;
+    readonly isRetry: boolean;
+    readonly enqueueOnly: boolean;
   }): Transaction {
-    const { taken: names, granted, waiting, isTry, isRepeated, onlyWaits } = options;
+    const { taken: names, granted, waiting, isTry, isRetry, enqueueOnly } = options;
     const { lease, session } = guard;
     const { mode, key, paths } = request;
     const holds = this.#layout.keysOf("h", { names, mode, key, paths });
@@ -121,7 +121,7 @@ export class Transactions {
     ];
     const values = names.map((name) => get(this.#layout.value(name)));
     const then = [
-      ...(isRepeated ? waits.map(remove) : []),
+      ...(isRetry ? waits.map(remove) : []),
       ...putRequest(holds, granted, lease),
       ...slotsKeys,
       ...values,
@@ -131,14 +131,14 @@ export class Transactions {
       get(this.#layout.session(session)),
       get(hold),
       get(wait),
-      ...(isRepeated ? values : []),
+      ...(isRetry ? values : []),
     ];
     if (isTry) return { when, then, otherwise };
     const queueing = [...otherwise, { do: "try", txn: queue } as const];
     // A contradictory condition forces the `otherwise` branch.
-    if (onlyWaits) return { when: [absent(hold), present(hold)], then: [], otherwise: queueing };
+    if (enqueueOnly) return { when: [absent(hold), present(hold)], then: [], otherwise: queueing };
     const both = { when, then, otherwise: queueing };
-    return operationsOf(both) > OPERATIONS_MAX ? { when, then, otherwise } : both;
+    return countOperations(both) > OPERATIONS_MAX ? { when, then, otherwise } : both;
   }
 
   /**
@@ -147,7 +147,7 @@ export class Transactions {
   withdraw(guard: Guard, request: RequestKeys, created: number): Transaction {
     const waits = this.#layout.allKeysOf("w", request);
     return {
-      when: [this.#guard(guard), since(waits[0] as string, created)],
+      when: [this.#guard(guard), createdAt(waits[0] as string, created)],
       then: waits.map(remove),
       otherwise: [
         get(this.#layout.session(guard.session)),
@@ -165,22 +165,22 @@ export class Transactions {
     readonly promotions: readonly Promotion[];
     readonly block: BlockValue | undefined;
     /** The loss note. Undefined for a normal release. */
-    readonly note: NoteValue | undefined;
+    readonly note: LossNote | undefined;
     readonly conversion: { readonly key: string; readonly mode: Mode } | undefined;
-    readonly moment: Moment;
+    readonly moment: Timestamp;
   }): Transaction {
     const holds = this.#layout.allKeysOf("h", lock);
     const { name, created } = lock.places[0] as RequestKeys["places"][0];
-    const leave: Operation[] = [
+    const releaseOperations: Operation[] = [
       ...holds.map(remove),
       ...(conversion ? [remove(conversion.key)] : []),
       ...this.#putBlock(name, block),
       ...(note ? [put(this.#layout.note(lock.key), JSON.stringify(note), guard.lease)] : []),
     ];
-    const own = [this.#guard(guard), since(holds[0] as string, created)];
-    const alone: Transaction = {
+    const own = [this.#guard(guard), createdAt(holds[0] as string, created)];
+    const releaseOnly: Transaction = {
       when: own,
-      then: leave,
+      then: releaseOperations,
       otherwise: conversion ? [get(this.#layout.request("h", name, conversion.mode, lock.key))] : [],
     };
     // Waiters on the same name produce identical range comparisons. Deduplicate them, or etcd scans each
@@ -188,13 +188,13 @@ export class Transactions {
     const free = promotions.flatMap((promotion) => this.#canGrant(promotion, holds));
     return {
       when: [...own, ...new Map(free.map((each) => [JSON.stringify(each), each])).values()],
-      then: [...leave, ...promotions.flatMap((promotion) => this.#grant(promotion, moment))],
-      otherwise: [get(this.#layout.session(guard.session)), { do: "try", txn: alone }],
+      then: [...releaseOperations, ...promotions.flatMap((promotion) => this.#grant(promotion, moment))],
+      otherwise: [get(this.#layout.session(guard.session)), { do: "try", txn: releaseOnly }],
     };
   }
 
   /** Grants a waiter that is no longer blocked. */
-  promote(guard: Guard, promotion: Promotion, moment: Moment): Transaction {
+  promote(guard: Guard, promotion: Promotion, moment: Timestamp): Transaction {
     return {
       when: [this.#guard(guard), ...this.#canGrant(promotion, [])],
       then: this.#grant(promotion, moment),
@@ -207,24 +207,24 @@ export class Transactions {
    * reads the lock key in both modes, because an earlier attempt may have converted it. The last result is
    * always the value block.
    */
-  convert(guard: Guard, lock: RequestKeys, { key, mode, value, isWeaker, mayPass, block, waiting }: {
+  convert(guard: Guard, lock: RequestKeys, { key, mode, value, isDowngrade, mayOvertake, block, waiting }: {
     /** The conversion key, written if the conversion has to wait. */
     readonly key: string;
     readonly mode: Mode;
     /** The value of the lock in its new mode. */
     readonly value: RequestValue;
     /** Whether this is a downgrade, which introduces no new conflicts. */
-    readonly isWeaker: boolean;
+    readonly isDowngrade: boolean;
     /** Whether the conversion may overtake waiters that conflict with the new mode. */
-    readonly mayPass: boolean;
+    readonly mayOvertake: boolean;
     readonly block: BlockValue | undefined;
     readonly waiting: ConversionValue | undefined;
   }): Transaction {
     const { name, created } = lock.places[0] as RequestKeys["places"][0];
     const hold = this.#layout.request("h", name, lock.mode, lock.key);
     const next = this.#layout.request("h", name, mode, lock.key);
-    const own = [this.#guard(guard), since(hold, created)];
-    const sections = isWeaker ? [] : mayPass ? ["h", "c"] as const : ["h", "c", "w"] as const;
+    const own = [this.#guard(guard), createdAt(hold, created)];
+    const sections = isDowngrade ? [] : mayOvertake ? ["h", "c"] as const : ["h", "c", "w"] as const;
     const free = sections.flatMap((section) => this.#layout.free(section, name, mode, [hold]));
     const queue = waiting && {
       when: own,
@@ -275,7 +275,7 @@ export class Transactions {
     return {
       when: [
         this.#guard(guard),
-        ...holds.map((key, index) => since(key, lock.places[index]?.created ?? 0)),
+        ...holds.map((key, index) => createdAt(key, lock.places[index]?.created ?? 0)),
       ],
       then: [
         ...(value ? putRequest(holds.slice(0, 1), value, guard.lease) : []),
@@ -286,12 +286,12 @@ export class Transactions {
   }
 
   /** Deletes any session's lock and its waiting conversion, and writes a loss note. */
-  break(lock: RequestKeys, lease: number, note: NoteValue): Transaction {
+  break(lock: RequestKeys, lease: number, note: LossNote): Transaction {
     const holds = this.#layout.keysOf("h", lock);
     const [place, ...more] = lock.places;
     const conversions = place && more.length === 0 ? this.#layout.conversions(place.name, lock.key) : [];
     return {
-      when: holds.map((key, index) => since(key, lock.places[index]?.created ?? 0)),
+      when: holds.map((key, index) => createdAt(key, lock.places[index]?.created ?? 0)),
       then: [
         ...holds.map(remove),
         ...this.#layout.slotsKeys(lock).map(remove),
@@ -324,7 +324,7 @@ export class Transactions {
       // count.
       const sections = value.slots === undefined ? ["h", "c"] as const : ["h"] as const;
       return [
-        since(this.#layout.request("w", value.names[0] ?? "", mode, key), created),
+        createdAt(this.#layout.request("w", value.names[0] ?? "", mode, key), created),
         ...names.flatMap((each) =>
           sections.flatMap((section) => this.#layout.free(section, each, modeAt(promotion, each), leaving))
         ),
@@ -332,13 +332,15 @@ export class Transactions {
     }
     const hold = this.#layout.request("h", name, converts.from, key);
     return [
-      since(converts.key, created),
-      converts.modified === undefined ? since(hold, converts.created) : unchanged(hold, converts.modified),
+      createdAt(converts.key, created),
+      converts.modified === undefined
+        ? createdAt(hold, converts.created)
+        : unchanged(hold, converts.modified),
       ...this.#layout.free("h", name, mode, [...leaving, hold]),
     ];
   }
 
-  #grant(promotion: Promotion, moment: Moment): Operation[] {
+  #grant(promotion: Promotion, moment: Timestamp): Operation[] {
     const { lease, names, mode, key, paths, converts, value } = promotion;
     if (converts) {
       const [name = ""] = names;

@@ -76,7 +76,7 @@ async function restart({ members: [member] }: EtcdCluster, client: Client): Prom
 }
 
 /** Calls an authentication endpoint of etcd's JSON gateway. */
-async function askAuth({ members }: EtcdCluster, what: string, body: object, token?: string) {
+async function callAuthApi({ members }: EtcdCluster, what: string, body: object, token?: string) {
   const response = await fetch(`${members[0]!.url}/v3/auth/${what}`, {
     method: "POST",
     body: JSON.stringify(body),
@@ -97,14 +97,14 @@ async function enableUsers(cluster: EtcdCluster): Promise<void> {
     permType: "READWRITE",
   });
   for (const name of ["root", "distrilock", "other"]) {
-    await askAuth(cluster, "user/add", { name, password: `${name}-secret` });
+    await callAuthApi(cluster, "user/add", { name, password: `${name}-secret` });
   }
-  await askAuth(cluster, "role/add", { name: "root" });
-  await askAuth(cluster, "role/add", { name: "locks" });
-  await askAuth(cluster, "role/grant", { name: "locks", perm: range("distrilock/") });
-  await askAuth(cluster, "user/grant", { user: "root", role: "root" });
-  await askAuth(cluster, "user/grant", { user: "distrilock", role: "locks" });
-  await askAuth(cluster, "enable", {});
+  await callAuthApi(cluster, "role/add", { name: "root" });
+  await callAuthApi(cluster, "role/add", { name: "locks" });
+  await callAuthApi(cluster, "role/grant", { name: "locks", perm: range("distrilock/") });
+  await callAuthApi(cluster, "user/grant", { user: "root", role: "root" });
+  await callAuthApi(cluster, "user/grant", { user: "distrilock", role: "locks" });
+  await callAuthApi(cluster, "enable", {});
 }
 
 /** Starts a daemon as an etcd user, with a password file in `directory`. */
@@ -253,8 +253,8 @@ Deno.test({
     Deno.writeTextFileSync(file, "changed\n");
     // The restart invalidates etcd's auth tokens, and etcd does not have the new password yet.
     await restart(cluster, client);
-    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
-    await askAuth(cluster, "user/changepw", { name: "distrilock", password: "changed" }, token);
+    const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await callAuthApi(cluster, "user/changepw", { name: "distrilock", password: "changed" }, token);
     await client.acquire("y");
     equal(lock.signal.aborted, false);
   },
@@ -310,8 +310,8 @@ Deno.test({
     };
     const readiness = (status: string) =>
       eventually(`/readyz says ${status}`, async () => (await ask("/readyz")).startsWith(status));
-    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
-    const change = (what: string, body: object) => () => askAuth(cluster, `user/${what}`, body, token);
+    const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
+    const change = (what: string, body: object) => () => callAuthApi(cluster, `user/${what}`, body, token);
     const password = (password: string) => change("changepw", { name, password });
     const cases = [
       [change("revoke", { name, role }), change("grant", { user: name, role }), /^503 .*permission denied/],
@@ -340,13 +340,13 @@ Deno.test({
     await using refused = await startAs(cluster, directory.path, "distrilock");
     await using healthy = await startAs(cluster, directory.path, "root");
     await using peer = await connectRaw(refused, "tcp");
-    ok((await peer.ask({ id: 1, op: "acquire", name: "released" })).ok);
+    ok((await peer.request({ id: 1, op: "acquire", name: "released" })).ok);
     const urls = [refused, healthy].map(({ tcpPort }) => `distrilock://127.0.0.1:${tcpPort}`);
     await using client = await connect(urls, { grace: 60_000 });
     const kept = await client.acquire("kept");
-    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
-    await askAuth(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
-    match((await peer.ask({ id: 2, op: "release", lock: 1 })).error.message, /permission denied/);
+    const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await callAuthApi(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
+    match((await peer.request({ id: 2, op: "release", lock: 1 })).error.message, /permission denied/);
     const readiness = await fetch(`http://127.0.0.1:${refused.httpPort}/readyz?verbose`);
     match(await readiness.text(), /store failed: .*permission denied/);
     await using other = await connect(urls.slice(1));
@@ -366,13 +366,13 @@ Deno.test({
     await using second = await startAs(cluster, directory.path, "distrilock");
     await eventually("it follows etcd", () => second.log.some(({ event }) => event === "etcd.connected"));
     await using peer = await connectRaw(first, "tcp", { hello: false });
-    const { session, secret } = await peer.ask({ id: 1, op: "hello", version: 1, grace: 60_000 });
-    ok((await peer.ask({ id: 2, op: "acquire", name: "x" })).ok);
-    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
-    await askAuth(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
+    const { session, secret } = await peer.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+    ok((await peer.request({ id: 2, op: "acquire", name: "x" })).ok);
+    const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await callAuthApi(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
     for (const [id, daemon] of [[3, first], [4, second]] as const) {
       await using again = await connectRaw(daemon, "tcp", { hello: false });
-      const { error } = await again.ask({ id, op: "hello", version: 1, resume: { session, secret } });
+      const { error } = await again.request({ id, op: "hello", version: 1, resume: { session, secret } });
       match(`${error.code} ${error.message}`, /^STORE_UNAVAILABLE Cannot resume .*permission denied/);
       const line = await eventually(
         "it logs",
@@ -393,10 +393,10 @@ Deno.test({
     await using client = await connect(`distrilock://127.0.0.1:${daemon.tcpPort}`);
     const held = await client.acquire("held");
     const disable = async () => {
-      const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
-      await askAuth(cluster, "disable", {}, token);
+      const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
+      await callAuthApi(cluster, "disable", {}, token);
     };
-    for (const change of [() => enableUsers(cluster), disable, () => askAuth(cluster, "enable", {})]) {
+    for (const change of [() => enableUsers(cluster), disable, () => callAuthApi(cluster, "enable", {})]) {
       await change();
       await (await client.acquire("x")).release();
       ok(await held.verify());
@@ -441,9 +441,9 @@ Deno.test({
       calls,
       new Mirror(new Layout("distrilock/"), "run", ({ sinceMs }) => sinceMs),
       {
-        news() {},
+        updated() {},
         following: (isFollowing) => isFollowing && following.resolve(),
-        broken: reportError,
+        internalError: reportError,
       },
     );
     follower.start();
@@ -467,8 +467,8 @@ Deno.test({
     await enableUsers(cluster);
     const calls = login(cluster, "distrilock");
     equal((await calls.transact(WRITE)).succeeded, true);
-    const { token } = await askAuth(cluster, "authenticate", { name: "root", password: "root-secret" });
-    await askAuth(cluster, "user/add", { name: "newcomer", password: "newcomer-secret" }, token);
+    const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
+    await callAuthApi(cluster, "user/add", { name: "newcomer", password: "newcomer-secret" }, token);
     equal((await calls.transact(WRITE)).succeeded, true);
     calls.close();
   },

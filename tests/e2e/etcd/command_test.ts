@@ -7,7 +7,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import { runCommand, startCommand } from "../../support/command.ts";
 import {
-  locksOfVisitors,
+  acquiresAfterSessions,
   scrape,
   startDaemonProcess,
   startOnEtcd,
@@ -30,8 +30,8 @@ Deno.test({
       ...["--etcd-lease", "4s"],
     ]);
     // Longer than two leases.
-    const words = ["lock", "job", "--grace", "0", "--kill-after", "2s", "--", "sleep", "9"];
-    await using command = startCommand(daemon.url, words);
+    const args = ["lock", "job", "--grace", "0", "--kill-after", "2s", "--", "sleep", "9"];
+    await using command = startCommand(daemon.url, args);
     const { code } = await within("the command ends", command.status, 30_000);
     equal(code, 0, command.errors);
   },
@@ -52,7 +52,7 @@ Deno.test({
       ["lock", "rotate", "-n", "--", "true"],
       ["once", "nightly", "--every", "24h", "--", "true"],
       ["acquire", "ci", "--ttl", "1m"],
-    ].map((words) => commands.use(startCommand(daemon.url, words)));
+    ].map((args) => commands.use(startCommand(daemon.url, args)));
     await eventually("each is refused twice", async () => {
       const sample = 'distrilock_acquires_total{mode="EX",class="other",result="unavailable"}';
       return ((await scrape(daemon.httpPort)).get(sample) ?? 0) >= 2 * started.length;
@@ -61,10 +61,10 @@ Deno.test({
     await eventually("three commands report the outage", () => {
       return started.filter(({ errors }) => errors.includes("Still trying.\n")).length >= 3;
     }, 30_000);
-    const told = started.map(({ errors }) =>
+    const reported = started.map(({ errors }) =>
       errors.match(/etcd is not responding\. Still trying\.\n/g)?.length ?? 0
     );
-    deepEqual(told, [1, 1, 0, 1]);
+    deepEqual(reported, [1, 1, 0, 1]);
     member!.signal("SIGCONT");
     for (const command of started) {
       const { code } = await within("the command ends", command.status, 30_000);
@@ -85,8 +85,8 @@ Deno.test({
     const dead = "distrilock://127.0.0.1:1";
     const commands = [["renew"], ["acquire", "job", "--ttl", "1m"], ["release"]];
     const codes: number[] = [];
-    for (const words of commands) {
-      const { code } = await runCommand(`${dead},${daemon.url}`, [...words, "--key-file", keyFile]);
+    for (const args of commands) {
+      const { code } = await runCommand(`${dead},${daemon.url}`, [...args, "--key-file", keyFile]);
       codes.push(code);
     }
     deepEqual(codes, [76, 0, 0]);
@@ -103,7 +103,7 @@ Deno.test({
     await using one = await start();
     await using other = await start();
     await using command = startCommand(`${one.url},${other.url}`, ["lock", "job", "--", "cat"]);
-    equal(await locksOfVisitors(other, 1), 0);
+    equal(await acquiresAfterSessions(other, 1), 0);
     await command.feed("");
     const { code } = await within("the command ends", command.status);
     deepEqual([code, command.errors], [0, ""]);
@@ -123,8 +123,8 @@ Deno.test({
     };
     const answered = async (...requests: object[]) => {
       const all = [{ op: "hello", version: 1 }, ...requests];
-      const answers = await piped(...all.map((request, at) => JSON.stringify({ id: at + 1, ...request })));
-      return answers.map((answer) => JSON.parse(answer)).filter((answer) => answer.ok).map(({ id }) => id);
+      const responses = await piped(...all.map((request, at) => JSON.stringify({ id: at + 1, ...request })));
+      return responses.map((answer) => JSON.parse(answer)).filter((answer) => answer.ok).map(({ id }) => id);
     };
     const isFree = async (name: string) =>
       (await runCommand(daemon.url, ["lock", name, "--", "true"])).code === 0;
@@ -148,8 +148,8 @@ Deno.test("a command that exits while its daemon is unresponsive releases at ano
   using relay = await Relay.open(home.tcpPort);
   const servers = `distrilock://127.0.0.1:${relay.port},${other.url}`;
   // With this grace period, an unresponsive daemon is detected after 12 to 16 s.
-  const words = ["lock", "job", "--grace", "36s", "--", "sh", "-c", "echo runs; cat"];
-  await using command = startCommand(servers, words);
+  const args = ["lock", "job", "--grace", "36s", "--", "sh", "-c", "echo runs; cat"];
+  await using command = startCommand(servers, args);
   await eventually("it runs", () => command.output === "runs\n");
   relay.freeze();
   relay.mute();

@@ -25,20 +25,20 @@ Deno.test({
   };
   const first = await calls.transact(txn);
   equal(first.succeeded, true);
-  deepEqual(first.answers[1]?.entries.map(({ key, value, created }) => [key, value, created]), [[
+  deepEqual(first.results[1]?.entries.map(({ key, value, created }) => [key, value, created]), [[
     "a/1",
     "one",
     first.revision,
   ]]);
   const second = await calls.transact(txn);
   equal(second.succeeded, false);
-  equal(second.answers[0]?.entries[0]?.modified, first.revision);
+  equal(second.results[0]?.entries[0]?.modified, first.revision);
   const nested = await calls.transact({
     when: [absent("a/1")],
     then: [],
     otherwise: [{ do: "try", txn: { when: [absent("b")], then: [remove("a/1")], otherwise: [] } }],
   });
-  deepEqual([nested.succeeded, nested.answers[0]?.branch?.succeeded], [false, true]);
+  deepEqual([nested.succeeded, nested.results[0]?.branch?.succeeded], [false, true]);
   deepEqual((await calls.list({ key: "a/", end: "a0", limit: 10 })).entries, []);
 });
 
@@ -67,11 +67,11 @@ Deno.test({
   await new Promise<void>((resolve) => hanging.listen(0, "127.0.0.1", resolve));
   const endpoints = [`http://127.0.0.1:${(hanging.address() as AddressInfo).port}`, cluster.urls];
   using calls = disposable(new GrpcCalls({ endpoints, callMs: 2_000 }));
-  for (const wanted of ["ended", "begun"]) {
+  for (const expected of ["ended", "begun"]) {
     let heard = "";
     const listener = { begun: () => heard = "begun", ended: () => heard = "ended", changed() {} };
     using _watch = calls.watch({ key: "a/", end: "a0" }, listener);
-    await eventually(`the watch has ${wanted}`, () => heard === wanted);
+    await eventually(`the watch has ${expected}`, () => heard === expected);
   }
 });
 
@@ -84,7 +84,7 @@ Deno.test({
   await calls.grantLease(LEASE, 600);
   let [renewals, turns] = [0, 0];
   const stream = calls.keepAlive({ renewed: () => renewals++, ended: (fault) => fail(fault) });
-  for (let count = 0; count < 1_000; count++) stream.ask(LEASE);
+  for (let count = 0; count < 1_000; count++) stream.renew(LEASE);
   for (; renewals < 1_000 && turns < 200; turns++) {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
     await new Promise((resolve) => setImmediate(resolve));
@@ -102,7 +102,7 @@ Deno.test({
   const heard: Change[] = [];
   let begun = false;
   using _watch = calls.watch({ key: "a/", end: "a0" }, {
-    begun: () => begun = true,
+    started: () => begun = true,
     changed: (changes) => heard.push(...changes),
     ended: (fault) => reportError(fault),
   });
@@ -123,11 +123,11 @@ Deno.test({
     renewed: (...renewal) => renewals.push(renewal),
     ended: (fault) => reportError(fault),
   });
-  keepAlives.ask(LEASE);
+  keepAlives.renew(LEASE);
   await eventually("the lease is renewed", () => renewals.length === 1);
   await calls.revokeLease(LEASE);
   await calls.revokeLease(LEASE);
-  keepAlives.ask(LEASE);
+  keepAlives.renew(LEASE);
   await eventually("the lease is gone", () => renewals.length === 2 && heard.length === 2);
   deepEqual(renewals, [[LEASE, 60], [LEASE, 0]]);
   ok("deleted" in heard[1]! && heard[1].deleted === "a/1");

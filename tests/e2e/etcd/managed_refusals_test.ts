@@ -163,7 +163,7 @@ Deno.test({
       "--etcd-managed",
       `${first},${third}`,
     ]);
-    await cluster.hosts[0]!.waitsForFounders();
+    await cluster.hosts[0]!.untilAwaitingBootstrap();
     const flags = ["--bootstrap", "--etcd-self", second!, "--etcd-data", `${place.path}/two`];
     const [code, message] = await fail([...flags, "--etcd-managed", cluster.members]);
     equal(code, 69);

@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
 import { type Client, connect, type Lock } from "../../../client/mod.ts";
-import { mayFound, Peers } from "../../../server/store/etcd/managed/member.ts";
+import { mayBootstrap, Peers } from "../../../server/store/etcd/managed/member.ts";
 import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
@@ -18,7 +18,7 @@ const LONG_MS = 30_000;
 const ignore = NO_ETCD !== undefined;
 
 /** Holds a lock for the duration of a test. */
-class Keeper implements AsyncDisposable {
+class LockHolder implements AsyncDisposable {
   readonly #client: Client;
   readonly #lock: Lock;
 
@@ -27,9 +27,9 @@ class Keeper implements AsyncDisposable {
     this.#lock = lock;
   }
 
-  static async open(urls: string[]): Promise<Keeper> {
+  static async open(urls: string[]): Promise<LockHolder> {
     const client = await connect(urls, { name: "keeper", grace: 60_000 });
-    return new Keeper(client, await client.acquire("kept"));
+    return new LockHolder(client, await client.acquire("kept"));
   }
 
   /** Asserts that every daemon still sees the lock as held. */
@@ -62,7 +62,7 @@ Deno.test({
       deepEqual(host.states, ["new"]);
       equal(host.memberGroup, host.memberPid, "Ctrl-C in a terminal is not for the member");
     }
-    await using keeper = await Keeper.open(cluster.urls);
+    await using keeper = await LockHolder.open(cluster.urls);
     await keeper.has(cluster.urls);
     for (const host of cluster.hosts) {
       host.daemon.kill("SIGTERM");
@@ -89,7 +89,7 @@ Deno.test({
     await using cluster = new ManagedHosts(place.path, 3);
     const [first, second, third] = cluster.hosts;
     await cluster.start("--bootstrap");
-    await using keeper = await Keeper.open(cluster.urls);
+    await using keeper = await LockHolder.open(cluster.urls);
 
     const orphan = first!.memberPid;
     first!.daemon.kill("SIGKILL");
@@ -134,11 +134,11 @@ Deno.test({
     await using cluster = new ManagedHosts(place.path, 3);
     const [first, second, third] = cluster.hosts;
     await cluster.start("--bootstrap");
-    await using keeper = await Keeper.open(cluster.urls);
+    await using keeper = await LockHolder.open(cluster.urls);
     for (const host of cluster.hosts) await host.crash();
     third!.loseDisk();
     const starting = third!.start("--bootstrap");
-    await third!.waitsForFounders();
+    await third!.untilAwaitingBootstrap();
     await Promise.all([first!.start("--bootstrap"), second!.start("--bootstrap")]);
     await within("it is taken in", starting, LONG_MS);
     deepEqual(third!.states, ["existing"]);
@@ -178,7 +178,7 @@ Deno.test({
     const self = { host: "127.0.0.1", port: -1 };
     const empty = { hosts: [other, self], self, directory: "", bootstrap: true, tls: undefined };
     const signal = AbortSignal.timeout(LONG_MS);
-    const founds = await mayFound(empty, { peers: new Peers(empty), waits() {}, signal });
+    const founds = await mayBootstrap(empty, { peers: new Peers(empty), waits() {}, signal });
     await Promise.all([starting, second!.start("--bootstrap"), third!.start("--bootstrap")]);
     equal(founds, false);
     ok(await nextToken() > token);
@@ -193,7 +193,7 @@ Deno.test({
     await using cluster = new ManagedHosts(place.path, 3);
     const [first, second] = cluster.hosts;
     await cluster.start("--bootstrap");
-    await using keeper = await Keeper.open(cluster.urls);
+    await using keeper = await LockHolder.open(cluster.urls);
     const former = await first!.memberId(second!);
     Deno.removeSync(`${first!.directory}/data/etcd/member`, { recursive: true });
     first!.killMember();
@@ -235,7 +235,7 @@ Deno.test({
     const flags = ["--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key];
     await using cluster = new ManagedHosts(place.path, 3, flags);
     await cluster.start("--bootstrap");
-    await using keeper = await Keeper.open(cluster.urls);
+    await using keeper = await LockHolder.open(cluster.urls);
     const [, , third] = cluster.hosts;
     await third!.crash();
     third!.loseDisk();

@@ -10,18 +10,18 @@ import { ClusterStorm, GRACE_MS } from "../../support/cluster_storm.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import {
-  askGateway,
+  callGateway,
   compact,
-  makeRoom,
   NO_ETCDCTL,
+  reclaimSpace,
   replaceMember,
   restoreSnapshot,
   takeSnapshot,
 } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { randomFrom } from "../../support/random.ts";
-import { pause } from "../../support/storm_players.ts";
-import { Wire } from "../../support/wire.ts";
+import { pause } from "../../support/storm_workload.ts";
+import { PartitionProxy } from "../../support/partition_proxy.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
@@ -56,7 +56,7 @@ Deno.test({
     await within("the players end", playing, LONG_MS);
     deepEqual(players.faults(), []);
     equal(kept.signal.aborted, false);
-    const { members } = await askGateway(cluster.members[0]!, "cluster/member/list");
+    const { members } = await callGateway(cluster.members[0]!, "cluster/member/list");
     equal(members.length, 3);
     await kept.release();
   },
@@ -83,7 +83,7 @@ Deno.test({
     const value = btoa("x".repeat(100_000));
     await eventually("the database is full", async () => {
       try {
-        await askGateway(member!, "kv/put", { key: btoa("other/filling"), value });
+        await callGateway(member!, "kv/put", { key: btoa("other/filling"), value });
         return false;
       } catch (error) {
         return /space exceeded/.test(String(error));
@@ -97,7 +97,7 @@ Deno.test({
     await pause(4_000);
     equal(kept.signal.aborted, false);
     deepEqual((await client.who("wanted")).held, [], "to be given on takes room");
-    await makeRoom(member!);
+    await reclaimSpace(member!);
     const lock = await within("the next one has it when there is room", next, LONG_MS);
     ok(lock.token > wanted.token);
     await lock.release();
@@ -114,7 +114,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [member] = cluster.members;
     using directory = temporaryDirectory();
-    await using wire = await Wire.open(Number(new URL(cluster.urls).port));
+    await using wire = await PartitionProxy.open(Number(new URL(cluster.urls).port));
     const start = (url: string) => startDaemonProcess(directory.path, ["--etcd", url, ...FLAGS]);
     await using cutOff = await start(`http://127.0.0.1:${wire.port}`);
     await using daemon = await start(cluster.urls);
@@ -131,7 +131,7 @@ Deno.test({
     await second.release();
     for (let count = 0; count < 20; count++) await (await holder.acquire("other")).release();
     await compact(member!);
-    wire.mend();
+    wire.heal();
     for (const [index, lock] of (await within("both are granted", Promise.all(waits), LONG_MS)).entries()) {
       ok(lock.token > [first, second][index]!.token);
       await lock.release();
@@ -163,7 +163,7 @@ for (const token of [undefined, "another"]) {
       const file = `${directory.path}/snapshot`;
       takeSnapshot(member!, file);
       const held = await client.acquire("held");
-      const told = new Promise((resolve) => held.signal.addEventListener("abort", resolve));
+      const reported = new Promise((resolve) => held.signal.addEventListener("abort", resolve));
       for (let count = 0; count < 10; count++) await (await client.acquire("x")).release();
       const before = await client.acquire("x");
       await restoreSnapshot(member!, file, token);
@@ -174,7 +174,7 @@ for (const token of [undefined, "another"]) {
       await eventually("it says what is wrong", isFound, LONG_MS);
       // The outage may have outlasted the session's lease.
       await rejects(refused(client), /STORE_UNAVAILABLE|SESSION_GONE/);
-      await within("holders are told", told, LONG_MS);
+      await within("holders are told", reported, LONG_MS);
       await using again = await start();
       await using other = await connect(again.url);
       const { token: lower } = await other.acquire("x");

@@ -11,13 +11,13 @@ import { ClusterStorm } from "../../support/cluster_storm.ts";
 import { runCommand } from "../../support/command.ts";
 import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
-import { askGateway } from "../../support/etcd_operator.ts";
+import { callGateway } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { FakeEtcd } from "../../support/fake_etcd.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 import { randomFrom } from "../../support/random.ts";
-import { pause } from "../../support/storm_players.ts";
+import { pause } from "../../support/storm_workload.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
@@ -40,7 +40,7 @@ Deno.test({
     await using other = await connect(second!, { name: "other", grace: 15_000 });
     const lost = await bound.acquire("bound");
     const kept = await lasting.acquire("lasting");
-    const told = loss(lost);
+    const reported = loss(lost);
     const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
@@ -51,7 +51,7 @@ Deno.test({
     await rejects(within("a try is answered", other.tryAcquire("new"), 3_000), (error) => {
       return error instanceof LockError && error.code === "STORE_UNAVAILABLE";
     });
-    const lostMs = await within("the holder is told", told, LONG_MS);
+    const lostMs = await within("the holder is told", reported, LONG_MS);
     await pause(1_000);
     one!.start();
     two!.start();
@@ -86,21 +86,21 @@ Deno.test({
     await using other = await connect(second!, { name: "other", grace: 15_000 });
     const lost = await bound.acquire("bound");
     const kept = await lasting.acquire("lasting");
-    const told = loss(lost);
+    const reported = loss(lost);
     const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await pause(300);
     const fromMs = performance.now();
     for (const wire of storm.places[0]!.wires) wire.cut();
-    const lostMs = await within("the holder is told", told, LONG_MS);
+    const lostMs = await within("the holder is told", reported, LONG_MS);
     const { lock, ms } = await within("the next one gets it", next, LONG_MS);
     ok(ms > lostMs, "nobody has it before its holder was told");
     ok(lock.token > lost.token);
     // The session has moved to another daemon, or is about to.
     await within("the other session goes on elsewhere", kept.release(), LONG_MS);
     equal(kept.signal.reason?.reason, undefined);
-    for (const wire of storm.places[0]!.wires) wire.mend();
+    for (const wire of storm.places[0]!.wires) wire.heal();
     await using back = await connect(first!, { name: "back" });
     await within("the daemon serves again", eventuallyAcquire(() => back.acquire("again")), LONG_MS);
     console.log(
@@ -151,9 +151,9 @@ Deno.test({
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     const waits = { key: btoa("distrilock/w/"), range_end: btoa("distrilock/w0") };
-    const wait = () => askGateway(member!, "kv/range", waits).then(({ kvs }) => kvs?.[0]);
+    const wait = () => callGateway(member!, "kv/range", waits).then(({ kvs }) => kvs?.[0]);
     const { lease } = await eventually("it waits", wait);
-    await askGateway(member!, "lease/revoke", { ID: lease });
+    await callGateway(member!, "lease/revoke", { ID: lease });
     await eventually("it waits in another session", async () => {
       const again = await wait();
       return again !== undefined && again.lease !== lease;
@@ -180,14 +180,14 @@ Deno.test({
       ];
       member!.signal("SIGSTOP");
       const released = await Promise.all(
-        grants.map(({ lock, key }) => peer.ask(`DELETE /v1/locks/${lock}`, { key })),
+        grants.map(({ lock, key }) => peer.request(`DELETE /v1/locks/${lock}`, { key })),
       );
       deepEqual(released.map(({ status }) => status), [503, 503]);
       member!.signal("SIGCONT");
     }
     await eventually(
       "all are free",
-      async () => (await peer.ask("GET /v1/status")).body.counts.sessions === 0,
+      async () => (await peer.request("GET /v1/status")).body.counts.sessions === 0,
     );
   },
 });
@@ -210,13 +210,13 @@ Deno.test({
     await two.acquire(two.session, { atLeast: 3_000 });
     await three.acquire(three.session, { atLeast: 3_000 });
     member!.signal("SIGSTOP");
-    const [answer] = await Promise.all([
-      peer.ask("POST /v1/kick", { body: { session: two.session, reason: "it hangs" } }),
+    const [response] = await Promise.all([
+      peer.request("POST /v1/kick", { body: { session: two.session, reason: "it hangs" } }),
       ...[one, three].map(({ session }) =>
         rejects(administrator.administrator.kick(session, "it hangs"), { code: "STORE_UNAVAILABLE" })
       ),
     ]);
-    deepEqual([answer.status, answer.body.code], [503, "STORE_UNAVAILABLE"]);
+    deepEqual([response.status, response.body.code], [503, "STORE_UNAVAILABLE"]);
     member!.signal("SIGCONT");
     for (const { session } of [one, two, three]) {
       await (await administrator.acquire(session, { wait: 15_000 })).release();
@@ -228,12 +228,12 @@ Deno.test("[P-12] a bye waiting for etcd gets a response even after the hello ti
   const etcd = new FakeEtcd();
   await using daemon = await startOnEtcd({ etcd, flags: [withLimit("helloTimeoutMs", 2_000)] });
   await using peer = await connectRaw(daemon, "tcp");
-  await peer.ask({ id: 2, op: "acquire", name: "a" });
+  await peer.request({ id: 2, op: "acquire", name: "a" });
   etcd.isDown = true;
-  const answer = peer.ask({ id: 3, op: "bye" });
+  const response = peer.request({ id: 3, op: "bye" });
   await pause(2_000);
   etcd.isDown = false;
-  deepEqual(await answer, { id: 3, ok: true });
+  deepEqual(await response, { id: 3, ok: true });
 });
 
 Deno.test("a daemon that stops warns if it leaves locks behind in etcd", async () => {
@@ -243,7 +243,7 @@ Deno.test("a daemon that stops warns if it leaves locks behind in etcd", async (
     const log = { ...SILENT_LOG, warn: (event: string) => void warnings.push(event) };
     await using started = await startOnEtcd({ etcd, log });
     await using peer = await connectRaw(started, "tcp");
-    await peer.ask({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
     etcd.isDown = isDown;
     await started.daemon.stop();
     equal(warnings.includes("daemon.stop_incomplete"), isDown);

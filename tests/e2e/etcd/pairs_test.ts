@@ -10,13 +10,13 @@ import { NO_ETCD } from "../../support/etcd_cluster.ts";
 import { FaultStage } from "../../support/fault_stage.ts";
 import {
   FAULTS,
+  formatFault,
   type Pair,
   type PairMeasure,
   PAIRS,
   pairTable,
   parsePairs,
   samplePairs,
-  shownFault,
 } from "../../support/faults.ts";
 import { randomFrom } from "../../support/random.ts";
 
@@ -29,18 +29,18 @@ Deno.test({
   async fn() {
     const seed = Number(Deno.env.get("PAIRS_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
     const random = randomFrom(seed);
-    const wanted = Deno.env.get("PAIRS");
-    const pairs = wanted === "all"
+    const expected = Deno.env.get("PAIRS");
+    const pairs = expected === "all"
       ? PAIRS
-      : wanted === undefined
+      : expected === undefined
       ? samplePairs(random, SAMPLE)
-      : parsePairs(wanted);
+      : parsePairs(expected);
     console.log(`${pairs.length} of ${PAIRS.length} pairs of ${FAULTS.length} faults, of seed ${seed}`);
     using directory = temporaryDirectory();
     await using stage = await FaultStage.open(directory.path, random);
     const played: [Pair, PairMeasure][] = [];
     for (const [one, other] of pairs) {
-      const what = `${shownFault(one)}, then ${shownFault(other)}`;
+      const what = `${formatFault(one)}, then ${formatFault(other)}`;
       const measure = await stage.play(one, other);
       played.push([[one, other], measure]);
       const { locks, gapMs, nextMs, lost } = measure;
@@ -52,6 +52,6 @@ Deno.test({
     const { holds } = stage.players.history;
     ok(holds.length > pairs.length, "a storm in which little is granted shows little");
     console.log(`${holds.length} locks; failures`, Object.fromEntries(stage.players.failures));
-    if (wanted === "all") console.log(pairTable(played));
+    if (expected === "all") console.log(pairTable(played));
   },
 });

@@ -9,7 +9,7 @@ import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdNetwork, NO_NETWORK } from "../../support/etcd_network.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { checkHistory, type History, type Hold } from "../../support/history.ts";
-import { pause } from "../../support/storm_players.ts";
+import { pause } from "../../support/storm_workload.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LEASE_MS = 3_000;
@@ -43,7 +43,7 @@ async function play(client: Client, history: History, isOver: () => boolean): Pr
 }
 
 /** Temporarily isolates the leader while the other members continue without it. */
-async function cutLeader(network: EtcdNetwork, history: History): Promise<void> {
+async function isolateLeader(network: EtcdNetwork, history: History): Promise<void> {
   const leader = await network.leader();
   const fromMs = performance.now();
   leader.peers("cut");
@@ -85,7 +85,7 @@ Deno.test({
     const playing = Promise.all(clients.map((client) => play(client, history, () => isOver)));
     await pause(500);
 
-    await cutLeader(network, history);
+    await isolateLeader(network, history);
     equal(kept.signal.aborted, false);
 
     for (const member of network.members) member.peers("cut");

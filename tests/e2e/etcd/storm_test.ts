@@ -6,17 +6,17 @@ import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { randomFrom } from "../../support/random.ts";
-import { pause } from "../../support/storm_players.ts";
+import { pause } from "../../support/storm_workload.ts";
 
 const CLIENTS = 9;
 const RELAYS = 3;
-const PATIENCE_MS = 120_000;
+const TIMEOUT_MS = 120_000;
 /** How long a fault lasts: longer than a call to etcd, shorter than leases. */
 const FAULT_MS = 2_000;
 /** Recovery time after each fault. */
-const REST_MS = 1_500;
+const RECOVERY_MS = 1_500;
 /** Length of the final fault-free period. */
-const CALM_MS = 3_000;
+const FAULT_FREE_MS = 3_000;
 
 type Fault = (storm: ClusterStorm) => Promise<void>;
 
@@ -50,20 +50,20 @@ const SURVIVED: Readonly<Record<string, Fault>> = {
     for (const member of cluster.members) {
       await member.stop();
       member.start();
-      await pause(REST_MS);
+      await pause(RECOVERY_MS);
     }
   },
   "network cut between a daemon and one member": async ({ places }) => {
     const [wire] = places[0]!.wires;
     wire!.cut();
     await pause(FAULT_MS);
-    wire!.mend();
+    wire!.heal();
   },
   "kill -9 of a daemon": async ({ places }) => {
     const place = places[1]!;
     place.daemon.kill("SIGKILL");
     await pause(FAULT_MS / 2);
-    await place.again();
+    await place.restart();
   },
   "SIGSTOP of a daemon": async ({ places }) => {
     const { daemon } = places[2]!;
@@ -75,8 +75,8 @@ const SURVIVED: Readonly<Record<string, Fault>> = {
     for (const place of places) {
       place.daemon.kill("SIGTERM");
       equal((await place.daemon.status).code, 0);
-      await place.again();
-      await pause(REST_MS / 3);
+      await place.restart();
+      await pause(RECOVERY_MS / 3);
     }
   },
 };
@@ -105,15 +105,15 @@ Deno.test({
       [0, 1, 2].map((index) => connect(storm.servers(index), { grace: GRACE_MS })),
     );
     const kept = await Promise.all(keepers.map((keeper, index) => keeper.acquire(`kept/${index}`)));
-    await pause(REST_MS);
+    await pause(RECOVERY_MS);
     for (const [what, fault] of Object.entries(SURVIVED)) {
       const fromMs = performance.now();
       const before = history.holds.length;
       await players.trouble(async () => {
-        await within(what, fault(storm), PATIENCE_MS);
-        await pause(REST_MS);
+        await within(what, fault(storm), TIMEOUT_MS);
+        await pause(RECOVERY_MS);
         // On a busy machine, recovery may take longer than scheduled.
-        await eventually(`locks after ${what}`, () => history.holds.length > before, PATIENCE_MS);
+        await eventually(`locks after ${what}`, () => history.holds.length > before, TIMEOUT_MS);
       });
       const toMs = performance.now();
       const holds = history.holds.slice(before);
@@ -123,9 +123,9 @@ Deno.test({
       );
       deepEqual(kept.map(({ signal }) => signal.reason?.message), [undefined, undefined, undefined], what);
     }
-    await pause(CALM_MS);
+    await pause(FAULT_FREE_MS);
     players.isOver = true;
-    await within("the end of the storm", playing, PATIENCE_MS);
+    await within("the end of the storm", playing, TIMEOUT_MS);
     watching.abort();
     await seeing;
     deepEqual(players.faults(), []);

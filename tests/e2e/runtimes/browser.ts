@@ -18,7 +18,7 @@ const ARGUMENTS = [
   "--disable-sync",
 ];
 /** The flags of Playwright's own launcher that affect page behaviour. */
-const UNHURRIED = [
+const PLAYWRIGHT_FLAGS = [
   "--disable-background-timer-throttling",
   "--disable-backgrounding-occluded-windows",
   "--disable-renderer-backgrounding",
@@ -81,7 +81,7 @@ const GUARD = `"$@" & read -r _; kill $!; wait`;
  */
 export async function shareBrowser(executablePath: string): Promise<SharedBrowser> {
   const profile = Deno.makeTempDirSync({ prefix: "distrilock-browser-" });
-  const own = ["--remote-debugging-port=0", `--user-data-dir=${profile}`, ...UNHURRIED, "about:blank"];
+  const own = ["--remote-debugging-port=0", `--user-data-dir=${profile}`, ...PLAYWRIGHT_FLAGS, "about:blank"];
   const guard = new Deno.Command("sh", {
     args: ["-c", GUARD, "sh", executablePath, ...ARGUMENTS, ...own],
     stdin: "piped",

@@ -9,7 +9,7 @@ import { connect } from "../../../mod.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { Relay } from "../../support/relay.ts";
 import { findChromium, openBrowser } from "./browser.ts";
-import { bundle, pilotForBrowsers, suiteForBrowsers } from "./bundles.ts";
+import { bundle, suiteForBrowsers, workerForBrowsers } from "./bundles.ts";
 import { openHost } from "./host.ts";
 import { checkOutcomes } from "./outcomes.ts";
 import { installedProject, type Project } from "./project.ts";
@@ -30,7 +30,7 @@ let scripts = { page: "", pilot: "" };
 Deno.test.beforeAll(async () => {
   project = await installedProject();
   await Deno.writeTextFile(`${project.path}/app.js`, APP);
-  scripts = { page: suiteForBrowsers(project.path), pilot: pilotForBrowsers(project.path) };
+  scripts = { page: suiteForBrowsers(project.path), pilot: workerForBrowsers(project.path) };
 });
 
 Deno.test.afterAll(async () => {

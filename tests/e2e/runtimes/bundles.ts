@@ -31,7 +31,7 @@ export function suiteForProcesses(): string {
 }
 
 /** Bundles the project's renewal worker for browsers. */
-export function pilotForBrowsers(project: string): string {
+export function workerForBrowsers(project: string): string {
   return bundle({
     entryPoints: ["@distrilock/client/worker"],
     absWorkingDir: project,

@@ -22,8 +22,8 @@ import { suiteForProcesses } from "./bundles.ts";
 import { type Host, openHost } from "./host.ts";
 import { checkOutcomes } from "./outcomes.ts";
 import { installedProject, type Project } from "./project.ts";
-import type { TransportName } from "./suite/stage.ts";
-import { type Outcome, runWireless, WIRELESS_NAMES } from "./suite/suite.ts";
+import type { TransportName } from "./suite/fixture.ts";
+import { EMBEDDED_CASE_NAMES, type Outcome, runEmbeddedCases } from "./suite/suite.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
 /** An executable and the arguments that precede the suite's own. */
@@ -73,7 +73,7 @@ Deno.test("client: the suite passes with an embedded daemon", async () => {
   const dial = () =>
     Promise.resolve((events: TransportEvents) => Promise.resolve(running.daemon.join(events)));
   const open = (options: ConnectOptions) => connectWith("distrilock://in-process", options, { dial });
-  checkOutcomes(await runWireless(open, "suite"), WIRELESS_NAMES);
+  checkOutcomes(await runEmbeddedCases(open, "suite"), EMBEDDED_CASE_NAMES);
 });
 
 for (const [name, words, transport, module] of RUNS) {
@@ -175,21 +175,21 @@ Deno.test({
     const right = makeCertificates(files.path, "right");
     const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
     const urls: string[] = [];
-    let heard = "";
+    let received = "";
     const impostors = [
       ...forgeCertificates(files.path, "right", right).map((cert) => [cert, "127.0.0.1", "localhost"]),
       [Deno.readTextFileSync(right.cert), "127.0.0.2", "127.0.0.2"],
     ];
     for (const [cert, address, host] of impostors) {
       const server = servers.use(createServer({ cert, key }, (socket) => {
-        socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
+        socket.on("error", () => {}).on("data", (bytes) => (received += bytes, socket.destroy()));
       }));
       await once(server.listen(0, address), "listening");
       urls.push(`distrilocks://${host}:${(server.address() as AddressInfo).port}`);
     }
     for (const run of onEveryRuntime("trying", TRYING, { NODE_TLS_REJECT_UNAUTHORIZED: "0" })) {
       const errors = (await run(ca, ...urls)).trim().split("\n");
-      equal(heard, "");
+      equal(received, "");
       equal(
         errors.filter((error) => /^Cannot connect to .*certificate/.test(error)).length,
         urls.length,

@@ -16,9 +16,14 @@
  * @module
  */
 import { createServer, type Server, type Socket } from "node:net";
-import { type Place, startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
+import {
+  type DaemonAddress,
+  startDaemon,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../../support/daemon.ts";
 import { Relay } from "../../support/relay.ts";
-import type { Setting, TransportName } from "./suite/stage.ts";
+import type { Setting, TransportName } from "./suite/fixture.ts";
 
 /** A running test environment, closed on disposal. */
 export interface Host extends AsyncDisposable {
@@ -41,7 +46,7 @@ export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Prom
   await using stack = new AsyncDisposableStack();
   const directory = stack.use(temporaryDirectory());
   const mute = stack.use(await openMutePort());
-  const props = stack.use(new Props(directory.path));
+  const props = stack.use(new CaseResources(directory.path));
   const http = stack.adopt(servePage(props, scripts), (server) => server.shutdown());
   const origin = `http://127.0.0.1:${http.addr.port}`;
   const hostUrl = `${origin}/`;
@@ -63,11 +68,11 @@ export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Prom
 }
 
 /** The relays and daemons created by test cases. */
-class Props implements AsyncDisposable {
+class CaseResources implements AsyncDisposable {
   /** Flags for new daemons. */
   flags: readonly string[] = [];
   /** The daemon that relays forward to. */
-  daemon: Place | undefined;
+  daemon: DaemonAddress | undefined;
   readonly #directory: string;
   readonly #wires = new Map<number, Relay>();
   readonly #daemons = new Map<number, AsyncDisposable>();
@@ -123,7 +128,7 @@ class Props implements AsyncDisposable {
   }
 }
 
-function urlOf({ url, webSocketUrl }: Place, transport: TransportName): string {
+function urlOf({ url, webSocketUrl }: DaemonAddress, transport: TransportName): string {
   return transport === "tcp" ? url : webSocketUrl;
 }
 
@@ -133,7 +138,7 @@ const ISOLATED = {
   "cross-origin-embedder-policy": "require-corp",
 };
 
-function servePage(props: Props, { page, pilot }: Scripts): Deno.HttpServer<Deno.NetAddr> {
+function servePage(props: CaseResources, { page, pilot }: Scripts): Deno.HttpServer<Deno.NetAddr> {
   const html = `<!doctype html><title>suite</title><script>${page}</script>`;
   const show = (text: string, type: string) =>
     new Response(text, { headers: { "content-type": type, ...ISOLATED } });

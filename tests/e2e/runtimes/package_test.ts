@@ -121,7 +121,7 @@ Deno.test("[smoke:npm] the example in the package's README runs unmodified", asy
   const [, example = ""] = /^```ts.*\n([^]*?)^```/m.exec(await readInstalled("README.md")) ?? [];
   ok(example.includes(`from "@distrilock/client"`), "it is the example of the client");
   await Deno.writeTextFile(`${project!.path}/example.mjs`, example);
-  await Deno.writeTextFile(`${project!.path}/stand_in.mjs`, standIn(daemon.tcpPort));
+  await Deno.writeTextFile(`${project!.path}/stand_in.mjs`, exampleStubs(daemon.tcpPort));
   const output = await runProgram("node", ["--import", "./stand_in.mjs", "example.mjs"], {
     cwd: project!.path,
   });
@@ -169,7 +169,7 @@ for (const [compiler, ways] of Object.entries(COMPILATIONS)) {
 }
 
 Deno.test("publint and attw find nothing wrong with the package", async () => {
-  await Deno.writeTextFile(`${project!.path}/judge.mjs`, JUDGE);
+  await Deno.writeTextFile(`${project!.path}/judge.mjs`, LINT_PACKAGE);
   deepEqual(
     JSON.parse(await runProgram("node", ["judge.mjs", project!.tarball], { cwd: project!.path })),
     [],
@@ -316,7 +316,7 @@ export const client = await connect("ws://127.0.0.1:13124", { webSocket: WebSock
 `;
 
 /** Script that prints the findings of publint and attw. */
-const JUDGE = `
+const LINT_PACKAGE = `
 import { readFileSync } from "node:fs";
 import { checkPackage, createPackageFromTarballData } from "@arethetypeswrong/core";
 import { publint } from "publint";
@@ -410,7 +410,7 @@ globalThis.work = async (url, worker) => {
 `;
 
 /** Returns stubs for the README example: the test daemon's port and the site that the example fetches. */
-function standIn(port: number): string {
+function exampleStubs(port: number): string {
   return `
 import net from "node:net";
 import { syncBuiltinESMExports } from "node:module";

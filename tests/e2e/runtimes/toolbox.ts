@@ -30,7 +30,7 @@ export async function openToolbox(): Promise<Toolbox> {
   using guard = await Deno.open(`${directory}/.lock`, { create: true, write: true });
   // Serialize installation, because test files run concurrently.
   await guard.lock(true);
-  if (!isThere(`${directory}/.filled`)) await fill(directory);
+  if (!pathExists(`${directory}/.filled`)) await fill(directory);
   const packages = `${directory}/node_modules`;
   const deno = program(`${packages}/@deno/linux-${ARCHITECTURE}-glibc/deno`);
   const compiled = program(`${packages}/@stdy/cli-linux-${ARCHITECTURE}/bin/steady`);
@@ -77,10 +77,10 @@ async function fill(directory: string): Promise<void> {
 }
 
 function program(path: string): string | undefined {
-  return isThere(path) ? path : undefined;
+  return pathExists(path) ? path : undefined;
 }
 
-function isThere(path: string): boolean {
+function pathExists(path: string): boolean {
   try {
     Deno.statSync(path);
     return true;

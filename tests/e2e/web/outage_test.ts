@@ -61,7 +61,7 @@ Deno.test({
     await client.acquire("held");
     const seen = await Visit.open(browser, daemon.httpPort);
     await seen.live();
-    await new RestPeer(daemon).ask("POST /v1/drain", { body: {} });
+    await new RestPeer(daemon).request("POST /v1/drain", { body: {} });
     await seen.shows("#state", "Not live");
     await seen.shows("#draining", "shutting down");
     await seen.shows("#lock-rows", "held");

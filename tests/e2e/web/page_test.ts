@@ -18,7 +18,7 @@ import { chromium, Visit, type VisitOptions } from "./visit.ts";
 const HOSTILE = `<img src=x onerror="violations.push('ran')"><script>violations.push('ran')</script>`;
 const ROWS = "#lock-rows > tr";
 
-interface Stage extends AsyncDisposable {
+interface Fixture extends AsyncDisposable {
   readonly daemon: StartedDaemon;
   readonly client: Client;
   readonly directory: string;
@@ -36,7 +36,7 @@ Deno.test.afterAll(async () => {
 });
 
 /** A daemon, a client of it, and a browser. */
-async function openStage(): Promise<Stage> {
+async function openFixture(): Promise<Fixture> {
   const stack = new AsyncDisposableStack();
   const directory = stack.use(temporaryDirectory());
   const daemon = stack.use(await startDaemon(directory.path));
@@ -51,12 +51,12 @@ async function openStage(): Promise<Stage> {
   };
 }
 
-function test(name: string, fn: (stage: Stage) => Promise<void>): void {
+function test(name: string, fn: (stage: Fixture) => Promise<void>): void {
   Deno.test({
     name: `web UI: ${name}`,
     ignore: chromium === undefined,
     async fn() {
-      await using stage = await openStage();
+      await using stage = await openFixture();
       await fn(stage);
     },
   });
@@ -96,8 +96,8 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   await deploy.acquire("web", { mode: "PR" });
   await client.acquire("calm");
   const wait = deploy.acquire("database");
-  wait.catch(whateverItIs);
-  report.acquire("web").catch(whateverItIs);
+  wait.catch(ignoreOutcome);
+  report.acquire("web").catch(ignoreOutcome);
   await eventually("the second waits", async () => (await client.who("web")).waiting.length === 1);
   const seen = await visit({ width: 1_440 });
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
@@ -126,7 +126,7 @@ test("labels cannot override a blocker's details", async ({ daemon, client, visi
     atLeast: 60_000,
     labels: { until: "x", host: "y", reason: "z" },
   });
-  other.acquire("a").catch(whateverItIs);
+  other.acquire("a").catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(
     "#trouble-list dl",
@@ -138,9 +138,9 @@ test("shows a waiter for a free name as blocked by a multi-name request", async 
   await using both = await connect(daemon.url, { name: "both" });
   await using last = await connect(daemon.url, { name: "last" });
   await client.acquire("nightly");
-  both.acquire(["nightly", "report"]).catch(whateverItIs);
+  both.acquire(["nightly", "report"]).catch(ignoreOutcome);
   await eventually("the first waits", async () => (await client.who("report")).waiting.length === 1);
-  last.acquire("report").catch(whateverItIs);
+  last.acquire("report").catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
   await seen.shows("#trouble-list dl", /^holds nightly since/);
@@ -153,8 +153,8 @@ test("shows a waiter for a free name as blocked by a multi-name request", async 
 
 test("shows when a disconnected holder's lock expires", async ({ daemon, client, visit }) => {
   const { peer } = await graceful(() => connectRaw(daemon, "tcp", { hello: false }), 600_000);
-  await peer.ask({ id: 2, op: "acquire", name: "nightly" });
-  client.acquire("nightly").catch(whateverItIs);
+  await peer.request({ id: 2, op: "acquire", name: "nightly" });
+  client.acquire("nightly").catch(ignoreOutcome);
   const seen = await visit({ width: 1_100, hash: "#lock=nightly" });
   await seen.shows("#name-body", "Expires when the session closes");
   peer.end();
@@ -171,7 +171,7 @@ test("shows mutual waits as a cycle", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7" });
   await client.acquire("a");
   await other.acquire("b");
-  for (const wait of [client.acquire("b"), other.acquire("a")]) wait.catch(whateverItIs);
+  for (const wait of [client.acquire("b"), other.acquire("a")]) wait.catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(
     "#trouble-list",
@@ -183,9 +183,9 @@ test("shows that a semaphore has too few free slots", async ({ daemon, client, v
   await using other = await connect(daemon.url);
   for (let slot = 0; slot < 2; slot++) await client.acquire("build", { slots: 2 });
   await other.acquire("a");
-  other.acquire("build", { slots: 2 }).catch(whateverItIs);
+  other.acquire("build", { slots: 2 }).catch(ignoreOutcome);
   await using third = await connect(daemon.url);
-  third.acquire("a").catch(whateverItIs);
+  third.acquire("a").catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows("#trouble-list", /waits for a/);
   await seen.shows("#trouble-list h2", /^build has 2 slots, with 1 request waiting$/);
@@ -201,8 +201,8 @@ test("names the blocker of a path lock or conversion", async ({ daemon, director
   const lock = await client.acquire("x", { mode: "PR" });
   const seen = await visit();
   await seen.shows("#trouble-title", /^No stuck requests$/);
-  for (const path of ["docs/a", "site"]) client.acquire(path, { tree: true }).catch(whateverItIs);
-  lock.convert("EX").catch(whateverItIs);
+  for (const path of ["docs/a", "site"]) client.acquire(path, { tree: true }).catch(ignoreOutcome);
+  lock.convert("EX").catch(ignoreOutcome);
   await seen.shows("body", /is waiting for a conversion of x/);
   await seen.shows(
     "#trouble-list",
@@ -213,7 +213,7 @@ test("names the blocker of a path lock or conversion", async ({ daemon, director
 test("finds a conversion even if lists omit its holder", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url);
   for (let count = 0; count < 5; count++) await client.acquire("x", { mode: "PR" });
-  (await other.acquire("x", { mode: "PR" })).convert("EX").catch(whateverItIs);
+  (await other.acquire("x", { mode: "PR" })).convert("EX").catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 1 request$/);
 });
@@ -222,8 +222,8 @@ test("a wait for any of several names is not a deadlock while one holder can pro
   await using a = await connect(daemon.url);
   await using b = await connect(daemon.url);
   await Promise.all([a.acquire("p1"), client.acquire("p2"), b.acquire("job")]);
-  b.acquire(["p1", "p2"], { any: 1 }).catch(whateverItIs);
-  a.acquire("job").catch(whateverItIs);
+  b.acquire(["p1", "p2"], { any: 1 }).catch(ignoreOutcome);
+  a.acquire("job").catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
 });
@@ -232,7 +232,7 @@ test("names a holder at another daemon", async ({ client, directory, visit }) =>
   await using other = await startDaemon(directory);
   await using far = await connect(other.url, { name: "far-away" });
   await far.acquire("a", { reason: "elsewhere" });
-  client.acquire(["a", "free"]).catch(whateverItIs);
+  client.acquire(["a", "free"]).catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows("#trouble-list", /^far-away at 127.0.0.1 blocks 1 request .*elsewhere/);
   await eventually("nobody else is blamed", async () => await seen.count("#trouble-list h2") === 1);
@@ -463,7 +463,7 @@ test("a lock whose daemon has exited disappears when released at a third daemon"
   await gone.status;
   const seen = await visit();
   await seen.shows("#locks-count", /^2$/);
-  equal((await new RestPeer(third).ask(`DELETE /v1/locks/${lock}`, { key })).status, 200);
+  equal((await new RestPeer(third).request(`DELETE /v1/locks/${lock}`, { key })).status, 200);
   await seen.shows("#locks-count", /^1$/);
   await seen.shows(ROWS, /^kept/);
 });
@@ -486,9 +486,9 @@ test("does not show a healthy status while the store is unavailable", async ({ c
 test("renders client input as text", async ({ daemon, visit }) => {
   await using client = await connect(daemon.url, { name: HOSTILE, host: HOSTILE });
   await using waiter = await connect(daemon.url, { name: HOSTILE });
-  const wish = { reason: HOSTILE, labels: { "<b>": "<script>" }, owner: "<i>" };
-  const lock = await client.acquire("a", wish);
-  waiter.acquire("a", wish).catch(whateverItIs);
+  const lockRequest = { reason: HOSTILE, labels: { "<b>": "<script>" }, owner: "<i>" };
+  const lock = await client.acquire("a", lockRequest);
+  waiter.acquire("a", lockRequest).catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(ROWS, HOSTILE);
   await seen.shows("#trouble-list", HOSTILE);
@@ -510,7 +510,7 @@ test("lock details follow renewals, and ages use the daemon's clock", async ({ c
   const lock = await client.acquire("a", { ttl: 60_000 });
   const seen = await visit({ before: "{ const now = Date.now; Date.now = () => now() + 3_600_000; }" });
   await seen.shows(ROWS, /^a billing-1 app3, pid 4711 \d+ s$/);
-  client.acquire("a").catch(whateverItIs);
+  client.acquire("a").catch(ignoreOutcome);
   await seen.shows("#trouble-list dl", /expires in (\d\d s|1 min), unless renewed/);
   await lock.renew(600_000);
   await seen.shows("#trouble-list dl", /expires in (9|10) min, unless renewed/);
@@ -523,17 +523,17 @@ for (const colorScheme of ["light", "dark"] as const) {
   test(`passes accessibility checks, ${colorScheme}`, async ({ daemon, client, visit }) => {
     await using other = await connect(daemon.url, { name: "report-7" });
     await client.acquire("invoice/42", { reason: "rebill", ttl: 300_000 });
-    other.acquire("invoice/42", { mode: "PR" }).catch(whateverItIs);
+    other.acquire("invoice/42", { mode: "PR" }).catch(ignoreOutcome);
     const seen = await visit({ colorScheme });
     await seen.shows("#trouble-list", "invoice/42");
     await seen.live();
-    await seen.checkAccess();
+    await seen.checkAccessibility();
     await seen.page.click(`${ROWS} button`);
     await seen.shows("#name-body", "Token");
-    await seen.checkAccess();
+    await seen.checkAccessibility();
     await seen.page.click("#name-body button");
     await seen.page.click("#break-submit");
-    await seen.checkAccess();
+    await seen.checkAccessibility();
     await seen.check();
   });
 }
@@ -541,7 +541,7 @@ for (const colorScheme of ["light", "dark"] as const) {
 test("fits a phone screen", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7" });
   await client.acquire("a".repeat(200), { reason: "w".repeat(250), ttl: 300_000 });
-  other.acquire("a".repeat(200)).catch(whateverItIs);
+  other.acquire("a".repeat(200)).catch(ignoreOutcome);
   const seen = await visit({ width: 360, height: 640 });
   await seen.shows("#trouble-list", "aaaa");
   const row = await seen.page.locator(ROWS).boundingBox();
@@ -556,11 +556,11 @@ test("fits a phone screen", async ({ daemon, client, visit }) => {
   ok(box && box.x >= 0 && box.x + box.width <= 360, "the button is on the screen");
   await seen.page.keyboard.press("Escape");
   await seen.page.keyboard.press("Escape");
-  await seen.checkAccess();
+  await seen.checkAccessibility();
 });
 
 /** Ignores the outcome of a wait that exists only to be displayed. */
-function whateverItIs(): void {}
+function ignoreOutcome(): void {}
 
 /** Presses Tab until the element with `text` has focus, asserting that each focused element is visible. */
 async function tabTo({ page }: Visit, text: string): Promise<void> {
@@ -582,7 +582,7 @@ async function tabTo({ page }: Visit, text: string): Promise<void> {
 Deno.test("on load, the web UI shows earlier grants and session states, and no empty Reason column", {
   ignore: !chromium,
 }, async () => {
-  await using stage = await openStage();
+  await using stage = await openFixture();
   await stage.client.acquire("invoice/42");
   const seen = await stage.visit();
   await seen.shows("#feed-rows", "app3 billing-1 acquired invoice/42");

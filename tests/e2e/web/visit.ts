@@ -129,16 +129,16 @@ export class Visit {
   }
 
   /** Fails if axe finds an accessibility violation. */
-  async checkAccess(): Promise<void> {
+  async checkAccessibility(): Promise<void> {
     await this.page.evaluate(axe.source);
     const tags = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"];
     const found = await this.page.evaluate<{ violations: Violation[] }>(
       `axe.run(document, { runOnly: ${JSON.stringify(tags)} })`,
     );
-    const told = found.violations.map(({ id, impact, nodes }) =>
+    const reported = found.violations.map(({ id, impact, nodes }) =>
       `${impact} ${id}: ${nodes.map(({ html, failureSummary }) => `${html} ${failureSummary}`).join("\n  ")}`
     );
-    equal(told.join("\n"), "");
+    equal(reported.join("\n"), "");
   }
 }
 

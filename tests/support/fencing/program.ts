@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { BOUND } from "../tools.ts";
+import { DIE_WITH_PARENT } from "../tools.ts";
 import { within } from "../eventually.ts";
 
 /** Returns a program's path, or undefined if it is not installed. */
@@ -40,7 +40,7 @@ export async function startServer(
     readonly uid?: number | undefined;
   },
 ): Promise<ServerProcess> {
-  const [bound = "", ...before] = BOUND;
+  const [bound = "", ...before] = DIE_WITH_PARENT;
   const child = new Deno.Command(bound, {
     args: [...before, program, ...args],
     stdin: "null",

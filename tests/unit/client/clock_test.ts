@@ -1,11 +1,11 @@
 import { equal, ok } from "node:assert/strict";
-import { countingSleep, RUNTIME_CLOCK } from "../../../client/clock.ts";
+import { RUNTIME_CLOCK, suspendAwareClock } from "../../../client/clock.ts";
 
 /** Manual monotonic and wall clocks, and the client clock derived from them. */
 class Clocks {
   monotonicMs = 5_000;
   wallMs = 1_700_000_000_000;
-  readonly now = countingSleep(() => this.monotonicMs, () => this.wallMs);
+  readonly now = suspendAwareClock(() => this.monotonicMs, () => this.wallMs);
 
   /** Advances both clocks and returns the time that elapsed on the client clock. */
   pass(monotonicMs: number, wallMs: number): number {
@@ -54,7 +54,7 @@ Deno.test("The client clock counts a stall between readings only once", () => {
   for (let at = 3; at < 9; at++) {
     let [ms, count] = [0, 0];
     const read = () => ms += ++count === at ? 5_000 : 0;
-    const now = countingSleep(read, read);
+    const now = suspendAwareClock(read, read);
     while (count < 12) now();
     equal(now(), 5_000, `before reading ${at}`);
   }

@@ -9,9 +9,9 @@ import { connectWith } from "../../../client/connect.ts";
 import { ConnectionError, LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
 import { BACKOFF_MS_MAX } from "../../../client/failover.ts";
 import type { StatusEvent } from "../../../client/watch.ts";
-import { HandClock } from "./hand_clock.ts";
+import { ManualClientClock } from "./manual_clock.ts";
 import {
-  arrive,
+  acceptReconnect,
   grantedLock,
   openClient,
   type Opened,
@@ -23,7 +23,7 @@ import {
 
 const URLS = ["distrilock://one", "distrilock://two", "distrilock://three"];
 
-function openAmong(): Promise<Opened> {
+function openWithServers(): Promise<Opened> {
   return openClient({ reconnect: true }, URLS);
 }
 
@@ -36,7 +36,7 @@ function listen({ client }: Opened): StatusEvent[] {
   return events;
 }
 
-function words(events: readonly StatusEvent[]): string[] {
+function eventTypes(events: readonly StatusEvent[]): string[] {
   return events.map((event) =>
     "server" in event ? `${event.type} ${new URL(event.server).hostname}` : event.type
   );
@@ -44,7 +44,7 @@ function words(events: readonly StatusEvent[]): string[] {
 
 Deno.test("connect uses the first reachable server, or reports every failure", async () => {
   const network = new ScriptedNetwork();
-  const parts = { dial: network.dial, clock: new HandClock(), random: () => 1 };
+  const parts = { dial: network.dial, clock: new ManualClientClock(), random: () => 1 };
   network.faults.set("one", new Error("no route"));
   const opening = connectWith(URLS, {}, parts);
   await settle();
@@ -67,7 +67,7 @@ Deno.test("connect uses the first reachable server, or reports every failure", a
 
 Deno.test("connect divides its time among the servers", async () => {
   const network = new ScriptedNetwork();
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const options = { connectTimeoutMs: 3_000 };
   const opening = connectWith(URLS, options, { dial: network.dial, clock, random: () => 1 });
   const outcome = rejects(opening, /no response within 1000 ms/);
@@ -80,7 +80,7 @@ Deno.test("connect divides its time among the servers", async () => {
 
 Deno.test("connect reaches the first server despite a slow access key callback", async () => {
   const network = new ScriptedNetwork();
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const accessKey = () => new Promise<string>((resolve) => clock.after(6_000, () => resolve("key")));
   const opening = connectWith(URLS.slice(1), { accessKey }, { dial: network.dial, clock, random: () => 1 });
   await settle();
@@ -110,14 +110,14 @@ Deno.test("Client reconnects after a hello response so late that the session has
   await clock.advance(100);
   other!.cut();
   equal(await stateOf(client.closed), "pending");
-  await arrive(opened, "s3");
+  await acceptReconnect(opened, "s3");
   ok((await grantedLock(opened, "a")).held);
   await client.close();
   equal(clock.alarms, 0);
 });
 
 Deno.test("Client reports lost locks and fails over after a disconnect", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const { client, network, server } = opened;
   const events = listen(opened);
   const lock = await grantedLock(opened, "a");
@@ -134,16 +134,16 @@ Deno.test("Client reports lost locks and fails over after a disconnect", async (
   ok(await grantedLock(opened, "a"));
   await client.close();
   await settle();
-  deepEqual(words(events), ["disconnected one", "connected two", "closed"]);
+  deepEqual(eventTypes(events), ["disconnected one", "connected two", "closed"]);
 });
 
 Deno.test("Client.acquire continues in the next session with its remaining wait", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const [waiting, endless] = [opened.client.acquire("a", { wait: 5_000 }), opened.client.acquire("b")];
   await opened.clock.advance(1_000);
   opened.server.cut();
   const late = opened.client.acquire("c", { wait: 5_000 });
-  await arrive(opened);
+  await acceptReconnect(opened);
   const { server } = opened.network;
   const first = server.take("acquire");
   deepEqual(first.names, ["a"]);
@@ -158,11 +158,11 @@ Deno.test("Client.acquire continues in the next session with its remaining wait"
 });
 
 Deno.test("Client.acquire keeps waiting through a store outage after failover", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const waiting = opened.client.acquire("a");
   opened.server.take("acquire");
   opened.server.cut();
-  await arrive(opened);
+  await acceptReconnect(opened);
   const { server } = opened.network;
   for (let tries = 0; tries < 3; tries++) {
     server.refuse(server.take("acquire").id, "STORE_UNAVAILABLE");
@@ -178,12 +178,12 @@ Deno.test("Client.acquire keeps waiting through a store outage after failover", 
 });
 
 Deno.test("[I-17] Client.acquire makes a final attempt at its deadline during a store outage", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const endMs = opened.clock.now() + 5_000;
   const waiting = opened.client.acquire("a", { wait: 5_000 }).catch(({ code }) => code);
   opened.server.take("acquire");
   opened.server.cut();
-  await arrive(opened);
+  await acceptReconnect(opened);
   const { server } = opened.network;
   const again = server.take("acquire");
   await opened.clock.advance(endMs - 1 - opened.clock.now());
@@ -198,7 +198,7 @@ Deno.test("[I-17] Client.acquire makes a final attempt at its deadline during a 
 
 Deno.test("[P-106] connect prefers a server with an available store, but falls back to any", async () => {
   for (const [away, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const) {
-    const [network, clock] = [new ScriptedNetwork(), new HandClock()];
+    const [network, clock] = [new ScriptedNetwork(), new ManualClientClock()];
     const opening = connectWith(URLS, {}, { dial: network.dial, clock, random: () => 1 });
     for (const [index] of tried.entries()) {
       await settle();
@@ -214,7 +214,7 @@ Deno.test("[P-106] connect prefers a server with an available store, but falls b
 
 for (const connectTimeoutMs of [2_000, 10_000]) {
   Deno.test(`Client does not time out because its event loop was blocked (${connectTimeoutMs} ms)`, async () => {
-    const [network, clock] = [new ScriptedNetwork(), new HandClock()];
+    const [network, clock] = [new ScriptedNetwork(), new ManualClientClock()];
     const welcomeLate = async () => {
       await settle();
       const { server } = network;
@@ -237,12 +237,12 @@ for (const connectTimeoutMs of [2_000, 10_000]) {
 }
 
 Deno.test("Client with unref keeps the process alive while the program waits for the store", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const { client, clock, network } = opened;
   const working = client.once("nightly", { every: "20h" }, () => "report");
   opened.server.take("acquire");
   opened.server.cut();
-  await arrive(opened);
+  await acceptReconnect(opened);
   network.server.refuse(network.server.take("acquire").id, "STORE_UNAVAILABLE");
   await settle();
   ok(clock.isHeld, "it waits on for the lock");
@@ -291,13 +291,13 @@ Deno.test("Client with a long grace period tries the next server after 5 s", asy
 });
 
 Deno.test("Client retries requests in call order", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const signal = new AbortController().signal;
   const options = [{}, { wait: 5_000 }, { signal }, { wait: 5_000, signal }];
   const names = [...options, ...options].map((_options, index) => `n${index}`);
   const waits = names.map((name, index) => opened.client.acquire(name, options[index % options.length]));
   opened.server.cut();
-  await arrive(opened);
+  await acceptReconnect(opened);
   const { server } = opened.network;
   const again = names.map(() => server.take("acquire"));
   deepEqual(again.flatMap(({ names }) => names), names);
@@ -307,7 +307,7 @@ Deno.test("Client retries requests in call order", async () => {
 });
 
 Deno.test("Client.acquire reports TIMEOUT if its wait expires between sessions", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
   const waiting = opened.client.acquire("a", { wait: 3_000 });
   opened.server.cut();
@@ -319,7 +319,7 @@ Deno.test("Client.acquire reports TIMEOUT if its wait expires between sessions",
 });
 
 Deno.test("Client.acquire reports the connection error after connectTimeoutMs", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error(`no ${host}`));
   opened.server.cut();
   const requests = [
@@ -340,7 +340,7 @@ Deno.test("Client.acquire reports the connection error after connectTimeoutMs", 
 });
 
 Deno.test("[I-17] Client.tryAcquire ends within two seconds when no server answers", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   opened.server.cut();
   const trying = opened.client.tryAcquire("a");
   await opened.clock.advance(1_999);
@@ -352,7 +352,7 @@ Deno.test("[I-17] Client.tryAcquire ends within two seconds when no server answe
 });
 
 Deno.test("Client retries all servers with backoff and reports each round", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const events = listen(opened);
   await opened.clock.advance(BACKOFF_MS_MAX);
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
@@ -370,7 +370,7 @@ Deno.test("Client backs off from a server that ends every session immediately", 
   const { network, clock } = opened;
   for (let round = 0; round < 8; round++) {
     network.server.cut();
-    await arrive(opened, `s${round}`);
+    await acceptReconnect(opened, `s${round}`);
   }
   network.server.cut();
   const before = network.tried.length;
@@ -408,7 +408,7 @@ const ANSWERS: Readonly<Record<string, (server: ScriptedServer) => void>> = {
 Deno.test("connect retries after a proxy reports an outage", async () => {
   for (const line of ["HTTP/1.1 502 Bad Gateway\r", "HTTP/1.0 503 Service Unavailable", "HTTP/1.1 504"]) {
     const network = new ScriptedNetwork();
-    const clock = new HandClock();
+    const clock = new ManualClientClock();
     const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
     await settle();
     network.server.say(line);
@@ -430,7 +430,7 @@ Deno.test("A previously connected client reports rejections and keeps retrying",
     await settle();
     const retrying = events.flatMap((event) => event.type === "retrying" ? [event.error.code] : []);
     deepEqual(retrying, [code]);
-    await arrive(opened);
+    await acceptReconnect(opened);
     equal(opened.client.session, "s2", code);
     await opened.client.close();
   }
@@ -439,7 +439,7 @@ Deno.test("A previously connected client reports rejections and keeps retrying",
 Deno.test("connect retries only transient errors, until its timeout", async () => {
   for (const [code, answer] of Object.entries(ANSWERS)) {
     const network = new ScriptedNetwork();
-    const clock = new HandClock();
+    const clock = new ManualClientClock();
     const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
     await settle();
     answer(network.server);
@@ -467,7 +467,7 @@ Deno.test("connect reports a rejection in preference to timeouts", async () => {
       [2, 10_000, "STORE_UNAVAILABLE"],
     ] as const
   ) {
-    const clock = new HandClock();
+    const clock = new ManualClientClock();
     const dial = ({ hostname }: URL) => {
       if (hostname !== "one") return Promise.reject(new Error("no route"));
       const server = new ScriptedServer();
@@ -494,16 +494,16 @@ Deno.test("connect and requests that find no server are rejected with the caller
     await outcome;
   };
   const network = new ScriptedNetwork();
-  const parts = { dial: network.dial, clock: new HandClock() };
+  const parts = { dial: network.dial, clock: new ManualClientClock() };
   await checkStack(
     () => connectWith("distrilock://one", {}, parts),
     () => network.server.refuse(network.server.take("hello").id, "DENIED"),
   );
   const cut = await openClient();
   await checkStack(() => cut.client.who("a"), () => cut.server.cut());
-  const closed = await openAmong();
+  const closed = await openWithServers();
   await checkStack(() => closed.client.acquire("a"), () => closed.client.close());
-  const searching = await openAmong();
+  const searching = await openWithServers();
   searching.server.cut();
   await checkStack(() => searching.client.acquire("a"), () => searching.client.close());
 });
@@ -539,7 +539,7 @@ Deno.test("connect calls the access key callback before each hello and trims the
 
 Deno.test("connect retries a failing access key callback and times out on a hanging one", async () => {
   const network = new ScriptedNetwork();
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const parts = { dial: network.dial, clock, random: () => 1 };
   let asked = 0;
   const accessKey = () =>
@@ -567,7 +567,7 @@ Deno.test("Client keeps its lock if the access key callback throws a protocol er
 Deno.test("connect rejects with signal.reason itself, even if it is a ConnectionError", async () => {
   const controller = new AbortController();
   const { signal } = controller;
-  const parts = { dial: new ScriptedNetwork().dial, clock: new HandClock(), random: () => 1 };
+  const parts = { dial: new ScriptedNetwork().dial, clock: new ManualClientClock(), random: () => 1 };
   const opening = connectWith("distrilock://one", { signal }, parts);
   await settle();
   controller.abort(new ConnectionError("of another client"));
@@ -576,7 +576,7 @@ Deno.test("connect rejects with signal.reason itself, even if it is a Connection
 
 Deno.test("connect retries a single server after a connection hangs", async () => {
   const network = new ScriptedNetwork();
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
   await settle();
   const silent = network.server;
@@ -594,14 +594,14 @@ Deno.test("Client recovers from any value thrown by the access key callback", as
     opened.server.cut();
     await opened.clock.advance(200);
     equal(asked, 2);
-    await arrive(opened);
+    await acceptReconnect(opened);
     equal(opened.client.session, "s2");
     await opened.client.close();
   }
 });
 
 Deno.test("[P-51] Client keeps its locks on a draining server and sends requests elsewhere", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const { client, network, server } = opened;
   const events = listen(opened);
   const lock = await grantedLock(opened, "a");
@@ -626,7 +626,7 @@ Deno.test("[P-51] Client keeps its locks on a draining server and sends requests
   equal(client.session, "s2");
   await client.close();
   await settle();
-  deepEqual(words(events), [
+  deepEqual(eventTypes(events), [
     "draining one",
     "connected two",
     "disconnected one",
@@ -646,7 +646,7 @@ Deno.test("[P-51] Client with a single server waits for it to restart after a dr
     network.server.refuse(network.server.take("hello").id, "DRAINING");
     await settle();
   }
-  await arrive(opened);
+  await acceptReconnect(opened);
   network.server.grant(network.server.take("acquire"));
   ok((await waiting).held);
   await client.close();
@@ -681,14 +681,14 @@ Deno.test("Client.close cleans up at any point in the handshake", async () => {
 });
 
 Deno.test("Client.watch continues in the next session with a resync event", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const watch = opened.client.watch("a/");
   const begun = opened.server.take("watch");
   opened.server.say({ id: begun.id, ok: true });
   await watch.ready;
   const party = { session: "s2", request: 2, mode: "EX", since: 1, token: 7 } as const;
   opened.server.cut();
-  await arrive(opened);
+  await acceptReconnect(opened);
   const { server } = opened.network;
   const again = server.take("watch");
   equal(again.prefix, "a/");
@@ -702,31 +702,31 @@ Deno.test("Client.watch continues in the next session with a resync event", asyn
   await ended;
   // A closed watch is not restarted.
   server.cut();
-  await arrive(opened, "s3");
+  await acceptReconnect(opened, "s3");
   equal(opened.network.server.received.length, 0);
   await opened.client.close();
 });
 
 Deno.test("Client.watch fails if the next server rejects it", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const watch = opened.client.watch("");
   opened.server.say({ id: opened.server.take("watch").id, ok: true });
   await watch.ready;
   opened.server.cut();
-  await arrive(opened);
+  await acceptReconnect(opened);
   opened.network.server.refuse(opened.network.server.take("watch").id, "LIMIT");
   await rejects(watch.next(), { code: "LIMIT" });
   await opened.client.close();
 });
 
 Deno.test("Client retries only read-only requests on another server", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const asking = opened.client.who("a");
   const breaking = opened.client.break("a", { token: 7, reason: "gone" });
   const outcome = rejects(breaking, ConnectionError);
   opened.server.cut();
   await outcome;
-  await arrive(opened);
+  await acceptReconnect(opened);
   const { server } = opened.network;
   const { id } = server.take("who");
   equal(server.received.length, 0);
@@ -737,7 +737,7 @@ Deno.test("Client retries only read-only requests on another server", async () =
 });
 
 Deno.test("Client.close ends at once while no server answers", async () => {
-  const opened = await openAmong();
+  const opened = await openWithServers();
   const waiting = opened.client.acquire("a");
   const outcome = rejects(waiting, ConnectionError);
   opened.server.cut();

@@ -8,7 +8,7 @@ import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
 import { LockLostError } from "../../../client/errors.ts";
 import { Lease } from "../../../client/lease.ts";
 import type { Lock } from "../../../client/lock.ts";
-import { HandClock } from "./hand_clock.ts";
+import { ManualClientClock } from "./manual_clock.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
 const EXPIRES = 1_763_724_630_123;
@@ -407,7 +407,7 @@ Deno.test("[I-12] Lock counts a shorter TTL from its request, despite other resp
 });
 
 Deno.test("A worker-renewed lease survives a stall inside remainingMs", () => {
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const confirmedMs = () => [clock.now(), clock.stall(60_000)][0]!;
   const calls = { renew: async () => {}, warn() {}, lose() {}, confirmedMs };
   ok(new Lease({ clock, sinceMs: 0, ttlMs: 30_000, renews: true, ...calls }).remainingMs() > 0);

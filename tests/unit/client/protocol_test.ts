@@ -2,8 +2,8 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import fc from "fast-check";
 import { checkRequest, decodeServerMessage } from "../../../client/protocol/codec.ts";
-import { lockNameFault, lockNameOf, textOf } from "../../../client/protocol/names.ts";
-import { OPERATIONS, type Row } from "../../../client/protocol/operations.ts";
+import { escapeLockName, lockNameFault, unescapeLockName } from "../../../client/protocol/names.ts";
+import { OPERATIONS, type OperationSchema } from "../../../client/protocol/operations.ts";
 
 /**
  * Arbitrary strings, biased towards characters that affect escaping: dots, slashes, tildes and hex digits.
@@ -18,24 +18,24 @@ const text = fc.array(
 
 Deno.test("Escaping round-trips any string through a valid lock name", () => {
   fc.assert(fc.property(text, (name) => {
-    equal(lockNameFault(lockNameOf(name)), undefined);
-    equal(textOf(lockNameOf(name)), name);
+    equal(lockNameFault(escapeLockName(name)), undefined);
+    equal(unescapeLockName(escapeLockName(name)), name);
   }));
 });
 
 Deno.test("Escaping leaves plain lock names unchanged", () => {
   fc.assert(fc.property(text, (name) => {
-    if (lockNameFault(name) === undefined && !/~(u|..)|^~$/.test(name)) equal(lockNameOf(name), name);
+    if (lockNameFault(name) === undefined && !/~(u|..)|^~$/.test(name)) equal(escapeLockName(name), name);
   }));
 });
 
 Deno.test("Unescaping returns undefined for a non-canonical name", () => {
   for (const name of ["~", "~61", "~u0020", "~7eb", "~2e.a", "a~2e"]) {
-    equal(textOf(name), name === "~" ? "" : undefined, name);
+    equal(unescapeLockName(name), name === "~" ? "" : undefined, name);
   }
   fc.assert(fc.property(text, (name) => {
-    const web = textOf(name);
-    if (web !== undefined) equal(lockNameOf(web), name);
+    const web = unescapeLockName(name);
+    if (web !== undefined) equal(escapeLockName(web), name);
   }));
 });
 
@@ -48,7 +48,7 @@ Deno.test("A tilde is escaped only where it would start an escape sequence", () 
     "~u2603": "~7eu2603",
     "~U2603": "~U2603",
   };
-  for (const [name, lockName] of Object.entries(named)) equal(lockNameOf(name), lockName);
+  for (const [name, lockName] of Object.entries(named)) equal(escapeLockName(name), lockName);
 });
 
 Deno.test("Dot segments and a leading slash are escaped", () => {
@@ -63,12 +63,12 @@ Deno.test("Dot segments and a leading slash are escaped", () => {
     "../..": "~2e./~2e.",
     ".a/b.": ".a/b.",
   };
-  for (const [name, lockName] of Object.entries(named)) equal(lockNameOf(name), lockName);
+  for (const [name, lockName] of Object.entries(named)) equal(escapeLockName(name), lockName);
 });
 
 Deno.test("docs/internals/protocol.md lists every operation with its fields and permission", () => {
   const page = readFileSync(new URL("../../../docs/internals/protocol.md", import.meta.url), "utf8");
-  for (const [op, { fields, defaults = {}, answer, right }] of Object.entries<Row>(OPERATIONS)) {
+  for (const [op, { fields, defaults = {}, answer, right }] of Object.entries<OperationSchema>(OPERATIONS)) {
     const asked = Object.entries(fields).map(([name, word]) => {
       return word.endsWith("?") || name in defaults ? ` ${name}?` : ` ${name}`;
     });
@@ -82,7 +82,7 @@ Deno.test("docs/internals/protocol.md lists every operation with its fields and 
 });
 
 Deno.test("checkRequest validates every field in the schema", () => {
-  for (const [op, { fields }] of Object.entries<Row>(OPERATIONS)) {
+  for (const [op, { fields }] of Object.entries<OperationSchema>(OPERATIONS)) {
     for (const name of Object.keys(fields)) {
       // A nested array is invalid for every field type.
       const told = checkRequest({ id: 1, op, version: 1, [name]: [[]] });

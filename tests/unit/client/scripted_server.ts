@@ -12,13 +12,13 @@ import type { ErrorCode } from "../../../client/protocol/codes.ts";
 import type {
   CheckedRequest,
   ErrorBody,
-  HelloAnswer,
+  HelloResponse,
   LossReason,
   ServerMessage,
 } from "../../../client/protocol/messages.ts";
 import type { Dial } from "../../../client/address.ts";
 import type { OpenTransport, Transport, TransportEvents } from "../../../client/transport/transport.ts";
-import { HandClock } from "./hand_clock.ts";
+import { ManualClientClock } from "./manual_clock.ts";
 
 /** A transport that records requests and lets the test send responses. */
 export class ScriptedServer implements Transport {
@@ -101,7 +101,7 @@ export class ScriptedServer implements Transport {
   }
 
   /** Accepts the hello, granting any requested grace period. */
-  welcome(more: Partial<HelloAnswer> = {}): void {
+  welcome(more: Partial<HelloResponse> = {}): void {
     const { id, grace, resume } = this.take("hello");
     this.say({
       id,
@@ -146,10 +146,10 @@ export class ScriptedNetwork {
 export async function openClient(
   options: ConnectOptions = {},
   urls = ["distrilock://one"],
-  welcome: Partial<HelloAnswer> = {},
+  welcome: Partial<HelloResponse> = {},
 ): Promise<Opened> {
   const network = new ScriptedNetwork();
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const parts = { dial: network.dial, clock, random: () => 1 };
   const opening = connectWith(urls, { name: "test", reconnect: false, ...options }, parts);
   await settle();
@@ -182,11 +182,11 @@ export interface Opened {
   /** The server of the first connection. */
   readonly server: ScriptedServer;
   readonly network: ScriptedNetwork;
-  readonly clock: HandClock;
+  readonly clock: ManualClientClock;
 }
 
 /** Accepts the client's next connection as a new session. */
-export async function arrive({ network, clock }: Opened, session = "s2"): Promise<void> {
+export async function acceptReconnect({ network, clock }: Opened, session = "s2"): Promise<void> {
   const before = network.dialled.length;
   for (let round = 0; round < 100 && network.dialled.length === before; round++) await clock.advance(100);
   network.server.welcome({ session });
@@ -196,7 +196,7 @@ export async function arrive({ network, clock }: Opened, session = "s2"): Promis
 /** Accepts the client's resume and reports the given locks as held. */
 export async function resumeWith(
   { network, clock }: Opened,
-  more: Partial<HelloAnswer> = {},
+  more: Partial<HelloResponse> = {},
 ): Promise<void> {
   const before = network.dialled.length;
   await clock.advance(100);

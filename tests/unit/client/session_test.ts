@@ -13,9 +13,9 @@ import type { Lock } from "../../../client/lock.ts";
 import type { HeldLock } from "../../../client/protocol/messages.ts";
 import { Session } from "../../../client/session.ts";
 import type { TransportEvents } from "../../../client/transport/transport.ts";
-import { HandClock } from "./hand_clock.ts";
+import { ManualClientClock } from "./manual_clock.ts";
 import {
-  arrive,
+  acceptReconnect,
   grantedLock,
   openClient,
   type Opened,
@@ -28,7 +28,7 @@ import { slowTest } from "../../support/short_run.ts";
 
 const OPTIONS = {
   client: {},
-  clock: new HandClock(),
+  clock: new ManualClientClock(),
   events: { onDetached() {}, onDraining() {}, onEnded() {}, onReleaseFailed() {} },
 };
 
@@ -69,7 +69,7 @@ Deno.test("Session.open closes a transport that received a fatal error while ope
 
 Deno.test("connect meets its timeout whenever the connection drops", async () => {
   for (let turns = 0; turns < 30; turns++) {
-    const clock = new HandClock();
+    const clock = new ManualClientClock();
     const dial = () =>
       Promise.resolve((events: TransportEvents) => {
         const server = new ScriptedServer();
@@ -89,7 +89,7 @@ Deno.test("connect meets its timeout whenever the connection drops", async () =>
   }
 });
 
-class Beats implements Clock {
+class HeartbeatClock implements Clock {
   #due: (() => void) | undefined;
   readonly said: string[] = [];
   readonly connection = new Connection({
@@ -98,7 +98,7 @@ class Beats implements Clock {
   });
 
   constructor() {
-    this.connection.watch(this, 100, () => this.said.push("ask"));
+    this.connection.startHeartbeat(this, 100, () => this.said.push("ask"));
   }
 
   now(): number {
@@ -120,7 +120,7 @@ class Beats implements Clock {
 }
 
 Deno.test("[P-17] Connection pings once and fails after three missed heartbeats", () => {
-  const beats = new Beats();
+  const beats = new HeartbeatClock();
   // The first interval is not silent, because it includes the hello response.
   beats.beat(1);
   deepEqual(beats.said, []);
@@ -136,7 +136,7 @@ Deno.test("[P-17] Connection pings once and fails after three missed heartbeats"
 });
 
 Deno.test("[P-17] Connection resets the missed heartbeat count on traffic and stops on close", () => {
-  const beats = new Beats();
+  const beats = new HeartbeatClock();
   beats.beat(3);
   beats.connection.onMessage('{"push":"ping"}');
   beats.beat(3);
@@ -332,7 +332,7 @@ Deno.test("A detached client fails non-lock requests after connectTimeoutMs", as
   await clock.advance(2_000);
   await Promise.all(outcomes);
   network.faults.clear();
-  await arrive(opened, client.session);
+  await acceptReconnect(opened, client.session);
   const { server } = network;
   server.grant(server.take("acquire"));
   ok((await acquiring).held);
@@ -1055,7 +1055,7 @@ Deno.test("Client.acquire rejects an invalid wait even without a session", async
     opened.server.cut();
     await settle();
     const acquiring = opened.client.acquire("a", { wait }).catch(({ code }) => code);
-    await arrive(opened);
+    await acceptReconnect(opened);
     deepEqual(opened.network.server.received, []);
     equal(await acquiring, "BAD_REQUEST");
   }
@@ -1312,19 +1312,19 @@ const SURELY_VALID_MS = 28_500;
 /** How long a holder has to stop before others get its lock. */
 const STOP_MS = 1_000;
 
-function openVouched(grace?: number): Promise<Opened> {
+function openWithValidity(grace?: number): Promise<Opened> {
   return openClient(grace === undefined ? {} : { grace }, ["distrilock://one"], { validFor: VALID_MS });
 }
 
 /** Responds to a ping with `validFor`. */
-async function vouch({ network: { server } }: Opened, validFor: number): Promise<void> {
+async function confirmValidity({ network: { server } }: Opened, validFor: number): Promise<void> {
   server.say({ id: server.take("ping").id, ok: true, validFor });
   await settle();
 }
 
 /** Returns a client with unanswered pings, whose lock lost its validity and was released. */
 async function lapsed(): Promise<Opened> {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const lock = await grantedLock(opened, "a");
   await opened.clock.advance(SURELY_VALID_MS);
   ok(lock.signal.aborted);
@@ -1354,7 +1354,7 @@ Deno.test("[P-42] Lock adopts the mode and token of an unacknowledged conversion
 });
 
 Deno.test("Lock.release succeeds if the store loses a still-valid lock concurrently", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const lock = await grantedLock(opened, "a");
   const releasing = lock.release();
   const { id } = opened.server.take("release");
@@ -1417,7 +1417,7 @@ for (const [waitMs, abortMs] of [[0, 500], [1_000, 500], [1_000, 2_500]] as cons
 }
 
 Deno.test("[P-18] Lock.signal aborts shortly before validity expires", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const { client, server, clock } = opened;
   const lock = await grantedLock(opened, "a");
   const waiting = client.acquire("b");
@@ -1451,11 +1451,11 @@ Deno.test("[P-18] Lock.signal aborts shortly before validity expires", async () 
 });
 
 Deno.test("[P-18] Lock stays valid through pings sent after each third of validFor", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const lock = await grantedLock(opened, "a");
   for (let third = 0; third < 20; third++) {
     await opened.clock.advance(VALID_MS / 3);
-    await vouch(opened, VALID_MS);
+    await confirmValidity(opened, VALID_MS);
   }
   ok(lock.held);
   equal(lock.remaining(), SURELY_VALID_MS);
@@ -1464,7 +1464,7 @@ Deno.test("[P-18] Lock stays valid through pings sent after each third of validF
 });
 
 Deno.test("[P-18] Lock validity counts from when the ping was sent", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const { clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   await clock.advance(10_000);
@@ -1481,7 +1481,7 @@ Deno.test("[P-18] Lock validity counts from when the ping was sent", async () =>
 });
 
 Deno.test("Session pings more often as validFor shrinks, up to a limit", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const { clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   let pings = 0;
@@ -1499,20 +1499,20 @@ Deno.test("Session pings more often as validFor shrinks, up to a limit", async (
 });
 
 Deno.test("Lock survives a brief store outage", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const { clock } = opened;
   const lock = await grantedLock(opened, "a");
   await clock.advance(10_000);
-  await vouch(opened, 21_000);
+  await confirmValidity(opened, 21_000);
   equal(lock.remaining(), 19_500);
   // The ping comes earlier than the usual third of the lease.
   await clock.advance(7_000);
-  await vouch(opened, VALID_MS);
+  await confirmValidity(opened, VALID_MS);
   equal(lock.remaining(), SURELY_VALID_MS);
 });
 
 Deno.test("Lock.held detects expired validity before a delayed timer fires", async () => {
-  const opened = await openVouched();
+  const opened = await openWithValidity();
   const [one, other] = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
   opened.clock.stall(VALID_MS);
   equal(one.held, false);
@@ -1527,7 +1527,7 @@ Deno.test("[P-18] Client.acquire confirms a grant that arrives after validity ex
   await settle();
   equal(await stateOf(acquiring), "pending");
   ok(opened.clock.isHeld, "the process stays alive with unref");
-  await vouch(opened, VALID_MS);
+  await confirmValidity(opened, VALID_MS);
   const { id, lock: request } = server.take("renew");
   server.say({ id, ok: true, lock: request });
   const lock = await acquiring;
@@ -1545,7 +1545,7 @@ Deno.test("[P-18] Client.acquire rejects if the server does not confirm validity
   const { id } = server.received[0]!;
   server.grant(server.take("acquire"));
   await settle();
-  await vouch(opened, 1_000);
+  await confirmValidity(opened, 1_000);
   const release = server.take("release");
   equal(release.lock, id);
   server.say({ id: release.id, ok: true, lock: id });
@@ -1554,7 +1554,7 @@ Deno.test("[P-18] Client.acquire rejects if the server does not confirm validity
 });
 
 Deno.test("[P-18] A resume extends validity from its hello, unless the locks have already expired", async () => {
-  const opened = await openVouched(3_600_000);
+  const opened = await openWithValidity(3_600_000);
   const { clock, network } = opened;
   const lock = await grantedLock(opened, "a");
   const held = [{ lock: lock.id, name: "a", mode: lock.mode, token: lock.token }];
@@ -1571,7 +1571,7 @@ Deno.test("[P-18] A resume extends validity from its hello, unless the locks hav
 });
 
 Deno.test("[P-25] Session keeps ids increasing when a resume reveals expired validity", async () => {
-  const opened = await openVouched(3_600_000);
+  const opened = await openWithValidity(3_600_000);
   const { client, clock, network } = opened;
   const lock = await grantedLock(opened, "a");
   const asked = [client.acquire("b")];
@@ -1604,13 +1604,13 @@ Deno.test("Client ignores validFor in pings if the hello had none", async () => 
   const opened = await openClient();
   const lock = await grantedLock(opened, "a");
   opened.server.say({ push: "ping" });
-  await vouch(opened, 5);
+  await confirmValidity(opened, 5);
   equal(lock.remaining(), Infinity);
   equal(opened.clock.alarms, 0);
 });
 
 Deno.test("Session leaves no timer if it ends while confirming a late grant", async () => {
-  const { client, server, clock } = await openVouched();
+  const { client, server, clock } = await openWithValidity();
   const acquiring = client.acquire("a", { ttl: 1_000 });
   const request = server.take("acquire");
   await clock.advance(5_000);
@@ -1631,7 +1631,7 @@ for (const moment of ["with the grant", "before the renewal is answered", "betwe
     if (moment === "between two renewals") server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
     server.cut();
     equal(await stateOf(acquiring), "pending");
-    await arrive(opened);
+    await acceptReconnect(opened);
     await clock.advance(500);
     network.server.grant(network.server.take("acquire"));
     const lock = await acquiring;
@@ -1684,13 +1684,13 @@ for (
 const ASKING: Readonly<Record<string, (lock: Lock) => boolean>> = {
   held: (lock) => lock.held,
   remaining: (lock) => lock.remaining() > 0,
-  assertHeld: (lock) => isQuiet(() => lock.assertHeld()),
+  assertHeld: (lock) => doesNotFail(() => lock.assertHeld()),
   "signal.aborted": ({ signal }) => !signal.aborted,
-  "signal.throwIfAborted": ({ signal }) => isQuiet(() => signal.throwIfAborted()),
+  "signal.throwIfAborted": ({ signal }) => doesNotFail(() => signal.throwIfAborted()),
   toJSON: (lock) => lock.toJSON().held,
 };
 
-function isQuiet(check: () => void): boolean {
+function doesNotFail(check: () => void): boolean {
   try {
     check();
     return true;

@@ -8,7 +8,7 @@ import { ConnectionError, LockError } from "../../../client/errors.ts";
 import {
   type NameEvent,
   STATUS_EVENTS_MAX,
-  StatusBoard,
+  StatusEmitter,
   type StatusEvent,
   WATCH_EVENTS_MAX,
 } from "../../../client/watch.ts";
@@ -202,18 +202,18 @@ function connected(session: string): StatusEvent {
 }
 
 Deno.test("StatusStream keeps the newest events for a consumer that is slow", async () => {
-  const board = new StatusBoard();
+  const board = new StatusEmitter();
   const stream = board.open();
-  for (let count = 0; count < STATUS_EVENTS_MAX + 10; count++) board.tell(connected(`s${count}`));
+  for (let count = 0; count < STATUS_EVENTS_MAX + 10; count++) board.emit(connected(`s${count}`));
   const { value } = await stream.next();
   equal(value?.type === "connected" && value.session, "s10");
 });
 
 Deno.test("StatusStream ends when the consumer stops or the client closes", async () => {
-  const board = new StatusBoard();
+  const board = new StatusEmitter();
   const [left, stays] = [board.open(), board.open()];
-  for await (const _event of (board.tell(connected("s1")), left)) break;
-  board.tell({ type: "closed", error: null });
+  for await (const _event of (board.emit(connected("s1")), left)) break;
+  board.emit({ type: "closed", error: null });
   deepEqual(await left.next(), { value: undefined, done: true });
   const types: string[] = [];
   for await (const { type } of stays) types.push(type);

@@ -8,24 +8,24 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import type { Client } from "../../../client/client.ts";
 import { type ConnectOptions, connectWith } from "../../../client/connect.ts";
 import { LockError } from "../../../client/errors.ts";
-import type { HelloAnswer } from "../../../client/protocol/messages.ts";
+import type { HelloResponse } from "../../../client/protocol/messages.ts";
 import type { LeaseId } from "../../../client/transport/transport.ts";
-import type { Order, Report } from "../../../client/worker/messages.ts";
+import type { WorkerCommand, WorkerReport } from "../../../client/worker/messages.ts";
 import { Renewals, RenewalWorker } from "../../../client/worker/renewals.ts";
 import { WorkerConnections } from "../../../client/worker/start.ts";
-import { HandClock } from "./hand_clock.ts";
+import { ManualClientClock } from "./manual_clock.ts";
 import { grantedLock, ScriptedNetwork, settle } from "./scripted_server.ts";
 import { slowTest } from "../../support/short_run.ts";
 
 /** A client and its worker. A stalled client receives no worker messages. */
 class Stage {
   readonly network = new ScriptedNetwork();
-  readonly clock = new HandClock();
-  readonly workerClock = new HandClock();
+  readonly clock = new ManualClientClock();
+  readonly workerClock = new ManualClientClock();
   readonly connections: WorkerConnections;
-  readonly #late: Report[] = [];
-  #toClient!: (report: Report) => void;
-  #toWorker!: (order: Order) => void;
+  readonly #late: WorkerReport[] = [];
+  #toClient!: (report: WorkerReport) => void;
+  #toWorker!: (order: WorkerCommand) => void;
   isStalled = false;
   /** The `validFor` value in ping responses. */
   validFor: number | undefined;
@@ -48,7 +48,7 @@ class Stage {
     });
   }
 
-  async connect(options: ConnectOptions = {}, welcome: Partial<HelloAnswer> = {}): Promise<Client> {
+  async connect(options: ConnectOptions = {}, welcome: Partial<HelloResponse> = {}): Promise<Client> {
     const dial = (address: URL, signal: AbortSignal) =>
       Promise.resolve(this.connections.opener(address, signal));
     const opening = connectWith("distrilock://one", { reconnect: false, ...options }, {
@@ -342,7 +342,7 @@ Deno.test("Client closes with the cause if its worker fails", async () => {
 });
 
 Deno.test("connect times out on an unresponsive worker", async () => {
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const connections = new WorkerConnections({ post() {}, listen() {} }, clock);
   const dial = (address: URL, signal: AbortSignal) => Promise.resolve(connections.opener(address, signal));
   const opening = connectWith("distrilock://one", { connectTimeoutMs: 3_000 }, { dial, clock });
@@ -380,7 +380,7 @@ interface Request {
 }
 
 function setUp() {
-  const clock = new HandClock();
+  const clock = new ManualClientClock();
   const sent: Request[] = [];
   const confirmed: [LeaseId, number][] = [];
   const renewals = new Renewals({
@@ -398,9 +398,9 @@ Deno.test("Renewals renews every quarter TTL, one request at a time, and confirm
   await clock.advance(2_000);
   deepEqual(sent.map(({ op, lock }) => [op, lock]), [["renew", 7], ["ping", undefined]]);
   clock.stall(100);
-  equal(renewals.take(`{"id":${sent[0]!.id},"ok":true,"lock":7,"expires":1}`), true);
-  equal(renewals.take(`{"id":${sent[1]!.id},"ok":true}`), true);
-  renewals.take(`{"id":${sent[2]!.id},"ok":true,"lock":7,"expires":1}`);
+  equal(renewals.onFrame(`{"id":${sent[0]!.id},"ok":true,"lock":7,"expires":1}`), true);
+  equal(renewals.onFrame(`{"id":${sent[1]!.id},"ok":true}`), true);
+  renewals.onFrame(`{"id":${sent[2]!.id},"ok":true,"lock":7,"expires":1}`);
   deepEqual(confirmed, [[7, 1_000], ["session", 1_800], [7, 2_100]]);
 });
 
@@ -408,7 +408,7 @@ Deno.test("[P-35] [I-12] Renewals confirms a lock for no longer than its maxHold
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);
   await clock.advance(1_000);
-  renewals.take(`{"id":${sent[0]!.id},"ok":true,"lock":7,"expires":1,"expiresIn":3500}`);
+  renewals.onFrame(`{"id":${sent[0]!.id},"ok":true,"lock":7,"expires":1,"expiresIn":3500}`);
   deepEqual(confirmed, [[7, 500]]);
 });
 
@@ -417,22 +417,22 @@ Deno.test("Renewals ignores rejected, duplicate and dropped renewals", async () 
   renewals.keep(7, 4_000);
   await clock.advance(2_000);
   const answer = (id: number) => `{"id":${id},"ok":true,"lock":7}`;
-  renewals.take(`{"id":${sent[0]!.id},"ok":false,"error":{"code":"NOT_HELD","message":""}}`);
-  renewals.take(answer(sent[1]!.id));
-  renewals.take(answer(sent[1]!.id));
+  renewals.onFrame(`{"id":${sent[0]!.id},"ok":false,"error":{"code":"NOT_HELD","message":""}}`);
+  renewals.onFrame(answer(sent[1]!.id));
+  renewals.onFrame(answer(sent[1]!.id));
   deepEqual(confirmed, [[7, 2_000]]);
   await clock.advance(1_000);
   renewals.drop(7);
-  equal(renewals.take(answer(sent[2]!.id)), true, "it is not for the client either");
+  equal(renewals.onFrame(answer(sent[2]!.id)), true, "it is not for the client either");
   await clock.advance(10_000);
   deepEqual([confirmed.length, sent.length, clock.alarms], [1, 3, 0]);
 });
 
 Deno.test("[P-17] Renewals replies to server pings and forwards other frames", () => {
   const { sent, renewals } = setUp();
-  equal(renewals.take('{"push":"ping"}'), true);
+  equal(renewals.onFrame('{"push":"ping"}'), true);
   deepEqual(sent.map(({ op }) => op), ["ping"]);
-  equal(renewals.take(`{"id":${sent[0]!.id},"ok":true}`), true);
+  equal(renewals.onFrame(`{"id":${sent[0]!.id},"ok":true}`), true);
   for (
     const frame of [
       '{"id":2,"ok":true,"lock":2}',
@@ -440,7 +440,7 @@ Deno.test("[P-17] Renewals replies to server pings and forwards other frames", (
       '{"push":"draining","closesIn":5}',
       '{"id":1234567890123456,"ok":true}',
     ]
-  ) equal(renewals.take(frame), false, frame);
+  ) equal(renewals.onFrame(frame), false, frame);
 });
 
 Deno.test("Renewals.end stops all renewals", async () => {
@@ -457,10 +457,10 @@ Deno.test("[P-18] Renewals backdates a confirmation when validFor shrinks", asyn
   await clock.advance(6_000);
   deepEqual(sent.map(({ op }) => op), ["ping", "ping", "ping"]);
   for (const [index, validFor] of [8_000, 5_000].entries()) {
-    renewals.take(`{"id":${sent[index]!.id},"ok":true,"validFor":${validFor}}`);
+    renewals.onFrame(`{"id":${sent[index]!.id},"ok":true,"validFor":${validFor}}`);
   }
   deepEqual(confirmed, [["validity", 2_000], ["validity", 1_000]]);
-  renewals.take(`{"id":${sent[2]!.id},"ok":true}`);
+  renewals.onFrame(`{"id":${sent[2]!.id},"ok":true}`);
   deepEqual(confirmed.at(-1), ["validity", -2_000], "nothing was said");
 });
 
@@ -468,7 +468,7 @@ Deno.test("[P-18] Renewals pings again after a quarter of the latest validFor", 
   const { clock, sent, renewals } = setUp();
   renewals.keep("validity", 8_000);
   await clock.advance(2_000);
-  renewals.take(`{"id":${sent[0]!.id},"ok":true,"validFor":1000}`);
+  renewals.onFrame(`{"id":${sent[0]!.id},"ok":true,"validFor":1000}`);
   await clock.advance(250);
   equal(sent.length, 2);
 });

@@ -8,8 +8,8 @@ import {
   type ErrnoClass,
   errnoClass,
   errnoName,
-  isToRepeat,
   lockRefused,
+  shouldRetry,
 } from "../../../ffi/errno.ts";
 import { constants } from "node:os";
 import { deepEqual, equal } from "node:assert/strict";
@@ -59,13 +59,13 @@ Deno.test("lockRefused is true for EAGAIN and EACCES only", () => {
 });
 
 Deno.test("shouldRetry always retries EINTR, and a stray errno once", () => {
-  equal(isToRepeat(-ERRNO.EINTR, true), true);
-  equal(isToRepeat(-ERRNO.EINTR, false), true);
-  equal(isToRepeat(-ERRNO.ENOENT, true), true);
-  equal(isToRepeat(-ERRNO.ENOENT, false), false);
-  equal(isToRepeat(-ERRNO.EAGAIN, true), false);
+  equal(shouldRetry(-ERRNO.EINTR, true), true);
+  equal(shouldRetry(-ERRNO.EINTR, false), true);
+  equal(shouldRetry(-ERRNO.ENOENT, true), true);
+  equal(shouldRetry(-ERRNO.ENOENT, false), false);
+  equal(shouldRetry(-ERRNO.EAGAIN, true), false);
   // The stray errno for open(2).
-  equal(isToRepeat(-ERRNO.EAGAIN, true, ERRNO.EAGAIN), true);
-  equal(isToRepeat(-ERRNO.EAGAIN, false, ERRNO.EAGAIN), false);
-  equal(isToRepeat(-ERRNO.ENOENT, true, ERRNO.EAGAIN), false);
+  equal(shouldRetry(-ERRNO.EAGAIN, true, ERRNO.EAGAIN), true);
+  equal(shouldRetry(-ERRNO.EAGAIN, false, ERRNO.EAGAIN), false);
+  equal(shouldRetry(-ERRNO.ENOENT, true, ERRNO.EAGAIN), false);
 });

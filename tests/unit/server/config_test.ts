@@ -75,7 +75,7 @@ Deno.test("readConfig returns the documented defaults without reading a file", (
 });
 
 /** Each option as a flag, an environment variable and a config key, with its expected effect. */
-const EACH: readonly [
+const OPTION_CASES: readonly [
   flag: string,
   text: string,
   variable: string,
@@ -168,23 +168,23 @@ function limits(changed: Partial<Config["limits"]>): Partial<Config> {
 }
 
 Deno.test("readConfig reads every option from its flag, its variable and its key", async (t) => {
-  for (const [flag, text, variable, key, json, changed] of EACH) {
-    const wanted = { ...DEFAULTS, ...changed };
+  for (const [flag, text, variable, key, json, changed] of OPTION_CASES) {
+    const expected = { ...DEFAULTS, ...changed };
     await t.step(flag, () => {
-      deepEqual(read({ argv: [`${flag}=${text}`] }), wanted);
-      if (typeof json === "boolean") deepEqual(read({ argv: [flag] }), wanted);
-      else deepEqual(read({ argv: [flag, text] }), wanted);
+      deepEqual(read({ argv: [`${flag}=${text}`] }), expected);
+      if (typeof json === "boolean") deepEqual(read({ argv: [flag] }), expected);
+      else deepEqual(read({ argv: [flag, text] }), expected);
     });
     await t.step(
       `DISTRILOCK_${variable}`,
-      () => deepEqual(read({ env: { [`DISTRILOCK_${variable}`]: text } }), wanted),
+      () => deepEqual(read({ env: { [`DISTRILOCK_${variable}`]: text } }), expected),
     );
-    await t.step(key, () => deepEqual(read({ file: { [key]: json } }), wanted));
+    await t.step(key, () => deepEqual(read({ file: { [key]: json } }), expected));
   }
 });
 
 Deno.test("every configurable limit has a flag", () => {
-  const changed = EACH.flatMap(([, , , , , { limits = DEFAULT_LIMITS }]) =>
+  const changed = OPTION_CASES.flatMap(([, , , , , { limits = DEFAULT_LIMITS }]) =>
     LIMIT_NAMES.filter((limit) => limits[limit] !== DEFAULT_LIMITS[limit])
   );
   deepEqual(changed.toSorted(), LIMIT_NAMES.toSorted());
@@ -268,18 +268,18 @@ Deno.test("readConfig reads the TLS certificate and key paths", () => {
 Deno.test("listeningWarnings reports missing authentication and TLS, except on loopback", () => {
   const beyond = ["--address", "10.0.0.1:1"];
   const tls = ["--tls-cert", "c", "--tls-key", "k"];
-  const said = (...argv: string[]) => listeningWarnings(read({ argv })).join();
-  match(said(...beyond, "--insecure"), /anyone who can reach the server can acquire locks/);
-  match(said(...beyond, "--access-keys", "t"), /is not encrypted/);
-  equal(said(...beyond, "--access-keys", "t", ...tls), "");
-  match(said(...beyond, "--insecure", ...tls), /Authentication is disabled/);
-  equal(said("--access-keys", "t"), "");
-  equal(said("--insecure"), "");
+  const warnings = (...argv: string[]) => listeningWarnings(read({ argv })).join();
+  match(warnings(...beyond, "--insecure"), /anyone who can reach the server can acquire locks/);
+  match(warnings(...beyond, "--access-keys", "t"), /is not encrypted/);
+  equal(warnings(...beyond, "--access-keys", "t", ...tls), "");
+  match(warnings(...beyond, "--insecure", ...tls), /Authentication is disabled/);
+  equal(warnings("--access-keys", "t"), "");
+  equal(warnings("--insecure"), "");
 });
 
 Deno.test("configOptions has every flag, with its default", () => {
   const options = configOptions();
-  for (const flag of [...EACH.map(([flag]) => flag), "--tls-cert", "--tls-key", "--config"]) {
+  for (const flag of [...OPTION_CASES.map(([flag]) => flag), "--tls-cert", "--tls-key", "--config"]) {
     equal(options.filter(({ name }) => `--${name}` === flag).length, 1, flag);
   }
   const lines = options.map(({ name, value, help }) => `--${name} ${value ?? ""} ${help}`).join("\n");
@@ -522,7 +522,7 @@ Deno.test("a non-loopback address requires --access-keys or --insecure", async (
 });
 
 Deno.test("readConfig rejects incomplete TLS options and malformed origins", async (t) => {
-  const wanted = "expected comma-separated origins such as https://app.example or http://localhost:8080.";
+  const expected = "expected comma-separated origins such as https://app.example or http://localhost:8080.";
   const cases: [string[], string][] = [
     [["--tls-cert", "c.pem"], "Option --tls-cert requires --tls-key."],
     [["--tls-key", "k.pem"], "Option --tls-key requires --tls-cert."],
@@ -538,7 +538,7 @@ Deno.test("readConfig rejects incomplete TLS options and malformed origins", asy
       "https://a.example,",
     ].map((origin): [string[], string] => [
       ["--allow-origin", origin],
-      `Invalid value ${JSON.stringify(origin)} for --allow-origin: ${wanted}`,
+      `Invalid value ${JSON.stringify(origin)} for --allow-origin: ${expected}`,
     ]),
   ];
   for (const [argv, message] of cases) {
@@ -596,7 +596,7 @@ Deno.test("--etcd-managed accepts every host format, and a single host needs no 
 const ONE_OF = "expected one of 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379.";
 const ALONE = "TLS for managed etcd requires all of --etcd-ca, --etcd-cert and --etcd-key.";
 
-const NO_MEMBERS: readonly (readonly [argv: readonly string[], message: string])[] = [
+const INVALID_MANAGED: readonly (readonly [argv: readonly string[], message: string])[] = [
   ...["", "a b", "10.0.0.1,", "10.0.0.1,10.0.0.1:2379", "10.0.0.1:0", "10.0.0.1:65535", "http://a"].map(
     (text) =>
       [
@@ -627,7 +627,7 @@ const NO_MEMBERS: readonly (readonly [argv: readonly string[], message: string])
 ];
 
 Deno.test("readConfig rejects invalid managed etcd options", async (t) => {
-  for (const [argv, message] of NO_MEMBERS) {
+  for (const [argv, message] of INVALID_MANAGED) {
     await t.step(argv.join(" "), () => {
       throws(() => read({ argv: [...argv] }), (error) => {
         ok(error instanceof UsageError, String(error));

@@ -4,16 +4,16 @@ import { Libc } from "../../../ffi/libc.ts";
 import { DEFAULT_LIMITS } from "../../../server/runtime/limits.ts";
 import { SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
 import { createLog, SILENT_LOG } from "../../../server/runtime/log.ts";
-import { clientLimits, lookAtNfs } from "../../../server/store/directory/open_store.ts";
-import { beliefOf } from "../../../server/store/directory/nfs/belief.ts";
+import { clientLimits, detectNfs } from "../../../server/store/directory/open_store.ts";
+import { leaseValidityOf } from "../../../server/store/directory/nfs/lease_validity.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 
 Deno.test("[I-12] clientLimits makes clients detect a dead daemon before any NFS lease can expire", () => {
   for (const leaseMs of [5_000, 10_000, 30_000, 90_000, 3_600_000]) {
-    const { believedMs, beatMs } = beliefOf(leaseMs);
+    const { validMs, heartbeatIntervalMs } = leaseValidityOf(leaseMs);
     const { heartbeatMs, graceMsMax } = clientLimits(DEFAULT_LIMITS, leaseMs, SILENT_LOG);
     // Worst case: at the daemon's last message, the proof is one heartbeat interval plus one check old.
-    const leftMs = believedMs - 1.2 * beatMs;
+    const leftMs = validMs - 1.2 * heartbeatIntervalMs;
     ok(heartbeatMs > 0 && 4 * heartbeatMs <= leftMs, `${heartbeatMs} of ${leftMs}`);
     ok(graceMsMax > 0 && graceMsMax <= leftMs, `${graceMsMax} of ${leftMs}`);
     ok(heartbeatMs <= DEFAULT_LIMITS.heartbeatMs && graceMsMax <= DEFAULT_LIMITS.graceMsMax, "never raised");
@@ -32,6 +32,6 @@ Deno.test("clientLimits leaves local limits unchanged, and logs the limits that 
 Deno.test("detectNfs returns undefined for a local directory", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
-  equal(lookAtNfs(libc, directory.path), undefined);
-  equal(lookAtNfs(libc, `${directory.path}/none`), undefined);
+  equal(detectNfs(libc, directory.path), undefined);
+  equal(detectNfs(libc, `${directory.path}/none`), undefined);
 });

@@ -1,9 +1,9 @@
 // Verifies that the history checker detects violations without false positives.
 import { deepEqual, equal, match } from "node:assert/strict";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import { checkHistory, type Hold, type Life } from "../../support/history.ts";
+import { checkHistory, type Hold, type Lifetime } from "../../support/history.ts";
 
-const life = (what: string, endedMs = Infinity): Life => ({ what, endedMs });
+const life = (what: string, endedMs = Infinity): Lifetime => ({ what, endedMs });
 
 function hold(
   [fromMs, toMs]: readonly [number, number],

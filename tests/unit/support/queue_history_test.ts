@@ -1,7 +1,7 @@
 // Verifies that the queue checker detects violations without false positives.
 import { deepEqual, match } from "node:assert/strict";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import { checkQueues, type Sighting, type Wish } from "../../support/queue_history.ts";
+import { checkQueues, type Observation, type QueuedRequest } from "../../support/queue_history.ts";
 
 const NOW_MS = 100_000;
 
@@ -11,7 +11,7 @@ function wish(id: string, [sentMs, answeredMs, freeMs = answeredMs]: readonly nu
   readonly patienceEndsMs?: number;
   readonly mode?: Mode;
   readonly names?: readonly string[];
-} = {}): Wish {
+} = {}): QueuedRequest {
   const { token, leftMs, patienceEndsMs, mode = "EX", names = ["a"] } = more;
   return {
     ...{ id, what: id, outcomes: 1, names, mode, sentMs: sentMs ?? 0 },
@@ -22,12 +22,12 @@ function wish(id: string, [sentMs, answeredMs, freeMs = answeredMs]: readonly nu
   };
 }
 
-const waiting = (id: string, seenMs: number): Sighting => ({ what: "waiting", id, seenMs });
-const granted = (id: string, token: number): Sighting => ({ what: "granted", id, token, seenMs: 0 });
+const waiting = (id: string, seenMs: number): Observation => ({ what: "waiting", id, seenMs });
+const granted = (id: string, token: number): Observation => ({ what: "granted", id, token, seenMs: 0 });
 
 function faults(
-  wishes: Wish[],
-  sightings: Sighting[],
+  wishes: QueuedRequest[],
+  sightings: Observation[],
   troubles: { fromMs: number; toMs: number }[] = [],
 ): string[] {
   return checkQueues({ wishes, sightings, troubles }, NOW_MS);
@@ -35,7 +35,7 @@ function faults(
 
 Deno.test("checkQueues reports overtaking, except by concurrent, compatible or unrelated requests", () => {
   const first = wish("first", [1, 20, 21], { token: 9 });
-  const sees = (later: Wish) => faults([first, later], [waiting("first", 5)]);
+  const sees = (later: QueuedRequest) => faults([first, later], [waiting("first", 5)]);
   match(sees(wish("later", [6, 8, 10], { token: 7 }))[0] ?? "", /later .* passed request first/);
   deepEqual(sees(wish("later", [6, 30, 31], { token: 12 })), []);
   // Sent before the first request was seen waiting, so their order is unknown.
@@ -46,7 +46,7 @@ Deno.test("checkQueues reports overtaking, except by concurrent, compatible or u
 
 Deno.test("checkQueues reports overtaking a waiter that later gave up or is still waiting", () => {
   const later = wish("later", [6, 8, 10], { token: 7 });
-  const sees = (first: Wish) => faults([first, later], [waiting("first", 5)]);
+  const sees = (first: QueuedRequest) => faults([first, later], [waiting("first", 5)]);
   match(sees(wish("first", [1, 20], { leftMs: 19 }))[0] ?? "", /passed/);
   deepEqual(sees(wish("first", [1, 9], { leftMs: 7 })), []);
   match(sees(wish("first", [1, Infinity]))[0] ?? "", /passed/);

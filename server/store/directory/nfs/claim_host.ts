@@ -10,23 +10,23 @@ import { ERRNO, errnoText, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
 import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
 import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
-import type { LeftName } from "../../store.ts";
-import { LocalClaims, NFS_TURNS } from "../claims.ts";
+import type { AbandonedName } from "../../store.ts";
+import { LocalClaims, NFS_FAIRNESS } from "../claims.ts";
 import { entriesOf, type Entry, Journals, slotsOfJournals, type TakenSession } from "../journal.ts";
-import { type Breaking, slotOf, type Slots } from "../grace_marks.ts";
+import { type BreakRequest, slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
 import { LockFiles, PRIVATE_DIRECTORY } from "../lock_files.ts";
 import { readHolderNote, writeHolderNote } from "../notes.ts";
 import { LINE_BYTES, readMode, readNumber } from "../record.ts";
 import type { TokenSource } from "../tokens.ts";
-import type { Answer, CallNote, Operation, WorkerSetup } from "./calls.ts";
+import type { CallSample, Operation, OperationResult, WorkerSetup } from "./worker_pool.ts";
 import { type DirectCalls, DirectFiles } from "./direct_files.ts";
 import { Roster, RosterError } from "./roster.ts";
 
-const DONE: Answer = { type: "done" };
-const LOST: Answer = { type: "lost" };
+const DONE: OperationResult = { type: "done" };
+const LOST: OperationResult = { type: "lost" };
 /** Interval for checking idle and deleted files, and how long idle ones stay open, in milliseconds. */
-const TIDY_INTERVAL_MS = 1_000;
+const CLEANUP_INTERVAL_MS = 1_000;
 const IDLE_FILE_MS = 30_000;
 
 type ClaimOperation = Exclude<Extract<Operation, { name: string }>, { op: "look" | "break" | "drop" }>;
@@ -43,14 +43,14 @@ export class ClaimHost {
   readonly #bootMs: () => number;
   readonly #files: LockFiles;
   readonly #claims: LocalClaims;
-  readonly #ledger: PatientLedger;
+  readonly #ledger: ReopeningLedger;
   readonly #roster: Roster;
   readonly #journals: Journals;
   /**
    * Empty journals that reserve additional grace mark slots. They are needed when a daemon that started
    * concurrently took the slot named by our main journal.
    */
-  readonly #slotKeepers: Journals[] = [];
+  readonly #slotReservations: Journals[] = [];
   /** Sessions taken over but not yet in the lock table. They must be added to every journal snapshot. */
   readonly #taken = new Map<string, readonly Entry[]>();
   readonly #line = new Uint8Array(LINE_BYTES);
@@ -58,17 +58,17 @@ export class ClaimHost {
   /** The number of abandoned locks dropped. Workers cannot log, so the next roster update reports it. */
   #dropped = 0;
 
-  constructor({ calls, directory, lane, run, wallMs, limits }: ClaimHostOptions) {
+  constructor({ calls, directory, workerIndex, run, wallMs, limits }: ClaimHostOptions) {
     const direct = this.#calls = new DirectFiles(calls);
     const slot = slotOf(run);
     const bootMs = this.#bootMs = () => calls.bootMs();
     const files = this.#files = new LockFiles({ calls: direct, directory, ...limits, keepFiles: true });
     const path = `${directory}/${PRIVATE_DIRECTORY}`;
-    const ledger = this.#ledger = new PatientLedger(direct, {
+    const ledger = this.#ledger = new ReopeningLedger(direct, {
       path: `${path}/ledger`,
       wallMs,
       bootMs,
-      lane,
+      workerIndex,
       slot,
       slotsAvoided: () => {
         try {
@@ -81,18 +81,18 @@ export class ClaimHost {
         const journal = new Journals(direct, directory, clock, { run, slot: taken, isLate: true });
         journal.onDropped = this.#journals.onDropped;
         journal.replace([]);
-        this.#slotKeepers.push(journal);
+        this.#slotReservations.push(journal);
       },
     });
     const clock = { now: bootMs, wallMs };
-    this.#claims = new LocalClaims({ calls: direct, files, ledger, clock, turns: NFS_TURNS });
+    this.#claims = new LocalClaims({ calls: direct, files, ledger, clock, fairness: NFS_FAIRNESS });
     this.#claims.runs = { run, slotsOfJournals: () => slotsOfJournals(directory) };
     this.#journals = new Journals(direct, directory, clock, { run, slot, isLate: true });
     this.#journals.onDropped = (locks) => this.#dropped += locks;
     this.#roster = new Roster(direct, `${path}/roster`);
   }
 
-  perform(operation: Operation): Answer {
+  perform(operation: Operation): OperationResult {
     const now = this.#bootMs();
     const file = "name" in operation ? this.#files.get(operation.name) : undefined;
     const wasIdle = file?.claim === "NL";
@@ -104,15 +104,15 @@ export class ClaimHost {
       answer = this.#perform(operation, now);
     }
     if (now >= this.#tidyDueMs) {
-      this.#tidyDueMs = now + TIDY_INTERVAL_MS;
-      this.#claims.wipeOldNotes(now);
-      this.#files.tidy(now, IDLE_FILE_MS);
+      this.#tidyDueMs = now + CLEANUP_INTERVAL_MS;
+      this.#claims.clearStaleNotes(now);
+      this.#files.closeIdle(now, IDLE_FILE_MS);
       this.#ledger.tidy();
     }
     return answer;
   }
 
-  #perform(operation: Operation, now: number): Answer {
+  #perform(operation: Operation, now: number): OperationResult {
     switch (operation.op) {
       case "heartbeat":
         return {
@@ -120,7 +120,7 @@ export class ClaimHost {
           proofs: operation.descriptors.map((fd) => this.#calls.prove(fd, this.#line)),
         };
       case "look": {
-        const { fault, mode, holder } = this.#claims.outside(operation.name);
+        const { fault, mode, holder } = this.#claims.externalLocks(operation.name);
         if (fault) return { type: "refused", refusal: fault };
         const value = operation.withValue ? this.#claims.knownValue(operation.name) : undefined;
         return { type: "outside", mode, holder, value };
@@ -128,13 +128,13 @@ export class ClaimHost {
       case "break":
         return { type: "broken", left: this.#break(operation, now) };
       case "sign":
-        return this.#sign(operation.text, now);
+        return this.#updateRoster(operation.text, now);
       case "save":
         return this.#save(operation);
       case "find":
         return this.#find(operation);
       case "left":
-        return this.#left();
+        return this.#listAbandoned();
       case "tidy": {
         let answer = DONE;
         this.#journals.tidy((weights) => answer = { type: "tidied", weights });
@@ -147,7 +147,7 @@ export class ClaimHost {
         this.#files.close();
         this.#ledger.close();
         this.#roster.close();
-        for (const journal of this.#slotKeepers) journal.close(false);
+        for (const journal of this.#slotReservations) journal.close(false);
         return DONE;
       case "drop":
         this.#files.discard(operation.name);
@@ -171,7 +171,7 @@ export class ClaimHost {
     const file = this.#files.get(name);
     if (!file || file.claim === "NL") return false;
     // A claim with frequent grants needs no heartbeats, so it never gets the `check` that follows one.
-    const isDue = op === "admit" && now >= Math.max(file.claimedMs, file.checkedMs) + TIDY_INTERVAL_MS;
+    const isDue = op === "admit" && now >= Math.max(file.claimedMs, file.checkedMs) + CLEANUP_INTERVAL_MS;
     if (!isDue && op !== "check" && op !== "verify") return false;
     const links = this.#calls.links(file.fd);
     if (links < 0) {
@@ -181,7 +181,7 @@ export class ClaimHost {
     return links === 0;
   }
 
-  #performOnClaim(operation: ClaimOperation, now: number): Answer {
+  #performOnClaim(operation: ClaimOperation, now: number): OperationResult {
     const { name } = operation;
     const file = this.#files.get(name);
     switch (operation.op) {
@@ -190,7 +190,7 @@ export class ClaimHost {
         return this.#admitted(name, admission, operation);
       }
       case "reclaim":
-        return this.#admitted(name, this.#reclaim(operation, now), { tells: false });
+        return this.#admitted(name, this.#reclaim(operation, now), { reportsHolder: false });
       case "settle": {
         const { union } = operation;
         // An earlier upgrade may have failed without the main thread knowing yet. Never upgrade here.
@@ -229,14 +229,18 @@ export class ClaimHost {
   }
 
   /** Converts an admission to a result, optionally naming the conflicting holder. */
-  #admitted(name: string, admission: Admission, { tells }: { readonly tells: boolean }): Answer {
+  #admitted(
+    name: string,
+    admission: Admission,
+    { reportsHolder }: { readonly reportsHolder: boolean },
+  ): OperationResult {
     const file = this.#files.get(name);
     if (typeof admission === "number" && file) {
       const provenMs = this.#calls.provenMs(file.fd);
       return { type: "granted", descriptor: file.fd, token: admission, value: file.value, provenMs };
     }
     if (typeof admission === "object") return { type: "refused", refusal: admission };
-    if (!tells || !file) return { type: "outside" };
+    if (!reportsHolder || !file) return { type: "outside" };
     return { type: "outside", holder: readHolderNote(this.#calls, file.fd) };
   }
 
@@ -268,13 +272,13 @@ export class ClaimHost {
     return "outside";
   }
 
-  #break(breaking: Breaking, now: number): readonly Party[] | Fault {
+  #break(breaking: BreakRequest, now: number): readonly Party[] | Fault {
     const { name, token, slot = 0 } = breaking;
-    const broken = this.#journals.break(breaking, (meant, { places }, run) => {
-      if (meant.mode !== "EX") return false;
+    const broken = this.#journals.break(breaking, (target, { places }, run) => {
+      if (target.mode !== "EX") return false;
       let isFreed = false;
       for (const place of places) {
-        const wiped = place.mode === "EX" && this.#claims.wipeMarksOf(place, run, now);
+        const wiped = place.mode === "EX" && this.#claims.clearMarksOf(place, run, now);
         if (typeof wiped === "object") return wiped;
         isFreed ||= wiped;
       }
@@ -282,19 +286,19 @@ export class ClaimHost {
     });
     if ("code" in broken || broken.length > 0 || slot > 0) return broken;
     // A lock is in no journal if its daemon lost the claim, or died right after granting it.
-    const { holder, fault } = this.#claims.outside(name);
+    const { holder, fault } = this.#claims.externalLocks(name);
     if (holder?.token !== token) return fault ?? [];
-    const wiped = this.#claims.wipeMarksOf(breaking, undefined, now);
+    const wiped = this.#claims.clearMarksOf(breaking, undefined, now);
     return wiped === true ? [holder] : wiped || [];
   }
 
-  #save({ entries, isWhole, continued = [] }: Extract<Operation, { op: "save" }>): Answer {
+  #save({ entries, isSnapshot, continued = [] }: Extract<Operation, { op: "save" }>): OperationResult {
     for (const id of continued) this.#taken.delete(id);
     try {
-      if (isWhole) this.#journals.replace(entries.concat(...this.#taken.values()));
+      if (isSnapshot) this.#journals.replace(entries.concat(...this.#taken.values()));
       else if (entries.length > 0 || !this.#journals.isLost()) this.#journals.append(entries);
       else throw new Error("Cannot write the journal: the NFS server has lost the file or its lock.");
-      return { type: "saved", isLong: this.#journals.isLong };
+      return { type: "saved", needsCompaction: this.#journals.needsCompaction };
     } catch (error) {
       const message = error instanceof Error ? error.message : `${error}`;
       const { isOutdated } = this.#journals;
@@ -302,11 +306,11 @@ export class ClaimHost {
     }
   }
 
-  #find({ sessions, isTaken }: Extract<Operation, { op: "find" }>): Answer {
+  #find({ sessions, isTakeover }: Extract<Operation, { op: "find" }>): OperationResult {
     const found = new Map<string, TakenSession | Fault>();
     const faults = this.#journals.takeAll(sessions, (saved, id) => {
-      if (!isTaken) found.set(id, { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 });
-      return isTaken;
+      if (!isTakeover) found.set(id, { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 });
+      return isTakeover;
     }, (taken) => {
       const copies = [...taken].map(([id, session]) => {
         const saved = { ...session.saved, earlierRuns: [session.run, ...session.saved.earlierRuns ?? []] };
@@ -314,7 +318,7 @@ export class ClaimHost {
       });
       const answer = this.#save({
         op: "save",
-        isWhole: false,
+        isSnapshot: false,
         entries: copies.flatMap((one) => one.entries),
       });
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
@@ -327,9 +331,9 @@ export class ClaimHost {
     return { type: "found", sessions: new Map([...found, ...faults]) };
   }
 
-  #left(): Answer {
-    const left = new Map<string, LeftName>();
-    this.#journals.left((found) => {
+  #listAbandoned(): OperationResult {
+    const left = new Map<string, AbandonedName>();
+    this.#journals.listAbandoned((found) => {
       for (const name of found.keys()) {
         const locks = found.get(name);
         if (locks) left.set(name, locks);
@@ -338,12 +342,12 @@ export class ClaimHost {
     return { type: "left", left };
   }
 
-  #sign(text: string, now: number): Answer {
+  #updateRoster(text: string, now: number): OperationResult {
     try {
-      const [peers, dropped] = [this.#roster.sign(text), this.#dropped];
+      const [peers, dropped] = [this.#roster.register(text), this.#dropped];
       this.#dropped = 0;
       const serverMs = this.#calls.changedMs(this.#roster.fd);
-      if (serverMs >= 0) this.#journals.noteServerClock(serverMs, now);
+      if (serverMs >= 0) this.#journals.recordServerClock(serverMs, now);
       return { type: "signed", peers, dropped };
     } catch (error) {
       if (!(error instanceof RosterError)) throw error;
@@ -355,15 +359,15 @@ export class ClaimHost {
 /** How long a successful read proves our ledger locks. The server keeps them for at least one lease time. */
 const PROOF_MS = 1_000;
 
-/** Options of {@link PatientLedger}. */
-export interface PatientLedgerOptions {
+/** Options of {@link ReopeningLedger}. */
+export interface ReopeningLedgerOptions {
   readonly path: string;
   readonly wallMs: () => number;
   readonly bootMs: () => number;
   /**
    * The worker's index. It handles the same names in every daemon, and has its own set of grace mark slots.
    */
-  readonly lane: number;
+  readonly workerIndex: number;
   /** The preferred slot. */
   readonly slot?: number;
   /** Slots to use only as a last resort. */
@@ -376,16 +380,16 @@ export interface PatientLedgerOptions {
  * The ledger on NFS. Its descriptor can lose its locks like any other, so it is opened on demand and reopened
  * after any error.
  */
-export class PatientLedger implements TokenSource, Slots {
+export class ReopeningLedger implements TokenSource, Slots {
   readonly #calls: FileCalls;
-  readonly #options: PatientLedgerOptions;
+  readonly #options: ReopeningLedgerOptions;
   #ledger: Ledger | undefined;
   /** Our most recent slot, where our existing marks are, or -1. */
   #slot: number;
   /** When the last read that proved our ledger locks started. */
   #provenMs = -Infinity;
 
-  constructor(calls: FileCalls, options: PatientLedgerOptions) {
+  constructor(calls: FileCalls, options: ReopeningLedgerOptions) {
     this.#calls = calls;
     this.#options = options;
     this.#slot = options.slot ?? -1;
@@ -435,7 +439,7 @@ export class PatientLedger implements TokenSource, Slots {
 
   /** Tries again to end a stuck transaction. */
   tidy(): void {
-    this.#ledger?.tidy();
+    this.#ledger?.retryUnlock();
   }
 
   close(): void {
@@ -444,13 +448,18 @@ export class PatientLedger implements TokenSource, Slots {
   }
 
   #open(): Ledger {
-    const { path, wallMs, bootMs, lane, slotsAvoided, onOtherSlot } = this.#options;
+    const { path, wallMs, bootMs, workerIndex, slotsAvoided, onOtherSlot } = this.#options;
     this.#provenMs = bootMs();
     const avoided = slotsAvoided?.();
-    const wanted = { slot: this.#slot, avoidance: (slot: number) => avoided?.has(slot) ? 1 : 0 };
+    const preference = { slot: this.#slot, avoidance: (slot: number) => avoided?.has(slot) ? 1 : 0 };
     // Wait longer than locally: a transaction takes several round trips, and every worker of every daemon
     // competes.
-    const ledger = Ledger.open(this.#calls, path, { wallMs, lane, patienceMs: TRY_ADMISSION_MS, ...wanted });
+    const ledger = Ledger.open(this.#calls, path, {
+      wallMs,
+      workerIndex,
+      timeoutMs: TRY_ADMISSION_MS,
+      ...preference,
+    });
     if (ledger.slot !== this.#slot && ledger.slot >= 0) {
       try {
         onOtherSlot?.(ledger.slot);
@@ -494,27 +503,27 @@ const COUNTED_AS = {
   linksAt: "status",
   changedMs: "status",
   unlink: "unlink",
-} as const satisfies Record<Exclude<keyof DirectCalls, "bootMs">, CallNote["operation"]>;
+} as const satisfies Record<Exclude<keyof DirectCalls, "bootMs">, CallSample["operation"]>;
 
 /**
  * Wraps the file calls to collect metrics samples for the main thread. Every call is timed, since each is a
  * round trip.
  */
-export function notedCalls(calls: DirectCalls, notes: CallNote[]): DirectCalls {
-  const noted = Object.entries(COUNTED_AS).map(([name, operation]) => {
+export function instrumentCalls(calls: DirectCalls, samples: CallSample[]): DirectCalls {
+  const wrapped = Object.entries(COUNTED_AS).map(([name, operation]) => {
     const call = calls[name as keyof typeof COUNTED_AS].bind(calls) as (...values: unknown[]) => number;
     return [name, (...values: unknown[]) => {
       const startMs = calls.bootMs();
       const answer = call(...values);
       const seconds = (calls.bootMs() - startMs) / 1_000;
-      notes.push({ operation, outcome: outcomeOf(operation, answer), seconds });
+      samples.push({ operation, outcome: outcomeOf(operation, answer), seconds });
       return answer;
     }];
   });
-  return { ...Object.fromEntries(noted), bootMs: () => calls.bootMs() };
+  return { ...Object.fromEntries(wrapped), bootMs: () => calls.bootMs() };
 }
 
-function outcomeOf(operation: CallNote["operation"], answer: number): CallNote["outcome"] {
+function outcomeOf(operation: CallSample["operation"], answer: number): CallSample["outcome"] {
   // A missing file is an expected result.
   if (answer >= 0 || (operation === "open" && answer === -ERRNO.ENOENT)) return "ok";
   return operation === "lock" && lockRefused(-answer) ? "refused" : "failed";

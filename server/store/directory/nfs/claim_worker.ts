@@ -6,16 +6,16 @@
 /// <reference lib="deno.worker" />
 import { Libc } from "../../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
-import { ClaimHost, notedCalls } from "./claim_host.ts";
-import type { CallNote, Errand, WorkerReply, WorkerSetup } from "./calls.ts";
+import { ClaimHost, instrumentCalls } from "./claim_host.ts";
+import type { CallSample, Job, WorkerReply, WorkerSetup } from "./worker_pool.ts";
 
 self.onmessage = ({ data }: MessageEvent<WorkerSetup>) => {
   const { libc: path, ...setup } = data;
-  const notes: CallNote[] = [];
-  const calls = notedCalls(Libc.open(path), notes);
+  const samples: CallSample[] = [];
+  const calls = instrumentCalls(Libc.open(path), samples);
   const host = new ClaimHost({ calls, ...setup, wallMs: SYSTEM_CLOCK.wallMs });
-  self.onmessage = ({ data: { id, operation } }: MessageEvent<Errand>) => {
+  self.onmessage = ({ data: { id, operation } }: MessageEvent<Job>) => {
     const answer = host.perform(operation);
-    self.postMessage({ id, answer, calls: notes.splice(0) } satisfies WorkerReply);
+    self.postMessage({ id, answer, calls: samples.splice(0) } satisfies WorkerReply);
   };
 };

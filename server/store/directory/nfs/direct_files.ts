@@ -23,7 +23,7 @@ import type {
   OpenMode,
 } from "../../../../ffi/file_calls.ts";
 import type { Libc } from "../../../../ffi/libc.ts";
-import type { Proof } from "./calls.ts";
+import type { Proof } from "./worker_pool.ts";
 
 /** The calls on which direct files are based. */
 export type DirectCalls =
@@ -31,7 +31,7 @@ export type DirectCalls =
   & Pick<Libc, "openDirect" | "openForReading" | "linksAt" | "changedMs" | "bootMs">;
 
 /** The errors with which a server reports a lost lock or a stale file. */
-const LOSSES: readonly number[] = [ERRNO.EIO, ERRNO.ESTALE, ERRNO.EBADF];
+const LOSS_ERRNOS: readonly number[] = [ERRNO.EIO, ERRNO.ESTALE, ERRNO.EBADF];
 
 /** File calls to an NFSv4 server. */
 export class DirectFiles implements FileCalls {
@@ -87,7 +87,7 @@ export class DirectFiles implements FileCalls {
   }
 
   tryLock(fd: number, type: LockType, start: number, length: number): number {
-    return this.#noted(fd, this.#calls.tryLock(fd, type, start, length));
+    return this.#trackLoss(fd, this.#calls.tryLock(fd, type, start, length));
   }
 
   conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number {
@@ -96,17 +96,17 @@ export class DirectFiles implements FileCalls {
 
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {
     const startMs = this.#calls.bootMs();
-    const count = this.#noted(fd, this.#calls.read(fd, into, offset));
+    const count = this.#trackLoss(fd, this.#calls.read(fd, into, offset));
     if (count >= 0) this.#proven.set(fd, startMs);
     return count;
   }
 
   write(fd: number, from: Uint8Array<ArrayBuffer>, offset: number): number {
-    return this.#noted(fd, this.#calls.write(fd, from, offset));
+    return this.#trackLoss(fd, this.#calls.write(fd, from, offset));
   }
 
   sync(fd: number): number {
-    return this.#noted(fd, this.#calls.sync(fd));
+    return this.#trackLoss(fd, this.#calls.sync(fd));
   }
 
   status(fd: number, into: FileStatus): number {
@@ -132,8 +132,8 @@ export class DirectFiles implements FileCalls {
     return this.#calls.unlink(path);
   }
 
-  #noted(fd: number, answer: number): number {
-    if (answer < 0 && LOSSES.includes(-answer)) this.#broken.add(fd);
-    return answer;
+  #trackLoss(fd: number, result: number): number {
+    if (result < 0 && LOSS_ERRNOS.includes(-result)) this.#broken.add(fd);
+    return result;
   }
 }

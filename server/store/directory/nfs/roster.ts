@@ -36,19 +36,19 @@ export interface RosterText extends HostIdentity {
 }
 
 /** Whether two different hosts have the same NFS client identity. */
-export function areTwins(one: HostIdentity, other: HostIdentity): boolean {
+export function identitiesCollide(one: HostIdentity, other: HostIdentity): boolean {
   const sameName = one.hostname === other.hostname && one.identifier === other.identifier;
   return sameName && (one.bootId !== other.bootId || one.address !== other.address);
 }
 
 /** Parses a roster entry, or returns undefined if it is invalid. */
-export function parseRosterText(text: string): RosterText | undefined {
+export function parseRosterEntry(text: string): RosterText | undefined {
   try {
     const found = JSON.parse(text) as RosterText;
     const texts = [found.daemon, found.hostname, found.identifier, found.bootId, found.address];
     const numbers = [found.since, found.written];
-    const isWhole = texts.every((one) => typeof one === "string") && numbers.every(Number.isFinite);
-    return isWhole ? found : undefined;
+    const isValid = texts.every((one) => typeof one === "string") && numbers.every(Number.isFinite);
+    return isValid ? found : undefined;
   } catch (error) {
     if (error instanceof SyntaxError) return undefined;
     throw error;
@@ -62,7 +62,7 @@ export interface RegistrationOptions {
   /** The wall clock, in milliseconds since 1970. */
   readonly wallMs: () => number;
   /** Called with an older daemon on another host that has our NFS client identity. */
-  readonly onTwin: (twin: RosterText) => void;
+  readonly onCollision: (peer: RosterText) => void;
 }
 
 /** Produces this daemon's roster entry, and checks the other entries for identity collisions. */
@@ -87,23 +87,23 @@ export class Registration {
    * Checks the other entries. On a collision, only the daemon that started later exits. An unchanged entry
    * belongs to a dead daemon and is ignored.
    */
-  onTexts(texts: readonly string[]): void {
-    const { host, daemon, onTwin } = this.#options;
+  checkPeers(texts: readonly string[]): void {
+    const { host, daemon, onCollision } = this.#options;
     const before = this.#seen;
     this.#seen = new Set(texts);
     for (const text of texts) {
-      const peer = parseRosterText(text);
-      if (!peer || !areTwins(host, peer)) continue;
+      const peer = parseRosterEntry(text);
+      if (!peer || !identitiesCollide(host, peer)) continue;
       const isEarlier = peer.since < this.#since || (peer.since === this.#since && peer.daemon < daemon);
-      if (isEarlier && before && !before.has(text)) onTwin(peer);
+      if (isEarlier && before && !before.has(text)) onCollision(peer);
     }
   }
 }
 
 /** The size of a roster slot. An entry must be shorter. */
-export const PLACE_BYTES = 512;
+export const ROSTER_SLOT_BYTES = 512;
 /** The number of roster slots, which limits the daemons per directory. */
-export const PLACES = 64;
+export const ROSTER_SLOTS = 64;
 /** The offset of the liveness locks, beyond all entries. */
 const LOCKS_AT = 2 ** 40;
 
@@ -117,7 +117,7 @@ export class Roster {
   readonly #calls: FileCalls & { isBroken(fd: number): boolean };
   readonly #path: string;
   #fd = -1;
-  #place = -1;
+  #slot = -1;
 
   constructor(calls: FileCalls & { isBroken(fd: number): boolean }, path: string) {
     this.#calls = calls;
@@ -133,25 +133,27 @@ export class Roster {
    * Writes this daemon's entry, acquiring a slot if necessary, and returns the other entries. Throws a
    * RosterError.
    */
-  sign(text: string): string[] {
+  register(text: string): string[] {
     this.#open("open-or-create");
-    for (let place = 0; this.#place < 0 && place < PLACES; place++) {
-      const answer = this.#calls.tryLock(this.#fd, LOCK_WRITE, LOCKS_AT + place, 1);
-      if (answer >= 0) this.#place = place;
-      else if (!lockRefused(-answer)) throw this.#failed("lock", answer);
+    for (let slot = 0; this.#slot < 0 && slot < ROSTER_SLOTS; slot++) {
+      const result = this.#calls.tryLock(this.#fd, LOCK_WRITE, LOCKS_AT + slot, 1);
+      if (result >= 0) this.#slot = slot;
+      else if (!lockRefused(-result)) throw this.#failed("lock", result);
     }
-    if (this.#place < 0) {
-      throw new RosterError(`Cannot register in ${this.#path}: the limit of ${PLACES} daemons is reached.`);
+    if (this.#slot < 0) {
+      throw new RosterError(
+        `Cannot register in ${this.#path}: the limit of ${ROSTER_SLOTS} daemons is reached.`,
+      );
     }
     const encoded = new TextEncoder().encode(text);
-    if (encoded.length >= PLACE_BYTES) {
+    if (encoded.length >= ROSTER_SLOT_BYTES) {
       throw new RosterError(`Cannot register in ${this.#path}: this daemon's entry is too long.`);
     }
-    const bytes = new Uint8Array(PLACE_BYTES).fill(0x20);
+    const bytes = new Uint8Array(ROSTER_SLOT_BYTES).fill(0x20);
     bytes.set(encoded);
-    bytes[PLACE_BYTES - 1] = 0x0a;
-    const written = this.#calls.write(this.#fd, bytes, this.#place * PLACE_BYTES);
-    if (written !== PLACE_BYTES) throw this.#failed("write", written);
+    bytes[ROSTER_SLOT_BYTES - 1] = 0x0a;
+    const written = this.#calls.write(this.#fd, bytes, this.#slot * ROSTER_SLOT_BYTES);
+    if (written !== ROSTER_SLOT_BYTES) throw this.#failed("write", written);
     return [...this.read().values()];
   }
 
@@ -161,31 +163,37 @@ export class Roster {
   read(): Map<number, string> {
     const texts = new Map<number, string>();
     if (!this.#open("existing")) return texts;
-    const bytes = new Uint8Array(PLACES * PLACE_BYTES);
+    const bytes = new Uint8Array(ROSTER_SLOTS * ROSTER_SLOT_BYTES);
     const count = this.#calls.read(this.#fd, bytes, 0);
     if (count < 0) throw this.#failed("read", count);
-    for (let place = 0; place * PLACE_BYTES < count; place++) {
-      const text = new TextDecoder().decode(bytes.subarray(place * PLACE_BYTES, (place + 1) * PLACE_BYTES))
+    for (let slot = 0; slot * ROSTER_SLOT_BYTES < count; slot++) {
+      const text = new TextDecoder().decode(
+        bytes.subarray(slot * ROSTER_SLOT_BYTES, (slot + 1) * ROSTER_SLOT_BYTES),
+      )
         .trim();
-      if (place !== this.#place && text.startsWith("{")) texts.set(place, text);
+      if (slot !== this.#slot && text.startsWith("{")) texts.set(slot, text);
     }
     return texts;
   }
 
   /** Whether the daemon in a slot still holds its liveness lock. */
-  lives(place: number): boolean {
-    return this.#calls.conflicting(this.#fd, LOCK_WRITE, LOCKS_AT + place, 1) === LOCK_WRITE;
+  isAlive(slot: number): boolean {
+    return this.#calls.conflicting(this.#fd, LOCK_WRITE, LOCKS_AT + slot, 1) === LOCK_WRITE;
   }
 
   /** Clears our entry and releases its slot. */
   close(): void {
     if (this.#fd < 0) return;
-    if (this.#place >= 0 && !this.#calls.isBroken(this.#fd)) {
-      this.#calls.write(this.#fd, new Uint8Array(PLACE_BYTES).fill(0x20), this.#place * PLACE_BYTES);
+    if (this.#slot >= 0 && !this.#calls.isBroken(this.#fd)) {
+      this.#calls.write(
+        this.#fd,
+        new Uint8Array(ROSTER_SLOT_BYTES).fill(0x20),
+        this.#slot * ROSTER_SLOT_BYTES,
+      );
     }
     this.#calls.tryLock(this.#fd, LOCK_UNLOCK, 0, 0);
     this.#calls.close(this.#fd);
-    this.#fd = this.#place = -1;
+    this.#fd = this.#slot = -1;
   }
 
   /** Opens the file, or reopens it if its locks were lost. Returns false if it does not exist. */
@@ -197,8 +205,8 @@ export class Roster {
     return true;
   }
 
-  #failed(verb: string, answer: number): RosterError {
-    const fault = answer < 0 ? errnoName(-answer) : "the disk is full";
+  #failed(verb: string, result: number): RosterError {
+    const fault = result < 0 ? errnoName(-result) : "the disk is full";
     return new RosterError(`Cannot ${verb} ${this.#path}: ${fault}.`);
   }
 }

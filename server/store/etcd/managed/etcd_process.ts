@@ -16,7 +16,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { type KernelTextCalls, type Libc, readKernelText } from "../../../../ffi/libc.ts";
 import { assert } from "../../../runtime/assert.ts";
 import type { Log } from "../../../runtime/log.ts";
-import { orSay } from "../../../runtime/system_error.ts";
+import { withErrorContext } from "../../../runtime/system_error.ts";
 import {
   dataDirectory,
   hostName,
@@ -28,18 +28,18 @@ import {
 
 const PROGRAM = "etcd";
 /** The oldest supported version. */
-const VERSION_LEAST = [3, 4] as const;
+const VERSION_MIN = [3, 4] as const;
 /** How many recent error messages are kept to explain an exit. */
 const MESSAGES_MAX = 5;
 /** Log levels that are forwarded. Warnings about unreachable members would come every few seconds. */
-const LOUD = new Set(["error", "dpanic", "panic", "fatal"]);
+const FORWARDED_LEVELS = new Set(["error", "dpanic", "panic", "fatal"]);
 /** Log fields that are dropped. The others carry details, such as the name of a rejected variable. */
 const LOG_METADATA = new Set(["ts", "caller", "logger", "stacktrace"]);
 /** Timeout for a graceful shutdown, which may include a leadership transfer. */
 const STOP_MS = 5_000;
 
 /** How an etcd process exited. */
-export interface End {
+export interface ExitStatus {
   readonly code: number;
   readonly signal: string | null;
   /** The last error messages that etcd logged. */
@@ -50,26 +50,26 @@ export interface End {
 export class EtcdProcess {
   readonly pid: number;
   /** Resolves when the process exits. */
-  readonly ended: Promise<End>;
+  readonly exited: Promise<ExitStatus>;
   readonly #child: Deno.ChildProcess;
   readonly #log: Log;
   readonly #output: string[] = [];
   #wasPlain = false;
-  #isOver = false;
+  #hasExited = false;
 
   /** Starts the process. Throws a {@link MemberError}. */
   constructor(args: readonly string[], log: Log) {
     this.#log = log;
     this.#child = spawn(args);
     this.pid = this.#child.pid;
-    this.ended = this.#run();
+    this.exited = this.#run();
   }
 
   /** Sends SIGTERM, then SIGKILL after a timeout. */
-  async stop(): Promise<End> {
+  async stop(): Promise<ExitStatus> {
     this.#signal("SIGTERM");
     const timer = setTimeout(() => this.kill(), STOP_MS);
-    const end = await this.ended;
+    const end = await this.exited;
     clearTimeout(timer);
     return end;
   }
@@ -79,48 +79,48 @@ export class EtcdProcess {
   }
 
   #signal(signal: Deno.Signal): void {
-    if (!this.#isOver) this.#child.kill(signal);
+    if (!this.#hasExited) this.#child.kill(signal);
   }
 
-  async #run(): Promise<End> {
-    const listening = this.#listen();
+  async #run(): Promise<ExitStatus> {
+    const listening = this.#readLog();
     const { code, signal } = await this.#child.status;
-    this.#isOver = true;
+    this.#hasExited = true;
     await listening;
     return { code, signal, output: this.#output.join("; ") };
   }
 
-  async #listen(): Promise<void> {
+  async #readLog(): Promise<void> {
     let rest = "";
     for await (const text of this.#child.stderr.pipeThrough(new TextDecoderStream())) {
       const lines = (rest + text).split("\n");
       rest = lines.pop() ?? "";
-      for (const line of lines) this.#hear(line);
+      for (const line of lines) this.#handleLine(line);
     }
-    if (rest !== "") this.#hear(rest);
+    if (rest !== "") this.#handleLine(rest);
   }
 
-  #hear(line: string): void {
+  #handleLine(line: string): void {
     const { level, output, isFault } = parseLine(line);
-    const isLoud = level === undefined || LOUD.has(level);
-    if (isLoud) this.#log.warn("etcd.output", { output });
+    const isForwarded = level === undefined || FORWARDED_LEVELS.has(level);
+    if (isForwarded) this.#log.warn("etcd.output", { output });
     // In a run of non-JSON lines, only the first gives the cause. The rest is a stack trace or usage text.
-    const isRest = level === undefined && this.#wasPlain;
+    const isContinuation = level === undefined && this.#wasPlain;
     this.#wasPlain = level === undefined;
-    if (isRest || (!isLoud && !isFault)) return;
+    if (isContinuation || (!isForwarded && !isFault)) return;
     this.#output.push(output);
     if (this.#output.length > MESSAGES_MAX) this.#output.shift();
   }
 }
 
 /** Throws a {@link MemberError} unless a supported etcd version is installed. */
-export async function checkProgram(): Promise<void> {
-  const text = await askVersion();
+export async function checkEtcdVersion(): Promise<void> {
+  const text = await readVersion();
   const [, version = "", major, minor] = /^etcd Version: ((\d+)\.(\d+)\S*)/m.exec(text) ?? [];
-  const [majorLeast, minorLeast] = VERSION_LEAST;
-  if (Number(major) > majorLeast || (Number(major) === majorLeast && Number(minor) >= minorLeast)) return;
+  const [majorMin, minorMin] = VERSION_MIN;
+  if (Number(major) > majorMin || (Number(major) === majorMin && Number(minor) >= minorMin)) return;
   const found = version === "" ? "`etcd --version` printed no version" : `found version ${version}`;
-  throw new MemberError(`Cannot run etcd: ${found}. Install etcd ${majorLeast}.${minorLeast} or later.`);
+  throw new MemberError(`Cannot run etcd: ${found}. Install etcd ${majorMin}.${minorMin} or later.`);
 }
 
 /**
@@ -144,12 +144,12 @@ export function checkPorts({ self }: Pick<ManagedCluster, "self">): void {
   }
 }
 
-async function askVersion(): Promise<string> {
+async function readVersion(): Promise<string> {
   try {
     const command = new Deno.Command(PROGRAM, { args: ["--version"], stdin: "null", stderr: "null" });
     return new TextDecoder().decode((await command.output()).stdout);
   } catch (error) {
-    throw explained(error);
+    throw toMemberError(error);
   }
 }
 
@@ -165,11 +165,11 @@ function spawn(args: readonly string[]): Deno.ChildProcess {
       detached: true,
     }).spawn();
   } catch (error) {
-    throw explained(error);
+    throw toMemberError(error);
   }
 }
 
-function explained(error: unknown): unknown {
+function toMemberError(error: unknown): unknown {
   const { NotFound, NotCapable } = Deno.errors;
   if (error instanceof NotFound) {
     const advice = "Install it (on Debian: apt-get install etcd-server).";
@@ -204,8 +204,8 @@ function parseLine(
 const SIGKILL = 9;
 const SIGTERM = 15;
 /** The polling interval while an orphan shuts down, and the number of polls before SIGKILL. */
-const LOOK_MS = 50;
-const LOOKS_MAX = 100;
+const POLL_MS = 50;
+const POLLS_MAX = 100;
 /** Indices into the /proc/PID/stat fields after the name, which start with field 3. */
 const STATE_AT = 3 - 3;
 const THREADS_AT = 20 - 3;
@@ -227,12 +227,12 @@ export class MemberDirectory implements Disposable {
     this.#calls = calls;
     const path = `${directory}/etcd.pid`;
     // Accessible to this user only, as etcd requires.
-    this.#file = orSay(`Cannot create the directory ${JSON.stringify(directory)}`, () => {
+    this.#file = withErrorContext(`Cannot create the directory ${JSON.stringify(directory)}`, () => {
       // Ignoring data that was put in the wrong place would reset the fencing tokens.
       if (lstatSync(`${directory}/member`, { throwIfNoEntry: false })) {
-        const wanted = `${dataDirectory(cluster)}/member`;
+        const expected = `${dataDirectory(cluster)}/member`;
         throw new MemberError(
-          `Cannot run etcd: found misplaced data in ${directory}/member. Move it to ${wanted}.`,
+          `Cannot run etcd: found misplaced data in ${directory}/member. Move it to ${expected}.`,
         );
       }
       Deno.mkdirSync(dataDirectory(cluster), { recursive: true, mode: 0o700 });
@@ -252,7 +252,7 @@ export class MemberDirectory implements Disposable {
   }
 
   /** Whether the member has Raft history. Like etcd, this checks for a write-ahead log. */
-  get hasPast(): boolean {
+  get hasHistory(): boolean {
     try {
       return [...Deno.readDirSync(logDirectory(this.#cluster))].some(({ name }) => name.endsWith(".wal"));
     } catch (error) {
@@ -263,7 +263,7 @@ export class MemberDirectory implements Disposable {
 
   /** Removes the leftover data of a member that has no write-ahead log, so that a new member starts clean. */
   clear(): void {
-    assert(!this.hasPast, "data with a write-ahead log is never removed");
+    assert(!this.hasHistory, "data with a write-ahead log is never removed");
     try {
       Deno.removeSync(`${dataDirectory(this.#cluster)}/member`, { recursive: true });
     } catch (error) {
@@ -272,27 +272,27 @@ export class MemberDirectory implements Disposable {
   }
 
   /** Writes the pid file. The process name is not checked, because it is still the parent's until exec. */
-  note(pid: number): void {
+  writePid(pid: number): void {
     this.#file.truncateSync();
     this.#file.seekSync(0, Deno.SeekMode.Start);
     this.#file.writeSync(new TextEncoder().encode(`${pid} ${this.#describe(pid)?.start ?? ""}\n`));
   }
 
   /** Terminates an etcd process left behind by a previous daemon. Resolves to its pid, if there was one. */
-  async endOrphan(): Promise<number | undefined> {
+  async stopOrphan(): Promise<number | undefined> {
     const buffer = new Uint8Array(64);
     const length = this.#file.readSync(buffer) ?? 0;
     const [pid = 0, start] = new TextDecoder().decode(buffer.subarray(0, length)).split(" ").map(Number);
-    const lives = () => {
+    const isAlive = () => {
       const found = this.#describe(pid);
       // Match a substring, because a wrapper script may exec a name such as `etcd-3.5`.
       return found?.name.includes(PROGRAM) && found.start === start;
     };
-    if (!lives()) return undefined;
-    for (let looks = 0; lives(); looks++) {
-      if (looks === 0) this.#calls.kill(pid, SIGTERM);
-      else if (looks === LOOKS_MAX) this.#calls.kill(pid, SIGKILL);
-      await sleep(LOOK_MS);
+    if (!isAlive()) return undefined;
+    for (let polls = 0; isAlive(); polls++) {
+      if (polls === 0) this.#calls.kill(pid, SIGTERM);
+      else if (polls === POLLS_MAX) this.#calls.kill(pid, SIGKILL);
+      await sleep(POLL_MS);
     }
     return pid;
   }

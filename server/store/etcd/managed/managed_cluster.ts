@@ -42,7 +42,7 @@ export interface InitialMember {
 }
 
 /** How a member starts. */
-export interface Start {
+export interface StartPlan {
   /** `new` bootstraps the cluster. `existing` is for a member that has data or was added by its peers. */
   readonly state: "new" | "existing";
   readonly members: readonly InitialMember[];
@@ -72,7 +72,7 @@ export function otherHosts({ hosts, self }: ManagedCluster): MemberHost[] {
 }
 
 /** Returns the `--initial-cluster` entries for bootstrapping, one per host. */
-export function founders(cluster: ManagedCluster): InitialMember[] {
+export function bootstrapMembers(cluster: ManagedCluster): InitialMember[] {
   return cluster.hosts.map((host) => ({ name: hostName(host), peerUrl: peerUrl(cluster, host) }));
 }
 
@@ -96,19 +96,19 @@ export function logDirectory(cluster: Pick<ManagedCluster, "directory">): string
 }
 
 /** More CAs than a cluster needs even during a rotation, but fewer than a public CA bundle contains. */
-const AUTHORITIES_MAX = 20;
+const CA_COUNT_MAX = 20;
 
 /** Throws a {@link MemberError} if the PEM data looks like the system's bundle of public CAs. */
-export function checkAuthorities(pem = ""): void {
+export function checkCaBundle(pem = ""): void {
   const count = pem.split("-----BEGIN CERTIFICATE-----").length - 1;
-  if (count <= AUTHORITIES_MAX) return;
+  if (count <= CA_COUNT_MAX) return;
   const why =
     `--etcd-ca contains ${count} CAs, and any certificate they issue would have access to all locks`;
   throw new MemberError(`Cannot run etcd: ${why}. Use a CA dedicated to this cluster.`);
 }
 
 /** Returns etcd's command-line arguments. */
-export function memberArguments(cluster: ManagedCluster, { state, members }: Start): string[] {
+export function memberArguments(cluster: ManagedCluster, { state, members }: StartPlan): string[] {
   const { self, tls } = cluster;
   const [client, peer] = [clientUrl(cluster, self), peerUrl(cluster, self)];
   const listen = { host: listenHost(self), port: self.port };

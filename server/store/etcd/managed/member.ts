@@ -15,12 +15,12 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../../runtime/log.ts";
-import { isOfSystem } from "../../../runtime/system_error.ts";
+import { isSystemError } from "../../../runtime/system_error.ts";
 import { EtcdFault, type MemberHealth } from "../calls.ts";
 import type { ClusterMember, Membership } from "../grpc_calls.ts";
-import { checkPorts, type End, EtcdProcess, type MemberDirectory } from "./etcd_process.ts";
+import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
 import {
-  founders,
+  bootstrapMembers,
   hostName,
   type InitialMember,
   listenHost,
@@ -30,7 +30,7 @@ import {
   type MemberHost,
   otherHosts,
   peerUrl,
-  type Start,
+  type StartPlan,
 } from "./managed_cluster.ts";
 
 /**
@@ -38,20 +38,20 @@ import {
  * all know yet that this member was added.
  */
 const STARTS_MAX = 3;
-const REST_MS = 1_000;
+const BACKOFF_MS = 1_000;
 /** Maximum backoff before a restart. */
-const REST_MS_MAX = 5_000;
+const BACKOFF_MS_MAX = 5_000;
 /** Uptime after which the backoff is reset. */
-const STEADY_MS = 30_000;
+const STABLE_MS = 30_000;
 /**
  * How long startup waits for the member to have a leader. The daemon then starts anyway, as there may be no
  * quorum yet.
  */
-const UP_MS = 10_000;
-const LOOK_MS = 100;
+const STARTUP_TIMEOUT_MS = 10_000;
+const POLL_MS = 100;
 
 /** The dependencies of a {@link Member}. */
-export interface MemberParts {
+export interface MemberDependencies {
   readonly directory: MemberDirectory;
   readonly peers: Peers;
   /** Changes cluster membership through the other members. */
@@ -66,14 +66,14 @@ export interface MemberParts {
 /** Runs a member until {@link stop}. */
 export class Member {
   readonly #cluster: ManagedCluster;
-  readonly #parts: MemberParts;
+  readonly #parts: MemberDependencies;
   readonly #ended = new AbortController();
   #process: EtcdProcess | undefined;
   #supervision = Promise.resolve();
   /** Wait reasons logged since the last start. A set, because errors from different members alternate. */
   readonly #waitedFor = new Set<string>();
 
-  private constructor(cluster: ManagedCluster, parts: MemberParts) {
+  private constructor(cluster: ManagedCluster, parts: MemberDependencies) {
     this.#cluster = cluster;
     this.#parts = parts;
   }
@@ -82,12 +82,12 @@ export class Member {
    * Starts the member and waits until it is serving or lacks only a quorum. Throws a {@link MemberError} if
    * it cannot start.
    */
-  static async start(cluster: ManagedCluster, parts: MemberParts): Promise<Member> {
+  static async start(cluster: ManagedCluster, parts: MemberDependencies): Promise<Member> {
     const member = new Member(cluster, parts);
     // Kill etcd on every exit path. Only killing the daemon leaves an orphan.
     globalThis.addEventListener("unload", () => member.#process?.kill());
     try {
-      const orphan = await parts.directory.endOrphan();
+      const orphan = await parts.directory.stopOrphan();
       if (orphan !== undefined) parts.log.warn("etcd.orphan_stopped", { pid: orphan });
       const first = await member.#startFirst();
       await member.#checkCluster();
@@ -109,29 +109,35 @@ export class Member {
   async #startFirst(): Promise<EtcdProcess> {
     for (let starts = 1;; starts++) {
       const process = await this.#spawn();
-      const end = await this.#endBeforeUp(process);
+      const end = await this.#awaitStartup(process);
       if (!end) return process;
-      if (starts === STARTS_MAX) throw new MemberError(`Cannot run etcd: ${endWords(end)}.${this.#advice()}`);
-      await this.#rest(REST_MS);
+      if (starts === STARTS_MAX) {
+        throw new MemberError(`Cannot run etcd: ${describeExit(end)}.${this.#advice()}`);
+      }
+      await this.#sleep(BACKOFF_MS);
     }
   }
 
   async #supervise(first: EtcdProcess): Promise<void> {
     const { log } = this.#parts;
     let process: EtcdProcess | undefined = first;
-    for (let restMs = REST_MS; !this.#ended.signal.aborted; restMs = Math.min(2 * restMs, REST_MS_MAX)) {
+    for (
+      let backoffMs = BACKOFF_MS;
+      !this.#ended.signal.aborted;
+      backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)
+    ) {
       const sinceMs = performance.now();
-      const end = await process?.ended;
+      const end = await process?.exited;
       if (this.#ended.signal.aborted) return;
-      if (performance.now() - sinceMs > STEADY_MS) restMs = REST_MS;
-      if (end) log.error("etcd.exited", { ...end, retryInMs: restMs });
+      if (performance.now() - sinceMs > STABLE_MS) backoffMs = BACKOFF_MS;
+      if (end) log.error("etcd.exited", { ...end, retryInMs: backoffMs });
       try {
-        await this.#rest(restMs);
+        await this.#sleep(backoffMs);
         process = await this.#spawn();
       } catch (error) {
         if (this.#ended.signal.aborted) return;
-        if (!isOfWorld(error)) throw error;
-        log.error("etcd.exited", { error, retryInMs: restMs });
+        if (!isEnvironmentError(error)) throw error;
+        log.error("etcd.exited", { error, retryInMs: backoffMs });
         process = undefined;
       }
     }
@@ -146,7 +152,7 @@ export class Member {
     this.#waitedFor.clear();
     const process = this.#process = new EtcdProcess(memberArguments(this.#cluster, start), log);
     try {
-      directory.note(process.pid);
+      directory.writePid(process.pid);
     } catch (error) {
       await process.stop();
       throw error;
@@ -156,14 +162,14 @@ export class Member {
   }
 
   /** Chooses between restarting, bootstrapping and joining, from the data directory and the peers' state. */
-  async #plan(): Promise<Start> {
+  async #plan(): Promise<StartPlan> {
     const { directory, peers, membership } = this.#parts;
     const cluster = this.#cluster;
-    const waiting = { waits: (reason: string) => this.#waits(reason), signal: this.#ended.signal };
-    if (directory.hasPast) return { state: "existing", members: founders(cluster) };
+    const waiting = { waits: (reason: string) => this.#logWaiting(reason), signal: this.#ended.signal };
+    if (directory.hasHistory) return { state: "existing", members: bootstrapMembers(cluster) };
     directory.clear();
-    if (cluster.bootstrap && await mayFound(cluster, { peers, ...waiting })) {
-      return { state: "new", members: founders(cluster) };
+    if (cluster.bootstrap && await mayBootstrap(cluster, { peers, ...waiting })) {
+      return { state: "new", members: bootstrapMembers(cluster) };
     }
     if (otherHosts(cluster).length === 0) {
       const where = JSON.stringify(cluster.directory);
@@ -178,16 +184,16 @@ export class Member {
    * Resolves to the exit status if etcd exits during startup. Resolves to undefined once etcd is serving, or
    * has run for so long that it can only be waiting for a quorum.
    */
-  async #endBeforeUp(process: EtcdProcess): Promise<End | undefined> {
-    let end: End | undefined;
-    void process.ended.then((ended) => end = ended);
+  async #awaitStartup(process: EtcdProcess): Promise<ExitStatus | undefined> {
+    let end: ExitStatus | undefined;
+    void process.exited.then((ended) => end = ended);
     const isUp = async () => (await this.#parts.status())?.hasLeader === true;
-    for (const endMs = performance.now() + UP_MS; performance.now() < endMs;) {
-      const serves = await Promise.race([isUp(), process.ended.then(() => false)]);
+    for (const endMs = performance.now() + STARTUP_TIMEOUT_MS; performance.now() < endMs;) {
+      const serves = await Promise.race([isUp(), process.exited.then(() => false)]);
       if (end || serves) return end;
-      await this.#rest(LOOK_MS);
+      await this.#sleep(POLL_MS);
     }
-    this.#waits("a majority of the members");
+    this.#logWaiting("a majority of the members");
     return undefined;
   }
 
@@ -197,7 +203,7 @@ export class Member {
    */
   async #checkSelf(): Promise<void> {
     const { self } = this.#cluster;
-    if (await this.#parts.peers.ask(self) instanceof Error) return;
+    if (await this.#parts.peers.query(self) instanceof Error) return;
     const name = hostName(self);
     throw new MemberError(
       `Cannot run etcd: another host responds at ${name}. Set --etcd-self to this host's entry in --etcd-managed.`,
@@ -209,8 +215,8 @@ export class Member {
     const { peers } = this.#parts;
     const { self, directory } = this.#cluster;
     const clusterOf = async (host: MemberHost) => {
-      const word = await peers.ask(host);
-      return word instanceof Error ? undefined : word.clusterId;
+      const state = await peers.query(host);
+      return state instanceof Error ? undefined : state.clusterId;
     };
     const ours = await clusterOf(self);
     for (const host of otherHosts(this.#cluster)) {
@@ -226,41 +232,41 @@ export class Member {
   /** Returns advice for the case that the cluster has moved on without this member's data. */
   #advice(): string {
     const where = JSON.stringify(this.#cluster.directory);
-    return this.#parts.directory.hasPast
+    return this.#parts.directory.hasHistory
       ? ` If the data in ${where} is outdated, move it away to join as a new member.`
       : "";
   }
 
-  #rest(ms: number): Promise<void> {
+  #sleep(ms: number): Promise<void> {
     return sleep(ms, undefined, { signal: this.#ended.signal });
   }
 
-  #waits(reason: string): void {
+  #logWaiting(reason: string): void {
     if (!this.#waitedFor.has(reason)) this.#parts.log.warn("etcd.waiting", { for: reason });
     this.#waitedFor.add(reason);
   }
 }
 
-function endWords({ code, signal, output }: End): string {
+function describeExit({ code, signal, output }: ExitStatus): string {
   return output || `it exited with ${signal ?? `code ${code}`}`;
 }
 
 /** Whether an error comes from the environment and may be temporary. Any other error is a bug. */
-function isOfWorld(error: unknown): boolean {
-  return error instanceof MemberError || isOfSystem(error) ||
+function isEnvironmentError(error: unknown): boolean {
+  return error instanceof MemberError || isSystemError(error) ||
     Object.values(Deno.errors).some((kind) => error instanceof kind);
 }
 
 /** How often peers are polled before bootstrapping. */
-const ASK_MS = 200;
+const PEER_POLL_MS = 200;
 /**
  * How many polls must show no client URLs before a peer is considered to have no history. A restarting member
  * also lists none for about 0.1 s, until it has replayed the start of its log.
  */
-const STEADY_ASKS = 10;
+const STABLE_POLLS = 10;
 
 /** Options of a wait for other members. */
-export interface Waiting {
+export interface WaitOptions {
   /** Called with the reason of the wait, whenever that changes. */
   readonly waits: (reason: string) => void;
   /** Aborts the wait. */
@@ -275,27 +281,27 @@ export interface Waiting {
  * member, because it could contradict its own earlier votes. The hosts therefore wait for each other. Each
  * announces on its peer port that it has no history, until all others have done so or one reports a cluster.
  */
-export async function mayFound(
+export async function mayBootstrap(
   cluster: ManagedCluster,
-  { peers, waits, signal }: Waiting & { readonly peers: Peers },
+  { peers, waits, signal }: WaitOptions & { readonly peers: Peers },
 ): Promise<boolean> {
-  const ours = foundersOf(cluster);
+  const ours = bootstrapUrls(cluster);
   const missing = new Map(otherHosts(cluster).map((host) => [hostName(host), host]));
-  const words = new Map<string, PeerState>();
-  const asks = new Map<string, number>();
+  const states = new Map<string, PeerState>();
+  const polls = new Map<string, number>();
   if (missing.size === 0) return true;
-  await using _word = sayWithoutPast(cluster, ours);
+  await using _announcement = announceNoHistory(cluster, ours);
   for (;;) {
     const silent: string[] = [];
     await Promise.all([...missing].map(async ([name, host]) => {
-      const word = await peers.ask(host);
-      const isSteady = () => asks.set(name, (asks.get(name) ?? 0) + 1).get(name)! >= STEADY_ASKS;
-      if (word instanceof Error) silent.push(`${name} (${word.message})`);
-      else if (word.hasPast || word.founders !== undefined || isSteady()) words.set(name, word);
+      const state = await peers.query(host);
+      const isSteady = () => polls.set(name, (polls.get(name) ?? 0) + 1).get(name)! >= STABLE_POLLS;
+      if (state instanceof Error) silent.push(`${name} (${state.message})`);
+      else if (state.hasHistory || state.founders !== undefined || isSteady()) states.set(name, state);
       else silent.push(`${name} (still starting)`);
     }));
-    for (const [name, { hasPast, founders }] of words) {
-      if (hasPast) return false;
+    for (const [name, { hasHistory, founders }] of states) {
+      if (hasHistory) return false;
       if (founders !== undefined && founders !== ours) {
         throw new MemberError(
           `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${founders}. Use the same --etcd-managed on all hosts.`,
@@ -307,20 +313,20 @@ export async function mayFound(
     }
     if (missing.size === 0) {
       // Keep announcing until the peers have polled too, or they would have to wait for our etcd to start.
-      await sleep(2 * ASK_MS, undefined, { signal });
+      await sleep(2 * PEER_POLL_MS, undefined, { signal });
       return true;
     }
     waits(`${silent.sort().join(", ")} to bootstrap the cluster`);
-    await sleep(ASK_MS, undefined, { signal });
+    await sleep(PEER_POLL_MS, undefined, { signal });
   }
 }
 
-function foundersOf(cluster: ManagedCluster): string {
-  return founders(cluster).map((member) => member.peerUrl).sort().join(",");
+function bootstrapUrls(cluster: ManagedCluster): string {
+  return bootstrapMembers(cluster).map((member) => member.peerUrl).sort().join(",");
 }
 
 /** Announces on the peer port that this member has no history, until disposed. */
-function sayWithoutPast(cluster: ManagedCluster, ours: string): AsyncDisposable {
+function announceNoHistory(cluster: ManagedCluster, ours: string): AsyncDisposable {
   const { self, tls } = cluster;
   const [hostname, port] = [listenHost(self), self.port + 1];
   const abort = new AbortController();
@@ -340,7 +346,7 @@ function sayWithoutPast(cluster: ManagedCluster, ours: string): AsyncDisposable 
 }
 
 /** Delay between attempts to join. */
-const AGAIN_MS = 500;
+const JOIN_RETRY_MS = 500;
 
 /**
  * Adds this member to an existing cluster, retrying until it succeeds or the signal aborts. Resolves to all
@@ -349,7 +355,7 @@ const AGAIN_MS = 500;
  */
 export async function join(
   cluster: ManagedCluster,
-  { membership, waits, signal }: Waiting & { readonly membership: Membership },
+  { membership, waits, signal }: WaitOptions & { readonly membership: Membership },
 ): Promise<InitialMember[]> {
   const ours = peerUrl(cluster, cluster.self);
   let members: readonly ClusterMember[] = [];
@@ -367,7 +373,7 @@ export async function join(
       if (!(error instanceof EtcdFault)) throw error;
       waits(`the cluster to add this member: ${error.message}. ${adviceOn(error, cluster, members)}`);
     }
-    await sleep(AGAIN_MS, undefined, { signal });
+    await sleep(JOIN_RETRY_MS, undefined, { signal });
   }
 }
 
@@ -386,9 +392,9 @@ function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: reado
       ? "A majority of members must be running with their data. Start them, or restore a snapshot on every host."
       : "Only if the cluster has never existed, start all hosts with --bootstrap.";
   }
-  const wanted = new Set(founders(cluster).map((member) => member.peerUrl));
-  const strange = members.filter(({ peerUrls }) => !peerUrls.some((url) => wanted.has(url)));
-  const removals = strange.map(({ id, peerUrls }) => `${peerUrls} (etcdctl member remove ${id})`);
+  const expected = new Set(bootstrapMembers(cluster).map((member) => member.peerUrl));
+  const unexpected = members.filter(({ peerUrls }) => !peerUrls.some((url) => expected.has(url)));
+  const removals = unexpected.map(({ id, peerUrls }) => `${peerUrls} (etcdctl member remove ${id})`);
   return removals.length === 0
     ? "All other members must be up. Start any that are down, or remove them (etcdctl member remove)."
     : `The cluster has members that are not in --etcd-managed: ${removals.join(", ")}.`;
@@ -406,12 +412,12 @@ export const MEMBERS_PATH = "/members";
 /** Sent with the empty list. Contains the peer URLs that the daemon intends to bootstrap with. */
 export const FOUNDERS_HEADER = "distrilock-founders";
 const CLUSTER_HEADER = "x-etcd-cluster-id";
-const ANSWER_MS = 1_000;
+const PEER_TIMEOUT_MS = 1_000;
 
 /** The state of another host. */
 export interface PeerState {
   /** Whether the peer's cluster has ever had a quorum, and so may have written data. */
-  readonly hasPast: boolean;
+  readonly hasHistory: boolean;
   /** Undefined if the peer has no cluster yet. */
   readonly clusterId: string | undefined;
   /** The peer URLs that the peer intends to bootstrap with. Undefined if it already has a cluster. */
@@ -427,19 +433,19 @@ export class Peers {
   }
 
   /** Returns a host's state, or an error if there is no valid response. */
-  async ask(host: MemberHost): Promise<PeerState | Error> {
+  async query(host: MemberHost): Promise<PeerState | Error> {
     try {
       using client = this.#connect();
       const response = await fetch(peerUrl(this.#cluster, host) + MEMBERS_PATH, {
         client,
-        signal: AbortSignal.timeout(ANSWER_MS),
+        signal: AbortSignal.timeout(PEER_TIMEOUT_MS),
       });
       const members: unknown = await response.json();
       if (!response.ok || !Array.isArray(members)) {
         return new Error("the response is not from etcd or distrilock");
       }
       return {
-        hasPast: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
+        hasHistory: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
         clusterId: response.headers.get(CLUSTER_HEADER) ?? undefined,
         founders: response.headers.get(FOUNDERS_HEADER) ?? undefined,
       };
@@ -458,9 +464,9 @@ export class Peers {
     const read = (path: string) => Deno.readTextFileSync(path);
     // Disable pooling, because the listener changes from the daemon to etcd. Disable HTTP/2, which etcd
     // treats as gRPC on a TLS peer port.
-    const way = { poolMaxIdlePerHost: 0, http2: false };
+    const options = { poolMaxIdlePerHost: 0, http2: false };
     return Deno.createHttpClient(
-      tls ? { ...way, caCerts: [read(tls.ca)], cert: read(tls.cert), key: read(tls.key) } : way,
+      tls ? { ...options, caCerts: [read(tls.ca)], cert: read(tls.cert), key: read(tls.key) } : options,
     );
   }
 }

@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
-import { exportedDirectory, startOn } from "./stage.ts";
+import { exportedDirectory, startOn } from "./fixture.ts";
 
 const COUNTS_EACH = 1_000;
 const CLIENTS_EACH = 4;

@@ -4,18 +4,18 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { beliefOf } from "../../../../server/store/directory/nfs/belief.ts";
-import { rowsOf } from "./cut_row.ts";
+import { leaseValidityOf } from "../../../../server/store/directory/nfs/lease_validity.ts";
+import { rowsOf } from "./partition_matrix.ts";
 import { codeOf, twoHosts } from "./holds.ts";
-import { cutOff, LEASE_MS, pause, soon } from "./stage.ts";
+import { LEASE_MS, partitionHost, pause, soon } from "./fixture.ts";
 
-const { believedMs } = beliefOf(LEASE_MS);
+const { validMs } = leaseValidityOf(LEASE_MS);
 
 Deno.test("[I-1] [I-3] [P-50] a host partitioned beyond the lease time reports its locks lost before another host gets them, and never reacquires them", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
   const rows = await rowsOf(hosts);
-  await using cut = await cutOff("a");
+  await using cut = await partitionHost("a");
   const cutMs = performance.now();
   for (const row of rows) row.meanwhile();
   const holding = rows.filter(({ here }) => here === "holds" || here === "shares");
@@ -27,7 +27,7 @@ Deno.test("[I-1] [I-3] [P-50] a host partitioned beyond the lease time reports i
   console.log(
     `cut for long: lost after ${lostMs.toFixed(0)} ms, held by the other host after ${takenMs.toFixed(0)} ms`,
   );
-  ok(lostMs <= believedMs + 1_000, "at the latest when the last proof is worth nothing any more");
+  ok(lostMs <= validMs + 1_000, "at the latest when the last proof is worth nothing any more");
 
   await cut.heal();
   const healMs = performance.now();
@@ -45,7 +45,7 @@ Deno.test("[I-14] the locks of a daemon killed during a partition are freed when
   const { lock: { token, signal } } = await beliefs.acquire(a, "x");
   const waiting = beliefs.acquire(b, "x");
   await pause(300);
-  await using cut = await cutOff("a");
+  await using cut = await partitionHost("a");
   const cutMs = performance.now();
   const since = () => (performance.now() - cutMs).toFixed(0);
   // The process cannot exit until the file server responds, so its clients see no disconnect and must time

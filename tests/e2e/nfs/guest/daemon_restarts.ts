@@ -6,7 +6,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
 import type { DaemonProcess } from "../../../support/daemon.ts";
-import { exportedDirectory, type Host, mountOf, program, run, soon, startOn } from "./stage.ts";
+import { exportedDirectory, type Host, mountOf, program, run, soon, startOn } from "./fixture.ts";
 
 /** Starts a daemon on the ports of one that has exited. */
 function restartOn(
@@ -64,12 +64,12 @@ Deno.test("[I-1] [I-6] [I-18] locks and waits survive a daemon restart and a tak
   let isNext = false;
   const next = reader.acquire("job").finally(() => isNext = true);
   next.catch(() => {});
-  const asked = await fetch(`http://127.0.0.1:${one.httpPort}/v1/locks`, {
+  const requested = await fetch(`http://127.0.0.1:${one.httpPort}/v1/locks`, {
     method: "POST",
     headers: { "content-type": "application/json" },
     body: JSON.stringify({ name: "http", ttl: 60_000 }),
   });
-  const { lock, key, token } = await asked.json();
+  const { lock, key, token } = await requested.json();
   const goOn = async (what: string) => {
     const startMs = performance.now();
     equal((await Promise.all(locks.map((lock) => lock.verify()))).filter((is) => !is).length, 0, what);
@@ -122,8 +122,8 @@ Deno.test("[I-18] the lease limits neither a minimum hold nor how long a Terrafo
   const terraform = async (method: string, state = "prod", body = JSON.stringify({ ID: state })) => {
     const url = `http://127.0.0.1:${first.httpPort}/terraform/${state}?ttl=1800000`;
     const headers = { "content-type": "application/json" };
-    const answer = await fetch(url, { method, headers, body });
-    equal(answer.status, 200, await answer.text());
+    const response = await fetch(url, { method, headers, body });
+    equal(response.status, 200, await response.text());
   };
   for (const state of ["prod", "killed"]) {
     await terraform("LOCK", state);

@@ -15,7 +15,7 @@ import { DirectoryStage } from "../../../support/store_stage.ts";
 import { StormClient, StormDaemons } from "../../../support/storm.ts";
 import { runTool } from "../../../support/tools.ts";
 import { twoHosts } from "./holds.ts";
-import { exportedDirectory, type Host, mountOf, startOn } from "./stage.ts";
+import { exportedDirectory, type Host, mountOf, startOn } from "./fixture.ts";
 
 storeSuite("DirectoryStore on an NFS mount", () => new DirectoryStage({ mount: mountOf("a"), over: "nfs" }));
 severalDaemonsSuite({

@@ -6,7 +6,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LockError } from "../../../../client/mod.ts";
 import { twoHosts } from "./holds.ts";
-import { exportedDirectory, fillDisk, LEASE_MS, mountOf, pause, serve } from "./stage.ts";
+import { exportedDirectory, fillDisk, LEASE_MS, mountOf, pause, serve } from "./fixture.ts";
 
 Deno.test("[I-2] [I-6] a full file server keeps locks and allows releases, but refuses new names until space is freed", async () => {
   await using hosts = await twoHosts();

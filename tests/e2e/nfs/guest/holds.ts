@@ -13,10 +13,10 @@ import {
 } from "../../../../client/mod.ts";
 import type { DaemonProcess } from "../../../support/daemon.ts";
 import { checkHistory, type History, type Hold } from "../../../support/history.ts";
-import { exportedDirectory, startOn } from "./stage.ts";
+import { exportedDirectory, startOn } from "./fixture.ts";
 
 /** Records hold intervals for `checkHistory`. */
-export class Beliefs {
+export class HoldRecorder {
   readonly #history: History = { holds: [], asks: [] };
   /** Starts a hold interval, which lasts until the lock's signal aborts or {@link end} is called. */
   begin({ name, mode, token, signal }: Lock): Hold {
@@ -62,7 +62,7 @@ export interface TwoHosts extends AsyncDisposable {
   readonly a: Client;
   /** Client of the daemon on host B. */
   readonly b: Client;
-  readonly beliefs: Beliefs;
+  readonly beliefs: HoldRecorder;
   /** The path below each mount. */
   readonly directory: string;
 }
@@ -82,7 +82,7 @@ export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
     a,
     b,
     directory,
-    beliefs: new Beliefs(),
+    beliefs: new HoldRecorder(),
     [Symbol.asyncDispose]: () => all.disposeAsync(),
   };
 }

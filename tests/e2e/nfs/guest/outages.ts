@@ -4,19 +4,19 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { beliefOf } from "../../../../server/store/directory/nfs/belief.ts";
+import { leaseValidityOf } from "../../../../server/store/directory/nfs/lease_validity.ts";
 import { LinePeer } from "../../../conformance/scenario.ts";
-import { rowsOf } from "./cut_row.ts";
+import { rowsOf } from "./partition_matrix.ts";
 import { codeOf, twoHosts } from "./holds.ts";
-import { cutOff, exportedDirectory, LEASE_MS, pause, run, soon, startOn } from "./stage.ts";
+import { exportedDirectory, LEASE_MS, partitionHost, pause, run, soon, startOn } from "./fixture.ts";
 
 Deno.test("[I-1] [I-6] [I-14] a partition shorter than the lease validity loses no lock or wait", async () => {
   await using hosts = await twoHosts();
   const { a, b, beliefs } = hosts;
   // The longer partition blocks a heartbeat of every claim.
-  for (const cutMs of [1_000, 1.4 * beliefOf(LEASE_MS).beatMs]) {
+  for (const cutMs of [1_000, 1.4 * leaseValidityOf(LEASE_MS).heartbeatIntervalMs]) {
     const rows = await rowsOf(hosts);
-    await using cut = await cutOff("a");
+    await using cut = await partitionHost("a");
     for (const row of rows) row.meanwhile();
     const hangs = codeOf(a.acquire(`new-${cutMs}`));
     await pause(cutMs);
@@ -36,7 +36,7 @@ Deno.test("[T-15] an ON after a TRY that is stalled on the file server waits wit
   using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
   await peer.say(peer.encode("ON first 60000 n0"), "whole");
   match(await peer.hear() ?? "", /^GIVE n0 /);
-  await using cut = await cutOff("a");
+  await using cut = await partitionHost("a");
   await peer.say(peer.encode("TRY a 60000 n1\nON a 60000 n2"), "whole");
   match(await peer.hear() ?? "", /^ERR n1 STORE_UNAVAILABLE /);
   await cut.heal();
@@ -72,7 +72,7 @@ Deno.test("[I-1] [P-50] a file server restarted during a partition regrants lock
   const kept = await beliefs.acquire(b, "y");
   const waiting = beliefs.acquire(b, "x");
   await pause(500);
-  await using cut = await cutOff("a");
+  await using cut = await partitionHost("a");
   await run("nfs-server", "stop");
   await run("nfs-server", "start");
   const startMs = performance.now();

@@ -6,7 +6,7 @@
  */
 import { type Client, connect } from "../../../../client/mod.ts";
 import { markdownTable } from "../../../bench/report.ts";
-import { exportedDirectory, mountOf, startOn } from "./stage.ts";
+import { exportedDirectory, mountOf, startOn } from "./fixture.ts";
 
 const PAIRS = 300;
 const NAMES = 16;

@@ -5,7 +5,17 @@
  */
 import { equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
-import { exportedDirectory, KILLED, mountOf, PATIENCE, program, run, serve, soon, startOn } from "./stage.ts";
+import {
+  exportedDirectory,
+  KILL_AFTER_SECONDS,
+  KILLED,
+  mountOf,
+  program,
+  run,
+  serve,
+  soon,
+  startOn,
+} from "./fixture.ts";
 
 const BAD: Readonly<Record<string, readonly [options: string, fault: RegExp]>> = {
   "NFSv3 without locks between hosts": ["vers=3,nolock", /local_lock=all: locks are local to this host/],
@@ -88,7 +98,9 @@ Deno.test(
     // The two NFS clients keep invalidating each other's sessions, so sometimes none of the new host's calls
     // complete.
     if (code === KILLED) {
-      return console.log(`hosts of one name: the newcomer hung for ${PATIENCE} s, and did not serve`);
+      return console.log(
+        `hosts of one name: the newcomer hung for ${KILL_AFTER_SECONDS} s, and did not serve`,
+      );
     }
     equal(code, 69, text);
     match(text, /other hosts: host-a\[\d+\] at 10\.9\.1\.2 runs on another host that is also named host-a/);

@@ -7,8 +7,8 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
 import { startHolderProcess } from "../../../support/holder_process.ts";
 import { Relay } from "../../../support/relay.ts";
-import { Beliefs, codeOf, GuardedResource, twoHosts } from "./holds.ts";
-import { exportedDirectory, LEASE_MS, pause, soon, startOn } from "./stage.ts";
+import { codeOf, GuardedResource, HoldRecorder, twoHosts } from "./holds.ts";
+import { exportedDirectory, LEASE_MS, pause, soon, startOn } from "./fixture.ts";
 
 /** Shorter than the client and daemon heartbeat timeouts at this lease time. */
 const SHORT_MS = 2_000;
@@ -111,7 +111,7 @@ Deno.test("[I-3] [I-14] a killed client's lock moves to the other host immediate
 
 Deno.test("[I-12] after a daemon is killed, the other host gets a lock with a grace period only once its client gives it up", async () => {
   const graceMs = 3_000;
-  const beliefs = new Beliefs();
+  const beliefs = new HoldRecorder();
   const directory = exportedDirectory();
   await using one = await startOn("a", directory);
   await using other = await startOn("b", directory);

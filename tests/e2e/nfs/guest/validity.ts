@@ -6,15 +6,15 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Client, connect, type Lock, LockLostError } from "../../../../client/mod.ts";
-import { beliefOf, silenceMsMax } from "../../../../server/store/directory/nfs/belief.ts";
+import { idleTimeoutMs, leaseValidityOf } from "../../../../server/store/directory/nfs/lease_validity.ts";
 import { Relay } from "../../../support/relay.ts";
-import { Beliefs } from "./holds.ts";
-import { cutOff, exportedDirectory, LEASE_MS, pause, soon, startOn } from "./stage.ts";
+import { HoldRecorder } from "./holds.ts";
+import { exportedDirectory, LEASE_MS, partitionHost, pause, soon, startOn } from "./fixture.ts";
 
-const BELIEF = beliefOf(LEASE_MS);
+const BELIEF = leaseValidityOf(LEASE_MS);
 
 Deno.test("[P-18] [I-1] [I-12] a client that loses its partitioned daemon reports its lock lost before another host gets it", async () => {
-  const beliefs = new Beliefs();
+  const beliefs = new HoldRecorder();
   const directory = exportedDirectory();
   // Disable heartbeats, so that only the lease validity can reveal the loss.
   await using one = await startOn("a", directory, ["--heartbeat", "0ms"]);
@@ -39,14 +39,14 @@ Deno.test("[P-18] [I-1] [I-12] a client that loses its partitioned daemon report
   const waiting = locks.map(({ name }) => beliefs.acquire(b, name));
   await pause(300);
 
-  await using _cut = await cutOff("a");
+  await using _cut = await partitionHost("a");
   const cutMs = performance.now();
   const since = () => (performance.now() - cutMs).toFixed(0);
   for (const { name, signal } of locks) {
     signal.addEventListener("abort", () => console.log(`cut twice: ${name} lost after ${since()} ms`));
   }
   // Wait until the daemon has reported a short remaining validity, but has not yet given up any lock.
-  await pause(silenceMsMax(BELIEF) - 800);
+  await pause(idleTimeoutMs(BELIEF) - 800);
   ok(locks.every(({ signal }) => !signal.aborted), "the daemon vouches for all of them");
   link.freeze();
   console.log(`cut twice: the way to the daemon too after ${since()} ms`);
@@ -67,11 +67,11 @@ Deno.test("[P-18] [I-6] clients keep their locks if their daemon is partitioned 
   await using client = await connect(one.url, { name: "a" });
   const lock = await client.acquire("x");
   await pause(300);
-  const cut = await cutOff("a");
+  const cut = await partitionHost("a");
   await pause(LEASE_MS / 4);
   await cut.heal();
   await soon("the server answers", () => client.acquire("y", { wait: 500 }).then(() => true, () => false));
   await pause(LEASE_MS);
   ok(!lock.signal.aborted);
-  ok(lock.remaining() > 0 && lock.remaining() < BELIEF.believedMs, `${lock.remaining()}`);
+  ok(lock.remaining() > 0 && lock.remaining() < BELIEF.validMs, `${lock.remaining()}`);
 });

@@ -5,7 +5,7 @@
  */
 import { connect } from "@distrilock/client";
 import { type Outcome, runSuite, textOf } from "./suite.ts";
-import type { Setting } from "./stage.ts";
+import type { Setting } from "./fixture.ts";
 
 const unhandled: Outcome[] = [];
 globalThis.addEventListener("unhandledrejection", ({ reason }) => {

@@ -5,7 +5,7 @@
  */
 
 /** Timeout for any wait in a test case, in milliseconds. */
-export const NEVER_MS = 30_000;
+export const CASE_TIMEOUT_MS = 30_000;
 const LOOK_MS = 5;
 
 /** Fails with `what` unless the value is truthy. */
@@ -44,7 +44,7 @@ export async function failure<E extends Error>(
 export async function within<T>(what: string, promise: Promise<T>): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const late = new Promise<never>((_resolve, reject) => {
-    timer = setTimeout(() => reject(new Error(`never in ${NEVER_MS} ms: ${what}`)), NEVER_MS);
+    timer = setTimeout(() => reject(new Error(`never in ${CASE_TIMEOUT_MS} ms: ${what}`)), CASE_TIMEOUT_MS);
   });
   try {
     return await Promise.race([promise, late]);
@@ -55,8 +55,8 @@ export async function within<T>(what: string, promise: Promise<T>): Promise<T> {
 
 /** Polls until the condition holds. */
 export async function eventually(what: string, look: () => boolean | Promise<boolean>): Promise<void> {
-  for (const endMs = performance.now() + NEVER_MS; !(await look());) {
-    if (performance.now() > endMs) throw new Error(`never in ${NEVER_MS} ms: ${what}`);
+  for (const endMs = performance.now() + CASE_TIMEOUT_MS; !(await look());) {
+    if (performance.now() > endMs) throw new Error(`never in ${CASE_TIMEOUT_MS} ms: ${what}`);
     await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
   }
 }

@@ -5,7 +5,7 @@
  */
 import { LockError, LockLostError, LockTimeoutError } from "@distrilock/client";
 import { aborted, equal, failure, ok, rejection, within } from "./check.ts";
-import type { Cases } from "./stage.ts";
+import type { Cases } from "./fixture.ts";
 
 /** Repetitions of the abort/grant race, enough for each side to win sometimes. */
 const RACES = 12;

@@ -5,7 +5,7 @@
  */
 import { ConnectionError, LockError, LockLostError } from "@distrilock/client";
 import { aborted, equal, failure, ok, within } from "./check.ts";
-import type { Cases } from "./stage.ts";
+import type { Cases } from "./fixture.ts";
 
 /** Sessions. */
 export const SESSION_CASES: Cases = {

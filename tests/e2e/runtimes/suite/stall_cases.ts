@@ -5,14 +5,14 @@
  */
 import { LockLostError } from "@distrilock/client";
 import { equal, failure, ok } from "./check.ts";
-import type { Cases, WireStage } from "./stage.ts";
+import type { Cases, ConnectionFixture } from "./fixture.ts";
 
 const TTL_MS = 2_000;
 /** Longer than the lifetime of any lock in these cases, in milliseconds. */
 const STALL_MS = 2_500;
 
 /** Blocked thread cases. */
-export const STALL_CASES: Cases<WireStage> = {
+export const STALL_CASES: Cases<ConnectionFixture> = {
   "a blocked thread loses its lock and is notified": async (stage) => {
     const lock = await (await stage.open()).acquire(stage.name(), { ttl: TTL_MS });
     stall();

@@ -5,24 +5,30 @@
  * @module
  */
 import { within } from "./check.ts";
-import { LIFE_CASES } from "./life_cases.ts";
+import { LIFETIME_CASES } from "./lifetime_cases.ts";
 import { LOCK_CASES } from "./lock_cases.ts";
-import { LOOKING_CASES } from "./looking_cases.ts";
+import { INSPECTION_CASES } from "./inspection_cases.ts";
 import { SESSION_CASES } from "./session_cases.ts";
-import { type Cases, type Open, type Setting, Stage, WireStage } from "./stage.ts";
+import { type Cases, ConnectionFixture, Fixture, type Open, type Setting } from "./fixture.ts";
 import { STALL_CASES } from "./stall_cases.ts";
 import { WEB_LOCK_CASES } from "./web_lock_cases.ts";
-import { WIRE_CASES } from "./wire_cases.ts";
+import { CONNECTION_CASES } from "./connection_cases.ts";
 
-const CASES: Cases = { ...SESSION_CASES, ...LOCK_CASES, ...LIFE_CASES, ...LOOKING_CASES, ...WEB_LOCK_CASES };
+const CASES: Cases = {
+  ...SESSION_CASES,
+  ...LOCK_CASES,
+  ...LIFETIME_CASES,
+  ...INSPECTION_CASES,
+  ...WEB_LOCK_CASES,
+};
 
 /** Titles of the cases that apply to embedded clients, which have no connection. */
-export const WIRELESS_NAMES: readonly string[] = Object.keys(CASES);
+export const EMBEDDED_CASE_NAMES: readonly string[] = Object.keys(CASES);
 
 /** The names of all cases. */
 export const CASE_NAMES: readonly string[] = Object.keys({
   ...CASES,
-  ...WIRE_CASES,
+  ...CONNECTION_CASES,
   ...STALL_CASES,
 });
 
@@ -42,18 +48,18 @@ export async function runSuite(
   run: string,
   order: "at once" | "one by one",
 ): Promise<readonly Outcome[]> {
-  const newStage = () => new WireStage(setting, nextPrefix(run));
+  const newStage = () => new ConnectionFixture(setting, nextPrefix(run));
   const [together, alone] = order === "at once"
-    ? [{ ...CASES, ...WIRE_CASES }, STALL_CASES]
-    : [CASES, { ...WIRE_CASES, ...STALL_CASES }];
-  const outcomes = await playAtOnce(together, newStage);
+    ? [{ ...CASES, ...CONNECTION_CASES }, STALL_CASES]
+    : [CASES, { ...CONNECTION_CASES, ...STALL_CASES }];
+  const outcomes = await runConcurrently(together, newStage);
   for (const [name, play] of Object.entries(alone)) outcomes.push(await outcomeOf(name, play, newStage()));
   return outcomes;
 }
 
 /** Runs the cases that need no network connection. */
-export async function runWireless(open: Open, run: string): Promise<readonly Outcome[]> {
-  return await playAtOnce(CASES, () => new Stage(open, nextPrefix(run)));
+export async function runEmbeddedCases(open: Open, run: string): Promise<readonly Outcome[]> {
+  return await runConcurrently(CASES, () => new Fixture(open, nextPrefix(run)));
 }
 
 let lastPrefix = 0;
@@ -63,11 +69,11 @@ function nextPrefix(run: string): string {
 }
 
 /** Runs cases concurrently. Each has its own names, clients, relays and servers. */
-function playAtOnce<S extends Stage>(cases: Cases<S>, newStage: () => S): Promise<Outcome[]> {
+function runConcurrently<S extends Fixture>(cases: Cases<S>, newStage: () => S): Promise<Outcome[]> {
   return Promise.all(Object.entries(cases).map(([name, play]) => outcomeOf(name, play, newStage())));
 }
 
-async function outcomeOf<S extends Stage>(
+async function outcomeOf<S extends Fixture>(
   name: string,
   play: (stage: S) => Promise<void>,
   opened: S,

@@ -5,7 +5,7 @@
  */
 import { type WebLock, WebLocks } from "@distrilock/client";
 import { equal, failure, ok, rejection, within } from "./check.ts";
-import type { Cases } from "./stage.ts";
+import type { Cases } from "./fixture.ts";
 
 /** The Web Locks API. */
 export const WEB_LOCK_CASES: Cases = {

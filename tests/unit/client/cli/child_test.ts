@@ -7,10 +7,10 @@ import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import process from "node:process";
 import {
   allProcesses,
-  familyOf,
   hasVariable,
   parseStat,
-  type ProcessRow,
+  type ProcessInfo,
+  processTreeOf,
   readProcess,
   SignalProbe,
   withExactBytes,
@@ -30,7 +30,7 @@ Deno.test("withExactBytes rejects arguments whose original bytes are unavailable
   );
 });
 
-function row(pid: number, parent: number, more: Partial<ProcessRow> = {}): ProcessRow {
+function row(pid: number, parent: number, more: Partial<ProcessInfo> = {}): ProcessInfo {
   return {
     pid,
     program: "sh",
@@ -74,9 +74,9 @@ Deno.test("the process tree includes descendants in any order and excludes zombi
     row(4, 1),
     row(1, 0),
   ];
-  deepEqual(familyOf(rows, ({ pid }) => pid === 7).map(({ pid }) => pid), [9, 8, 7, 5]);
-  deepEqual(familyOf(rows, ({ pid }) => pid === 9 || pid === 4).map(({ pid }) => pid), [9, 4]);
-  deepEqual(familyOf(rows, () => false), []);
+  deepEqual(processTreeOf(rows, ({ pid }) => pid === 7).map(({ pid }) => pid), [9, 8, 7, 5]);
+  deepEqual(processTreeOf(rows, ({ pid }) => pid === 9 || pid === 4).map(({ pid }) => pid), [9, 4]);
+  deepEqual(processTreeOf(rows, () => false), []);
 });
 
 Deno.test("allProcesses and readProcess find the current process", {
@@ -95,15 +95,15 @@ Deno.test("SignalProbe detects a signal when the probe's exit event arrives firs
   process.kill(first!, "SIGINT");
   // A replacement probe shows that the exit event was handled.
   await eventually("the next probe", () => probes().find((pid) => pid !== first));
-  equal(await probe.hasSpread("SIGINT"), true);
-  equal(await probe.hasSpread("SIGINT"), false, "a second one that reached nobody else");
+  equal(await probe.wasSignalled("SIGINT"), true);
+  equal(await probe.wasSignalled("SIGINT"), false, "a second one that reached nobody else");
   probe.stop();
   await eventually("its end", () => probes().length === 0);
 });
 
 /** Returns the pids of live probes, excluding child processes of concurrent tests. */
 function probes(): readonly number[] {
-  const isProbe = ({ pid, parent, session, program, isZombie }: ProcessRow) =>
+  const isProbe = ({ pid, parent, session, program, isZombie }: ProcessInfo) =>
     parent === process.pid && session === pid && program === "cat" && !isZombie;
   return (allProcesses() ?? []).filter(isProbe).map(({ pid }) => pid);
 }

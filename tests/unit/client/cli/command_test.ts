@@ -4,10 +4,10 @@
  * @module
  */
 import { deepEqual, equal, throws } from "node:assert/strict";
-import { nearest, UsageError, Words, type WordsSpec } from "../../../../client/cli/command.ts";
+import { type ArgsSpec, closestMatch, ParsedArgs, UsageError } from "../../../../client/cli/command.ts";
 import { parseDuration } from "../../../../client/protocol/duration.ts";
 
-const SPEC: WordsSpec = {
+const SPEC: ArgsSpec = {
   name: "try",
   operands: "[WORD…] -- CMD",
   options: [
@@ -19,20 +19,23 @@ const SPEC: WordsSpec = {
 };
 
 Deno.test("the parser separates options, operands and the command after --", () => {
-  const words = new Words(["a", "-qr", "why", "--label=x", "b", "--label", "-y", "--", "--quick", "c"], SPEC);
+  const words = new ParsedArgs(
+    ["a", "-qr", "why", "--label=x", "b", "--label", "-y", "--", "--quick", "c"],
+    SPEC,
+  );
   deepEqual(words.operands, ["a", "b"]);
   deepEqual(words.tail, ["--quick", "c"]);
   deepEqual([words.has("quick"), words.text("reason"), words.texts("label")], [true, "why", ["x", "-y"]]);
-  equal(new Words(["a"], SPEC).tail, undefined);
+  equal(new ParsedArgs(["a"], SPEC).tail, undefined);
 });
 
 Deno.test("the parser rejects an unknown option and suggests a similar one", () => {
-  throws(() => new Words(["--reson", "x"], SPEC), {
+  throws(() => new ParsedArgs(["--reson", "x"], SPEC), {
     message: 'Unknown option --reson for "try". Did you mean --reason?',
   });
-  throws(() => new Words(["--rea=x"], SPEC), { message: /Did you mean --reason\?$/ });
-  throws(() => new Words(["--steal"], SPEC), { message: 'Unknown option --steal for "try".' });
-  throws(() => new Words(["-z"], SPEC), { message: 'Unknown option -z for "try".' });
+  throws(() => new ParsedArgs(["--rea=x"], SPEC), { message: /Did you mean --reason\?$/ });
+  throws(() => new ParsedArgs(["--steal"], SPEC), { message: 'Unknown option --steal for "try".' });
+  throws(() => new ParsedArgs(["-z"], SPEC), { message: 'Unknown option -z for "try".' });
 });
 
 Deno.test("the parser suggests equivalents of flock and Consul options", () => {
@@ -45,15 +48,17 @@ Deno.test("the parser suggests equivalents of flock and Consul options", () => {
   };
   for (const [option, want] of Object.entries(wanted)) {
     const message = `Unknown option ${option} for "try". Use ${want}.`;
-    throws(() => new Words(["a", option], SPEC), { message });
+    throws(() => new ParsedArgs(["a", option], SPEC), { message });
   }
-  throws(() => new Words(["-s"], { ...SPEC, operands: "NAME" }), { message: 'Unknown option -s for "try".' });
+  throws(() => new ParsedArgs(["-s"], { ...SPEC, operands: "NAME" }), {
+    message: 'Unknown option -s for "try".',
+  });
 });
 
 Deno.test("the parser requires -- before a value that starts with a dash", () => {
-  const spec: WordsSpec = { ...SPEC, operands: "NAME [TEXT]" };
-  deepEqual(new Words(["-q", "temp", "--", "-5"], spec).operands, ["temp", "-5"]);
-  throws(() => new Words(["temp", "-5"], spec), {
+  const spec: ArgsSpec = { ...SPEC, operands: "NAME [TEXT]" };
+  deepEqual(new ParsedArgs(["-q", "temp", "--", "-5"], spec).operands, ["temp", "-5"]);
+  throws(() => new ParsedArgs(["temp", "-5"], spec), {
     message: / Put -- before a value that starts with a dash\.$/,
   });
 });
@@ -61,14 +66,14 @@ Deno.test("the parser requires -- before a value that starts with a dash", () =>
 Deno.test("the parser rejects missing and extra option values", () => {
   for (
     const words of [["--reason"], ["-r"], ["--reason", "--quick"], ["--quick=yes"], ["-r", "a", "-r", "b"]]
-  ) throws(() => new Words(words, SPEC), UsageError, words.join(" "));
-  equal(new Words(["--reason=--quick"], SPEC).text("reason"), "--quick");
+  ) throws(() => new ParsedArgs(words, SPEC), UsageError, words.join(" "));
+  equal(new ParsedArgs(["--reason=--quick"], SPEC).text("reason"), "--quick");
 });
 
 Deno.test("the parser validates operands against the usage string", () => {
   const refusal = (operands: string, ...args: string[]) => {
     try {
-      return new Words(args, { name: "try", operands, options: [] }).operands.length;
+      return new ParsedArgs(args, { name: "try", operands, options: [] }).operands.length;
     } catch (error) {
       return (error as UsageError).message;
     }
@@ -99,9 +104,9 @@ Deno.test("suggestions are limited to close matches", () => {
       "sessions",
     ]]
   ) {
-    equal(nearest(word!, words), meant, word);
+    equal(closestMatch(word!, words), meant, word);
   }
-  for (const word of ["", "dance", "--", "x"]) equal(nearest(word, words), undefined, word);
+  for (const word of ["", "dance", "--", "x"]) equal(closestMatch(word, words), undefined, word);
 });
 
 Deno.test("parseDuration reads seconds and units", () => {

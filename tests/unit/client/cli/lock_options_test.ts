@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import fc from "fast-check";
-import { UsageError, Words } from "../../../../client/cli/command.ts";
+import { ParsedArgs, UsageError } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
 import {
   fitTimes,
@@ -19,7 +19,7 @@ import { withoutMargin } from "../../../../client/lease.ts";
 const LOCK = COMMANDS.find(({ name }) => name === "lock")!;
 
 function plan(words: readonly string[]): LockPlan {
-  return readLockPlan(new Words(words, LOCK));
+  return readLockPlan(new ParsedArgs(words, LOCK));
 }
 
 Deno.test("readLockPlan fills in the defaults", () => {
@@ -145,7 +145,7 @@ Deno.test("fitTimes rejects conflicting durations and suggests valid ones", () =
 });
 
 Deno.test("fitTimes allows no cleanup time with --on-lost kill", () => {
-  const times = fitTimes({ isGentle: false, graceMs: 2_000, killAfterMs: 60_000 });
+  const times = fitTimes({ isGraceful: false, graceMs: 2_000, killAfterMs: 60_000 });
   equal(times.killAfterMs, 0);
   ok(times.leadMs <= 100);
 });
@@ -196,6 +196,6 @@ Deno.test("[P-18] fitToGuarantee fits the cleanup time within a healthy lease wh
   deepEqual(fitted(1_000, "local"), [350, 600]);
   const graced = fitTimes(GENTLE);
   deepEqual(fitToGuarantee(graced, { guarantee: "quorum", guaranteedMs: 9_000 }), graced);
-  const atOnce = fitTimes({ isGentle: false, graceMs: 0 });
+  const atOnce = fitTimes({ isGraceful: false, graceMs: 0 });
   deepEqual(fitToGuarantee(atOnce, { guarantee: "quorum", guaranteedMs: 800 }), { ...atOnce, leadMs: 200 });
 });

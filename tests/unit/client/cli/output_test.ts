@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, throws } from "node:assert/strict";
-import { UsageError, Words } from "../../../../client/cli/command.ts";
+import { ParsedArgs, UsageError } from "../../../../client/cli/command.ts";
 import {
   explanationText,
   holderText,
@@ -216,7 +216,7 @@ Deno.test("tableLine and jsonLine format events and resync markers", () => {
 
 Deno.test("resultText supports json and jsonl, and unknown formats are rejected", () => {
   const text = (form: string, found: unknown) => {
-    const words = new Words(["-o", form], { name: "try", operands: "", options: [OUTPUT_OPTION] });
+    const words = new ParsedArgs(["-o", form], { name: "try", operands: "", options: [OUTPUT_OPTION] });
     return resultText(words, found, () => "for people");
   };
   const names = [{ name: "a" }, { name: "b" }];

@@ -4,14 +4,14 @@
  * @module
  */
 import { deepEqual, throws } from "node:assert/strict";
-import { UsageError, Words } from "../../../../client/cli/command.ts";
+import { ParsedArgs, UsageError } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
 import { readBreak } from "../../../../client/cli/requests.ts";
 
 const BREAK = COMMANDS.find(({ name }) => name === "break")!;
 
 function plan(words: readonly string[]) {
-  return readBreak(new Words(words, BREAK));
+  return readBreak(new ParsedArgs(words, BREAK));
 }
 
 Deno.test("readBreak reads a name, a token and a reason", () => {

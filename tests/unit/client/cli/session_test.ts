@@ -1,9 +1,9 @@
 import { deepEqual, equal, match, throws } from "node:assert/strict";
 import process from "node:process";
-import { Words } from "../../../../client/cli/command.ts";
+import { ParsedArgs } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
 import { readServers, SERVER_DEFAULT } from "../../../../client/cli/session.ts";
-import { commandWords } from "../../../support/command.ts";
+import { commandArgv } from "../../../support/command.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 
 const WHO = COMMANDS.find(({ name }) => name === "who")!;
@@ -20,7 +20,7 @@ function read(settings: string, ...args: readonly string[]) {
   const { env } = process;
   process.env = { HOME: home.path };
   try {
-    const { addresses, accessKey, ca } = readServers(new Words(["x", ...args], WHO));
+    const { addresses, accessKey, ca } = readServers(new ParsedArgs(["x", ...args], WHO));
     return { addresses: addresses.map(({ href }) => href), accessKey: accessKey(), ca: ca?.() };
   } finally {
     process.env = env;
@@ -57,7 +57,7 @@ Deno.test("readServers reads a piped access key and CA only once", async () => {
   const script = `echo s3cret >"$1" && echo ${PEM} >"$2"`;
   const writer = new Deno.Command("sh", { args: ["-c", script, "sh", key, ca] }).spawn();
   const words = ["x", "--server", SERVER_DEFAULT, "--access-key-file", key, "--ca-file", ca];
-  const servers = readServers(new Words(words, WHO));
+  const servers = readServers(new ParsedArgs(words, WHO));
   for (let time = 0; time < 2; time++) {
     deepEqual([servers.accessKey(), servers.ca?.()], ["s3cret", `${PEM}\n`]);
   }
@@ -82,11 +82,11 @@ Deno.test("readServers reports an invalid settings line by number without echoin
 });
 
 /** Runs a program as root in a private mount namespace. */
-function runApart(...args: readonly string[]): Deno.CommandOutput {
+function runInNamespace(...args: readonly string[]): Deno.CommandOutput {
   return new Deno.Command("sh", { args: ["-c", 'exec unshare -rm "$@"', "sh", ...args] }).outputSync();
 }
 
-const hasMounts = runApart("mount", "--bind", "/etc/hostname", "/etc/passwd").success;
+const hasMounts = runInNamespace("mount", "--bind", "/etc/hostname", "/etc/passwd").success;
 if (!hasMounts) console.warn("a user without HOME is not tested: mount namespaces cannot be made here");
 
 Deno.test("the CLI finds the user's settings file when HOME is unset", {
@@ -97,7 +97,7 @@ Deno.test("the CLI finds the user's settings file when HOME is unset", {
   Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.env`, "DISTRILOCK_SERVER=http://no\n");
   Deno.writeTextFileSync(`${home.path}/passwd`, `root:x:0:0::${home.path}:/bin/sh\n`);
   const script = 'mount --bind "$0" /etc/passwd && exec env -u HOME -u DISTRILOCK_SERVER "$@"';
-  const words = commandWords(["who", "job"]);
-  const { stderr } = runApart("sh", "-c", script, `${home.path}/passwd`, ...words);
+  const words = commandArgv(["who", "job"]);
+  const { stderr } = runInNamespace("sh", "-c", script, `${home.path}/passwd`, ...words);
   match(new TextDecoder().decode(stderr), /http:\/\/no/);
 });

@@ -26,7 +26,7 @@ function setUp(...lines: string[]) {
   const log = createLog({ level: "debug", clock, write: (text) => logged += text });
   const gate = new AccessKeyGate(parseAccessKeys(lines.join("\n")), { clock, log });
   const access = (accessKey?: string): Access => {
-    const found = gate.identify(accessKey);
+    const found = gate.authenticate(accessKey);
     ok(isAccess(found));
     return found;
   };
@@ -39,32 +39,35 @@ Deno.test("AccessKeyGate maps a key to its subject and permissions", () => {
   equal(access(BOB).subject, "bob");
   deepEqual([access(ALICE).allows("read", "a1"), access(ALICE).allows("acquire", "b1")], [true, false]);
   deepEqual([access(BOB).allows("read", "a1"), access(BOB).allows("acquire", "b1")], [false, true]);
-  deepEqual([access(BOB).allowsBelow("acquire", ""), access(BOB).allowsBelow("acquire", "a")], [true, false]);
+  deepEqual([access(BOB).allowsUnderPrefix("acquire", ""), access(BOB).allowsUnderPrefix("acquire", "a")], [
+    true,
+    false,
+  ]);
 });
 
 Deno.test("[P-80] all invalid keys get the same error, and anonymous clients need an entry", () => {
   const { gate, clock } = setUp(line("alice", ALICE, "read:*", "expires:2027-01-02"));
-  const wrong = gate.identify(BOB);
+  const wrong = gate.authenticate(BOB);
   deepEqual(wrong, {
     code: "UNAUTHENTICATED",
     message: "Authentication failed: the access key is unknown or has expired.",
   });
-  deepEqual(gate.identify(""), wrong);
-  deepEqual(gate.identify(ALICE.slice(1)), wrong);
-  equal(isAccess(gate.identify(undefined)), false);
-  equal(gate.admitsStrangers, false);
+  deepEqual(gate.authenticate(""), wrong);
+  deepEqual(gate.authenticate(ALICE.slice(1)), wrong);
+  equal(isAccess(gate.authenticate(undefined)), false);
+  equal(gate.allowsAnonymous, false);
   clock.ms = 24 * 3_600_000;
-  deepEqual(gate.identify(ALICE), wrong);
+  deepEqual(gate.authenticate(ALICE), wrong);
   const open = setUp("strangers anonymous read:status/*");
-  equal(open.gate.admitsStrangers, true);
+  equal(open.gate.allowsAnonymous, true);
   equal(open.access().subject, "strangers");
   equal(open.access().allows("read", "status/x"), true);
-  equal(isAccess(open.gate.identify("")), false);
+  equal(isAccess(open.gate.authenticate("")), false);
 });
 
 Deno.test("a short key is rejected even if its digest is in the file", () => {
   const { gate } = setUp(line("weak", WEAK, "read:*"));
-  equal(isAccess(gate.identify(WEAK)), false);
+  equal(isAccess(gate.authenticate(WEAK)), false);
   match(accessKeyFault(WEAK) ?? "", /could be guessed/);
 });
 
@@ -73,7 +76,7 @@ Deno.test("[P-84] a reload updates or revokes the permissions of authenticated c
   const [alice, bob] = [access(ALICE), access(BOB)];
   gate.load(parseAccessKeys(line("alice", ALICE, "acquire:a*")));
   deepEqual([alice.allows("read", "a"), alice.allows("acquire", "a"), alice.ended], [false, true, undefined]);
-  deepEqual([bob.allows("read", "a"), bob.allowsBelow("read", "")], [false, false]);
+  deepEqual([bob.allows("read", "a"), bob.allowsUnderPrefix("read", "")], [false, false]);
   match(bob.ended ?? "", /revoked/);
   // Reassigning a key to another subject revokes it for the original subject.
   gate.load(parseAccessKeys(line("carol", ALICE, "read:*")));
@@ -109,24 +112,24 @@ Deno.test("[P-84] AccessKeyGate reports and enforces the next key expiry", () =>
     line("bob", BOB, "read:*", "expires:2027-01-02"),
   );
   const [alice, bob] = [access(ALICE), access(BOB)];
-  equal(gate.nextEndWallMs, Date.UTC(2027, 0, 2));
+  equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 2));
   clock.ms = 24 * 3_600_000;
   deepEqual([alice.ended, bob.allows("read", "a")], [undefined, false]);
   notEqual(bob.ended, undefined);
-  equal(gate.nextEndWallMs, Date.UTC(2027, 0, 3));
+  equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 3));
   clock.ms *= 2;
-  equal(gate.nextEndWallMs, Number.MAX_VALUE, "it has to be asked again: the clock may be set back");
+  equal(gate.nextExpiryWallMs, Number.MAX_VALUE, "it has to be asked again: the clock may be set back");
   clock.ms = 0;
-  equal(gate.nextEndWallMs, Date.UTC(2027, 0, 2));
-  equal(setUp(line("alice", ALICE, "read:*")).gate.nextEndWallMs, Infinity);
+  equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 2));
+  equal(setUp(line("alice", ALICE, "read:*")).gate.nextExpiryWallMs, Infinity);
 });
 
 Deno.test("failures are logged once per second, with the address but not the key", () => {
   const { gate, clock, logged } = setUp(line("alice", ALICE, "read:*"));
-  for (let count = 0; count < 5; count++) gate.identify(BOB, "192.0.2.7");
+  for (let count = 0; count < 5; count++) gate.authenticate(BOB, "192.0.2.7");
   clock.ms = 1_000;
-  gate.identify(BOB, "192.0.2.8");
-  gate.identify(ALICE, "192.0.2.9");
+  gate.authenticate(BOB, "192.0.2.8");
+  gate.authenticate(ALICE, "192.0.2.9");
   const lines = logged().trimEnd().split("\n").map((text) => JSON.parse(text));
   deepEqual(lines.map(({ event, peer, count }) => [event, peer, count]), [
     ["access.refused", "192.0.2.7", 1],

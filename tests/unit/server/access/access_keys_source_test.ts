@@ -27,7 +27,7 @@ Deno.test("loading the file logs the key count and warns about loose file permis
   ) {
     Deno.chmodSync(path, mode);
     const before = events().length;
-    equal(isAccess(open().gate.identify(testAccessKey("alice"))), true);
+    equal(isAccess(open().gate.authenticate(testAccessKey("alice"))), true);
     const told = events().slice(before);
     deepEqual(
       told.map(({ event }) => event),
@@ -52,11 +52,11 @@ Deno.test("errors name the file, and a failed reload keeps the old keys", () => 
   throws(reload, (error) => error instanceof AccessKeysFileError && !error.message.includes("xxxx"));
   Deno.removeSync(path);
   throws(reload, AccessKeysFileError);
-  equal(isAccess(gate.identify(testAccessKey("alice"))), true);
+  equal(isAccess(gate.authenticate(testAccessKey("alice"))), true);
   writeAccessKeys(path, { bob: "read:*" });
   reload();
   deepEqual(
-    [isAccess(gate.identify(testAccessKey("alice"))), isAccess(gate.identify(testAccessKey("bob")))],
+    [isAccess(gate.authenticate(testAccessKey("alice"))), isAccess(gate.authenticate(testAccessKey("bob")))],
     [
       false,
       true,

@@ -1,7 +1,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import fc from "fast-check";
-import { allows, allowsBelow, parseRule, type Rule } from "../../../../server/session/access_keys.ts";
-import { type Right, RIGHTS } from "../../../../server/session/access.ts";
+import { allows, allowsUnderPrefix, parseRule, type Rule } from "../../../../server/session/access_keys.ts";
+import { type Permission, PERMISSIONS } from "../../../../server/session/access.ts";
 
 function rules(...texts: string[]): Rule[] {
   return texts.flatMap((text) => {
@@ -36,9 +36,9 @@ Deno.test("on a tie, deny beats allow and an exact name beats a prefix", () => {
 });
 
 Deno.test("permissions are denied by default", () => {
-  for (const right of RIGHTS) equal(allows([], right, "a"), false);
+  for (const right of PERMISSIONS) equal(allows([], right, "a"), false);
   const list = rules("read,acquire:a*");
-  deepEqual(RIGHTS.filter((right) => allows(list, right, "a")), ["read", "acquire"]);
+  deepEqual(PERMISSIONS.filter((right) => allows(list, right, "a")), ["read", "acquire"]);
   equal(allows(list, "read", "b"), false);
   equal(allows(list, "read", "A"), false);
 });
@@ -71,7 +71,7 @@ Deno.test("parseRule rejects malformed and ambiguous rules", () => {
 
 const PATTERN = fc.stringMatching(/^[ab]{0,3}$/);
 const RULE: fc.Arbitrary<Rule> = fc.record({
-  right: fc.constantFrom<Right>("read", "acquire"),
+  right: fc.constantFrom<Permission>("read", "acquire"),
   allows: fc.boolean(),
   pattern: PATTERN,
   whole: fc.boolean(),
@@ -95,12 +95,12 @@ Deno.test("allowsUnderPrefix is true if any name with the prefix is allowed", ()
       PATTERN,
       fc.stringMatching(/^[ab]{0,4}$/),
       (list, prefix, rest) => {
-        if (allows(list, "read", prefix + rest)) equal(allowsBelow(list, "read", prefix), true);
+        if (allows(list, "read", prefix + rest)) equal(allowsUnderPrefix(list, "read", prefix), true);
       },
     ),
   );
-  equal(allowsBelow(rules("read:a/b*"), "read", "a/"), true);
-  equal(allowsBelow(rules("read:a/*"), "read", "a/b"), true);
-  equal(allowsBelow(rules("read:a/*"), "read", "b"), false);
-  equal(allowsBelow(rules("read:a/*", "!read:a/b/*"), "read", "a/b/"), false);
+  equal(allowsUnderPrefix(rules("read:a/b*"), "read", "a/"), true);
+  equal(allowsUnderPrefix(rules("read:a/*"), "read", "a/b"), true);
+  equal(allowsUnderPrefix(rules("read:a/*"), "read", "b"), false);
+  equal(allowsUnderPrefix(rules("read:a/*", "!read:a/b/*"), "read", "a/b/"), false);
 });

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { CloseCode, Wire } from "../../../../server/api/conversation.ts";
+import type { Channel, CloseCode } from "../../../../server/api/protocol_handler.ts";
 import { type Gate, OPEN_GATE } from "../../../../server/session/access.ts";
 import type { Command, Session, SessionListener } from "../../../../server/session/session.ts";
 import type { Sessions } from "../../../../server/session/sessions.ts";
@@ -31,14 +31,14 @@ export class ScriptedSessions {
     return this as unknown as Sessions;
   }
 
-  get wire(): Wire {
+  get wire(): Channel {
     const { said } = this;
     const wire = {
       admit: () => undefined,
       send: (frame: string) => said.push(frame),
       close: (code: CloseCode) => said.push(`close ${code}`),
     };
-    return wire as unknown as Wire;
+    return wire as unknown as Channel;
   }
 
   open(listener: SessionListener): Session | undefined {
@@ -59,7 +59,7 @@ export class ScriptedSessions {
 
   /** Delivers an effect to the protocol handler. */
   tell(effect: Told): void {
-    this.#listener?.hear({ session: "s", ...effect } as Effect);
+    this.#listener?.onEffect({ session: "s", ...effect } as Effect);
   }
 
   /** Delivers an exclusive grant for one name. */

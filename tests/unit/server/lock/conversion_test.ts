@@ -7,9 +7,9 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
-import { isNoStronger } from "../../../support/lock_model_parts.ts";
+import { isNoStronger } from "../../../support/lock_model_state.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
-import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
+import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 import { sampleOf, slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-38] a downward conversion is immediate, keeps the token and unblocks waiters", () => {
@@ -213,7 +213,7 @@ Deno.test("[P-38] a conversion's event precedes the grants it causes, and a no-o
     b off 1        -> =b1
     a conv 1 EX as 10 -> ~a10 EX`,
   );
-  deepEqual(takeHappenings(bench), [
+  deepEqual(takeLockEvents(bench), [
     ...["granted a1 x", "waiting b1 x", "converted a1 x", "granted b1 x", "released b1 x", "converted a1 x"],
   ]);
 });
@@ -510,7 +510,7 @@ const WIDE = { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9
 const pairsOfModes = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
 
 /** Sets up a table and a model in which session a holds the lock, and b and c share it or wait for it. */
-function scene(modes: readonly [Mode, Mode, Mode], owner?: string): LockPair {
+function setUp(modes: readonly [Mode, Mode, Mode], owner?: string): LockPair {
   const pair = new LockPair(WIDE);
   ["a", "b", "c"].forEach((session, index) => {
     pair.open(session);
@@ -539,7 +539,7 @@ Deno.test("[P-38] [P-39] all 36 × 36 conversion cases match the model, and ever
   let waited = 0;
   for (const [from, to] of pairsOfModes) {
     for (const [other, third] of pairsOfModes) {
-      const pair = scene([from, other, third]);
+      const pair = setUp([from, other, third]);
       pair.convert("a", { id: 7, lock: 1, mode: to, wait: Infinity });
       if (stateOf(pair, "a") === `held ${to}`) done++;
       else waited++;
@@ -562,7 +562,7 @@ Deno.test("[P-38] all 36 × 36 conversion cases keep the old mode on failure", (
   for (const [from, to] of pairsOfModes) {
     for (const [other, third] of sampleOf(pairsOfModes)) {
       for (const ending of endings) {
-        const pair = scene([from, other, third]);
+        const pair = setUp([from, other, third]);
         const before = ["b", "c"].map((session) => stateOf(pair, session));
         pair.convert("a", { id: 7, lock: 1, mode: to, wait: ending === "busy" ? 0 : 50 });
         const waits = pair.model.find("a", 1)?.conversion !== undefined;
@@ -587,7 +587,7 @@ Deno.test("[P-39] [P-33] concurrent conversions are refused only as needed to pr
   for (const owner of [undefined, "o"]) {
     for (const [offset, [from, to]] of pairsOfModes.entries()) {
       for (const [other, otherTo] of sampleOf(pairsOfModes, offset)) {
-        const pair = scene([from, other, "NL"], owner);
+        const pair = setUp([from, other, "NL"], owner);
         pair.convert("a", { id: 7, lock: 1, mode: to, wait: Infinity });
         pair.convert("b", { id: 7, lock: 1, mode: otherTo, wait: Infinity });
         pair.convert("c", { id: 7, lock: 1, mode: to, wait: Infinity });

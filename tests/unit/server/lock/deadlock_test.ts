@@ -8,7 +8,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { EXPLAIN_NAMES_MAX, EXPLAIN_PARTIES_MAX } from "../../../../client/protocol/limits.ts";
 import type { ExplainedName, Party } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import { explain, pathHolders } from "../../../../server/lock/answers.ts";
+import { explain, pathHolders } from "../../../../server/lock/responses.ts";
 import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
@@ -278,15 +278,15 @@ Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after it
 });
 
 /** Builds a cycle of `length` owners and returns the error that the last owner gets. */
-function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
+function closeCycle(length: number): Extract<Effect, { type: "refused" }> {
   const bench = new LockBench();
   bench.open("s");
-  for (let id = 1; id <= most; id++) bench.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
-  for (let id = 1; id < most; id++) {
-    bench.acquire("s", most + id, "EX", { name: `n${id + 1}`, owner: `o${id}` });
+  for (let id = 1; id <= length; id++) bench.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
+  for (let id = 1; id < length; id++) {
+    bench.acquire("s", length + id, "EX", { name: `n${id + 1}`, owner: `o${id}` });
   }
   bench.effects = [];
-  bench.acquire("s", 2 * most, "EX", { name: "n1", owner: `o${most}` });
+  bench.acquire("s", 2 * length, "EX", { name: "n1", owner: `o${length}` });
   const [refused] = bench.effects;
   ok(refused?.type === "refused");
   return refused;
@@ -295,8 +295,8 @@ function refusedOf(most: number): Extract<Effect, { type: "refused" }> {
 slowTest(
   "[P-33] a deadlock search that exceeds 20,000 steps fails with LIMIT",
   () => {
-    match(refusedOf(6_500).message, /\(cycle of length 6500\)/);
-    const { code, message, cycle } = refusedOf(20_000);
+    match(closeCycle(6_500).message, /\(cycle of length 6500\)/);
+    const { code, message, cycle } = closeCycle(20_000);
     deepEqual([code, cycle], ["LIMIT", undefined]);
     match(message, /deadlock detection exceeded 20000 steps/);
   },
@@ -348,15 +348,15 @@ Deno.test("[P-33] a few owners that wait for many names can exceed the search li
 });
 
 Deno.test("[P-33] the search visits the waiters of each name and mode only once", () => {
-  const most = 3_000;
+  const length = 3_000;
   const bench = new LockBench();
   bench.open("s", "t");
   bench.acquire("s", 1, "CR", { owner: "hot" });
-  for (let id = 2; id <= most; id++) bench.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
-  for (let id = 2; id <= most; id++) bench.acquire("s", most + id, "EX", { owner: `o${id}` });
+  for (let id = 2; id <= length; id++) bench.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
+  for (let id = 2; id <= length; id++) bench.acquire("s", length + id, "EX", { owner: `o${id}` });
   bench.acquire("t", 1, "EX", { name: "n2" });
   bench.effects = [];
-  bench.acquire("s", 3 * most, "EX", { name: "n2", owner: "hot" });
+  bench.acquire("s", 3 * length, "EX", { name: "n2", owner: "hot" });
   const [refused] = bench.effects;
   ok(refused?.type === "refused" && refused.code === "DEADLOCK");
 });
@@ -381,7 +381,7 @@ function explained(
 }
 
 /** Formats each holder and waiter, as in `a1 EX`, followed by its blockers. */
-function inWords({ name, held, waiting }: ExplainedName): string[] {
+function summarize({ name, held, waiting }: ExplainedName): string[] {
   const refs = (blockedBy: ExplainedName["waiting"][number]["blockedBy"] | undefined) =>
     (blockedBy ?? []).map(({ session, request }) => ` <- ${session}${request}`).join("");
   return [
@@ -399,7 +399,9 @@ Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however man
   bench.acquire("b", 1, "EX", { name: "y" });
   for (let id = 1; id <= 100; id++) bench.acquire("a", id, "PR", { owner: "o" });
   for (let id = 101; id <= 1_100; id++) bench.acquire("a", id, "PR", { name: "y", owner: "o" });
-  const looks = bench.countLooks(() => deepEqual(explained(bench, "x").map(({ name }) => name), ["x", "y"]));
+  const looks = bench.countAccesses(() =>
+    deepEqual(explained(bench, "x").map(({ name }) => name), ["x", "y"])
+  );
   ok(looks < 10_000, `${looks}`);
 });
 
@@ -409,8 +411,8 @@ Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth
   const directory = "x/".repeat(20);
   const paths = [`${directory}one`];
   for (let id = 1; id <= 100; id++) bench.acquire("a", id, "PR", { names: namesOfPaths(paths), paths });
-  const looks = bench.countLooks(() => {
-    deepEqual(pathHolders(bench.table.resources, `${directory}two`, { most: 10, epochMs: 0 }), []);
+  const looks = bench.countAccesses(() => {
+    deepEqual(pathHolders(bench.table.resources, `${directory}two`, { limit: 10, epochMs: 0 }), []);
   });
   equal(looks, 100 * namesOfPaths(paths).length);
 });
@@ -438,7 +440,7 @@ Deno.test("[P-57] explain lists a name's holders, its waiters and their blockers
   bench.acquire("e", 1, "CW");
   const [name, ...others] = explained(bench, "x");
   deepEqual(others, []);
-  deepEqual(inWords(name!), [
+  deepEqual(summarize(name!), [
     "x:",
     "a1 PR",
     "b1 CR",
@@ -462,7 +464,7 @@ Deno.test("[P-57] explain follows the waits of the holders' owners, visiting eac
   bench.acquire("a", 3, "EX", { names: ["z", "w"], owner: "job" });
   bench.acquire("b", 2, "EX");
   bench.acquire("a", 4, "EX", { name: "other", owner: "another job" });
-  deepEqual(explained(bench, "x").map(inWords), [
+  deepEqual(explained(bench, "x").map(summarize), [
     ["x:", "a1 EX", "1. b2 EX <- a1"],
     ["y:", "b1 EX", "1. a2 EX <- b1"],
     // w is free, but a3 is queued on it because a3 also needs z.
@@ -481,7 +483,7 @@ Deno.test("[P-57] explain lists a conversion's blockers", () => {
   bench.acquire("b", 1, "PR");
   bench.convert("a", 1, "EX", { request: 2 });
   const [name] = explained(bench, "x");
-  deepEqual(inWords(name!), ["x:", "a1 PR <- b1", "b1 PR"]);
+  deepEqual(summarize(name!), ["x:", "a1 PR <- b1", "b1 PR"]);
   equal(name!.held[0]!.convertingTo, "EX");
 });
 
@@ -551,6 +553,6 @@ Deno.test("[P-86] a failed async claim starts no search from conversions that it
   bench.claims.answer = () => "later";
   bench.acquire("eve", 601, "CR");
   bench.acquire("eve", 602, "EX");
-  const looks = bench.countLooks(() => bench.admitted(bench.pendingOf("eve", 601)!, "outside"));
+  const looks = bench.countAccesses(() => bench.admitted(bench.pendingOf("eve", 601)!, "outside"));
   ok(looks < 300, `${looks} looks`);
 });

@@ -8,18 +8,18 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { compatible, CONFLICTS, covers, MODE_BIT, union } from "../../../../server/lock/mode.ts";
-import { PlaceList, WaitQueue } from "../../../../server/lock/queue.ts";
+import { EntryList, WaitQueue } from "../../../../server/lock/queue.ts";
 import {
   Conversion,
   LockRequest,
-  Place,
+  QueueEntry,
   type RequestState,
   Resource,
   SessionLocks,
 } from "../../../../server/lock/request.ts";
 import { blockersOf } from "../../../../server/lock/wait_graph.ts";
 import { LockBench } from "../../../support/lock_bench.ts";
-import { friends } from "../../../support/lock_model_parts.ts";
+import { areCompatible } from "../../../support/lock_model_state.ts";
 
 const SESSION = new SessionLocks("s" as SessionId, undefined);
 
@@ -29,14 +29,18 @@ function request(mode: Mode, arrival: number, waitMs = 7): LockRequest {
 }
 
 /** Creates a queue entry for a single-name request or, optionally, a two-name request. */
-function place(mode: Mode, arrival: number, { resource = new Resource("x"), several = false } = {}): Place {
+function place(
+  mode: Mode,
+  arrival: number,
+  { resource = new Resource("x"), several = false } = {},
+): QueueEntry {
   const one = request(mode, arrival);
-  one.places = [new Place(one, resource, mode)];
-  if (several) one.places = [...one.places, new Place(one, new Resource("y"), mode)];
+  one.places = [new QueueEntry(one, resource, mode)];
+  if (several) one.places = [...one.places, new QueueEntry(one, new Resource("y"), mode)];
   return one.place;
 }
 
-const ids = (places: Iterable<Place>) => [...places].map((one) => one.request.id);
+const ids = (places: Iterable<QueueEntry>) => [...places].map((one) => one.request.id);
 const modes = fc.constantFrom(...MODES);
 
 Deno.test("a request's deadline is its arrival time plus its wait, or Infinity", () => {
@@ -47,8 +51,8 @@ Deno.test("a request's deadline is its arrival time plus its wait, or Infinity",
 Deno.test("EntryList keeps arrival order across inserts and removals", () => {
   const steps = fc.array(fc.record({ arrival: fc.nat(40), remove: fc.boolean() }), { maxLength: 60 });
   fc.assert(fc.property(steps, (steps) => {
-    const list = new PlaceList<Place>();
-    let plain: Place[] = [];
+    const list = new EntryList<QueueEntry>();
+    let plain: QueueEntry[] = [];
     for (const { arrival, remove } of steps) {
       const known = plain.find((one) => one.request.arrival === arrival);
       if (known && remove) {
@@ -69,7 +73,7 @@ Deno.test("EntryList keeps arrival order across inserts and removals", () => {
 });
 
 Deno.test("EntryList.push appends regardless of arrival order", () => {
-  const list = new PlaceList<Place>();
+  const list = new EntryList<QueueEntry>();
   for (const arrival of [5, 3, 4]) list.push(place("PR", arrival));
   deepEqual(ids(list), [5, 3, 4]);
 });
@@ -78,15 +82,18 @@ Deno.test("[P-23] WaitQueue.grantable starts with the oldest unblocked waiter", 
   const step = fc.record({ mode: modes, remove: fc.boolean(), at: fc.nat(20) });
   fc.assert(
     fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), fc.nat(63), (steps, held, passed) => {
-      const queue = new WaitQueue<Place>();
-      const plain: Place[] = [];
+      const queue = new WaitQueue<QueueEntry>();
+      const plain: QueueEntry[] = [];
       for (const change of steps) alter(queue, plain, change);
       const expected = plain.find((one, index) =>
         !(passed & MODE_BIT[one.mode]) &&
-        MODES.every((mode) => !(held & MODE_BIT[mode]) || friends(mode, one.mode)) &&
-        plain.slice(0, index).every((earlier) => friends(earlier.mode, one.mode))
+        MODES.every((mode) => !(held & MODE_BIT[mode]) || areCompatible(mode, one.mode)) &&
+        plain.slice(0, index).every((earlier) => areCompatible(earlier.mode, one.mode))
       );
-      equal(queue.free(() => held, () => passed, () => true).next().value?.request.id, expected?.request.id);
+      equal(
+        queue.grantable(() => held, () => passed, () => true).next().value?.request.id,
+        expected?.request.id,
+      );
       deepEqual(ids(queue.inOrder()), ids(plain));
       equal(queue.size, plain.length);
       equal(queue.modes, plain.reduce((bits, one) => bits | MODE_BIT[one.mode], 0));
@@ -100,17 +107,17 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
   const kept = fc.uniqueArray(fc.nat(40));
   fc.assert(
     fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), kept, (steps, held, kept) => {
-      const queue = new WaitQueue<Place>();
-      const plain: Place[] = [];
+      const queue = new WaitQueue<QueueEntry>();
+      const plain: QueueEntry[] = [];
       for (const change of steps) alter(queue, plain, change);
-      const ready = ({ request: { id, places } }: Place) => places.length === 1 || !kept.includes(id);
+      const ready = ({ request: { id, places } }: QueueEntry) => places.length === 1 || !kept.includes(id);
       const conflictsBefore = (mode: Mode, index: number) =>
-        plain.slice(0, index).some((earlier) => !friends(earlier.mode, mode));
+        plain.slice(0, index).some((earlier) => !areCompatible(earlier.mode, mode));
       const expected = plain.find((one, index) =>
-        MODES.every((mode) => !(held & MODE_BIT[mode]) || friends(mode, one.mode)) &&
+        MODES.every((mode) => !(held & MODE_BIT[mode]) || areCompatible(mode, one.mode)) &&
         !conflictsBefore(one.mode, index) && ready(one)
       );
-      equal(queue.free(() => held, () => 0, ready).next().value?.request.id, expected?.request.id);
+      equal(queue.grantable(() => held, () => 0, ready).next().value?.request.id, expected?.request.id);
       for (const mode of MODES) {
         plain.forEach(({ request: { arrival } }, index) => {
           equal(
@@ -128,8 +135,8 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
 
 /** Adds or removes a waiter in both the queue and the reference array. */
 function alter(
-  queue: WaitQueue<Place>,
-  plain: Place[],
+  queue: WaitQueue<QueueEntry>,
+  plain: QueueEntry[],
   { mode, remove, at, several = false }: { mode: Mode; remove: boolean; at: number; several?: boolean },
 ): void {
   const known = plain[at];
@@ -146,7 +153,7 @@ function alter(
 Deno.test("Resource counts the reservations of each mode", () => {
   fc.assert(fc.property(fc.array(fc.tuple(modes, fc.boolean(), fc.nat(10))), (steps) => {
     const resource = new Resource("x");
-    const plain: Place[] = [];
+    const plain: QueueEntry[] = [];
     for (const [mode, drop, at] of steps) {
       const known = plain[at];
       if (drop && known) {
@@ -157,14 +164,14 @@ Deno.test("Resource counts the reservations of each mode", () => {
         plain.push(added);
         resource.hold(added);
       }
-      const bits = (places: Place[]) => places.reduce((set, one) => set | MODE_BIT[one.mode], 0);
+      const bits = (places: QueueEntry[]) => places.reduce((set, one) => set | MODE_BIT[one.mode], 0);
       equal(resource.heldModes, bits(plain));
       for (const one of plain) {
         equal(resource.heldModesWithout(one), bits(plain.filter((other) => other !== one)));
       }
       equal(resource.empty, plain.length === 0);
       for (const newcomer of MODES) {
-        equal(resource.blocks(newcomer), plain.some((one) => !friends(one.mode, newcomer)));
+        equal(resource.blocks(newcomer), plain.some((one) => !areCompatible(one.mode, newcomer)));
       }
     }
   }));
@@ -191,7 +198,7 @@ Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const late = place("EX", 6.5, { resource }).request;
   deepEqual(ids(blockersOf(late)), [2, 3, 1, 5, 6]);
   deepEqual(ids(blockersOf(admitting)), [], "its own reservation is not in its way");
-  deepEqual(ids(resource.undecided()), [1, 5, 6, 7]);
+  deepEqual(ids(resource.pendingEntries()), [1, 5, 6, 7]);
 });
 
 const WAITERS = 10_000;
@@ -202,12 +209,12 @@ const WAITERS = 10_000;
  */
 class WalkCounter implements Disposable {
   steps = 0;
-  readonly #original = PlaceList.prototype.insert;
+  readonly #original = EntryList.prototype.insert;
 
   constructor() {
     const count = () => this.steps++;
     const original = this.#original;
-    PlaceList.prototype.insert = function (place): void {
+    EntryList.prototype.insert = function (place): void {
       const { arrival } = place.request;
       const comesBack = this.last && this.last.request.arrival > arrival;
       for (let at = comesBack ? this.first : undefined; at; at = at.next) {
@@ -219,7 +226,7 @@ class WalkCounter implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    PlaceList.prototype.insert = this.#original;
+    EntryList.prototype.insert = this.#original;
   }
 }
 
@@ -341,8 +348,8 @@ Deno.test("[P-32] blocked multi-name waiters are skipped once, not once per gran
   for (let id = 101; id <= 200; id++) bench.acquire("s", id, "CR");
   let looks = 0;
   const y = bench.table.resources.get("y") as Resource;
-  const lets = y.lets.bind(y);
-  y.lets = (place) => (looks++, lets(place));
+  const lets = y.canGrant.bind(y);
+  y.canGrant = (place) => (looks++, lets(place));
   bench.release("holder", 2);
   equal(bench.table.lockCount, 101);
   ok(looks <= 200, `${looks} looks at y`);
@@ -388,12 +395,13 @@ const MATRIX = `
 function* possibleSets(): Generator<Mode[]> {
   for (let bits = 0; bits < 64; bits++) {
     const set = MODES.filter((mode) => bits & MODE_BIT[mode]);
-    if (set.every((one) => set.every((other) => one === other || friends(one, other)))) yield set;
+    if (set.every((one) => set.every((other) => one === other || areCompatible(one, other)))) yield set;
   }
 }
 
 const bitsOf = (set: readonly Mode[]) => set.reduce((bits, mode) => bits | MODE_BIT[mode], 0);
-const keptOut = (set: readonly Mode[]) => MODES.filter((mode) => set.some((held) => !friends(held, mode)));
+const keptOut = (set: readonly Mode[]) =>
+  MODES.filter((mode) => set.some((held) => !areCompatible(held, mode)));
 
 Deno.test("[P-22] compatible matches the matrix for all 36 pairs", () => {
   const [columns = [], ...rows] = MATRIX.trim().split("\n").map((row) => row.trim().split(/\s+/));
@@ -404,7 +412,7 @@ Deno.test("[P-22] compatible matches the matrix for all 36 pairs", () => {
     cells.forEach((cell, index) => {
       const column = columns[index] as Mode;
       equal(compatible(row as Mode, column), cell === "y", `${row} beside ${column}`);
-      equal(friends(row as Mode, column), cell === "y", `the model: ${row} beside ${column}`);
+      equal(areCompatible(row as Mode, column), cell === "y", `the model: ${row} beside ${column}`);
       pairs++;
     });
   }
@@ -460,7 +468,7 @@ Deno.test("[P-86] blockersOf does not visit compatible holders and conversions",
   let looks = 0;
   const counted = <T extends { mode: Mode }>(one: T, { mode } = one) =>
     Object.defineProperty(one, "mode", { get: () => (looks++, mode) });
-  const convert = (lock: Place, mode: Mode) => new Conversion(lock, 0, mode, 7, lock.request.arrival, 0);
+  const convert = (lock: QueueEntry, mode: Mode) => new Conversion(lock, 0, mode, 7, lock.request.arrival, 0);
   for (let arrival = 1; arrival <= 1_000; arrival++) {
     const lock = counted(place("NL", arrival, { resource }));
     resource.hold(lock);

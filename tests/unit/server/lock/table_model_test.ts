@@ -8,7 +8,7 @@ import { equal, ok } from "node:assert/strict";
 import fc from "fast-check";
 import { MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { friends, type ModelRequest } from "../../../support/lock_model_parts.ts";
+import { areCompatible, type ModelRequest } from "../../../support/lock_model_state.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
 import { IS_SHORT } from "../../../support/short_run.ts";
 
@@ -178,7 +178,7 @@ class Run {
     ];
     if (pick % 3 === 0) flip(delayed);
     else if (pick % 10 === 1) flip(broken);
-    else if (reserved.every((one) => friends(one.mode, mode))) outside.set(name, mode);
+    else if (reserved.every((one) => areCompatible(one.mode, mode))) outside.set(name, mode);
     this.#retry(name);
   }
 
@@ -195,7 +195,7 @@ class Run {
     const index = pick % Math.max(pending.length, 1);
     const candidate = pending[index];
     if (!candidate) return;
-    const friendly = friends(world.outside.get(candidate.resource.name) ?? "NL", candidate.mode);
+    const friendly = areCompatible(world.outside.get(candidate.resource.name) ?? "NL", candidate.mode);
     const answer = friendly && pick % 5 > 0 ? "yes" : "outside";
     this.pair.answerLate(index, pick % 7 === 0 ? "broken" : answer);
   }

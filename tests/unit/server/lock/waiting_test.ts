@@ -5,12 +5,12 @@
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import { nameState } from "../../../../server/lock/answers.ts";
+import { nameState } from "../../../../server/lock/responses.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { type BenchWish, LockBench } from "../../../support/lock_bench.ts";
-import { play, playOn, takeHappenings } from "../../../support/lock_scenario.ts";
+import { type AcquireOverrides, LockBench } from "../../../support/lock_bench.ts";
+import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 
 Deno.test("[P-23] waiters are granted in arrival order", () => {
   play(`
@@ -623,7 +623,7 @@ Deno.test("[P-44] break revokes the lock with the given token and notifies its h
   deepEqual(lost, { type: "lost", session: "a", lock: 1, name: "x", token, reason: "broken", why });
   deepEqual([next.session, next.request], ["b", 1]);
   ok(next.fenced[0].token > token, "[P-24] the next one has a greater token");
-  deepEqual(takeHappenings(bench), [
+  deepEqual(takeLockEvents(bench), [
     "granted a1 x",
     "waiting b1 x",
     "broken a1 x host is gone",
@@ -716,7 +716,7 @@ Deno.test("[P-37] [P-53] a holder that opted in gets one yield notice per new wa
 Deno.test("[P-53] [P-86] finding yield notices takes linear time in locks and waits", () => {
   const COUNT = 200;
   const path = { names: namesOfPaths(["x"]), paths: ["x"] };
-  const many = (bench: LockBench, session: string, mode: Mode, wish: BenchWish = {}) => {
+  const many = (bench: LockBench, session: string, mode: Mode, wish: AcquireOverrides = {}) => {
     for (let id = 1; id <= COUNT; id++) bench.acquire(session, id, mode, wish);
   };
   const crowds: Record<string, (bench: LockBench) => void> = {
@@ -739,7 +739,7 @@ Deno.test("[P-53] [P-86] finding yield notices takes linear time in locks and wa
     const bench = new LockBench();
     bench.open("a", "b", "c");
     crowd(bench);
-    const looks = bench.countLooks(() => bench.table.tellOfWaiters("a" as SessionId));
+    const looks = bench.countAccesses(() => bench.table.resendYieldNotices("a" as SessionId));
     ok(looks < 30 * COUNT, `${what}: ${looks}`);
   }
 });
@@ -749,7 +749,7 @@ Deno.test("[P-53] a resumed holder gets one yield notice per lock, not per name"
   bench.open("a", "b");
   for (const session of ["a", "b"]) bench.acquire(session, 1, "EX", { names: ["x", "y"], yieldNotice: true });
   bench.effects = [];
-  bench.table.tellOfWaiters("a" as SessionId);
+  bench.table.resendYieldNotices("a" as SessionId);
   equal(bench.effects.length, 1);
 });
 
@@ -761,7 +761,7 @@ Deno.test("[P-53] of two equivalent locks, the converting lock gets no yield not
   bench.convert("a", 1, "EX", { request: 3 });
   bench.acquire("b", 2, "EX");
   bench.effects = [];
-  bench.table.tellOfWaiters("a" as SessionId);
+  bench.table.resendYieldNotices("a" as SessionId);
   const told = bench.effects.map((one) => one.type === "yield" && [one.lock, one.by.session, one.by.request]);
   deepEqual(told, [[1, "b", 2], [2, "a", 1]]);
 });
@@ -798,7 +798,7 @@ Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yiel
     world yes      ->
     a off 1        -> =a1, +b1`,
   );
-  deepEqual(takeHappenings(bench), ["waiting c1 x", "released a1 x", "granted b1 x"]);
+  deepEqual(takeLockEvents(bench), ["waiting c1 x", "released a1 x", "granted b1 x"]);
 });
 
 Deno.test("the watcher receives each name's events in order", () => {
@@ -826,7 +826,7 @@ Deno.test("the watcher receives each name's events in order", () => {
     drain          -> -g1 DRAINING
     d end          ->`,
   );
-  deepEqual(takeHappenings(bench), [
+  deepEqual(takeLockEvents(bench), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting d2 x", "waiting e1 x", "waiting f1 x"],
     ...["gave-up e1 x", "gave-up f1 x session", "gave-up c1 x", "lost a1 x expired", "granted b1 x"],
     ...["lost b1 x store", "granted d2 x", "waiting g1 x", "gave-up g1 x", "lost d2 x session"],
@@ -856,7 +856,7 @@ Deno.test("a refused request produces an event only if it had waited", () => {
     retry          ->
     late d 4 LIMIT -> -d4 LIMIT`,
   );
-  deepEqual(takeHappenings(bench), [
+  deepEqual(takeLockEvents(bench), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting c1 y", "released a1 x"],
     ...["gave-up b1 x", "gave-up c1 x", "gave-up c1 y", "waiting d4 x", "gave-up d4 x"],
   ]);
@@ -869,12 +869,12 @@ Deno.test("an event includes the public details of the holder or waiter", () => 
   bench.now = 5;
   const labels = { job: "nightly" };
   bench.acquire("a", 1, "EX", { owner: "o", reason: "rebill", labels, ttlMs: 90 });
-  const [happening] = bench.happenings;
+  const [happening] = bench.lockEvents;
   const known = { owner: "o", reason: "rebill", labels, expires: 95, since: 5, token: 1 };
   deepEqual(happening?.party, { session: "a", request: 1, mode: "EX", client: { name: "a" }, ...known });
   bench.table.watch(undefined);
   bench.release("a", 1);
-  equal(bench.happenings.length, 1);
+  equal(bench.lockEvents.length, 1);
 });
 
 Deno.test("a truncated blocker count is reported as a lower bound", () => {

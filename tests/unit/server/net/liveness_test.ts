@@ -1,6 +1,6 @@
 // The hello timeout, heartbeats and the idle timeout, on a manual clock.
 import { deepEqual, equal } from "node:assert/strict";
-import type { Conversation } from "../../../../server/api/conversation.ts";
+import type { ProtocolHandler } from "../../../../server/api/protocol_handler.ts";
 import { Liveness, LivenessMonitor } from "../../../../server/net/liveness.ts";
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 
@@ -12,25 +12,25 @@ function setUp(peer: Peer) {
   return { timers, monitor, peer };
 }
 
-class Peer implements Conversation {
-  introduced = true;
+class Peer implements ProtocolHandler {
+  isHandshakeDone = true;
   readonly said: string[] = [];
-  readonly liveness = new Liveness({ conversation: this });
-  silenceMsMax?: number;
+  readonly liveness = new Liveness({ handler: this });
+  idleTimeoutMs?: number;
   backlog: Promise<void> | undefined = undefined;
 
-  constructor(readonly heartbeatMs = 0, readonly askMs = heartbeatMs) {}
+  constructor(readonly heartbeatMs = 0, readonly pingIntervalMs = heartbeatMs) {}
 
   receive(): void {}
   fail(): void {}
-  ended(): void {}
+  onClose(): void {}
 
   ping(): void {
     this.said.push("ping");
     this.liveness.hasWritten = true;
   }
 
-  timeOut(afterMs: number): void {
+  onTimeout(afterMs: number): void {
     this.said.push(`timed out after ${afterMs}`);
   }
 }
@@ -104,7 +104,7 @@ Deno.test("[P-17] a stall of this process does not count against peers", () => {
 
 Deno.test("[T-5] traffic does not extend the hello timeout", () => {
   const { timers, monitor, peer } = setUp(
-    Object.assign(new Peer(100), { introduced: false, silenceMsMax: 50 }),
+    Object.assign(new Peer(100), { introduced: false, idleTimeoutMs: 50 }),
   );
   monitor.received(peer.liveness, 100);
   monitor.sent(peer.liveness, 100);
@@ -115,7 +115,7 @@ Deno.test("[T-5] traffic does not extend the hello timeout", () => {
 });
 
 Deno.test("[T-13] the idle timeout counts from the last response", () => {
-  const { timers, monitor, peer } = setUp(Object.assign(new Peer(), { silenceMsMax: 50 }));
+  const { timers, monitor, peer } = setUp(Object.assign(new Peer(), { idleTimeoutMs: 50 }));
   for (const now of [10, 40, 80]) {
     timers.run(now);
     monitor.sent(peer.liveness, now);
@@ -136,7 +136,7 @@ Deno.test("[P-17] [I-14] heartbeats start with a late response to the hello", ()
 });
 
 Deno.test("[I-19] a removed connection has no deadline, even after more traffic", () => {
-  const { timers, monitor, peer } = setUp(Object.assign(new Peer(100), { silenceMsMax: 50 }));
+  const { timers, monitor, peer } = setUp(Object.assign(new Peer(100), { idleTimeoutMs: 50 }));
   monitor.remove(peer.liveness);
   monitor.received(peer.liveness, 10);
   monitor.sent(peer.liveness, 10);

@@ -8,7 +8,7 @@ import { temporaryDirectory } from "../../../support/daemon.ts";
 const CLOCK = { wallMs: () => 1_780_272_000_000 };
 
 /** A log that records its lines as objects. */
-function keptLog(): { log: Log; lines: { event: string; [field: string]: unknown }[] } {
+function recordingLog(): { log: Log; lines: { event: string; [field: string]: unknown }[] } {
   const lines: { event: string; [field: string]: unknown }[] = [];
   return {
     lines,
@@ -20,7 +20,7 @@ Deno.test("AuditFile appends one line per record, visible before close", async (
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit`;
   Deno.writeTextFileSync(path, "before\n");
-  const { log, lines } = keptLog();
+  const { log, lines } = recordingLog();
   await using audit = new AuditFile({ path, log, clock: CLOCK });
   audit.record("lock.break", { name: "x", reason: "line\nend" });
   const [first, second, rest] = Deno.readTextFileSync(path).split("\n");
@@ -37,12 +37,12 @@ Deno.test("AuditFile appends one line per record, visible before close", async (
 Deno.test("AuditFile creates a file that is not world-readable", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit`;
-  await using _audit = new AuditFile({ path, log: keptLog().log, clock: CLOCK });
+  await using _audit = new AuditFile({ path, log: recordingLog().log, clock: CLOCK });
   equal((Deno.statSync(path).mode ?? 0) & 0o007, 0);
 });
 
 Deno.test("AuditFile logs the whole record and continues when the disk is full", async () => {
-  const { log, lines } = keptLog();
+  const { log, lines } = recordingLog();
   await using audit = new AuditFile({ path: "/dev/full", log, clock: CLOCK });
   audit.record("lock.break", { name: "x" });
   audit.record("session.kick", { kicked: "s" });
@@ -55,7 +55,7 @@ Deno.test("AuditFile logs the whole record and continues when the disk is full",
 });
 
 Deno.test("AuditFile starts a new line after a partial write, and batches syncs", async () => {
-  const { log } = keptLog();
+  const { log } = recordingLog();
   let text = "";
   let room = 10;
   let syncs = 0;
@@ -93,7 +93,7 @@ Deno.test("AuditFile starts a new line after a partial write and a reopen", asyn
     syncData: () => Promise.resolve(),
     close() {},
   });
-  await using audit = new AuditFile({ path: "x", log: keptLog().log, clock: CLOCK, open });
+  await using audit = new AuditFile({ path: "x", log: recordingLog().log, clock: CLOCK, open });
   audit.record("torn", {});
   room = Infinity;
   audit.reopen();
@@ -112,7 +112,7 @@ Deno.test("AuditFile reopens without waiting for a sync, and closes the old file
       close: () => void calls.push("close"),
     };
   };
-  const audit = new AuditFile({ path: "x", log: keptLog().log, clock: CLOCK, open });
+  const audit = new AuditFile({ path: "x", log: recordingLog().log, clock: CLOCK, open });
   audit.record("one", {});
   audit.record("during the sync", {});
   audit.reopen();
@@ -125,7 +125,7 @@ Deno.test("AuditFile reopens without waiting for a sync, and closes the old file
 });
 
 Deno.test("AuditFile tolerates a device that cannot be synced", async () => {
-  const { log, lines } = keptLog();
+  const { log, lines } = recordingLog();
   const audit = new AuditFile({ path: "/dev/null", log, clock: CLOCK });
   audit.record("lock.break", {});
   await audit.close();
@@ -136,7 +136,7 @@ Deno.test("AuditFile never blocks on a full pipe, and logs the rejected records"
   using directory = temporaryDirectory();
   const path = `${directory.path}/pipe`;
   equal(new Deno.Command("mkfifo", { args: [path] }).outputSync().code, 0);
-  const { log, lines } = keptLog();
+  const { log, lines } = recordingLog();
   await using audit = new AuditFile({ path, log, clock: CLOCK });
   const reader = Deno.openSync(path);
   const name = "x".repeat(1_000);
@@ -155,7 +155,7 @@ Deno.test("AuditFile never blocks on a full pipe, and logs the rejected records"
 Deno.test("AuditFile loses no records when it reopens", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit`;
-  await using audit = new AuditFile({ path, log: keptLog().log, clock: CLOCK });
+  await using audit = new AuditFile({ path, log: recordingLog().log, clock: CLOCK });
   audit.record("one", {});
   Deno.renameSync(path, `${path}.1`);
   audit.record("two", {});
@@ -170,7 +170,7 @@ Deno.test("AuditFile keeps the old file if reopening fails", async () => {
   using directory = temporaryDirectory();
   Deno.mkdirSync(`${directory.path}/sub`);
   const path = `${directory.path}/sub/audit`;
-  await using audit = new AuditFile({ path, log: keptLog().log, clock: CLOCK });
+  await using audit = new AuditFile({ path, log: recordingLog().log, clock: CLOCK });
   Deno.renameSync(`${directory.path}/sub`, `${directory.path}/moved`);
   throws(() => audit.reopen(), { code: "ENOENT", message: /^Cannot open the audit file / });
   audit.record("after", {});
@@ -184,7 +184,7 @@ Deno.test("Reloads runs every component and reports each result", async () => {
     throw new Deno.errors.NotFound("gone");
   });
   reloads.add("second", async () => void done.push(await Promise.resolve("second")));
-  const { log, lines } = keptLog();
+  const { log, lines } = recordingLog();
   await reloads.run(log, auditInLog(log));
   deepEqual([done, reloads.counts], [["second"], { done: 1, failed: 1 }]);
   deepEqual(lines.map(({ event, part, done }) => [event, part, done]), [

@@ -1,5 +1,5 @@
 import { equal } from "node:assert/strict";
-import { Distribution } from "../../../../server/observe/tallies.ts";
+import { Histogram } from "../../../../server/observe/counters.ts";
 import { gauge, type Metric, type MetricSources, renderMetrics } from "../../../../server/observe/metrics.ts";
 
 /** The test metrics do not use their sources. */
@@ -42,8 +42,8 @@ process_none NaN
 });
 
 Deno.test("renderMetrics writes buckets, sum and count, even for an empty histogram", () => {
-  const distribution = new Distribution([0.1, 1]);
-  for (const seconds of [0.05, 0.5, 7]) distribution.note(1, seconds);
+  const distribution = new Histogram([0.1, 1]);
+  for (const seconds of [0.05, 0.5, 7]) distribution.record(1, seconds);
   const read = () => [
     { labels: { mode: "EX" }, distribution, cell: 1 },
     { distribution, cell: 0 },

@@ -3,7 +3,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import type { AttributeValue, Context, Link, Span, SpanOptions } from "@opentelemetry/api";
 import { NameClasses } from "../../../../server/observe/name_classes.ts";
 import { Tracing } from "../../../../server/observe/tracing.ts";
-import { Ear, SessionBench } from "../../../support/session_bench.ts";
+import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
 
 interface Written {
   readonly name: string;
@@ -15,7 +15,7 @@ interface Written {
 }
 
 /** A tracer whose spans are in `spans`; the active context is `active`. */
-class Notebook {
+class RecordingTracer {
   readonly spans: Written[] = [];
   active = { name: "none" } as unknown as Context;
   readonly tracing = new Tracing({
@@ -51,20 +51,20 @@ class Notebook {
   }
 }
 
-function play(): { notebook: Notebook; bench: SessionBench; dispose: () => void } {
-  const notebook = new Notebook();
+function setUp(): { notebook: RecordingTracer; bench: SessionBench; dispose: () => void } {
+  const notebook = new RecordingTracer();
   const bench = new SessionBench({}, undefined, [notebook.tracing]);
   return { notebook, bench, dispose: () => bench[Symbol.dispose]() };
 }
 
 Deno.test("Tracing parents both spans to the context of the request", () => {
-  const { notebook, bench, dispose } = play();
-  const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
+  const { notebook, bench, dispose } = setUp();
+  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
   bench.acquire(one, 1, { name: "job/7" });
   const parent = notebook.active = { name: "a request with a traceparent" } as unknown as Context;
   bench.acquire(two, 1, { name: "job/7" });
   notebook.active = { name: "something else" } as unknown as Context;
-  one.do({ id: 2, op: "release", lock: 1 });
+  one.execute({ id: 2, op: "release", lock: 1 });
   const [wait, hold] = notebook.spans.slice(2);
   deepEqual([wait?.name, wait?.parent, hold?.name, hold?.parent], ["lock.wait", parent, "lock.hold", parent]);
   deepEqual([wait?.links, hold?.links], [["2"], ["3"]]);
@@ -78,17 +78,21 @@ Deno.test("Tracing parents both spans to the context of the request", () => {
 });
 
 Deno.test("Tracing keeps the span of a lock that survives a retried releaseAll", () => {
-  const { notebook, bench, dispose } = play();
-  const session = bench.open(new Ear());
+  const { notebook, bench, dispose } = setUp();
+  const session = bench.open(new RecordingListener());
   for (const id of [1, 2]) bench.acquire(session, id);
-  for (const id of [3, 3]) session.do({ id, op: "releaseAll" });
+  for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
   deepEqual(notebook.spans.filter(({ ended }) => !ended).map(({ name }) => name), ["lock.hold"]);
   dispose();
 });
 
 Deno.test("Tracing ends every span with its outcome", () => {
-  const { notebook, bench, dispose } = play();
-  const [one, two, admin] = [bench.open(new Ear()), bench.open(new Ear()), bench.open(new Ear())];
+  const { notebook, bench, dispose } = setUp();
+  const [one, two, admin] = [
+    bench.open(new RecordingListener()),
+    bench.open(new RecordingListener()),
+    bench.open(new RecordingListener()),
+  ];
   bench.acquire(one, 1, { ttlMs: 1_000 });
   bench.acquire(two, 1, { waitMs: 0 });
   bench.acquire(two, 2, { waitMs: 500 });
@@ -96,9 +100,9 @@ Deno.test("Tracing ends every span with its outcome", () => {
   bench.pass(500);
   bench.acquire(two, 3);
   bench.acquire(admin, 1);
-  two.do({ id: 4, op: "convert", lock: 3, mode: "PR", wait: 0 });
-  two.do({ id: 5, op: "releaseAll" });
-  admin.do({ id: 2, op: "cancel", request: 1 });
+  two.execute({ id: 4, op: "convert", lock: 3, mode: "PR", wait: 0 });
+  two.execute({ id: 5, op: "releaseAll" });
+  admin.execute({ id: 2, op: "cancel", request: 1 });
   bench.acquire(one, 2);
   bench.acquire(two, 6);
   one.end();

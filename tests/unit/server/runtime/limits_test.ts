@@ -4,7 +4,7 @@ import { assert, AssertionError, assertNever } from "../../../../server/runtime/
 import {
   checkLimits,
   DEFAULT_LIMITS,
-  DESCRIPTORS_LEAST,
+  DESCRIPTORS_MIN,
   LIMIT_NAMES,
   LIMIT_RULES,
   type Limits,
@@ -129,8 +129,8 @@ Deno.test("planDescriptors stays between the minimum and the soft limit", () => 
         const spare = spareConnections(plan.connectionsMax);
         equal(3 * (plan.connectionsMax + spare) + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
         ok(plan.connectionsMax <= asked);
-        ok(plan.connectionsMax >= Math.min(asked, DESCRIPTORS_LEAST));
-        ok(plan.lockFilesMax >= DESCRIPTORS_LEAST);
+        ok(plan.connectionsMax >= Math.min(asked, DESCRIPTORS_MIN));
+        ok(plan.lockFilesMax >= DESCRIPTORS_MIN);
       },
     ),
   );

@@ -1,13 +1,13 @@
 // The fair queue, and the runtime behaviour that makes it necessary.
 import { equal, ok } from "node:assert/strict";
-import { TurnClock } from "../../../../server/runtime/clock.ts";
+import { BatchClock } from "../../../../server/runtime/clock.ts";
 import { WORK_BUDGET_MS } from "../../../../server/runtime/deadlines.ts";
 import { IoPoll } from "../../../../server/runtime/io_poll.ts";
 import { Scheduler } from "../../../../server/runtime/scheduler.ts";
 
 Deno.test("[P-86] busy connections alternate, with a poll whenever the budget is used up", async () => {
   let [nowMs, trace] = [0, ""];
-  const scheduler = new Scheduler(new TurnClock({ now: () => nowMs, wallMs: () => 0 }), () => {
+  const scheduler = new Scheduler(new BatchClock({ now: () => nowMs, wallMs: () => 0 }), () => {
     if (!trace.endsWith("|")) trace += "|";
     return new Promise((resolve) => setTimeout(resolve, 0));
   });

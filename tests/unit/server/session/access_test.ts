@@ -6,13 +6,13 @@ import type { WatchEvent } from "../../../../server/session/watches.ts";
 import type { Session } from "../../../../server/session/session.ts";
 import type { Effect } from "../../../../server/store/store.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
-import { Ear, SessionBench } from "../../../support/session_bench.ts";
+import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
 
-function refusals({ effects }: Ear): string[] {
+function refusals({ effects }: RecordingListener): string[] {
   return effects.map((effect) => effect.type === "refused" ? effect.code : effect.type);
 }
 
-function last<T extends Effect["type"]>(ear: Ear, type: T): Effect & { readonly type: T } {
+function last<T extends Effect["type"]>(ear: RecordingListener, type: T): Effect & { readonly type: T } {
   const effect = ear.effects.at(-1);
   equal(effect?.type, type);
   return effect as Effect & { readonly type: T };
@@ -20,18 +20,18 @@ function last<T extends Effect["type"]>(ear: Ear, type: T): Effect & { readonly 
 
 Deno.test("[P-81] a denied command never reaches the store", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear, 0, new PartialAccess("eve", "read:a*", "acquire:b*"));
-  const other = bench.open(new Ear());
+  const other = bench.open(new RecordingListener());
   bench.acquire(other, 1, { name: "c" });
   const wishes: ((session: Session) => void)[] = [
-    (session) => session.do({ id: 1, op: "acquire", names: ["a1"], mode: "EX", wait: 0 }),
-    (session) => session.do({ id: 2, op: "acquire", names: ["b1", "a1"], mode: "EX", wait: 0 }),
-    (session) => session.do({ id: 3, op: "who", name: "c" }),
-    (session) => session.do({ id: 4, op: "explain", name: "c" }),
-    (session) => session.do({ id: 5, op: "break", name: "c", token: 1, reason: "mine now" }),
-    (session) => session.do({ id: 6, op: "list", prefix: "c", after: "", limit: 10 }),
-    (session) => session.do({ id: 7, op: "watch", prefix: "c" }),
+    (session) => session.execute({ id: 1, op: "acquire", names: ["a1"], mode: "EX", wait: 0 }),
+    (session) => session.execute({ id: 2, op: "acquire", names: ["b1", "a1"], mode: "EX", wait: 0 }),
+    (session) => session.execute({ id: 3, op: "who", name: "c" }),
+    (session) => session.execute({ id: 4, op: "explain", name: "c" }),
+    (session) => session.execute({ id: 5, op: "break", name: "c", token: 1, reason: "mine now" }),
+    (session) => session.execute({ id: 6, op: "list", prefix: "c", after: "", limit: 10 }),
+    (session) => session.execute({ id: 7, op: "watch", prefix: "c" }),
   ];
   for (const wish of wishes) wish(session);
   deepEqual(refusals(ear), wishes.map(() => "DENIED"));
@@ -41,50 +41,50 @@ Deno.test("[P-81] a denied command never reaches the store", () => {
   );
   equal(bench.store.lockCount, 1);
   deepEqual(bench.audited.map(([event]) => event), ["denied.break"]);
-  session.do({ id: 8, op: "acquire", names: ["b1"], mode: "EX", wait: 0 });
-  session.do({ id: 9, op: "list", prefix: "", after: "", limit: 10 });
-  deepEqual(ear.heard.slice(-2), ["granted", "listed"]);
+  session.execute({ id: 8, op: "acquire", names: ["b1"], mode: "EX", wait: 0 });
+  session.execute({ id: 9, op: "list", prefix: "", after: "", limit: 10 });
+  deepEqual(ear.effectTypes.slice(-2), ["granted", "listed"]);
 });
 
 Deno.test("[P-81] a path lock requires permission for the whole subtree", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const rules = ["acquire:a", "acquire:b/*", "acquire:c*", "!acquire:c/d/e*", "acquire:c/d/e/f"];
   const session = bench.open(ear, 0, new PartialAccess("eve", ...rules));
   for (const [index, name] of ["a", "b", "c", "c/d", "b/1", "c/e", "c/d/f"].entries()) {
-    session.do({ id: index + 1, op: "acquire", names: [name], tree: true, mode: "EX", wait: 0 });
+    session.execute({ id: index + 1, op: "acquire", names: [name], tree: true, mode: "EX", wait: 0 });
   }
-  session.do({ id: 8, op: "acquire", names: ["a"], mode: "EX", wait: 0 });
+  session.execute({ id: 8, op: "acquire", names: ["a"], mode: "EX", wait: 0 });
   deepEqual(refusals(ear), [...Array(4).fill("DENIED"), ...Array(4).fill("granted")]);
 });
 
 Deno.test("[P-82] list returns and paginates only readable names", () => {
   using bench = new SessionBench();
-  const [ear, holder] = [new Ear(), bench.open(new Ear())];
+  const [ear, holder] = [new RecordingListener(), bench.open(new RecordingListener())];
   for (const [index, name] of ["a", "b", "a1", "b1", "a2", "z"].entries()) {
     bench.acquire(holder, index + 1, { name });
   }
   const session = bench.open(ear, 0, new PartialAccess("eve", "read:a*"));
-  session.do({ id: 1, op: "list", prefix: "", after: "", limit: 2 });
+  session.execute({ id: 1, op: "list", prefix: "", after: "", limit: 2 });
   const first = last(ear, "listed");
   deepEqual([first.names.map(({ name }) => name), first.next], [["a", "a1"], "a1"]);
-  session.do({ id: 2, op: "list", prefix: "", after: "a1", limit: 2 });
+  session.execute({ id: 2, op: "list", prefix: "", after: "a1", limit: 2 });
   const second = last(ear, "listed");
   deepEqual([second.names.map(({ name }) => name), second.next], [["a2"], null]);
 });
 
 Deno.test("[P-82] a watch sees only readable names, with no gaps in its sequence numbers", () => {
   using bench = new SessionBench();
-  const [ear, holder] = [new Ear(), bench.open(new Ear())];
+  const [ear, holder] = [new RecordingListener(), bench.open(new RecordingListener())];
   const access = new PartialAccess("eve", "read:a*");
-  bench.open(ear, 0, access).do({ id: 1, op: "watch", prefix: "" });
+  bench.open(ear, 0, access).execute({ id: 1, op: "watch", prefix: "" });
   for (const [index, name] of ["a", "b", "a1"].entries()) bench.acquire(holder, index + 1, { name });
   bench.pass(0);
   access.change("read:b*");
-  holder.do({ id: 9, op: "releaseAll" });
+  holder.execute({ id: 9, op: "releaseAll" });
   bench.pass(0);
   const events = ear.effects.slice(1) as unknown as WatchEvent[];
-  deepEqual(events.map(({ happening: { what, name }, seq }) => [what, name, seq]), [
+  deepEqual(events.map(({ event: { what, name }, seq }) => [what, name, seq]), [
     ["granted", "a", 1],
     ["granted", "a1", 2],
     ["released", "b", 3],
@@ -93,31 +93,47 @@ Deno.test("[P-82] a watch sees only readable names, with no gaps in its sequence
 
 Deno.test("[P-82] an error hides the blockers on unreadable names", () => {
   using bench = new SessionBench();
-  const holder = bench.sessions.open(new Ear(), { name: "top-secret" }, { access: OPEN_ACCESS });
+  const holder = bench.sessions.open(new RecordingListener(), { name: "top-secret" }, {
+    access: OPEN_ACCESS,
+  });
   for (const [index, name] of ["a", "b"].entries()) {
-    holder?.do({ id: index + 1, op: "acquire", names: [name], mode: "EX", wait: 0, reason: "top-secret" });
+    holder?.execute({
+      id: index + 1,
+      op: "acquire",
+      names: [name],
+      mode: "EX",
+      wait: 0,
+      reason: "top-secret",
+    });
   }
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
   for (const [index, names] of [["b"], ["a", "b"], ["b", "a"]].entries()) {
-    session.do({ id: index + 1, op: "acquire", names: names as [string], mode: "EX", wait: 0 });
+    session.execute({ id: index + 1, op: "acquire", names: names as [string], mode: "EX", wait: 0 });
     const { code, ...told } = last(ear, "refused");
     equal(code, "BUSY");
     equal(JSON.stringify(told).includes("top-secret"), false);
   }
-  session.do({ id: 9, op: "acquire", names: ["a"], mode: "EX", wait: 0 });
+  session.execute({ id: 9, op: "acquire", names: ["a"], mode: "EX", wait: 0 });
   equal(last(ear, "refused").blockedBy?.[0]?.client?.name, "top-secret");
   match(last(ear, "refused").message, /top-secret/);
 });
 
 Deno.test("[P-82] a path lock's error shows a blocker whose path is readable", () => {
   using bench = new SessionBench();
-  const [holder, ear] = [bench.open(new Ear()), new Ear()];
+  const [holder, ear] = [bench.open(new RecordingListener()), new RecordingListener()];
   const session = bench.open(ear, 0, new PartialAccess("eve", "read,acquire:shop/team/*"));
   for (const [index, path] of ["shop/team/src", "shop"].entries()) {
-    holder.do({ id: index + 1, op: "acquire", names: [path], tree: true, mode: "EX", wait: 0 });
-    session.do({ id: index + 1, op: "acquire", names: ["shop/team/src/a"], tree: true, mode: "EX", wait: 0 });
-    holder.do({ id: index + 10, op: "release", lock: index + 1 });
+    holder.execute({ id: index + 1, op: "acquire", names: [path], tree: true, mode: "EX", wait: 0 });
+    session.execute({
+      id: index + 1,
+      op: "acquire",
+      names: ["shop/team/src/a"],
+      tree: true,
+      mode: "EX",
+      wait: 0,
+    });
+    holder.execute({ id: index + 10, op: "release", lock: index + 1 });
   }
   const blockers = ear.effects.map((effect) => effect.type === "refused" && effect.blockedBy?.[0]?.path);
   deepEqual(blockers, ["shop/team/src", undefined]);
@@ -125,26 +141,30 @@ Deno.test("[P-82] a path lock's error shows a blocker whose path is readable", (
 
 Deno.test("[P-82] explain omits unreadable names from the wait chain", () => {
   using bench = new SessionBench();
-  const [one, two] = [bench.open(new Ear()), bench.open(new Ear())];
+  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
   const wish = { mode: "EX", wait: Infinity } as const;
-  one.do({ id: 1, op: "acquire", names: ["a"], ...wish, owner: "o" });
-  two.do({ id: 1, op: "acquire", names: ["secret"], ...wish, owner: "o" });
-  one.do({ id: 2, op: "acquire", names: ["secret"], ...wish, owner: "o" });
-  const ear = new Ear();
-  bench.open(ear, 0, new PartialAccess("eve", "read:a*")).do({ id: 1, op: "explain", name: "a" });
+  one.execute({ id: 1, op: "acquire", names: ["a"], ...wish, owner: "o" });
+  two.execute({ id: 1, op: "acquire", names: ["secret"], ...wish, owner: "o" });
+  one.execute({ id: 2, op: "acquire", names: ["secret"], ...wish, owner: "o" });
+  const ear = new RecordingListener();
+  bench.open(ear, 0, new PartialAccess("eve", "read:a*")).execute({ id: 1, op: "explain", name: "a" });
   deepEqual(last(ear, "explained").names.map(({ name }) => name), ["a"]);
-  bench.open(ear).do({ id: 1, op: "explain", name: "a" });
+  bench.open(ear).execute({ id: 1, op: "explain", name: "a" });
   deepEqual(last(ear, "explained").names.map(({ name }) => name), ["a", "secret"]);
 });
 
 Deno.test("[P-82] explain hides the holders of unreadable paths", () => {
   using bench = new SessionBench();
-  const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
+  const [holder, waiter, ear] = [
+    bench.open(new RecordingListener()),
+    bench.open(new RecordingListener()),
+    new RecordingListener(),
+  ];
   const wish = { mode: "EX", wait: Infinity, tree: true } as const;
-  holder.do({ id: 1, op: "acquire", names: ["shop"], ...wish, reason: "top-secret" });
-  waiter.do({ id: 1, op: "acquire", names: ["shop/a"], ...wish });
+  holder.execute({ id: 1, op: "acquire", names: ["shop"], ...wish, reason: "top-secret" });
+  waiter.execute({ id: 1, op: "acquire", names: ["shop/a"], ...wish });
   const eve = bench.open(ear, 0, new PartialAccess("eve", "read:shop/*"));
-  eve.do({ id: 1, op: "explain", name: "shop/a" });
+  eve.execute({ id: 1, op: "explain", name: "shop/a" });
   const told = last(ear, "explained").names.flatMap(({ waiting }) => waiting);
   deepEqual(
     new Set(told.map(({ session, path }) => [session, path].join())),
@@ -156,11 +176,15 @@ Deno.test("[P-82] explain hides the holders of unreadable paths", () => {
 
 Deno.test("[P-82] explain does not leak an unreadable path through its subtree name", () => {
   using bench = new SessionBench();
-  const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
-  holder.do({ id: 1, op: "acquire", names: ["secret"], mode: "EX", tree: true });
-  waiter.do({ id: 1, op: "acquire", names: ["a"], mode: "EX" });
-  waiter.do({ id: 2, op: "acquire", names: ["secret"], mode: "EX", tree: true });
-  bench.open(ear, 0, new PartialAccess("eve", "read:*", "!read:secret")).do({
+  const [holder, waiter, ear] = [
+    bench.open(new RecordingListener()),
+    bench.open(new RecordingListener()),
+    new RecordingListener(),
+  ];
+  holder.execute({ id: 1, op: "acquire", names: ["secret"], mode: "EX", tree: true });
+  waiter.execute({ id: 1, op: "acquire", names: ["a"], mode: "EX" });
+  waiter.execute({ id: 2, op: "acquire", names: ["secret"], mode: "EX", tree: true });
+  bench.open(ear, 0, new PartialAccess("eve", "read:*", "!read:secret")).execute({
     id: 1,
     op: "explain",
     name: "a",
@@ -170,11 +194,15 @@ Deno.test("[P-82] explain does not leak an unreadable path through its subtree n
 
 Deno.test("[P-82] explain hides the holders of a waiter's other, unreadable names", () => {
   using bench = new SessionBench();
-  const [holder, waiter, ear] = [bench.open(new Ear()), bench.open(new Ear()), new Ear()];
-  holder.do({ id: 1, op: "acquire", names: ["secret"], mode: "EX" });
-  waiter.do({ id: 1, op: "acquire", names: ["a", "secret"], mode: "EX" });
-  bench.open(ear).do({ id: 1, op: "explain", name: "a" });
-  bench.open(ear, 0, new PartialAccess("eve", "read:a*")).do({ id: 1, op: "explain", name: "a" });
+  const [holder, waiter, ear] = [
+    bench.open(new RecordingListener()),
+    bench.open(new RecordingListener()),
+    new RecordingListener(),
+  ];
+  holder.execute({ id: 1, op: "acquire", names: ["secret"], mode: "EX" });
+  waiter.execute({ id: 1, op: "acquire", names: ["a", "secret"], mode: "EX" });
+  bench.open(ear).execute({ id: 1, op: "explain", name: "a" });
+  bench.open(ear, 0, new PartialAccess("eve", "read:a*")).execute({ id: 1, op: "explain", name: "a" });
   const blockers = ear.effects.map((effect) =>
     effect.type === "explained" && effect.names[0]?.waiting[0]?.blockedBy.map(({ session }) => session)
   );
@@ -183,14 +211,14 @@ Deno.test("[P-82] explain hides the holders of a waiter's other, unreadable name
 
 Deno.test("[P-82] a deadlock cycle omits the steps on unreadable names", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
-  const other = bench.open(new Ear());
+  const other = bench.open(new RecordingListener());
   const wish = { mode: "EX", wait: Infinity, owner: "o" } as const;
-  eve.do({ id: 1, op: "acquire", names: ["a"], ...wish });
-  other.do({ id: 1, op: "acquire", names: ["secret"], ...wish, reason: "top-secret" });
-  other.do({ id: 2, op: "acquire", names: ["a"], ...wish, reason: "seen" });
-  eve.do({ id: 2, op: "acquire", names: ["secret"], ...wish });
+  eve.execute({ id: 1, op: "acquire", names: ["a"], ...wish });
+  other.execute({ id: 1, op: "acquire", names: ["secret"], ...wish, reason: "top-secret" });
+  other.execute({ id: 2, op: "acquire", names: ["a"], ...wish, reason: "seen" });
+  eve.execute({ id: 2, op: "acquire", names: ["secret"], ...wish });
   const { code, cycle, message } = last(ear, "refused");
   equal(code, "DEADLOCK");
   deepEqual(cycle?.map(({ name, reason }) => [name, reason]), [["a", "seen"]]);
@@ -200,11 +228,11 @@ Deno.test("[P-82] a deadlock cycle omits the steps on unreadable names", () => {
 Deno.test("[P-82] a yield notice identifies the waiter only if the name is readable", () => {
   using bench = new SessionBench();
   for (const [rules, told] of [[["acquire:*"], undefined], [["acquire,read:*"], "why"]] as const) {
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const eve = bench.open(ear, 0, new PartialAccess("eve", ...rules));
-    eve.do({ id: 1, op: "acquire", names: ["a"], mode: "EX", wait: 0, yield: true });
-    const other = bench.open(new Ear());
-    other.do({ id: 1, op: "acquire", names: ["a"], mode: "EX", reason: "why" });
+    eve.execute({ id: 1, op: "acquire", names: ["a"], mode: "EX", wait: 0, yield: true });
+    const other = bench.open(new RecordingListener());
+    other.execute({ id: 1, op: "acquire", names: ["a"], mode: "EX", reason: "why" });
     const { by } = last(ear, "yield");
     deepEqual([by.reason, by.session === "hidden", by.mode], [told, told === undefined, "EX"]);
     eve.end();
@@ -214,34 +242,41 @@ Deno.test("[P-82] a yield notice identifies the waiter only if the name is reada
 
 Deno.test("[P-82] deadlock cycles and yield notices hide unreadable paths", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*", "read:*", "!read:a/secret"));
-  const other = bench.open(new Ear());
+  const other = bench.open(new RecordingListener());
   const wish = { mode: "EX", wait: Infinity, owner: "o" } as const;
-  eve.do({ id: 1, op: "acquire", names: ["a"], ...wish, tree: true, yield: true });
-  other.do({ id: 1, op: "acquire", names: ["b"], ...wish });
-  other.do({ id: 2, op: "acquire", names: ["a/secret"], ...wish, tree: true });
-  eve.do({ id: 2, op: "acquire", names: ["b"], ...wish });
-  deepEqual(ear.heard, ["granted", "yield", "refused"]);
+  eve.execute({ id: 1, op: "acquire", names: ["a"], ...wish, tree: true, yield: true });
+  other.execute({ id: 1, op: "acquire", names: ["b"], ...wish });
+  other.execute({ id: 2, op: "acquire", names: ["a/secret"], ...wish, tree: true });
+  eve.execute({ id: 2, op: "acquire", names: ["b"], ...wish });
+  deepEqual(ear.effectTypes, ["granted", "yield", "refused"]);
   equal(JSON.stringify(ear.effects).includes("secret"), false);
 });
 
 Deno.test("[P-83] a resume requires the same subject, and applies the new key's permissions", () => {
   using bench = new SessionBench();
-  const [ear, old] = [new Ear(), new PartialAccess("alice", "acquire:a*")];
+  const [ear, old] = [new RecordingListener(), new PartialAccess("alice", "acquire:a*")];
   const session = bench.open(ear, 1_000, old);
-  const resume = { session: session.id, secret: session.secret?.tell() ?? "" };
+  const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
   bench.acquire(session, 1, { name: "a" });
-  session.leave(ear);
+  session.detach(ear);
   const eve = new PartialAccess("eve", "read,acquire,break,admin:*");
-  equal(bench.sessions.resume(new Ear(), resume, { attempt: 1, access: eve, transport: "tcp" }), undefined);
   equal(
-    bench.sessions.resume(new Ear(), resume, { attempt: 2, access: OPEN_ACCESS, transport: "tcp" }),
+    bench.sessions.resume(new RecordingListener(), resume, { attempt: 1, access: eve, transport: "tcp" }),
+    undefined,
+  );
+  equal(
+    bench.sessions.resume(new RecordingListener(), resume, {
+      attempt: 2,
+      access: OPEN_ACCESS,
+      transport: "tcp",
+    }),
     undefined,
   );
   equal(session.stage, "detached");
   const newer = new PartialAccess("alice", "acquire:b*");
-  const again = new Ear();
+  const again = new RecordingListener();
   equal(bench.sessions.resume(again, resume, { attempt: 3, access: newer, transport: "tcp" }), session);
   bench.acquire(session, 2, { name: "a" });
   bench.acquire(session, 3, { name: "b" });
@@ -252,16 +287,16 @@ Deno.test("[P-83] a resume requires the same subject, and applies the new key's 
 Deno.test("[P-84] revoking a key terminates its open and detached sessions, with a reason", () => {
   using bench = new SessionBench();
   const accesses = [new PartialAccess("a", "acquire:*"), new PartialAccess("b", "acquire:*")] as const;
-  const ears = [new Ear(), new Ear(), new Ear()] as const;
+  const ears = [new RecordingListener(), new RecordingListener(), new RecordingListener()] as const;
   const connected = bench.open(ears[0], 0, accesses[0]);
   const detached = bench.open(ears[1], 60_000, accesses[0]);
   const spared = bench.open(ears[2], 0, accesses[1]);
   for (const [session, name] of [[connected, "x"], [detached, "y"], [spared, "z"]] as const) {
     bench.acquire(session, 1, { name });
   }
-  detached.leave(ears[1]);
+  detached.detach(ears[1]);
   accesses[0].ended = "the key was revoked";
-  bench.sessions.endWithdrawn();
+  bench.sessions.terminateRevoked();
   deepEqual([connected.stage, detached.stage, spared.stage], ["ended", "ended", "open"]);
   deepEqual(ears.map(({ hungUp }) => hungUp), ["the key was revoked", undefined, undefined]);
   equal(bench.store.lockCount, 1);
@@ -272,13 +307,13 @@ Deno.test("[P-84] revoking a key terminates its open and detached sessions, with
 Deno.test("[P-84] a session with a grace period survives key rotation, but must resume with the new key", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");
-  const ears = [new Ear(), new Ear()] as const;
+  const ears = [new RecordingListener(), new RecordingListener()] as const;
   const [brief, lasting] = [bench.open(ears[0], 0, access), bench.open(ears[1], 60_000, access)];
   bench.acquire(lasting, 1, { name: "x" });
   access.ended = "the key was revoked";
   access.isReplaced = true;
   for (let look = 0; look < 2; look++) {
-    bench.sessions.endWithdrawn();
+    bench.sessions.terminateRevoked();
     deepEqual([brief.stage, lasting.stage, bench.store.lockCount], ["ended", "detached", 1]);
   }
   equal(ears[1].hungUp, null);
@@ -288,10 +323,10 @@ Deno.test("[P-84] a session with a grace period survives key rotation, but must 
 Deno.test("[P-84] a session is terminated if its key was revoked during the resume", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");
-  const [ear, again] = [new Ear(), new Ear()];
+  const [ear, again] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear, 60_000, access);
-  const resume = { session: session.id, secret: session.secret?.tell() ?? "" };
-  session.leave(ear);
+  const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
+  session.detach(ear);
   access.ended = "the key was revoked";
   equal(bench.sessions.resume(again, resume, { attempt: 2, access, transport: "tcp" }), session);
   bench.pass(1);
@@ -301,13 +336,13 @@ Deno.test("[P-84] a session is terminated if its key was revoked during the resu
 Deno.test("[P-84] key rotation closes an event stream, which cannot reauthenticate", () => {
   using bench = new SessionBench();
   const access = new PartialAccess("a", "acquire:*");
-  const ears = [new Ear(), new Ear()] as const;
+  const ears = [new RecordingListener(), new RecordingListener()] as const;
   const [stream, lock] = ears.map((ear) =>
     bench.sessions.open(ear, undefined, { access, transport: "http" })
   );
   if (lock) bench.acquire(lock, 1, { name: "x" });
   Object.assign(access, { ended: "the key was revoked", isReplaced: true });
-  bench.sessions.endWithdrawn();
+  bench.sessions.terminateRevoked();
   deepEqual([stream?.stage, lock?.stage], ["ended", "open"]);
 });
 
@@ -315,16 +350,16 @@ Deno.test("[P-84] a session is terminated automatically when its key expires", (
   const access = new PartialAccess("a", "acquire:*");
   const ends = { wallMs: Infinity };
   const gate: Gate = {
-    admitsStrangers: false,
-    get nextEndWallMs() {
+    allowsAnonymous: false,
+    get nextExpiryWallMs() {
       return ends.wallMs;
     },
-    identify: () => access,
+    authenticate: () => access,
   };
   using probe = new SessionBench();
   ends.wallMs = probe.sessions.clock.wallMs() + 500;
   using bench = new SessionBench({}, gate);
-  const session = bench.open(new Ear(), 0, access);
+  const session = bench.open(new RecordingListener(), 0, access);
   equal(bench.timers.nextMs(), bench.nowMs + 500);
   bench.pass(499);
   equal(session.stage, "open");
@@ -346,9 +381,9 @@ Deno.test("[P-81] administration requires the admin permission, and denials are 
     connectionCount: () => 0,
     drain: () => drains.push(1),
   });
-  const eve = bench.open(new Ear(), 0, new PartialAccess("eve", "read,acquire,break:*"));
+  const eve = bench.open(new RecordingListener(), 0, new PartialAccess("eve", "read,acquire,break:*"));
   for (const verb of ["sessions", "kick", "status", "drain"] as const) {
-    const denied = administration.admit(eve, verb);
+    const denied = administration.authorize(eve, verb);
     ok("code" in denied);
     equal(denied.message, `Cannot run "${verb}": eve lacks the admin permission.`);
   }
@@ -358,7 +393,7 @@ Deno.test("[P-81] administration requires the admin permission, and denials are 
     ["denied.status", "eve"],
     ["denied.drain", "eve"],
   ]);
-  const ops = administration.admit({ access: new PartialAccess("ops", "admin:*") }, "drain");
+  const ops = administration.authorize({ access: new PartialAccess("ops", "admin:*") }, "drain");
   ok(!("code" in ops));
   equal(ops.list({ after: "", limit: 1 }).sessions[0]?.subject, "eve");
   ops.drain();

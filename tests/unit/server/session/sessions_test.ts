@@ -3,72 +3,72 @@
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
-import { LockTally } from "../../../../server/observe/tallies.ts";
+import { LockCounters } from "../../../../server/observe/counters.ts";
 import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
-import { type Command, HELD_BACK_MAX, type Session } from "../../../../server/session/session.ts";
+import { BUFFERED_EFFECTS_MAX, type Command, type Session } from "../../../../server/session/session.ts";
 import { adoptSession, Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import type { Transaction } from "../../../../server/store/etcd/calls.ts";
 import type { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
-import { ANSWER_MS } from "../../../../server/store/etcd/sessions.ts";
+import { RESPONSE_TIMEOUT_MS } from "../../../../server/store/etcd/sessions.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
-import { Ear, SessionBench } from "../../../support/session_bench.ts";
-import { breathe, steps, turnsPass } from "../../../support/stage_steps.ts";
+import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
+import { runBackgroundTasks, steps, turnsPass } from "../../../support/stage_steps.ts";
 import { FakeEtcdStage } from "../../../support/store_stage.ts";
 
 const GRACE_MS = 10_000;
 
 Deno.test("[P-13] without a grace period, a disconnect ends the session, its locks and its waits", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   bench.acquire(session, 1);
-  session.leave(ear);
+  session.detach(ear);
   deepEqual([session.stage, bench.sessions.size, bench.store.lockCount], ["ended", 0, 0]);
   bench.check();
 });
 
 Deno.test("[P-15] with a grace period, a disconnect keeps the session's locks and waits active", () => {
   using bench = new SessionBench();
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const holder = bench.open(other);
   bench.acquire(holder, 1, { name: "y" });
   const session = bench.open(ear, GRACE_MS);
   bench.acquire(session, 1);
   bench.acquire(session, 2, { name: "y" });
-  session.leave(ear);
+  session.detach(ear);
   equal(session.stage, "detached");
-  holder.do({ id: 2, op: "release", lock: 1 });
+  holder.execute({ id: 2, op: "release", lock: 1 });
   bench.pass(GRACE_MS - 1);
   const { locks, waiting } = bench.store.holdingsOf(session.id);
   deepEqual(locks.map(({ lock, name }) => [lock, name]), [[1, "x"], [2, "y"]]);
   deepEqual(waiting, []);
-  deepEqual(ear.heard, ["granted"]);
+  deepEqual(ear.effectTypes, ["granted"]);
 });
 
 Deno.test("[P-15] when the grace period expires, the session ends and its locks pass to waiters", () => {
   using bench = new SessionBench();
-  const [ear, heir] = [new Ear(), new Ear()];
+  const [ear, heir] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear, GRACE_MS);
   bench.acquire(session, 1);
   bench.acquire(bench.open(heir), 1);
-  session.leave(ear);
+  session.detach(ear);
   equal(bench.timers.nextMs(), bench.nowMs + GRACE_MS);
   bench.pass(GRACE_MS - 1);
-  deepEqual(heir.heard, []);
+  deepEqual(heir.effectTypes, []);
   bench.pass(1);
-  deepEqual(heir.heard, ["granted"]);
+  deepEqual(heir.effectTypes, ["granted"]);
   deepEqual([session.stage, bench.sessions.size, bench.timers.nextMs()], ["ended", 1, Infinity]);
 });
 
 Deno.test("[P-15] resume attaches a new listener and stops the grace period", () => {
   using bench = new SessionBench();
-  const [ear, again] = [new Ear(), new Ear()];
+  const [ear, again] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear, GRACE_MS);
-  const secret = session.secret?.tell() ?? "";
+  const secret = session.secret?.reveal() ?? "";
   bench.acquire(session, 1);
-  session.leave(ear);
+  session.detach(ear);
   bench.pass(GRACE_MS - 1);
   equal(
     bench.sessions.resume(again, { session: session.id, secret }, {
@@ -80,19 +80,19 @@ Deno.test("[P-15] resume attaches a new listener and stops the grace period", ()
   );
   deepEqual([session.stage, session.transport, ear.hungUp], ["open", "websocket", undefined]);
   bench.pass(2 * GRACE_MS);
-  session.do({ id: 2, op: "release", lock: 1 });
-  deepEqual(again.heard, ["released"]);
+  session.execute({ id: 2, op: "release", lock: 1 });
+  deepEqual(again.effectTypes, ["released"]);
   // Every disconnect starts a new grace period.
-  session.leave(again);
+  session.detach(again);
   bench.pass(GRACE_MS - 1);
   equal(session.stage, "detached");
 });
 
 Deno.test("[P-15] resume fails identically for a wrong secret, an ended session and no grace period", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(ear)];
-  const secret = session.secret?.tell() ?? "";
+  const secret = session.secret?.reveal() ?? "";
   const attempts = [
     [session.id, "secret of another"],
     [session.id, ""],
@@ -103,7 +103,7 @@ Deno.test("[P-15] resume fails identically for a wrong secret, an ended session 
   ] as const;
   for (const [id, wrong] of attempts) {
     equal(
-      bench.sessions.resume(new Ear(), { session: id, secret: wrong }, {
+      bench.sessions.resume(new RecordingListener(), { session: id, secret: wrong }, {
         attempt: 2,
         access: OPEN_ACCESS,
         transport: "tcp",
@@ -114,7 +114,7 @@ Deno.test("[P-15] resume fails identically for a wrong secret, an ended session 
   }
   session.end();
   equal(
-    bench.sessions.resume(new Ear(), { session: session.id, secret }, {
+    bench.sessions.resume(new RecordingListener(), { session: session.id, secret }, {
       attempt: 3,
       access: OPEN_ACCESS,
       transport: "tcp",
@@ -126,9 +126,9 @@ Deno.test("[P-15] resume fails identically for a wrong secret, an ended session 
 
 Deno.test("[P-16] resuming an open session disconnects the old listener, whose close is then ignored", () => {
   using bench = new SessionBench();
-  const [ear, again] = [new Ear(), new Ear()];
+  const [ear, again] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear, GRACE_MS);
-  const secret = session.secret?.tell() ?? "";
+  const secret = session.secret?.reveal() ?? "";
   bench.acquire(session, 1);
   bench.sessions.resume(again, { session: session.id, secret }, {
     attempt: 4,
@@ -136,17 +136,17 @@ Deno.test("[P-16] resuming an open session disconnects the old listener, whose c
     transport: "tcp",
   });
   equal(ear.hungUp, "the session was resumed by another connection");
-  session.leave(ear);
+  session.detach(ear);
   equal(session.stage, "open");
-  session.do({ id: 2, op: "release", lock: 1 });
-  deepEqual([ear.heard, again.heard], [["granted"], ["released"]]);
+  session.execute({ id: 2, op: "release", lock: 1 });
+  deepEqual([ear.effectTypes, again.effectTypes], [["granted"], ["released"]]);
   bench.check();
 });
 
 Deno.test("[P-15] recent losses are remembered whether or not the client is connected", () => {
   using bench = new SessionBench({ lossesPerSessionMax: 2 });
-  const ear = new Ear();
-  const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(new Ear())];
+  const ear = new RecordingListener();
+  const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(new RecordingListener())];
   for (const request of [1, 2]) {
     bench.acquire(session, request, { name: `n${request}`, ttlMs: 900 + request });
   }
@@ -154,7 +154,7 @@ Deno.test("[P-15] recent losses are remembered whether or not the client is conn
   bench.acquire(plain, 1, { ttlMs: 1_000 });
   bench.pass(1_000);
   deepEqual(session.lost.map(({ lock, reason }) => [lock, reason]), [[1, "expired"], [2, "expired"]]);
-  session.leave(ear);
+  session.detach(ear);
   bench.pass(1_000);
   deepEqual(session.lost.map(({ lock }) => lock), [2, 3]);
   deepEqual(plain.lost, []);
@@ -162,17 +162,20 @@ Deno.test("[P-15] recent losses are remembered whether or not the client is conn
 
 Deno.test("[P-15] the detached session limit only refuses sessions that request a grace period", () => {
   using bench = new SessionBench({ detachedSessionsMax: 1 });
-  const [first, second] = [new Ear(), new Ear()];
+  const [first, second] = [new RecordingListener(), new RecordingListener()];
   const [session, late] = [bench.open(first, GRACE_MS), bench.open(second, GRACE_MS)];
   bench.acquire(session, 1, { name: "a" });
   bench.acquire(late, 1, { name: "b" });
   equal(bench.sessions.refusal(GRACE_MS), undefined);
-  session.leave(first);
+  session.detach(first);
   equal(bench.sessions.refusal(GRACE_MS)?.code, "LIMIT");
-  equal(bench.sessions.open(new Ear(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }), undefined);
+  equal(
+    bench.sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }),
+    undefined,
+  );
   equal(bench.sessions.refusal(0), undefined);
   // A grace period that was already granted is honored.
-  late.leave(second);
+  late.detach(second);
   deepEqual([late.stage, bench.sessions.detachedCount], ["detached", 2]);
   bench.pass(GRACE_MS);
   equal(bench.sessions.refusal(GRACE_MS), undefined);
@@ -181,10 +184,10 @@ Deno.test("[P-15] the detached session limit only refuses sessions that request 
 Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
   using bench = new SessionBench({ detachedSessionsMax: 2 });
   const left = (name?: string) => {
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const session = bench.open(ear, GRACE_MS);
     if (name) bench.acquire(session, 1, { name });
-    session.leave(ear);
+    session.detach(ear);
     return session;
   };
   const all = [left(), left("a"), left(), left()];
@@ -197,12 +200,12 @@ Deno.test("[P-90] evicting an idle detached session makes room for only one sess
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const eve = new PartialAccess("eve", "acquire:*");
   const sessions = Array.from({ length: 20 }, (_, index) => {
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const session = bench.open(ear, GRACE_MS, eve);
-    if (index < 19) session.do({ id: 1, op: "acquire", names: ["x"], mode: "PR", ttl: 100 });
+    if (index < 19) session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", ttl: 100 });
     return { ear, session };
   });
-  for (const { ear, session } of sessions) session.leave(ear);
+  for (const { ear, session } of sessions) session.detach(ear);
   equal(bench.sessions.refusal(GRACE_MS, "eve")?.code, "LIMIT");
   // Sessions that became idle after detaching can be evicted too.
   bench.pass(100);
@@ -214,14 +217,14 @@ Deno.test("[P-90] a session resumed from another address stays on its original a
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const at = (account: string) => Object.assign(new PartialAccess("anonymous", "acquire:*"), { account });
   for (let count = 0; count < 20; count++) {
-    const ear = new Ear();
-    const session = bench.open(new Ear(), GRACE_MS, at("10.0.0.1"));
-    const resume = { session: session.id, secret: session.secret?.tell() ?? "" };
+    const ear = new RecordingListener();
+    const session = bench.open(new RecordingListener(), GRACE_MS, at("10.0.0.1"));
+    const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
     equal(
       bench.sessions.resume(ear, resume, { attempt: 1, access: at("10.0.0.2"), transport: "tcp" }),
       session,
     );
-    session.leave(ear);
+    session.detach(ear);
   }
   equal(bench.sessions.detachedCount, 7);
 });
@@ -231,29 +234,29 @@ Deno.test("[P-90] the detached session quota leaves room for other subjects", ()
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
   let count = 0;
   for (; !bench.sessions.refusal(GRACE_MS, "eve"); count++) {
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const session = bench.open(ear, GRACE_MS, eve);
     bench.acquire(session, 1, { name: `n${count}` });
-    session.leave(ear);
+    session.detach(ear);
   }
   equal(count, 7);
   match(
     bench.sessions.refusal(GRACE_MS, "eve")?.message ?? "",
     /eve has reached its quota \(7 of 8.*detachedSessionsMax/,
   );
-  equal(bench.open(new Ear(), GRACE_MS, ana).stage, "open");
+  equal(bench.open(new RecordingListener(), GRACE_MS, ana).stage, "open");
 });
 
 Deno.test("[P-90] sessions that detach beyond their quota do not starve other clients", () => {
   using bench = new SessionBench({ detachedSessionsMax: 40 });
   for (const subject of ["eve", "mal"]) {
     const sessions = Array.from({ length: 45 }, () => {
-      const ear = new Ear();
+      const ear = new RecordingListener();
       const session = bench.open(ear, GRACE_MS, new PartialAccess(subject, "acquire:*"));
-      session.do({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
+      session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
       return { ear, session };
     });
-    for (const { ear, session } of sessions) session.leave(ear);
+    for (const { ear, session } of sessions) session.detach(ear);
     equal(bench.sessions.refusal(GRACE_MS, subject)?.code, "LIMIT");
   }
   equal(bench.sessions.detachedCount, 90);
@@ -269,7 +272,7 @@ Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room
   // The fixture allows 100 lock files.
   using bench = new SessionBench();
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const sessions = [bench.open(ear, 0, eve), bench.open(ear, 0, eve)];
   for (let id = 1; id <= 50; id++) {
     for (const session of sessions) bench.acquire(session, id, { name: `${session.id}/${id}` });
@@ -289,23 +292,23 @@ Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room
 
 Deno.test("[P-15] the grace period is capped at graceMsMax", () => {
   using bench = new SessionBench({ graceMsMax: 5_000 });
-  equal(bench.open(new Ear(), GRACE_MS).graceMs, 5_000);
+  equal(bench.open(new RecordingListener(), GRACE_MS).graceMs, 5_000);
   using none = new SessionBench({ graceMsMax: 0 });
-  const session = none.open(new Ear(), GRACE_MS);
+  const session = none.open(new RecordingListener(), GRACE_MS);
   deepEqual([session.graceMs, session.secret], [0, undefined]);
 });
 
 Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for their grace period", () => {
   using bench = new SessionBench();
-  const [ear, again] = [new Ear(), new Ear()];
+  const [ear, again] = [new RecordingListener(), new RecordingListener()];
   const [holder, waiter] = [bench.open(ear, GRACE_MS), bench.open(ear, GRACE_MS)];
-  const secret = holder.secret?.tell() ?? "";
+  const secret = holder.secret?.reveal() ?? "";
   bench.acquire(holder, 1);
   bench.acquire(waiter, 1);
-  holder.leave(ear);
-  waiter.leave(ear);
+  holder.detach(ear);
+  waiter.detach(ear);
   bench.sessions.drain(30_000);
-  equal(bench.sessions.hangUp("idle"), 1);
+  equal(bench.sessions.disconnect("idle"), 1);
   deepEqual([holder.stage, waiter.stage], ["detached", "ended"]);
   equal(bench.sessions.refusal()?.code, "DRAINING");
   bench.pass(4_000);
@@ -318,22 +321,22 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
     }),
     holder,
   );
-  holder.leave(again);
+  holder.detach(again);
   bench.pass(GRACE_MS);
-  equal(bench.sessions.hangUp("idle"), 0);
+  equal(bench.sessions.disconnect("idle"), 0);
 });
 
 Deno.test("[P-86] a drain does not scan thousands of sessions after every request", () => {
   using bench = new SessionBench();
-  const holders = Array.from({ length: 500 }, () => bench.open(new Ear()));
-  for (const holder of holders) holder.do({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
+  const holders = Array.from({ length: 500 }, () => bench.open(new RecordingListener()));
+  for (const holder of holders) holder.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
   bench.sessions.drain(30_000);
   const locksOf = bench.store.locksOf.bind(bench.store);
   let looks = 0;
   bench.store.locksOf = (id) => (looks++, locksOf(id));
   for (const holder of holders) {
     equal(bench.sessions.isDrained(), false);
-    holder.do({ id: 2, op: "release", lock: 1 });
+    holder.execute({ id: 2, op: "release", lock: 1 });
   }
   ok(looks <= 2 * holders.length, `${looks} looks`);
   // The daemon checks again when the timer fires.
@@ -343,12 +346,12 @@ Deno.test("[P-86] a drain does not scan thousands of sessions after every reques
 
 Deno.test("[P-53] a slow or detached holder later gets a yield notice for each lock", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const holder = bench.open(ear, GRACE_MS);
-  holder.do({ id: 1, op: "acquire", names: ["x"], mode: "EX", yield: true });
-  holder.do({ id: 2, op: "acquire", names: ["y"], mode: "EX", yield: true });
+  holder.execute({ id: 1, op: "acquire", names: ["x"], mode: "EX", yield: true });
+  holder.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", yield: true });
   const waitFor = (name: string) => {
-    const waiter = bench.open(new Ear());
+    const waiter = bench.open(new RecordingListener());
     bench.acquire(waiter, 1, { name });
     return waiter.id;
   };
@@ -363,10 +366,10 @@ Deno.test("[P-53] a slow or detached holder later gets a yield notice for each l
   bench.pass(CATCH_UP_INTERVAL_MS);
   deepEqual(yields(), [x, y]);
   deepEqual([waitFor("x"), waitFor("y")], yields(), "it reads again");
-  holder.leave(ear);
+  holder.detach(ear);
   waitFor("x");
   bench.pass(1_000);
-  const resume = { session: holder.id, secret: holder.secret?.tell() ?? "" };
+  const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
   bench.sessions.resume(ear, resume, { attempt: 3, access: OPEN_ACCESS, transport: "tcp" });
   bench.pass(0);
   deepEqual(yields(), [first, y], "its connection may have been dead when it was told");
@@ -374,13 +377,13 @@ Deno.test("[P-53] a slow or detached holder later gets a yield notice for each l
 
 Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once their locks end", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
-  const [holder, waiter] = [bench.open(ear), bench.open(new Ear())];
+  const ear = new RecordingListener();
+  const [holder, waiter] = [bench.open(ear), bench.open(new RecordingListener())];
   ear.unsentBytes = 1_000_000;
   for (let id = 1; id <= 10; id++) {
-    holder.do({ id: 2 * id, op: "acquire", names: [`x${id}`], mode: "EX", yield: true });
+    holder.execute({ id: 2 * id, op: "acquire", names: [`x${id}`], mode: "EX", yield: true });
     bench.acquire(waiter, id, { name: `x${id}` });
-    if (id < 10) holder.do({ id: 2 * id + 1, op: "release", lock: 2 * id });
+    if (id < 10) holder.execute({ id: 2 * id + 1, op: "release", lock: 2 * id });
   }
   const { store } = bench;
   const holdingOf = store.holdingOf.bind(store);
@@ -394,20 +397,20 @@ Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once
 
 Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of many locks", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const holder = bench.open(ear, GRACE_MS);
-  const waiter = bench.open(new Ear());
+  const waiter = bench.open(new RecordingListener());
   const names = Array.from({ length: 70 }, (_, index) => `x${index}`);
   for (const [index, name] of names.entries()) {
-    holder.do({ id: index + 1, op: "acquire", names: [name], mode: "EX", yield: true });
+    holder.execute({ id: index + 1, op: "acquire", names: [name], mode: "EX", yield: true });
     bench.acquire(waiter, index + 1, { name });
   }
-  holder.leave(ear);
-  const back = new Ear();
+  holder.detach(ear);
+  const back = new RecordingListener();
   // Each message stays unread for a while.
   Object.defineProperty(back, "unsentBytes", { get: () => 10_000 * (back.effects.length - read) });
   let read = 0;
-  const resume = { session: holder.id, secret: holder.secret?.tell() ?? "" };
+  const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
   bench.sessions.resume(back, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
   for (let turn = 0; turn < 20; turn++) {
     bench.pass(CATCH_UP_INTERVAL_MS);
@@ -419,9 +422,9 @@ Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of man
 
 Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
-  bench.acquire(bench.open(new Ear()), 1);
+  bench.acquire(bench.open(new RecordingListener()), 1);
   const blockedBy = () => {
     const refused = ear.effects.at(-1);
     return refused?.type === "refused" && refused.code === "TIMEOUT" && refused.blockedBy?.length;
@@ -436,11 +439,11 @@ Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
 
 Deno.test("the secret is revealed once and never appears when a session is printed", () => {
   using bench = new SessionBench();
-  const session = bench.open(new Ear(), GRACE_MS);
+  const session = bench.open(new RecordingListener(), GRACE_MS);
   const shown = () => inspect(session, { depth: 9, showHidden: true }) + JSON.stringify(session.secret);
   ok(!shown().includes("secret of"));
-  match(session.secret?.tell() ?? "", /^secret of /);
-  equal(session.secret?.tell(), undefined);
+  match(session.secret?.reveal() ?? "", /^secret of /);
+  equal(session.secret?.reveal(), undefined);
   ok(!shown().includes("secret of"));
 });
 
@@ -452,54 +455,61 @@ for (
 ) {
   Deno.test(`[P-45] the releaseAll response precedes the grants it causes in the same session${title}`, () => {
     using bench = new SessionBench();
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const session = bench.open(ear);
     bench.acquire(session, 1);
     acquire(session, 2, { names: ["other"], ...terms });
     bench.acquire(session, 3);
-    session.do({ id: 4, op: "releaseAll" });
-    deepEqual(ear.heard, ["granted", "granted", "released-all", "granted"]);
+    session.execute({ id: 4, op: "releaseAll" });
+    deepEqual(ear.effectTypes, ["granted", "granted", "released-all", "granted"]);
   });
 }
 
 Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the first response", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   bench.acquire(session, 1);
   bench.acquire(session, 2);
-  for (const id of [4, 4, 3]) session.do({ id, op: "releaseAll" });
-  session.do({ id: 5, op: "verify", lock: 2 });
-  deepEqual(ear.heard, ["granted", "released-all", "granted", "released-all", "released-all", "verified"]);
+  for (const id of [4, 4, 3]) session.execute({ id, op: "releaseAll" });
+  session.execute({ id: 5, op: "verify", lock: 2 });
+  deepEqual(ear.effectTypes, [
+    "granted",
+    "released-all",
+    "granted",
+    "released-all",
+    "released-all",
+    "verified",
+  ]);
 });
 
 for (const end of ["is answered", "ends with its session"]) {
   Deno.test(`[P-45] [P-60] the effects buffered behind a releaseAll are bounded until it ${end}`, async () => {
     using bench = new SessionBench();
-    const ear = new Ear();
-    const [session, other] = [bench.open(ear), bench.open(new Ear())];
+    const ear = new RecordingListener();
+    const [session, other] = [bench.open(ear), bench.open(new RecordingListener())];
     const releaseAll = bench.store.releaseAll.bind(bench.store);
     bench.store.releaseAll = () => {};
-    session.do({ id: 1, op: "releaseAll" });
+    session.execute({ id: 1, op: "releaseAll" });
     acquire(session, 2, { yield: true });
-    for (let id = 1; id <= 5 * HELD_BACK_MAX; id++) {
+    for (let id = 1; id <= 5 * BUFFERED_EFFECTS_MAX; id++) {
       acquire(other, 2 * id, { wait: 10 });
       bench.pass(10);
     }
-    for (let id = 1; id < HELD_BACK_MAX; id++) {
+    for (let id = 1; id < BUFFERED_EFFECTS_MAX; id++) {
       equal(session.backlog, undefined);
-      session.do({ id: 2 + id, op: "verify", lock: 2 });
+      session.execute({ id: 2 + id, op: "verify", lock: 2 });
     }
     const { backlog } = session;
     ok(backlog);
-    deepEqual(ear.heard, []);
+    deepEqual(ear.effectTypes, []);
     if (end === "is answered") {
       releaseAll(session.id, 1, bench.nowMs);
-      deepEqual(ear.heard, [
+      deepEqual(ear.effectTypes, [
         "released-all",
         "granted",
         "yield",
-        ...Array(HELD_BACK_MAX - 1).fill("verified"),
+        ...Array(BUFFERED_EFFECTS_MAX - 1).fill("verified"),
       ]);
     } else session.end();
     await backlog;
@@ -512,37 +522,37 @@ function acquire(
   request: number,
   wish: Partial<Extract<Command, { op: "acquire" }>> = {},
 ): void {
-  session.do({ id: request, op: "acquire", names: ["x"], mode: "EX", ...wish });
+  session.execute({ id: request, op: "acquire", names: ["x"], mode: "EX", ...wish });
 }
 
 /** Summarizes the last effect received. */
-function last({ effects }: Ear): string {
+function last({ effects }: RecordingListener): string {
   const effect = effects.at(-1);
   return effect?.type === "refused" ? effect.code : effect?.type ?? "nothing";
 }
 
 /** The ways in which a holder can give up its lock. */
-const ENDS: Readonly<Record<string, (session: Session, ear: Ear) => void>> = {
-  "releases it": (session) => session.do({ id: 3, op: "release", lock: 1 }),
-  "releases all": (session) => session.do({ id: 3, op: "releaseAll" }),
-  "cancels its acquire": (session) => session.do({ id: 3, op: "cancel", request: 1 }),
-  "loses its connection": (session, ear) => session.leave(ear),
+const ENDS: Readonly<Record<string, (session: Session, ear: RecordingListener) => void>> = {
+  "releases it": (session) => session.execute({ id: 3, op: "release", lock: 1 }),
+  "releases all": (session) => session.execute({ id: 3, op: "releaseAll" }),
+  "cancels its acquire": (session) => session.execute({ id: 3, op: "cancel", request: 1 }),
+  "loses its connection": (session, ear) => session.detach(ear),
   "says bye": (session) => session.end(),
 };
 
 for (const [how, end] of Object.entries(ENDS)) {
   Deno.test(`[P-59] [P-100] the minimum hold applies when the holder ${how}, and the next holder gets the value`, () => {
     using bench = new SessionBench();
-    const [ear, heir] = [new Ear(), new Ear()];
+    const [ear, heir] = [new RecordingListener(), new RecordingListener()];
     const session = bench.open(ear);
     acquire(session, 1, { atLeast: LEAST_MS });
-    session.do({ id: 2, op: "set", lock: 1, value: "page 7" });
+    session.execute({ id: 2, op: "set", lock: 1, value: "page 7" });
     end(session, ear);
     const isReleased = session.stage === "open";
     session.end();
     acquire(bench.open(heir), 1);
     bench.pass(LEAST_MS - 1);
-    deepEqual(heir.heard, []);
+    deepEqual(heir.effectTypes, []);
     bench.pass(1);
     const [grant] = heir.effects;
     deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "page 7", valid: isReleased });
@@ -552,42 +562,42 @@ for (const [how, end] of Object.entries(ENDS)) {
 
 Deno.test("[P-100] a lock is released immediately once its minimum hold has elapsed", () => {
   using bench = new SessionBench();
-  const [ear, heir] = [new Ear(), new Ear()];
+  const [ear, heir] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS });
   acquire(bench.open(heir), 1);
   bench.pass(LEAST_MS);
-  deepEqual(heir.heard, []);
-  session.do({ id: 2, op: "release", lock: 1 });
-  deepEqual([ear.heard, heir.heard], [["granted", "released"], ["granted"]]);
+  deepEqual(heir.effectTypes, []);
+  session.execute({ id: 2, op: "release", lock: 1 });
+  deepEqual([ear.effectTypes, heir.effectTypes], [["granted", "released"], ["granted"]]);
 });
 
 Deno.test("[P-100] a lock cannot be converted to NL during its minimum hold", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS });
-  session.do({ id: 2, op: "convert", lock: 1, mode: "NL" });
+  session.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
   equal(last(ear), "BAD_REQUEST");
-  session.do({ id: 3, op: "convert", lock: 1, mode: "PR" });
+  session.execute({ id: 3, op: "convert", lock: 1, mode: "PR" });
   equal(last(ear), "converted");
   bench.pass(LEAST_MS);
-  session.do({ id: 4, op: "convert", lock: 1, mode: "NL" });
+  session.execute({ id: 4, op: "convert", lock: 1, mode: "NL" });
   equal(last(ear), "converted");
 });
 
 Deno.test("[P-100] a kept lock appears released to its former holder", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS });
-  session.do({ id: 2, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "release", lock: 1 });
   const asked: (() => void)[] = [
-    () => session.do({ id: 3, op: "release", lock: 1 }),
-    () => session.do({ id: 4, op: "renew", lock: 1, ttl: 1_000 }),
-    () => session.do({ id: 5, op: "convert", lock: 1, mode: "PR", wait: 0 }),
-    () => session.do({ id: 6, op: "verify", lock: 1 }),
-    () => session.do({ id: 7, op: "set", lock: 1, value: "late" }),
+    () => session.execute({ id: 3, op: "release", lock: 1 }),
+    () => session.execute({ id: 4, op: "renew", lock: 1, ttl: 1_000 }),
+    () => session.execute({ id: 5, op: "convert", lock: 1, mode: "PR", wait: 0 }),
+    () => session.execute({ id: 6, op: "verify", lock: 1 }),
+    () => session.execute({ id: 7, op: "set", lock: 1, value: "late" }),
     () => acquire(session, 1, { atLeast: LEAST_MS }),
   ];
   for (const ask of asked) {
@@ -602,20 +612,20 @@ Deno.test("[P-100] a kept lock appears released to its former holder", () => {
 for (const how of ["releases it", "releases all", "cancels its acquire"]) {
   Deno.test(`[P-100] a pending conversion is cancelled when the holder ${how}, leaving the kept lock as is`, () => {
     using bench = new SessionBench();
-    const [ear, other] = [new Ear(), new Ear()];
+    const [ear, other] = [new RecordingListener(), new RecordingListener()];
     const session = bench.open(ear);
     const reader = bench.open(other);
     acquire(session, 1, { mode: "CR", atLeast: LEAST_MS });
     acquire(reader, 1, { mode: "CR" });
-    session.do({ id: 2, op: "convert", lock: 1, mode: "EX" });
+    session.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
     // Refused because a conversion is already pending.
-    session.do({ id: 3, op: "convert", lock: 1, mode: "PR" });
-    if (how === "releases it") session.do({ id: 4, op: "release", lock: 1 });
-    else if (how === "releases all") session.do({ id: 4, op: "releaseAll" });
-    else session.do({ id: 4, op: "cancel", request: 1 });
+    session.execute({ id: 3, op: "convert", lock: 1, mode: "PR" });
+    if (how === "releases it") session.execute({ id: 4, op: "release", lock: 1 });
+    else if (how === "releases all") session.execute({ id: 4, op: "releaseAll" });
+    else session.execute({ id: 4, op: "cancel", request: 1 });
     const refused = ear.effects.flatMap((effect) => effect.type === "refused" ? [effect.request] : []);
     deepEqual(refused, [3, 2]);
-    reader.do({ id: 2, op: "release", lock: 1 });
+    reader.execute({ id: 2, op: "release", lock: 1 });
     acquire(reader, 3, { mode: "CR", wait: 0 });
     equal(last(other), "granted");
   });
@@ -624,29 +634,29 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
 Deno.test("[P-100] releaseAll lists the locks of a session once, however many were converted", () => {
   using bench = new SessionBench();
   const { store } = bench;
-  const session = bench.open(new Ear());
+  const session = bench.open(new RecordingListener());
   for (let id = 1; id <= 20; id += 2) {
     acquire(session, id, { names: [`n${id}`], mode: "PW", atLeast: LEAST_MS });
-    session.do({ id: id + 1, op: "convert", lock: id, mode: "EX" });
+    session.execute({ id: id + 1, op: "convert", lock: id, mode: "EX" });
   }
   let lists = 0;
   const holdingsOf = store.holdingsOf.bind(store);
   store.holdingsOf = (id) => (lists++, holdingsOf(id));
-  session.do({ id: 30, op: "releaseAll" });
+  session.execute({ id: 30, op: "releaseAll" });
   ok(lists <= 1);
 });
 
 Deno.test("[P-100] a session with a kept lock loses its other locks and waits when it ends, and its value is invalid", () => {
   using bench = new SessionBench();
-  const [ear, other, heir] = [new Ear(), new Ear(), new Ear()];
+  const [ear, other, heir] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
   const holder = bench.open(other);
   acquire(holder, 1, { names: ["held"] });
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS });
   acquire(session, 2, { names: ["y"] });
   acquire(session, 3, { names: ["held"] });
-  session.do({ id: 4, op: "set", lock: 1, value: "half" });
-  session.leave(ear);
+  session.execute({ id: 4, op: "set", lock: 1, value: "half" });
+  session.detach(ear);
   acquire(holder, 5, { names: ["y"], wait: 0 });
   equal(last(other), "granted");
   deepEqual(bench.store.waiterCount, 0);
@@ -658,20 +668,20 @@ Deno.test("[P-100] a session with a kept lock loses its other locks and waits wh
 
 Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shorten it", () => {
   using bench = new SessionBench();
-  const [ear, heir] = [new Ear(), new Ear()];
+  const [ear, heir] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS, ttl: LEAST_MS });
-  session.do({ id: 2, op: "renew", lock: 1, ttl: 100 });
+  session.execute({ id: 2, op: "renew", lock: 1, ttl: 100 });
   bench.pass(LEAST_MS - 1);
   const [grant] = ear.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
-  session.do({ id: 3, op: "release", lock: 1 });
+  session.execute({ id: 3, op: "release", lock: 1 });
   const next = bench.open(heir);
-  next.do({ id: 1, op: "who", name: "x" });
+  next.execute({ id: 1, op: "who", name: "x" });
   const [described] = heir.effects;
   const [party] = described?.type === "described" ? described.state.held : [];
   equal(party?.keptUntil, (party?.since ?? 0) + LEAST_MS);
-  next.do({ id: 2, op: "break", name: "x", token, reason: "now" });
+  next.execute({ id: 2, op: "break", name: "x", token, reason: "now" });
   acquire(next, 3, { wait: 0 });
   equal(last(heir), "granted");
   equal(last(ear), "released");
@@ -679,65 +689,65 @@ Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shor
 
 Deno.test("[P-100] a drain does not wait for kept locks", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear, 10_000);
   acquire(session, 1, { atLeast: LEAST_MS });
   bench.sessions.drain(30_000);
-  equal(bench.sessions.hangUp("idle"), 1);
-  session.do({ id: 2, op: "release", lock: 1 });
-  equal(bench.sessions.hangUp("idle"), 0);
+  equal(bench.sessions.disconnect("idle"), 1);
+  session.execute({ id: 2, op: "release", lock: 1 });
+  equal(bench.sessions.disconnect("idle"), 0);
   equal(bench.store.lockCount, 1);
 });
 
 Deno.test("[P-100] a drain still waits for a held lock after the session's kept lock is broken", () => {
   using bench = new SessionBench();
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS });
   const [grant] = ear.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
-  session.do({ id: 2, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "release", lock: 1 });
   acquire(session, 3, { names: ["y"] });
   const breaker = bench.open(other);
-  breaker.do({ id: 1, op: "break", name: "x", token, reason: "now" });
+  breaker.execute({ id: 1, op: "break", name: "x", token, reason: "now" });
   breaker.end();
   bench.sessions.drain(30_000);
-  equal(bench.sessions.hangUp("idle"), 1);
+  equal(bench.sessions.disconnect("idle"), 1);
   deepEqual([bench.sessions.kept.size, bench.store.lockCount], [0, 1]);
 });
 
 Deno.test("[P-100] minimum holds are limited by graceMsMax and detachedSessionsMax", () => {
   using bench = new SessionBench({ graceMsMax: LEAST_MS, detachedSessionsMax: 1 });
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS + 1 });
   equal(last(ear), "LIMIT");
   acquire(session, 2, { atLeast: LEAST_MS });
-  session.do({ id: 3, op: "release", lock: 2 });
+  session.execute({ id: 3, op: "release", lock: 2 });
   acquire(session, 4, { names: ["y"], atLeast: LEAST_MS });
   equal(last(ear), "LIMIT");
 });
 
 Deno.test("[P-25] [P-100] a retried acquire gets its grant even when the kept lock quota is full", () => {
   using bench = new SessionBench({ detachedSessionsMax: 1 });
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   acquire(session, 1, { atLeast: LEAST_MS });
   acquire(session, 2, { names: ["y"], atLeast: LEAST_MS });
-  session.do({ id: 3, op: "release", lock: 2 });
+  session.execute({ id: 3, op: "release", lock: 2 });
   acquire(session, 1, { atLeast: LEAST_MS });
   deepEqual(ear.effects.at(-1), ear.effects[0]);
 });
 
 Deno.test("[P-100] [I-19] breaking an ended session's kept lock frees its quota", () => {
   using bench = new SessionBench({ detachedSessionsMax: 1 });
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const [session, next] = [bench.open(ear), bench.open(other)];
   acquire(session, 1, { atLeast: LEAST_MS });
   const [grant] = ear.effects;
   ok(grant?.type === "granted");
   session.end();
-  next.do({ id: 1, op: "break", name: "x", token: grant.fenced[0].token, reason: "now" });
+  next.execute({ id: 1, op: "break", name: "x", token: grant.fenced[0].token, reason: "now" });
   bench.pass(0);
   acquire(next, 2, { atLeast: LEAST_MS });
   equal(last(other), "granted");
@@ -745,10 +755,10 @@ Deno.test("[P-100] [I-19] breaking an ended session's kept lock frees its quota"
 
 Deno.test("[P-90] [P-100] locks kept beyond their quota do not starve other clients", () => {
   using bench = new SessionBench({ detachedSessionsMax: 10 });
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*"));
   for (let id = 1; id <= 50; id++) acquire(eve, id, { mode: "PR", atLeast: LEAST_MS });
-  eve.do({ id: 51, op: "releaseAll" });
+  eve.execute({ id: 51, op: "releaseAll" });
   equal(bench.sessions.kept.size, 50);
   acquire(eve, 52, { names: ["y"], atLeast: LEAST_MS });
   equal(last(ear), "LIMIT");
@@ -765,16 +775,16 @@ const DUE_MS = 0.95 * HOUR_MS;
 
 Deno.test("[P-101] a job that a second client completes late keeps its original schedule", () => {
   using bench = new SessionBench();
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const [session, next] = [bench.open(ear), bench.open(other)];
   acquire(session, 1, { every: HOUR_MS });
   acquire(next, 1, { every: HOUR_MS });
   bench.pass(HOUR_MS / 2);
-  session.do({ id: 2, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "release", lock: 1 });
   bench.pass(0);
   equal(last(other), "granted");
-  next.do({ id: 2, op: "set", lock: 1, done: true });
-  next.do({ id: 3, op: "release", lock: 1 });
+  next.execute({ id: 2, op: "set", lock: 1, done: true });
+  next.execute({ id: 3, op: "release", lock: 1 });
   bench.pass(DUE_MS - HOUR_MS / 2 - 1);
   acquire(session, 3, { every: HOUR_MS });
   equal(last(ear), "DONE");
@@ -785,11 +795,11 @@ Deno.test("[P-101] a job that a second client completes late keeps its original 
 
 Deno.test("[P-101] a job requested as overdue is next due correspondingly sooner", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   acquire(session, 1, { every: HOUR_MS, overdue: HOUR_MS / 2 });
-  session.do({ id: 2, op: "set", lock: 1, done: true });
-  session.do({ id: 3, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "set", lock: 1, done: true });
+  session.execute({ id: 3, op: "release", lock: 1 });
   bench.pass(DUE_MS - HOUR_MS / 2 - 1);
   acquire(session, 4, { every: HOUR_MS });
   equal(last(ear), "DONE");
@@ -800,13 +810,13 @@ Deno.test("[P-101] a job requested as overdue is next due correspondingly sooner
 
 Deno.test("[P-101] a job is due again one period after it was requested", () => {
   using bench = new SessionBench();
-  const [ear, other] = [new Ear(), new Ear()];
+  const [ear, other] = [new RecordingListener(), new RecordingListener()];
   const [session, next] = [bench.open(ear), bench.open(other)];
   acquire(session, 1, { every: HOUR_MS });
   acquire(next, 1, { every: HOUR_MS });
   bench.pass(1_000);
-  session.do({ id: 2, op: "set", lock: 1, done: true });
-  session.do({ id: 3, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "set", lock: 1, done: true });
+  session.execute({ id: 3, op: "release", lock: 1 });
   bench.pass(0);
   equal(last(other), "DONE");
   bench.pass(DUE_MS - 1_001);
@@ -820,13 +830,13 @@ Deno.test("[P-101] a job is due again one period after it was requested", () => 
 for (const [how, stepMs] of [["back", -2 * HOUR_MS], ["forward", 2 * HOUR_MS]] as const) {
   Deno.test(`[P-101] waiters see a job as done even if the clock is set ${how} meanwhile`, () => {
     using bench = new SessionBench();
-    const other = new Ear();
-    const [session, next] = [bench.open(new Ear()), bench.open(other)];
+    const other = new RecordingListener();
+    const [session, next] = [bench.open(new RecordingListener()), bench.open(other)];
     acquire(session, 1, { every: HOUR_MS });
     acquire(next, 1, { every: HOUR_MS });
     bench.epochMs += stepMs;
-    session.do({ id: 2, op: "set", lock: 1, done: true });
-    session.do({ id: 3, op: "release", lock: 1 });
+    session.execute({ id: 2, op: "set", lock: 1, done: true });
+    session.execute({ id: 3, op: "release", lock: 1 });
     bench.pass(0);
     equal(last(other), "DONE");
   });
@@ -834,12 +844,12 @@ for (const [how, stepMs] of [["back", -2 * HOUR_MS], ["forward", 2 * HOUR_MS]] a
 
 Deno.test("[P-101] a completion record far in the future is ignored", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
   bench.nowMs += 2 * HOUR_MS;
   acquire(session, 1);
-  session.do({ id: 2, op: "set", lock: 1, done: true });
-  session.do({ id: 3, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "set", lock: 1, done: true });
+  session.execute({ id: 3, op: "release", lock: 1 });
   // Up to ten minutes of clock skew is tolerated.
   bench.nowMs -= 599_999;
   acquire(session, 4, { every: HOUR_MS });
@@ -862,7 +872,7 @@ const LIMITS = {
 /** Two daemons' session layers on one in-memory etcd, for testing sessions that move or are lost. */
 class Bench extends FakeEtcdStage {
   readonly daemons: readonly [Sessions, Sessions];
-  readonly #tally = new LockTally();
+  readonly #tally = new LockCounters();
   #ids = 0;
   #attempts = 0;
 
@@ -882,12 +892,19 @@ class Bench extends FakeEtcdStage {
   /** Has a daemon adopt a session. Resolves to the result, or null if the daemon does not attempt it. */
   adopt(
     at: Sessions,
-    { id, secret, attempt = ++this.#attempts, subject = "anybody", ear = new Ear(), isWanted = () => true }: {
+    {
+      id,
+      secret,
+      attempt = ++this.#attempts,
+      subject = "anybody",
+      ear = new RecordingListener(),
+      isWanted = () => true,
+    }: {
       readonly id: string;
       readonly secret: string;
       readonly attempt?: number;
       readonly subject?: string;
-      readonly ear?: Ear;
+      readonly ear?: RecordingListener;
       readonly isWanted?: () => boolean;
     },
   ): Promise<Session | undefined | Fault | null> {
@@ -913,21 +930,21 @@ class Bench extends FakeEtcdStage {
   }
 }
 
-async function holding(bench: Bench, ear: Ear): Promise<{ id: string; secret: string }> {
+async function holding(bench: Bench, ear: RecordingListener): Promise<{ id: string; secret: string }> {
   const session = bench.daemons[0].open(ear, { name: "a" }, {
     access: OPEN_ACCESS,
     graceMs: HANDOVER_GRACE_MS,
   });
   ok(session);
-  session.do({ id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0 });
+  session.execute({ id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0 });
   await bench.settle();
-  return { id: session.id, secret: session.secret?.tell() ?? "" };
+  return { id: session.id, secret: session.secret?.reveal() ?? "" };
 }
 
 Deno.test("[P-15] adoptSession requires the secret and subject, and transfers locks and waits", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const [ear, again] = [new Ear(), new Ear()];
+  const [ear, again] = [new RecordingListener(), new RecordingListener()];
   const { id, secret } = await holding(bench, ear);
   equal(await bench.adopt(two, { id, secret: "wrong" }), undefined);
   equal(await bench.adopt(two, { id, secret, subject: "mallory" }), undefined);
@@ -940,9 +957,9 @@ Deno.test("[P-15] adoptSession requires the secret and subject, and transfers lo
   deepEqual([one.size, two.size, ear.hungUp], [0, 1, null]);
   deepEqual([moved.graceMs, moved.client], [HANDOVER_GRACE_MS, { name: "a" }]);
   deepEqual(bench.stores[1]?.holdingsOf(moved.id).locks.map(({ lock, name }) => [lock, name]), [[1, "x"]]);
-  moved.do({ id: 2, op: "release", lock: 1 });
+  moved.execute({ id: 2, op: "release", lock: 1 });
   await bench.settle();
-  deepEqual(again.heard, ["released"]);
+  deepEqual(again.effectTypes, ["released"]);
   equal(await bench.adopt(two, { id, secret }), null, "it is here: resume is for that");
 });
 
@@ -950,33 +967,33 @@ for (const isEarly of [true, false]) {
   const when = isEarly ? "before" : "after";
   Deno.test(`[I-5] [P-45] on etcd, a releaseAll retried ${when} its response releases nothing more`, async () => {
     await using bench = new Bench();
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const session = bench.daemons[0].find((await holding(bench, ear)).id)!;
     acquire(session, 2);
     await bench.settle();
-    session.do({ id: 3, op: "releaseAll" });
+    session.execute({ id: 3, op: "releaseAll" });
     if (!isEarly) await bench.settle();
-    session.do({ id: 3, op: "releaseAll" });
+    session.execute({ id: 3, op: "releaseAll" });
     await bench.settle();
-    session.do({ id: 4, op: "verify", lock: 2 });
+    session.execute({ id: 4, op: "verify", lock: 2 });
     await bench.settle();
-    deepEqual(ear.heard.slice(0, 2), ["granted", "released-all"]);
-    deepEqual(ear.heard.slice(2).sort(), ["granted", "released-all", "verified"]);
+    deepEqual(ear.effectTypes.slice(0, 2), ["granted", "released-all"]);
+    deepEqual(ear.effectTypes.slice(2).sort(), ["granted", "released-all", "verified"]);
   });
 }
 
 Deno.test("[P-100] an adopted session does not regain a kept lock, which is freed on time", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const ear = new Ear();
-  const { id, secret } = await holding(bench, new Ear());
-  one.find(id)?.do({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
+  const ear = new RecordingListener();
+  const { id, secret } = await holding(bench, new RecordingListener());
+  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
   await bench.settle();
-  one.find(id)?.do({ id: 3, op: "release", lock: 2 });
+  one.find(id)?.execute({ id: 3, op: "release", lock: 2 });
   await bench.settle();
   const moved = await bench.adopt(two, { id, secret, ear });
   ok(moved && "graceMs" in moved);
-  moved.do({ id: 4, op: "release", lock: 2 });
+  moved.execute({ id: 4, op: "release", lock: 2 });
   equal(last(ear), "NOT_HELD");
   deepEqual([two.kept.has(moved.id, 2), two.kept.has(moved.id, 1)], [true, false]);
   deepEqual(two.store.countsOf(moved.id), { locks: 2, waits: 0 });
@@ -986,35 +1003,35 @@ Deno.test("[P-100] an adopted session does not regain a kept lock, which is free
 
 Deno.test("[P-100] the minimum hold applies even if the holder gives up before etcd grants the lock", async () => {
   await using bench = new Bench();
-  const ears = [new Ear(), new Ear()];
+  const ears = [new RecordingListener(), new RecordingListener()];
   const [session, other] = bench.daemons.map((daemon, index) => {
     return daemon.open(ears[index]!, undefined, { access: OPEN_ACCESS })!;
   });
   acquire(session!, 1, { atLeast: 500 });
-  session?.do({ id: 2, op: "convert", lock: 1, mode: "NL" });
-  session?.do({ id: 3, op: "release", lock: 1 });
+  session?.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
+  session?.execute({ id: 3, op: "release", lock: 1 });
   await bench.settle();
-  session?.do({ id: 4, op: "release", lock: 1 });
+  session?.execute({ id: 4, op: "release", lock: 1 });
   await bench.settle();
-  deepEqual(ears[0]?.heard, ["refused", "refused", "granted", "released"]);
+  deepEqual(ears[0]?.effectTypes, ["refused", "refused", "granted", "released"]);
   acquire(other!, 1);
   await bench.at(bench.nowMs + 499);
-  deepEqual(ears[1]?.heard, []);
+  deepEqual(ears[1]?.effectTypes, []);
   await bench.at(bench.nowMs + 1);
-  deepEqual(ears[1]?.heard, ["granted"]);
+  deepEqual(ears[1]?.effectTypes, ["granted"]);
 });
 
 for (const term of ["atLeast", "every"]) {
   Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with ${term} do not block other commands`, async () => {
     await using bench = new Bench();
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
     acquire(session, 1, { [term]: 5_000 });
-    session.do({ id: 2, op: "verify", lock: 1 });
-    session.do({ id: 3, op: "renew", lock: 1, ttl: 100 });
-    session.do({ id: 4, op: "set", lock: 1, value: "v" });
-    session.do({ id: 5, op: "convert", lock: 1, mode: "NL" });
-    session.do({ id: 6, op: "release", lock: 1 });
+    session.execute({ id: 2, op: "verify", lock: 1 });
+    session.execute({ id: 3, op: "renew", lock: 1, ttl: 100 });
+    session.execute({ id: 4, op: "set", lock: 1, value: "v" });
+    session.execute({ id: 5, op: "convert", lock: 1, mode: "NL" });
+    session.execute({ id: 6, op: "release", lock: 1 });
     equal(session.backlog, undefined);
     deepEqual(ear.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
     await bench.settle();
@@ -1022,25 +1039,29 @@ for (const term of ["atLeast", "every"]) {
   });
 }
 
-for (const isVisit of [false, true]) {
-  Deno.test(`[P-51] a ${isVisit ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
+for (const isQueryOnly of [false, true]) {
+  Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
     await using bench = new Bench();
     const [daemon] = bench.daemons;
-    if (isVisit) daemon.drain(30_000);
-    const session = daemon.open(new Ear(), undefined, { access: OPEN_ACCESS, isVisit })!;
-    session.do({ id: 1, op: "who", name: "x" });
+    if (isQueryOnly) daemon.drain(30_000);
+    const session = daemon.open(new RecordingListener(), undefined, {
+      access: OPEN_ACCESS,
+      isQueryOnly: isQueryOnly,
+    })!;
+    session.execute({ id: 1, op: "who", name: "x" });
     daemon.drain(30_000);
     equal(daemon.isDrained(), false);
     await bench.settle();
-    session.do({ id: 2, op: "who", name: "x" });
+    session.execute({ id: 2, op: "who", name: "x" });
     equal(daemon.isDrained(), true);
   });
 
-  Deno.test(`[P-51] a drain waits 7 s for a ${isVisit ? "query session" : "client"} that does not read`, () => {
+  Deno.test(`[P-51] a drain waits 7 s for a ${isQueryOnly ? "query session" : "client"} that does not read`, () => {
     using bench = new SessionBench();
     const { sessions, timers } = bench;
-    if (isVisit) sessions.drain(30_000);
-    sessions.open(new Ear(), undefined, { access: OPEN_ACCESS, isVisit })!.owe(1);
+    if (isQueryOnly) sessions.drain(30_000);
+    sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, isQueryOnly: isQueryOnly })!
+      .trackResponse(1);
     sessions.drain(30_000);
     equal(sessions.isDrained(), false);
     bench.pass(6_999);
@@ -1054,44 +1075,47 @@ Deno.test("[I-18] [P-100] a session can resume elsewhere if its daemon exits wit
   await using bench = new Bench();
   // Only the fixture's first daemon shares a wall clock with its store.
   const [next, leaving] = bench.daemons;
-  const session = leaving.open(new Ear(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS })!;
-  const resume = { id: session.id, secret: session.secret?.tell() ?? "" };
+  const session = leaving.open(new RecordingListener(), undefined, {
+    access: OPEN_ACCESS,
+    graceMs: GRACE_MS,
+  })!;
+  const resume = { id: session.id, secret: session.secret?.reveal() ?? "" };
   acquire(session, 1, { atLeast: 5_000 });
   await bench.settle();
-  session.do({ id: 2, op: "release", lock: 1 });
+  session.execute({ id: 2, op: "release", lock: 1 });
   leaving.drain(30_000);
-  leaving.hangUp("connected");
+  leaving.disconnect("connected");
   await bench.settle();
   const moved = await bench.adopt(next, resume);
   ok(moved && "id" in moved);
-  moved.do({ id: 2, op: "release", lock: 1 });
-  const ear = new Ear();
+  moved.execute({ id: 2, op: "release", lock: 1 });
+  const ear = new RecordingListener();
   acquire(next.open(ear, undefined, { access: OPEN_ACCESS })!, 1);
   await bench.settle();
-  deepEqual(ear.heard, []);
+  deepEqual(ear.effectTypes, []);
   await bench.at(bench.nowMs + 6_000);
-  deepEqual(ear.heard, ["granted"]);
+  deepEqual(ear.effectTypes, ["granted"]);
 });
 
-const LAST_WORDS = {
+const FINAL_RESPONSES = {
   "releases it": "released",
   "releases all": "released-all",
   "cancels its acquire": "cancelled",
 };
-for (const [how, answer] of Object.entries(LAST_WORDS)) {
+for (const [how, answer] of Object.entries(FINAL_RESPONSES)) {
   Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, async () => {
     for (const terms of [{}, { atLeast: 5_000 }]) {
       await using bench = new Bench();
-      const [ear, [daemon]] = [new Ear(), bench.daemons];
+      const [ear, [daemon]] = [new RecordingListener(), bench.daemons];
       const session = daemon.open(ear, undefined, { access: OPEN_ACCESS })!;
       acquire(session, 1, terms);
-      session.do({ id: 8, op: "watch", prefix: "y" });
+      session.execute({ id: 8, op: "watch", prefix: "y" });
       await bench.settle();
-      session.do({ id: 9, op: "cancel", request: 8 });
+      session.execute({ id: 9, op: "cancel", request: 8 });
       daemon.drain(30_000);
       const before = ear.effects.length;
       ENDS[how]!(session, ear);
-      session.do({ id: 4, op: "who", name: "x" });
+      session.execute({ id: 4, op: "who", name: "x" });
       equal(daemon.isDrained(), false);
       await bench.settle();
       equal(daemon.isDrained(), true);
@@ -1103,8 +1127,8 @@ for (const [how, answer] of Object.entries(LAST_WORDS)) {
 Deno.test("[P-15] an ended session cannot be resumed anywhere, even during a minimum hold", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new Ear());
-  one.find(id)?.do({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
+  const { id, secret } = await holding(bench, new RecordingListener());
+  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
   await bench.settle();
   one.find(id)?.end();
   await bench.settle();
@@ -1115,19 +1139,22 @@ Deno.test("[P-15] an ended session cannot be resumed anywhere, even during a min
 Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", async () => {
   await using bench = new Bench();
   const [one] = bench.daemons;
-  const [writer, ear] = [one.open(new Ear(), undefined, { access: OPEN_ACCESS }), new Ear()];
+  const [writer, ear] = [
+    one.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
+    new RecordingListener(),
+  ];
   for (const [index, name] of ["released", "not released"].entries()) {
-    writer?.do({ id: 3 * index + 1, op: "acquire", names: [name], mode: "EX", atLeast: 500 });
+    writer?.execute({ id: 3 * index + 1, op: "acquire", names: [name], mode: "EX", atLeast: 500 });
     await bench.settle();
-    writer?.do({ id: 3 * index + 2, op: "set", lock: 3 * index + 1, value: name });
+    writer?.execute({ id: 3 * index + 2, op: "set", lock: 3 * index + 1, value: name });
   }
-  writer?.do({ id: 9, op: "release", lock: 1 });
+  writer?.execute({ id: 9, op: "release", lock: 1 });
   await bench.settle();
   writer?.end();
   await bench.at(bench.nowMs + 500);
   const heir = one.open(ear, undefined, { access: OPEN_ACCESS });
-  heir?.do({ id: 1, op: "acquire", names: ["released"], mode: "EX" });
-  heir?.do({ id: 2, op: "acquire", names: ["not released"], mode: "EX" });
+  heir?.execute({ id: 1, op: "acquire", names: ["released"], mode: "EX" });
+  heir?.execute({ id: 2, op: "acquire", names: ["not released"], mode: "EX" });
   await bench.settle();
   const values = ear.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
@@ -1135,15 +1162,15 @@ Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer 
 
 Deno.test("[P-101] a completed job does not keep its name locked at other daemons", async () => {
   await using bench = new Bench();
-  const ears = [new Ear(), new Ear()];
+  const ears = [new RecordingListener(), new RecordingListener()];
   const sessions = bench.daemons.map((daemon, index) => {
     return daemon.open(ears[index]!, undefined, { access: OPEN_ACCESS })!;
   });
   const [worker] = sessions;
   acquire(worker!, 1, { every: HOUR_MS });
   await bench.settle();
-  worker?.do({ id: 2, op: "set", lock: 1, done: true });
-  worker?.do({ id: 3, op: "release", lock: 1 });
+  worker?.execute({ id: 2, op: "set", lock: 1, done: true });
+  worker?.execute({ id: 3, op: "release", lock: 1 });
   await bench.settle();
   for (const session of sessions) acquire(session, 4, { every: HOUR_MS, wait: 0 });
   await bench.settle();
@@ -1153,15 +1180,15 @@ Deno.test("[P-101] a completed job does not keep its name locked at other daemon
 Deno.test("[P-15] [P-100] a session resumed elsewhere while ending here keeps its locks when it returns", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new Ear());
-  one.find(id)?.do({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
+  const { id, secret } = await holding(bench, new RecordingListener());
+  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
   await bench.settle();
   bench.etcd.fate = (transaction) => JSON.stringify(transaction).includes("run-1") ? "fine" : "request-lost";
   one.find(id)?.end();
   const moved = await bench.adopt(two, { id, secret });
   bench.etcd.fate = () => "fine";
   ok(moved && "stage" in moved);
-  moved.do({ id: 3, op: "acquire", names: ["z"], mode: "EX" });
+  moved.execute({ id: 3, op: "acquire", names: ["z"], mode: "EX" });
   await bench.settle();
   ok(await bench.adopt(one, { id, secret }));
   await bench.settle();
@@ -1174,13 +1201,13 @@ Deno.test("[P-15] [P-100] a session resumed elsewhere while ending here keeps it
 Deno.test("[P-15] [P-100] ending a session has no effect if a resume elsewhere reaches etcd first", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new Ear());
-  one.find(id)?.do({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
+  const { id, secret } = await holding(bench, new RecordingListener());
+  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
   await bench.settle();
   const ends = (text: string) => text.includes("run-0");
   bench.etcd.fate = ({ then }) => ends(JSON.stringify(then)) ? "request-lost" : "fine";
   const ended = one.find(id)?.end();
-  await breathe();
+  await runBackgroundTasks();
   ok(await bench.adopt(two, { id, secret }));
   bench.etcd.fate = () => "fine";
   equal((await ended)?.code, "SESSION_GONE");
@@ -1191,11 +1218,11 @@ Deno.test("[P-15] [P-100] ending a session has no effect if a resume elsewhere r
 Deno.test("[P-100] a cancelled lock is not restored at the next daemon, despite its minimum hold", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const { id, secret } = await holding(bench, ear);
-  one.find(id)?.do({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
+  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
   await bench.settle();
-  one.find(id)?.do({ id: 3, op: "cancel", request: 2 });
+  one.find(id)?.execute({ id: 3, op: "cancel", request: 2 });
   while (last(ear) !== "cancelled") await turnsPass(1);
   // The daemon dies right after responding.
   bench.etcd.fate = (transaction) => JSON.stringify(transaction).includes("isKept") ? "request-lost" : "fine";
@@ -1207,51 +1234,55 @@ Deno.test("[P-100] a cancelled lock is not restored at the next daemon, despite 
 Deno.test("[P-45] on etcd, releaseAll releases every lock granted before its response", async () => {
   for (let count = 0; count < 40; count += 2) {
     await using bench = new Bench();
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const [session, other] = bench.daemons.map((daemon, index) => {
-      return daemon.open(index === 0 ? ear : new Ear(), undefined, { access: OPEN_ACCESS })!;
+      return daemon.open(index === 0 ? ear : new RecordingListener(), undefined, { access: OPEN_ACCESS })!;
     });
     acquire(session!, 1, { names: ["y"] });
     acquire(other!, 1);
     await bench.settle();
     acquire(session!, 2);
     await bench.settle();
-    other?.do({ id: 2, op: "release", lock: 1 });
+    other?.execute({ id: 2, op: "release", lock: 1 });
     await steps(count);
-    session?.do({ id: 3, op: "releaseAll" });
+    session?.execute({ id: 3, op: "releaseAll" });
     await bench.settle();
     const isHeld = bench.daemons[0].store.countsOf(session!.id).locks > 0;
-    const { heard } = ear;
-    equal(isHeld, heard.lastIndexOf("granted") > heard.indexOf("released-all"), `after ${count} steps`);
+    const { effectTypes } = ear;
+    equal(
+      isHeld,
+      effectTypes.lastIndexOf("granted") > effectTypes.indexOf("released-all"),
+      `after ${count} steps`,
+    );
   }
 });
 
 Deno.test("[P-45] on etcd, a wait unblocked by releaseAll is granted after the response", async () => {
   await using bench = new Bench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
   for (const id of [1, 2]) acquire(session, id);
   await bench.settle();
-  session.do({ id: 3, op: "releaseAll" });
+  session.execute({ id: 3, op: "releaseAll" });
   await bench.settle();
-  deepEqual(ear.heard, ["granted", "released-all", "granted"]);
+  deepEqual(ear.effectTypes, ["granted", "released-all", "granted"]);
 });
 
 for (const op of ["cancel", "releaseAll"] as const) {
   Deno.test(`[P-45] on etcd, a ${op} during a pending releaseAll leaves the client's view consistent`, async () => {
     await using bench = new Bench();
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const { id } = await holding(bench, ear);
     const [one] = bench.daemons;
     const session = one.find(id);
     const releases = ({ then }: Transaction) => then.some((operation) => operation.do === "delete");
     bench.etcd.fate = (transaction) => releases(transaction) ? "request-lost" : "fine";
-    session?.do({ id: 2, op: "releaseAll" });
-    for (const lock of [3, 4]) session?.do({ id: lock, op: "acquire", names: [`${lock}`], mode: "EX" });
-    await breathe();
-    session?.do(op === "cancel" ? { id: 5, op, request: 3 } : { id: 5, op });
-    session?.do({ id: 6, op: "acquire", names: ["6"], mode: "EX" });
-    await breathe();
+    session?.execute({ id: 2, op: "releaseAll" });
+    for (const lock of [3, 4]) session?.execute({ id: lock, op: "acquire", names: [`${lock}`], mode: "EX" });
+    await runBackgroundTasks();
+    session?.execute(op === "cancel" ? { id: 5, op, request: 3 } : { id: 5, op });
+    session?.execute({ id: 6, op: "acquire", names: ["6"], mode: "EX" });
+    await runBackgroundTasks();
     bench.etcd.fate = () => "fine";
     await bench.at(bench.nowMs + 400);
     const believed = new Set<number>();
@@ -1270,14 +1301,14 @@ for (const op of ["cancel", "releaseAll"] as const) {
 for (const end of [{ op: "release", lock: 1 }, { op: "cancel", request: 1 }, { op: "releaseAll" }] as const) {
   Deno.test(`on etcd, metrics stop counting a lock whose ${end.op} succeeded after timing out`, async () => {
     await using bench = new Bench();
-    const ear = new Ear();
+    const ear = new RecordingListener();
     const { id } = await holding(bench, ear);
     bench.etcd.fate = ({ then }) => then.some((each) => each.do === "delete") ? "request-lost" : "fine";
-    bench.daemons[0].find(id)?.do({ id: 2, ...end });
-    for (let ms = 0; ms <= ANSWER_MS; ms += 250) {
+    bench.daemons[0].find(id)?.execute({ id: 2, ...end });
+    for (let ms = 0; ms <= RESPONSE_TIMEOUT_MS; ms += 250) {
       bench.nowMs += 250;
       bench.tick();
-      await breathe();
+      await runBackgroundTasks();
     }
     equal(bench.countedLocks, 1);
     bench.etcd.fate = () => "fine";
@@ -1291,19 +1322,19 @@ for (const op of ["release", "releaseAll"] as const) {
   Deno.test(`[P-100] the minimum hold applies to a ${op} during a pending releaseAll`, async () => {
     await using bench = new Bench();
     const [one, two] = bench.daemons;
-    const [ear, other] = [new Ear(), new Ear()];
+    const [ear, other] = [new RecordingListener(), new RecordingListener()];
     const { id } = await holding(bench, ear);
     const session = one.find(id);
     const releases = ({ then }: Transaction) => then.some((operation) => operation.do === "delete");
     bench.etcd.fate = (transaction) => releases(transaction) ? "request-lost" : "fine";
-    session?.do({ id: 2, op: "releaseAll" });
-    session?.do({ id: 3, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-    await breathe();
+    session?.execute({ id: 2, op: "releaseAll" });
+    session?.execute({ id: 3, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
+    await runBackgroundTasks();
     equal(last(ear), "granted", "that of x");
-    session?.do(op === "release" ? { id: 4, op, lock: 3 } : { id: 4, op });
+    session?.execute(op === "release" ? { id: 4, op, lock: 3 } : { id: 4, op });
     bench.etcd.fate = () => "fine";
     await bench.at(bench.nowMs + 400);
-    equal(ear.heard.filter((heard) => heard === "granted").length, 2);
+    equal(ear.effectTypes.filter((heard) => heard === "granted").length, 2);
     acquire(two.open(other, undefined, { access: OPEN_ACCESS })!, 1, { names: ["y"], wait: 0 });
     await bench.settle();
     equal(last(other), "BUSY");
@@ -1313,8 +1344,8 @@ for (const op of ["release", "releaseAll"] as const) {
 Deno.test("[P-16] adoptSession rejects a stale attempt at any daemon", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new Ear());
-  const ear = new Ear();
+  const { id, secret } = await holding(bench, new RecordingListener());
+  const ear = new RecordingListener();
   ok(await bench.adopt(two, { id, secret, attempt: 7, ear }));
   await bench.settle();
   // This hello was stuck in the socket buffer of a paused daemon.
@@ -1331,7 +1362,7 @@ Deno.test("[P-16] adoptSession rejects a stale attempt at any daemon", async () 
   await bench.settle();
   deepEqual([two.size, ear.hungUp], [1, undefined]);
   const options = { attempt: 7, access: { ...OPEN_ACCESS, subject: "anybody" }, transport: "tcp" };
-  const again = two.resume(new Ear(), { session: id, secret }, options);
+  const again = two.resume(new RecordingListener(), { session: id, secret }, options);
   ok(again && "code" in again);
   equal(ear.hungUp, undefined);
   ok(await bench.adopt(one, { id, secret, attempt: 8 }));
@@ -1340,23 +1371,23 @@ Deno.test("[P-16] adoptSession rejects a stale attempt at any daemon", async () 
 Deno.test("[I-18] a drain serves resumable sessions until exit, leaves active ones in the store, and adopts none", async () => {
   await using bench = new Bench();
   const [one, two] = bench.daemons;
-  const [ear, idle, bound] = [new Ear(), new Ear(), new Ear()];
+  const [ear, idle, bound] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
   const { id, secret } = await holding(bench, ear);
   one.open(idle, undefined, { access: OPEN_ACCESS, graceMs: HANDOVER_GRACE_MS });
   const other = one.open(bound, undefined, { access: OPEN_ACCESS });
-  other?.do({ id: 1, op: "acquire", names: ["y"], mode: "EX", wait: 0 });
+  other?.execute({ id: 1, op: "acquire", names: ["y"], mode: "EX", wait: 0 });
   await bench.settle();
   one.drain(5_000);
   await bench.settle();
   deepEqual([ear.hungUp, idle.hungUp, bound.hungUp], [undefined, undefined, undefined]);
   deepEqual([ear.drainedMs, bound.drainedMs], [undefined, 5_000], "who goes on is told of no end [P-51]");
   const resumed = { attempt: 5, access: { ...OPEN_ACCESS, subject: "anybody" }, transport: "tcp" };
-  const back = new Ear();
+  const back = new RecordingListener();
   ok(
     one.resume(back, { session: id, secret }, resumed),
     "the session stays connected while the daemon waits for others",
   );
-  one.hangUp("connected");
+  one.disconnect("connected");
   await bench.settle();
   deepEqual([back.hungUp, idle.hungUp], [null, null]);
   equal(await bench.adopt(one, { id, secret, attempt: 6 }), null);

@@ -9,7 +9,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
 import type { Happening, SessionId } from "../../../../server/store/store.ts";
-import { Ear, SessionBench } from "../../../support/session_bench.ts";
+import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
 
 const OUTPUT_BYTES_MAX = 1_600;
 const A = "a" as SessionId;
@@ -28,17 +28,17 @@ class Bench {
     this.watches = new Watches({
       timers: this.timers,
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
-      tell: (effect) => effect.type !== "yield" && this.said.push(inWords(effect)),
+      emit: (effect) => effect.type !== "yield" && this.said.push(summarize(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
       accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
-      tellOfWaiters: () => {},
+      resendYieldNotices: () => {},
       store: { holdingOf: () => undefined, locksOf: () => 0 },
       listen: (isWanted) => this.listens.push(isWanted),
     });
   }
 
   happen(name: string, now = 0, reason?: string): void {
-    this.watches.happened(happening(name, reason), now);
+    this.watches.publish(lockEvent(name, reason), now);
     this.watches.checkInvariants();
     this.timers.run(now);
     this.watches.checkInvariants();
@@ -49,12 +49,14 @@ class Bench {
   }
 }
 
-function happening(name: string, reason?: string): Happening {
+function lockEvent(name: string, reason?: string): Happening {
   const party = { session: "x", request: 1, mode: "EX", since: 0 } as const;
   return { what: "granted", name, party, ...(reason === undefined ? {} : { reason }) };
 }
 
-function inWords(effect: WatchEffect | { type: "refused"; session: string; request: number; code: string }) {
+function summarize(
+  effect: WatchEffect | { type: "refused"; session: string; request: number; code: string },
+) {
   switch (effect.type) {
     case "watching":
       return `${effect.session}${effect.request} watching`;
@@ -63,7 +65,7 @@ function inWords(effect: WatchEffect | { type: "refused"; session: string; reque
     case "resync":
       return `${effect.session}${effect.watch} #${effect.seq} resync`;
     case "event": {
-      const { session, watch, seq, happening: { name, reason = "" } } = effect;
+      const { session, watch, seq, event: { name, reason = "" } } = effect;
       return `${session}${watch} #${seq} ${name} ${reason}`.trimEnd();
     }
   }
@@ -167,7 +169,7 @@ Deno.test("[P-62] a detached session is not polled until it resumes", () => {
   bench.happen("missed", 10);
   equal(timers.nextMs(), Infinity);
   unsent.set(A, 0);
-  watches.heardAgain(A, 20);
+  watches.onResume(A, 20);
   equal(timers.nextMs(), 20);
   timers.run(20);
   deepEqual(bench.take(), ["a1 #1 resync"]);
@@ -206,10 +208,10 @@ Deno.test("[P-87] events are delivered before any later message to the session",
   watches.begin(A, 1, "");
   watches.begin(B, 1, "");
   bench.take();
-  watches.happened(happening("x"), 0);
+  watches.publish(lockEvent("x"), 0);
   deepEqual(bench.take(), ["a1 #1 x", "b1 #1 x"]);
   watches.begin(A, 2, "x");
-  watches.happened(happening("xy"), 0);
+  watches.publish(lockEvent("xy"), 0);
   watches.end(A, 2);
   deepEqual(bench.take(), ["a2 watching", "a1 #2 xy", "b1 #2 xy", "a2 #1 xy"]);
   timers.run(0);
@@ -260,7 +262,7 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
       else if (what === "endSession") {
         watches.endSession(session);
         for (let each = 1; each <= 4; each++) ended.push(`${session}${each}`);
-      } else if (what === "happen") watches.happened(happening(`${prefix}x`), now);
+      } else if (what === "happen") watches.publish(lockEvent(`${prefix}x`), now);
       else if (what === "slow") unsent.set(session, OUTPUT_BYTES_MAX);
       else if (what === "fast") unsent.set(session, 0);
       else timers.run(now = Math.min(timers.nextMs(), now + 1_000));
@@ -281,16 +283,16 @@ const GRACE_MS = 10_000;
 
 Deno.test("[P-62] a resumed session gets a resync", () => {
   using bench = new SessionBench();
-  const [ear, again, third] = [new Ear(), new Ear(), new Ear()];
+  const [ear, again, third] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
   const session = bench.open(ear, GRACE_MS);
-  const other = bench.open(new Ear());
-  const secret = session.secret?.tell() ?? "";
-  session.do({ id: 1, op: "watch", prefix: "x" });
+  const other = bench.open(new RecordingListener());
+  const secret = session.secret?.reveal() ?? "";
+  session.execute({ id: 1, op: "watch", prefix: "x" });
   bench.acquire(other, 1);
   bench.pass(0);
-  session.leave(ear);
+  session.detach(ear);
   equal(bench.timers.nextMs(), bench.nowMs + GRACE_MS, "nothing is to be done for it meanwhile");
-  other.do({ id: 2, op: "release", lock: 1 });
+  other.execute({ id: 2, op: "release", lock: 1 });
   bench.pass(0);
   bench.sessions.resume(again, { session: session.id, secret }, {
     attempt: 1,
@@ -300,35 +302,35 @@ Deno.test("[P-62] a resumed session gets a resync", () => {
   bench.pass(0);
   bench.acquire(other, 3);
   bench.pass(0);
-  deepEqual([ear.heard, again.heard], [["watching", "event"], ["resync", "event"]]);
-  session.leave(again);
+  deepEqual([ear.effectTypes, again.effectTypes], [["watching", "event"], ["resync", "event"]]);
+  session.detach(again);
   bench.sessions.resume(third, { session: session.id, secret }, {
     attempt: 2,
     access: OPEN_ACCESS,
     transport: "tcp",
   });
   bench.pass(0);
-  other.do({ id: 4, op: "release", lock: 3 });
+  other.execute({ id: 4, op: "release", lock: 3 });
   bench.pass(0);
-  deepEqual(third.heard, ["resync", "event"], "what was written to the last connection may be lost");
+  deepEqual(third.effectTypes, ["resync", "event"], "what was written to the last connection may be lost");
 });
 
 Deno.test("[P-56] a watch is removed however its session ends", () => {
   using bench = new SessionBench();
   const { sessions } = bench;
-  const ears = [new Ear(), new Ear(), new Ear()] as const;
+  const ears = [new RecordingListener(), new RecordingListener(), new RecordingListener()] as const;
   const [plain, graced, ended] = [
     bench.open(ears[0]),
     bench.open(ears[1], GRACE_MS),
     bench.open(ears[2], GRACE_MS),
   ];
-  for (const session of [plain, graced, ended]) session.do({ id: 1, op: "watch", prefix: "" });
+  for (const session of [plain, graced, ended]) session.execute({ id: 1, op: "watch", prefix: "" });
   equal(sessions.watches.size, 3);
-  plain.leave(ears[0]);
+  plain.detach(ears[0]);
   equal(sessions.watches.size, 2);
   ended.end();
   equal(sessions.watches.size, 1);
-  graced.leave(ears[1]);
+  graced.detach(ears[1]);
   equal(sessions.watches.size, 1);
   bench.pass(GRACE_MS);
   equal(sessions.watches.size, 0);
@@ -337,17 +339,17 @@ Deno.test("[P-56] a watch is removed however its session ends", () => {
 
 Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () => {
   using bench = new SessionBench();
-  const ear = new Ear();
+  const ear = new RecordingListener();
   const session = bench.open(ear);
-  session.do({ id: 5, op: "watch", prefix: "none of these" });
+  session.execute({ id: 5, op: "watch", prefix: "none of these" });
   // Sharing an id violates the protocol, but a confirmed cancel must still rule out a grant.
   bench.acquire(session, 5);
-  session.do({ id: 6, op: "cancel", request: 5 });
+  session.execute({ id: 6, op: "cancel", request: 5 });
   deepEqual([bench.sessions.watches.size, bench.store.lockCount], [0, 0]);
-  session.do({ id: 7, op: "watch", prefix: "" });
-  session.do({ id: 8, op: "cancel", request: 7 });
-  session.do({ id: 9, op: "cancel", request: 7 });
-  deepEqual(ear.heard, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
+  session.execute({ id: 7, op: "watch", prefix: "" });
+  session.execute({ id: 8, op: "cancel", request: 7 });
+  session.execute({ id: 9, op: "cancel", request: 7 });
+  deepEqual(ear.effectTypes, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
 });
 
 Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {

@@ -9,7 +9,7 @@
  */
 import { deepEqual, ok } from "node:assert/strict";
 import type { SessionId, Store } from "../../../../server/store/store.ts";
-import type { Fate } from "../../../support/fake_etcd.ts";
+import type { TransactionFault } from "../../../support/fake_etcd.ts";
 import { adopt, turnsPass } from "../../../support/stage_steps.ts";
 import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support/store_stage.ts";
 import { sampleOf } from "../../../support/short_run.ts";
@@ -36,8 +36,8 @@ const ENDS: Readonly<Record<string, End<StoreStage>>> = {
   "it is released": { end: ({ nowMs }, store) => release(store, nowMs) },
   "all are released": { end: ({ nowMs }, store) => store.releaseAll(A, 9, nowMs) },
   "it is cancelled": { end: ({ nowMs }, store) => store.cancel(A, 9, 1, nowMs) },
-  "its time to live is over": { wish: { ttlMs: LIFE_MS }, end: (stage) => passes(stage) },
-  "its longest hold is over": { wish: { maxHoldMs: LIFE_MS }, end: (stage) => passes(stage) },
+  "its time to live is over": { wish: { ttlMs: LIFE_MS }, end: (stage) => advanceToExpiry(stage) },
+  "its longest hold is over": { wish: { maxHoldMs: LIFE_MS }, end: (stage) => advanceToExpiry(stage) },
   "it is broken": {
     async end(stage, store) {
       const breaker = stage.stores.at(-1) as Store;
@@ -79,18 +79,18 @@ const ETCD_ENDS: Readonly<Record<string, End<FakeEtcdStage>>> = {
   },
   "its session is taken over, and releases it there": {
     isMoved: true,
-    end: async (stage) => await moves(stage, (there) => release(there, stage.nowMs)),
+    end: async (stage) => await moveSession(stage, (there) => release(there, stage.nowMs)),
   },
   "its session is taken over, and its longest hold ends there": {
     wish: { maxHoldMs: LIFE_MS },
     isMoved: true,
-    end: async (stage) => await moves(stage, () => passes(stage)),
+    end: async (stage) => await moveSession(stage, () => advanceToExpiry(stage)),
   },
   "its session is left, and taken over, and ended": {
     isMoved: true,
     async end(stage, store) {
       store.leaveSession?.(A);
-      await moves(stage, (there) => there.endSession(A, stage.nowMs));
+      await moveSession(stage, (there) => there.endSession(A, stage.nowMs));
     },
   },
   "its time to live is over, and its session is taken over": {
@@ -98,9 +98,9 @@ const ETCD_ENDS: Readonly<Record<string, End<FakeEtcdStage>>> = {
     isMoved: true,
     isUnsure: true,
     async end(stage) {
-      passes(stage);
+      advanceToExpiry(stage);
       // If the move won the race, the lock survives at the other daemon.
-      await moves(stage, (there) => void (there.locksOf(A) > 0 && release(there, stage.nowMs)));
+      await moveSession(stage, (there) => void (there.locksOf(A) > 0 && release(there, stage.nowMs)));
     },
   },
 };
@@ -120,12 +120,12 @@ const ASKED: Readonly<Record<string, (store: Store, now: number) => void>> = {
 const OTHERS = ["alone", "shared", "shared until then"] as const;
 
 /** Advances time until the lock expires. */
-function passes(stage: StoreStage): void {
+function advanceToExpiry(stage: StoreStage): void {
   stage.nowMs += LIFE_MS;
   stage.tick();
 }
 
-async function moves(stage: FakeEtcdStage, then: (there: Store) => void): Promise<void> {
+async function moveSession(stage: FakeEtcdStage, then: (there: Store) => void): Promise<void> {
   const there = stage.stores[1] as Store;
   const adopted = await adopt(there, GRACE.digest);
   // The lock already ended with its session.
@@ -135,7 +135,7 @@ async function moves(stage: FakeEtcdStage, then: (there: Store) => void): Promis
 }
 
 /** Runs one combination and returns any violations. */
-async function play<Stage extends StoreStage>(
+async function runCase<Stage extends StoreStage>(
   stage: Stage,
   { wish, isMoved, isUnsure, end }: End<Stage>,
   { asked, others, begin }: {
@@ -180,7 +180,7 @@ async function play<Stage extends StoreStage>(
 }
 
 /** Runs every combination of command and sharing concurrently, and reports the failures. */
-async function playAll(
+async function runAllCases(
   run: (asked: (store: Store, now: number) => void, others: typeof OTHERS[number]) => Promise<string[]>[],
 ): Promise<void> {
   const faults = Object.entries(ASKED).flatMap(([what, asked]) =>
@@ -191,7 +191,7 @@ async function playAll(
   deepEqual((await Promise.all(faults)).flat(), []);
 }
 
-const FATES: readonly Fate[] = ["fine", "answer-lost", "request-lost", "late"];
+const FATES: readonly TransactionFault[] = ["fine", "answer-lost", "request-lost", "late"];
 const MOMENTS = FATES.flatMap((fate) => [0, 1, 2, 3, 5, 8].map((turns) => ({ fate, turns })));
 
 for (const [what, end] of Object.entries(ETCD_ENDS)) {
@@ -199,13 +199,13 @@ for (const [what, end] of Object.entries(ETCD_ENDS)) {
     const one = async (
       asked: (store: Store, now: number) => void,
       others: typeof OTHERS[number],
-      { fate, turns }: { readonly fate: Fate; readonly turns: number },
+      { fate, turns }: { readonly fate: TransactionFault; readonly turns: number },
     ) => {
       await using stage = new FakeEtcdStage();
       const { etcd } = stage;
       let isNext = false;
       etcd.fate = () => isNext ? (isNext = false, fate) : "fine";
-      const faults = await play(stage, end, {
+      const faults = await runCase(stage, end, {
         asked: (store, now) => (isNext = true, asked(store, now)),
         others,
         begin: () => turnsPass(turns),
@@ -215,18 +215,18 @@ for (const [what, end] of Object.entries(ETCD_ENDS)) {
       const left = etcd.keys("t/").filter((key) => /^t\/[hwc]/.test(key) && !/\dz\.\d$/.test(key));
       return [...faults, ...left].map((fault) => `${fate}, ${turns} turns: ${fault}`);
     };
-    await playAll((asked, others) => sampleOf(MOMENTS).map((moment) => one(asked, others, moment)));
+    await runAllCases((asked, others) => sampleOf(MOMENTS).map((moment) => one(asked, others, moment)));
   });
 }
 
 for (const over of ["local", "nfs"] as const) {
   for (const [what, end] of Object.entries(ENDS)) {
     Deno.test(`[P-34] [P-35] [I-15] DirectoryStore (${over}): a lock is freed when ${what}, whatever command is pending`, async () => {
-      await playAll((asked, others) =>
+      await runAllCases((asked, others) =>
         [false, true].map(async (isSettled) => {
           await using stage = new DirectoryStage({ over });
           const begin = () => isSettled ? stage.settle() : Promise.resolve();
-          return await play(stage, end, { asked, others, begin });
+          return await runCase(stage, end, { asked, others, begin });
         })
       );
     });

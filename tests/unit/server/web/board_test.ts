@@ -22,20 +22,20 @@ function boardWith(...states: readonly NameState[]): Board {
   return board;
 }
 
-function happen(board: Board, event: EventName, name: string, who: Party): void {
+function applyEvent(board: Board, event: EventName, name: string, who: Party): void {
   board.apply({ event, name, party: who });
 }
 
 Deno.test("Board.apply: a grant promotes the waiter, and a release removes the name", () => {
   const board = new Board();
-  happen(board, "granted", "a", party(1));
-  happen(board, "waiting", "a", party(2));
+  applyEvent(board, "granted", "a", party(1));
+  applyEvent(board, "waiting", "a", party(2));
   deepEqual([board.heldCount, board.waitingCount, board.size], [1, 1, 1]);
-  happen(board, "released", "a", party(1));
-  happen(board, "granted", "a", party(2));
+  applyEvent(board, "released", "a", party(1));
+  applyEvent(board, "granted", "a", party(2));
   deepEqual(board.get("a")?.held.map(({ request }) => request), [2]);
   equal(board.waitingCount, 0);
-  happen(board, "lost", "a", party(2));
+  applyEvent(board, "lost", "a", party(2));
   deepEqual([board.heldCount, board.size, board.names], [0, 0, []]);
 });
 
@@ -43,7 +43,7 @@ Deno.test("Board.apply: every event is idempotent", () => {
   for (const event of ["waiting", "granted", "converted", "released", "lost", "broken", "gave-up"] as const) {
     const boards = [1, 2].map((times) => {
       const board = boardWith(state("a", [party(1)], [party(2)]));
-      for (let time = 0; time < times; time++) happen(board, event, "a", party(2));
+      for (let time = 0; time < times; time++) applyEvent(board, event, "a", party(2));
       return [board.get("a"), board.heldCount, board.waitingCount];
     });
     deepEqual(boards[0], boards[1], event);
@@ -53,21 +53,21 @@ Deno.test("Board.apply: every event is idempotent", () => {
 Deno.test("Board.apply: replaying events that a list already reflects gives the same state", () => {
   // The list was generated after all three events, but arrived before them.
   const board = boardWith(state("a", [party(2)]));
-  happen(board, "waiting", "a", party(2));
-  happen(board, "released", "a", party(1));
-  happen(board, "granted", "a", party(2));
+  applyEvent(board, "waiting", "a", party(2));
+  applyEvent(board, "released", "a", party(1));
+  applyEvent(board, "granted", "a", party(2));
   deepEqual(board.get("a")?.held.map(({ request }) => request), [2]);
   deepEqual(board.get("a")?.waiting, []);
 });
 
 Deno.test("Board.apply: pending and abandoned conversions leave the lock held", () => {
   const board = boardWith(state("a", [party(1, { mode: "PR" })]));
-  happen(board, "waiting", "a", party(1, { mode: "PR", convertingTo: "EX" }));
+  applyEvent(board, "waiting", "a", party(1, { mode: "PR", convertingTo: "EX" }));
   equal(board.get("a")?.held[0]?.convertingTo, "EX");
   equal(board.waitingCount, 0);
-  happen(board, "gave-up", "a", party(1, { mode: "PR", convertingTo: "EX" }));
+  applyEvent(board, "gave-up", "a", party(1, { mode: "PR", convertingTo: "EX" }));
   equal(board.get("a")?.held[0]?.convertingTo, undefined);
-  happen(board, "converted", "a", party(1, { mode: "EX" }));
+  applyEvent(board, "converted", "a", party(1, { mode: "EX" }));
   equal(board.get("a")?.held[0]?.mode, "EX");
   equal(board.heldCount, 1);
 });
@@ -75,29 +75,29 @@ Deno.test("Board.apply: pending and abandoned conversions leave the lock held", 
 Deno.test("Board.takeStale: truncated entries are refetched once", () => {
   const board = new Board();
   board.put({ ...state("a", [party(1)]), heldCount: 300 });
-  equal(board.takeDoubtful(), undefined);
-  happen(board, "released", "a", party(200));
-  equal(board.takeDoubtful(), "a");
-  equal(board.takeDoubtful(), undefined);
-  board.doubt("a");
-  equal(board.takeDoubtful(), "a");
-  board.doubt("gone");
-  equal(board.takeDoubtful(), undefined);
-  happen(board, "released", "a", party(201));
+  equal(board.takeStale(), undefined);
+  applyEvent(board, "released", "a", party(200));
+  equal(board.takeStale(), "a");
+  equal(board.takeStale(), undefined);
+  board.markStale("a");
+  equal(board.takeStale(), "a");
+  board.markStale("gone");
+  equal(board.takeStale(), undefined);
+  applyEvent(board, "released", "a", party(201));
   board.put(state("a", [party(1)]));
-  equal(board.takeDoubtful(), undefined);
+  equal(board.takeStale(), undefined);
 });
 
 Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetched when it expires", () => {
   const left = party(1, { detachedUntil: NOW });
   const board = boardWith(state("a", [left]), state("b", [party(2)]));
-  board.doubtLeft(NOW);
-  equal(board.takeDoubtful(), undefined);
+  board.markExpiredStale(NOW);
+  equal(board.takeStale(), undefined);
   board.put({ ...state("a", []), outside: "EX", outsideHolder: party(1, { keptUntil: NOW }) });
   deepEqual([board.names, board.heldCount], [["a", "b"], 2]);
-  board.doubtLeft(NOW + 1);
-  equal(board.takeDoubtful(), "a");
-  equal(board.takeDoubtful(), undefined);
+  board.markExpiredStale(NOW + 1);
+  equal(board.takeStale(), "a");
+  equal(board.takeStale(), undefined);
   board.put({ ...state("a", []), outside: null });
   deepEqual(board.names, ["b"]);
 });
@@ -106,8 +106,8 @@ Deno.test("Board.markReleasedStale: only detached holders missing from a page ar
   const left = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
   const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(left));
   deepEqual(["", "bb", "e"].map((after) => board.beforeDetached(after)), ["a", "bb", undefined]);
-  board.doubtReleased({ names: [left("d")], next: "d" }, "b");
-  deepEqual([board.takeDoubtful(), board.takeDoubtful()], ["c", undefined]);
+  board.markReleasedStale({ names: [left("d")], next: "d" }, "b");
+  deepEqual([board.takeStale(), board.takeStale()], ["c", undefined]);
 });
 
 Deno.test("Board.contended: lists names with waiters, and every change bumps the version", () => {
@@ -115,10 +115,10 @@ Deno.test("Board.contended: lists names with waiters, and every change bumps the
   const names = () => board.contended(NOW).map(({ name }) => name);
   deepEqual(names(), ["a"]);
   const { version } = board;
-  happen(board, "waiting", "b", party(4));
+  applyEvent(board, "waiting", "b", party(4));
   deepEqual(names(), ["a", "b"]);
   ok(board.version > version);
-  happen(board, "gave-up", "a", party(2));
+  applyEvent(board, "gave-up", "a", party(2));
   deepEqual(names(), ["b"]);
 });
 
@@ -156,7 +156,7 @@ function boardOf(...lines: readonly string[]): Board {
 }
 
 /** Formats blockers as lines like `x 3 a(y(b(z)))`. */
-function told(blockers: readonly Blocker[]): string[] {
+function formatBlockers(blockers: readonly Blocker[]): string[] {
   const queue = ({ name, waits }: Queue): string =>
     `${name}(${waits.map(({ party, holds }) => party.session + holds.map(queue).join("")).join(" ")})`;
   return blockers.map(({ holder, cycle, count, queues }) =>
@@ -168,14 +168,14 @@ function told(blockers: readonly Blocker[]): string[] {
 
 Deno.test("findBlockers: reports the root of a chain with all its waiters", () => {
   const board = boardOf("a: x < y 50", "b: y < z 40 w 30", "c: z < v 20", "d: free");
-  deepEqual(told(findBlockers(board, NOW)), ["x 4: a(yb(zc(v) w))"]);
+  deepEqual(formatBlockers(findBlockers(board, NOW)), ["x 4: a(yb(zc(v) w))"]);
   equal(findBlockers(board, NOW)[0]?.oldestMs, NOW - 50_000);
 });
 
 Deno.test("findBlockers: a multi-name request is blocked on the names that are held", () => {
   const both = party(2, { since: NOW - 50_000 });
   const board = boardWith(state("a", [party(1, { session: "x", since: 0 })], [both]), state("b", [], [both]));
-  deepEqual(told(findBlockers(board, NOW)), ["x 1: a(s)"]);
+  deepEqual(formatBlockers(findBlockers(board, NOW)), ["x 1: a(s)"]);
   equal(findBlockers(boardWith(state("b", [], [both])), NOW).length, 1, "another process has it");
 });
 
@@ -183,27 +183,30 @@ Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-
   const held = state("a", [party(1, { session: "x", since: 0 })], [party(2)]);
   const [y, z] = [party(3, { session: "y" }), party(4, { session: "z" })];
   const chain = boardWith(state("c", [], [y, z]), state("b", [], [party(2), y]), held);
-  deepEqual(told(findBlockers(chain, NOW + STUCK_MS)), ["x 3: a(sb(yc(z)))"]);
+  deepEqual(formatBlockers(findBlockers(chain, NOW + STUCK_MS)), ["x 3: a(sb(yc(z)))"]);
   const elsewhere = { ...state("a", [], [party(2)]), outside: "EX" } as const;
-  deepEqual(told(findBlockers(boardWith(elsewhere, state("b", [], [party(2)])), NOW + STUCK_MS)), [
+  deepEqual(formatBlockers(findBlockers(boardWith(elsewhere, state("b", [], [party(2)])), NOW + STUCK_MS)), [
     "outside 1: a(s)",
   ]);
   const sameClient = boardWith(held, state("b", [], [party(2), party(3)]));
-  deepEqual(told(findBlockers(sameClient, NOW + STUCK_MS)), ["x 2: a(sb(s))"]);
+  deepEqual(formatBlockers(findBlockers(sameClient, NOW + STUCK_MS)), ["x 2: a(sb(s))"]);
 });
 
 Deno.test("findBlockers: the holder that blocks most comes first, with all its contended names", () => {
   const board = boardOf("a: x < p 90", "b: y < q 20", "c: y < r 10");
-  deepEqual(told(findBlockers(board, NOW)), ["y 2: b(q) c(r)", "x 1: a(p)"]);
+  deepEqual(formatBlockers(findBlockers(board, NOW)), ["y 2: b(q) c(r)", "x 1: a(p)"]);
 });
 
 Deno.test("findBlockers: prefers the holder that is not waiting itself", () => {
-  deepEqual(told(findBlockers(boardOf("a: y x < z 30", "b: w < y 40"), NOW)), ["w 1: b(y)", "x 1: a(z)"]);
+  deepEqual(formatBlockers(findBlockers(boardOf("a: y x < z 30", "b: w < y 40"), NOW)), [
+    "w 1: b(y)",
+    "x 1: a(z)",
+  ]);
 });
 
 Deno.test("findBlockers: a client with concurrent tasks is not blocked by one wait", () => {
-  deepEqual(told(findBlockers(boardOf("a: x < x 20"), NOW)), ["x 1: a(x)"]);
-  deepEqual(told(findBlockers(boardOf("a: x < y 50", "b: z < x 40 x 30"), NOW)), [
+  deepEqual(formatBlockers(findBlockers(boardOf("a: x < x 20"), NOW)), ["x 1: a(x)"]);
+  deepEqual(formatBlockers(findBlockers(boardOf("a: x < y 50", "b: z < x 40 x 30"), NOW)), [
     "z 2: b(x x)",
     "x 1: a(y)",
   ]);
@@ -211,19 +214,19 @@ Deno.test("findBlockers: a client with concurrent tasks is not blocked by one wa
 
 Deno.test("findBlockers: ignores short waits, and reports holders on other daemons", () => {
   deepEqual(findBlockers(boardOf("a: x < y 1"), NOW), []);
-  deepEqual(told(findBlockers(boardOf("a: x < y 1"), NOW + STUCK_MS)), ["x 1: a(y)"]);
-  deepEqual(told(findBlockers(boardOf("a: < y 10"), NOW)), ["outside 1: a(y)"]);
+  deepEqual(formatBlockers(findBlockers(boardOf("a: x < y 1"), NOW + STUCK_MS)), ["x 1: a(y)"]);
+  deepEqual(formatBlockers(findBlockers(boardOf("a: < y 10"), NOW)), ["outside 1: a(y)"]);
 });
 
 Deno.test("findBlockers: reports a cycle once", () => {
-  deepEqual(told(findBlockers(boardOf("a: x < y 20 z 10", "b: y < x 30", "c: z < w 40"), NOW)), [
+  deepEqual(formatBlockers(findBlockers(boardOf("a: x < y 20 z 10", "b: y < x 30", "c: z < w 40"), NOW)), [
     "y+x 4: b(xa(y zc(w)))",
   ]);
 });
 
 Deno.test("findBlockers: sorts cycles before longer queues", () => {
   const board = boardOf("a: x < y 20", "b: y < x 30", "c: z < p 40 q 40 r 40 s 40");
-  deepEqual(told(findBlockers(board, NOW)), ["y+x 2: b(xa(y))", "z 4: c(p q r s)"]);
+  deepEqual(formatBlockers(findBlockers(board, NOW)), ["y+x 2: b(xa(y))", "z 4: c(p q r s)"]);
 });
 
 Deno.test("findBlockers: counts a multi-name request once, and counts unlisted waiters", () => {
@@ -244,12 +247,12 @@ Deno.test("findBlockers: a conversion is blocked by the other holders from when 
   const held = [party(1, { session: "x", convertingTo: "EX" }), party(2, { session: "y" })];
   const board = boardWith(state("a", held, [party(3, { session: "z" })]));
   deepEqual(findBlockers(board, NOW), []);
-  deepEqual(told(findBlockers(board, NOW + STUCK_MS)), ["y 2: a(x z)"]);
+  deepEqual(formatBlockers(findBlockers(board, NOW + STUCK_MS)), ["y 2: a(x z)"]);
   board.apply({ event: "converted", name: "a", party: party(1, { session: "x" }) });
-  deepEqual(told(findBlockers(board, NOW + STUCK_MS)), ["x 1: a(z)"]);
+  deepEqual(formatBlockers(findBlockers(board, NOW + STUCK_MS)), ["x 1: a(z)"]);
   const alone = boardWith(state("a", held));
   findBlockers(alone, NOW);
-  deepEqual(told(findBlockers(alone, NOW + STUCK_MS)), ["y 1: a(x)"]);
+  deepEqual(formatBlockers(findBlockers(alone, NOW + STUCK_MS)), ["y 1: a(x)"]);
 });
 
 Deno.test("findBlockers: agrees with the daemon's conflict rules", () => {
@@ -262,8 +265,8 @@ Deno.test("findBlockers: agrees with the daemon's conflict rules", () => {
   for (const held of locks) {
     for (const asked of locks) {
       const board = new Board();
-      happen(board, "granted", held.name, party(1, { session: "x", ...held.told }));
-      happen(board, "waiting", asked.name, party(2, asked.told));
+      applyEvent(board, "granted", held.name, party(1, { session: "x", ...held.told }));
+      applyEvent(board, "waiting", asked.name, party(2, asked.told));
       const blocks = held.names.some((name) =>
         asked.names.includes(name) && !compatible(modeAt(held.wanted, name), modeAt(asked.wanted, name))
       );
@@ -277,23 +280,26 @@ Deno.test("findBlockers: agrees with the daemon's conflict rules", () => {
 });
 
 /** Returns the blockers after steps like `x has a PR`, `y wants a,b`, or `z wants a EX tree`. */
-function toldAfter(...steps: readonly string[]): string[] {
+function blockersAfter(...steps: readonly string[]): string[] {
   const board = new Board();
   for (const [index, step] of steps.entries()) {
     const [session = "", verb, names = "", mode = "EX", tree] = step.split(" ");
     for (const name of names.split(",")) {
       const who = party(index, { session, mode: mode as Mode, since: index, ...tree && { path: name } });
-      happen(board, verb === "has" ? "granted" : "waiting", name, who);
+      applyEvent(board, verb === "has" ? "granted" : "waiting", name, who);
     }
   }
-  return told(findBlockers(board, NOW));
+  return formatBlockers(findBlockers(board, NOW));
 }
 
 Deno.test("findBlockers: attributes each waiter to a blocker with a conflicting mode", () => {
-  deepEqual(toldAfter("x has a CR", "y has a PW", "r wants a PR", "w wants a"), ["y 2: a(r w)"]);
-  deepEqual(toldAfter("x has a PR", "w wants a", "r wants a PR"), ["x 2: a(wa(r))"]);
-  deepEqual(toldAfter("x has a PR", "y has b", "m wants a,b PR", "w wants a"), ["y 1: b(m)", "x 1: a(w)"]);
-  deepEqual(toldAfter("x has p", "y has q", "m wants p,a CR", "n wants q,a PW", "w wants a PR"), [
+  deepEqual(blockersAfter("x has a CR", "y has a PW", "r wants a PR", "w wants a"), ["y 2: a(r w)"]);
+  deepEqual(blockersAfter("x has a PR", "w wants a", "r wants a PR"), ["x 2: a(wa(r))"]);
+  deepEqual(blockersAfter("x has a PR", "y has b", "m wants a,b PR", "w wants a"), [
+    "y 1: b(m)",
+    "x 1: a(w)",
+  ]);
+  deepEqual(blockersAfter("x has p", "y has q", "m wants p,a CR", "n wants q,a PW", "w wants a PR"), [
     "y 2: q(na(w))",
     "x 1: p(m)",
   ]);
@@ -302,12 +308,14 @@ Deno.test("findBlockers: attributes each waiter to a blocker with a conflicting 
 Deno.test("findBlockers: running holders do not hide a cycle", () => {
   for (const mode of ["NL", "PR"]) {
     const others = Array.from({ length: 50 }, (_, index) => `other${index} has a ${mode}`);
-    deepEqual(toldAfter(...others, "x has a PR", "y has b", "x wants b", "y wants a"), ["y+x 2: b(xa(y))"]);
+    deepEqual(blockersAfter(...others, "x has a PR", "y has b", "x wants b", "y wants a"), [
+      "y+x 2: b(xa(y))",
+    ]);
   }
 });
 
 Deno.test("findBlockers: finds a cycle through a queue", () => {
-  deepEqual(toldAfter("x has a/1 EX tree", "y wants a PR tree", "x wants a/2 EX tree"), [
+  deepEqual(blockersAfter("x has a/1 EX tree", "y wants a PR tree", "x wants a/2 EX tree"), [
     "x+y 2: a(ya/2(x))",
   ]);
 });
@@ -324,7 +332,7 @@ Deno.test("findBlockers: a semaphore or `any` request deadlocks only without eno
     ) {
       const board = boardOf("b: y < x 10");
       for (const each of states) board.put(each);
-      deepEqual(told(findBlockers(board, NOW)).map((line) => line.split(":")[0]), [
+      deepEqual(formatBlockers(findBlockers(board, NOW)).map((line) => line.split(":")[0]), [
         take === 1 ? "z 2" : "x+y 2",
       ]);
     }
@@ -337,7 +345,7 @@ slowTest("findBlockers: of a long chain or cycle all are counted, and the first 
     (_, at) => `n${at}: o${at} < o${at + 1} ${at < 9_999 ? 10 : 50}`,
   );
   const chain = findBlockers(boardOf(...links), NOW);
-  deepEqual(told(chain), ["o0 10000: n0(o1n1(o2n2(o3n3(o4n4(o5n5(o6n6(o7n7(o8))))))))"]);
+  deepEqual(formatBlockers(chain), ["o0 10000: n0(o1n1(o2n2(o3n3(o4n4(o5n5(o6n6(o7n7(o8))))))))"]);
   equal(chain[0]?.oldestMs, NOW - 50_000);
   const closed = findBlockers(boardOf(...links, "last: o10000 < o0 5"), NOW);
   deepEqual(closed.map(({ count, cycle }) => [count, cycle.length]), [[10_001, 10_001]]);

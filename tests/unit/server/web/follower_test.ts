@@ -5,11 +5,11 @@ import {
   eventText,
   HEARTBEAT_TEXT,
   openingText,
-  type Told,
+  type StreamEvent,
 } from "../../../../server/api/rest/events.ts";
 import { Api, ApiError, ServerClock } from "../../../../server/web/api.js";
 import { Board } from "../../../../server/web/board.js";
-import { EventText, Follower } from "../../../../server/web/follower.js";
+import { Follower, SseParser } from "../../../../server/web/follower.js";
 import { eventually } from "../../../support/eventually.ts";
 import fc from "fast-check";
 
@@ -42,13 +42,15 @@ class ScriptedApi extends Api {
     return new ReadableStream({
       start: (controller) => {
         this.#stream = controller;
-        controller.enqueue(openingText({ word: "w", seq: 0 }));
+        controller.enqueue(openingText({ streamId: "w", seq: 0 }));
         signal.addEventListener("abort", () => controller.error(signal.reason));
       },
     });
   }
 
-  tell(told: Omit<Extract<Told, { type: "event" }>, "seq" | "type"> | { readonly type: "resync" }): void {
+  tell(
+    told: Omit<Extract<StreamEvent, { type: "event" }>, "seq" | "type"> | { readonly type: "resync" },
+  ): void {
     const seq = ++this.#seq;
     this.#stream?.enqueue(
       eventText("w", "type" in told ? { type: "resync", seq } : { type: "event", ...told, seq }),
@@ -88,8 +90,8 @@ Deno.test("Follower: an older list response does not undo an event", async () =>
   using stage = follow();
   const { api, board, follower, heard } = stage;
   const list = await nextList(api);
-  api.tell({ happening: { what: "released", name: "a", party: party(1) } });
-  api.tell({ happening: { what: "granted", name: "b", party: party(2) } });
+  api.tell({ event: { what: "released", name: "a", party: party(1) } });
+  api.tell({ event: { what: "granted", name: "b", party: party(2) } });
   await eventually("both are heard", () => heard.length === 2);
   // The list was generated before both events.
   list.resolve({ names: [held("a", 1), held("c", 3)], next: null });
@@ -113,12 +115,12 @@ Deno.test("Follower: loads every page, and drops missing names after a resync", 
 Deno.test("Follower: reloads the list after a clock step", async () => {
   using stage = follow();
   const { api, follower } = stage;
-  api.clock.note({ dateMs: 0, sentMs: 0, receivedMs: 1 });
+  api.clock.record({ dateMs: 0, sentMs: 0, receivedMs: 1 });
   (await nextList(api)).resolve(NOBODY);
   await eventually("it is live", () => follower.phase === "live");
   for (const [dateMs, loads] of [[0, 0], [7_200_000, 1]] as const) {
-    const looking = follower.look();
-    api.clock.note({ dateMs, sentMs: 2, receivedMs: 3 });
+    const looking = follower.poll();
+    api.clock.record({ dateMs, sentMs: 2, receivedMs: 3 });
     (await nextList(api)).resolve(NOBODY);
     await looking;
     equal(api.lists.length, loads);
@@ -136,7 +138,7 @@ Deno.test("Follower: sends no requests after a denial until it is restarted", as
   follower.start();
   await eventually("it is refused", () => follower.phase === "refused");
   equal(follower.why, "Authentication required: provide an access key.");
-  await follower.look();
+  await follower.poll();
   deepEqual([api.lastIds, api.lists], [[undefined], []]);
   api.refusal = undefined;
   follower.restart();
@@ -151,7 +153,7 @@ Deno.test("Follower: keeps its data when stopped and resumes from the last event
   const { api, board, follower } = stage;
   (await nextList(api)).resolve({ names: [held("a", 1)], next: null });
   await eventually("it is live", () => follower.phase === "live");
-  api.tell({ happening: { what: "granted", name: "b", party: party(2) } });
+  api.tell({ event: { what: "granted", name: "b", party: party(2) } });
   await eventually("it is heard", () => board.size === 2);
   follower.stop();
   follower.start();
@@ -162,23 +164,23 @@ Deno.test("Follower: keeps its data when stopped and resumes from the last event
 });
 
 const PARTY = { session: "s", request: 1, mode: "EX", since: 1 } as const;
-const STREAM = openingText({ word: "w", seq: 0 }) + HEARTBEAT_TEXT +
-  eventText("w", { type: "event", seq: 1, happening: { what: "granted", name: "a", party: PARTY } }) +
+const STREAM = openingText({ streamId: "w", seq: 0 }) + HEARTBEAT_TEXT +
+  eventText("w", { type: "event", seq: 1, event: { what: "granted", name: "a", party: PARTY } }) +
   eventText("w", { type: "resync", seq: 2 }) + endText(undefined);
 
 Deno.test("SseParser: parses the daemon's output in any chunking", () => {
-  const whole = new EventText().read(STREAM);
+  const whole = new SseParser().read(STREAM);
   deepEqual(whole.map(({ type }) => type), ["granted", "resync", "draining"]);
   deepEqual(JSON.parse(whole[0]!.data), { event: "granted", name: "a", party: PARTY });
   for (let cut = 0; cut <= STREAM.length; cut++) {
-    const text = new EventText();
+    const text = new SseParser();
     deepEqual([...text.read(STREAM.slice(0, cut)), ...text.read(STREAM.slice(cut))], whole, `cut at ${cut}`);
     equal(text.lastId, "w.2");
   }
 });
 
 Deno.test("SseParser: handles comments, CRLF, empty fields and multi-line data", () => {
-  const text = new EventText();
+  const text = new SseParser();
   deepEqual(text.read(":x\r\ndata: a\r\ndata:b\r\n\r\ndata\n\nevent: e\n\n"), [{
     type: "message",
     data: "a\nb",
@@ -201,26 +203,28 @@ Deno.test("ServerClock: converges on the true offset with any latency", () => {
       let now = 1_700_000_000_000;
       for (const [passedMs, wayMs, backMs] of steps) {
         now += passedMs;
-        clock.note(answer(aheadMs, now, [wayMs, backMs]));
+        clock.record(answer(aheadMs, now, [wayMs, backMs]));
         ok(Math.abs(clock.aheadMs - aheadMs) <= 1_080 / 2 + 1, `${clock.aheadMs} for ${aheadMs}`);
         now += wayMs + backMs;
       }
     },
   ));
   const clock = new ServerClock();
-  for (let step = 0; step < 50; step++) clock.note(answer(123_456, 1_700_000_000_000 + step * 2_017, [5, 5]));
+  for (let step = 0; step < 50; step++) {
+    clock.record(answer(123_456, 1_700_000_000_000 + step * 2_017, [5, 5]));
+  }
   ok(Math.abs(clock.aheadMs - 123_456) < 50, `${clock.aheadMs}`);
 });
 
 Deno.test("ServerClock: follows a clock step immediately", () => {
   const clock = new ServerClock();
-  clock.note(answer(0, 1_700_000_000_000, [5, 5]));
-  clock.note(answer(90_000, 1_700_000_002_000, [5, 5]));
+  clock.record(answer(0, 1_700_000_000_000, [5, 5]));
+  clock.record(answer(90_000, 1_700_000_002_000, [5, 5]));
   ok(Math.abs(clock.aheadMs - 90_000) < 600);
 });
 
 Deno.test("ServerClock: assumes no offset without a Date header", () => {
   const clock = new ServerClock();
-  clock.note({ dateMs: NaN, sentMs: 1, receivedMs: 2 });
+  clock.record({ dateMs: NaN, sentMs: 1, receivedMs: 2 });
   equal(clock.at(42), 42);
 });

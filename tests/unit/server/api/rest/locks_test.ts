@@ -4,24 +4,24 @@ import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/
 import { inspect } from "node:util";
 import { AssertionError } from "../../../../../server/runtime/assert.ts";
 import {
-  type Asker,
+  constantTimeEqual,
   type HttpLock,
   HttpLocks,
-  type HttpSessionParts,
-  isSameText,
+  type HttpSessionContext,
+  IdempotencyKeys,
   LockKeys,
-  REMEMBERED_MS,
-  Replays,
+  type Requester,
+  RETENTION_MS,
 } from "../../../../../server/api/rest/locks.ts";
 import { Refusal } from "../../../../../server/api/rest/problem.ts";
 import type { RestAcquire } from "../../../../../server/api/rest/request.ts";
 import { OPEN_ACCESS } from "../../../../../server/session/access.ts";
 import { within } from "../../../../support/eventually.ts";
 import { PartialAccess } from "../../../../support/partial_access.ts";
-import { Ear, SessionBench } from "../../../../support/session_bench.ts";
+import { RecordingListener, SessionBench } from "../../../../support/session_bench.ts";
 
 class LockBench extends SessionBench {
-  readonly parts: HttpSessionParts = {
+  readonly parts: HttpSessionContext = {
     sessions: this.sessions,
     batch: (work) => work(),
   };
@@ -33,7 +33,7 @@ class LockBench extends SessionBench {
 
   /** Requests an exclusive lock on `x` as a client that the test can disconnect. */
   ask(
-    { ttl = 30_000, wait = 60_000, atLeast, ...asker }: Partial<Asker> & {
+    { ttl = 30_000, wait = 60_000, atLeast, ...asker }: Partial<Requester> & {
       ttl?: number;
       wait?: number;
       atLeast?: number;
@@ -70,11 +70,11 @@ function refusedAs(code: string): (error: unknown) => boolean {
 
 Deno.test("[H-7] acquire releases a lock whose client disconnects as it is granted", async () => {
   using bench = new LockBench();
-  const holder = bench.open(new Ear());
+  const holder = bench.open(new RecordingListener());
   bench.acquire(holder, 1);
   const { lock, leave } = bench.ask();
   // The grant and the disconnect happen in the same event loop iteration.
-  holder.do({ id: 2, op: "release", lock: 1 });
+  holder.execute({ id: 2, op: "release", lock: 1 });
   equal(bench.store.lockCount, 1);
   leave();
   await rejects(lock, refusedAs("NOT_HELD"));
@@ -84,10 +84,10 @@ Deno.test("[H-7] acquire releases a lock whose client disconnects as it is grant
 
 Deno.test("[H-7] acquire detects a disconnect between the grant and the response", async () => {
   using bench = new LockBench();
-  const holder = bench.open(new Ear());
+  const holder = bench.open(new RecordingListener());
   bench.acquire(holder, 1);
   const { lock, leave } = bench.ask();
-  holder.do({ id: 2, op: "release", lock: 1 });
+  holder.execute({ id: 2, op: "release", lock: 1 });
   queueMicrotask(() => queueMicrotask(leave));
   await rejects(lock, refusedAs("NOT_HELD"));
   holder.end();
@@ -106,8 +106,8 @@ Deno.test("[H-7] acquire takes no lock for a client that has already disconnecte
 function holdSearches({ store }: LockBench) {
   const searches: { readonly isWanted: (() => boolean) | undefined; findNothing(): void }[] = [];
   Object.defineProperty(store, "savesSessions", { value: true });
-  store.adoptSession = (_id, { isWanted }, done) => {
-    searches.push({ isWanted, findNothing: () => done(undefined) });
+  store.adoptSession = (_id, { isConnected }, done) => {
+    searches.push({ isWanted: isConnected, findNothing: () => done(undefined) });
   };
   return searches;
 }
@@ -116,8 +116,8 @@ Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout
   using bench = new LockBench();
   const searches = holdSearches(bench);
   const [caller, client] = [OPEN_ACCESS, new AbortController()];
-  const leaving = bench.locks.foundBy({ caller, signal: client.signal, waitMs: 60_000 }, "job");
-  const trying = bench.locks.foundBy({ caller, waitMs: 0 }, "job");
+  const leaving = bench.locks.recoverByKey({ caller, signal: client.signal, waitMs: 60_000 }, "job");
+  const trying = bench.locks.recoverByKey({ caller, waitMs: 0 }, "job");
   await rejects(within("the refusal", trying), refusedAs("STORE_UNAVAILABLE"));
   deepEqual(searches.map(({ isWanted }) => isWanted?.()), [true]);
   client.abort();
@@ -125,7 +125,7 @@ Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout
   equal(searches[0]?.isWanted?.(), false);
   // A skipped search has no result, so the next request starts a new one.
   searches[0]?.findNothing();
-  const next = bench.locks.foundBy({ caller }, "job");
+  const next = bench.locks.recoverByKey({ caller }, "job");
   equal(searches.length, 2);
   searches[1]?.findNothing();
   equal(await next, undefined);
@@ -134,7 +134,7 @@ Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout
 
 Deno.test("[I-17] a journal search counts against the wait time", async () => {
   using bench = new LockBench();
-  bench.acquire(bench.open(new Ear()), 1);
+  bench.acquire(bench.open(new RecordingListener()), 1);
   const { lock } = bench.ask({ wait: 5_000, waitedMs: 4_000 });
   bench.pass(1_000);
   await rejects(within("the refusal", lock), refusedAs("TIMEOUT"));
@@ -142,14 +142,14 @@ Deno.test("[I-17] a journal search counts against the wait time", async () => {
 
 Deno.test("[H-7] an undelivered grant is released", async () => {
   using bench = new LockBench();
-  bench.locks.unsent(await bench.ask().lock);
+  bench.locks.releaseUndelivered(await bench.ask().lock);
   await bench.checkEmpty();
 });
 
 Deno.test("[H-9] an undelivered grant is kept if it has an idempotency key", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ idempotencyKey: "k" }).lock;
-  bench.locks.unsent(lock);
+  bench.locks.releaseUndelivered(lock);
   equal(await bench.ask({ idempotencyKey: "k" }).lock, lock);
   await bench.locks.release(lock);
   await bench.checkEmpty();
@@ -159,11 +159,11 @@ for (const atLeast of [undefined, 10_000]) {
   const outcome = atLeast ? "is kept if it has a minimum hold" : "is released";
   Deno.test(`[H-7] [H-9] a grant to a disconnected client ${outcome}, and can be retried`, async () => {
     using bench = new LockBench();
-    const holder = bench.open(new Ear());
+    const holder = bench.open(new RecordingListener());
     bench.acquire(holder, 1);
     const asked = { idempotencyKey: "k", ...(atLeast && { atLeast }) };
     const { lock, leave } = bench.ask(asked);
-    holder.do({ id: 2, op: "release", lock: 1 });
+    holder.execute({ id: 2, op: "release", lock: 1 });
     queueMicrotask(() => queueMicrotask(leave));
     await Promise.allSettled([lock]);
     equal(bench.locks.size, atLeast ? 1 : 0);
@@ -202,7 +202,7 @@ Deno.test("[H-9] a retry does not get a lock whose release is pending", async ()
 
 Deno.test("[H-9] a wait continues while any of its retries is connected", async () => {
   using bench = new LockBench();
-  const holder = bench.open(new Ear());
+  const holder = bench.open(new RecordingListener());
   bench.acquire(holder, 1);
   const asks = ["one", "two", "three"].map(() => bench.ask({ idempotencyKey: "k" }));
   asks[0]?.leave();
@@ -210,7 +210,7 @@ Deno.test("[H-9] a wait continues while any of its retries is connected", async 
   // Otherwise disconnected requests would accumulate in memory.
   await rejects(within("the end of a request that has left", asks[0]!.lock), refusedAs("CANCELLED"));
   equal(bench.store.waiterCount, 1);
-  holder.do({ id: 2, op: "release", lock: 1 });
+  holder.execute({ id: 2, op: "release", lock: 1 });
   const lock = await asks[1]?.lock;
   equal(bench.locks.size, 1);
   if (lock) await bench.locks.release(lock);
@@ -220,7 +220,7 @@ Deno.test("[H-9] a wait continues while any of its retries is connected", async 
 
 Deno.test("[H-9] immediate retries of an abandoned wait share one new wait", async () => {
   using bench = new LockBench();
-  const holder = bench.open(new Ear());
+  const holder = bench.open(new RecordingListener());
   bench.acquire(holder, 1);
   const given = bench.ask({ idempotencyKey: "k" });
   given.leave();
@@ -254,7 +254,7 @@ Deno.test("[H-9] an idempotency key is remembered for the retention period after
   bench.pass(1_000);
   equal(bench.locks.size, 0);
   await Promise.resolve();
-  bench.pass(REMEMBERED_MS - 1);
+  bench.pass(RETENTION_MS - 1);
   await rejects(bench.ask({ idempotencyKey: "k", ttl: 1_000 }).lock, refusedAs("NOT_HELD"));
   bench.pass(1);
   const later = await bench.ask({ idempotencyKey: "k", ttl: 1_000 }).lock;
@@ -285,7 +285,7 @@ Deno.test("[H-6] a request fails with NOT_HELD if its lock is released first", a
   const lock = await bench.ask().lock;
   await bench.locks.release(lock);
   await bench.checkEmpty();
-  throws(() => lock.session.ask("renewed", { op: "renew", lock: lock.request }), refusedAs("NOT_HELD"));
+  throws(() => lock.session.execute("renewed", { op: "renew", lock: lock.request }), refusedAs("NOT_HELD"));
 });
 
 Deno.test("[H-8] find distinguishes a wrong key, a missing key and an unknown lock", async () => {
@@ -300,7 +300,7 @@ Deno.test("[H-8] find distinguishes a wrong key, a missing key and an unknown lo
 
 Deno.test("[H-8] find does not return a pending lock", async () => {
   using bench = new LockBench();
-  const holder = bench.open(new Ear());
+  const holder = bench.open(new RecordingListener());
   bench.acquire(holder, 1);
   const { lock, leave } = bench.ask();
   const [session] = [...bench.sessions.all()].filter(({ id }) => id !== holder.id);
@@ -316,11 +316,11 @@ Deno.test("[H-8] find does not return a pending lock", async () => {
 
 Deno.test("[H-15] acquire fails with DRAINING if the session is closed right after the grant", async () => {
   using bench = new LockBench();
-  const holder = bench.open(new Ear());
+  const holder = bench.open(new RecordingListener());
   bench.acquire(holder, 1);
   const { lock } = bench.ask();
   holder.end();
-  bench.sessions.hangUp("all");
+  bench.sessions.disconnect("all");
   await rejects(lock, refusedAs("DRAINING"));
   await bench.checkEmpty();
 });
@@ -330,7 +330,7 @@ Deno.test("[H-15] a persistent lock can be released during a drain, and is not g
   Object.defineProperty(bench.store, "savesSessions", { value: true });
   const lock = await bench.ask().lock;
   const { lock: wait } = bench.ask();
-  bench.sessions.hangUp("connected");
+  bench.sessions.disconnect("connected");
   await rejects(wait, refusedAs("DRAINING"));
   const key = bench.locks.keyOf(lock);
   await bench.locks.release(await bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }));
@@ -362,12 +362,12 @@ Deno.test("[H-8] LockKeys derives a distinct, stable key for each session", () =
 Deno.test("[H-8] LockKeys accepts a key only for its own session", () => {
   const keys = new LockKeys(SECRET);
   const key = keys.keyOf("s1");
-  equal(keys.fits("s1", key), true);
+  equal(keys.matches("s1", key), true);
   for (const wrong of ["", key.slice(1), `${key} `, key.toUpperCase(), keys.keyOf("s2")]) {
-    equal(keys.fits("s1", wrong), false, wrong);
+    equal(keys.matches("s1", wrong), false, wrong);
   }
-  equal(keys.fits("s2", key), false);
-  equal(isSameText("ä", "ä"), true);
+  equal(keys.matches("s2", key), false);
+  equal(constantTimeEqual("ä", "ä"), true);
 });
 
 Deno.test("[H-8] LockKeys does not expose its secret when logged", () => {
@@ -376,19 +376,19 @@ Deno.test("[H-8] LockKeys does not expose its secret when logged", () => {
 });
 
 Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
-  const replays = new Replays<string>({ endedMax: 10 });
+  const replays = new IdempotencyKeys<string>({ endedMax: 10 });
   equal(replays.find("k", 0), undefined);
   replays.begin("k", "asked", "lock");
   deepEqual(replays.find("k", 0), { asked: "asked", living: "lock" });
-  deepEqual(replays.find("k", 10 * REMEMBERED_MS), { asked: "asked", living: "lock" });
+  deepEqual(replays.find("k", 10 * RETENTION_MS), { asked: "asked", living: "lock" });
   replays.end("k", { account: "a", now: 100 });
-  deepEqual(replays.find("k", 99 + REMEMBERED_MS), { asked: "asked", living: undefined });
-  equal(replays.find("k", 100 + REMEMBERED_MS), undefined);
+  deepEqual(replays.find("k", 99 + RETENTION_MS), { asked: "asked", living: undefined });
+  equal(replays.find("k", 100 + RETENTION_MS), undefined);
   equal(replays.size, 0);
 });
 
 Deno.test("[H-9] IdempotencyKeys forgets a rejected request immediately", () => {
-  const replays = new Replays<string>({ endedMax: 10 });
+  const replays = new IdempotencyKeys<string>({ endedMax: 10 });
   replays.begin("k", "asked", "lock");
   replays.forget("k");
   replays.end("k", { account: "a", now: 0 });
@@ -399,7 +399,7 @@ Deno.test("[H-9] IdempotencyKeys forgets a rejected request immediately", () => 
 
 Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active ones", () => {
   for (const endedMax of [0, 1, 3]) {
-    const replays = new Replays<number>({ endedMax });
+    const replays = new IdempotencyKeys<number>({ endedMax });
     for (let key = 0; key < 10; key++) replays.begin(`${key}`, "asked", key);
     for (let key = 0; key < 5; key++) replays.end(`${key}`, { account: "a", now: key });
     const known = Array.from({ length: 10 }, (_, key) => key).filter((key) => replays.find(`${key}`, 5));
@@ -409,7 +409,7 @@ Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active 
 });
 
 Deno.test("[H-9] [I-11] IdempotencyKeys does not let one client evict another's only key", () => {
-  const replays = new Replays<string>({ endedMax: 10 });
+  const replays = new IdempotencyKeys<string>({ endedMax: 10 });
   const end = (key: string, account: string) => {
     replays.begin(key, "asked", "lock");
     replays.end(key, { account, now: 0 });

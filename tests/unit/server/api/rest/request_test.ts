@@ -1,6 +1,6 @@
 // Cross-site request protection and CORS.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { PageGuard } from "../../../../../server/api/rest/request.ts";
+import { OriginGuard } from "../../../../../server/api/rest/request.ts";
 import { startDaemon, temporaryDirectory } from "../../../../support/daemon.ts";
 import { RestPeer } from "../../../../support/rest_peer.ts";
 
@@ -91,11 +91,11 @@ const REQUESTS: readonly (readonly [
 for (const [what, headers, open, guarded] of REQUESTS) {
   Deno.test(`[P-85] OriginGuard ${open ? "accepts" : "rejects"} ${what}${open === guarded ? "" : ", unless access keys are required"}`, () => {
     for (const [admitsStrangers, answered] of [[true, open], [false, guarded]] as const) {
-      const guard = new PageGuard({
+      const guard = new OriginGuard({
         origins: [APP],
         host: "locks.internal",
         isLoopback: true,
-        admitsStrangers: () => admitsStrangers,
+        allowsAnonymous: () => admitsStrangers,
       });
       const refusal = guard.refusal(new Headers(headers));
       equal(refusal === undefined, answered, refusal?.message);
@@ -105,11 +105,11 @@ for (const [what, headers, open, guarded] of REQUESTS) {
 }
 
 Deno.test("[P-85] OriginGuard accepts a request without a Host header, and keeps its errors on one line", () => {
-  const guard = new PageGuard({
+  const guard = new OriginGuard({
     origins: [],
     host: "localhost",
     isLoopback: true,
-    admitsStrangers: () => true,
+    allowsAnonymous: () => true,
   });
   equal(guard.refusal(new Headers()), undefined);
   const refusal = guard.refusal(new Headers({ host: `${"a".repeat(60)}.${"b".repeat(60)}.example` }));
@@ -117,21 +117,21 @@ Deno.test("[P-85] OriginGuard accepts a request without a Host header, and keeps
 });
 
 Deno.test("OriginGuard accepts an opaque origin only if it is explicitly allowed", () => {
-  const guard = new PageGuard({
+  const guard = new OriginGuard({
     origins: ["null"],
     host: "localhost",
     isLoopback: true,
-    admitsStrangers: () => false,
+    allowsAnonymous: () => false,
   });
   equal(guard.refusal(new Headers({ host: "x", origin: "null" })), undefined);
 });
 
 Deno.test("[P-85] OriginGuard accepts any host on a non-loopback address, but still rejects foreign origins", () => {
-  const guard = new PageGuard({
+  const guard = new OriginGuard({
     origins: [],
     host: "0.0.0.0",
     isLoopback: false,
-    admitsStrangers: () => true,
+    allowsAnonymous: () => true,
   });
   const ask = (headers: Record<string, string>) => guard.refusal(new Headers(headers));
   equal(ask({ host: "distrilock:13124" }), undefined);
@@ -157,7 +157,7 @@ Deno.test("[H-4] allowed origins get CORS headers on all responses, including er
       ["GET /status?auth=x", 401],
     ];
     for (const [line, status] of lines) {
-      const answer = await peer.ask(line, { headers: { origin: APP } });
+      const answer = await peer.request(line, { headers: { origin: APP } });
       equal(answer.status, status, line);
       deepEqual([...answer.headers].filter(([name]) => /^(access-control|vary)/.test(name)), [
         ["access-control-allow-origin", APP],
@@ -169,7 +169,7 @@ Deno.test("[H-4] allowed origins get CORS headers on all responses, including er
 
 Deno.test("[H-4] a preflight from an allowed origin always succeeds", () =>
   withPages(async (peer) => {
-    const answer = await peer.ask("OPTIONS /v1/locks", {
+    const answer = await peer.request("OPTIONS /v1/locks", {
       headers: { origin: APP, "access-control-request-method": "POST" },
     });
     equal(answer.status, 204);
@@ -179,7 +179,7 @@ Deno.test("[H-4] a preflight from an allowed origin always succeeds", () =>
     for (const name of names) {
       equal(answer.headers.get("access-control-allow-headers")?.includes(name), true, name);
     }
-    const plain = await peer.ask("OPTIONS /v1/locks", { headers: { origin: APP } });
+    const plain = await peer.request("OPTIONS /v1/locks", { headers: { origin: APP } });
     deepEqual([plain.status, plain.headers.get("allow")], [204, "POST, OPTIONS"]);
   }));
 
@@ -196,7 +196,7 @@ Deno.test("[H-4] lookalikes of an allowed origin are rejected", () =>
     for (const origin of origins) {
       for (const line of ["GET /v1/status", "OPTIONS /v1/locks"]) {
         const headers = { origin, "access-control-request-method": "POST" };
-        const answer = await peer.ask(line, { headers });
+        const answer = await peer.request(line, { headers });
         deepEqual([answer.status, answer.headers.get("access-control-allow-origin")], [403, null], origin);
       }
     }
@@ -205,7 +205,7 @@ Deno.test("[H-4] lookalikes of an allowed origin are rejected", () =>
 Deno.test("[H-4] non-browser and same-origin requests need no --allow-origin", () =>
   withPages(async (peer, own) => {
     for (const headers of [{}, { origin: own }]) {
-      const answer = await peer.ask("GET /v1/status", { headers });
+      const answer = await peer.request("GET /v1/status", { headers });
       deepEqual([answer.status, answer.headers.get("access-control-allow-origin")], [200, null]);
     }
   }));

@@ -9,11 +9,11 @@ import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
 import { Libc } from "../../../../../ffi/libc.ts";
 import {
-  LEAVE_MS,
   NFS_RETRY_MS_MAX,
   NOTE_FRESH_MS,
   RETRY_MS_MAX,
-  TURN_MS,
+  TIME_SLICE_MS,
+  YIELD_BACKOFF_MS,
 } from "../../../../../server/store/directory/claims.ts";
 import {
   NOTE_TEXT_AT,
@@ -25,7 +25,7 @@ import { LINE_BYTES, writeLine } from "../../../../../server/store/directory/rec
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import type { CallKind } from "../../../../support/faulty_files.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
 // Runs the store suite with the local arbiter, and with the NFS arbiter on local files with an in-thread
 // worker.
 import { severalDaemonsSuite } from "../../../../support/several_daemons_suite.ts";
@@ -42,7 +42,7 @@ function tryToConvert(bench: StoreBench, daemon: BenchDaemon, mode: Mode): strin
 }
 
 /** Returns the modes that a new daemon could acquire now. */
-function possible(daemon: BenchDaemon, firstId: number): Mode[] {
+function grantableModes(daemon: BenchDaemon, firstId: number): Mode[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
     if (granted) daemon.release(firstId + index);
@@ -73,7 +73,7 @@ Deno.test("[P-22] two daemons follow the compatibility matrix for all 36 mode pa
       id++;
       one.grant(id, held);
       const answer = other.acquire(id, wanted);
-      equal(answer?.type === "granted", friends(held, wanted), `${wanted} beside ${held}`);
+      equal(answer?.type === "granted", areCompatible(held, wanted), `${wanted} beside ${held}`);
       if (answer?.type === "granted") other.release(id);
       else deepEqual(answer?.type === "refused" && [answer.code, answer.blockedBy], ["BUSY", []]);
       one.release(id);
@@ -106,20 +106,23 @@ Deno.test("[P-22] a claim excludes exactly the right modes after any transition"
       const [a, b] = [++id, ++id];
       one.grant(a, first, { session: "a" });
       const together = one.acquire(b, second, { session: "b", waitMs: Infinity })?.type === "granted";
-      equal(together, friends(first, second));
+      equal(together, areCompatible(first, second));
       const both = together ? [first, second] : [first];
-      deepEqual(possible(other, id), MODES.filter((mode) => both.every((held) => friends(held, mode))));
+      deepEqual(
+        grantableModes(other, id),
+        MODES.filter((mode) => both.every((held) => areCompatible(held, mode))),
+      );
       one.release(a, "a");
       ok(one.holds(b, "b"));
       id += 10;
       deepEqual(
-        possible(other, id),
-        MODES.filter((mode) => friends(second, mode)),
+        grantableModes(other, id),
+        MODES.filter((mode) => areCompatible(second, mode)),
         `${first} then ${second}`,
       );
       one.release(b, "b");
       id += 10;
-      deepEqual(possible(other, id), MODES, `after ${first} and ${second}`);
+      deepEqual(grantableModes(other, id), MODES, `after ${first} and ${second}`);
       id += 10;
     }
   }
@@ -132,15 +135,23 @@ Deno.test("[P-22] a claim has no gap while the stronger of two locks is released
   one.grant(++id, "CR", { session: "reader" });
   for (const mode of ["CW", "PR", "PW", "CW", "PW", "PR"] as const) {
     one.grant(++id, mode, { session: "a" });
-    deepEqual(possible(other, id * 100), MODES.filter((wanted) => friends(mode, wanted)), `CR with ${mode}`);
+    deepEqual(
+      grantableModes(other, id * 100),
+      MODES.filter((wanted) => areCompatible(mode, wanted)),
+      `CR with ${mode}`,
+    );
     one.release(id, "a");
-    deepEqual(possible(other, id * 100 + 6), MODES.filter((wanted) => wanted !== "EX"), `CR after ${mode}`);
+    deepEqual(
+      grantableModes(other, id * 100 + 6),
+      MODES.filter((wanted) => wanted !== "EX"),
+      `CR after ${mode}`,
+    );
   }
 });
 
 Deno.test("[P-24] [P-22] a waiter is granted soon after another daemon releases the lock", () => {
   for (const held of MODES) {
-    for (const wanted of MODES.filter((mode) => !friends(held, mode))) {
+    for (const wanted of MODES.filter((mode) => !areCompatible(held, mode))) {
       using bench = new StoreBench();
       const [one, other] = [bench.daemon(), bench.daemon()];
       const token = one.grant(1, held);
@@ -273,7 +284,7 @@ for (const over of ["local", "nfs"] as const) {
  * Generates constant load for fairness tests: sessions of one daemon that repeatedly hold a lock for a few
  * milliseconds, with the next request always queued.
  */
-class Crowd {
+class LoadGenerator {
   readonly #bench: StoreBench;
   readonly #daemon: BenchDaemon;
   readonly #mode: Mode;
@@ -317,7 +328,7 @@ class Crowd {
   }
 }
 
-function run(bench: StoreBench, crowds: Crowd[], ms: number): void {
+function run(bench: StoreBench, crowds: LoadGenerator[], ms: number): void {
   for (let step = 0; step < ms; step++) {
     for (const crowd of crowds) crowd.step();
     bench.pass(1);
@@ -327,10 +338,10 @@ function run(bench: StoreBench, crowds: Crowd[], ms: number): void {
 slowTest("two daemons with endless waiters both keep getting the lock", () => {
   for (const modes of [["EX", "EX"], ["EX", "PR"], ["CW", "PR"], ["PW", "PW"]] as const) {
     using bench = new StoreBench();
-    const crowds = modes.map((mode) => new Crowd(bench, bench.daemon(), { mode }));
+    const crowds = modes.map((mode) => new LoadGenerator(bench, bench.daemon(), { mode }));
     for (let round = 0; round < 10; round++) {
       const before = crowds.map((crowd) => crowd.served);
-      run(bench, crowds, 4 * (TURN_MS + LEAVE_MS));
+      run(bench, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
       crowds.forEach((crowd, index) => {
         ok(crowd.served > (before[index] ?? 0), `${modes[index]} of ${modes} is served in round ${round}`);
       });
@@ -340,10 +351,12 @@ slowTest("two daemons with endless waiters both keep getting the lock", () => {
 
 slowTest("three daemons with endless waiters all keep getting the lock", () => {
   using bench = new StoreBench();
-  const crowds = (["EX", "PW", "EX"] as const).map((mode) => new Crowd(bench, bench.daemon(), { mode }));
+  const crowds = (["EX", "PW", "EX"] as const).map((mode) =>
+    new LoadGenerator(bench, bench.daemon(), { mode })
+  );
   for (let round = 0; round < 5; round++) {
     const before = crowds.map((crowd) => crowd.served);
-    run(bench, crowds, 15 * (TURN_MS + LEAVE_MS));
+    run(bench, crowds, 15 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
     crowds.forEach((crowd, index) =>
       ok(crowd.served > (before[index] ?? 0), `daemon ${index}, round ${round}`)
     );
@@ -361,13 +374,13 @@ Deno.test("a client that relocks immediately yields to a waiting daemon", () => 
   one.wait(2, "EX");
   bench.until(() => other.holds(1), RETRY_MS_MAX);
   other.release(1);
-  bench.until(() => one.holds(2), LEAVE_MS);
+  bench.until(() => one.holds(2), YIELD_BACKOFF_MS);
 });
 
 Deno.test("overlapping readers on two daemons do not starve a writer on a third", () => {
   using bench = new StoreBench();
   const readers = [bench.daemon(), bench.daemon()].map((daemon) =>
-    new Crowd(bench, daemon, { mode: "PR", holdMs: 5 })
+    new LoadGenerator(bench, daemon, { mode: "PR", holdMs: 5 })
   );
   run(bench, readers, 100);
   const writer = bench.daemon();
@@ -388,10 +401,13 @@ Deno.test("a daemon with a long-lived compatible lock still yields the rest of i
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "CR", { session: "lasting" });
-  const crowds = [new Crowd(bench, one, { mode: "PW" }), new Crowd(bench, other, { mode: "PW" })];
+  const crowds = [
+    new LoadGenerator(bench, one, { mode: "PW" }),
+    new LoadGenerator(bench, other, { mode: "PW" }),
+  ];
   for (let round = 0; round < 10; round++) {
     const before = crowds.map((crowd) => crowd.served);
-    run(bench, crowds, 4 * (TURN_MS + LEAVE_MS));
+    run(bench, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
     crowds.forEach((crowd, index) =>
       ok(crowd.served > (before[index] ?? 0), `daemon ${index}, round ${round}`)
     );
@@ -403,7 +419,7 @@ Deno.test("[P-23] a daemon past its time slice still grants locks that block no 
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "PW");
-  bench.pass(2 * TURN_MS);
+  bench.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
   one.wait(2, "PW");
   one.grant(3, "CR", { session: "warm" }); // finds the note, which CR does not conflict with
@@ -412,16 +428,16 @@ Deno.test("[P-23] a daemon past its time slice still grants locks that block no 
   ok(!one.holds(2));
   one.grant(4, "NL");
   one.grant(5, "CR", { session: "reader" });
-  bench.until(() => other.holds(1), 2 * LEAVE_MS);
+  bench.until(() => other.holds(1), 2 * YIELD_BACKOFF_MS);
   other.release(1);
-  bench.until(() => one.holds(2), 2 * LEAVE_MS);
+  bench.until(() => one.holds(2), 2 * YIELD_BACKOFF_MS);
 });
 
 Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while its holders stay", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
   one.grant(1, "CW", { session: "a" });
-  bench.pass(2 * TURN_MS);
+  bench.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
   bench.pass(1);
   equal(one.refusal(1, "CW", { session: "b" }), "BUSY", "another CW would keep the PR out for longer");
@@ -518,7 +534,7 @@ Deno.test("[P-53] a daemon writes wait notes again once the waiter it yielded to
   using bench = new StoreBench();
   const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
   one.grant(1, "CR");
-  bench.pass(2 * TURN_MS);
+  bench.pass(2 * TIME_SLICE_MS);
   third.wait(1, "EX");
   equal(one.refusal(2, "CR"), "BUSY");
   third.end();
@@ -544,7 +560,7 @@ Deno.test("a dead daemon's wait note expires quickly", () => {
 
 Deno.test("a backward clock step does not let readers starve a writer", () => {
   using bench = new StoreBench();
-  const readers = new Crowd(bench, bench.daemon(), { mode: "PR", holdMs: 5 });
+  const readers = new LoadGenerator(bench, bench.daemon(), { mode: "PR", holdMs: 5 });
   const writer = bench.daemon();
   run(bench, [readers], 1);
   writer.wait(1, "EX"); // its note says when

@@ -11,17 +11,17 @@ import { LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { claimRange, FIELD, lockFileName } from "../../../../../server/store/directory/lock_files.ts";
 import {
+  CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,
-  LEAVE_MS,
   RETRY_MS_MAX,
-  TIDY_INTERVAL_MS,
+  YIELD_BACKOFF_MS,
 } from "../../../../../server/store/directory/claims.ts";
 import { HEAD_BYTES, MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import { graceOf, type Mark, readMark } from "../../../../../server/store/directory/grace_marks.ts";
 import { covers, MODE_BIT } from "../../../../../server/lock/mode.ts";
 import { LedgerError } from "../../../../../server/store/directory/ledger.ts";
 import { type Fault, FaultyFiles } from "../../../../support/faulty_files.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 import { STRIDE } from "../../../../support/short_run.ts";
 
@@ -33,7 +33,7 @@ const NAMES = ["x", "y", "z"];
 const GRACES: Readonly<Record<string, number>> = { a: 10, b: 20, s: 20 };
 
 /** Two daemons, with faults injected into the first. */
-class Trouble implements Disposable {
+class FaultScenario implements Disposable {
   readonly bench = new StoreBench();
   readonly calls = new FaultyFiles(this.bench.libc);
   readonly healthy: BenchDaemon;
@@ -99,7 +99,7 @@ class Trouble implements Disposable {
     for (const daemon of [healthy, troubled]) {
       for (const name of NAMES) this.#ask(daemon, "EX", "last", { name });
       // Long enough for the fairness backoff plus a few retries.
-      this.#pass(LEAVE_MS + 4 * RETRY_MS_MAX);
+      this.#pass(YIELD_BACKOFF_MS + 4 * RETRY_MS_MAX);
       for (const name of NAMES) {
         ok(daemon.store.resources.get(name)?.heldModes === MODE_BIT.EX, `${name} can be had in EX`);
       }
@@ -147,7 +147,7 @@ class Trouble implements Disposable {
 
   /** Long enough for idle files to be closed. */
   #jump(): void {
-    this.bench.nowMs += IDLE_FILE_MS + 2 * TIDY_INTERVAL_MS;
+    this.bench.nowMs += IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
     this.bench.pass(1);
   }
 
@@ -164,7 +164,10 @@ class Trouble implements Disposable {
     for (const one of held) {
       for (const other of held) {
         if (one.daemon === other.daemon || one.name !== other.name || one.name === "y") continue;
-        ok(friends(one.mode, other.mode), `${one.mode} and ${other.mode} of ${one.name} by two daemons`);
+        ok(
+          areCompatible(one.mode, other.mode),
+          `${one.mode} and ${other.mode} of ${one.name} by two daemons`,
+        );
       }
       if (one.name === "y") continue;
       this.#kernelHas(one);
@@ -177,7 +180,7 @@ class Trouble implements Disposable {
     const fd = libc.open(this.bench.path(lockFileName(name)), "existing");
     ok(fd >= 0 || mode === "NL", `the file of ${name} is there`);
     for (const wanted of MODES) {
-      if (wanted === "NL" || friends(wanted, mode)) continue;
+      if (wanted === "NL" || areCompatible(wanted, mode)) continue;
       const { type, start, length } = claimRange(wanted, FIELD + 4_711);
       ok(libc.conflicting(fd, type, start, length) !== LOCK_UNLOCK, `${mode} of ${name} keeps ${wanted} out`);
     }
@@ -218,7 +221,7 @@ class Trouble implements Disposable {
  */
 function sweep(fault: Fault, offset = 0): number {
   for (let from = 1 + offset % STRIDE;; from += STRIDE) {
-    using trouble = new Trouble();
+    using trouble = new FaultScenario();
     trouble.calls.fail({ ...fault, from });
     let at = "starting";
     try {

@@ -5,10 +5,10 @@ import { ERRNO } from "../../../../../ffi/errno.ts";
 import { type FileCalls, LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
 import {
+  CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,
   NFS_RETRY_MS_MAX,
   RETRY_MS_MAX,
-  TIDY_INTERVAL_MS,
 } from "../../../../../server/store/directory/claims.ts";
 import {
   GraceMarks,
@@ -20,14 +20,14 @@ import { slotsOfJournals } from "../../../../../server/store/directory/journal.t
 import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { LockFile } from "../../../../../server/store/directory/lock_files.ts";
 import { HEAD_BYTES, MARK_SLOTS, slotAt, writeLine } from "../../../../../server/store/directory/record.ts";
-import { forwarded } from "../../../../support/inline_courier.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
+import { forwarded } from "../../../../support/inline_worker_pool.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
 import {
   convert,
   GRACE_MS,
   GRACED,
   marks,
-  said,
+  markSummaries,
   waited,
   waitedOut,
 } from "../../../../support/mark_scenario.ts";
@@ -43,10 +43,10 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
         bench.pass(7);
         one.kill();
         const ms = waited(bench, other, 1, wanted);
-        if (friends(held, wanted)) equal(ms, 0, `${wanted} after ${held}`);
+        if (areCompatible(held, wanted)) equal(ms, 0, `${wanted} after ${held}`);
         else ok(waitedOut(ms, retryMs), `${wanted} after ${held} came after ${ms} ms`);
-        const stays = friends(held, wanted) && held !== "NL";
-        deepEqual(said(bench), stays ? [[held, GRACE_MS]] : [], `${wanted} after ${held}`);
+        const stays = areCompatible(held, wanted) && held !== "NL";
+        deepEqual(markSummaries(bench), stays ? [[held, GRACE_MS]] : [], `${wanted} after ${held}`);
       }
     }
   });
@@ -100,7 +100,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     one.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
     bench.pass(GRACE_MS - 1);
-    deepEqual(said(bench), [["EX", GRACE_MS]]);
+    deepEqual(markSummaries(bench), [["EX", GRACE_MS]]);
     equal(bench.daemon({ over }).acquire(1, "EX")?.type, "refused");
   });
 
@@ -108,14 +108,14 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     using bench = new StoreBench();
     const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
     one.grant(1, "EX", GRACED);
-    deepEqual(said(bench), [["EX", GRACE_MS]]);
+    deepEqual(markSummaries(bench), [["EX", GRACE_MS]]);
     one.release(1, "g");
-    deepEqual(said(bench), []);
+    deepEqual(markSummaries(bench), []);
     one.grant(2, "PR", GRACED);
-    deepEqual(said(bench), [["PR", GRACE_MS]]);
+    deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
     one.end("g");
     one.grant(1, "EX", { session: "without" });
-    deepEqual(said(bench), []);
+    deepEqual(markSummaries(bench), []);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "granted");
   });
@@ -170,14 +170,14 @@ Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waite
   bench.nowMs = MARK_SLOTS - bench.daemons.length;
   bench.daemon();
   ok(waitedOut(waited(bench, other, 1, "PR")));
-  deepEqual(said(bench), [["CW", GRACE_MS]], "the reader is in the way");
+  deepEqual(markSummaries(bench), [["CW", GRACE_MS]], "the reader is in the way");
   equal(other.outside(), "CR");
   other.release(1);
   equal(other.acquire(2, "PW")?.type, "granted");
   other.release(2);
   reader.release(1);
   equal(other.acquire(3, "PR")?.type, "granted");
-  deepEqual(said(bench), []);
+  deepEqual(markSummaries(bench), []);
   equal(reader.acquire(2, "PR")?.type, "granted", "the claim is PR again");
   equal(reader.acquire(3, "CW")?.type, "refused");
 });
@@ -194,9 +194,9 @@ Deno.test("[I-12] a daemon does not overwrite a dead daemon's valid mark in its 
   again.wait(2, "PR", GRACED);
   bench.pass(GRACE_MS - 1);
   ok(!again.holds(2, "g"));
-  deepEqual(said(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
   bench.until(() => again.holds(2, "g"), RETRY_MS_MAX);
-  deepEqual(said(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
   again.kill();
   ok(waitedOut(waited(bench, bench.daemon(), 1, "EX")));
 });
@@ -211,9 +211,9 @@ Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its ol
   equal(other.effects.at(-1)?.type, "granted");
   bench.pass(GRACE_MS - 1);
   ok(!other.effects.some(({ type }) => type === "converted"));
-  deepEqual(said(bench).sort(), [["CR", GRACE_MS], ["PW", GRACE_MS]]);
+  deepEqual(markSummaries(bench).sort(), [["CR", GRACE_MS], ["PW", GRACE_MS]]);
   bench.until(() => other.effects.some(({ type }) => type === "converted"), RETRY_MS_MAX);
-  deepEqual(said(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
 });
 
 Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace period", () => {
@@ -222,7 +222,7 @@ Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace
   one.grant(1, "EX", { ...GRACED, name: "b" });
   one.kill();
   equal(other.acquireAll(1, ["a", "b"], Infinity, { graceMs: GRACE_MS }), undefined);
-  deepEqual(said(bench, "a.lck"), []);
+  deepEqual(markSummaries(bench, "a.lck"), []);
   third.grant(1, "EX", { name: "a" });
   third.release(1);
   bench.pass(GRACE_MS - 1);
@@ -257,7 +257,7 @@ Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees i
   ok(breakIt(token - 1)?.endsWith(`(minimum hold until ${new Date(untilWallMs).toISOString()}).`));
   equal(breakIt(token), "broken");
   other.release((other.grant(++id, "EX"), id));
-  deepEqual(said(bench), []);
+  deepEqual(markSummaries(bench), []);
   deepEqual(other.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "broken", why: "burnt" }]);
   equal(other.verified(1, "g"), undefined);
 });
@@ -290,7 +290,7 @@ Deno.test("[P-23] [P-40] a wait during a grace period times out, names the holde
     deepEqual(answer.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
   }
   bench.pass(RETRY_MS_MAX);
-  equal(other.nextDueMs - bench.nowMs <= TIDY_INTERVAL_MS, true);
+  equal(other.nextDueMs - bench.nowMs <= CLEANUP_INTERVAL_MS, true);
   equal(other.refusal(3, "PR"), "BUSY");
   bench.pass(GRACE_MS);
   equal(other.acquire(4, "PR")?.type, "granted");
@@ -345,7 +345,7 @@ Deno.test("[I-12] a mark is downgraded before its claim, so a new holder never s
   next = asks("PR");
   convert(bench, one, 1, "PR");
   next = undefined;
-  deepEqual(said(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
   other.end();
   next = asks("EX");
   one.release(1, "g");
@@ -359,28 +359,28 @@ Deno.test("[I-12] a mark covers the modes and the longest grace period of all ho
   one.grant(1, "CR", GRACED);
   one.grant(1, "CR", { session: "longer", graceMs: 2 * GRACE_MS });
   one.grant(1, "PW", { session: "without" });
-  deepEqual(said(bench), [["CR", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["CR", 2 * GRACE_MS]]);
   one.release(1, "without");
   const before = marks(bench);
   one.grant(2, "CR", GRACED);
   deepEqual(marks(bench), before, "what stands will do");
   one.grant(3, "PR", GRACED);
-  deepEqual(said(bench), [["PR", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PR", 2 * GRACE_MS]]);
   one.release(3, "g");
-  deepEqual(said(bench), [["CR", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["CR", 2 * GRACE_MS]]);
   one.end("g");
   one.end("longer");
-  deepEqual(said(bench), []);
+  deepEqual(markSummaries(bench), []);
   one.grant(4, "PW", { ...GRACED, session: "writer" });
-  deepEqual(said(bench), [["PW", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PW", GRACE_MS]]);
   one.grant(1, "CR", { session: "longer again", graceMs: 2 * GRACE_MS });
-  deepEqual(said(bench), [["PW", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PW", 2 * GRACE_MS]]);
 });
 
 Deno.test("a lock file is removed only if it has no mark", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
-  const longMs = GRACE_MS + IDLE_FILE_MS + 2 * TIDY_INTERVAL_MS;
+  const longMs = GRACE_MS + IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
   one.grant(1, "CR", GRACED);
   one.kill();
   other.grant(1, "PR");
@@ -399,8 +399,8 @@ Deno.test("the mark in a recreated file reflects only its current holders", () =
   one.grant(1, "EX", GRACED);
   one.wait(2, "PR", GRACED);
   Deno.removeSync(bench.path("x.lck"));
-  bench.until(() => one.holds(2, "g"), TIDY_INTERVAL_MS + 1);
-  deepEqual(said(bench), [["PR", GRACE_MS]]);
+  bench.until(() => one.holds(2, "g"), CLEANUP_INTERVAL_MS + 1);
+  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
 });
 
 Deno.test("[I-12] shutdown keeps marks only for sessions that can be resumed", () => {
@@ -431,7 +431,7 @@ Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark ca
     equal(one.refusal(effect === "none" ? 1 : 2, "EX", GRACED), "STORE_UNAVAILABLE");
     one.calls.heal();
     one.check();
-    deepEqual(said(bench), [], effect);
+    deepEqual(markSummaries(bench), [], effect);
   }
   other.grant(1, "EX");
 });
@@ -470,7 +470,7 @@ Deno.test("[I-12] a conversion between CW and PR updates the mark before the cla
     one.wait(1, to);
     one.release(1, "g");
     ok(one.holds(1));
-    deepEqual(said(bench), [["CR", GRACE_MS]]);
+    deepEqual(markSummaries(bench), [["CR", GRACE_MS]]);
     equal(other.acquire(1, to)?.type, "granted");
     one.release(1);
     one.grant(2, from === "CW" ? "PR" : "CW", GRACED);
@@ -484,11 +484,11 @@ Deno.test("[I-12] the claim stays strong while its mark cannot be downgraded", (
   one.grant(1, "PW", GRACED);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(1, "g");
-  deepEqual(said(bench), [["PW", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["PW", GRACE_MS]]);
   equal(other.refusal(1, "PR"), "BUSY");
   one.grant(2, "PR", GRACED);
   one.release(2, "g");
-  deepEqual(said(bench), [["CR", GRACE_MS]]);
+  deepEqual(markSummaries(bench), [["CR", GRACE_MS]]);
   other.grant(2, "PR");
 });
 
@@ -498,10 +498,10 @@ Deno.test("a leftover mark is cleared with the next lock", () => {
   one.grant(1, "EX", GRACED);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(1, "g");
-  equal(said(bench).length, 1);
+  equal(markSummaries(bench).length, 1);
   one.grant(2, "EX");
   one.release(2);
-  deepEqual(said(bench), []);
+  deepEqual(markSummaries(bench), []);
 });
 
 Deno.test("[I-12] GraceMarks keeps using an existing mark's slot after the ledger assigns another", () => {
@@ -510,15 +510,15 @@ Deno.test("[I-12] GraceMarks keeps using an existing mark's slot after the ledge
   const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
   const ledger = { slot: 3, whileFree: () => {} };
   const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
-  file.move("EX");
+  file.convert("EX");
   for (const [slot, mode] of [[3, "PR"], [5, "EX"]] as const) {
     ledger.slot = slot;
-    marks.leave(file, new Uint8Array(HEAD_BYTES), { mode, graceMs: GRACE_MS });
-    deepEqual(said(bench), [[mode, GRACE_MS]]);
+    marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode, graceMs: GRACE_MS });
+    deepEqual(markSummaries(bench), [[mode, GRACE_MS]]);
   }
   ok(marks.weaken(file, "NL"));
-  deepEqual(said(bench), []);
-  marks.leave(file, new Uint8Array(HEAD_BYTES), { mode: "EX", graceMs: GRACE_MS });
+  deepEqual(markSummaries(bench), []);
+  marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode: "EX", graceMs: GRACE_MS });
   equal(file.marks.slot, 5);
   bench.libc.close(file.fd);
 });
@@ -531,13 +531,13 @@ Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a slot that it used
   const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
   const wanted = { mode: "EX", graceMs: GRACE_MS } as const;
-  file.move("EX");
-  marks.leave(file, head, wanted);
+  file.convert("EX");
+  marks.ensureMark(file, head, wanted);
   ok(marks.weaken(file, "NL"));
   ledger.slot = 5;
   writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
   equal(marks.strongest(file, head)?.mode, "EX");
-  ok(marks.keepOut(file, head, wanted, 0));
+  ok(marks.blocksGrant(file, head, wanted, 0));
   bench.libc.close(file.fd);
 });
 
@@ -548,14 +548,14 @@ Deno.test("[I-12] GraceMarks never moves a mark to a slot that invalidates it, o
   // The ledger is opened again during the move.
   const ledger = { slot: 3, whileFree: (_: number, work: () => void) => (ledger.slot = 5, work()) };
   const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
-  marks.runs = { run: 2, isOver: (slot) => slot === 0 };
+  marks.runs = { run: 2, isFinished: (slot) => slot === 0 };
   const head = new Uint8Array(HEAD_BYTES);
   for (const slot of [3, 5]) {
     writeLine(head, slotAt(slot), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
   }
   bench.libc.write(file.fd, head, 0);
-  file.move("CR");
-  throws(() => marks.take(file, head, 1, { mode: "CR", graceMs: 1 }), /slot still protects another lock/);
+  file.convert("CR");
+  throws(() => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 }), /slot still protects another lock/);
   bench.libc.read(file.fd, head, 0);
   deepEqual([0, 1, 5].map((slot) => readMark(head, slot)?.mode), [undefined, "PR", "PR"]);
   bench.libc.close(file.fd);
@@ -571,7 +571,7 @@ Deno.test("GraceMarks reports which call failed when it cannot move a mark", () 
   const marks = new GraceMarks(calls, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
   writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
-  const take = () => marks.take(file, head, 1, { mode: "CR", graceMs: 1 });
+  const take = () => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 });
   throws(take, /Cannot write .*EIO/);
   marks.runs = { run: 2, slotsOfJournals: () => slotsOfJournals(bench.path("gone")) };
   throws(take, /Cannot list the journals: No such file/);
@@ -595,7 +595,7 @@ Deno.test("Ledger assigns distinct slots per worker, preferring a daemon's previ
   using bench = new StoreBench();
   const path = bench.path(".distrilock/ledger");
   const open = (lane: number, slot = -1) =>
-    Ledger.open(bench.libc, path, { wallMs: () => BENCH_START_MS, lane, slot });
+    Ledger.open(bench.libc, path, { wallMs: () => BENCH_START_MS, workerIndex: lane, slot });
   const ledgers = Array.from({ length: MARK_SLOTS }, () => open(0));
   equal(new Set(ledgers.map(({ slot }) => slot)).size, MARK_SLOTS);
   ok(ledgers.every(({ slot }) => slot >= 0 && slot < MARK_SLOTS));

@@ -1,7 +1,7 @@
 // Ledger behaviour when its file is moved or the disk is not writable.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../ffi/errno.ts";
-import { LEAVE_MS, TIDY_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
+import { CLEANUP_INTERVAL_MS, YIELD_BACKOFF_MS } from "../../../../../server/store/directory/claims.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { StoreBench } from "../../../../support/store_bench.ts";
 
@@ -11,11 +11,11 @@ Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of 
   old.grant(1, "PR", { name: "y" });
   Deno.renameSync(bench.path(".distrilock"), bench.path(".distrilock.old"));
   Deno.mkdirSync(bench.path(".distrilock"));
-  bench.pass(TIDY_INTERVAL_MS);
+  bench.pass(CLEANUP_INTERVAL_MS);
   const young = bench.daemon({ idleFilesMax: 0 });
   young.grant(1, "EX");
   young.release(1);
-  bench.pass(TIDY_INTERVAL_MS);
+  bench.pass(CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), [".distrilock.old", "y.lck"]);
   equal(old.refusal(2, "EX"), "STORE_UNAVAILABLE");
   deepEqual([old.store.available, old.holds(1)], [false, true]);
@@ -27,7 +27,7 @@ Deno.test("a --sole daemon keeps its locks when the ledger check runs out of des
     const sole = bench.daemon({ sole: true });
     sole.grant(1, "EX");
     sole.calls.fail({ kind, errno: ERRNO.EMFILE, times: Infinity });
-    bench.pass(2 * TIDY_INTERVAL_MS);
+    bench.pass(2 * CLEANUP_INTERVAL_MS);
     sole.calls.heal();
     deepEqual([sole.holds(1), sole.calls.openDescriptors.length], [true, 2]);
     sole.grant(2, "EX", { name: "y" });
@@ -46,24 +46,24 @@ Deno.test("[I-2] when a moved directory returns, tokens continue above those of 
     const away = `${bench.directory}.away`;
     Deno.renameSync(bench.directory, away);
     Deno.mkdirSync(bench.path(PRIVATE_DIRECTORY), { recursive: true });
-    bench.pass(TIDY_INTERVAL_MS);
+    bench.pass(CLEANUP_INTERVAL_MS);
     if (sole) equal(old[0]!.refusal(10, "EX"), "STORE_UNAVAILABLE", "also of a name that it knows well");
     // More tokens than the old ledger has reserved.
     bench.nowMs += 3_600_000;
-    bench.pass(TIDY_INTERVAL_MS);
+    bench.pass(CLEANUP_INTERVAL_MS);
     const young = bench.daemon();
     const token = young.grant(1, "EX");
     young.close();
     deepEqual(old.map((daemon) => daemon.store.available), old.map(() => false));
     Deno.removeSync(bench.directory, { recursive: true });
     Deno.renameSync(away, bench.directory);
-    bench.pass(TIDY_INTERVAL_MS);
+    bench.pass(CLEANUP_INTERVAL_MS);
     deepEqual(old.map((daemon) => daemon.store.available), old.map(() => true));
     for (const daemon of [...old, ...sole ? [] : [bench.daemon()]]) {
       const next = daemon.grant(11, "EX");
       ok(next > token, `${next} is above ${token}`);
       daemon.release(11);
-      bench.pass(LEAVE_MS);
+      bench.pass(YIELD_BACKOFF_MS);
     }
     deepEqual(old.map((daemon) => daemon.holds(1)), before.map(() => !sole), "others may have come");
   }
@@ -82,11 +82,11 @@ Deno.test("a full, failing or read-only disk refuses new locks, keeps existing o
       });
       // A new name needs no fsync while tokens are far below the limit.
       deepEqual(codes, codes.map(() => kind === "sync" ? "granted" : "STORE_UNAVAILABLE"));
-      bench.pass(2 * TIDY_INTERVAL_MS);
+      bench.pass(2 * CLEANUP_INTERVAL_MS);
       ok(daemon.holds(1));
       daemon.release(1);
       daemon.calls.heal();
-      bench.pass(TIDY_INTERVAL_MS);
+      bench.pass(CLEANUP_INTERVAL_MS);
       ok(daemon.grant(20, "EX", { name: "held" }) > before);
       daemon.grant(21, "EX", { name: "new" });
       equal(daemon.store.available, true);

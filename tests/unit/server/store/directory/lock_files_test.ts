@@ -10,9 +10,9 @@ import { lockNameFault } from "../../../../../client/protocol/names.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
 import {
+  CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,
   SWEEP_INTERVAL_MS,
-  TIDY_INTERVAL_MS,
 } from "../../../../../server/store/directory/claims.ts";
 import {
   type ByteRange,
@@ -26,14 +26,14 @@ import {
   PRIVATE_DIRECTORY,
 } from "../../../../../server/store/directory/lock_files.ts";
 import { HEAD_BYTES } from "../../../../../server/store/directory/record.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
 /** The ledger uses one descriptor. */
 const openFiles = (daemon: BenchDaemon) => daemon.calls.openDescriptors.length - 1;
 
 /** Longer than any idle file stays open. */
-const LONG_MS = IDLE_FILE_MS + 2 * TIDY_INTERVAL_MS;
+const LONG_MS = IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
 
 function refusalText(daemon: BenchDaemon, request: number): string {
   const answer = daemon.answer(request);
@@ -49,9 +49,9 @@ Deno.test("a lock file is created on demand, reused, and removed after the idle 
   bench.pass(LONG_MS);
   equal(openFiles(daemon), 1, "a file in use stays");
   daemon.release(1);
-  bench.pass(IDLE_FILE_MS - TIDY_INTERVAL_MS);
+  bench.pass(IDLE_FILE_MS - CLEANUP_INTERVAL_MS);
   equal(openFiles(daemon), 1);
-  bench.pass(3 * TIDY_INTERVAL_MS);
+  bench.pass(3 * CLEANUP_INTERVAL_MS);
   equal(openFiles(daemon), 0);
   deepEqual(bench.lockFiles(), []);
   equal(daemon.nextDueMs, SWEEP_INTERVAL_MS, "nothing is due but the next sweep");
@@ -70,7 +70,7 @@ Deno.test("the sweep removes a killed daemon's files unless they are still neede
   Deno.writeTextFileSync(bench.path("foreign.lck"), "4711\n");
   const [next, other] = [bench.daemon(), bench.daemon()];
   other.grant(1, "CR", { name: "held" });
-  bench.pass(2 * TIDY_INTERVAL_MS);
+  bench.pass(2 * CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), ["a%2Fgraced.lck", "foreign.lck", "held.lck", "valued.lck"]);
   equal(next.refusal(1, "EX", { name: "a/graced" }), "BUSY");
   bench.pass(60_000 + LONG_MS);
@@ -94,7 +94,7 @@ for (const isFull of [false, true]) {
       equal(next.refusal(1, "EX", { name: "new" }), "STORE_UNAVAILABLE");
       next.calls.heal();
     } else bench.nowMs += SWEEP_INTERVAL_MS;
-    bench.pass(2 * TIDY_INTERVAL_MS);
+    bench.pass(2 * CLEANUP_INTERVAL_MS);
     deepEqual(bench.lockFiles(), []);
   });
 }
@@ -106,11 +106,11 @@ Deno.test("the sweep removes a hashed file once its daemon's journal is gone", (
   killed.grant(1, "EX", { name, graceMs: 5_000 });
   killed.kill();
   bench.daemon({ saves: true });
-  bench.pass(2 * TIDY_INTERVAL_MS);
+  bench.pass(2 * CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), [lockFileName(name)]);
   bench.nowMs += 100_000;
   bench.daemon({ saves: true });
-  bench.pass(2 * TIDY_INTERVAL_MS);
+  bench.pass(2 * CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), []);
 });
 
@@ -143,7 +143,7 @@ Deno.test("the sweep removes the files of overlong names", () => {
     killed.kill();
     const next = bench.daemon({ sole });
     next.grant(1, "EX", { name: long("held") });
-    bench.pass(2 * TIDY_INTERVAL_MS);
+    bench.pass(2 * CLEANUP_INTERVAL_MS);
     deepEqual(bench.lockFiles(), ["valued", "graced", "held"].map((what) => lockFileName(long(what))).sort());
     equal(next.refusal(2, "EX", { name: long("graced") }), "BUSY");
   }
@@ -239,7 +239,7 @@ Deno.test("idle files above idleFilesMax are closed, least recently used first",
     daemon.release(index + 1);
     bench.pass(1);
   });
-  bench.pass(TIDY_INTERVAL_MS);
+  bench.pass(CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
 });
 
@@ -358,7 +358,7 @@ Deno.test("[P-50] replacing a held lock file loses the lock and refuses its wait
   daemon.wait(2, "EX");
   Deno.removeSync(bench.path("x.lck"));
   Deno.mkdirSync(bench.path("x.lck"));
-  bench.pass(TIDY_INTERVAL_MS + 1);
+  bench.pass(CLEANUP_INTERVAL_MS + 1);
   ok(daemon.effects.some((effect) => effect.type === "lost"));
   match(refusalText(daemon, 2), /^STORE_UNAVAILABLE: Cannot /);
   Deno.removeSync(bench.path("x.lck"));
@@ -391,7 +391,7 @@ Deno.test("a lock file that another program locks is not removed from under it",
   daemon.release(1);
   const fd = bench.libc.open(bench.path("x.lck"), "existing");
   equal(bench.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END), 0);
-  bench.pass(2 * TIDY_INTERVAL_MS);
+  bench.pass(2 * CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), ["x.lck"]);
   bench.libc.close(fd);
 });
@@ -519,7 +519,7 @@ Deno.test("[P-22] claimRange: two claims collide exactly when their modes confli
         const [mine, theirs] of [[FIELD, FIELD + 1], [FIELD_END - 1, FIELD], [77, FIELD_END - 1]] as const
       ) {
         const hit = collide(claimRange(one, mine), claimRange(other, theirs));
-        equal(hit, !friends(one, other), `${one} beside ${other}`);
+        equal(hit, !areCompatible(one, other), `${one} beside ${other}`);
       }
     }
   }
@@ -538,11 +538,11 @@ Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of 
   old.grant(1, "PR", { name: "y" });
   Deno.renameSync(bench.path(".distrilock"), bench.path(".distrilock.old"));
   Deno.mkdirSync(bench.path(".distrilock"));
-  bench.pass(TIDY_INTERVAL_MS);
+  bench.pass(CLEANUP_INTERVAL_MS);
   const young = bench.daemon({ idleFilesMax: 0 });
   young.grant(1, "EX");
   young.release(1);
-  bench.pass(TIDY_INTERVAL_MS);
+  bench.pass(CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), [".distrilock.old", "y.lck"]);
   equal(old.refusal(2, "EX"), "STORE_UNAVAILABLE");
   deepEqual([old.store.available, old.holds(1)], [false, true]);
@@ -554,7 +554,7 @@ Deno.test("a --sole daemon keeps its locks when the ledger path check runs out o
     const sole = bench.daemon({ sole: true });
     sole.grant(1, "EX");
     sole.calls.fail({ kind, errno: ERRNO.EMFILE, times: Infinity });
-    bench.pass(2 * TIDY_INTERVAL_MS);
+    bench.pass(2 * CLEANUP_INTERVAL_MS);
     sole.calls.heal();
     deepEqual([sole.holds(1), sole.calls.openDescriptors.length], [true, 2]);
     sole.grant(2, "EX", { name: "y" });
@@ -602,6 +602,6 @@ Deno.test("slow checks of held files do not slow down the sweep", () => {
   let lateMs = 0;
   daemon.calls.links = (fd) => (lateMs += held.includes(fd) ? 100 : 0, links(fd));
   daemon.runningMs = () => bench.nowMs + lateMs;
-  bench.pass(IDLE_FILE_MS + 3 * TIDY_INTERVAL_MS);
+  bench.pass(IDLE_FILE_MS + 3 * CLEANUP_INTERVAL_MS);
   deepEqual(bench.lockFiles(), ["x.lck"]);
 });

@@ -6,14 +6,14 @@ import { emptyStatus, type FileCalls, LOCK_TO_END, LOCK_WRITE } from "../../../.
 import type { Fault } from "../../../../../client/protocol/codes.ts";
 import { LIFE_MS_MAX } from "../../../../../client/protocol/limits.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
-import { nameState } from "../../../../../server/lock/answers.ts";
+import { nameState } from "../../../../../server/lock/responses.ts";
 import type { Acquire, SessionId } from "../../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
 import {
-  FORMER_MARKS_INTERVAL_MS,
   IDLE_FILE_MS,
   NOTE_INTERVAL_MS,
+  STALE_MARKS_INTERVAL_MS,
 } from "../../../../../server/store/directory/claims.ts";
 import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace_marks.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
@@ -23,9 +23,9 @@ import { MARK_SLOTS, slotAt } from "../../../../../server/store/directory/record
 import type { Adopted } from "../../../../../server/store/store.ts";
 import { type CallKind, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
-import { forwarded } from "../../../../support/inline_courier.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
-import { convert, GRACE_MS, GRACED, said, waited } from "../../../../support/mark_scenario.ts";
+import { forwarded } from "../../../../support/inline_worker_pool.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
+import { convert, GRACE_MS, GRACED, markSummaries, waited } from "../../../../support/mark_scenario.ts";
 import {
   BENCH_LEASE_MS,
   BENCH_START_MS,
@@ -51,7 +51,7 @@ const SAVES: Readonly<Record<string, BenchOptions>> = {
 };
 
 /** Registers a multi-daemon test for both a local directory and NFS. */
-function onEach(title: string, play: (saves: BenchOptions) => void): void {
+function testLocalAndNfs(title: string, play: (saves: BenchOptions) => void): void {
   for (const kind of ["local", "NFS"]) {
     Deno.test(`${title} (${kind})`, () => play(SAVES[kind] as BenchOptions));
   }
@@ -75,7 +75,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       equal(other.verified(4, "g"), token, mode);
       for (const wanted of MODES) {
         const answer = other.acquire(10 + MODES.indexOf(wanted), wanted);
-        equal(answer?.type, friends(mode, wanted) ? "granted" : "refused", `${wanted} beside ${mode}`);
+        equal(answer?.type, areCompatible(mode, wanted) ? "granted" : "refused", `${wanted} beside ${mode}`);
         if (answer?.type === "granted") other.release(10 + MODES.indexOf(wanted));
       }
       other.release(4, "g");
@@ -224,7 +224,7 @@ Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remain
   const pairs = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
   for (const [offset, left] of MODES.entries()) {
     for (const [released, wanted] of sampleOf(pairs, offset)) {
-      if (!friends(left, released)) continue;
+      if (!areCompatible(left, released)) continue;
       using bench = new StoreBench();
       const one = bench.daemon({ saves: true });
       one.grant(1, left, GRACED);
@@ -234,13 +234,13 @@ Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remain
       deepEqual(other.adopt("released")?.lost, []);
       other.release(1, "released");
       const what = `${wanted} beside ${left}, after ${released}`;
-      equal(other.acquire(2, wanted)?.type, friends(left, wanted) ? "granted" : "refused", what);
+      equal(other.acquire(2, wanted)?.type, areCompatible(left, wanted) ? "granted" : "refused", what);
       deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, [], what);
     }
   }
 });
 
-onEach(
+testLocalAndNfs(
   "[I-12] several sessions' locks on one name are restored one by one, in any slot",
   (saves) => {
     using bench = new StoreBench();
@@ -257,25 +257,28 @@ onEach(
   },
 );
 
-onEach("[I-18] [P-91] locks and waits are restored even if the lock file limit has been reached", (saves) => {
-  using bench = new StoreBench();
-  const limited = { ...saves, lockFilesMax: 8 };
-  const [one, neighbour] = [bench.daemon(limited), bench.daemon(saves)];
-  for (let lock = 1; lock < 5; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
-  neighbour.grant(1, "EX", { name: "a5" });
-  one.wait(5, "EX", { ...GRACED, name: "a5" });
-  one.kill();
-  const other = bench.daemon(limited);
-  for (let lock = 1; lock < 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
-  deepEqual(other.adopt("g")?.lost, []);
-  neighbour.release(1);
-  bench.until(() => other.holds(5, "g"), 1_000);
-  for (let lock = 1; lock < 6; lock++) ok(other.verified(lock, "g"), `lock ${lock}`);
-  equal(other.refusal(7, "EX", { name: "b7" }), "LIMIT");
-  other.check();
-});
+testLocalAndNfs(
+  "[I-18] [P-91] locks and waits are restored even if the lock file limit has been reached",
+  (saves) => {
+    using bench = new StoreBench();
+    const limited = { ...saves, lockFilesMax: 8 };
+    const [one, neighbour] = [bench.daemon(limited), bench.daemon(saves)];
+    for (let lock = 1; lock < 5; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
+    neighbour.grant(1, "EX", { name: "a5" });
+    one.wait(5, "EX", { ...GRACED, name: "a5" });
+    one.kill();
+    const other = bench.daemon(limited);
+    for (let lock = 1; lock < 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
+    deepEqual(other.adopt("g")?.lost, []);
+    neighbour.release(1);
+    bench.until(() => other.holds(5, "g"), 1_000);
+    for (let lock = 1; lock < 6; lock++) ok(other.verified(lock, "g"), `lock ${lock}`);
+    equal(other.refusal(7, "EX", { name: "b7" }), "LIMIT");
+    other.check();
+  },
+);
 
-onEach("[P-91] restored names above a client's quota leave capacity for other clients", (saves) => {
+testLocalAndNfs("[P-91] restored names above a client's quota leave capacity for other clients", (saves) => {
   using bench = new StoreBench();
   const limited = { ...saves, lockFilesMax: 8 };
   const one = bench.daemon(limited);
@@ -288,7 +291,7 @@ onEach("[P-91] restored names above a client's quota leave capacity for other cl
 });
 
 /** Takes locks in a new session until that is refused, and returns their number. */
-function hoard(daemon: BenchDaemon, session: string, wanted: BenchAcquire = {}): number {
+function acquireUntilRefused(daemon: BenchDaemon, session: string, wanted: BenchAcquire = {}): number {
   daemon.work();
   for (let count = 0;; count++) {
     const answer = daemon.acquire(count + 1, "NL", { ...GRACED, account: "eve", session, ...wanted });
@@ -299,70 +302,70 @@ function hoard(daemon: BenchDaemon, session: string, wanted: BenchAcquire = {}):
 }
 const LONG = { terms: { reason: "long".repeat(400) } };
 
-onEach("[P-92] abandoned locks count towards their client's quota after every restart", (saves) => {
+testLocalAndNfs("[P-92] abandoned locks count towards their client's quota after every restart", (saves) => {
   using bench = new StoreBench();
   const counts = [0, 1, 2].map((restart) => {
     bench.daemons.at(-1)?.kill();
-    return hoard(bench.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG);
+    return acquireUntilRefused(bench.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG);
   });
   deepEqual(counts, [31, 0, 0]);
   const daemon = bench.daemons[2]!;
   match(JSON.stringify(daemon.answer(1, "e2")), /Sessions from before a restart still account for 31\./);
-  equal(hoard(daemon, "a", { account: "ana" }), 7);
+  equal(acquireUntilRefused(daemon, "a", { account: "ana" }), 7);
   daemon.end("a");
   deepEqual(daemon.adopt("e0")?.lost, []);
   daemon.release(1, "e0");
-  equal(hoard(daemon, "e3"), 1, "resumed locks count once");
+  equal(acquireUntilRefused(daemon, "e3"), 1, "resumed locks count once");
 });
 
-onEach(
+testLocalAndNfs(
   "[P-92] a client that died with its daemon can reacquire most of its simple locks immediately",
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon({ ...saves, locksMax: 40 });
-    equal(hoard(one, "e0"), 31);
+    equal(acquireUntilRefused(one, "e0"), 31);
     one.kill();
-    equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
+    equal(acquireUntilRefused(bench.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
   },
 );
 
-onEach("[P-92] quota is freed when abandoned sessions expire or resume elsewhere", (saves) => {
+testLocalAndNfs("[P-92] quota is freed when abandoned sessions expire or resume elsewhere", (saves) => {
   for (const how of ["over", "over beside a long ttl", "resumed"]) {
     using bench = new StoreBench();
     const one = bench.daemon({ ...saves, locksMax: 40 });
-    hoard(one, "e0", LONG);
+    acquireUntilRefused(one, "e0", LONG);
     const hasTtl = how === "over beside a long ttl";
     if (hasTtl) one.grant(1, "EX", { ...GRACED, name: "y", terms: { ttlMs: LIFE_MS_MAX } });
     one.kill();
     const next = bench.daemon({ ...saves, locksMax: 40 });
-    equal(hoard(next, "e1"), 0, how);
+    equal(acquireUntilRefused(next, "e1"), 0, how);
     if (how === "resumed") ok(bench.daemon(saves).adopt("e0"));
     bench.nowMs += how === "resumed" ? 5_000 : 60_000;
     bench.pass(1);
-    equal(hoard(next, "e2"), hasTtl ? 30 : 31, how);
+    equal(acquireUntilRefused(next, "e2"), hasTtl ? 30 : 31, how);
     deepEqual(["e0", "g"].filter((id) => next.adopt(id)), hasTtl ? ["g"] : [], how);
   }
 });
 
-onEach("[P-92] a standby daemon counts another daemon's abandoned locks", (saves) => {
+testLocalAndNfs("[P-92] a standby daemon counts another daemon's abandoned locks", (saves) => {
   using bench = new StoreBench();
   const limited = { ...saves, locksMax: 40 };
   const [one, standby] = [bench.daemon(limited), bench.daemon(limited)];
   standby.work();
-  hoard(one, "e0", LONG);
+  acquireUntilRefused(one, "e0", LONG);
   one.kill();
   bench.pass(5_001);
-  equal(hoard(standby, "e1", { graceMs: 0 }), 0);
+  equal(acquireUntilRefused(standby, "e1", { graceMs: 0 }), 0);
 });
 
-onEach(
+testLocalAndNfs(
   "[P-92] one client's abandoned locks from a daemon with higher limits leave capacity for others",
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon({ ...saves, locksMax: 100 });
-    hoard(one, "e0", LONG);
+    acquireUntilRefused(one, "e0", LONG);
     one.kill();
-    equal(hoard(bench.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
+    equal(acquireUntilRefused(bench.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
   },
 );
 
@@ -412,18 +415,23 @@ Deno.test("[I-12] two daemons that relocate marks concurrently preserve both mar
   equal(daemonAt(30).refusal(1, "PW"), "BUSY");
 });
 
-onEach("[I-18] readers on two daemons resume even if every slot of their file has a mark", (saves) => {
-  using bench = new StoreBench();
-  let daemons = [bench.daemon(saves), bench.daemon(saves)];
-  daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...GRACED, session: `g${index}` }));
-  for (let restart = 0; restart < MARK_SLOTS; restart++) {
-    const earlier = journals(bench);
-    for (const daemon of daemons) daemon.kill();
-    daemons = [bench.daemon(saves), bench.daemon(saves)];
-    daemons.forEach((daemon, index) => deepEqual(daemon.adopt(`g${index}`)?.lost, [], `restart ${restart}`));
-    for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
-  }
-});
+testLocalAndNfs(
+  "[I-18] readers on two daemons resume even if every slot of their file has a mark",
+  (saves) => {
+    using bench = new StoreBench();
+    let daemons = [bench.daemon(saves), bench.daemon(saves)];
+    daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...GRACED, session: `g${index}` }));
+    for (let restart = 0; restart < MARK_SLOTS; restart++) {
+      const earlier = journals(bench);
+      for (const daemon of daemons) daemon.kill();
+      daemons = [bench.daemon(saves), bench.daemon(saves)];
+      daemons.forEach((daemon, index) =>
+        deepEqual(daemon.adopt(`g${index}`)?.lost, [], `restart ${restart}`)
+      );
+      for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+    }
+  },
+);
 
 Deno.test("clearing old marks from a held file does not block readers on other daemons", () => {
   using bench = new StoreBench();
@@ -437,14 +445,14 @@ Deno.test("clearing old marks from a held file does not block readers on other d
     return write(fd, from, offset);
   };
   for (let look = 0; look < 3; look++) {
-    bench.nowMs += FORMER_MARKS_INTERVAL_MS;
+    bench.nowMs += STALE_MARKS_INTERVAL_MS;
     bench.pass(2);
   }
   equal(reader.answer(1)?.type, "granted");
 });
 
 /** Deletes journal tombstones, as startup does once they are a week old. */
-function forgetEnded(bench: StoreBench): void {
+function deleteTombstones(bench: StoreBench): void {
   const folder = bench.path(`${PRIVATE_DIRECTORY}/ended`);
   if (existsSync(folder)) Deno.removeSync(folder, { recursive: true });
 }
@@ -473,12 +481,12 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       daemon.grant(1, mode, GRACED);
       for (let restart = 0; restart < 2; restart++) {
         for (let look = 0; look < 3; look++) {
-          bench.nowMs += FORMER_MARKS_INTERVAL_MS;
+          bench.nowMs += STALE_MARKS_INTERVAL_MS;
           bench.pass(2);
         }
         ok(daemon.verified(1, "g"));
         daemon.kill();
-        forgetEnded(bench);
+        deleteTombstones(bench);
         daemon = bench.daemon(saves);
         // The existing mark then covers the restored lock.
         if (mode === "PR") daemon.grant(1, mode, { ...GRACED, session: "new" });
@@ -573,7 +581,7 @@ Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores noth
   }
 });
 
-onEach(
+testLocalAndNfs(
   "[I-18] a session resumes on a host that starts after others have detected the crash",
   (saves) => {
     using bench = new StoreBench();
@@ -585,7 +593,7 @@ onEach(
   },
 );
 
-onEach(
+testLocalAndNfs(
   "[I-18] a lock is not restored after an intervening holder, even with a reader on a third daemon",
   (saves) => {
     using bench = new StoreBench();
@@ -694,9 +702,9 @@ Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry"
     one.grant(1, "EX", { ...GRACED, graceMs: 60_000, terms });
     one.kill();
     const next = bench.daemon({ saves: true });
-    next.clock.stand(bench.nowMs);
+    next.clock.freeze(bench.nowMs);
     next.store.adoptSession("g" as SessionId, { isProven: () => (bench.nowMs = 4_000, true) }, () => {});
-    next.clock.stand(undefined);
+    next.clock.freeze(undefined);
     bench.pass(10_990);
     ok(next.holds(1, "g"));
     bench.pass(20);
@@ -708,11 +716,11 @@ Deno.test("[I-12] a grace period starts at the crash, even if the observing daem
   using bench = new StoreBench();
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
-  other.clock.stand(bench.nowMs);
+  other.clock.freeze(bench.nowMs);
   bench.nowMs += GRACE_MS;
   one.kill();
   equal(other.refusal(1, "EX"), "BUSY");
-  other.clock.stand(undefined);
+  other.clock.freeze(undefined);
   ok(waited(bench, other, 2, "EX") >= GRACE_MS);
 });
 
@@ -721,13 +729,13 @@ Deno.test("[H-6] a renewal counts if it arrives while the restoring daemon is st
   const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
   holdLong(bench, one, "http", { ttlMs: 6_000 });
   other.runningMs = () => bench.nowMs;
-  other.clock.stand(bench.nowMs);
+  other.clock.freeze(bench.nowMs);
   bench.nowMs += 4_000;
   one.store.renew({ session: "http" as SessionId, request: 2, lock: 1, ttlMs: 6_000 }, bench.nowMs);
   one.work();
   one.kill();
   other.adopt("http");
-  other.clock.stand(undefined);
+  other.clock.freeze(undefined);
   bench.pass(5_990);
   ok(other.holds(1, "http"));
 });
@@ -765,7 +773,7 @@ Deno.test("[I-12] a grant that never reached its client is free immediately", ()
   equal(other.refusal(2, "EX", { name: "y" }), "BUSY");
 });
 
-onEach(
+testLocalAndNfs(
   "[I-12] [H-6] a TTL-based lock is protected for as long as its last renewal promised",
   (saves) => {
     using bench = new StoreBench();
@@ -781,7 +789,7 @@ onEach(
   },
 );
 
-onEach("[I-18] [H-6] an uncontended HTTP lock is restored even after its grace period", (saves) => {
+testLocalAndNfs("[I-18] [H-6] an uncontended HTTP lock is restored even after its grace period", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   const session = "http" as SessionId;
@@ -797,19 +805,22 @@ onEach("[I-18] [H-6] an uncontended HTTP lock is restored even after its grace p
   ok(other.verified(1, "http"));
 });
 
-onEach("[I-12] a minimum hold survives a crash, even in a session without a grace period", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-  one.store.openSession("k" as SessionId, undefined, bench.nowMs, {});
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-  one.store.acquire({ session: "k" as SessionId, request: 1, ...wanted }, bench.nowMs);
-  one.work();
-  one.kill();
-  equal(other.refusal(1, "EX"), "BUSY");
-  equal(other.adopt("k"), undefined);
-  bench.pass(GRACE_MS);
-  other.grant(2, "EX");
-});
+testLocalAndNfs(
+  "[I-12] a minimum hold survives a crash, even in a session without a grace period",
+  (saves) => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+    one.store.openSession("k" as SessionId, undefined, bench.nowMs, {});
+    const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
+    one.store.acquire({ session: "k" as SessionId, request: 1, ...wanted }, bench.nowMs);
+    one.work();
+    one.kill();
+    equal(other.refusal(1, "EX"), "BUSY");
+    equal(other.adopt("k"), undefined);
+    bench.pass(GRACE_MS);
+    other.grant(2, "EX");
+  },
+);
 
 for (const isBack of [true, false]) {
   const title = isBack ? "and its session has it no more" : "though its session is not resumed";
@@ -866,7 +877,7 @@ Deno.test("[P-41] [P-44] after a crash, NL locks cannot be broken and expired mi
   const other = bench.daemon({ saves: true });
   bench.pass(200);
   const session = "s" as SessionId;
-  other.store.list(session, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+  other.store.list(session, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
   const listed = other.effects.at(-1);
   deepEqual(listed?.type === "listed" && listed.names[0]?.held.map(({ session }) => session), ["g", "g"]);
   other.store.break({ session, request: 2, name: "x", token, reason: "test" }, bench.nowMs);
@@ -936,7 +947,7 @@ Deno.test("a failed journal rewrite leaves no data in the next attempt", () => {
   deepEqual(other.store.holdingsOf("g" as SessionId).locks.map(({ lock }) => lock), [32]);
 });
 
-onEach("a dead daemon's journal is deleted once no client can resume", (saves) => {
+testLocalAndNfs("a dead daemon's journal is deleted once no client can resume", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -972,7 +983,7 @@ Deno.test("[I-2] tokens do not decrease when a client resumes late on the only d
   ok(sole.grant(1, "EX") > newest);
 });
 
-onEach("a dead daemon's journal is kept while any of its locks has TTL left", (saves) => {
+testLocalAndNfs("a dead daemon's journal is kept while any of its locks has TTL left", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   const hour = 3_600_000;
@@ -989,7 +1000,7 @@ onEach("a dead daemon's journal is kept while any of its locks has TTL left", (s
   ok(!other.holds(2, "g"));
 });
 
-onEach(
+testLocalAndNfs(
   "[H-6] only the newest 32 overdue journals are kept, and dropped locks are logged",
   (saves) => {
     using bench = new StoreBench();
@@ -1031,7 +1042,7 @@ Deno.test("[H-6] [I-12] a journal over 32 MiB is dropped after its grace periods
   next.grant(2, "EX", { name: "large" });
 });
 
-onEach(
+testLocalAndNfs(
   "[P-25] a grant replayed after a crash omits the value that its holder set later",
   (saves) => {
     using bench = new StoreBench();
@@ -1280,7 +1291,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     equal(other.outside(), null);
     // With `--sole` marks are wiped later.
     bench.pass(NOTE_INTERVAL_MS);
-    deepEqual(said(bench), []);
+    deepEqual(markSummaries(bench), []);
   });
 }
 
@@ -1295,7 +1306,7 @@ Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client
   one.work();
   one.kill();
   const other = bench.daemon({ saves: true });
-  other.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+  other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
   const answer = other.effects.at(-1);
   ok(answer?.type === "listed");
   deepEqual(answer.names[0]?.held.map(({ client, owner }) => [client, owner]), [[
@@ -1318,7 +1329,7 @@ Deno.test("[P-41] [P-86] list evaluates only the abandoned locks that it returns
   Object.defineProperty(bench, "wallOffsetMs", { get: () => (looks++, BENCH_START_MS) });
   const holders = () => {
     looks = 0;
-    other.store.list("s" as SessionId, 1, { prefix: "x", after: "", shows: () => true, limit: 100 });
+    other.store.list("s" as SessionId, 1, { prefix: "x", after: "", isVisible: () => true, limit: 100 });
     ok(looks < 50, `${looks} looks`);
     const answer = other.effects.at(-1);
     ok(answer?.type === "listed");
@@ -1341,7 +1352,7 @@ Deno.test("[P-41] an abandoned lock is listed for its own session's grace period
   one.kill();
   const other = bench.daemon({ saves: true });
   const listed = () => {
-    other.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+    other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
     const answer = other.effects.findLast(({ type }) => type === "listed");
     return answer?.type === "listed" ? answer.names.map(({ name }) => name) : [];
   };
@@ -1362,7 +1373,7 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
     one.kill();
     const [next, last] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
     const listed = () => {
-      last.store.list("s" as SessionId, 1, { prefix: "", after: "", shows: () => true, limit: 100 });
+      last.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
       const answer = last.effects.at(-1);
       ok(answer?.type === "listed");
       return answer.names.map(({ held }) => held.map((party) => [party.session, party.detachedUntil]));
@@ -1383,7 +1394,7 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
   });
 }
 
-onEach("[P-40] other daemons see the holder of a downgraded lock", (saves) => {
+testLocalAndNfs("[P-40] other daemons see the holder of a downgraded lock", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const session = "s" as SessionId;
@@ -1489,7 +1500,13 @@ Deno.test("[P-56] breaking an abandoned lock emits a watch event", () => {
 });
 
 /** Breaks a lock. Returns the sessions that had it, or the code of the refusal. */
-function broke(bench: StoreBench, daemon: BenchDaemon, name: string, token: number, slot?: number): unknown {
+function breakLock(
+  bench: StoreBench,
+  daemon: BenchDaemon,
+  name: string,
+  token: number,
+  slot?: number,
+): unknown {
   const from = daemon.effects.length;
   const session = "s" as SessionId;
   daemon.store.break({ session, request: 99, name, token, slot, reason: "gone" }, bench.nowMs);
@@ -1501,7 +1518,7 @@ function broke(bench: StoreBench, daemon: BenchDaemon, name: string, token: numb
   return found.type === "broken" ? found.parties.map(({ session }) => session) : found.code;
 }
 
-onEach(
+testLocalAndNfs(
   "[P-44] breaking an abandoned EX lock requires its token, and its holder receives the reason",
   (saves) => {
     using bench = new StoreBench();
@@ -1513,17 +1530,17 @@ onEach(
     one.work();
     const kept = one.grant(6, "EX", GRACED);
     bench.pass(300);
-    equal(broke(bench, other, "x", kept), "NOT_HELD", "its daemon lives");
+    equal(breakLock(bench, other, "x", kept), "NOT_HELD", "its daemon lives");
     one.kill();
-    equal(broke(bench, other, "x", kept - 1), "NOT_HELD");
+    equal(breakLock(bench, other, "x", kept - 1), "NOT_HELD");
     const slot = one.answer(5, "g");
     ok(slot?.type === "granted");
-    deepEqual(broke(bench, other, "t", slot.fenced[0].token), ["g"]);
+    deepEqual(breakLock(bench, other, "t", slot.fenced[0].token), ["g"]);
     for (const [index, name] of names.entries()) {
       other.wait(1 + index, "EX", { name });
-      deepEqual(broke(bench, other, name, tokens[index]!), ["g"]);
+      deepEqual(breakLock(bench, other, name, tokens[index]!), ["g"]);
       bench.until(() => other.holds(1 + index), 2 * MARK_RETRY_MS);
-      equal(broke(bench, other, name, tokens[index]!), "STALE_TOKEN");
+      equal(breakLock(bench, other, name, tokens[index]!), "STALE_TOKEN");
     }
     deepEqual(
       other.adopt("g")?.lost.map(({ reason, why }) => [reason, why]),
@@ -1534,25 +1551,28 @@ onEach(
   },
 );
 
-onEach("[P-44] a break after a crash frees a path and all names, even after a later NL grant", (saves) => {
-  for (const asked of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
-    using bench = new StoreBench();
-    const acquire = (daemon: BenchDaemon, session: string) => {
-      const wanted = { session: session as SessionId, request: 2, mode: "EX", waitMs: 0 } as const;
-      daemon.grant(1, "NL", { ...GRACED, session, name: "z" });
-      daemon.store.acquire({ ...wanted, ...asked }, bench.nowMs);
-      daemon.work();
-      ok(daemon.holds(2, session));
-    };
-    const one = bench.daemon(saves);
-    acquire(one, "g");
-    one.kill();
-    const other = bench.daemon(saves);
-    other.grant(1, "NL", { name: "a" });
-    deepEqual(broke(bench, other, "a", one.grants("a")[0]!.token), ["g"]);
-    acquire(other, "h");
-  }
-});
+testLocalAndNfs(
+  "[P-44] a break after a crash frees a path and all names, even after a later NL grant",
+  (saves) => {
+    for (const asked of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
+      using bench = new StoreBench();
+      const acquire = (daemon: BenchDaemon, session: string) => {
+        const wanted = { session: session as SessionId, request: 2, mode: "EX", waitMs: 0 } as const;
+        daemon.grant(1, "NL", { ...GRACED, session, name: "z" });
+        daemon.store.acquire({ ...wanted, ...asked }, bench.nowMs);
+        daemon.work();
+        ok(daemon.holds(2, session));
+      };
+      const one = bench.daemon(saves);
+      acquire(one, "g");
+      one.kill();
+      const other = bench.daemon(saves);
+      other.grant(1, "NL", { name: "a" });
+      deepEqual(breakLock(bench, other, "a", one.grants("a")[0]!.token), ["g"]);
+      acquire(other, "h");
+    }
+  },
+);
 
 /**
  * Runs a scenario for each file call made after `begin`: once with only that call failing, and once with all
@@ -1584,7 +1604,7 @@ function withEachFailure(
   }
 }
 
-onEach("[P-44] whichever call fails, a break frees all names or can be retried", (saves) => {
+testLocalAndNfs("[P-44] whichever call fails, a break frees all names or can be retried", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
     const names = ["a", "b"];
@@ -1594,31 +1614,34 @@ onEach("[P-44] whichever call fails, a break frees all names or can be retried",
     one.kill();
     const { token } = one.grants("a")[0]!;
     failure.begin();
-    const answer = broke(bench, other, "a", token);
+    const answer = breakLock(bench, other, "a", token);
     failure.end();
     bench.pass(1_000);
-    if (answer === "STORE_UNAVAILABLE") broke(bench, other, "a", token);
+    if (answer === "STORE_UNAVAILABLE") breakLock(bench, other, "a", token);
     else deepEqual(answer, ["g"]);
     for (const [index, name] of names.entries()) other.grant(1 + index, "EX", { name });
     deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [2]);
   });
 });
 
-onEach("[P-58] whichever call fails, verify neither drops a lock nor confirms a deleted file", (saves) => {
-  for (const isDeleted of [false, true]) {
-    withEachFailure(saves, (bench, faulty, failure) => {
-      const daemon = bench.daemon(faulty);
-      const token = daemon.grant(1, "EX");
-      if (isDeleted) Deno.removeSync(bench.path("x.lck"));
-      failure.begin();
-      const answer = daemon.verified(1);
-      failure.end();
-      equal(answer ?? daemon.verified(1), isDeleted ? undefined : token);
-    });
-  }
-});
+testLocalAndNfs(
+  "[P-58] whichever call fails, verify neither drops a lock nor confirms a deleted file",
+  (saves) => {
+    for (const isDeleted of [false, true]) {
+      withEachFailure(saves, (bench, faulty, failure) => {
+        const daemon = bench.daemon(faulty);
+        const token = daemon.grant(1, "EX");
+        if (isDeleted) Deno.removeSync(bench.path("x.lck"));
+        failure.begin();
+        const answer = daemon.verified(1);
+        failure.end();
+        equal(answer ?? daemon.verified(1), isDeleted ? undefined : token);
+      });
+    }
+  },
+);
 
-onEach(
+testLocalAndNfs(
   "[I-18] whichever call fails, a session resumes with its lock by the second attempt",
   (saves) => {
     withEachFailure(saves, (bench, faulty, failure) => {
@@ -1637,7 +1660,7 @@ onEach(
   },
 );
 
-onEach("[I-2] whichever call fails, a lock is not restored after an intervening holder", (saves) => {
+testLocalAndNfs("[I-2] whichever call fails, a lock is not restored after an intervening holder", (saves) => {
   for (const [mode, next] of [["PR", "EX"], ["EX", "PR"]] as const) {
     withEachFailure(saves, (bench, faulty, failure) => {
       const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
@@ -1666,16 +1689,16 @@ Deno.test("[P-44] on NFS, a break outlasts a waiter's retry but fails if the fil
   for (const [times, answer] of [[10, "STORE_UNAVAILABLE"], [4, ["g"]]] as const) {
     // The first lock call is for the journal.
     files.fail({ errno: ERRNO.EAGAIN, kind: "tryLock", from: 2, times });
-    deepEqual(broke(bench, other, "x", token), answer);
+    deepEqual(breakLock(bench, other, "x", token), answer);
   }
 });
 
-onEach("[P-44] whichever call fails, a local shared lock can be broken", (saves) => {
+testLocalAndNfs("[P-44] whichever call fails, a local shared lock can be broken", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const daemon = bench.daemon(faulty);
     const token = daemon.grant(1, "PR");
     failure.begin();
-    deepEqual(broke(bench, daemon, "x", token), ["s"]);
+    deepEqual(breakLock(bench, daemon, "x", token), ["s"]);
     failure.end();
   });
 });
@@ -1716,7 +1739,7 @@ Deno.test("[I-15] whichever write fails during a release or downgrade, others ge
   }
 });
 
-onEach("[P-59] whichever call fails, a refused write leaves the old value or none", (saves) => {
+testLocalAndNfs("[P-59] whichever call fails, a refused write leaves the old value or none", (saves) => {
   for (const old of ["old", ""]) {
     withEachFailure(saves, (bench, faulty, failure) => {
       const daemon = bench.daemon(faulty);
@@ -1734,12 +1757,12 @@ onEach("[P-59] whichever call fails, a refused write leaves the old value or non
       failure.end();
       daemon.release(3);
       daemon.grant(5, "EX");
-      deepEqual(daemon.store.blockOf("s" as SessionId, 5), text ? { text, valid: true } : undefined);
+      deepEqual(daemon.store.valueBlockOf("s" as SessionId, 5), text ? { text, valid: true } : undefined);
     });
   }
 });
 
-onEach("[P-40] whichever call fails, who reports another daemon's mode or an error", (saves) => {
+testLocalAndNfs("[P-40] whichever call fails, who reports another daemon's mode or an error", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
     one.grant(1, "EX");
@@ -1753,7 +1776,7 @@ onEach("[P-40] whichever call fails, who reports another daemon's mode or an err
   });
 });
 
-onEach("[P-59] whichever call fails, a grant includes the name's value", (saves) => {
+testLocalAndNfs("[P-59] whichever call fails, a grant includes the name's value", (saves) => {
   withEachFailure(saves, (bench, faulty, failure) => {
     const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
     one.grant(1, "EX");
@@ -1764,11 +1787,11 @@ onEach("[P-59] whichever call fails, a grant includes the name's value", (saves)
     const answer = other.acquire(1, "EX");
     failure.end();
     if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
-    else deepEqual(other.store.blockOf("s" as SessionId, 1), { text: "done", valid: true });
+    else deepEqual(other.store.valueBlockOf("s" as SessionId, 1), { text: "done", valid: true });
   });
 });
 
-onEach(
+testLocalAndNfs(
   "[P-40] [H-53] the holder of a lock with a long grace period is known after an immediate crash",
   (saves) => {
     using bench = new StoreBench();
@@ -1784,15 +1807,18 @@ onEach(
   },
 );
 
-onEach("[P-44] [P-104] breaking one semaphore slot leaves abandoned locks in other slots", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-  holdLong(bench, one, "g", { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 });
-  const { token } = one.store.holdingsOf("g" as SessionId).locks[0]!;
-  bench.pass(300);
-  one.kill();
-  deepEqual([1, 0].map((slot) => broke(bench, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
-});
+testLocalAndNfs(
+  "[P-44] [P-104] breaking one semaphore slot leaves abandoned locks in other slots",
+  (saves) => {
+    using bench = new StoreBench();
+    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+    holdLong(bench, one, "g", { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 });
+    const { token } = one.store.holdingsOf("g" as SessionId).locks[0]!;
+    bench.pass(300);
+    one.kill();
+    deepEqual([1, 0].map((slot) => breakLock(bench, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
+  },
+);
 
 Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared lock nor a later lock", () => {
   using bench = new StoreBench();
@@ -1803,7 +1829,10 @@ Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared loc
   bench.until(() => second.holds(1, "h"), 2 * GRACE_MS);
   const shared = second.grant(2, "PR", { ...GRACED, session: "h", name: "y" });
   second.kill();
-  deepEqual([broke(bench, third, "x", old), broke(bench, third, "y", shared)], ["NOT_HELD", "NOT_HELD"]);
+  deepEqual([breakLock(bench, third, "x", old), breakLock(bench, third, "y", shared)], [
+    "NOT_HELD",
+    "NOT_HELD",
+  ]);
   deepEqual(third.adopt("h")?.lost, []);
 });
 
@@ -1812,18 +1841,18 @@ Deno.test("[P-44] [I-17] only local locks can be broken during an NFS outage, an
   const daemon = bench.daemon(SAVES.NFS);
   const [lost, held] = [daemon.grant(1, "EX", GRACED), daemon.grant(2, "EX", { name: "y" })];
   bench.pass(300);
-  daemon.courier!.cutOff = true;
-  deepEqual(broke(bench, daemon, "y", held), ["s"]);
-  equal(broke(bench, daemon, "z", 1), "STORE_UNAVAILABLE");
+  daemon.pool!.cutOff = true;
+  deepEqual(breakLock(bench, daemon, "y", held), ["s"]);
+  equal(breakLock(bench, daemon, "z", 1), "STORE_UNAVAILABLE");
   bench.pass(BENCH_LEASE_MS);
-  daemon.courier!.cutOff = false;
+  daemon.pool!.cutOff = false;
   bench.pass(10);
   equal(daemon.refusal(3, "EX"), "BUSY");
-  deepEqual(broke(bench, daemon, "x", lost), ["g"]);
+  deepEqual(breakLock(bench, daemon, "x", lost), ["g"]);
   daemon.grant(4, "EX");
 });
 
-onEach("restored waits keep their order, whichever client resumes first", (saves) => {
+testLocalAndNfs("restored waits keep their order, whichever client resumes first", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -1865,7 +1894,7 @@ Deno.test("a daemon starts on a full disk and creates its journal once there is 
 });
 
 /** Wraps file calls so that journals can grow by only `room.left` bytes in total. */
-function crowded(calls: FileCalls, room: { left: number }): FileCalls {
+function withLimitedSpace(calls: FileCalls, room: { left: number }): FileCalls {
   const journals = new Set<number>();
   const status = emptyStatus();
   const open: FileCalls["open"] = (path, mode) => {
@@ -1903,7 +1932,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       one.kill();
       for (const isLast of [false, true]) {
         room.left = left;
-        const other = bench.daemon({ ...saves, wrap: (calls) => crowded(calls, room) });
+        const other = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
         isBack = other.adopt("g") !== undefined;
         if (!isBack) deepEqual([other.adoptFault, other.refusal(1, "EX")], ["STORE_UNAVAILABLE", "BUSY"]);
         if (!isBack && isLast) {
@@ -1927,7 +1956,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     for (const ttlMs of [undefined, 100, 60_000]) {
       using bench = new StoreBench();
       const [room, session] = [{ left: Infinity }, "g" as SessionId];
-      const one = bench.daemon({ ...saves, wrap: (calls) => crowded(calls, room) });
+      const one = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
       one.grant(1, "EX", { ...GRACED, name: "y" });
       one.store.acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: 0, ttlMs }, bench.nowMs);
       one.work();
@@ -1951,7 +1980,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     for (const restarts of [1, 2]) {
       using bench = new StoreBench();
       const room = { left: Infinity };
-      let daemon = bench.daemon({ ...saves, wrap: (calls) => crowded(calls, room) });
+      let daemon = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
       daemon.grant(1, "EX", GRACED);
       daemon.grant(2, "PR", { ...GRACED, name: "shared" });
       room.left = 0;
@@ -1973,10 +2002,10 @@ for (const [kind, saves] of Object.entries(SAVES)) {
  * Changes locks while the journal can grow by only `left` bytes, then kills the daemon. The wall clock first
  * steps by `setMs`, which forces a journal rewrite.
  */
-function playCrowded(saves: BenchOptions, left: number, setMs: number): void {
+function runWithLimitedSpace(saves: BenchOptions, left: number, setMs: number): void {
   using bench = new StoreBench();
   const room = { left: Infinity };
-  const one = bench.daemon({ ...saves, wrap: (calls) => crowded(calls, room) });
+  const one = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
   const rival = bench.daemon(saves);
   const graced = (session: string, name: string) => ({ session, name, graceMs: GRACE_MS });
   one.grant(1, "EX", graced("g", "converted"));
@@ -2028,12 +2057,12 @@ const CLOCKS = [["added to", 0], ["replaced", 5_000], [
   -7_000_000,
 ]] as const;
 for (const [how, setMs] of CLOCKS) {
-  onEach(
+  testLocalAndNfs(
     `[I-1] [I-12] [I-18] a journal that cannot be ${how} on a full disk still lists the held locks`,
     (saves) => {
       for (const left of [Infinity, ...sampleOf(Array.from({ length: 50 }, (_, count) => 100 * count))]) {
         try {
-          playCrowded(saves, left, setMs);
+          runWithLimitedSpace(saves, left, setMs);
         } catch (cause) {
           throw new Error(`with room for ${left} bytes`, { cause });
         }
@@ -2101,7 +2130,7 @@ Deno.test("[I-18] a session resumes with all its locks while the previous daemon
   equal(bench.daemon({ saves: true }).refusal(1, "EX", { name: "n3" }), "BUSY");
 });
 
-onEach("[I-18] a session that was empty during compaction keeps its next lock", (saves) => {
+testLocalAndNfs("[I-18] a session that was empty during compaction keeps its next lock", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -2114,7 +2143,7 @@ onEach("[I-18] a session that was empty during compaction keeps its next lock", 
   deepEqual([next.adopt("g")?.lost, next.verified(2, "g")], [[], token]);
 });
 
-onEach("a backward clock step during a restart does not extend a TTL", (saves) => {
+testLocalAndNfs("a backward clock step during a restart does not extend a TTL", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", { ...GRACED, name: "y" });
@@ -2132,7 +2161,7 @@ onEach("a backward clock step during a restart does not extend a TTL", (saves) =
 });
 
 for (const setMs of [7_200_000, -7_200_000]) {
-  onEach(
+  testLocalAndNfs(
     `[I-18] [P-34] a clock step of ${setMs} ms before a restart changes no TTL`,
     (saves) => {
       using bench = new StoreBench();
@@ -2211,7 +2240,7 @@ for (const setMs of [-900, 900]) {
   });
 }
 
-onEach("[P-27] waits that timed out while no daemon ran are not granted", (saves) => {
+testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
   one.grant(1, "EX", GRACED);
@@ -2261,25 +2290,28 @@ Deno.test("[I-6] a resume does not read a file for every timed-out wait", () => 
   equal(many, few);
 });
 
-onEach("[P-52] the expiry warning comes with a third of the lifetime left, also after a restart", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
-  one.grant(1, "EX", { ...GRACED, name: "y" });
-  const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-  one.store.acquire({ ...wanted, request: 2, names: ["short"], maxHoldMs: 900 }, bench.nowMs);
-  one.store.acquire({ ...wanted, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 }, bench.nowMs);
-  one.work();
-  one.kill();
-  const other = bench.daemon(saves);
-  deepEqual(other.adopt("g")?.lost, []);
-  const warned = () => other.effects.filter(({ type }) => type === "expiring").length;
-  bench.pass(590);
-  equal(warned(), 0);
-  bench.pass(20);
-  equal(warned(), 2);
-});
+testLocalAndNfs(
+  "[P-52] the expiry warning comes with a third of the lifetime left, also after a restart",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon(saves);
+    one.grant(1, "EX", { ...GRACED, name: "y" });
+    const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
+    one.store.acquire({ ...wanted, request: 2, names: ["short"], maxHoldMs: 900 }, bench.nowMs);
+    one.store.acquire({ ...wanted, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 }, bench.nowMs);
+    one.work();
+    one.kill();
+    const other = bench.daemon(saves);
+    deepEqual(other.adopt("g")?.lost, []);
+    const warned = () => other.effects.filter(({ type }) => type === "expiring").length;
+    bench.pass(590);
+    equal(warned(), 0);
+    bench.pass(20);
+    equal(warned(), 2);
+  },
+);
 
-onEach("[I-16] waits from two dead daemons are ordered when they resume on a third", (saves) => {
+testLocalAndNfs("[I-16] waits from two dead daemons are ordered when they resume on a third", (saves) => {
   using bench = new StoreBench();
   const dead = [bench.daemon(saves), bench.daemon(saves)];
   const third = bench.daemon(saves);
@@ -2290,27 +2322,30 @@ onEach("[I-16] waits from two dead daemons are ordered when they resume on a thi
   third.check();
 });
 
-onEach("[I-16] waits keep their order across two restarts, whenever their clients resume", (saves) => {
-  using bench = new StoreBench();
-  let daemon = bench.daemon(saves);
-  const restart = (...back: string[]) => {
-    daemon.kill();
-    daemon = bench.daemon(saves);
-    for (const client of back) ok(daemon.adopt(client), client);
-  };
-  // A daemon that has run for a while.
-  for (let lock = 1; lock < 9; lock++) daemon.grant(lock, "EX", { name: "y" + lock });
-  daemon.grant(1, "EX", GRACED);
-  daemon.wait(1, "EX", { session: "first", graceMs: GRACE_MS });
-  daemon.wait(1, "EX", { session: "second", graceMs: GRACE_MS });
-  restart("g", "second");
-  daemon.wait(1, "EX", { session: "third", graceMs: GRACE_MS });
-  restart("g", "third", "second", "first");
-  const { waiting } = nameState(daemon.store.resources, "x", 9, 0);
-  deepEqual(waiting.map(({ session }) => session), ["first", "second", "third"]);
-});
+testLocalAndNfs(
+  "[I-16] waits keep their order across two restarts, whenever their clients resume",
+  (saves) => {
+    using bench = new StoreBench();
+    let daemon = bench.daemon(saves);
+    const restart = (...back: string[]) => {
+      daemon.kill();
+      daemon = bench.daemon(saves);
+      for (const client of back) ok(daemon.adopt(client), client);
+    };
+    // A daemon that has run for a while.
+    for (let lock = 1; lock < 9; lock++) daemon.grant(lock, "EX", { name: "y" + lock });
+    daemon.grant(1, "EX", GRACED);
+    daemon.wait(1, "EX", { session: "first", graceMs: GRACE_MS });
+    daemon.wait(1, "EX", { session: "second", graceMs: GRACE_MS });
+    restart("g", "second");
+    daemon.wait(1, "EX", { session: "third", graceMs: GRACE_MS });
+    restart("g", "third", "second", "first");
+    const { waiting } = nameState(daemon.store.resources, "x", 9, 0);
+    deepEqual(waiting.map(({ session }) => session), ["first", "second", "third"]);
+  },
+);
 
-onEach(
+testLocalAndNfs(
   "[P-40] [P-104] a semaphore is not reported free while a live or dead daemon holds a slot",
   (saves) => {
     using bench = new StoreBench();
@@ -2344,7 +2379,7 @@ onEach(
   },
 );
 
-onEach(
+testLocalAndNfs(
   "[P-104] [P-44] a slot restored alongside a plain lock is listed and can be broken",
   (saves) => {
     using bench = new StoreBench();
@@ -2359,7 +2394,7 @@ onEach(
     deepEqual(next.adopt("g")?.lost, []);
     const session = "s" as SessionId;
     next.store.who(session, 2, "x", bench.nowMs);
-    next.store.list(session, 3, { prefix: "", after: "", shows: () => true, limit: 100 });
+    next.store.list(session, 3, { prefix: "", after: "", isVisible: () => true, limit: 100 });
     next.work();
     const [who, list] = next.effects.slice(-2).toSorted((a, b) => a.type.localeCompare(b.type));
     ok(who?.type === "described" && list?.type === "listed");
@@ -2375,7 +2410,7 @@ onEach(
   },
 );
 
-onEach("[P-40] [P-102] who reports when a name's work was last completed", (saves) => {
+testLocalAndNfs("[P-40] [P-102] who reports when a name's work was last completed", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const time = "1970-01-01T00:00:01.000Z";
@@ -2410,7 +2445,7 @@ Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's na
 });
 
 for (const others of [[], ["else"]]) {
-  onEach(
+  testLocalAndNfs(
     `[I-9] a restored wait ahead of other waiters can cause a deadlock (${others.length} more)`,
     (saves) => {
       using bench = new StoreBench();
@@ -2465,7 +2500,7 @@ Deno.test("[P-33] a wait is restored however long the queue ahead of it is", () 
   equal(other.store.waiterCount, 5_301);
 });
 
-onEach("[I-9] deadlocks from restored waits get one victim each, resolved in batches", (saves) => {
+testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolved in batches", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   const ids = Array.from({ length: 30 }, (_, index) => index + 1);
@@ -2501,7 +2536,7 @@ onEach("[I-9] deadlocks from restored waits get one victim each, resolved in bat
   other.timers.run(bench.nowMs);
   const more = refusals().length - length;
   // On NFS the takeover spans several batches.
-  ok(length > 0 && (other.courier || (more > 0 && more < waiters.length)), `${length}, then ${more}`);
+  ok(length > 0 && (other.pool || (more > 0 && more < waiters.length)), `${length}, then ${more}`);
   bench.until(() => refusals().length === ids.length, 100);
   deepEqual(refusals().map(({ code }) => code), ids.map(() => "DEADLOCK"));
   for (const id of ids) other.release(id, waiterOf(id));
@@ -2509,7 +2544,7 @@ onEach("[I-9] deadlocks from restored waits get one victim each, resolved in bat
   other.check();
 });
 
-onEach("[P-53] a resumed holder gets a yield notice for existing waiters", (saves) => {
+testLocalAndNfs("[P-53] a resumed holder gets a yield notice for existing waiters", (saves) => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
   one.grant(1, "PR", GRACED);
@@ -2520,7 +2555,7 @@ onEach("[P-53] a resumed holder gets a yield notice for existing waiters", (save
   other.wait(1, "EX");
   other.wait(2, "EX");
   deepEqual(other.adopt("g")?.lost, []);
-  other.store.tellOfWaiters("g" as SessionId);
+  other.store.resendYieldNotices("g" as SessionId);
   const told = other.effects.filter((effect) => effect.type === "yield");
   deepEqual(told.map(({ session, lock, by }) => [session, lock, by.session, by.request]), [["g", 2, "s", 1]]);
 });
@@ -2534,7 +2569,7 @@ Deno.test("[P-53] a resumed holder gets a new yield notice for a waiter on anoth
   other.wait(1, "EX");
   const yields = () => one.effects.filter(({ type }) => type === "yield").length;
   bench.until(() => yields() === 1, 2_000);
-  one.store.tellOfWaiters("g" as SessionId);
+  one.store.resendYieldNotices("g" as SessionId);
   bench.until(() => yields() === 2, 2_000);
   equal(yields(), 2);
 });
@@ -2598,7 +2633,10 @@ Deno.test("a symlink in place of the secret is replaced without reading its targ
 });
 
 /** Forwards a limited number of calls, then closes all files as if the process had been killed. */
-function mortal(calls: FileCalls, most: number): { readonly calls: FileCalls; readonly isDead: boolean } {
+function crashAfterCalls(
+  calls: FileCalls,
+  most: number,
+): { readonly calls: FileCalls; readonly isDead: boolean } {
   const open = new Set<number>();
   let count = 0;
   const call = (name: keyof FileCalls) => (...words: [number]) => {
@@ -2629,9 +2667,12 @@ Deno.test("[I-1] [I-12] [I-18] a kill at any call during a takeover loses nothin
     one.grant(1, "PR", { name: "y", session: "other", graceMs: GRACE_MS });
     one.wait(3, "PW", { ...GRACED, name: "y" });
     one.kill();
-    let life: ReturnType<typeof mortal> | undefined;
+    let life: ReturnType<typeof crashAfterCalls> | undefined;
     try {
-      const heir = bench.daemon({ saves: true, wrap: (calls) => (life = mortal(calls, most)).calls });
+      const heir = bench.daemon({
+        saves: true,
+        wrap: (calls) => (life = crashAfterCalls(calls, most)).calls,
+      });
       heir.adopt("g");
       isWhole = true;
       heir.kill();
@@ -2661,7 +2702,7 @@ Deno.test("[I-1] [I-12] a kill at any call loses no acknowledged lock", () => {
     const rival = bench.daemon({ saves: true });
     /** The modes of the client's locks, by lock id. */
     let told: Readonly<Record<number, Mode>> = {};
-    let life: ReturnType<typeof mortal> | undefined;
+    let life: ReturnType<typeof crashAfterCalls> | undefined;
     const tell = (answer: typeof told) => {
       if (life?.isDead) throw new Error("killed before the answer");
       told = answer;
@@ -2669,7 +2710,7 @@ Deno.test("[I-1] [I-12] a kill at any call loses no acknowledged lock", () => {
     try {
       const one = bench.daemon({
         saves: true,
-        wrap: (calls) => (life = mortal(crowded(calls, room), most)).calls,
+        wrap: (calls) => (life = crashAfterCalls(withLimitedSpace(calls, room), most)).calls,
       });
       one.grant(1, "EX", GRACED);
       tell({ 1: "EX" });
@@ -2706,7 +2747,7 @@ Deno.test("[I-1] [I-12] a kill at any call loses no acknowledged lock", () => {
   }
 });
 
-onEach(
+testLocalAndNfs(
   "only one of two daemons wins a concurrent resume, and the session can move on from there",
   (saves) => {
     using bench = new StoreBench();
@@ -2725,25 +2766,28 @@ onEach(
   },
 );
 
-onEach("[I-1] a client that resumes after its grace period loses the locks that others acquired", (saves) => {
-  for (const [mode, wanted] of [["EX", "EX"], ["EX", "CR"], ["PR", "CW"], ["PW", "PR"]] as const) {
-    using bench = new StoreBench();
-    const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
-      BenchDaemon,
-      BenchDaemon,
-      BenchDaemon,
-    ];
-    const token = one.grant(1, mode, GRACED);
-    one.grant(2, "EX", { ...GRACED, name: "y" });
-    one.kill();
-    other.wait(1, wanted);
-    bench.until(() => other.holds(1), GRACE_MS + 1_000);
-    const lost = third.adopt("g")?.lost;
-    deepEqual(lost, [{ lock: 1, name: "x", token, reason: "store" }], `${wanted} after ${mode}`);
-    ok(third.holds(2, "g"));
-    ok(other.verified(1) !== undefined);
-  }
-});
+testLocalAndNfs(
+  "[I-1] a client that resumes after its grace period loses the locks that others acquired",
+  (saves) => {
+    for (const [mode, wanted] of [["EX", "EX"], ["EX", "CR"], ["PR", "CW"], ["PW", "PR"]] as const) {
+      using bench = new StoreBench();
+      const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
+        BenchDaemon,
+        BenchDaemon,
+        BenchDaemon,
+      ];
+      const token = one.grant(1, mode, GRACED);
+      one.grant(2, "EX", { ...GRACED, name: "y" });
+      one.kill();
+      other.wait(1, wanted);
+      bench.until(() => other.holds(1), GRACE_MS + 1_000);
+      const lost = third.adopt("g")?.lost;
+      deepEqual(lost, [{ lock: 1, name: "x", token, reason: "store" }], `${wanted} after ${mode}`);
+      ok(third.holds(2, "g"));
+      ok(other.verified(1) !== undefined);
+    }
+  },
+);
 
 Deno.test("[I-1] a shared lock is not restored after an intervening exclusive holder", () => {
   for (const mode of ["CR", "CW", "PR", "PW"] as const) {
@@ -2792,7 +2836,7 @@ Deno.test("[I-12] a name is not granted while a slow NFS server delays restoring
   ask();
   // The session has been found, and the reclaim is pending.
   for (let step = 0; step < 2; step++) {
-    other.courier?.work();
+    other.pool?.work();
     other.store.tick(bench.nowMs);
   }
   equal(other.refusal(1, "EX"), "BUSY");
@@ -2810,7 +2854,7 @@ Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requ
   other.store.openSession(session, undefined, bench.nowMs, {});
   other.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
   // The writer's request arrives between the session's lookup and its takeover.
-  other.courier?.work();
+  other.pool?.work();
   other.store.tick(bench.nowMs);
   other.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: Infinity }, bench.nowMs);
   other.work();
@@ -2830,7 +2874,7 @@ Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () 
     next.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
     // The session has been found and copied to the new journal.
     for (let step = 0; step < 2; step++) {
-      next.courier?.work();
+      next.pool?.work();
       next.store.tick(bench.nowMs);
     }
     next.kill();
@@ -2852,7 +2896,7 @@ function killAt(bench: StoreBench, daemon: BenchDaemon, type: string, ask: () =>
   for (let steps = 0; !daemon.effects.slice(known).some((effect) => effect.type === type); steps++) {
     ok(steps < 20, `it says ${type}`);
     daemon.store.commit();
-    daemon.courier?.work(1);
+    daemon.pool?.work(1);
     daemon.store.tick(bench.nowMs);
   }
   daemon.kill();
@@ -2899,7 +2943,7 @@ Deno.test("[I-12] on NFS, a renewal during a partition survives a crash, but rai
   one.grant(1, "EX", GRACED);
   renew(bench, one, 3_000);
   one.work();
-  one.courier!.cutOff = true;
+  one.pool!.cutOff = true;
   renew(bench, one, 60_000);
   bench.pass(1_000);
   renew(bench, one, 3_000);
@@ -2948,7 +2992,7 @@ Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", as
     one.kill();
     two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
     for (let step = 0; step < steps; step++) {
-      two.courier?.work();
+      two.pool?.work();
       two.store.tick(bench.nowMs);
     }
     await two.store.close();
@@ -2997,7 +3041,7 @@ Deno.test("[I-18] on NFS, a lock is restored despite a briefly locked or failing
   }
 });
 
-onEach(
+testLocalAndNfs(
   "[I-18] a journal replaced while being opened is not mistaken for a dead daemon's",
   (saves) => {
     using bench = new StoreBench();
@@ -3016,8 +3060,8 @@ onEach(
       },
     });
     const other = bench.daemon({ ...saves, wrap });
-    other.store.list("s" as SessionId, 1, { prefix: "", after: "", limit: 1, shows: () => true });
-    other.courier?.work();
+    other.store.list("s" as SessionId, 1, { prefix: "", after: "", limit: 1, isVisible: () => true });
+    other.pool?.work();
     bench.pass(1);
     one.release(1, "g");
     const token = one.grant(1, "EX", { ...GRACED, session: "next" });
@@ -3029,7 +3073,7 @@ onEach(
   },
 );
 
-onEach("[I-18] a session with a temporarily unreadable journal is not reported as gone", (saves) => {
+testLocalAndNfs("[I-18] a session with a temporarily unreadable journal is not reported as gone", (saves) => {
   for (const kind of ["read", "status", "conflicting"] as const) {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
@@ -3074,7 +3118,7 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash"
       bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
       two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
       for (let step = 0; step < steps; step++) {
-        two.courier?.work();
+        two.pool?.work();
         two.store.tick(bench.nowMs);
       }
       two.kill();
@@ -3091,11 +3135,11 @@ Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken 
   one.grant(1, "EX", GRACED);
   one.kill();
   two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
-  two.courier?.work();
+  two.pool?.work();
   two.store.tick(bench.nowMs);
   bench.wallOffsetMs += 5_000;
   two.store.commit();
-  two.courier?.work();
+  two.pool?.work();
   two.kill();
   deepEqual(last.adopt("g")?.lost, []);
 });
@@ -3103,7 +3147,7 @@ Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken 
 Deno.test("[I-18] on NFS, sessions whose resumes filled the disk survive the next restart", () => {
   using bench = new StoreBench();
   const room = { left: Infinity };
-  const options = { ...SAVES.NFS, wrap: (calls: FileCalls) => crowded(calls, room) };
+  const options = { ...SAVES.NFS, wrap: (calls: FileCalls) => withLimitedSpace(calls, room) };
   const [one, two, last] = [1, 2, 3].map(() => bench.daemon(options)) as Trio;
   bench.pass(1);
   const sessions = ["a", "b", "c"];
@@ -3114,9 +3158,9 @@ Deno.test("[I-18] on NFS, sessions whose resumes filled the disk survive the nex
       isProven: () => true,
     }, () => {});
   }
-  two.courier?.work();
+  two.pool?.work();
   two.store.tick(bench.nowMs);
-  two.courier?.work();
+  two.pool?.work();
   room.left = 0;
   two.tick();
   two.kill();
@@ -3145,7 +3189,7 @@ Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale 
   store.release({ session, request: 4, lock: 1 }, 0);
   // This worker handles both names, but not the journal.
   for (let step = 0; step < 10; step++) {
-    daemon.courier?.step(1);
+    daemon.pool?.step(1);
     store.tick(0);
   }
   daemon.work();
@@ -3158,11 +3202,11 @@ Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and th
   daemon.grant(1, "EX", GRACED);
   renew(bench, daemon, 2_000);
   bench.pass(1_500);
-  daemon.courier!.cutOff = true;
+  daemon.pool!.cutOff = true;
   renew(bench, daemon, 60_000);
   bench.pass(600);
   renew(bench, daemon, 1_000);
-  daemon.courier!.cutOff = false;
+  daemon.pool!.cutOff = false;
   equal(waited(bench, daemon, 1, "EX"), 1_000);
 });
 
@@ -3175,7 +3219,7 @@ Deno.test("[I-18] on NFS, a multi-name wait is restored even if one name was fre
     for (let step = 0; step < steps; step++) {
       one.store.tick(bench.nowMs += 100);
       one.store.commit();
-      one.courier?.work();
+      one.pool?.work();
     }
     one.kill();
     other.adopt();
@@ -3188,9 +3232,9 @@ Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted b
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   // This forces the request to try a third name.
   other.grant(1, "EX", { name: "y" });
-  one.courier!.cutOff = true;
+  one.pool!.cutOff = true;
   one.acquireAll(1, ["x", "y", "z"], 0, { take: 2 });
-  one.courier!.cutOff = false;
+  one.pool!.cutOff = false;
   one.grant(2, "NL");
   const token = one.verified(1);
   one.release(1);
@@ -3230,7 +3274,7 @@ Deno.test("[I-18] on NFS, an idle daemon warns once and repairs its journal when
   equal(other.verified(1, "g"), token);
 });
 
-onEach("an unwritable journal causes a health warning until it is repaired", (saves) => {
+testLocalAndNfs("an unwritable journal causes a health warning until it is repaired", (saves) => {
   using bench = new StoreBench();
   const daemon = bench.daemon(saves);
   daemon.grant(1, "EX", GRACED);
@@ -3285,21 +3329,27 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-onEach("[P-59] a convert replayed after a restart returns the value that its holder set", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
-  one.grant(1, "PW", GRACED);
-  one.setValue(1, "own", "g");
-  const convert = { session: "g" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
-  one.store.convert(convert, bench.nowMs);
-  one.work();
-  one.kill();
-  const other = bench.daemon(saves);
-  deepEqual(other.adopt("g")?.lost, []);
-  other.store.convert(convert, bench.nowMs);
-  other.work();
-  deepEqual(other.effects.find((effect) => effect.type === "converted")?.value, { text: "own", valid: true });
-});
+testLocalAndNfs(
+  "[P-59] a convert replayed after a restart returns the value that its holder set",
+  (saves) => {
+    using bench = new StoreBench();
+    const one = bench.daemon(saves);
+    one.grant(1, "PW", GRACED);
+    one.setValue(1, "own", "g");
+    const convert = { session: "g" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
+    one.store.convert(convert, bench.nowMs);
+    one.work();
+    one.kill();
+    const other = bench.daemon(saves);
+    deepEqual(other.adopt("g")?.lost, []);
+    other.store.convert(convert, bench.nowMs);
+    other.work();
+    deepEqual(other.effects.find((effect) => effect.type === "converted")?.value, {
+      text: "own",
+      valid: true,
+    });
+  },
+);
 
 /** The ways in which request 2 of session g can finish. Another session holds the name "taken". */
 const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => void>> = {
@@ -3345,19 +3395,22 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-onEach("[I-18] a lock is restored even if a duplicate request was waiting on another daemon", (saves) => {
-  // The session of a Terraform job has the same id at all daemons. Journals are found in any order.
-  for (let round = 0; round < 16; round++) {
-    using bench = new StoreBench();
-    const daemons = [bench.daemon(saves), bench.daemon(saves)];
-    const token = daemons[round % 2]!.grant(1, "EX", GRACED);
-    daemons[1 - round % 2]!.wait(1, "EX", GRACED);
-    for (const daemon of daemons) daemon.kill();
-    const next = bench.daemon(saves);
-    deepEqual(next.adopt("g")?.lost, []);
-    equal(next.verified(1, "g"), token);
-  }
-});
+testLocalAndNfs(
+  "[I-18] a lock is restored even if a duplicate request was waiting on another daemon",
+  (saves) => {
+    // The session of a Terraform job has the same id at all daemons. Journals are found in any order.
+    for (let round = 0; round < 16; round++) {
+      using bench = new StoreBench();
+      const daemons = [bench.daemon(saves), bench.daemon(saves)];
+      const token = daemons[round % 2]!.grant(1, "EX", GRACED);
+      daemons[1 - round % 2]!.wait(1, "EX", GRACED);
+      for (const daemon of daemons) daemon.kill();
+      const next = bench.daemon(saves);
+      deepEqual(next.adopt("g")?.lost, []);
+      equal(next.verified(1, "g"), token);
+    }
+  },
+);
 
 Deno.test("[I-12] [I-18] a lock survives a fatal disk failure at any write of its resume", () => {
   for (let failing = 1, isDone = false; !isDone; failing++) {

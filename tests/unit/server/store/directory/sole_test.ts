@@ -3,11 +3,11 @@ import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { MODES } from "../../../../../client/protocol/modes.ts";
 import { SharingError } from "../../../../../server/store/directory/ledger.ts";
 import {
+  CLEANUP_INTERVAL_MS,
   NOTE_INTERVAL_MS,
   RETRY_MS_MAX,
-  TIDY_INTERVAL_MS,
 } from "../../../../../server/store/directory/claims.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { GRACED, waited, waitedOut } from "../../../../support/mark_scenario.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 
@@ -51,7 +51,7 @@ Deno.test("[P-22] a --sole daemon follows the compatibility matrix for all 36 mo
       const holder = ++id;
       daemon.grant(holder, held, { session: "holder" });
       const answer = daemon.acquire(++id, wanted, { session: "other" });
-      equal(answer?.type === "granted", friends(held, wanted), `${wanted} beside ${held}`);
+      equal(answer?.type === "granted", areCompatible(held, wanted), `${wanted} beside ${held}`);
       if (answer?.type === "granted") daemon.release(id, "other");
       daemon.release(holder, "holder");
       daemon.check();
@@ -117,7 +117,7 @@ Deno.test("[P-58] a --sole daemon's lock survives the deletion of its file, also
   const sole = bench.daemon(SOLE);
   const token = sole.grant(1, "PR");
   Deno.removeSync(bench.path("x.lck"));
-  bench.pass(2 * TIDY_INTERVAL_MS);
+  bench.pass(2 * CLEANUP_INTERVAL_MS);
   equal(sole.verified(1), token);
   equal(sole.refusal(2, "EX", { session: "t" }), "BUSY");
 });
@@ -170,7 +170,7 @@ for (const how of ["deleted", "moved", "moved with the directory"] as const) {
       Deno.mkdirSync(bench.path(".distrilock"));
     }
     const other = bench.daemon();
-    bench.pass(TIDY_INTERVAL_MS);
+    bench.pass(CLEANUP_INTERVAL_MS);
     deepEqual([sole.holds(1, "g"), sole.holds(2)], [false, false]);
     const refusal = sole.answer(3);
     ok(refusal?.type === "refused" && refusal.code === "STORE_UNAVAILABLE");

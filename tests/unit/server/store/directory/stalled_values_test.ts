@@ -2,7 +2,7 @@
 import { deepEqual, equal, notDeepEqual } from "node:assert/strict";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
-import { forwarded } from "../../../../support/inline_courier.ts";
+import { forwarded } from "../../../../support/inline_worker_pool.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 import { STRIDE } from "../../../../support/short_run.ts";
 

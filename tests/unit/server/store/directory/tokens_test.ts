@@ -20,8 +20,8 @@ import {
 } from "../../../../../server/store/directory/record.ts";
 import type { TokenRecord } from "../../../../../server/store/directory/record.ts";
 import { nextToken } from "../../../../../server/store/directory/tokens.ts";
-import { DurableFiles, restorePicture, takePicture } from "../../../../support/durable_files.ts";
-import { friends } from "../../../../support/lock_model_parts.ts";
+import { DurableFiles, restoreDirectory, snapshotDirectory } from "../../../../support/durable_files.ts";
+import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 import { IS_SHORT } from "../../../../support/short_run.ts";
 
@@ -29,7 +29,7 @@ const NAMES = ["a", "b", "c/d"];
 const LEDGER = ".distrilock/ledger";
 
 /** Acquires and releases each name in several modes, and asserts that its tokens increase. */
-class Grower {
+class TokenChecker {
   readonly #last = new Map<string, number>();
   #id = 0;
 
@@ -51,7 +51,7 @@ class Grower {
 
 Deno.test("[P-24] tokens increase across a restart and a kill", () => {
   using bench = new StoreBench();
-  const grower = new Grower();
+  const grower = new TokenChecker();
   for (const end of ["close", "kill", "kill", "close"] as const) {
     const daemon = bench.daemon();
     grower.grow(daemon);
@@ -63,7 +63,7 @@ Deno.test("[P-24] tokens increase across a restart and a kill", () => {
 
 Deno.test("[P-24] tokens increase when daemons alternate", () => {
   using bench = new StoreBench();
-  const grower = new Grower();
+  const grower = new TokenChecker();
   const daemons = [bench.daemon(), bench.daemon(), bench.daemon()];
   for (let round = 0; round < 30; round++) grower.grow(daemons[round % 3] as BenchDaemon);
   daemons[0]?.kill();
@@ -83,7 +83,7 @@ Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritt
   for (const one of spoil) {
     for (const restart of [false, true]) {
       using bench = new StoreBench();
-      const grower = new Grower();
+      const grower = new TokenChecker();
       let daemon = bench.daemon({ keepFiles: true });
       for (let round = 0; round < 3; round++) {
         grower.grow(daemon);
@@ -98,22 +98,22 @@ Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritt
 
 Deno.test("[P-24] tokens increase after lock files are restored from a backup while no daemon runs", () => {
   using bench = new StoreBench();
-  const grower = new Grower();
+  const grower = new TokenChecker();
   const first = bench.daemon({ keepFiles: true });
   grower.grow(first);
-  const old = takePicture(bench.directory);
+  const old = snapshotDirectory(bench.directory);
   grower.grow(first);
   first.close();
   const ledger = Deno.readFileSync(bench.path(LEDGER));
-  restorePicture(bench.directory, new Map([...old, [LEDGER, ledger]]));
+  restoreDirectory(bench.directory, new Map([...old, [LEDGER, ledger]]));
   grower.grow(bench.daemon());
 });
 
 /** Simulates a power failure, after which only the given snapshot remains on disk. */
-function powerFails(restore: (durable: DurableFiles, bench: StoreBench) => void): void {
+function simulatePowerFailure(restore: (durable: DurableFiles, bench: StoreBench) => void): void {
   using bench = new StoreBench();
   const durable = new DurableFiles(bench.directory);
-  const grower = new Grower();
+  const grower = new TokenChecker();
   const wrap = durable.wrap.bind(durable);
   for (let life = 0; life < 4; life++) {
     const daemons = [bench.daemon({ wrap }), bench.daemon({ wrap })] as const;
@@ -126,21 +126,21 @@ function powerFails(restore: (durable: DurableFiles, bench: StoreBench) => void)
 }
 
 Deno.test("[P-24] tokens increase after a power failure reverts everything to the last fsync", () => {
-  powerFails((durable, bench) => restorePicture(bench.directory, durable.synced));
+  simulatePowerFailure((durable, bench) => restoreDirectory(bench.directory, durable.synced));
 });
 
 Deno.test("[P-24] tokens increase after a power failure reverts the ledger and loses all lock files", () => {
-  powerFails((durable, bench) => {
-    restorePicture(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
+  simulatePowerFailure((durable, bench) => {
+    restoreDirectory(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   });
 });
 
 Deno.test("[P-24] tokens increase after a power failure reverts only the ledger", () => {
-  powerFails((durable, bench) => {
-    const files = takePicture(bench.directory);
+  simulatePowerFailure((durable, bench) => {
+    const files = snapshotDirectory(bench.directory);
     const ledger = durable.synced.get(LEDGER);
     ok(ledger);
-    restorePicture(bench.directory, files.set(LEDGER, ledger));
+    restoreDirectory(bench.directory, files.set(LEDGER, ledger));
   });
 });
 
@@ -161,7 +161,7 @@ Deno.test("[P-24] the ledger syncs a new limit before tokens pass the old one", 
   const token = daemon.grant(2, "EX");
   equal(durable.syncs, syncs + 1);
   daemon.kill();
-  restorePicture(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
+  restoreDirectory(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   ok(bench.daemon().grant(1, "EX") > token);
 });
 
@@ -187,7 +187,7 @@ Deno.test("[P-24] no token is issued under a limit that may not be durable", () 
   daemon.calls.heal();
   const token = other.grant(1, "EX");
   for (const one of [daemon, other]) one.kill();
-  restorePicture(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
+  restoreDirectory(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   ok(bench.daemon().grant(1, "EX") > token, "nor does another daemon");
 });
 
@@ -212,13 +212,13 @@ Deno.test("a new name never waits for another daemon's fsync", () => {
 
 Deno.test("[P-24] tokens increase after the directory is wiped, thanks to the clock", () => {
   using bench = new StoreBench();
-  const grower = new Grower();
+  const grower = new TokenChecker();
   for (let life = 0; life < 3; life++) {
     const daemon = bench.daemon();
     grower.grow(daemon);
     grower.grow(daemon);
     daemon.close();
-    restorePicture(bench.directory, new Map());
+    restoreDirectory(bench.directory, new Map());
     bench.nowMs += 2_000;
   }
   grower.grow(bench.daemon());
@@ -226,7 +226,7 @@ Deno.test("[P-24] tokens increase after the directory is wiped, thanks to the cl
 
 Deno.test("[P-24] tokens increase after the wall clock steps back", () => {
   using bench = new StoreBench();
-  const grower = new Grower();
+  const grower = new TokenChecker();
   for (let life = 0; life < 3; life++) {
     const daemon = bench.daemon();
     grower.grow(daemon);
@@ -273,7 +273,7 @@ Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhaus
 Deno.test("[P-24] tokens survive one corrupt ledger line", () => {
   for (const offset of [0, 512, 1024, 1536]) {
     using bench = new StoreBench();
-    const grower = new Grower();
+    const grower = new TokenChecker();
     const daemon = bench.daemon();
     grower.grow(daemon);
     daemon.close();
@@ -367,8 +367,8 @@ function withAttempt(
 function* begin(now: Situation, daemon: number): Generator<Situation> {
   const claimed = [...now.held, ...now.attempts.flatMap((attempt) => attempt ? [attempt.mode] : [])];
   for (const mode of MODES) {
-    if (!claimed.every((other) => friends(other, mode))) continue;
-    const conflicting = MODES.filter((other) => !friends(other, mode)).map((other) => now.given[other]);
+    if (!claimed.every((other) => areCompatible(other, mode))) continue;
+    const conflicting = MODES.filter((other) => !areCompatible(other, mode)).map((other) => now.given[other]);
     const above = Math.max(NEVER, ...conflicting);
     const least = Math.max(...MODES.map((other) => now.given[other]));
     const attempts = withAttempt(now, daemon, { mode, above, least, read: null });

@@ -9,15 +9,19 @@ import { SILENT_LOG } from "../../../../../server/runtime/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { STORE_SCENARIOS } from "../../../../conformance/store_suite.ts";
 import { eventually } from "../../../../support/eventually.ts";
-import type { Fate } from "../../../../support/fake_etcd.ts";
+import type { TransactionFault } from "../../../../support/fake_etcd.ts";
 import { oneOf, randomFrom } from "../../../../support/random.ts";
-import { breathe, pass, said } from "../../../../support/stage_steps.ts";
+import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 import { sampleOf } from "../../../../support/short_run.ts";
 
 /** Injects a fault into one in three transactions, chosen by a seeded generator. */
-function fated(seed: number, fates: readonly [Fate, ...Fate[]], stage: FakeEtcdStage): () => Fate {
+function randomFaults(
+  seed: number,
+  fates: readonly [TransactionFault, ...TransactionFault[]],
+  stage: FakeEtcdStage,
+): () => TransactionFault {
   const random = randomFrom(seed);
   return () => {
     // Apply delayed transactions after others have overtaken them.
@@ -26,7 +30,7 @@ function fated(seed: number, fates: readonly [Fate, ...Fate[]], stage: FakeEtcdS
   };
 }
 
-const FATES: Readonly<Record<string, readonly [Fate, ...Fate[]]>> = {
+const FATES: Readonly<Record<string, readonly [TransactionFault, ...TransactionFault[]]>> = {
   "lost responses": ["answer-lost"],
   "lost requests": ["request-lost"],
   "late requests": ["late"],
@@ -40,7 +44,7 @@ for (const [what, fates] of Object.entries(FATES)) {
       const plays = Object.entries(STORE_SCENARIOS).map(async ([name, scenario]) => {
         try {
           await using stage = new FakeEtcdStage();
-          stage.etcd.fate = fated(seed, fates, stage);
+          stage.etcd.fate = randomFaults(seed, fates, stage);
           await playOnStores(stage, scenario);
           stage.etcd.fate = () => "fine";
           stage.etcd.deliver();
@@ -115,11 +119,11 @@ Deno.test("EtcdStore serves reads promptly after a no-op delete on a cluster wit
     return converts(JSON.stringify(then)) && lost++ === 0 ? "answer-lost" : "fine";
   };
   a.convert({ session, request: 5, lock: 1, mode: "CR", waitMs: 0 }, 0);
-  await breathe();
+  await runBackgroundTasks();
   await stage.stores[0]?.settled();
   a.who(session, 9, "x", 0);
-  await breathe();
-  deepEqual(said(stage), ["converted a5", "described a9"]);
+  await runBackgroundTasks();
+  deepEqual(takeSortedEffects(stage), ["converted a5", "described a9"]);
 });
 
 Deno.test("[I-4] EtcdStore leaves no lock if an acquire's response is lost just before etcd fills up", async () => {
@@ -129,8 +133,8 @@ Deno.test("[I-4] EtcdStore leaves no lock if an acquire's response is lost just 
   stage.etcd.fate = () => sent++ === 0 ? "answer-lost" : "full";
   const session = "a" as SessionId;
   stage.home("a").acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: Infinity }, 0);
-  await breathe();
-  deepEqual(said(stage), ["refused a2 STORE_UNAVAILABLE"]);
+  await runBackgroundTasks();
+  deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
   await stage.settle();
   deepEqual(stage.etcd.keys("t/h/x"), []);
 });
@@ -159,7 +163,7 @@ Deno.test("[I-15] EtcdStore cleans up an acquire that etcd both rejects and appl
     stage.etcd.fate = () => sent++ === 0 ? "fills" : "full";
     stage.home("a").acquire({ session, request, names: [name], mode: "EX", waitMs: Infinity }, 0);
     await stage.settle();
-    deepEqual(said(stage), [`refused a${request} STORE_UNAVAILABLE`]);
+    deepEqual(takeSortedEffects(stage), [`refused a${request} STORE_UNAVAILABLE`]);
   }
   deepEqual([...stage.etcd.keys("t/h/x"), ...stage.etcd.keys("t/w/")], []);
 });
@@ -185,7 +189,11 @@ for (const isDone of [false, true]) {
           await pass(stage, waitMs + 1_000);
           const isWeaker = from === "EX";
           const how = `${from} to ${to}, wait ${waitMs}`;
-          deepEqual(said(stage), [isWeaker ? "converted a2" : "refused a2 STORE_UNAVAILABLE"], how);
+          deepEqual(
+            takeSortedEffects(stage),
+            [isWeaker ? "converted a2" : "refused a2 STORE_UNAVAILABLE"],
+            how,
+          );
           const mode = isWeaker ? to : from;
           deepEqual(a.holdingsOf(session), { locks: [{ ...before, mode }], waiting: [] }, how);
           // etcd rejects puts at first.
@@ -194,7 +202,7 @@ for (const isDone of [false, true]) {
           await pass(stage, 1_000);
           stage.etcd.fate = () => "fine";
           await stage.settle();
-          deepEqual(said(stage), [], how);
+          deepEqual(takeSortedEffects(stage), [], how);
           deepEqual(a.holdingsOf(session), { locks: [{ ...before, mode }], waiting: [] }, how);
           stage.home("b").who("b" as SessionId, 1, "x", stage.nowMs);
           await stage.settle();
@@ -221,14 +229,14 @@ Deno.test("[I-6] [I-15] EtcdStore renews and releases a lock whose downgrade a f
       };
       a.convert({ session, request: 2, lock: 1, mode: to, waitMs: 0 }, 0);
       await pass(stage, 1_000);
-      deepEqual(said(stage), [isDone ? "refused a2 STORE_UNAVAILABLE" : "converted a2"]);
+      deepEqual(takeSortedEffects(stage), [isDone ? "refused a2 STORE_UNAVAILABLE" : "converted a2"]);
       stage.etcd.fate = () => "full";
       stage.etcd.isDown = false;
       a.renew({ session, request: 3, lock: 1 }, stage.nowMs);
       a.verify({ session, request: 4, lock: 1 }, stage.nowMs);
       a.convert({ session, request: 5, lock: 1, mode: "CR", waitMs: 0 }, stage.nowMs);
       await eventually("all are answered", () => stage.effects.length === 3);
-      deepEqual(said(stage), ["refused a5 STORE_UNAVAILABLE", "renewed a3", "verified a4"]);
+      deepEqual(takeSortedEffects(stage), ["refused a5 STORE_UNAVAILABLE", "renewed a3", "verified a4"]);
       if (end === "room") {
         stage.etcd.fate = () => "fine";
         await playOnStores(stage, "a set 1 text as 6 -> -a6 BAD_REQUEST\nb 1 PR -> +b1");
@@ -252,7 +260,7 @@ async function refuseDoneConversion(stage: FakeEtcdStage): Promise<void> {
   };
   stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 }, 0);
   await pass(stage, 1_000);
-  deepEqual(said(stage), ["refused a2 STORE_UNAVAILABLE"]);
+  deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
 }
 
 for (const verb of ["cancelled", "drained"] as const) {
@@ -265,7 +273,7 @@ for (const verb of ["cancelled", "drained"] as const) {
     stage.etcd.fate = () => "fine";
     stage.etcd.isDown = false;
     await stage.settle();
-    deepEqual(said(stage), verb === "cancelled" ? ["cancelled a3"] : []);
+    deepEqual(takeSortedEffects(stage), verb === "cancelled" ? ["cancelled a3"] : []);
     await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1");
   });
 }
@@ -285,7 +293,7 @@ Deno.test("[I-6] EtcdStore renews a lock whose downgrade response was lost just 
   await eventually("it is lowered", isLowered);
   stage.home("a").renew({ session: "a" as SessionId, request: 3, lock: 1 }, stage.nowMs);
   await eventually("an answer", () => stage.effects.length > 0);
-  deepEqual(said(stage), ["renewed a3"]);
+  deepEqual(takeSortedEffects(stage), ["renewed a3"]);
 });
 
 Deno.test("[P-38] [I-1] EtcdStore keeps the mode if a convert is cancelled while an earlier one is being reconciled", async () => {
@@ -295,7 +303,7 @@ Deno.test("[P-38] [I-1] EtcdStore keeps the mode if a convert is cancelled while
   stage.etcd.fate = () => "full";
   stage.etcd.isDown = false;
   a.verify({ session, request: 3, lock: 1 }, stage.nowMs);
-  await eventually("it waits for room", () => said(stage).length > 0);
+  await eventually("it waits for room", () => takeSortedEffects(stage).length > 0);
   let isCancelled = false;
   stage.etcd.fate = () => {
     if (!isCancelled) a.cancel(session, 5, 4, stage.nowMs);
@@ -304,7 +312,7 @@ Deno.test("[P-38] [I-1] EtcdStore keeps the mode if a convert is cancelled while
   };
   a.convert({ session, request: 4, lock: 1, mode: "NL", waitMs: 0 }, stage.nowMs);
   await stage.settle();
-  deepEqual(said(stage), ["cancelled a5", "refused a4 CANCELLED"]);
+  deepEqual(takeSortedEffects(stage), ["cancelled a5", "refused a4 CANCELLED"]);
   await playOnStores(stage, "b 1 EX wait 0 -> -b1 BUSY");
 });
 
@@ -315,7 +323,7 @@ Deno.test("[P-38] [I-1] EtcdStore does not refuse a downgrade that a delayed tra
   stage.etcd.fate = () => sent++ === 0 ? "late" : "full";
   stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "PR", waitMs: 0 }, 0);
   await eventually("an answer", () => stage.effects.length > 0);
-  deepEqual(said(stage), ["converted a2"]);
+  deepEqual(takeSortedEffects(stage), ["converted a2"]);
   stage.etcd.fate = () => "fine";
   stage.etcd.deliver();
   await playOnStores(stage, "b 1 PR -> +b1\na off 1 -> =a1\nb off 1 -> =b1\nb 2 EX -> +b2");
@@ -342,17 +350,17 @@ Deno.test("[P-38] [I-1] EtcdStore responds to a PR to CW convert only once delay
   stage.etcd.fate = () => sent++ === 0 ? "late" : "full";
   stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "CW", waitMs: 0 }, 0);
   await eventually("etcd is full", () => sent > 3 || stage.effects.length > 0);
-  deepEqual(said(stage), []);
+  deepEqual(takeSortedEffects(stage), []);
   stage.etcd.fate = () => "fine";
   stage.etcd.deliver();
   await stage.settle();
-  deepEqual(said(stage), ["converted a2"]);
+  deepEqual(takeSortedEffects(stage), ["converted a2"]);
 });
 
 for (const refusal of ["busy", "denied"] as const) {
   /** Applies the faults in `first`, then makes etcd reject the following transactions. */
-  const refuse = ({ etcd }: FakeEtcdStage, ...first: Fate[]) => {
-    const fates = [...first, ...Array<Fate>(4).fill(refusal)];
+  const refuse = ({ etcd }: FakeEtcdStage, ...first: TransactionFault[]) => {
+    const fates = [...first, ...Array<TransactionFault>(4).fill(refusal)];
     etcd.fate = () => fates.shift() ?? "fine";
   };
 
@@ -362,7 +370,7 @@ for (const refusal of ["busy", "denied"] as const) {
     refuse(stage, "answer-lost");
     stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "CW", waitMs: 0 }, 0);
     await stage.settle();
-    deepEqual(said(stage), ["converted a2"]);
+    deepEqual(takeSortedEffects(stage), ["converted a2"]);
     await playOnStores(stage, "a off 1 -> =a1\nb 1 EX -> +b1");
   });
 
@@ -372,7 +380,7 @@ for (const refusal of ["busy", "denied"] as const) {
     refuse(stage);
     stage.home("a").cancel("a" as SessionId, 3, 2, 0);
     await stage.settle();
-    deepEqual(said(stage), ["cancelled a3", "refused a2 CANCELLED"]);
+    deepEqual(takeSortedEffects(stage), ["cancelled a3", "refused a2 CANCELLED"]);
     await playOnStores(stage, "b off 1 -> =b1\nc 1 PR wait 0 -> +c1");
   });
 
@@ -381,7 +389,7 @@ for (const refusal of ["busy", "denied"] as const) {
     await playOnStores(stage, "a 1 EX -> +a1");
     stage.home("a").setValue({ session: "a" as SessionId, request: 2, lock: 1, value: "v" }, 0);
     await stage.settle();
-    deepEqual(said(stage), ["value-set a2"]);
+    deepEqual(takeSortedEffects(stage), ["value-set a2"]);
     refuse(stage);
     await playOnStores(stage, "a off 1 -> =a1");
     stage.home("b").acquire(
@@ -422,7 +430,11 @@ Deno.test("EtcdStore does not count requests that it refused during an outage", 
   a.acquire({ session, request: 4, names: ["z"], mode: "EX", waitMs: 0 }, stage.nowMs);
   deepEqual(counts(), [{ locks: 1, waits: 3 }, 3, 3]);
   await pass(stage, 2_000);
-  deepEqual(said(stage), ["refused a2 TIMEOUT", "refused a3 TIMEOUT", "refused a4 STORE_UNAVAILABLE"]);
+  deepEqual(takeSortedEffects(stage), [
+    "refused a2 TIMEOUT",
+    "refused a3 TIMEOUT",
+    "refused a4 STORE_UNAVAILABLE",
+  ]);
   deepEqual(counts(), [{ locks: 1, waits: 0 }, 1, 0]);
 });
 
@@ -444,12 +456,12 @@ Deno.test("[P-38] [I-17] EtcdStore times out a conversion during an outage, even
       await pass(stage, 1_000);
       if (renews) a.renew({ session, request: 3, lock: 1 }, stage.nowMs);
       await pass(stage, 1_500);
-      deepEqual(said(stage), ["refused a2 TIMEOUT"]);
+      deepEqual(takeSortedEffects(stage), ["refused a2 TIMEOUT"]);
       stage.etcd.fate = () => "fine";
       stage.etcd.isDown = false;
       await pass(stage, 1_000);
       await stage.settle();
-      deepEqual(said(stage), ["released b2", ...renews ? ["renewed a3"] : []]);
+      deepEqual(takeSortedEffects(stage), ["released b2", ...renews ? ["renewed a3"] : []]);
       deepEqual(a.holdingsOf(session), { locks: before, waiting: [] });
       await playOnStores(stage, "c 1 PR -> +c1");
     }
@@ -462,10 +474,10 @@ Deno.test("[I-1] EtcdStore waits for etcd on a PR to CW convert, because neither
   stage.etcd.isDown = true;
   stage.home("a").convert({ session: "a" as SessionId, request: 2, lock: 1, mode: "CW", waitMs: 0 }, 0);
   await pass(stage, 7_000);
-  deepEqual(said(stage), []);
+  deepEqual(takeSortedEffects(stage), []);
   stage.etcd.isDown = false;
   await stage.settle();
-  deepEqual(said(stage), ["converted a2"]);
+  deepEqual(takeSortedEffects(stage), ["converted a2"]);
 });
 
 Deno.test("[P-59] EtcdStore does not let a delayed write overwrite a newer value", async () => {
@@ -485,7 +497,7 @@ Deno.test("[P-59] EtcdStore does not let a delayed write overwrite a value set a
   stage.etcd.fate = () => count++ === 0 ? "late" : "full";
   stage.home("a").setValue({ session: "a" as SessionId, request: 2, lock: 1, value: "old" }, 0);
   await stage.settle();
-  deepEqual(said(stage), ["refused a2 STORE_UNAVAILABLE"]);
+  deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
   stage.etcd.fate = () => "fine";
   await playOnStores(stage, "a set 1 new -> =a1 set");
   stage.etcd.deliver();

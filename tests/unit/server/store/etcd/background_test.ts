@@ -39,7 +39,7 @@ Deno.test("CallLimiter limits concurrency and runs queued calls in order, even a
 });
 
 /** Queues calls on a saturated limiter, and returns their names in execution order. */
-async function turnsOf(
+async function executionOrder(
   calls: readonly { readonly name: string; readonly isNew?: boolean }[],
 ): Promise<string[]> {
   const limiter = new CallLimiter(CALLS_MAX);
@@ -56,7 +56,7 @@ async function turnsOf(
 }
 
 Deno.test("CallLimiter runs continuing calls before new ones", async () => {
-  const order = await turnsOf([
+  const order = await executionOrder([
     { name: "new 1", isNew: true },
     { name: "new 2", isNew: true },
     { name: "release 1" },
@@ -67,6 +67,6 @@ Deno.test("CallLimiter runs continuing calls before new ones", async () => {
 
 Deno.test("[P-86] CallLimiter does not starve new calls", async () => {
   const renewals = Array.from({ length: 1_000 }, (_, index) => ({ name: `renewal ${index}` }));
-  const order = await turnsOf([...renewals, { name: "new", isNew: true }]);
+  const order = await executionOrder([...renewals, { name: "new", isNew: true }]);
   ok(order.indexOf("new") < 10, `it was number ${order.indexOf("new")}`);
 });

@@ -19,7 +19,14 @@ import { slotNames } from "../../../../../server/lock/slots.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
 import { slowTest } from "../../../../support/short_run.ts";
-import { breathe, countCalls, pass, said, steps, turnsPass } from "../../../../support/stage_steps.ts";
+import {
+  countCalls,
+  pass,
+  runBackgroundTasks,
+  steps,
+  takeSortedEffects,
+  turnsPass,
+} from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
@@ -117,7 +124,7 @@ Deno.test("[I-15] EtcdStore promotes many waiters once each, with limited concur
   // Delete the key directly, so that no release promotes the waiters.
   const key = "t/h/x\x004holder.1";
   stage.etcd.transact({ when: [], then: [{ do: "delete", key }], otherwise: [] });
-  for (let turns = 0; (store?.lockCount ?? 0) < CROWD && turns < CROWD; turns++) await breathe();
+  for (let turns = 0; (store?.lockCount ?? 0) < CROWD && turns < CROWD; turns++) await runBackgroundTasks();
   await stage.settle();
   deepEqual([store?.lockCount, store?.waiterCount, asked], [CROWD, 0, CROWD]);
   ok(most <= 64, `${most} at a time`);
@@ -139,9 +146,9 @@ Deno.test("[I-15] EtcdStore ignores lock-like keys under a longer prefix", async
     a off 1  -> =a1, +b1`,
   );
   stage.etcd.transact({ when: [], then: [{ do: "delete", key: "t/h/x\x004b.1" }], otherwise: [] });
-  await breathe();
+  await runBackgroundTasks();
   await stage.settle();
-  deepEqual(said(stage), ["granted c1", "lost b1 store"]);
+  deepEqual(takeSortedEffects(stage), ["granted c1", "lost b1 store"]);
 });
 
 Deno.test("[I-15] EtcdStore ends a multi-name lock or wait when any of its keys is deleted", async () => {
@@ -149,13 +156,13 @@ Deno.test("[I-15] EtcdStore ends a multi-name lock or wait when any of its keys 
     await using stage = new FakeEtcdStage();
     const remove = async (key: string) => {
       stage.etcd.transact({ when: [], then: [{ do: "delete", key }], otherwise: [] });
-      await breathe();
+      await runBackgroundTasks();
     };
     await playOnStores(stage, "a 1 EX p,q -> +a1\nb 1 EX p,q ->\nc 1 EX p ->\nd 1 EX q ->");
     await remove(`t/w/${name}\x004b.1`);
-    deepEqual(said(stage), ["refused b1 CANCELLED"]);
+    deepEqual(takeSortedEffects(stage), ["refused b1 CANCELLED"]);
     await remove(`t/h/${name}\x004a.1`);
-    deepEqual(said(stage), ["granted c1", "granted d1", "lost a1 store"]);
+    deepEqual(takeSortedEffects(stage), ["granted c1", "granted d1", "lost a1 store"]);
   }
 });
 
@@ -187,13 +194,13 @@ Deno.test("EtcdStore ignores a stored value with a wrongly typed field", async (
       }
     }
   }
-  await breathe();
+  await runBackgroundTasks();
   const [store, session] = [stage.home("a"), "a" as SessionId];
-  store.list(session, 2, { prefix: "", after: "", shows: () => true, limit: 9 }, 0);
+  store.list(session, 2, { prefix: "", after: "", isVisible: () => true, limit: 9 }, 0);
   store.who(session, 3, "x", 0);
   store.explain(session, 4, "x", 0);
   await stage.settle();
-  deepEqual(said(stage), ["described a3", "explained a4", "listed a2"]);
+  deepEqual(takeSortedEffects(stage), ["described a3", "explained a4", "listed a2"]);
 });
 
 /** Timings to try: a delay in event loop iterations, and the watch lag. */
@@ -211,7 +218,7 @@ Deno.test("[I-4] EtcdStore leaves no keys when a grant, a timeout and a cancel r
     await turnsPass(turns);
     stage.home("b").cancel("b" as SessionId, 2, 1, stage.nowMs);
     await stage.settle();
-    deepEqual(stage.etcd.keys("t/h/"), [], `${turns} turns, ${lagMs} ms: ${said(stage)}`);
+    deepEqual(stage.etcd.keys("t/h/"), [], `${turns} turns, ${lagMs} ms: ${takeSortedEffects(stage)}`);
     deepEqual(stage.etcd.keys("t/w/"), []);
     deepEqual(stage.home("b").lockCount, 0);
   }
@@ -232,7 +239,11 @@ Deno.test("[I-7] EtcdStore tracks the lock's mode when a conversion races its ti
     const [isDone] = stage.effects.flatMap(({ type }) => {
       return type === "converted" ? [true] : type === "refused" ? [false] : [];
     });
-    deepEqual(stage.etcd.keys("t/h/"), [`t/h/x\0${isDone ? 4 : 5}a.1`], `${what}: ${said(stage)}`);
+    deepEqual(
+      stage.etcd.keys("t/h/"),
+      [`t/h/x\0${isDone ? 4 : 5}a.1`],
+      `${what}: ${takeSortedEffects(stage)}`,
+    );
     await playOnStores(stage, "a off 1 -> =a1");
     deepEqual(stage.etcd.keys("t/h/"), [], what);
   }
@@ -247,7 +258,7 @@ Deno.test("[P-38] EtcdStore times out a conversion whose lock is being released"
   stage.nowMs = 100;
   stage.home("a").tick(100);
   await stage.settle();
-  deepEqual(said(stage), ["refused a7 TIMEOUT", "released a8"]);
+  deepEqual(takeSortedEffects(stage), ["refused a7 TIMEOUT", "released a8"]);
 });
 
 Deno.test("[P-31] [I-7] EtcdStore does not roll back a completed conversion that is retried and cancelled", async () => {
@@ -265,7 +276,7 @@ Deno.test("[P-31] [I-7] EtcdStore does not roll back a completed conversion that
   stage.home(session).release({ session, request: 9, lock: 1 }, 0);
   stage.home(session).convert({ session, request: 10, lock: 1, mode: "EX", waitMs: Infinity }, 0);
   await stage.settle();
-  deepEqual(said(stage), ["refused a10 NOT_HELD", "released a9"]);
+  deepEqual(takeSortedEffects(stage), ["refused a10 NOT_HELD", "released a9"]);
 });
 
 Deno.test("[P-59] EtcdStore does not return a deleted value that is still in the mirror", async () => {
@@ -279,7 +290,7 @@ Deno.test("[P-59] EtcdStore does not return a deleted value that is still in the
 });
 
 Deno.test("[P-27] [I-4] EtcdStore does not grant an expired wait whose withdrawal is stalled", async () => {
-  for (const daemons of [1, 3]) await playOver(daemons);
+  for (const daemons of [1, 3]) await playExpiredWait(daemons);
 });
 
 Deno.test("[P-27] EtcdStore honours the full wait timeout after the daemon's host was suspended", async () => {
@@ -297,7 +308,7 @@ Deno.test("[P-27] EtcdStore honours the full wait timeout after the daemon's hos
   );
 });
 
-async function playOver(daemons: number): Promise<void> {
+async function playExpiredWait(daemons: number): Promise<void> {
   await using stage = new FakeEtcdStage({ daemons });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX wait 100 ->\nc 1 EX ->");
   const withdraws = ({ then }: Transaction) => then.length === 1 && JSON.stringify(then).includes("t/w/");
@@ -307,12 +318,12 @@ async function playOver(daemons: number): Promise<void> {
     stage.home("b").tick(ms);
     await turnsPass(5);
   }
-  deepEqual(said(stage), ["refused b1 TIMEOUT"]);
+  deepEqual(takeSortedEffects(stage), ["refused b1 TIMEOUT"]);
   // The client missed the response and retries.
   deepEqual(stage.home("b").holdingsOf("b" as SessionId).waiting, []);
   const again = { request: 1, names: ["x"], mode: "EX", waitMs: 100 } as const;
   stage.home("b").acquire({ session: "b" as SessionId, ...again }, stage.nowMs);
-  deepEqual(said(stage), ["refused b1 TIMEOUT"]);
+  deepEqual(takeSortedEffects(stage), ["refused b1 TIMEOUT"]);
   stage.happenings = [];
   stage.home("a").release({ session: "a" as SessionId, request: 2, lock: 1 }, 1_100);
   await turnsPass(30);
@@ -335,7 +346,7 @@ for (const verb of ["renew", "verify"] as const) {
       stage.home("a")[verb]({ session: "a" as SessionId, lock: 1, request: 8 }, stage.nowMs);
       await stage.settle();
       const answers = ["converted a7", "released b2", verb === "renew" ? "renewed a8" : "verified a8"];
-      deepEqual(said(stage), answers.sort(), `after ${count} steps`);
+      deepEqual(takeSortedEffects(stage), answers.sort(), `after ${count} steps`);
     }
   });
 }
@@ -355,7 +366,7 @@ for (const [from, to] of [["PR", "EX"], ["EX", "PR"]] as const) {
       deepEqual(store.holdingsOf(session).waiting, []);
       await stage.settle();
       const answers = why === "draining" ? ["refused a3 DRAINING"] : ["cancelled a4", "refused a3 CANCELLED"];
-      deepEqual(said(stage), [...answers, "renewed a2"]);
+      deepEqual(takeSortedEffects(stage), [...answers, "renewed a2"]);
       equal(store.holdingsOf(session).locks[0]?.mode, from);
       await playOnStores(stage, from === "PR" ? "b 1 PR -> +b1" : "b 1 PR wait 0 -> -b1 BUSY");
     });
@@ -371,7 +382,7 @@ Deno.test("[P-45] EtcdStore releases a hundred locks in a few transactions and p
   stage.home("a").releaseAll("a" as SessionId, 101, stage.nowMs);
   await stage.settle();
   equal(stage.etcd.transactions - before, 4);
-  deepEqual(said(stage), ["granted b1", "granted b2", "released-all a101"]);
+  deepEqual(takeSortedEffects(stage), ["granted b1", "granted b2", "released-all a101"]);
   deepEqual(stage.etcd.keys("t/h/").length, 3);
 });
 
@@ -392,10 +403,10 @@ for (
       stage.home(session).acquire({ session, request: 1, mode: "EX", waitMs: 5_000, ...wanted }, 0);
       await stage.settle();
     }
-    deepEqual(said(stage), ["granted a1"]);
+    deepEqual(takeSortedEffects(stage), ["granted a1"]);
     stage.home(a).release({ session: a, request: 2, lock: 1 }, 0);
     await stage.settle();
-    deepEqual(said(stage), ["granted b1", "released a2"]);
+    deepEqual(takeSortedEffects(stage), ["granted b1", "released a2"]);
     stage.home(b).release({ session: b, request: 2, lock: 1 }, 0);
     await stage.settle();
     deepEqual(stage.etcd.keys().filter((key) => /^t\/[hwc]/.test(key)), []);
@@ -440,7 +451,7 @@ Deno.test("[P-104] EtcdStore grants only one of concurrent requests with differe
         }
         await stage.settle();
         const what = `${one ?? "no"} and ${other ?? "no"} slots, ${mode}, wait ${waitMs}`;
-        const [granted = "", refused] = said(stage);
+        const [granted = "", refused] = takeSortedEffects(stage);
         const first = granted === "granted a2" ? "a" : "b";
         deepEqual([granted, refused], [
           `granted ${first}2`,
@@ -462,8 +473,8 @@ Deno.test("[P-86] EtcdStore does not let a try-lock delay other try-locks or sha
     stage.home("b").acquire({ session: "b" as SessionId, request, names, mode: "EX", waitMs: 0 }, 0);
   }
   stage.home("c").acquire({ session: "c" as SessionId, request: 2, names: ["x"], mode: "PR", waitMs: 0 }, 0);
-  await breathe();
-  const answers = said(stage);
+  await runBackgroundTasks();
+  const answers = takeSortedEffects(stage);
   deepEqual(answers.filter((each) => !each.endsWith("BUSY")), ["granted b52", "granted c2"]);
   equal(answers.length, 101);
 });
@@ -476,10 +487,10 @@ Deno.test("EtcdStore serves reads for a session whose acquire failed on a full d
   await turnsPass(3);
   stage.nowMs = 1_000;
   stage.tick();
-  deepEqual(said(stage), ["refused a1 STORE_UNAVAILABLE"]);
+  deepEqual(takeSortedEffects(stage), ["refused a1 STORE_UNAVAILABLE"]);
   store.who(session, 2, "x", stage.nowMs);
   await turnsPass(3);
-  deepEqual(said(stage), ["described a2"]);
+  deepEqual(takeSortedEffects(stage), ["described a2"]);
   stage.etcd.fate = () => "fine";
   await stage.settle();
 });
@@ -497,7 +508,7 @@ Deno.test("[P-86] EtcdStore serves a thousand reads with a few calls, and none a
   await playOnStores(stage, "a 1 EX -> +a1");
   const calls = await read(a);
   ok(calls <= 20, `${calls} calls`);
-  equal(said(stage).length, 1_000);
+  equal(takeSortedEffects(stage).length, 1_000);
   equal(await read(b), 0);
 });
 
@@ -542,7 +553,7 @@ slowTest(
       store.convert({ session, request, lock: 1, mode: "EX", waitMs: 0 });
       store.cancel(session, request + 1, request);
     }
-    await breathe();
+    await runBackgroundTasks();
     equal(stage.effects.length, 69_998, "all but the first are answered");
     const backlog = store.backlogOf(session);
     ok(backlog);
@@ -588,7 +599,7 @@ Deno.test("[P-43] EtcdStore never executes a command that timed out while queued
   await turnsPass(3);
   stage.nowMs = 5_000;
   await tickAll(stage);
-  equal(said(stage).filter((each) => each.endsWith("STORE_UNAVAILABLE")).length, 1_000);
+  equal(takeSortedEffects(stage).filter((each) => each.endsWith("STORE_UNAVAILABLE")).length, 1_000);
   stage.etcd.isDown = false;
   const before = stage.etcd.transactions;
   await stage.settle();
@@ -603,7 +614,7 @@ Deno.test("[P-86] EtcdStore shares one etcd call among many breaks of a free nam
     stage.home("a").break({ session: "a" as SessionId, request, name: "y", token: 1, reason: "r" }, 0);
   }
   await stage.settle();
-  equal(said(stage).filter((each) => each.endsWith("NOT_HELD")).length, 500);
+  equal(takeSortedEffects(stage).filter((each) => each.endsWith("NOT_HELD")).length, 500);
   equal(stage.etcd.transactions - before, 1);
 });
 
@@ -614,12 +625,12 @@ Deno.test("[P-43] EtcdStore does not time out queued renewals while etcd is resp
   stage.nowMs = 4_500;
   look();
   look = holdTransactions(stage);
-  await breathe();
+  await runBackgroundTasks();
   stage.nowMs = 5_000;
   stage.tick();
   look();
   await stage.settle();
-  deepEqual(said(stage).map((each) => each.split(" ")[0]), Array(100).fill("renewed"));
+  deepEqual(takeSortedEffects(stage).map((each) => each.split(" ")[0]), Array(100).fill("renewed"));
 });
 
 Deno.test("[P-43] EtcdStore times out renewals that have been queued for a minute", async () => {
@@ -628,12 +639,12 @@ Deno.test("[P-43] EtcdStore times out renewals that have been queued for a minut
   for (stage.nowMs = 2_000; stage.nowMs <= 62_000; stage.nowMs += 4_000) {
     look();
     look = holdTransactions(stage);
-    await breathe();
+    await runBackgroundTasks();
     stage.tick();
   }
   look();
   await stage.settle();
-  const answers = said(stage).map((each) => each.replace(/ a\d+/, ""));
+  const answers = takeSortedEffects(stage).map((each) => each.replace(/ a\d+/, ""));
   deepEqual(new Set(answers), new Set(["renewed", "refused STORE_UNAVAILABLE"]));
   equal(answers.length, 700);
 });
@@ -650,24 +661,24 @@ Deno.test("[P-86] EtcdStore drops the queued breaks of an ended session", async 
 });
 
 /** Requests locks from session `a` on the first store, and returns that store. */
-function askMany(stage: FakeEtcdStage, wishes: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
+function acquireMany(stage: FakeEtcdStage, requests: readonly Pick<Acquire, "names" | "mode" | "waitMs">[]) {
   const [store, session] = [stage.stores[0]!, "a" as SessionId];
   store.openSession(session, undefined, 0);
-  for (const [index, wish] of wishes.entries()) store.acquire({ session, request: index + 1, ...wish }, 0);
+  for (const [index, wish] of requests.entries()) store.acquire({ session, request: index + 1, ...wish }, 0);
   return { store, session };
 }
 
 /** Acquires `count` locks and renews them all, with the renewals stalled by {@link holdTransactions}. */
 async function renewMany(stage: FakeEtcdStage, count: number): Promise<() => void> {
-  const wishes = Array.from({ length: count }, (_, index) => {
+  const requests = Array.from({ length: count }, (_, index) => {
     return { names: [`x${index}`], mode: "EX", waitMs: Infinity, ttlMs: 600_000 } as const;
   });
-  const { store, session } = askMany(stage, wishes);
+  const { store, session } = acquireMany(stage, requests);
   await stage.settle();
-  said(stage);
+  takeSortedEffects(stage);
   const look = holdTransactions(stage);
   for (let lock = 1; lock <= count; lock++) store.renew({ session, request: count + lock, lock });
-  await breathe();
+  await runBackgroundTasks();
   return look;
 }
 
@@ -694,7 +705,7 @@ Deno.test("[P-86] EtcdStore discards the unsent acquires of an ended session", a
   await playOnStores(stage, "b 1 EX -> +b1");
   let looks = 0;
   const names = new Proxy(["x", "y"], { get: (...access) => (looks++, Reflect.get(...access)) });
-  const { store, session } = askMany(stage, Array(100).fill({ names, mode: "PR", waitMs: Infinity }));
+  const { store, session } = acquireMany(stage, Array(100).fill({ names, mode: "PR", waitMs: Infinity }));
   void store.endSession(session);
   looks = 0;
   await stage.settle();
@@ -705,7 +716,7 @@ Deno.test("[P-86] EtcdStore discards the unsent acquires of an ended session", a
  * Builds a wait chain in session `a`: 100 owners hold one name each, and all but the last wait for the next.
  */
 async function chainOfOwners(stage: FakeEtcdStage) {
-  const { store, session } = askMany(stage, []);
+  const { store, session } = acquireMany(stage, []);
   const ask = (request: number, owner: number, name: number) => {
     store.acquire(
       { session, request, names: [`${name}`], mode: "EX", waitMs: Infinity, owner: `${owner}` },
@@ -716,7 +727,7 @@ async function chainOfOwners(stage: FakeEtcdStage) {
   await stage.settle();
   for (let owner = 1; owner < 100; owner++) ask(100 + owner, owner, owner + 1);
   await stage.settle();
-  said(stage);
+  takeSortedEffects(stage);
   return ask;
 }
 
@@ -727,7 +738,7 @@ Deno.test("[P-33] [P-86] EtcdStore leaves a long deadlock search to the waiter's
     ask(200, 100, 1);
     await stage.settle();
   });
-  deepEqual([said(stage), searches], [["refused a200 DEADLOCK"], 1]);
+  deepEqual([takeSortedEffects(stage), searches], [["refused a200 DEADLOCK"], 1]);
 });
 
 Deno.test("[I-9] EtcdStore refuses a deadlock victim even if a long search has already broken the cycle", async () => {
@@ -740,7 +751,7 @@ Deno.test("[I-9] EtcdStore refuses a deadlock victim even if a long search has a
   while (count < 2) await turnsPass(1);
   ask(201, 1, 100);
   await stage.settle();
-  deepEqual(said(stage), ["refused a200 DEADLOCK", "refused a201 DEADLOCK"]);
+  deepEqual(takeSortedEffects(stage), ["refused a200 DEADLOCK", "refused a201 DEADLOCK"]);
 });
 
 Deno.test("[P-27] EtcdStore does not send an acquire that was cancelled while queued", async () => {
@@ -752,7 +763,7 @@ Deno.test("[P-27] EtcdStore does not send an acquire that was cancelled while qu
   for (const request of ids) {
     store.acquire({ session, request, names: [`x${request}`], mode: "EX", waitMs: 0 }, 0);
   }
-  await breathe();
+  await runBackgroundTasks();
   for (const target of ids) store.cancel(session, 1_000 + target, target);
   look();
   await stage.settle();
@@ -779,7 +790,7 @@ for (const isFree of [true, false]) {
       while (!stage.effects.some(({ type }) => type === "cancelled")) await turnsPass(1);
       deepEqual(stage.etcd.keys().filter((key) => key.endsWith("a.2")), [], `after ${turns} turns`);
       await stage.settle();
-      deepEqual(said(stage).filter((each) => each.includes("a4")), isFree ? ["granted a4"] : []);
+      deepEqual(takeSortedEffects(stage).filter((each) => each.includes("a4")), isFree ? ["granted a4"] : []);
     }
   });
 }
@@ -796,7 +807,7 @@ Deno.test("[P-31] EtcdStore orders an acquire after the cancel of a wait that wa
   store.cancel(session, 2, 1, 50);
   store.acquire({ session, request: 3, names: ["x"], mode: "EX", waitMs: 0 }, 50);
   await stage.settle();
-  deepEqual(said(stage), ["cancelled a2", "granted a1", "granted a3", "released b2"]);
+  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a1", "granted a3", "released b2"]);
 });
 
 /** Counts the etcd calls that complete before the session's next effect. */
@@ -833,13 +844,13 @@ for (const what of ["acquires", "releases", "cancels"]) {
 
 Deno.test("[P-86] EtcdStore does not delay others for a cancelled try-lock in a busy session", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
-  const wishes = Array.from(
+  const requests = Array.from(
     { length: 500 },
     (_, index) => ({ names: [`x${index}`], mode: "PR", waitMs: 0 } as const),
   );
-  const { store, session } = askMany(stage, wishes);
+  const { store, session } = acquireMany(stage, requests);
   store.cancel(session, 501, 500);
-  stage.home("b").acquire({ session: "b" as SessionId, request: 1, ...wishes[499]! }, 0);
+  stage.home("b").acquire({ session: "b" as SessionId, request: 1, ...requests[499]! }, 0);
   const calls = await callsUntil(stage, "b");
   ok(calls < 250, `${calls} came first`);
   await stage.settle();
@@ -852,7 +863,7 @@ Deno.test("[P-86] EtcdStore renews a lock before hundreds of overdue waits are d
   two.openSession(b, undefined, 0);
   two.acquire({ session: b, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, 0);
   await stage.settle();
-  askMany(stage, Array(250).fill({ names: ["x"], mode: "PR", waitMs: 1_000 }));
+  acquireMany(stage, Array(250).fill({ names: ["x"], mode: "PR", waitMs: 1_000 }));
   await stage.settle();
   await one.close();
   stage.nowMs = 6_000;
@@ -901,10 +912,10 @@ Deno.test("[I-17] EtcdStore reports a late grant as a slow etcd, not as a confli
       { session: "a" as SessionId, request: 2, names: ["x"], mode: "EX", waitMs: 100 },
       0,
     );
-    await breathe();
+    await runBackgroundTasks();
     stage.nowMs = 500;
     stage.home("b").verify({ session: "b" as SessionId, request: 2, lock: 1 }, 500);
-    await breathe();
+    await runBackgroundTasks();
     stage.nowMs = 1_000;
     stage.tick();
     stage.etcd.fate = () => "fine";
@@ -918,26 +929,26 @@ Deno.test("[I-17] EtcdStore reports a late grant as a slow etcd, not as a confli
 
 Deno.test("[P-86] [I-17] EtcdStore does not poll queued requests while etcd is responding", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
-  const wishes = Array.from({ length: 100 }, (_, index) => {
+  const requests = Array.from({ length: 100 }, (_, index) => {
     return { names: [`x${index}`], mode: "EX", waitMs: Infinity } as const;
   });
   await stage.settle();
   const look = holdTransactions(stage);
-  const { store } = askMany(stage, wishes);
+  const { store } = acquireMany(stage, requests);
   stage.nowMs = 4_500;
-  await breathe();
+  await runBackgroundTasks();
   stage.nowMs = 5_000;
   stage.tick();
   // Let etcd respond to one more round of calls.
   look();
   const lookAgain = holdTransactions(stage);
-  await breathe();
+  await runBackgroundTasks();
   stage.nowMs = 5_500;
   equal(await countCalls(Heap.prototype, "add", () => Promise.resolve(stage.tick())), 0);
   equal(store.nextDueMs, 5_900);
   stage.nowMs = 5_900;
   stage.tick();
-  const refused = said(stage).filter((each) => each.endsWith("STORE_UNAVAILABLE"));
+  const refused = takeSortedEffects(stage).filter((each) => each.endsWith("STORE_UNAVAILABLE"));
   ok(refused.length > 0 && refused.length + store.lockCount === 100, `${refused.length} were refused`);
   lookAgain();
   await stage.settle();
@@ -984,10 +995,10 @@ Deno.test("[P-27] EtcdStore does not time out early while a grant waits for a le
   stage.stores[0]!.acquire({ ...wish, request: 3, names: ["z"], waitMs: 0 }, stage.nowMs);
   await stage.settle();
   await stage.at(46_000);
-  deepEqual(said(stage), ["refused a3 STORE_UNAVAILABLE"]);
+  deepEqual(takeSortedEffects(stage), ["refused a3 STORE_UNAVAILABLE"]);
   stage.etcd.renews = true;
   await pass(stage, 3_000);
-  deepEqual(said(stage), ["granted a2"]);
+  deepEqual(takeSortedEffects(stage), ["granted a2"]);
 });
 
 Deno.test("[P-86] EtcdStore checks a multi-name waiter's previous blockers first", async () => {
@@ -995,7 +1006,7 @@ Deno.test("[P-86] EtcdStore checks a multi-name waiter's previous blockers first
   const names = Array.from({ length: 20 }, (_, index) => `x${index}`);
   const wait = { names: [...names, "z"], mode: "PR", waitMs: Infinity } as const;
   const locks = [names, ["z"]].map((names) => ({ names, mode: "EX", waitMs: 0 } as const));
-  const { store, session } = askMany(stage, [...locks, ...Array(10).fill(wait)]);
+  const { store, session } = acquireMany(stage, [...locks, ...Array(10).fill(wait)]);
   await stage.settle();
   const looks = await countCalls(WaitQueue.prototype, "conflictsBefore", () => {
     store.release({ session, request: 99, lock: 1 });
@@ -1007,9 +1018,13 @@ Deno.test("[P-86] EtcdStore checks a multi-name waiter's previous blockers first
 
 Deno.test("[P-86] EtcdStore does not scan conversions on a release whose mode stays held", async () => {
   await using stage = new FakeEtcdStage();
-  const wishes = (mode: "NL" | "CR" | "CW", count: number) =>
+  const requests = (mode: "NL" | "CR" | "CW", count: number) =>
     Array(count).fill({ names: ["x"], mode, waitMs: 0 });
-  const { store, session } = askMany(stage, [...wishes("NL", 50), ...wishes("CR", 53), ...wishes("CW", 1)]);
+  const { store, session } = acquireMany(stage, [
+    ...requests("NL", 50),
+    ...requests("CR", 53),
+    ...requests("CW", 1),
+  ]);
   await stage.settle();
   for (let lock = 1; lock <= 50; lock++) {
     store.convert({ session, request: 200 + lock, lock, mode: "PR", waitMs: Infinity });
@@ -1025,7 +1040,7 @@ Deno.test("[P-86] EtcdStore does not scan conversions on a release whose mode st
 
 Deno.test("[P-45] EtcdStore responds to overlapping releaseAll commands in order, and counts each lock once", async () => {
   await using stage = new FakeEtcdStage();
-  const { store, session } = askMany(stage, Array(3).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
+  const { store, session } = acquireMany(stage, Array(3).fill({ names: ["x"], mode: "PR", waitMs: 0 }));
   await stage.settle();
   stage.effects = [];
   for (const request of [10, 11]) store.releaseAll(session, request);

@@ -11,7 +11,7 @@ import { slotNames } from "../../../../../server/lock/slots.ts";
 import { remove } from "../../../../../server/store/etcd/calls.ts";
 import type { SessionId, StoreEffect } from "../../../../../server/store/store.ts";
 import { eventually, NEVER_MS } from "../../../../support/eventually.ts";
-import { breathe, pass, said, turnsPass } from "../../../../support/stage_steps.ts";
+import { pass, runBackgroundTasks, takeSortedEffects, turnsPass } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 
@@ -64,7 +64,7 @@ class LateStage extends FakeEtcdStage {
   /** Delivers the pending watch events to one session's daemon only. */
   tellOnly(session: SessionId): void {
     let watch = 0;
-    this.etcd.tell(() => this.stores[watch++] === this.home(session) ? Infinity : 0);
+    this.etcd.deliverEvents(() => this.stores[watch++] === this.home(session) ? Infinity : 0);
   }
 
   /** Breaks the lock on x from a session, and waits for the response. */
@@ -83,7 +83,7 @@ class LateStage extends FakeEtcdStage {
 
   async catchUp(): Promise<string[]> {
     this.etcd.isHeldBack = false;
-    this.etcd.tell();
+    this.etcd.deliverEvents();
     return await this.#said();
   }
 
@@ -91,16 +91,16 @@ class LateStage extends FakeEtcdStage {
   async until(...words: string[]): Promise<void> {
     const heard: string[] = [];
     await eventually(words.join(), () => {
-      heard.push(...said(this));
+      heard.push(...takeSortedEffects(this));
       return words.every((one) => heard.includes(one));
     });
   }
 
   async #said(): Promise<string[]> {
-    await breathe();
-    await breathe();
+    await runBackgroundTasks();
+    await runBackgroundTasks();
     this.last = this.effects.at(-1);
-    return said(this);
+    return takeSortedEffects(this);
   }
 }
 
@@ -185,7 +185,7 @@ Deno.test("[I-17] EtcdStore times out a wait that was granted while the watch is
   await using stage = await LateStage.after("b 1 EX -> +b1\na 1 EX wait 1000 ->");
   await stage.release(B, 1);
   await pass(stage, 2_000);
-  deepEqual(said(stage), ["refused a1 TIMEOUT"]);
+  deepEqual(takeSortedEffects(stage), ["refused a1 TIMEOUT"]);
   deepEqual(await stage.catchUp(), []);
   await playOnStores(stage, "b 2 EX wait 0 -> +b2");
 });
@@ -207,7 +207,7 @@ for (const isTaken of [false, true]) {
     if (isTaken) deepEqual(await stage.acquire(B, 2), ["granted b2"]);
     stage.etcd.fate = () => "fine";
     await eventually("it is repeated", () => stage.etcd.keys("t/").some((key) => key.endsWith("4a.2")));
-    await breathe();
+    await runBackgroundTasks();
     const told = isTaken ? ["refused a2 CANCELLED"] : ["granted a2", "lost a2 broken"];
     deepEqual(await stage.catchUp(), told);
     deepEqual(stage.etcd.keys("t/").filter((key) => key.endsWith("4a.2")), []);
@@ -227,7 +227,7 @@ Deno.test("[P-104] EtcdStore grants a semaphore try-lock while a slot is free", 
   stage.etcd.transact({ when: [], then: [{ do: "put", key: "other", value: "" }], otherwise: [] });
   deepEqual(await stage.acquire(A, 2, TRY_SLOT), []);
   stage.etcd.isHeldBack = false;
-  stage.etcd.tell();
+  stage.etcd.deliverEvents();
   await stage.until("granted a2");
 });
 
@@ -266,7 +266,7 @@ Deno.test("[I-15] EtcdStore grants an any-of request when a conversion takes the
   deepEqual(await stage.convert(B, 4, "EX"), ["converted b4"]);
   await stage.release(B, 3);
   stage.etcd.isHeldBack = false;
-  stage.etcd.tell();
+  stage.etcd.deliverEvents();
   await stage.until("granted a2");
 });
 
@@ -333,7 +333,7 @@ Deno.test("[I-4] EtcdStore frees the slot of a request refused after a lost resp
   await turnsPass(4);
   stage.home(A).cancel(A, 3, 2, 0);
   await pass(stage, 1_000);
-  ok(said(stage).includes("refused a2 CANCELLED"));
+  ok(takeSortedEffects(stage).includes("refused a2 CANCELLED"));
   await stage.catchUp();
   deepEqual(stage.etcd.keys("t/h/x"), []);
 });
@@ -342,7 +342,7 @@ Deno.test("[P-104] EtcdStore grants a try-lock a slot whose release is not yet i
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
   for (const request of [2, 3]) {
     deepEqual(await stage.acquire(B, request, TRY_SLOT), [`granted b${request}`]);
-    stage.etcd.tell();
+    stage.etcd.deliverEvents();
   }
   await stage.release(B, 3);
   const { revision } = stage.etcd;

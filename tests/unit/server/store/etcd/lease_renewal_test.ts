@@ -5,7 +5,7 @@ import { LeaseRenewal } from "../../../../../server/store/etcd/sessions.ts";
 const TERMS = { leaseMs: 9_000 };
 
 /** A LeaseRenewal whose streams the test controls. */
-class Bench {
+class Fixture {
   nowMs = 0;
   /** The requests and callbacks so far, in order. */
   said: string[] = [];
@@ -45,7 +45,7 @@ class Bench {
 }
 
 Deno.test("LeaseRenewal renews three times per lease on one stream, and counts from the send time", () => {
-  const bench = new Bench();
+  const bench = new Fixture();
   bench.renewal.add(1, 0, TERMS);
   bench.renewal.add(2, 1_000, TERMS);
   deepEqual(bench.at(2_999), []);
@@ -60,7 +60,7 @@ Deno.test("LeaseRenewal renews three times per lease on one stream, and counts f
 });
 
 Deno.test("LeaseRenewal retries a lease that was not found, because a new leader may not know it yet", () => {
-  const bench = new Bench();
+  const bench = new Fixture();
   bench.renewal.add(1, 0, TERMS);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   deepEqual(bench.hear(1, 1, 0), []);
@@ -71,7 +71,7 @@ Deno.test("LeaseRenewal retries a lease that was not found, because a new leader
 });
 
 Deno.test("LeaseRenewal replaces a stalled stream and ignores its late responses", () => {
-  const bench = new Bench();
+  const bench = new Fixture();
   bench.renewal.add(1, 0, TERMS);
   deepEqual(bench.at(3_000), ["1 asks 1"]);
   deepEqual(bench.at(3_999), []);
@@ -82,7 +82,7 @@ Deno.test("LeaseRenewal replaces a stalled stream and ignores its late responses
 });
 
 Deno.test("LeaseRenewal reopens a closed stream after a backoff", () => {
-  const bench = new Bench();
+  const bench = new Fixture();
   bench.renewal.add(1, 0, TERMS);
   bench.at(3_000);
   bench.streams[0]?.ended(new EtcdFault("cut", { ambiguous: true, reason: "failed" }));
@@ -93,7 +93,7 @@ Deno.test("LeaseRenewal reopens a closed stream after a backoff", () => {
 
 Deno.test("LeaseRenewal keeps a busy stream but replaces one that barely progresses", () => {
   for (const [answerMs, streams] of [[5, 1], [50, 2]] as const) {
-    const bench = new Bench();
+    const bench = new Fixture();
     for (let lease = 1; lease <= 400; lease++) bench.renewal.add(lease, lease / 1_000, TERMS);
     bench.at(3_001);
     for (let lease = 1; lease * answerMs < 1_900; lease++) {

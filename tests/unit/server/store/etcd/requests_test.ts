@@ -4,7 +4,7 @@ import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../../server/lock/mode.ts";
 import type { Comparison } from "../../../../../server/store/etcd/calls.ts";
 import { Layout } from "../../../../../server/store/etcd/entries.ts";
-import { type Sending, SendOrder } from "../../../../../server/store/etcd/requests.ts";
+import { SendOrder, type SendTicket } from "../../../../../server/store/etcd/requests.ts";
 
 const LAYOUT = new Layout("t/");
 
@@ -58,10 +58,10 @@ Deno.test("Layout.parse round-trips its own keys and rejects others", () => {
 class Order {
   readonly order = new SendOrder();
   readonly gone: string[] = [];
-  readonly #sendings = new Map<string, Sending>();
+  readonly #sendings = new Map<string, SendTicket>();
 
   async enter(letter: string, names: string, mode: Mode): Promise<void> {
-    const sending: Sending = { names: names.split(","), mode };
+    const sending: SendTicket = { names: names.split(","), mode };
     this.#sendings.set(letter, sending);
     const turn = this.order.enter(sending);
     if (turn) void turn.then(() => this.gone.push(letter));
@@ -70,7 +70,7 @@ class Order {
   }
 
   async leave(letter: string): Promise<void> {
-    this.order.leave(this.#sendings.get(letter) as Sending);
+    this.order.leave(this.#sendings.get(letter) as SendTicket);
     await Promise.resolve();
   }
 }
@@ -113,15 +113,15 @@ Deno.test("[I-16] SendOrder sends exactly the unblocked transactions under rando
   });
   await fc.assert(fc.asyncProperty(fc.array(step, { maxLength: 30, size: "max" }), async (steps) => {
     const order = new SendOrder();
-    const sent = new Set<Sending>();
-    let all: Sending[] = [];
+    const sent = new Set<SendTicket>();
+    let all: SendTicket[] = [];
     for (const { leaving, ...sending } of steps) {
       const gone = leaving === null ? undefined : [...sent][leaving % sent.size];
       all = [...all.filter((one) => one !== gone), sending];
       if (gone && sent.delete(gone)) order.leave(gone);
       void Promise.resolve(order.enter(sending)).then(() => sent.add(sending));
       await Promise.resolve();
-      const isFree = ({ names, mode }: Sending, index: number) =>
+      const isFree = ({ names, mode }: SendTicket, index: number) =>
         all.slice(0, index).every((one) =>
           compatible(mode, one.mode) || !one.names.some((name) => names.includes(name))
         );
@@ -132,7 +132,7 @@ Deno.test("[I-16] SendOrder sends exactly the unblocked transactions under rando
 
 Deno.test("[P-86] SendOrder wakes a transaction that leaves early, but not its successor", async () => {
   const order = new SendOrder();
-  const all = [1, 2, 3].map((): Sending => ({ names: ["x", "y"], mode: "EX" }));
+  const all = [1, 2, 3].map((): SendTicket => ({ names: ["x", "y"], mode: "EX" }));
   const ended: number[] = [];
   all.forEach((sending, index) => void order.enter(sending)?.then(() => ended.push(index)));
   await Promise.resolve(order.leave(all[1]!));
@@ -144,7 +144,7 @@ Deno.test("[P-86] SendOrder wakes a transaction that leaves early, but not its s
 Deno.test("[P-86] SendOrder does linear work for a long queue", () => {
   const order = new SendOrder();
   let looks = 0;
-  const all = Array.from({ length: 500 }, (_, index): Sending => ({
+  const all = Array.from({ length: 500 }, (_, index): SendTicket => ({
     names: ["x"],
     get mode() {
       return looks++, index === 0 ? "EX" : "PR";

@@ -9,7 +9,7 @@ import type { SessionId } from "../../../../../server/store/store.ts";
 import type { Transaction } from "../../../../../server/store/etcd/calls.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
-import { breathe, pass, said } from "../../../../support/stage_steps.ts";
+import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { EtcdStage, FakeEtcdStage } from "../../../../support/store_stage.ts";
 
@@ -30,7 +30,7 @@ Deno.test("[I-17] EtcdStore responds on time to try-locks, waits, releases and r
   a.who(wish.session, 10, "x", 0);
   a.break({ session: wish.session, request: 11, name: "y", token: 1, reason: "why" }, 0);
   await pass(stage, 1_000);
-  deepEqual(said(stage), [
+  deepEqual(takeSortedEffects(stage), [
     "refused a2 STORE_UNAVAILABLE",
     // No blocker is known, so the failure is attributed to etcd.
     "refused a3 STORE_UNAVAILABLE",
@@ -39,7 +39,7 @@ Deno.test("[I-17] EtcdStore responds on time to try-locks, waits, releases and r
   ]);
   equal(a.available, false);
   await pass(stage, 4_500);
-  deepEqual(said(stage), [
+  deepEqual(takeSortedEffects(stage), [
     "refused a10 STORE_UNAVAILABLE",
     "refused a11 STORE_UNAVAILABLE",
     "refused a4 STORE_UNAVAILABLE",
@@ -59,9 +59,9 @@ Deno.test("[I-15] EtcdStore ends a waiting session after an outage of two lease 
   stage.etcd.isDown = true;
   stage.etcd.cut();
   await pass(stage, 1.5 * LEASE_MS);
-  deepEqual(said(stage), ["lost a1 store"]);
+  deepEqual(takeSortedEffects(stage), ["lost a1 store"]);
   await pass(stage, 0.5 * LEASE_MS);
-  deepEqual(said(stage), ["session-gone b"]);
+  deepEqual(takeSortedEffects(stage), ["session-gone b"]);
   stage.etcd.isDown = false;
   await pass(stage, 1_000);
   await stage.settle();
@@ -76,7 +76,7 @@ Deno.test("[I-15] EtcdStore ends a waiting session even if etcd was full before 
   stage.etcd.isDown = true;
   stage.etcd.cut();
   await pass(stage, 2 * LEASE_MS);
-  deepEqual(said(stage), ["lost a1 store", "session-gone b"]);
+  deepEqual(takeSortedEffects(stage), ["lost a1 store", "session-gone b"]);
   equal(stage.home("b").trouble, undefined);
 });
 
@@ -91,7 +91,7 @@ Deno.test("[I-17] EtcdStore ends waits on time during an outage, despite repeate
     await pass(stage, 500);
     for (const target of [2, 3]) a.cancel(session, request++, target, stage.nowMs);
   }
-  deepEqual(said(stage).filter((line) => /^refused/.test(line)), [
+  deepEqual(takeSortedEffects(stage).filter((line) => /^refused/.test(line)), [
     "refused a2 CANCELLED",
     "refused a3 CANCELLED",
   ]);
@@ -104,7 +104,7 @@ Deno.test("[P-51] EtcdStore does not delay a drain for a session whose only requ
   a.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, 0);
   equal(a.locksOf(session), 1);
   await pass(stage, 1_000);
-  deepEqual([said(stage), a.locksOf(session)], [["refused a1 STORE_UNAVAILABLE"], 0]);
+  deepEqual([takeSortedEffects(stage), a.locksOf(session)], [["refused a1 STORE_UNAVAILABLE"], 0]);
 });
 
 for (const end of ["ends", "is suspended"]) {
@@ -127,7 +127,7 @@ Deno.test("[P-106] EtcdStore stays unavailable while its etcd user can delete bu
   stage.etcd.fate = (transaction) => JSON.stringify(transaction).includes('"get"') ? "denied" : "fine";
   stage.home("a").verify({ session: "a" as SessionId, request: 2, lock: 1 }, 0);
   await pass(stage, LEASE_MS);
-  deepEqual(said(stage), ["lost a1 store", "refused a2 STORE_UNAVAILABLE"]);
+  deepEqual(takeSortedEffects(stage), ["lost a1 store", "refused a2 STORE_UNAVAILABLE"]);
   equal(stage.home("a").available, false);
 });
 
@@ -141,7 +141,7 @@ for (const [when, scenario] of [["before", "a 1 NL y -> +a1\na off 1 -> =a1"], [
     const ask = async (request: number) => {
       store.acquire({ session: "a" as SessionId, request, mode: "EX", names: ["x"], waitMs: 0 }, stage.nowMs);
       await pass(stage, 1_000);
-      return said(stage);
+      return takeSortedEffects(stage);
     };
     deepEqual(await ask(200), ["refused a200 STORE_UNAVAILABLE"]);
     await pass(stage, LEASE_MS);
@@ -160,7 +160,7 @@ Deno.test("[I-6] EtcdStore recovers from many lost responses with a few transact
     stage.home("a").acquire({ ...wish, waitMs: Infinity }, 0);
   }
   await stage.settle();
-  equal(said(stage).filter((words) => words.startsWith("granted")).length, COUNT);
+  equal(takeSortedEffects(stage).filter((words) => words.startsWith("granted")).length, COUNT);
   ok(sent < 5 * COUNT, `${sent} transactions`);
 });
 
@@ -169,11 +169,11 @@ Deno.test("EtcdStore serves no reads while the watched member is stalled", async
   await playOnStores(stage, "a 1 EX y -> +a1");
   stage.etcd.isDown = true;
   stage.home("a").who("a" as SessionId, 2, "x", 0);
-  await breathe();
-  deepEqual(said(stage), []);
+  await runBackgroundTasks();
+  deepEqual(takeSortedEffects(stage), []);
   stage.etcd.isDown = false;
   await stage.settle();
-  deepEqual(said(stage), ["described a2"]);
+  deepEqual(takeSortedEffects(stage), ["described a2"]);
 });
 
 Deno.test("EtcdStore grants a burst of new sessions their locks while etcd responds serially", async () => {
@@ -207,7 +207,7 @@ Deno.test("EtcdStore grants a burst of new sessions their locks while etcd respo
       store?.acquire({ request: 1, mode: "EX", waitMs, session, names: [session] }, stage.nowMs);
     }
     await stage.settle();
-    deepEqual(said(stage), sessions.map((session) => `granted ${session}1`).sort());
+    deepEqual(takeSortedEffects(stage), sessions.map((session) => `granted ${session}1`).sort());
   }
 });
 
@@ -215,19 +215,19 @@ Deno.test("EtcdStore reports locks as lost before their lease can expire, and ke
   await using stage = new FakeEtcdStage({ leaseMs: LEASE_MS });
   await playOnStores(stage, "a 1 EX -> +a1\nb 1 EX y -> +b1\na 2 EX y ->\nb 2 PR z -> +b2");
   await pass(stage, 20_000);
-  deepEqual(said(stage), [], "leases are renewed");
+  deepEqual(takeSortedEffects(stage), [], "leases are renewed");
   stage.etcd.isDown = true;
   stage.etcd.cut();
   await pass(stage, LEASE_MS * 0.6);
-  deepEqual(said(stage), []);
+  deepEqual(takeSortedEffects(stage), []);
   await pass(stage, LEASE_MS * 0.4);
-  deepEqual(said(stage), ["lost a1 store", "lost b1 store", "lost b2 store"]);
+  deepEqual(takeSortedEffects(stage), ["lost a1 store", "lost b1 store", "lost b2 store"]);
   deepEqual(stage.stores.map((store) => store.lockCount), [0, 0, 0]);
   // The leases have survived, as they do after a leader election.
   stage.etcd.isDown = false;
   await pass(stage, 5_000);
   await stage.settle();
-  deepEqual(said(stage), ["granted a2"], "what was lost is given to whoever waits");
+  deepEqual(takeSortedEffects(stage), ["granted a2"], "what was lost is given to whoever waits");
   deepEqual(stage.etcd.keys("t/h/"), ["t/h/y\x004a.2"]);
 });
 
@@ -238,11 +238,11 @@ Deno.test("EtcdStore withholds grants while a session's lease renewal is overdue
   await pass(stage, 7_000);
   const wish = { session: "a" as SessionId, request: 2, mode: "EX", names: ["x"], waitMs: Infinity } as const;
   stage.home("a").acquire(wish, stage.nowMs);
-  await breathe();
-  deepEqual(said(stage), []);
+  await runBackgroundTasks();
+  deepEqual(takeSortedEffects(stage), []);
   stage.etcd.renews = true;
   await pass(stage, LEASE_MS);
-  deepEqual(said(stage), ["granted a2"]);
+  deepEqual(takeSortedEffects(stage), ["granted a2"]);
 });
 
 Deno.test("[P-18] EtcdStore.validForMs returns the remaining lease plus grace period, and never retracts it", async () => {
@@ -314,9 +314,9 @@ for (const what of ["lease is gone", "key was deleted by hand"]) {
     if (what === "lease is gone") stage.etcd.endLease(lease ?? 0);
     else stage.etcd.transact({ when: [], then: [removal], otherwise: [] });
     await stage.settle();
-    await breathe();
+    await runBackgroundTasks();
     await stage.settle();
-    deepEqual(said(stage), [
+    deepEqual(takeSortedEffects(stage), [
       "granted b1",
       "lost a1 store",
       "lost a2 store",
@@ -351,8 +351,13 @@ Deno.test("EtcdStore allows releases but refuses acquires when etcd is full", as
   b.release({ session: "b" as SessionId, request: 9, lock: 2 }, 0);
   b.release({ session: "b" as SessionId, request: 10, lock: 4, isKept: true }, 0);
   b.acquire({ session: "b" as SessionId, request: 5, names: ["z"], mode: "EX", waitMs: 0 }, 0);
-  await breathe();
-  deepEqual(said(stage), ["refused b5 STORE_UNAVAILABLE", "released a8", "released b10", "released b9"]);
+  await runBackgroundTasks();
+  deepEqual(takeSortedEffects(stage), [
+    "refused b5 STORE_UNAVAILABLE",
+    "released a8",
+    "released b10",
+    "released b9",
+  ]);
   match(b.trouble ?? "", /full/);
   stage.home("c").acquire({ session: "c" as SessionId, request: 1, names: ["z"], mode: "EX", waitMs: 0 }, 0);
   await pass(stage, 5_000);
@@ -361,7 +366,7 @@ Deno.test("EtcdStore allows releases but refuses acquires when etcd is full", as
   stage.effects = [];
   stage.etcd.fate = () => "fine";
   await stage.settle();
-  deepEqual(said(stage), ["granted b1"], "whoever waits has it as soon as there is room");
+  deepEqual(takeSortedEffects(stage), ["granted b1"], "whoever waits has it as soon as there is room");
   equal(b.trouble, undefined);
 });
 
@@ -378,9 +383,14 @@ Deno.test("[I-6] EtcdStore renews locks when etcd is full, but not with a longer
   a.renew({ session, request: 3, lock: 1 }, 900);
   a.renew({ session, request: 4, lock: 2, ttlMs: 5_000 }, 900);
   await stage.settle();
-  deepEqual(said(stage), ["expiring a1", "expiring a2", "refused a4 STORE_UNAVAILABLE", "renewed a3"]);
+  deepEqual(takeSortedEffects(stage), [
+    "expiring a1",
+    "expiring a2",
+    "refused a4 STORE_UNAVAILABLE",
+    "renewed a3",
+  ]);
   await stage.at(1_850);
-  deepEqual(said(stage), ["expiring a1", "expiring a2"], "both have the ttl that they had");
+  deepEqual(takeSortedEffects(stage), ["expiring a1", "expiring a2"], "both have the ttl that they had");
 });
 
 for (const verb of ["renew", "verify", "setValue"] as const) {
@@ -392,12 +402,12 @@ for (const verb of ["renew", "verify", "setValue"] as const) {
     stage.effects = [];
     stage.etcd.fate = () => "request-lost";
     a[verb]({ session, request: 2, lock: 1, value: "" }, 0);
-    await breathe();
+    await runBackgroundTasks();
     stage.nowMs = 1_000;
     stage.tick();
     stage.etcd.fate = () => "fine";
     await stage.settle();
-    deepEqual(said(stage), ["lost a1 expired", "refused a2 NOT_HELD"]);
+    deepEqual(takeSortedEffects(stage), ["lost a1 expired", "refused a2 NOT_HELD"]);
   });
 }
 
@@ -426,7 +436,7 @@ Deno.test("EtcdStore recovers from closed streams and from compaction", async ()
     stage.stores[0]?.watch(() => {}, () => gaps++);
     await eventually("they hear of it", () => stage.effects.some(({ type }) => type === "granted"));
     await stage.settle();
-    deepEqual(said(stage), ["granted b1", "lost a1 store"]);
+    deepEqual(takeSortedEffects(stage), ["granted b1", "lost a1 store"]);
     equal(gaps, Number(forgets), "watches hear of events that nobody knows");
     await playOnStores(stage, "b off 1 -> =b1, +c1");
   }
@@ -451,7 +461,7 @@ Deno.test("[I-15] EtcdStore shares a lock that was granted and converted in comp
   stage.effects = [];
   await eventually("they hear of it", () => stage.effects.some(({ type }) => type === "granted"));
   await stage.settle();
-  deepEqual(said(stage), ["granted b1", "granted c1", "lost a1 store"]);
+  deepEqual(takeSortedEffects(stage), ["granted b1", "granted c1", "lost a1 store"]);
 });
 
 Deno.test("[I-15] EtcdStore responds to a wait that was granted and lost before its daemon saw either", async () => {
@@ -475,7 +485,7 @@ Deno.test("[I-15] EtcdStore responds to a wait that was granted and lost before 
     stage.effects = [];
     await eventually("the next one has it", () => stage.effects.some(({ type }) => type === "granted"));
     await stage.settle();
-    deepEqual(said(stage), ["granted c1", "lost a1 store", "refused b1 CANCELLED"]);
+    deepEqual(takeSortedEffects(stage), ["granted c1", "lost a1 store", "refused b1 CANCELLED"]);
     await playOnStores(stage, "d 1 EX y -> +d1");
   }
 });
@@ -488,13 +498,13 @@ Deno.test("[I-4] EtcdStore does not grant a lock that was lost while its session
   const wish = { session: "a" as SessionId, mode: "EX", waitMs: Infinity } as const;
   stage.home("a").acquire({ ...wish, request: 2, names: ["x"] }, LEASE_MS);
   stage.home("a").acquire({ ...wish, request: 3, names: ["z"] }, LEASE_MS);
-  await breathe();
+  await runBackgroundTasks();
   stage.etcd.transact({ when: [], then: [{ do: "delete", key: "t/h/x\x004a.2" }], otherwise: [] });
-  await breathe();
-  deepEqual(said(stage), ["lost a1 store", "refused a2 CANCELLED"]);
+  await runBackgroundTasks();
+  deepEqual(takeSortedEffects(stage), ["lost a1 store", "refused a2 CANCELLED"]);
   await pass(stage, 1_000);
   await stage.settle();
-  deepEqual(said(stage), ["granted a3"]);
+  deepEqual(takeSortedEffects(stage), ["granted a3"]);
 });
 
 Deno.test("[P-29] EtcdStore refuses only the wait that exceeds the limit", async () => {
@@ -508,7 +518,7 @@ Deno.test("[P-29] EtcdStore refuses only the wait that exceeds the limit", async
     home.acquire({ ...wish, request }, 0);
   }
   await stage.settle();
-  deepEqual(said(stage), ["refused a3 LIMIT", "refused a4 LIMIT", "refused a5 LIMIT"]);
+  deepEqual(takeSortedEffects(stage), ["refused a3 LIMIT", "refused a4 LIMIT", "refused a5 LIMIT"]);
   await playOnStores(stage, "b off 1 -> =b1, +a2");
 });
 

@@ -6,11 +6,11 @@ import { type Mode, MODES } from "../../../../../../client/protocol/modes.ts";
 import { covers } from "../../../../../../server/lock/mode.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../../server/store/directory/lock_files.ts";
 import { ClaimHost } from "../../../../../../server/store/directory/nfs/claim_host.ts";
-import type { Answer } from "../../../../../../server/store/directory/nfs/calls.ts";
+import type { OperationResult } from "../../../../../../server/store/directory/nfs/worker_pool.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
-import { directCalls } from "../../../../../support/inline_courier.ts";
-import { friends } from "../../../../../support/lock_model_parts.ts";
+import { directCalls } from "../../../../../support/inline_worker_pool.ts";
+import { areCompatible } from "../../../../../support/lock_model_state.ts";
 import { BENCH_START_MS } from "../../../../../support/store_bench.ts";
 
 const name = "x";
@@ -23,11 +23,18 @@ class Host {
     this.files = new FaultyFiles(libc);
     const calls = directCalls(this.files, { bootMs: () => 0 });
     const limits = { lockFilesMax: 9, idleFilesMax: 9 };
-    this.host = new ClaimHost({ calls, directory, lane: 0, run: 1, wallMs: () => BENCH_START_MS, limits });
+    this.host = new ClaimHost({
+      calls,
+      directory,
+      workerIndex: 0,
+      run: 1,
+      wallMs: () => BENCH_START_MS,
+      limits,
+    });
   }
 
-  admit(mode: Mode, union = mode): Answer {
-    return this.host.perform({ op: "admit", name, mode, union, graceMs: 0, tells: false });
+  admit(mode: Mode, union = mode): OperationResult {
+    return this.host.perform({ op: "admit", name, mode, union, graceMs: 0, reportsHolder: false });
   }
 
   /** Upgrades the claim, and returns the grant's token. */
@@ -70,7 +77,7 @@ Deno.test("[I-1] settle only ever downgrades a claim, for every mode pair", () =
         const stays = covers(held, union) ? union : held;
         for (const wanted of MODES) {
           const isGranted = other.admit(wanted).type === "granted";
-          equal(isGranted, friends(stays, wanted), `${wanted} beside ${held} settled to ${union}`);
+          equal(isGranted, areCompatible(stays, wanted), `${wanted} beside ${held} settled to ${union}`);
           other.settle("NL");
         }
       });
@@ -133,12 +140,12 @@ for (const aheadMs of [0, 120_000, -120_000]) {
       const host = new ClaimHost({
         calls,
         directory: directory.path,
-        lane: 0,
+        workerIndex: 0,
         run,
         wallMs: () => epochMs + now,
         limits,
       });
-      host.perform({ op: "save", isWhole: true, entries: [] });
+      host.perform({ op: "save", isSnapshot: true, entries: [] });
       return host;
     };
     const hosts = [start(1, BENCH_START_MS), start(2, BENCH_START_MS + aheadMs)] as const;
@@ -148,7 +155,7 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     const lock = { wanted, places: [], arrival: 1, sinceMs, endsMs, ttlMs: 60_000 };
     hosts[0].perform({
       op: "save",
-      isWhole: false,
+      isSnapshot: false,
       entries: [["s", null, { graceMs: 9_000, sinceMs }], ["s", 1, lock]],
     });
     sign();
@@ -158,7 +165,7 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     delayMs = 3_000;
     sign();
     hosts[0].perform({ op: "leave", isEmpty: false });
-    const found = hosts[1].perform({ op: "find", sessions: ["s"], isTaken: true });
+    const found = hosts[1].perform({ op: "find", sessions: ["s"], isTakeover: true });
     hosts[1].perform({ op: "leave", isEmpty: true });
     for (const host of hosts) host.perform({ op: "close" });
     const taken = found.type === "found" && found.sessions.get("s");

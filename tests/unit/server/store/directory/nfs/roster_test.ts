@@ -4,19 +4,19 @@ import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
 import { DirectFiles } from "../../../../../../server/store/directory/nfs/direct_files.ts";
 import {
-  areTwins,
   type HostIdentity,
-  parseRosterText,
-  PLACE_BYTES,
-  PLACES,
+  identitiesCollide,
+  parseRosterEntry,
   Registration,
   Roster,
+  ROSTER_SLOT_BYTES,
+  ROSTER_SLOTS,
   RosterError,
 } from "../../../../../../server/store/directory/nfs/roster.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../../support/forgetful_files.ts";
-import { directCalls } from "../../../../../support/inline_courier.ts";
+import { directCalls } from "../../../../../support/inline_worker_pool.ts";
 
 class Files extends FaultyFiles {
   isBroken(): boolean {
@@ -32,15 +32,15 @@ Deno.test("Roster gives each daemon a slot, lists the others, and frees the slot
   const rosters = [1, 2, 3].map(() => new Roster(files, path));
   deepEqual([...(rosters[0] as Roster).read()], [], "nobody has signed, and looking makes no file");
   deepEqual([...Deno.readDirSync(directory.path)], []);
-  rosters.forEach((roster, index) => roster.sign(`{"n":${index}}`));
-  deepEqual(rosters[0]?.sign(`{"n":"new"}`), [`{"n":1}`, `{"n":2}`]);
+  rosters.forEach((roster, index) => roster.register(`{"n":${index}}`));
+  deepEqual(rosters[0]?.register(`{"n":"new"}`), [`{"n":1}`, `{"n":2}`]);
   const observer = new Roster(files, path);
   deepEqual([...observer.read().values()], [`{"n":"new"}`, `{"n":1}`, `{"n":2}`]);
-  deepEqual([0, 1, 2, 3].map((place) => observer.lives(place)), [true, true, true, false]);
+  deepEqual([0, 1, 2, 3].map((place) => observer.isAlive(place)), [true, true, true, false]);
   rosters[1]?.close();
   deepEqual([...observer.read().keys()], [0, 2]);
-  equal(observer.lives(1), false);
-  rosters[1]?.sign(`{"n":"again"}`);
+  equal(observer.isAlive(1), false);
+  rosters[1]?.register(`{"n":"again"}`);
   equal(observer.read().get(1), `{"n":"again"}`);
   for (const roster of [...rosters, observer]) roster.close();
   deepEqual(files.openDescriptors, []);
@@ -53,13 +53,13 @@ Deno.test("Roster reacquires a slot after the server drops its lock", () => {
   const files = new FaultyFiles(calls);
   const path = `${directory.path}/roster`;
   const roster = new Roster(new DirectFiles(directCalls(files, { bootMs: () => 0 })), path);
-  roster.sign(`{"n":1}`);
+  roster.register(`{"n":1}`);
   forget();
-  throws(() => roster.sign(`{"n":2}`), /Cannot write .*roster: EIO/);
-  roster.sign(`{"n":3}`);
+  throws(() => roster.register(`{"n":2}`), /Cannot write .*roster: EIO/);
+  roster.register(`{"n":3}`);
   const observer = new Roster(new Files(libc), path);
   deepEqual([...observer.read()], [[0, `{"n":3}`]]);
-  equal(observer.lives(0), true);
+  equal(observer.isAlive(0), true);
   for (const one of [roster, observer]) one.close();
   deepEqual(files.openDescriptors, []);
 });
@@ -69,25 +69,35 @@ Deno.test("Roster reports oversized entries, I/O errors and a full roster", () =
   using libc = Libc.open();
   const files = new Files(libc);
   const roster = new Roster(files, `${directory.path}/roster`);
-  roster.sign(`{"n":2}`);
-  throws(() => roster.sign("x".repeat(PLACE_BYTES)), RosterError);
+  roster.register(`{"n":2}`);
+  throws(() => roster.register("x".repeat(ROSTER_SLOT_BYTES)), RosterError);
   files.fail({ errno: ERRNO.EIO, kind: "write" });
-  throws(() => roster.sign(`{"n":3}`), /Cannot write .*roster: EIO/);
+  throws(() => roster.register(`{"n":3}`), /Cannot write .*roster: EIO/);
   files.heal();
-  const others = Array.from({ length: PLACES - 1 }, () => new Roster(files, `${directory.path}/roster`));
-  for (const other of others) other.sign("{}");
-  throws(() => new Roster(files, `${directory.path}/roster`).sign("{}"), /limit of 64 daemons is reached/);
+  const others = Array.from(
+    { length: ROSTER_SLOTS - 1 },
+    () => new Roster(files, `${directory.path}/roster`),
+  );
+  for (const other of others) other.register("{}");
+  throws(
+    () => new Roster(files, `${directory.path}/roster`).register("{}"),
+    /limit of 64 daemons is reached/,
+  );
   for (const fd of files.openDescriptors) files.close(fd);
 });
 
 const HOST: HostIdentity = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
 
 Deno.test("identitiesCollide detects distinct hosts with the same name and identifier", () => {
-  equal(areTwins(HOST, HOST), false, "two daemons of one host");
-  equal(areTwins(HOST, { ...HOST, bootId: "b2" }), true);
-  equal(areTwins(HOST, { ...HOST, address: "10.0.0.4" }), true, "two network namespaces of one kernel");
-  equal(areTwins(HOST, { ...HOST, bootId: "b2", identifier: "x" }), false);
-  equal(areTwins(HOST, { ...HOST, bootId: "b2", hostname: "app4" }), false);
+  equal(identitiesCollide(HOST, HOST), false, "two daemons of one host");
+  equal(identitiesCollide(HOST, { ...HOST, bootId: "b2" }), true);
+  equal(
+    identitiesCollide(HOST, { ...HOST, address: "10.0.0.4" }),
+    true,
+    "two network namespaces of one kernel",
+  );
+  equal(identitiesCollide(HOST, { ...HOST, bootId: "b2", identifier: "x" }), false);
+  equal(identitiesCollide(HOST, { ...HOST, bootId: "b2", hostname: "app4" }), false);
 });
 
 Deno.test("Registration stops the newer of two colliding daemons, and ignores dead ones", () => {
@@ -98,21 +108,21 @@ Deno.test("Registration stops the newer of two colliding daemons, and ignores de
       daemon,
       host,
       wallMs: () => wallMs,
-      onTwin: (twin) => twins.push(`${daemon} for ${twin.daemon}`),
+      onCollision: (twin) => twins.push(`${daemon} for ${twin.daemon}`),
     });
   const earlier = entry("one", HOST);
   wallMs = 200;
   const later = entry("two", { ...HOST, bootId: "b2" });
   const other = entry("three", { ...HOST, hostname: "app4" });
   const texts = () => [earlier, later, other].map((one) => one.text());
-  const dead = JSON.stringify({ ...parseRosterText(earlier.text()), daemon: "dead", since: 1 });
-  ok(parseRosterText(dead));
+  const dead = JSON.stringify({ ...parseRosterEntry(earlier.text()), daemon: "dead", since: 1 });
+  ok(parseRosterEntry(dead));
   for (wallMs = 300; wallMs <= 500; wallMs += 100) {
-    for (const one of [earlier, later, other]) one.onTexts([...texts(), dead]);
+    for (const one of [earlier, later, other]) one.checkPeers([...texts(), dead]);
   }
   deepEqual([...new Set(twins)], ["two for one"]);
 });
 
 Deno.test("parseRosterEntry rejects malformed entries", () => {
-  for (const text of ["", "{", "{}", `{"daemon":1}`, "[]"]) equal(parseRosterText(text), undefined, text);
+  for (const text of ["", "{", "{}", `{"daemon":1}`, "[]"]) equal(parseRosterEntry(text), undefined, text);
 });

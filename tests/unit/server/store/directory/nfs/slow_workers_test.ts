@@ -5,7 +5,7 @@ import type { Mode } from "../../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import type { Effect, SessionId } from "../../../../../../server/lock/commands.ts";
 import { covers } from "../../../../../../server/lock/mode.ts";
-import { friends } from "../../../../../support/lock_model_parts.ts";
+import { areCompatible } from "../../../../../support/lock_model_state.ts";
 import { oneOf, type Random, randomFrom } from "../../../../../support/random.ts";
 import { runsOf } from "../../../../../support/short_run.ts";
 import { type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
@@ -68,7 +68,7 @@ class Run implements Disposable {
 
   step(): void {
     for (const [daemon, paces] of this.#daemons) {
-      for (const [lane, pace] of paces.entries()) if (this.#random(pace) === 0) daemon.courier?.step(lane);
+      for (const [lane, pace] of paces.entries()) if (this.#random(pace) === 0) daemon.pool?.step(lane);
       this.#tick(daemon);
     }
     const what = this.#random(100);
@@ -188,7 +188,7 @@ class Run implements Disposable {
       lock && this.#bench.nowMs + MARGIN_MS < Math.min(untilMs, lock.untilMs) ? lock : []
     );
     for (const one of believed) {
-      for (const other of believed.filter((other) => other !== one && !friends(one.mode, other.mode))) {
+      for (const other of believed.filter((other) => other !== one && !areCompatible(one.mode, other.mode))) {
         ok(!one.tokens.keys().some((name) => other.tokens.has(name)), `${one.mode} beside ${other.mode}`);
       }
     }
@@ -207,7 +207,7 @@ class Run implements Disposable {
     if (effect.type === "granted") {
       const { request: id, mode, fenced } = effect;
       for (const { name, token } of fenced) {
-        const earlier = this.#granted.filter((one) => one.name === name && !friends(one.mode, mode));
+        const earlier = this.#granted.filter((one) => one.name === name && !areCompatible(one.mode, mode));
         ok(earlier.every((one) => one.token < token), "tokens rise");
         this.#granted.push({ name, mode, token });
       }

@@ -1,5 +1,10 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
-import { join, mayFound, MEMBERS_PATH, Peers } from "../../../../../../server/store/etcd/managed/member.ts";
+import {
+  join,
+  mayBootstrap,
+  MEMBERS_PATH,
+  Peers,
+} from "../../../../../../server/store/etcd/managed/member.ts";
 import type { ManagedCluster } from "../../../../../../server/store/etcd/managed/managed_cluster.ts";
 import { EtcdFault } from "../../../../../../server/store/etcd/calls.ts";
 import type { ClusterMember, Membership } from "../../../../../../server/store/etcd/grpc_calls.ts";
@@ -123,5 +128,5 @@ Deno.test("[I-1] mayBootstrap does not mistake a restarting member for one witho
   const cluster = { ...CLUSTER, hosts: [other, self], self, bootstrap: true };
   const peers = new Peers(cluster);
   const { signal } = new AbortController();
-  equal(await mayFound(cluster, { peers, waits: () => {}, signal }), false);
+  equal(await mayBootstrap(cluster, { peers, waits: () => {}, signal }), false);
 });

@@ -1,6 +1,6 @@
 import { deepEqual, equal } from "node:assert/strict";
 import {
-  founders,
+  bootstrapMembers,
   type ManagedCluster,
   memberArguments,
   otherHosts,
@@ -14,7 +14,7 @@ function cluster(self: number, more: Partial<ManagedCluster> = {}): ManagedClust
 
 /** Returns etcd's arguments, keyed by flag. */
 function flags(given: ManagedCluster): Readonly<Record<string, string>> {
-  const args = memberArguments(given, { state: "new", members: founders(given) });
+  const args = memberArguments(given, { state: "new", members: bootstrapMembers(given) });
   return Object.fromEntries(args.map((arg) => [arg.split("=")[0], arg.slice(arg.indexOf("=") + 1)]));
 }
 

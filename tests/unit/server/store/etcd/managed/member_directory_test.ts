@@ -62,15 +62,15 @@ Deno.test("MemberDirectory detects history by the write-ahead log, and clears da
   using place = temporaryDirectory();
   using libc = Libc.open();
   using directory = open(place.path, libc);
-  equal(directory.hasPast, false);
+  equal(directory.hasHistory, false);
   Deno.mkdirSync(`${place.path}/etcd/member/wal`, { recursive: true });
   Deno.mkdirSync(`${place.path}/etcd/member/snap`);
-  equal(directory.hasPast, false, "an empty folder is no log");
+  equal(directory.hasHistory, false, "an empty folder is no log");
   directory.clear();
   equal([...Deno.readDirSync(`${place.path}/etcd`)].length, 0);
   Deno.mkdirSync(`${place.path}/etcd/member/wal`, { recursive: true });
   Deno.writeTextFileSync(`${place.path}/etcd/member/wal/0-0.wal`, "");
-  equal(directory.hasPast, true);
+  equal(directory.hasHistory, true);
   throws(() => directory.clear());
 });
 
@@ -80,13 +80,13 @@ Deno.test("MemberDirectory terminates an orphaned etcd", async () => {
   let left;
   {
     using before = open(place.path, libc);
-    equal(await before.endOrphan(), undefined, "there is none yet");
-    left = await startSleeper(place.path, "etcd-3.5", (pid) => before.note(pid));
+    equal(await before.stopOrphan(), undefined, "there is none yet");
+    left = await startSleeper(place.path, "etcd-3.5", (pid) => before.writePid(pid));
   }
   using after = open(place.path, libc);
-  equal(await after.endOrphan(), left.pid);
+  equal(await after.stopOrphan(), left.pid);
   equal((await left.status).signal, "SIGTERM");
-  equal(await after.endOrphan(), undefined);
+  equal(await after.stopOrphan(), undefined);
 });
 
 /** A script that prints its port and exits its main thread, while another thread keeps the port open. */
@@ -117,7 +117,7 @@ Deno.test({
     });
     Deno.writeTextFileSync(`${place.path}/etcd.pid`, `${left.pid} ${startOf(left.pid)}`);
     using directory = open(place.path, libc);
-    equal(await directory.endOrphan(), left.pid);
+    equal(await directory.stopOrphan(), left.pid);
     Deno.listen({ hostname: "127.0.0.1", port }).close();
     equal((await left.status).signal, "SIGTERM");
     await reader.cancel();
@@ -134,7 +134,7 @@ Deno.test("MemberDirectory spares a process with a different name or start time"
   ) {
     Deno.writeTextFileSync(`${place.path}/etcd.pid`, note);
     using directory = open(place.path, libc);
-    equal(await directory.endOrphan(), undefined, note);
+    equal(await directory.stopOrphan(), undefined, note);
   }
   for (const process of [other, etcd]) {
     process.kill("SIGKILL");
@@ -149,7 +149,7 @@ Deno.test("MemberDirectory does not write through a symbolic link", () => {
   Deno.symlinkSync(`${place.path}/precious`, `${place.path}/etcd.pid`);
   throws(() => {
     using directory = open(place.path, libc);
-    directory.note(Deno.pid);
+    directory.writePid(Deno.pid);
   }, /etcd\.pid is a symbolic link/);
   equal(Deno.readTextFileSync(`${place.path}/precious`), "kept");
 });

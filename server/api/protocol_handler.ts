@@ -1,0 +1,113 @@
+/**
+ * The interface between transports, which carry text frames, and protocol handlers, which interpret them.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { ClientProfile } from "../../client/protocol/messages.ts";
+import type { Access } from "../session/access.ts";
+import type { Happening } from "../store/store.ts";
+
+/** WebSocket close codes (RFC 6455 section 7.4.1). TCP connections ignore them. */
+export const CLOSE = {
+  normal: 1000,
+  /** The daemon is shutting down. */
+  goingAway: 1001,
+  /** The peer violated the protocol or speaks a different one. */
+  protocol: 1002,
+  /** The peer sent an unexpected binary frame. */
+  unsupportedData: 1003,
+  /** A limit or policy violation that has no more specific code. */
+  policy: 1008,
+  /** A frame is too long. */
+  tooBig: 1009,
+} as const;
+
+export type CloseCode = typeof CLOSE[keyof typeof CLOSE];
+
+/** A connection as its protocol handler sees it. */
+export interface Channel {
+  readonly transport: "tcp" | "websocket" | "in-process";
+  /** The peer's address. */
+  readonly peer: string;
+  /** The approximate size of the buffered output, excluding a write in progress. */
+  readonly unsentBytes: number;
+  /** Counts the connection against the limits of [P-61], or returns the limit that it would exceed. */
+  admit(account: string, isResume?: boolean): Fault | undefined;
+  /** Sends one frame. Does nothing once the connection is closing. */
+  send(frame: string): void;
+  /** Runs work in a later batch, never within this call. Resolves when the work is done. */
+  defer(work: () => void): Promise<void>;
+  /** Flushes buffered output and closes the connection. The handler's `onClose` is always called. */
+  close(code: CloseCode): void;
+  /**
+   * Sends a final frame after a delay and then closes, ignoring input meanwhile. The delay slows down
+   * attempts to guess access keys.
+   */
+  closeLater(frame: string, code: CloseCode): void;
+}
+
+/** Returns the client profile that other clients see [P-14]. The host defaults to the peer's address. */
+export function clientProfile(
+  { transport, peer }: Channel,
+  client?: ClientProfile,
+): ClientProfile | undefined {
+  return transport === "in-process" ? client : { host: peer, ...client };
+}
+
+/** The server side of one protocol on one connection. */
+export interface ProtocolHandler {
+  /** Whether the peer has completed the protocol's handshake. */
+  readonly isHandshakeDone: boolean;
+  /** Backpressure: while set, the transport waits for this promise before delivering more frames. */
+  readonly backlog?: Promise<void> | undefined;
+  /** Called when the connection was accepted, before any frame. */
+  onOpen?(): void;
+  /** Handles an incoming frame. */
+  receive(frame: string): void;
+  /** The idle timeout after the handshake, measured from the last frame sent to the peer. Default: none. */
+  readonly idleTimeoutMs?: number;
+  /** How long the peer may be silent after the handshake before it is pinged. 0 or absent disables pings. */
+  readonly heartbeatMs?: number;
+  /** A shorter ping interval for peers that need more frequent contact. At most `heartbeatMs`. */
+  readonly pingIntervalMs?: number;
+  /** Sends a ping. Any incoming frame counts as the reply. */
+  ping?(): void;
+  /** Reports a fatal error, such as malformed input, to the peer and closes the connection. */
+  fail(fault: Fault, close: CloseCode): void;
+  /** Called when the handshake, heartbeat or idle timeout expires. */
+  onTimeout(afterMs: number): void;
+  /**
+   * Called when the peer half-closes the connection. The transport awaits the returned promise before calling
+   * {@link onClose}, so that pending requests still get their responses.
+   */
+  pendingResponses?(): Promise<void> | undefined;
+  /** Called exactly once, after the connection has closed. */
+  onClose(): void;
+}
+
+/** Creates the protocol handler for a new connection. */
+export type HandlerFactory = (channel: Channel) => ProtocolHandler;
+
+export interface Protocols {
+  readonly native: HandlerFactory;
+  readonly text: HandlerFactory;
+  /** The original distrilock protocol. `access` is set if the WebSocket upgrade authenticated the peer. */
+  readonly legacy: (wire: Channel, access?: Access) => ProtocolHandler;
+}
+
+const jsonCache = new WeakMap<Happening, string>();
+
+/**
+ * Serializes a lock event as JSON for native watches and event streams. The result is cached, so each event
+ * is serialized once however many watchers receive it.
+ */
+export function lockEventJson(lockEvent: Happening): string {
+  let text = jsonCache.get(lockEvent);
+  if (text === undefined) {
+    const { what: event, name, party, reason } = lockEvent;
+    text = JSON.stringify({ event, name, party, reason });
+    jsonCache.set(lockEvent, text);
+  }
+  return text;
+}

@@ -1,0 +1,799 @@
+/**
+ * Builds what a store reports: effects for sessions, lock events for watches, limit errors, the holders and
+ * waiters of a name, and explanations of who waits for whom. Both stores use this module, so clients get the
+ * same responses from either.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import {
+  BLOCKED_BY_MAX,
+  CYCLE_PARTIES_MAX,
+  EXPLAIN_PARTIES_MAX,
+  LIST_PAGE_PARTIES_MAX,
+} from "../../client/protocol/limits.ts";
+import type {
+  CycleParty,
+  Done,
+  ExplainedHolder,
+  ExplainedName,
+  ExplainedWaiter,
+  HeldLock,
+  LossReason,
+  NameState,
+  Party,
+  PartyRef,
+  ValueBlock,
+} from "../../client/protocol/messages.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
+import { clientText, textFault } from "../../client/protocol/text.ts";
+import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
+import type { Claims } from "./claims.ts";
+import type {
+  Acquire,
+  Convert,
+  EffectSink,
+  Fenced,
+  LockCommand,
+  LockEvent,
+  Renewed,
+  SessionId,
+} from "./commands.ts";
+import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { enclosingSubtrees, isRelated, isSubtreeName, modeAt, pathAt } from "./paths.ts";
+import { publicName, resourcesOf, slotOf, slotsOf, withoutSlot } from "./slots.ts";
+import {
+  Conversion,
+  type LockRequest,
+  type QueueEntry,
+  requestOf,
+  type Resource,
+  type SessionLocks,
+  waitEntriesOf,
+  type Waiter,
+} from "./request.ts";
+import {
+  blockersAt,
+  blockersOf,
+  type Cycle,
+  type CycleStep,
+  SEARCH_STEPS_MAX,
+  waitsOf,
+} from "./wait_graph.ts";
+
+const TIMED_OUT = "the wait timed out";
+
+/** Emits the effects and events for the locks and waits of one store. */
+export class Responder {
+  readonly #emit: EffectSink;
+  readonly #epochMs: () => number;
+  /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
+  onEvent: ((event: LockEvent) => void) | undefined = undefined;
+
+  readonly #claims: Pick<Claims, "available" | "outsideHolder">;
+
+  /**
+   * `epochMs` returns the Unix time in milliseconds at monotonic zero. `claims` reports holders at other
+   * daemons.
+   */
+  constructor(
+    emit: EffectSink,
+    { epochMs, claims }: { epochMs: () => number; claims: Pick<Claims, "available" | "outsideHolder"> },
+  ) {
+    this.#emit = emit;
+    this.#epochMs = epochMs;
+    this.#claims = claims;
+  }
+
+  /** Emits a grant. `isNew` is false when the client has retried an acquire that was already granted. */
+  granted(request: LockRequest, isNew: boolean): void {
+    const { session, id, place, places, wanted } = request;
+    const expires = wallTime(request.endsMs, this.#epochMs());
+    const fenced: [Fenced, ...Fenced[]] = [toFenced(place)];
+    for (let index = 1; index < places.length; index++) fenced.push(toFenced(places[index] as QueueEntry));
+    const grant = { type: "granted", session: session.id, request: id, mode: place.mode, fenced } as const;
+    if (wanted.atLeastMs !== undefined || wanted.everyMs !== undefined) {
+      const terms = termsOf(wanted, this.#epochMs() + request.sinceMs);
+      this.#emit({ ...grant, ...terms, ...(expires === undefined ? {} : { expires }) });
+    } else this.#emit(expires === undefined ? grant : { ...grant, expires });
+    if (isNew) this.publish("granted", request);
+  }
+
+  refused(session: SessionId, request: number, { code, message }: Fault): void {
+    this.#emit({ type: "refused", session, request, code, message });
+  }
+
+  /**
+   * Refuses a request that is blocked by local or external holders, or whose claim is still pending.
+   *
+   * @param mayBeFree Whether every blocker may be gone by now, for example after a failover.
+   */
+  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT", { mayBeFree = false } = {}): void {
+    const blockedBy: Party[] = [];
+    const named = new Set<LockRequest>();
+    let isHeld = false;
+    for (const blocker of blockersOf(waiter)) {
+      if (named.has(blocker.request)) continue;
+      named.add(blocker.request);
+      isHeld ||= blocker.request.state === "held";
+      if (blockedBy.push(partyOf(blocker, this.#epochMs())) === BLOCKED_BY_MAX) break;
+    }
+    const session = requestOf(waiter).session.id;
+    if (!isHeld && !this.#claims.available) {
+      const message = `${errorPrefix(waiter)}: the store is not responding. Retry later.`;
+      return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
+    }
+    if (!isHeld) {
+      const conflicting: Party[] = [];
+      const sharing: Party[] = [];
+      for (const { resource: { name }, mode } of waitEntriesOf(waiter)) {
+        const holder = this.#claims.outsideHolder(name);
+        if (!holder) continue;
+        // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
+        const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
+        if (!compatible(held, mode)) conflicting.push(holder);
+        else if (!isSubtreeName(name)) sharing.push(holder);
+      }
+      blockedBy.unshift(...distinct(conflicting.length + blockedBy.length > 0 ? conflicting : sharing));
+      blockedBy.splice(BLOCKED_BY_MAX);
+    }
+    let fault = describeBlockers(blockedBy, session);
+    if (blockedBy.length === 0) {
+      if (waiter.state === "admitting") fault = "the store has not responded yet";
+      else if (mayBeFree) fault = TIMED_OUT;
+    }
+    this.#notGranted(waiter, { code, fault, blockedBy });
+  }
+
+  /**
+   * Refuses a request at its deadline. A try-lock (`waitMs` 0) only times out when the store is slow, so the
+   * name may well be free and the error is STORE_UNAVAILABLE.
+   */
+  timedOut(waiter: Waiter, waitMs: number): void {
+    if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
+    const why = this.#claims.available ? "is slow or overloaded" : "is not responding";
+    const message = `${errorPrefix(waiter)}: the store ${why}. Retry later.`;
+    this.refused(requestOf(waiter).session.id, waiter.id, { code: "STORE_UNAVAILABLE", message });
+  }
+
+  /** Refuses a wait that expired while no daemon served its session. Its blockers are no longer known. */
+  overdue(request: LockRequest): void {
+    this.#notGranted(request, { code: "TIMEOUT", fault: TIMED_OUT, blockedBy: [] });
+  }
+
+  #notGranted(
+    waiter: Waiter,
+    { code, fault, blockedBy }: { code: "BUSY" | "TIMEOUT"; fault: string; blockedBy: Party[] },
+  ): void {
+    const session = requestOf(waiter).session.id;
+    const names = waitEntriesOf(waiter).map(({ resource }) => resource.name);
+    const message = `${errorPrefix(waiter)}: ${fault}.`;
+    const blockedAt = [...new Set(names.map(withoutSlot))];
+    this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });
+  }
+
+  /** Refuses a request that would deadlock, or for which deadlock detection hit its step limit. */
+  deadlocked(waiter: Waiter, steps: Cycle): void {
+    const refused = { type: "refused", session: requestOf(waiter).session.id, request: waiter.id } as const;
+    const subject = errorPrefix(waiter);
+    if (steps === "too long") {
+      const message =
+        `${subject}: deadlock detection exceeded ${SEARCH_STEPS_MAX} steps. Retry when there is less contention.`;
+      return this.#emit({ ...refused, code: "LIMIT", message });
+    }
+    const cycle = describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs());
+    const message =
+      `${subject}: deadlock detected (cycle of length ${steps.length}). Release your locks and retry.`;
+    this.#emit({ ...refused, code: "DEADLOCK", message, cycle });
+  }
+
+  /** Emits the success response to a convert request. */
+  converted(request: number, { request: { session, id }, mode, token, value }: QueueEntry): void {
+    this.#emit({ type: "converted", session: session.id, request, lock: id, mode, token, value });
+  }
+
+  /** Sends `holder` a yield notice on behalf of `waiter`. */
+  notifyYield(holder: QueueEntry, waiter: QueueEntry): void {
+    this.#yield(holder, partyOf(waiter, this.#epochMs()));
+  }
+
+  /** Sends `holder` a yield notice for a waiter at another daemon, whose identity is unknown. */
+  notifyExternalYield(holder: QueueEntry, mode: Mode, now: number): void {
+    const client = { name: "a client of another daemon" };
+    const since = Math.round(this.#epochMs() + now);
+    this.#yield(holder, { session: "unknown", request: 0, mode, since, client });
+  }
+
+  #yield({ request: { session, id, wanted }, resource }: QueueEntry, by: Party): void {
+    const name = pathAt(wanted, resource.name) ?? withoutSlot(resource.name);
+    this.#emit({ type: "yield", session: session.id, lock: id, name, by });
+  }
+
+  /** Notifies the holder that its lock was lost. `entry` identifies the name that caused the loss. */
+  lost(entry: QueueEntry, reason: LossReason, why?: string): void {
+    const { request } = entry;
+    const { session, id, wanted } = request;
+    const { resource, token } = wanted.paths ? request.place : entry;
+    const name = withoutSlot(resource.name);
+    const loss = { type: "lost", session: session.id, lock: id, name, token, reason } as const;
+    this.#emit(why === undefined ? loss : { ...loss, why });
+    this.publish(reason === "broken" ? "broken" : "lost", request, why ?? reason);
+  }
+
+  /** Publishes a `gave-up` event, provided that watches have seen the request waiting. */
+  gaveUp(request: LockRequest, reason?: string): void {
+    if (request.hasWaited) this.publish("gave-up", request, reason);
+  }
+
+  /** Publishes a lock event for each name of the request. */
+  publish(what: LockEvent["what"], request: LockRequest, reason?: string): void {
+    if (!this.onEvent) return;
+    const { places, hasWaited, state, wanted: { names, mode, slots } } = request;
+    // An any-of request also stops waiting for the names that were not chosen.
+    const endsWait = hasWaited && (what === "granted" || (what === "gave-up" && state !== "held"));
+    for (const name of endsWait && slots === undefined && places.length < names.length ? names : []) {
+      if (places.some(({ resource }) => resource.name === name)) continue;
+      const party = partyOf({ request, resource: { name }, mode, token: 0 }, this.#epochMs());
+      this.onEvent({ what: "gave-up", name, party });
+    }
+    let last: string | undefined;
+    for (const place of places) {
+      const name = withoutSlot(place.resource.name);
+      // A semaphore request has an entry per slot, but gets only one event.
+      if (isSubtreeName(name) || name === last) continue;
+      last = name;
+      const event = { what, name, party: partyOf(place, this.#epochMs()) };
+      this.onEvent(reason === undefined ? event : { ...event, reason });
+    }
+  }
+}
+
+function toFenced({ resource: { name }, token, value, request: { wanted } }: QueueEntry): Fenced {
+  if (wanted.slots !== undefined) return { ...publicName(name, wanted), token, ...(value ? { value } : {}) };
+  return value === undefined ? { name, token } : { name, token, value };
+}
+
+function errorPrefix(waiter: Waiter): string {
+  if (!(waiter instanceof Conversion)) return `Cannot lock ${describeRequest(waiter)}`;
+  const { place: { resource, mode: from }, mode } = waiter;
+  return `Cannot convert "${resource.name}" from ${from} to ${mode}`;
+}
+
+/** The fields of a {@link QueueEntry} that {@link partyOf} reports. */
+type ReportedEntry = Pick<QueueEntry, "mode" | "token"> & { readonly resource: Pick<Resource, "name"> };
+
+/** The fields of a {@link LockRequest} that {@link partyOf} reports. */
+interface ReportedRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
+  readonly session: { readonly id: string } & Partial<Pick<SessionLocks, "client" | "daemon">>;
+  readonly wanted: Omit<Acquire, "session" | "request">;
+  readonly places: readonly ReportedEntry[];
+  readonly conversion?: Pick<Conversion, "mode"> | undefined;
+  readonly isKept?: boolean;
+}
+
+/** Describes a holder or waiter. `epochMs` is the Unix time in milliseconds at monotonic zero. */
+export function partyOf(
+  place: ReportedEntry & { readonly request: ReportedRequest },
+  epochMs: number,
+): Party {
+  const { request, resource } = place;
+  const { session, id, wanted: { reason, labels, take }, conversion, isKept } = request;
+  const owner = isKept ? undefined : request.wanted.owner;
+  const path = pathAt(request.wanted, resource.name);
+  // For a path lock, report the mode and token of the path itself, not those of an ancestor.
+  const { mode, token } = path === undefined
+    ? place
+    : request.places.find((other) => other.resource.name === path) ?? place;
+  const expires = wallTime(request.endsMs, epochMs);
+  const keptUntil = token > 0 ? termsOf(request.wanted, epochMs + request.sinceMs).keptUntil : undefined;
+  return {
+    session: session.id,
+    request: id,
+    mode,
+    since: Math.round(epochMs + request.sinceMs),
+    ...(token > 0 ? { token } : {}),
+    ...(session.client ? { client: session.client } : {}),
+    ...(owner === undefined ? {} : { owner }),
+    ...(reason === undefined ? {} : { reason }),
+    ...(labels ? { labels } : {}),
+    ...(expires === undefined ? {} : { expires }),
+    ...(keptUntil === undefined ? {} : { keptUntil }),
+    ...(conversion ? { convertingTo: conversion.mode } : {}),
+    ...(session.daemon === undefined ? {} : { daemon: session.daemon }),
+    ...(path === undefined ? {} : { path }),
+    ...(token > 0 && request.wanted.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
+    ...(token === 0 && take !== undefined ? { take } : {}),
+  };
+}
+
+/** Returns a lock's minimum hold and period as clients see them. `sinceWallMs` is the time of the grant. */
+export function termsOf(
+  { atLeastMs, everyMs, askedWallMs }: Pick<Acquire, "atLeastMs" | "everyMs" | "askedWallMs">,
+  sinceWallMs: number,
+): Pick<HeldLock, "keptUntil" | "every" | "asked"> {
+  return {
+    ...(atLeastMs === undefined ? {} : { keptUntil: Math.round(sinceWallMs + atLeastMs) }),
+    ...(everyMs === undefined ? {} : { every: everyMs, asked: askedWallMs ?? Math.round(sinceWallMs) }),
+  };
+}
+
+/** Builds the response to a renewal. `endsMs`, the new expiry time, and `now` are both monotonic. */
+export function renewed(
+  { session, request, lock }: LockCommand,
+  { endsMs, ttlMs }: Pick<LockRequest, "endsMs" | "ttlMs">,
+  { now, epochMs }: { readonly now: number; readonly epochMs: number },
+): Renewed {
+  const expires = wallTime(endsMs, epochMs);
+  const answer = { type: "renewed", session, request, lock, ...ttlMs < Infinity && { ttlMs } } as const;
+  // Round down, so that the holder never overestimates its time. The epsilon keeps floating-point error from
+  // shortening a full TTL, which the client would take to mean that `maxHold` is near [P-43].
+  const expiresInMs = Math.max(0, Math.floor(endsMs - now + 0.001));
+  return expires === undefined ? answer : { ...answer, expires, expiresInMs };
+}
+
+/** Converts a monotonic time to Unix milliseconds. Returns undefined for Infinity. */
+export function wallTime(ms: number, epochMs: number): number | undefined {
+  return ms === Infinity ? undefined : Math.round(epochMs + ms);
+}
+
+const COMPLETION_RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
+
+/** Parses the completion record of a periodic job [P-102]. Returns undefined for any other value. */
+export function parseCompletionRecord(value: ValueBlock | undefined): Done | undefined {
+  const [, dueTime, time = "", by = ""] = COMPLETION_RECORD.exec(value?.text ?? "") ?? [];
+  const [at, due] = [Date.parse(time), Date.parse(dueTime ?? time)];
+  // Any holder can write this value, and `by` is displayed to users, so validate it.
+  if (!(at >= 0 && due >= 0) || textFault(by, Infinity)) return undefined;
+  return { at, by, ...(dueTime === undefined ? {} : { due }) };
+}
+
+/** A store's resources, by name. */
+type Resources = ReadonlyMap<string, Resource>;
+
+/** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
+export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {
+  return stateOf(resourcesOf(all, name), name, limit, epochMs);
+}
+
+/** Like {@link nameState}, for a caller that has already looked up the name's resources. */
+export function stateOf(
+  resources: readonly Resource[],
+  name: string,
+  limit: number,
+  epochMs: number,
+): NameState {
+  const [held, waiting]: [Party[], Party[]] = [[], []];
+  let heldCount = 0;
+  // A semaphore waiter is queued on every slot, so count only one queue.
+  let waitingCount = resources[0]?.waiting ?? 0;
+  for (const resource of resources) {
+    const unanswered = resource.ungrantedReservations();
+    heldCount += resource.held.size - unanswered.length;
+    waitingCount += unanswered.filter(({ orphan }) => !orphan).length;
+  }
+  for (const place of shownHolders(resources, limit)) held.push(partyOf(place, epochMs));
+  for (const place of pendingEntries(resources)) {
+    if (waiting.length === limit) break;
+    waiting.push(partyOf(place, epochMs));
+  }
+  const slots = resources.map(slotsOf).find((count) => count !== undefined);
+  return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
+}
+
+/**
+ * Returns up to `limit` holders. The result always includes a non-NL holder with the highest token, if any,
+ * because callers use the list to determine whether the name is free and who holds it.
+ */
+function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
+  const shown = heldEntries(found).take(limit).toArray();
+  let newest: QueueEntry | undefined;
+  // Plain loops, because a generator is too slow for a name with 100,000 holders.
+  for (const { held } of found) {
+    for (const place of held) {
+      if (place.token > (newest?.token ?? 0) && place.mode !== "NL" && isHolder(place)) newest = place;
+    }
+  }
+  return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
+}
+
+/** Yields the pending entries of a name. A waiter that is queued on every slot appears only once. */
+function* pendingEntries([first, ...others]: readonly Resource[]): Generator<QueueEntry> {
+  if (first) yield* first.pendingEntries();
+  for (const other of others) yield* other.ungrantedReservations().filter(({ orphan }) => !orphan);
+}
+
+/**
+ * Lists up to `limit` distinct path locks on the ancestors and descendants of a name, with NL holders last.
+ * `epochMs` is the Unix time in milliseconds at monotonic zero.
+ */
+export function pathHolders(
+  resources: ReadonlyMap<string, Resource>,
+  name: string,
+  { limit, epochMs }: { readonly limit: number; readonly epochMs: number },
+): Party[] {
+  const [found, inNl]: [QueueEntry[], QueueEntry[]] = [[], []];
+  const parties = () => [...found, ...inNl].slice(0, limit).map((place) => partyOf(place, epochMs));
+  const seen = new Set<LockRequest>();
+  for (const subtree of enclosingSubtrees(name)) {
+    for (const { request, orphan } of resources.get(subtree)?.held ?? []) {
+      if (request.state !== "held" || orphan || seen.has(request)) continue;
+      seen.add(request);
+      const place = request.places.find(({ resource }) => isRelated(resource.name, name));
+      if (place?.mode === "NL") inNl.push(place);
+      else if (place && found.push(place) === limit) return parties();
+    }
+  }
+  return parties();
+}
+
+/** Removes duplicates, which arise when a multi-name lock is found through more than one of its names. */
+export function distinct(parties: readonly Party[]): Party[] {
+  return [...new Map(parties.map((party) => [`${party.session} ${party.request}`, party])).values()];
+}
+
+/** Describes each waiter in a deadlock cycle, together with the name it is waiting for. */
+export function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
+  return cycle.map(({ waiter, blocker }) => {
+    const name = withoutSlot(blocker.resource.name);
+    if (waiter instanceof Conversion) {
+      return { ...partyOf(waiter.place, epochMs), name, convertingTo: waiter.mode };
+    }
+    const place = waiter.places.find(({ resource }) => resource === blocker.resource) ?? waiter.place;
+    return { ...partyOf(place, epochMs), name };
+  });
+}
+
+/** Summarizes a request's blockers for an error message. An empty list implies an external process. */
+export function describeBlockers(blockedBy: readonly Party[], session: string): string {
+  const first = blockedBy[0];
+  if (!first) return "held by another process";
+  const who = first.session === session
+    ? "this client itself"
+    : clientText(first.client, `session ${first.session}`);
+  const why = first.reason === undefined ? "" : ` (${first.reason})`;
+  const isHeld = (party: Party) => party.token !== undefined;
+  const sameState = blockedBy.filter((party) => isHeld(party) === isHeld(first)).length;
+  // The list may be truncated, in which case the last count is only a lower bound.
+  const last = blockedBy.length < BLOCKED_BY_MAX ? "" : "at least ";
+  const others = sameState > 1 ? ` and ${sameState < blockedBy.length ? "" : last}${sameState - 1} more` : "";
+  const waiting = sameState < blockedBy.length ? `, with ${last}${blockedBy.length - sameState} waiting` : "";
+  const what = isHeld(first) ? "held" : "requested earlier";
+  const where = first.path === undefined ? "" : `${first.path} is `;
+  return `${where}${what} in ${first.mode} by ${who}${why}${others}${waiting}`;
+}
+
+/** Formats a request for a message: `"a", "b" and 3 more in EX mode`, or `2 of 5 slots of "a"`. */
+export function describeRequest(
+  { wanted: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "wanted">,
+): string {
+  if (slots !== undefined) return `${take} of ${slots} slots of "${names[0]}"`;
+  const shown = names.slice(0, 2).join('", "');
+  return `"${shown}"${names.length > 2 ? ` and ${names.length - 2} more` : ""} in ${mode} mode`;
+}
+
+/** The limits that a store enforces. */
+export interface LockTableLimits {
+  /** Held and awaited names per session, combined. */
+  readonly locksPerSessionMax: number;
+  readonly waitersPerSessionMax: number;
+  /** Waiters per name. */
+  readonly queueLengthMax: number;
+  /** Distinct names in use across all sessions. Absent if the store needs no file per name. */
+  readonly lockFilesMax?: number;
+  /** Held and awaited names across all sessions, counted once per request. */
+  readonly locksMax?: number;
+}
+
+/**
+ * Checks a new request against the account's quota and the session's limit. `used` counts the names of all
+ * sessions. `reserved` is the part of each account's count that belongs to sessions from before a restart.
+ */
+export function refuseLock(
+  session: { readonly names: number; readonly account: string },
+  wanted: Acquire,
+  { locksPerSessionMax }: LockTableLimits,
+  used: Quotas,
+  reserved?: ReadonlyMap<string, number>,
+): Fault | undefined {
+  const refusal = used.refusal(session.account, wanted.names.length);
+  if (refusal) {
+    const left = reserved?.get(session.account);
+    const hint = left ? ` Sessions from before a restart still account for ${left}.` : "";
+    const message = `Cannot lock "${wanted.names[0]}": too many locks and waits; ${refusal}.${hint}`;
+    return { code: "LIMIT", message };
+  }
+  if (session.names + wanted.names.length <= locksPerSessionMax) return undefined;
+  const message = `Cannot lock "${wanted.names[0]}": the session would exceed --locks-per-session-max ` +
+    `(${session.names} of ${locksPerSessionMax} names and slots in use, ${wanted.names.length} requested).`;
+  return { code: "LIMIT", message };
+}
+
+/** Checks a request that is about to be queued against the session's limit and the queue limits. */
+export function refuseWait(
+  { session, places }: LockRequest,
+  limits: LockTableLimits,
+): Fault | undefined {
+  const subject = `Cannot wait for "${places[0]?.resource.name}"`;
+  return refuseWaits(session, { subject, limits, names: places.length }) ??
+    refuseQueues(places.map(({ resource }) => resource), session.account, limits);
+}
+
+/** Returns an error if any of the queues is full, or if the account has reached its quota there. */
+export function refuseQueues(
+  resources: readonly Resource[],
+  account: string,
+  { queueLengthMax }: LockTableLimits,
+): Fault | undefined {
+  for (const { name, waiting, queue } of resources) {
+    const [own, free] = [queue?.sizeOf(account) ?? 0, queueLengthMax - waiting];
+    if (free > 0 && isWithinQuota(own, free)) continue;
+    const fault = free > 0 ? `${account} has reached its quota` : "the queue is full";
+    const usage = `${free > 0 ? own : waiting} of ${queueLengthMax}, limit: --queue-length-max`;
+    return { code: "QUEUE_FULL", message: `Cannot wait for "${name}": ${fault} (${usage}). Retry later.` };
+  }
+  return undefined;
+}
+
+/** Returns an error if waiting for `names` more names would exceed the session's limit. */
+export function refuseWaits(
+  { waiting }: Pick<SessionLocks, "waiting">,
+  { subject, limits: { waitersPerSessionMax }, names = 1 }: {
+    subject: string;
+    limits: LockTableLimits;
+    names?: number;
+  },
+): Fault | undefined {
+  if (waiting + names <= waitersPerSessionMax) return undefined;
+  const message = `${subject}: the session would exceed --waiters-per-session-max ` +
+    `(${waiting} of ${waitersPerSessionMax} in use, ${names} requested).`;
+  return { code: "LIMIT", message };
+}
+
+/**
+ * Checks an acquire whose id is in use, or is not the session's highest so far. That is only valid as a retry
+ * of the `existing` request. `isConversionId` is true if a conversion has the id.
+ */
+export function refuseRepeat(
+  wanted: Acquire,
+  existing: Pick<LockRequest, "wanted"> | undefined,
+  { isConversionId }: { readonly isConversionId: boolean },
+): Fault | undefined {
+  const subject = `Cannot lock "${wanted.names[0]}" with request id ${wanted.request}`;
+  if (!existing && isConversionId) {
+    return { code: "BAD_REQUEST", message: `${subject}: the id is in use for a conversion.` };
+  }
+  if (!existing) {
+    const fault = "the request has already finished, or the id is out of order";
+    return { code: "NOT_HELD", message: `${subject}: ${fault}. Use a higher id.` };
+  }
+  const { names, mode } = existing.wanted;
+  if (mode === wanted.mode && [...names].sort().join() === [...wanted.names].sort().join()) return undefined;
+  return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeRequest(existing)}.` };
+}
+
+/** Returns an error if the lock cannot be converted. `isUsed` is true if the request id is already taken. */
+export function refuseConversion(
+  held: LockShape & { readonly conversion: { readonly mode: Mode } | undefined },
+  { request, mode }: Convert,
+  { isUsed }: { readonly isUsed: boolean },
+): Fault | undefined {
+  const subject = `Cannot convert ${nameOf(held)} to ${mode}`;
+  if (!held.conversion && isUsed) {
+    return { code: "BAD_REQUEST", message: `${subject}: request id ${request} is already in use.` };
+  }
+  if (held.places.length > 1 || held.wanted.slots !== undefined) {
+    return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
+  }
+  if (!held.conversion) return undefined;
+  return { code: "BAD_REQUEST", message: `${subject}: a conversion to ${held.conversion.mode} is pending.` };
+}
+
+/** Returns an error unless a lock held in `mode` is allowed to set a value. */
+export function refuseValue(held: LockShape, mode: Mode): Fault | undefined {
+  const subject = `Cannot set the value of ${nameOf(held)}`;
+  if (held.places.length > 1 || held.wanted.slots !== undefined) {
+    return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
+  }
+  if (mode === "PW" || mode === "EX") return undefined;
+  return { code: "BAD_REQUEST", message: `${subject}: requires PW or EX mode, but it is held in ${mode}.` };
+}
+
+/** The fields that distinguish plain, multi-name, path and semaphore locks. */
+interface LockShape {
+  readonly places: { readonly length: number };
+  readonly wanted: Pick<Acquire, "names" | "paths" | "slots">;
+}
+
+/** Formats a lock's name for a message, as the client requested it. */
+function nameOf({ wanted: { names, paths = names, slots } }: LockShape): string {
+  return paths.length > 1 && slots === undefined ? `the lock on "${paths[0]}" and others` : `"${paths[0]}"`;
+}
+
+/** Names the kind of a lock that supports neither conversions nor values. */
+function describeKind({ places, wanted: { paths, slots } }: LockShape): string {
+  if (slots !== undefined) return "a semaphore";
+  return paths ? "a path lock" : `a lock on ${places.length} names`;
+}
+
+/** Whether `holder` has opted in to yield notices and blocks `waiter`, which requests `mode`. */
+function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry | undefined, mode: Mode): boolean {
+  const { state, wanted } = holder.request;
+  if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
+  if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
+  // Two locks on the same path conflict on both the path and its subtree, so skip the subtree to avoid a
+  // duplicate notice. CR and PW are the exception: they conflict only on the subtree.
+  const { name } = holder.resource;
+  if (!isSubtreeName(name) || !waiter) return true;
+  const other = waiter.request.wanted;
+  return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
+}
+
+/** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
+export function holdersToYield(
+  { yielding, heldModes }: Resource,
+  mode: Mode,
+  waiter?: QueueEntry,
+): QueueEntry[] {
+  if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
+  return [...yielding].filter((holder) => needsYieldNotice(holder, waiter, mode));
+}
+
+/** Yields each lock that is due a yield notice, together with its first waiter. */
+export function* locksToYield(
+  locks: Iterable<LockRequest> = [],
+): Generator<readonly [holder: QueueEntry, waiter: QueueEntry]> {
+  // A search may scan thousands of waiters, so equivalent locks share the result. Two waiters are cached
+  // because the first may be the holder's own conversion.
+  const firstTwo = new Map<string, QueueEntry[]>();
+  for (const { wanted, places, state } of locks) {
+    if (!wanted.yieldNotice || state !== "held") continue;
+    for (const holder of places) {
+      const { name } = holder.resource;
+      const key = `${holder.mode} ${name} ${pathAt(wanted, name)}`;
+      const waiters = firstTwo.getOrInsertComputed(key, () => waitersFor(holder).take(2).toArray());
+      const waiter = waiters.find((place) => place !== holder);
+      if (!waiter) continue;
+      yield [holder, waiter];
+      break;
+    }
+  }
+}
+
+/** Yields the waiters that conflict with `holder`, starting with conversions (including its own). */
+function* waitersFor(holder: QueueEntry): Generator<QueueEntry> {
+  const { conversions, convertingModes, queue } = holder.resource;
+  const conflicting = CONFLICTS[holder.mode];
+  if (conflicting & convertingModes) {
+    for (const { place, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield place;
+  }
+  for (const place of queue?.inOrder(conflicting) ?? []) {
+    if (needsYieldNotice(holder, place, place.mode)) yield place;
+  }
+}
+
+/** The input of {@link explain}. */
+export interface ExplanationOptions {
+  readonly resources: ReadonlyMap<string, Resource>;
+  /** Unix time in milliseconds at monotonic zero. */
+  readonly epochMs: number;
+  /** Maximum number of names in the result. */
+  readonly namesMax: number;
+  /** The mode in which other processes hold a name, and the holder, if known. */
+  readonly outside: (name: string) => { readonly mode: Mode | null; readonly holder: Party | undefined };
+}
+
+/**
+ * Explains why requests for a name are waiting. Lists the name's holders and waiters, then the names that
+ * those holders are waiting for, and so on, breadth first.
+ */
+export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
+  const { resources, epochMs, namesMax, outside } = options;
+  const isUsed = (each: string) => resources.has(each) || outside(each).mode !== null;
+  const names = new Set([name, ...enclosingSubtrees(name).filter(isUsed)]);
+  const explained: ExplainedName[] = [];
+  let parties = 0;
+  const visited = new Set<SessionLocks | string>();
+  // Set iteration also visits the names that the loop adds.
+  for (const each of names) {
+    const found = resourcesOf(resources, each);
+    const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
+    const state = explainHolders(found, holders, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
+    const { mode, holder } = outside(each);
+    explained.push({ ...state, outside: mode, ...(holder ? { outsideHolder: holder } : {}) });
+    parties += state.held.length + state.waiting.length;
+    if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
+    for (const next of blockingNames(found, holders, visited)) names.add(next);
+  }
+  return explained;
+}
+
+function explainHolders(
+  found: readonly Resource[],
+  holders: readonly QueueEntry[],
+  state: NameState,
+): Omit<ExplainedName, "outside"> {
+  const waiters = first(pendingEntries(found));
+  const blockers = (waiter: QueueEntry) => {
+    return waiter.request.wanted.slots || isFreeHere(waiter)
+      ? blockersOf(waiter.request)
+      : blockersAt(waiter);
+  };
+  return {
+    ...state,
+    held: state.held.map((party, index): ExplainedHolder => {
+      const conversion = holders[index]?.request.conversion;
+      return conversion ? { ...party, blockedBy: refs(blockersOf(conversion)) } : party;
+    }),
+    waiting: state.waiting.map((party, index): ExplainedWaiter => {
+      return { ...party, position: index + 1, blockedBy: refs(blockers(waiters[index] as QueueEntry)) };
+    }),
+  };
+}
+
+/** Whether the waiter has no blocker on this name, and so must be waiting for another of its names. */
+function isFreeHere(waiter: QueueEntry): boolean {
+  return blockersAt(waiter).next().done === true;
+}
+
+/** Yields the entries that `nameState` counts as holders. */
+function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
+  for (const { held } of found) {
+    for (const place of held) if (isHolder(place)) yield place;
+  }
+}
+
+function isHolder({ orphan, request }: QueueEntry): boolean {
+  return !orphan && request.state !== "admitting";
+}
+
+function first(places: Iterable<QueueEntry>): QueueEntry[] {
+  const found: QueueEntry[] = [];
+  for (const place of places) {
+    if (found.length === EXPLAIN_PARTIES_MAX) break;
+    found.push(place);
+  }
+  return found;
+}
+
+function refs(places: Iterable<QueueEntry>): PartyRef[] {
+  const found = new Set<LockRequest>();
+  for (const { request } of places) if (found.add(request).size === BLOCKED_BY_MAX) break;
+  return [...found].map(({ session, id }) => ({ session: session.id, request: id }));
+}
+
+/**
+ * Yields the names to explain next: those that the holders are waiting for, and those of waiters that are
+ * only blocked elsewhere. A holder's waits are the waits of its owner or, since most programs set no owner,
+ * the ownerless waits of its session. `visited` avoids rescanning an owner or session, which may have
+ * thousands of waits.
+ */
+function* blockingNames(
+  found: readonly Resource[],
+  holders: readonly QueueEntry[],
+  visited: Set<SessionLocks | string>,
+): Generator<string> {
+  for (const waiter of first(pendingEntries(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
+  const sessions: SessionLocks[] = [];
+  for (const { request } of holders) {
+    if (request.isKept) continue;
+    const { session, owner } = request;
+    const actor = owner === undefined ? session : `${session.id} ${owner}`;
+    if (visited.has(actor)) continue;
+    visited.add(actor);
+    if (owner === undefined) sessions.push(session);
+    else for (const waiter of waitsOf(request)) yield* namesOf(waiter);
+  }
+  for (const { waiting, requests } of sessions) {
+    if (waiting === 0) continue;
+    for (const request of requests.values()) {
+      if (request.wanted.owner === undefined) {
+        for (const waiter of waitsOf(request)) yield* namesOf(waiter);
+      }
+    }
+  }
+}
+
+function* namesOf(waiter: Waiter): Generator<string> {
+  if (waiter instanceof Conversion) yield waiter.place.resource.name;
+  else for (const { resource } of waiter.places) yield withoutSlot(resource.name);
+}

@@ -1,0 +1,425 @@
+// Lock options other than the mode: minimum hold (`atLeast`), periodic jobs (`every`) and semaphores. Tests
+// run against real daemons, over both transports or on both stores.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { FakeEtcd } from "../support/fake_etcd.ts";
+import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
+import { RestPeer } from "../support/rest_peer.ts";
+import { rule } from "../support/stage.ts";
+
+rule("[P-100] a minimum hold keeps the name locked, and others see its deadline", async ({ connect }) => {
+  const [holder, other] = [await connect(), await connect()];
+  await holder.request({ id: 2, op: "acquire", name: "a", atLeast: 600_000 });
+  deepEqual(await holder.request({ id: 3, op: "release", lock: 2 }), { id: 3, ok: true, lock: 2 });
+  const { error } = await other.request({ id: 2, op: "acquire", name: "a", wait: 0 });
+  equal(error.code, "BUSY");
+  const { since, token, keptUntil } = error.blockedBy[0];
+  equal(keptUntil, since + 600_000);
+  await other.request({ id: 3, op: "break", name: "a", token, reason: "now" });
+  ok((await other.request({ id: 4, op: "acquire", name: "a", wait: 0 })).ok);
+});
+
+/** Runs a test with two peers on one directory daemon, and with one peer on each of two etcd daemons. */
+function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Promise<void>): void {
+  Deno.test(`${title} (a directory)`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path);
+    await using one = await connectRaw(daemon, "tcp");
+    await using other = await connectRaw(daemon, "tcp");
+    await play(one, other);
+  });
+  Deno.test(`${title} (two daemons of a cluster)`, async () => {
+    const etcd = new FakeEtcd();
+    await using first = await startOnEtcd({ etcd });
+    await using second = await startOnEtcd({ etcd, run: "second" });
+    await using one = await connectRaw(first, "tcp");
+    await using other = await connectRaw(second, "tcp");
+    await play(one, other);
+  });
+}
+
+/** Polls `who` until the name's state satisfies the predicate. */
+async function pollWho(peer: RawPeer, name: string, fits: (state: RawMessage) => unknown) {
+  let state: RawMessage;
+  await eventually(
+    `${fits} of ${name}`,
+    async () => fits(state = await peer.request({ id: ++lastId, op: "who", name })),
+  );
+  return state;
+}
+let lastId = 100;
+
+for (const [kind, terms] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
+  onBothStores(
+    `[P-100] [P-33] a released ${kind} in its minimum hold is not part of its owner's deadlock cycles`,
+    (one, other) => waitForMinimumHold(one, other, terms),
+  );
+}
+
+/** Queues the former owner for a lock in its minimum hold, then a second owner that the first waits for. */
+async function waitForMinimumHold(one: RawPeer, other: RawPeer, terms: object): Promise<void> {
+  const [a, b] = [{ op: "acquire", name: "a", ...terms }, { op: "acquire", name: "b" }];
+  await one.request({ id: 2, ...a, owner: "x", atLeast: 600_000 });
+  await other.request({ id: 2, ...b, owner: "y" });
+  equal((await one.request({ id: 3, ...a, owner: "x" })).error.code, "DEADLOCK");
+  await one.request({ id: 4, op: "release", lock: 2 });
+  equal((await one.request({ id: 5, ...a, owner: "x", wait: 50 })).error.code, "TIMEOUT");
+  const forB = one.request({ id: 6, ...b, owner: "x" });
+  await pollWho(one, "b", ({ waitingCount }) => waitingCount === 1);
+  const forA = other.request({ id: 3, ...a, owner: "y" });
+  const [{ token, owner }] = (await pollWho(one, "a", ({ waitingCount }) => waitingCount === 1)).held;
+  equal(owner, undefined);
+  await one.request({ id: 7, op: "break", name: "a", token, reason: "now" });
+  ok((await forA).ok);
+  await other.request({ id: 4, op: "release", lock: 2 });
+  ok((await forB).ok);
+}
+
+onBothStores(
+  "[P-100] [P-45] a wait behind the conversion of a lock with a minimum hold survives releaseAll",
+  async (one, other) => {
+    await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    await one.request({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+    await one.send({ id: 3, op: "convert", lock: 2, mode: "EX" });
+    await pollWho(other, "a", ({ held }) => held[1]?.convertingTo);
+    await one.send({ id: 4, op: "acquire", name: "a", mode: "PR" });
+    await pollWho(other, "a", ({ waitingCount }) => waitingCount === 1);
+    await one.send({ id: 5, op: "releaseAll" });
+    const [conversion, all, grant] = [await one.receive(), await one.receive(), await one.receive()];
+    deepEqual([conversion.error?.code, all.released, grant.lock], ["CANCELLED", 1, 4]);
+    ok((await one.request({ id: 6, op: "verify", lock: 4 })).ok);
+  },
+);
+
+onBothStores(
+  "[P-100] a session that closes during a minimum hold has none of its waits granted",
+  async (one, other) => {
+    await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    await one.request({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+    await one.send({ id: 3, op: "convert", lock: 2, mode: "EX" });
+    await pollWho(other, "a", ({ held }) => held[1]?.convertingTo);
+    for (const [index, mode] of ["PR", "EX", "PR"].entries()) {
+      await one.send({ id: 4 + index, op: "acquire", name: "a", mode });
+      await pollWho(other, "a", ({ waitingCount }) => waitingCount === index + 1);
+    }
+    await other.request({ id: 3, op: "watch", prefix: "a" });
+    one.end();
+    for (let count = 0; count < 4; count++) equal((await other.receive()).event, "gave-up");
+  },
+);
+
+onBothStores(
+  "[P-100] [P-59] a dead writer's value is invalid during its minimum hold",
+  async (one, other) => {
+    await one.request({ id: 2, op: "acquire", name: "a", mode: "PW", atLeast: 600_000, owner: "x" });
+    await one.request({ id: 3, op: "set", lock: 2, value: "half" });
+    one.end();
+    await pollWho(other, "a", ({ held }) => held.length === 1 && held[0].owner === undefined);
+    const { value } = await other.request({ id: 2, op: "acquire", name: "a", mode: "CR" });
+    deepEqual(value, { text: "half", valid: false });
+  },
+);
+
+onBothStores(
+  "[P-100] [P-50] a released lock is not reported lost when it or its session expires with the minimum hold",
+  async (one, other) => {
+    const atLeast = 2_000;
+    await one.request({ id: 2, op: "watch", prefix: "" });
+    const locks = [[one, { ttl: atLeast }], [one, { maxHold: atLeast }], [other, {}]] as const;
+    for (const [index, [peer, terms]] of locks.entries()) {
+      const id = 3 + 2 * index;
+      await peer.request({ id, op: "acquire", name: `a${index}`, atLeast, ...terms });
+      ok((await peer.request({ id: id + 1, op: "release", lock: id })).ok);
+    }
+    other.end();
+    const received = await Array.fromAsync({ length: 6 }, async () => (await one.receive()).event);
+    deepEqual(received.sort(), [...Array(3).fill("granted"), ...Array(3).fill("released")]);
+  },
+);
+
+for (const op of ["bye", "releaseAll"]) {
+  onBothStores(`[P-100] ${op} grants no conversion of a lock in its minimum hold`, async (one, other) => {
+    await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+    for (const id of [2, 3, 4]) {
+      await one.request({ id, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+    }
+    for (const [id, lock, mode] of [[5, 3, "CW"], [6, 2, "PR"], [7, 4, "PR"]] as const) {
+      await one.send({ id, op: "convert", lock, mode });
+      await pollWho(other, "a", ({ held }) => held[lock - 1]?.convertingTo);
+    }
+    ok((await one.request({ id: 8, op })).ok);
+    const { held } = await pollWho(
+      other,
+      "a",
+      ({ held }) => !held.some((each: RawMessage) => each.convertingTo),
+    );
+    deepEqual(held.map(({ mode }: RawMessage) => mode), ["PR", "CR", "CR", "CR"]);
+  });
+}
+
+onBothStores(
+  "[P-55] [P-100] a session that ends during a minimum hold loses its other locks",
+  async (one, other) => {
+    await one.request({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
+    await one.request({ id: 3, op: "acquire", name: "a" });
+    await one.request({ id: 4, op: "set", lock: 3, value: "half" });
+    await pollWho(other, "a", ({ heldCount }) => heldCount === 1);
+    await other.request({ id: 2, op: "watch", prefix: "a" });
+    one.end();
+    const { event, reason } = await other.receive();
+    deepEqual([event, reason], ["lost", "session"]);
+    deepEqual((await other.request({ id: 3, op: "acquire", name: "a" })).value, {
+      text: "half",
+      valid: false,
+    });
+  },
+);
+
+Deno.test("[P-101] [P-45] a grant refused as already done during a session move is not counted as a release", async () => {
+  const etcd = new FakeEtcd();
+  await using second = await startOnEtcd({ etcd, run: "second" });
+  await using worker = await connectRaw(second, "tcp");
+  const job = { id: 2, op: "acquire", name: "a", every: 600_000 };
+  const hello = { id: 1, op: "hello", version: 1 };
+  await worker.request(job);
+  let resume;
+  {
+    await using first = await startOnEtcd({ etcd });
+    await using late = await connectRaw(first, "tcp", { hello: false });
+    const { session, secret } = await late.request({ ...hello, grace: 60_000 });
+    resume = { session, secret };
+    await late.send({ ...job, atLeast: 600_000 });
+    await pollWho(worker, "a", ({ waitingCount }) => waitingCount === 1);
+  }
+  await worker.request({ id: 3, op: "set", lock: 2, done: true });
+  await worker.request({ id: 4, op: "release", lock: 2 });
+  await pollWho(worker, "a", ({ heldCount, waitingCount }) => heldCount === 1 && waitingCount === 0);
+  await using late = await connectRaw(second, "tcp", { hello: false });
+  equal((await late.request({ ...hello, resume })).error, undefined);
+  equal((await late.request({ ...job, atLeast: 600_000 })).error.code, "DONE");
+  equal((await late.request({ id: 3, op: "releaseAll" })).released, 0);
+});
+
+onBothStores("[P-40] many NL locks do not hide a holder", async (one, other) => {
+  const ids = Array.from({ length: WHO_PARTIES_MAX + 1 }, (_, index) => index + 2);
+  await Promise.all(ids.map((id) => one.request({ id, op: "acquire", name: "a", mode: "NL" })));
+  const { token } = await other.request({ id: 2, op: "acquire", name: "a" });
+  const { held } = await pollWho(other, "a", ({ heldCount }) => heldCount === ids.length + 1);
+  deepEqual([held.length, held.at(-1).mode, held.at(-1).token], [WHO_PARTIES_MAX, "EX", token]);
+  for (const requested of [{ id: 3, op: "list" }, { id: 4, op: "explain", name: "a" }]) {
+    equal((await other.request(requested)).names[0].held.at(-1).token, token, requested.op);
+  }
+});
+
+Deno.test("[P-100] a closed session leaves only its minimum hold in etcd, using few transactions", async () => {
+  const etcd = new FakeEtcd();
+  await using daemon = await startOnEtcd({ etcd });
+  await using peer = await connectRaw(daemon, "tcp");
+  await peer.request({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
+  const keys = etcd.keys();
+  for (let id = 3; id < 53; id++) await peer.request({ id, op: "acquire", name: `a${id}` });
+  let sent = 0;
+  etcd.fate = () => (sent++, "fine");
+  ok((await peer.request({ id: 53, op: "bye" })).ok);
+  deepEqual(etcd.keys(), keys);
+  ok(sent < 10, `${sent} transactions`);
+});
+
+for (const fate of ["full", "fills"] as const) {
+  Deno.test(`[P-59] a value is refused for lack of space only if etcd did not store it (${fate})`, async () => {
+    const etcd = new FakeEtcd();
+    await using daemon = await startOnEtcd({ etcd });
+    await using peer = await connectRaw(daemon, "tcp");
+    await peer.request({ id: 2, op: "acquire", name: "a", mode: "PW" });
+    await peer.request({ id: 3, op: "set", lock: 2, value: "old" });
+    etcd.fate = () => fate;
+    const { error } = await peer.request({ id: 4, op: "set", lock: 2, value: "new" });
+    equal(error?.code, fate === "full" ? "STORE_UNAVAILABLE" : undefined);
+    etcd.fate = () => "fine";
+    const value = { text: error ? "old" : "new", valid: true };
+    deepEqual((await peer.request({ id: 5, op: "acquire", name: "a", mode: "CR" })).value, value);
+    await peer.request({ id: 6, op: "releaseAll" });
+    deepEqual((await peer.request({ id: 7, op: "acquire", name: "a" })).value, value);
+  });
+
+  Deno.test(`[P-100] a session without a grace period closes during a minimum hold even if etcd is full (${fate})`, async () => {
+    const etcd = new FakeEtcd();
+    await using daemon = await startOnEtcd({ etcd });
+    await using peer = await connectRaw(daemon, "tcp");
+    await peer.request({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
+    const keys = etcd.keys();
+    await peer.request({ id: 3, op: "acquire", name: "a" });
+    etcd.fate = () => fate;
+    ok((await peer.request({ id: 4, op: "bye" })).ok);
+    deepEqual(etcd.keys(), keys);
+  });
+}
+
+Deno.test("[P-55] [P-101] an HTTP job that is not due is not counted as a lost lock on etcd", async () => {
+  await using daemon = await startOnEtcd({});
+  await using peer = await connectRaw(daemon, "tcp");
+  const job = { name: "a", every: 600_000 };
+  await peer.request({ id: 2, op: "acquire", ...job });
+  await peer.request({ id: 3, op: "set", lock: 2, done: true });
+  await peer.request({ id: 4, op: "release", lock: 2 });
+  await pollWho(peer, "a", ({ heldCount }) => heldCount === 0);
+  await peer.request({ id: 5, op: "watch", prefix: "a" });
+  equal(
+    (await new RestPeer(daemon).request("POST /v1/locks", { body: { ...job, wait: 60_000 } })).body.code,
+    "DONE",
+  );
+  deepEqual([(await peer.receive()).event, (await peer.receive()).event], ["granted", "released"]);
+});
+
+onBothStores("[P-103] many NL locks do not hide the holder of a path", async (one, other) => {
+  const ids = Array.from({ length: WHO_PARTIES_MAX }, (_, index) => index + 2);
+  await Promise.all(
+    ids.map((id) => one.request({ id, op: "acquire", name: `a/${id}`, mode: "NL", tree: true })),
+  );
+  await other.request({ id: 2, op: "acquire", name: "a/z", tree: true });
+  await pollWho(other, "a/z", ({ heldCount }) => heldCount === 1);
+  const { paths } = await other.request({ id: 3, op: "who", name: "a" });
+  deepEqual([paths.length, paths[0].path], [WHO_PARTIES_MAX, "a/z"]);
+});
+
+rule("[P-104] each slot has a number and a token, and others see who holds it", async ({ connect }) => {
+  const [one, other] = [await connect(), await connect()];
+  const first = await one.request({ id: 2, op: "acquire", name: "api", slots: 3 });
+  deepEqual([first.name, first.slot, first.all], ["api", 0, undefined]);
+  const both = await other.request({ id: 2, op: "acquire", name: "api", slots: 3, take: 2 });
+  deepEqual(both.all.map(({ name, slot }: { name: string; slot: number }) => [name, slot]), [["api", 1], [
+    "api",
+    2,
+  ]]);
+  const { slots, heldCount, held } = await one.request({ id: 3, op: "who", name: "api" });
+  deepEqual([slots, heldCount, held.map(({ slot }: { slot: number }) => slot)], [3, 3, [0, 1, 2]]);
+  const { names } = await one.request({ id: 4, op: "list" });
+  deepEqual(names.map(({ name }: { name: string }) => name), ["api"]);
+  equal((await one.request({ id: 5, op: "convert", lock: 2, mode: "PR" })).error.code, "BAD_REQUEST");
+  equal((await one.request({ id: 5, op: "set", lock: 2, value: "x" })).error.code, "BAD_REQUEST");
+  const { token } = both.all[1];
+  const { broken } = await one.request({ id: 6, op: "break", name: "api", token, reason: "test" });
+  deepEqual(broken.map(({ slot }: { slot: number }) => slot), [2]);
+  deepEqual(
+    (await one.request({ id: 7, op: "who", name: "api" })).heldCount,
+    1,
+    "it was one lock of two slots",
+  );
+});
+
+onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of other slots", async (one) => {
+  const { token } = await one.request({ id: 2, op: "acquire", name: "api", slots: 3 });
+  const second = await one.request({ id: 3, op: "acquire", name: "api", slots: 3 });
+  const breakIn = (slot: number) =>
+    one.request({ id: 4, op: "break", name: "api", token, slot, reason: "test" });
+  const { code, message } = (await breakIn(1)).error;
+  equal(code, "STALE_TOKEN");
+  equal(message, `Cannot break slot 1 of "api" with token ${token}: it is held with token ${second.token}.`);
+  equal((await breakIn(2)).error.code, "NOT_HELD");
+  equal((await breakIn(64)).error.code, "BAD_REQUEST");
+  deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
+});
+
+rule("[P-44] [P-104] a break without a slot is refused if two slots have its token", async ({ connect }) => {
+  const peer = await connect();
+  let id = 2;
+  const take = () => peer.request({ id: id++, op: "acquire", name: "api", slots: 2 });
+  let first = await take();
+  const { token } = await take();
+  for (; first.token < token; first = await take()) {
+    await peer.request({ id: id++, op: "release", lock: first.lock });
+  }
+  const { error } = await peer.request({ id: id++, op: "break", name: "api", token, reason: "test" });
+  equal(
+    error?.message,
+    `Cannot break "api" with token ${token}: the token matches slots 0, 1. Specify the slot.`,
+  );
+  equal((await peer.request({ id: id++, op: "who", name: "api" })).heldCount, 2);
+});
+
+onBothStores("[P-104] status counts a semaphore wait or a conversion once", async (one) => {
+  await one.request({ id: 2, op: "acquire", name: "api", slots: 3, take: 3 });
+  for (const id of [3, 4]) await one.request({ id, op: "acquire", name: "a", mode: "PR" });
+  const waits = [
+    one.request({ id: 5, op: "acquire", name: "api", slots: 3, wait: 60_000 }),
+    one.request({ id: 6, op: "convert", lock: 4, mode: "EX", wait: 60_000 }),
+  ];
+  const waiters = async () => (await one.request({ id: 7, op: "status" })).counts.waiters;
+  await eventually("both wait", async () => await waiters() === 2);
+  for (const lock of [2, 3]) await one.request({ id: 8, op: "release", lock });
+  await Promise.all(waits);
+  equal(await waiters(), 0);
+});
+
+rule(
+  "[P-104] [P-105] invalid combinations of slots and names are rejected, naming the field",
+  async ({ connect }) => {
+    const peer = await connect();
+    const cases: [object, RegExp][] = [
+      [{ name: "a", slots: 65 }, /field "slots": 65 is not/],
+      [{ name: "a", slots: 2, mode: "PR" }, /field "slots": requires a single name in mode EX/],
+      [{ names: ["a", "b"], slots: 2 }, /field "slots": requires a single/],
+      [{ name: "a", take: 1 }, /field "take": requires a lock with slots/],
+      [{ name: "a", slots: 2, take: 3 }, /field "take": 3 exceeds the number of slots \(2\)/],
+      [{ name: "a", slots: 40, take: 33 }, /field "take": 33 exceeds the maximum of 32/],
+      [{ names: ["a", "b"], any: 3 }, /field "any": 3 exceeds the number of names \(2\)/],
+      [{ name: "a", slots: 2, any: 1 }, /field "any": requires a lock with names/],
+    ];
+    for (const [index, [wish, message]] of cases.entries()) {
+      const { error } = await peer.request({ id: index + 2, op: "acquire", ...wish });
+      equal(error?.code, "BAD_REQUEST", JSON.stringify(wish));
+      match(error.message, message);
+    }
+    const { name } = await peer.request({ id: 20, op: "acquire", names: ["b", "a"], any: 1 });
+    equal(name, "b");
+  },
+);
+
+rule("[P-101] [P-102] a completed job is refused with when and by whom it was done", async ({ connect }) => {
+  const [worker, other] = [await connect({ name: "app1" }), await connect()];
+  const every = 3_600_000;
+  await worker.request({ id: 2, op: "acquire", name: "a", every });
+  await worker.request({ id: 3, op: "release", lock: 2 });
+  ok((await other.request({ id: 2, op: "acquire", name: "a", every })).ok, "it was not done");
+  equal((await other.request({ id: 3, op: "set", lock: 2, value: "x" })).error.code, "BAD_REQUEST");
+  const waits = worker.request({ id: 4, op: "acquire", name: "a", every });
+  deepEqual(await other.request({ id: 4, op: "set", lock: 2, done: true }), { id: 4, ok: true, lock: 2 });
+  other.end();
+  const { error } = await waits;
+  equal(error.code, "DONE");
+  deepEqual(Object.keys(error.done).sort(), ["at", "by", "due"]);
+  ok((await worker.request({ id: 5, op: "acquire", name: "a" })).ok, "a lock without every is one as ever");
+});
+
+rule(
+  "[P-101] a completed job does not hold its name, so all concurrent tries see it as done",
+  async ({ connect }) => {
+    const peers = [await connect(), await connect(), await connect()];
+    const [worker] = peers;
+    await worker!.request({ id: 2, op: "acquire", name: "a", every: 3_600_000 });
+    await worker!.request({ id: 3, op: "set", lock: 2, done: true });
+    await worker!.request({ id: 4, op: "release", lock: 2 });
+    for (const id of [5, 6, 7]) {
+      const tries = peers.map((peer) =>
+        peer.request({ id, op: "acquire", name: "a", every: 3_600_000, wait: 0 })
+      );
+      deepEqual((await Promise.all(tries)).map(({ error }) => error.code), ["DONE", "DONE", "DONE"]);
+    }
+  },
+);
+
+rule(
+  "[P-101] an application's value is neither read as a job record nor overwritten",
+  async ({ connect }) => {
+    const peer = await connect();
+    await peer.request({ id: 2, op: "acquire", name: "a" });
+    await peer.request({ id: 3, op: "set", lock: 2, value: "page 7" });
+    await peer.request({ id: 4, op: "release", lock: 2 });
+    const { error } = await peer.request({ id: 5, op: "acquire", name: "a", every: 1_000 });
+    deepEqual([error.code, error.done], ["BAD_REQUEST", undefined]);
+    match(error.message, /value/);
+    equal((await peer.request({ id: 6, op: "acquire", name: "a" })).value.text, "page 7");
+  },
+);

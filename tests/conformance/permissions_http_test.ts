@@ -1,0 +1,323 @@
+// Permissions over HTTP: REST, event streams and DoubleDutch against a daemon with an access key file.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { type RestBody, type RestOptions, RestPeer, type RestResponse } from "../support/rest_peer.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
+
+interface AuthFixture {
+  readonly port: number;
+  /** Sends requests as `subject`, or unauthenticated if it is omitted. */
+  as(subject?: string): (line: string, options?: RestOptions) => Promise<RestResponse>;
+  /** Opens a streaming response as `subject`. */
+  open(subject: string, line: string, options: RestOptions): Promise<Response>;
+  replace(rulesOf: Readonly<Record<string, string>>): Promise<void>;
+}
+
+const RULES = {
+  alice: "read,acquire:a/*",
+  bob: "read,acquire,break:b/* acquire:a/*",
+  ops: "read,acquire,break,admin:*",
+};
+
+function testWithAccessKeys(
+  name: string,
+  play: (stage: AuthFixture) => Promise<void>,
+  flags: readonly string[] = [],
+): void {
+  Deno.test(name, async () => {
+    using directory = temporaryDirectory();
+    using files = temporaryDirectory();
+    const path = `${files.path}/access-keys`;
+    writeAccessKeys(path, RULES);
+    const own = ["--access-keys", path, withLimit("refusalPauseMs", 1)];
+    await using daemon = await startDaemon(directory.path, [...own, ...flags]);
+    const peer = new RestPeer(daemon);
+    const headersOf = (subject?: string): Record<string, string> =>
+      subject === undefined ? {} : { authorization: `Bearer ${testAccessKey(subject)}` };
+    const optionsOf = (subject?: string, options: RestOptions = {}): RestOptions => ({
+      ...options,
+      headers: { ...options.headers, ...headersOf(subject) },
+    });
+    await play({
+      port: daemon.httpPort,
+      as: (subject) => (line, options) => peer.request(line, optionsOf(subject, options)),
+      open: (subject, line, options) => peer.open(line, optionsOf(subject, options)),
+      replace: async (rulesOf) => {
+        writeAccessKeys(path, rulesOf);
+        await daemon.daemon.reloads.get("access-keys")?.();
+      },
+    });
+  });
+}
+
+/** Reads a response until it contains `word` or ends, then cancels it. */
+async function textUntil(word: string, { body }: Response): Promise<string> {
+  let text = "";
+  for await (const part of body?.pipeThrough(new TextDecoderStream()) ?? []) {
+    text += part;
+    if (text.includes(word)) break;
+  }
+  return text;
+}
+
+const REQUESTS: readonly (readonly [line: string, body?: object])[] = [
+  ["POST /v1/locks", { name: "b/1", wait: 0 }],
+  ["POST /v1/locks", { names: ["a/1", "b/1"], wait: 0 }],
+  ["GET /v1/names/b/1"],
+  ["GET /v1/explain/b/1"],
+  ["GET /v1/names?prefix=b/"],
+  ["GET /v1/events?prefix=b/"],
+  ["POST /v1/break", { name: "b/1", token: 1, reason: "mine" }],
+  ["GET /v1/status"],
+  ["GET /v1/history"],
+  ["GET /v1/sessions"],
+  ["POST /v1/kick", { session: "x", reason: "mine" }],
+  ["POST /v1/drain"],
+];
+const DUTCH = ["GET /getLock/b%2F1/60", "GET /getlock?lockname=b/1&lifetime=60", "GET /status"];
+
+function requestAll(ask: ReturnType<AuthFixture["as"]>): Promise<RestResponse[]> {
+  return Promise.all(REQUESTS.map(([line, body]) => {
+    const headers = line.startsWith("GET /v1/events") ? { accept: "text/event-stream" } : {};
+    return ask(line, { headers, ...(body ? { body } : {}) });
+  }));
+}
+
+testWithAccessKeys(
+  "[H-21] [P-80] every route requires an access key, accepted only in the header",
+  async ({ as }) => {
+    for (const subject of [undefined, "eve"]) {
+      for (const { status, body, headers } of await requestAll(as(subject))) {
+        deepEqual([status, body.code], [401, "UNAUTHENTICATED"]);
+        equal(headers.get("www-authenticate"), "Bearer");
+      }
+      for (const line of DUTCH) ok([401, 200].includes((await as(subject)(line)).status), line);
+      equal((await as(subject)("GET /getLock/b%2F1/60")).body, "false");
+    }
+    const inUrl = await as()(`GET /v1/names?prefix=a/&accessKey=${testAccessKey("ops")}`);
+    equal(inUrl.status === 400 || inUrl.status === 401, true);
+    deepEqual((await as("ops")("GET /v1/names")).body.names, []);
+  },
+);
+
+testWithAccessKeys(
+  "[I-10] [P-81] every route requires its permission and has no effect without it",
+  async ({ as }) => {
+    for (const [index, { status, body }] of (await requestAll(as("alice"))).entries()) {
+      deepEqual([status, body.code], [403, "DENIED"], REQUESTS[index]?.[0]);
+    }
+    equal((await as("alice")("GET /getLock/b%2F1/60")).body, "false");
+    deepEqual((await as("ops")("GET /v1/names")).body.names, []);
+    equal((await as("alice")("POST /v1/locks", { body: { name: "a/1" } })).status, 201);
+    equal((await as("ops")("GET /v1/status")).status, 200);
+  },
+);
+
+testWithAccessKeys(
+  "[I-10] [P-82] lists, lookups and errors reveal nothing about unreadable names",
+  async ({ as }) => {
+    const reason = "top-secret";
+    for (const name of ["a/1", "b/1", "c/1"]) {
+      equal(
+        (await as("ops")("POST /v1/locks", { body: { name, reason, client: { name: reason } } })).status,
+        201,
+      );
+    }
+    const { body: { names, next } } = await as("bob")("GET /v1/names?limit=1");
+    deepEqual([names.map(({ name }: RestBody) => name), next], [["b/1"], null]);
+    for (const wait of [0, 1]) {
+      const { status, body } = await as("bob")("POST /v1/locks", { body: { name: "a/1", wait } });
+      ok([423, 408].includes(status));
+      equal(JSON.stringify(body).includes(reason), false);
+      equal(body.blockedBy, undefined);
+    }
+    match((await as("bob")("POST /v1/locks", { body: { name: "b/1", wait: 0 } })).body.detail, /top-secret/);
+  },
+);
+
+testWithAccessKeys("[I-10] [P-82] an event stream includes only readable names", async ({ as, open }) => {
+  const response = await open("bob", "GET /v1/events", {});
+  equal(response.status, 200);
+  for (const name of ["a/1", "c/1", "b/1"]) await as("ops")("POST /v1/locks", { body: { name } });
+  const text = await textUntil("b/1", response);
+  ok(!text.includes("a/1") && !text.includes("c/1"), text);
+});
+
+testWithAccessKeys(
+  "[P-83] a resumed event stream has the permissions of the resuming access key",
+  async ({ as, open, replace }) => {
+    const keys = { "alice+2": "read:a/2*", "alice+3": "acquire:a/*", ops: RULES.ops };
+    await replace({ ...keys, alice: RULES.alice });
+    const opening = await textUntil("\n\n", await open("alice", "GET /v1/events", {}));
+    for (const name of ["a/1", "a/2"]) await as("ops")("POST /v1/locks", { body: { name } });
+    const headers = { "last-event-id": /id: (.*)/.exec(opening)?.[1] ?? "" };
+    const denied = await open("alice+3", "GET /v1/events", { headers });
+    await denied.body?.cancel();
+    equal(denied.status, 403);
+    const resumed = await open("alice+2", "GET /v1/events", { headers });
+    await replace(keys);
+    for (const name of ["a/3", "a/22"]) await as("ops")("POST /v1/locks", { body: { name } });
+    const names = (await textUntil("a/22", resumed)).match(/a\/\d+/g);
+    deepEqual(names, ["a/2", "a/22"]);
+  },
+);
+
+testWithAccessKeys(
+  "[P-83] another subject cannot use a lock's key, session or Idempotency-Key",
+  async ({ as }) => {
+    const headers = { "idempotency-key": "one-and-only" };
+    const { body: { lock, key, session, token } } = await as("alice")("POST /v1/locks", {
+      body: { name: "a/1" },
+      headers,
+    });
+    for (const subject of ["bob", "ops"]) {
+      for (
+        const [line, body] of [
+          [`GET /v1/locks/${lock}`, undefined],
+          [`DELETE /v1/locks/${lock}`, undefined],
+          [`POST /v1/locks/${lock}/renew`, {}],
+          [`POST /v1/locks/${lock}/convert`, { mode: "PR" }],
+          [`POST /v1/locks/${lock}/verify`, {}],
+          [`PUT /v1/locks/${lock}/value`, { value: "v" }],
+          ["POST /v1/locks", { name: "a/2", session }],
+        ] as const
+      ) {
+        const answer = await as(subject)(line, { key, ...(body ? { body } : {}) });
+        deepEqual([answer.status, answer.body.code], [403, "DENIED"], line);
+      }
+      const repeated = await as(subject)("POST /v1/locks", { body: { name: "a/1", wait: 0 }, headers });
+      equal(repeated.status, 423);
+      equal(JSON.stringify(repeated.body).includes(key), false);
+    }
+    equal((await as("alice")(`GET /v1/locks/${lock}`, { key })).body.token, token);
+    equal((await as("alice")(`DELETE /v1/locks/${lock}`, { key })).status, 200);
+  },
+);
+
+testWithAccessKeys(
+  "[H-21] [P-83] DoubleDutch shows and accepts keys only for the subject's own locks",
+  async ({ as }) => {
+    const key = (await as("alice")("GET /getLock/a%2F1/60?auth=k")).body;
+    match(key, /^[\w-]{32}$/);
+    equal((await as("bob")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "false");
+    deepEqual((await as("bob")("GET /status?auth=k")).body.locks, []);
+    const [seen] = (await as("ops")("GET /status?auth=k")).body.locks;
+    deepEqual([seen.lockname, seen.sessiontoken], ["a/1", ""]);
+    equal((await as("alice")("GET /status?auth=k")).body.locks[0].sessiontoken, key);
+    equal((await as()("GET /status?auth=k")).status, 401);
+    equal((await as("alice")("GET /status?auth=wrong")).status, 401);
+    equal((await as("alice")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "released");
+  },
+  ["--api-key", "k"],
+);
+
+testWithAccessKeys(
+  "[P-84] an HTTP lock ends when its access key is revoked, but can continue with another key of the subject",
+  async ({ as, replace }) => {
+    const { bob, ops } = RULES;
+    const keys = { bob, ops, "alice+2": "acquire:a/*", "alice+3": "acquire:a/*" };
+    await replace({ ...keys, alice: "acquire:a/*" });
+    const requested = { body: { name: "a/1" }, headers: { "idempotency-key": "one" } };
+    const { body: { lock, key } } = await as("alice")("POST /v1/locks", requested);
+    equal((await as("alice+2")("POST /v1/locks", requested)).body.lock, lock);
+    await replace(keys);
+    equal((await as("alice+3")(`POST /v1/locks/${lock}/renew`, { key, body: {} })).status, 200);
+    await replace({ bob, ops, "alice+3": "acquire:a/*" });
+    equal((await as("alice+3")(`GET /v1/locks/${lock}`, { key })).status, 200);
+    await replace({ bob, ops });
+    equal((await as("alice+3")(`GET /v1/locks/${lock}`, { key })).status, 401);
+    await eventually("the lock is free", async () => {
+      return (await as("ops")("POST /v1/locks", { body: { name: "a/1", wait: 0 } })).status === 201;
+    });
+  },
+);
+
+testWithAccessKeys(
+  "[P-84] an HTTP wait ends when its access key is revoked, even if the subject has another",
+  async (stage) => {
+    const { as, replace } = stage;
+    const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
+    await replace({ ...keys, alice: "acquire:a/*" });
+    const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
+    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const body = { name: "a/1", wait: 60_000 };
+    const waits = [{ body }, { body: { ...body, session }, key }].map((how) =>
+      as("alice")("POST /v1/locks", how)
+    );
+    await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
+    await replace(keys);
+    await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
+    deepEqual((await Promise.all(waits)).map(({ body }) => body.code), ["SESSION_GONE", "CANCELLED"]);
+    equal((await as("alice+2")(`GET /v1/locks/${lock}`, { key })).status, 200);
+  },
+);
+
+for (const last of ["alice", "alice+2"]) {
+  testWithAccessKeys(
+    `[P-84] each HTTP wait is tied to its own access key (renewed by ${last})`,
+    async (stage) => {
+      const { as, replace } = stage;
+      const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
+      await replace({ ...keys, alice: "acquire:a/*" });
+      const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
+      const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+      const body = { name: "a/1", mode: "PR", wait: 60_000, session };
+      const waits = ["alice", "alice+2"].map((who) => as(who)("POST /v1/locks", { body, key }));
+      await eventually(
+        "they wait",
+        async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2,
+      );
+      await as(last)(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+      await replace(keys);
+      await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
+      deepEqual(
+        (await Promise.all(waits)).map(({ status }) => status),
+        [499, 201],
+      );
+    },
+  );
+}
+
+testWithAccessKeys(
+  "[P-81] an HTTP request does not inherit permissions from others in its session",
+  async (stage) => {
+    const { as, replace } = stage;
+    await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
+    await as("ops")("POST /v1/locks", { body: { name: "a/1", reason: "secret" } });
+    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const ask = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50, session }, key });
+    for (let round = 0; round < 5; round++) {
+      await Promise.all(Array.from({ length: 30 }, async () => {
+        const [denied, late] = [ask("b/1"), ask("a/1")];
+        await as("alice+2")(`POST /v1/locks/${lock}/renew`, { key, body: {} });
+        equal((await denied).body.code, "DENIED");
+        const { body } = await late;
+        deepEqual([body.code, JSON.stringify(body).includes("secret")], ["TIMEOUT", false]);
+      }));
+    }
+  },
+);
+
+testWithAccessKeys(
+  "[P-84] a request is rejected if its access key is revoked before its body arrives",
+  async (stage) => {
+    const { as, replace, port } = stage;
+    const { body: { lock, key } } = await as("alice")("POST /v1/locks", {
+      body: { name: "a/1", mode: "NL" },
+    });
+    using connection = await Deno.connect({ hostname: "127.0.0.1", port });
+    const send = (text: string) => connection.write(new TextEncoder().encode(text));
+    await send(
+      `POST /v1/locks/${lock}/convert HTTP/1.1\r\nHost: localhost\r\nDistrilock-Key: ${key}\r\n` +
+        `Authorization: Bearer ${testAccessKey("alice")}\r\n` +
+        "Content-Type: application/json\r\nContent-Length: 13\r\n\r\n{",
+    );
+    // Give the daemon time to read the headers.
+    for (let time = 0; time < 3; time++) await as("ops")("GET /v1/status");
+    await replace({ "alice+2": RULES.alice });
+    await send('"mode":"EX"}');
+    match(await textUntil("\n", new Response(connection.readable)), /^HTTP\/1.1 401/);
+  },
+);

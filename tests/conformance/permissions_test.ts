@@ -1,0 +1,276 @@
+// Permissions (docs/internals/protocol.md section 7) against a daemon with an access key file, over both
+// transports.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { type DaemonAddress, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { connectRaw, type RawMessage, type RawPeer, TRANSPORTS } from "../support/raw_peer.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { withLimit } from "../support/limits.ts";
+
+interface AuthFixture {
+  readonly place: DaemonAddress;
+  /** Replaces the access key file and reloads it. */
+  replace(rulesOf: Readonly<Record<string, string>>): Promise<void>;
+  /** Connects and sends hello with the subject's access key, if any, and any extra fields. */
+  greet(subject?: string, more?: object): Promise<{ readonly peer: RawPeer; readonly hello: RawMessage }>;
+}
+
+const RULES = {
+  alice: "read,acquire:a/*",
+  bob: "read,acquire,break:b/* acquire:a/*",
+  ops: "read,acquire,break,admin:*",
+} as const;
+
+function testWithAccessKeys(
+  name: string,
+  play: (stage: AuthFixture) => Promise<void>,
+  rules: Readonly<Record<string, string>> = RULES,
+) {
+  for (const transport of TRANSPORTS) {
+    Deno.test(`${name} (${transport})`, async () => {
+      using directory = temporaryDirectory();
+      using files = temporaryDirectory();
+      const path = `${files.path}/access-keys`;
+      writeAccessKeys(path, rules);
+      await using daemon = await startDaemon(directory.path, [
+        "--access-keys",
+        path,
+        withLimit("refusalPauseMs", 5),
+      ]);
+      await using peers = new AsyncDisposableStack();
+      await play({
+        place: daemon,
+        replace: async (rulesOf) => {
+          writeAccessKeys(path, rulesOf);
+          await daemon.daemon.reloads.get("access-keys")?.();
+        },
+        greet: async (subject, more = {}) => {
+          const peer = peers.use(await connectRaw(daemon, transport, { hello: false }));
+          const accessKey = subject === undefined ? {} : { accessKey: testAccessKey(subject) };
+          return {
+            peer,
+            hello: await peer.request({ id: 1, op: "hello", version: 1, ...accessKey, ...more }),
+          };
+        },
+      });
+    });
+  }
+}
+
+testWithAccessKeys(
+  "[P-80] a hello without a valid access key is rejected and disconnected",
+  async ({ greet }) => {
+    const messages = new Set<string>();
+    for (const subject of ["eve", "Alice"]) {
+      const { peer, hello } = await greet(subject);
+      equal(hello.error.code, "UNAUTHENTICATED");
+      messages.add(hello.error.message);
+      equal(await peer.receive(), undefined);
+    }
+    equal(messages.size, 1);
+    const { peer, hello } = await greet();
+    equal(hello.error.code, "UNAUTHENTICATED");
+    equal(await peer.receive(), undefined);
+    const { hello: good } = await greet("alice", { client: { name: "a" } });
+    equal(good.ok, true);
+    equal(JSON.stringify(good).includes(testAccessKey("alice")), false);
+  },
+);
+
+testWithAccessKeys("[P-80] requests after a rejected hello are not executed", async ({ greet, place }) => {
+  const { peer: alice } = await greet("alice");
+  await using eve = await connectRaw(place, "tcp", { hello: false });
+  for (const subject of ["eve", "alice"]) {
+    await eve.send({ id: 1, op: "hello", version: 1, accessKey: testAccessKey(subject) });
+  }
+  await eve.send({ id: 2, op: "acquire", name: "a/1" });
+  equal((await eve.receive()).error.code, "UNAUTHENTICATED");
+  equal(await eve.receive(), undefined);
+  equal((await alice.request({ id: 2, op: "who", name: "a/1" })).heldCount, 0);
+});
+
+testWithAccessKeys("[P-80] unauthenticated peers get the anonymous permissions", async ({ greet }) => {
+  const { peer, hello } = await greet();
+  equal(hello.ok, true);
+  equal((await peer.request({ id: 2, op: "who", name: "x" })).ok, true);
+  equal((await peer.request({ id: 3, op: "acquire", name: "x" })).error.code, "DENIED");
+  equal((await greet("eve")).hello.error.code, "UNAUTHENTICATED");
+}, { anonymous: "read:*" });
+
+testWithAccessKeys("[P-46] sessions reports each session's subject", async ({ greet }) => {
+  const { peer: ops } = await greet("ops");
+  await greet("alice", { client: { name: "ops" } });
+  const { sessions } = await ops.request({ id: 2, op: "sessions" });
+  deepEqual(sessions.map(({ subject }: { subject: string }) => subject).toSorted(), ["alice", "ops"]);
+});
+
+testWithAccessKeys(
+  "[I-10] [P-81] every request requires its permission and has no effect without it",
+  async ({ greet }) => {
+    const { peer: ops } = await greet("ops");
+    const { peer: alice } = await greet("alice");
+    const { peer: bob } = await greet("bob");
+    const token = (await ops.request({ id: 2, op: "acquire", name: "b/1", mode: "PR" })).token;
+    const session = (await ops.request({ id: 3, op: "sessions" })).sessions[0].session;
+    const requests = [
+      { op: "acquire", name: "b/1", mode: "PR" },
+      { op: "acquire", names: ["a/1", "b/2"] },
+      { op: "who", name: "b/1" },
+      { op: "explain", name: "b/1" },
+      { op: "list", prefix: "b/" },
+      { op: "watch", prefix: "b/" },
+      { op: "break", name: "b/1", token, reason: "mine" },
+      { op: "sessions" },
+      { op: "kick", session, reason: "mine" },
+      { op: "status" },
+      { op: "drain" },
+    ];
+    for (const [index, request] of requests.entries()) {
+      const response = await alice.request({ id: index + 2, ...request });
+      equal(response.error?.code, "DENIED", JSON.stringify(request));
+    }
+    for (const [index, request] of requests.entries()) {
+      const mayBob = index < 7;
+      if (request.op === "break" || index === 1) continue;
+      const response = await bob.request({ id: index + 2, ...request });
+      equal(response.error?.code, mayBob ? undefined : "DENIED", JSON.stringify(request));
+    }
+    const { names } = await ops.request({ id: 4, op: "list" });
+    deepEqual(names.map((one: RawMessage) => [one.name, one.heldCount]), [["b/1", 2]]);
+    equal((await bob.request({ id: 90, op: "break", name: "b/1", token, reason: "mine" })).ok, true);
+  },
+);
+
+testWithAccessKeys(
+  "[P-81] a session can use what it already holds, regardless of its permissions",
+  async ({ greet, replace }) => {
+    const { peer } = await greet("alice");
+    await peer.request({ id: 2, op: "acquire", name: "a/1", mode: "PR", ttl: 60_000 });
+    await replace({ ...RULES, alice: "read:z" });
+    const requests = [
+      { op: "ping" },
+      { op: "renew", lock: 2 },
+      { op: "convert", lock: 2, mode: "EX" },
+      { op: "set", lock: 2, value: "v" },
+      { op: "verify", lock: 2 },
+      { op: "release", lock: 2 },
+      { op: "releaseAll" },
+      { op: "cancel", request: 99 },
+    ];
+    for (const [index, request] of requests.entries()) {
+      equal((await peer.request({ id: index + 3, ...request })).ok, true, JSON.stringify(request));
+    }
+    equal((await peer.request({ id: 200, op: "acquire", name: "a/1" })).error.code, "DENIED");
+  },
+);
+
+testWithAccessKeys("[I-10] [P-82] activity on unreadable names is never revealed", async ({ greet }) => {
+  const { peer: ops } = await greet("ops", { client: { name: "top-secret" } });
+  const { peer: bob } = await greet("bob");
+  const heard: RawMessage[] = [];
+  heard.push(await bob.request({ id: 2, op: "watch" }));
+  for (const [index, name] of ["a/1", "b/1", "c/1"].entries()) {
+    await ops.request({ id: index + 2, op: "acquire", name, reason: "top-secret" });
+  }
+  heard.push(await bob.request({ id: 3, op: "acquire", name: "a/1", wait: 0 }));
+  heard.push(await bob.request({ id: 4, op: "acquire", name: "a/1", wait: 1 }));
+  equal(heard[1].error.code, "BUSY");
+  equal(heard[2].error.code, "TIMEOUT");
+  const { names } = await bob.request({ id: 5, op: "list" });
+  deepEqual(names.map((one: RawMessage) => one.name), ["b/1"]);
+  const event = await bob.receive();
+  deepEqual([event.push, event.name, event.seq], ["event", "b/1", 1]);
+  equal(heard.some((message) => JSON.stringify(message).includes("top-secret")), false);
+  match((await bob.request({ id: 6, op: "acquire", name: "b/1", wait: 0 })).error.message, /top-secret/);
+});
+
+testWithAccessKeys(
+  "[P-83] a session secret works with any access key of its subject, but not for another subject",
+  async ({ greet, replace }) => {
+    const { peer, hello } = await greet("alice", { grace: 60_000 });
+    await peer.request({ id: 2, op: "acquire", name: "a/1" });
+    const resume = { session: hello.session, secret: hello.secret };
+    peer.end();
+    const { peer: ops } = await greet("ops");
+    await eventually("the session is detached", async () => {
+      const { sessions } = await ops.request({ id: 2, op: "sessions" });
+      return sessions.some((one: RawMessage) => one.state === "detached" && one.subject === "alice");
+    });
+    for (const subject of ["bob", "ops"]) {
+      const { hello: refused } = await greet(subject, { resume });
+      deepEqual(refused.error, {
+        code: "SESSION_GONE",
+        message: "Session not found. It has ended, or belongs to another server or store.",
+        sessionUnknown: true,
+      });
+    }
+    equal((await greet(undefined, { resume })).hello.error.code, "UNAUTHENTICATED");
+    await replace({ ...RULES, alice: "read,acquire:a/*" });
+    const again = await greet("alice", { resume });
+    equal(again.hello.locks.length, 1);
+  },
+);
+
+testWithAccessKeys(
+  "[P-84] revoking an access key closes its sessions and releases their locks",
+  async ({ greet, replace }) => {
+    const { peer: alice } = await greet("alice");
+    const { peer: ops } = await greet("ops");
+    await alice.request({ id: 2, op: "acquire", name: "a/1" });
+    await ops.send({ id: 2, op: "acquire", name: "a/1" });
+    const { bob, ops: opsRules } = RULES;
+    await replace({ bob, ops: opsRules });
+    const closing = await alice.receive();
+    equal(closing.push, "closing");
+    match(closing.reason, /revoked/);
+    equal(await alice.receive(), undefined);
+    const grant = await ops.receive();
+    deepEqual([grant.id, grant.ok], [2, true]);
+    equal((await greet("alice")).hello.error.code, "UNAUTHENTICATED");
+  },
+);
+
+testWithAccessKeys(
+  "[P-25] [P-84] a retried acquire continues after its permission is removed",
+  async ({ greet, replace }) => {
+    const { peer: alice } = await greet("alice");
+    const { peer: ops } = await greet("ops");
+    await ops.request({ id: 2, op: "acquire", name: "a/1" });
+    const [waiting, held] = [{ id: 2, op: "acquire", name: "a/1" }, { id: 3, op: "acquire", name: "a/2" }];
+    await alice.send(waiting);
+    const { token } = await alice.request(held);
+    await replace({ ...RULES, alice: "read:a/*" });
+    await alice.send(waiting);
+    equal((await alice.request(held)).token, token);
+    equal((await alice.request({ ...held, name: "b/1" })).error.code, "BAD_REQUEST");
+    equal((await alice.request({ ...held, id: 4 })).error.code, "DENIED");
+    await ops.request({ id: 3, op: "release", lock: 2 });
+    const grant = await alice.receive();
+    deepEqual([grant.id, grant.ok], [2, true]);
+  },
+);
+
+testWithAccessKeys(
+  "[P-84] reloading an invalid access key file changes nothing",
+  async ({ greet, replace }) => {
+    const { peer } = await greet("alice");
+    let refused: unknown;
+    await replace({ alice: "write:a/*" }).catch((error) => refused = error);
+    ok(refused instanceof Error);
+    equal((await peer.request({ id: 2, op: "acquire", name: "a/1" })).ok, true);
+    equal((await greet("bob")).hello.ok, true);
+  },
+);
+
+testWithAccessKeys("[P-62] a watch gets a resync when rules change, not on every reload", async (stage) => {
+  await stage.replace({ alice: "read,acquire:*" });
+  const { peer } = await stage.greet("alice");
+  await peer.request({ id: 2, op: "watch" });
+  await stage.replace({ alice: "read,acquire:*", bob: "read:*" });
+  await peer.send({ id: 3, op: "acquire", name: "a" });
+  deepEqual([await peer.receive(), await peer.receive()].flatMap(({ push }) => push ?? []), ["event"]);
+  for (const rules of ["read:b", "read:*"]) {
+    await stage.replace({ alice: rules });
+    equal((await peer.receive()).push, "resync");
+  }
+});

@@ -1,0 +1,246 @@
+// Semaphores and locks on any of several names, on every store: rules and randomized histories.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import type { Mode } from "../../client/protocol/modes.ts";
+import { slotNames } from "../../server/lock/slots.ts";
+import type { Effect, SessionId } from "../../server/store/store.ts";
+import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
+import { oneOf, randomFrom } from "../support/random.ts";
+import { STAGES, type StoreStage } from "../support/store_stage.ts";
+import { runsOf } from "../support/short_run.ts";
+
+interface LockSpec {
+  readonly names: readonly string[];
+  readonly mode: Mode;
+  /** The semaphore's size. */
+  readonly slots?: number;
+  readonly take?: number;
+}
+
+/** Sends acquire requests to a store fixture, with increasing request ids. */
+class Requesters {
+  #request = 0;
+
+  constructor(readonly stage: StoreStage) {}
+
+  /** Requests a lock and returns its id, the response if there is one, and all effects. */
+  async ask(
+    session: string,
+    { names, slots, ...wish }: LockSpec,
+    waitMs = Infinity,
+  ): Promise<[string, Effect | undefined, readonly Effect[]]> {
+    const request = ++this.#request;
+    const all = slots === undefined ? names : slotNames(names[0] ?? "", slots);
+    const command = { session: session as SessionId, request, names: all, slots, waitMs, ...wish };
+    this.stage.home(session).acquire(command, this.stage.nowMs);
+    await this.stage.settle();
+    const id = `${session} ${request}`;
+    const effects = this.effects();
+    return [id, effects.find((effect) => idOf(effect) === id), effects];
+  }
+
+  async release(id: string): Promise<readonly Effect[]> {
+    const [session = "", lock] = id.split(" ");
+    const command = { session: session as SessionId, request: Number(lock), lock: Number(lock) };
+    this.stage.home(session).release(command, this.stage.nowMs);
+    await this.stage.settle();
+    return this.effects();
+  }
+
+  effects(): Effect[] {
+    return this.stage.effects.splice(0) as Effect[];
+  }
+}
+
+function idOf(effect: Effect): string {
+  return "request" in effect ? `${effect.session} ${effect.request}` : "";
+}
+
+function slotsIn(effect: Effect | undefined): (number | undefined)[] {
+  return effect?.type === "granted" ? effect.fenced.map(({ slot }) => slot) : [];
+}
+
+for (const [title, open] of Object.entries(STAGES)) {
+  const test = (name: string, body: (askers: Requesters) => Promise<void>) => {
+    Deno.test(`${name}, on ${title}`, async () => {
+      await using stage = open();
+      await body(new Requesters(stage));
+    });
+  };
+
+  test("[P-104] a semaphore admits one holder per slot", async (askers) => {
+    const wish = { names: ["api"], mode: "EX", slots: 3, take: 1 } as const;
+    const [first, one] = await askers.ask("a", wish);
+    const [, two] = await askers.ask("b", wish);
+    const [, three] = await askers.ask("c", wish);
+    deepEqual([one, two, three].flatMap(slotsIn), [0, 1, 2]);
+    const [, busy] = await askers.ask("d", wish, 0);
+    equal(busy?.type === "refused" && busy.code, "BUSY");
+    const [waits, none] = await askers.ask("d", wish);
+    equal(none, undefined);
+    const next = (await askers.release(first)).find((effect) => idOf(effect) === waits);
+    deepEqual(slotsIn(next), [0]);
+    ok(next?.type === "granted" && one?.type === "granted");
+    ok(next.fenced[0].token > one.fenced[0].token, "the token of a slot rises");
+  });
+
+  // Daemons sharing a directory have separate queues, and each sees only its own sessions' requests.
+  const oneQueue = title.startsWith("two daemons") ? () => {} : test;
+  oneQueue(
+    "[P-104] a request for several slots gets all or none, and is not overtaken",
+    async (askers) => {
+      const wish = { names: ["api"], mode: "EX", slots: 3 } as const;
+      const [first] = await askers.ask("a", { ...wish, take: 1 });
+      const [second] = await askers.ask("b", { ...wish, take: 1 });
+      const [big] = await askers.ask("c", { ...wish, take: 2 });
+      const [small, none] = await askers.ask("d", { ...wish, take: 1 });
+      equal(none, undefined, "one slot is free, but an earlier request waits for two");
+      const granted = (effects: readonly Effect[]) =>
+        effects.filter(({ type }) => type === "granted").map(idOf);
+      deepEqual(granted(await askers.release(first)), [big]);
+      deepEqual(granted(await askers.release(second)), [small]);
+    },
+  );
+
+  oneQueue("[P-104] a request with a mismatched semaphore size is refused", async (askers) => {
+    await askers.ask("a", { names: ["api"], mode: "EX", slots: 3, take: 1 });
+    for (const other of [{ slots: 4, take: 1 }, {}]) {
+      const [, refused] = await askers.ask("b", { names: ["api"], mode: "EX", ...other });
+      ok(refused?.type === "refused");
+      equal(refused.code, "BAD_REQUEST");
+      match(
+        refused.message,
+        /^Cannot lock "api" with(out| 4) slots: the name is in use with 3 slots\. All clients must use the same number of slots\.$/,
+      );
+    }
+  });
+
+  test("[P-104] a mismatched size or a plain lock is not granted even if the first slot is free", async (askers) => {
+    const wish = { names: ["api"], mode: "EX", slots: 5 } as const;
+    const [first] = await askers.ask("a", { ...wish, take: 1 });
+    await askers.ask("a", { ...wish, take: 1 });
+    await askers.release(first);
+    for (const other of [{}, { slots: 2, take: 2 }, { slots: 6, take: 1 }]) {
+      const [, answer] = await askers.ask("a", { names: ["api"], mode: "EX", ...other }, 0);
+      equal(answer?.type === "refused" && answer.code, "BAD_REQUEST", JSON.stringify(other));
+    }
+    const [, fits] = await askers.ask("a", { ...wish, take: 1 }, 0);
+    deepEqual(slotsIn(fits), [0]);
+  });
+
+  test("[P-44] [P-104] a lock on several slots is broken once, even if their tokens are equal", async (askers) => {
+    const wish = { names: ["api"], mode: "EX", slots: 2 } as const;
+    // Slot tokens start slightly apart on a directory, and are never equal on etcd.
+    for (let tries = 0; tries < 100; tries++) {
+      const [both, granted] = await askers.ask("a", { ...wish, take: 2 });
+      ok(granted?.type === "granted");
+      const [one, other] = granted.fenced;
+      const isLast = one.token === other?.token || tries === 99;
+      if (!isLast) {
+        await askers.release(both);
+        await askers.release((await askers.ask("a", { ...wish, take: 1 }))[0]);
+        continue;
+      }
+      const command = {
+        session: "a" as SessionId,
+        request: 9_999,
+        name: "api",
+        token: one.token,
+        reason: "x",
+      };
+      askers.stage.home("a").break(command, askers.stage.nowMs);
+      await askers.stage.settle();
+      const effects = askers.effects();
+      equal(effects.filter(({ type }) => type === "lost").length, 1);
+      equal(effects.flatMap((effect) => effect.type === "broken" ? effect.parties : []).length, 1);
+      return;
+    }
+  });
+
+  test("[P-104] list pages contain each name once and in order, including semaphores", async (askers) => {
+    const names = Array.from({ length: 30 }, (_, index) => `n${10 + index * 7 % 30}`);
+    for (const [index, name] of names.entries()) {
+      await askers.ask("a", { names: [name], mode: "EX", ...index % 2 ? { slots: 3, take: 3 } : {} });
+    }
+    const listed: string[] = [];
+    for (let after: string | null = ""; after !== null;) {
+      const query = { prefix: "", after, limit: 2, shows: () => true };
+      askers.stage.home("a").list("a" as SessionId, 999, query, askers.stage.nowMs);
+      await askers.stage.settle();
+      const [page] = askers.effects();
+      ok(page?.type === "listed");
+      listed.push(...page.names.map(({ name }) => name));
+      after = page.next;
+    }
+    deepEqual(listed, names.toSorted());
+  });
+
+  test("[P-105] a request for any of several names takes the first free ones", async (askers) => {
+    const wish = { names: ["z", "a", "m"], mode: "EX", take: 1 } as const;
+    const namesIn = (effect?: Effect) => effect?.type === "granted" && effect.fenced.map(({ name }) => name);
+    const [first, one] = await askers.ask("a", wish);
+    deepEqual(namesIn(one), ["z"]);
+    const [, two] = await askers.ask("b", { ...wish, take: 2 });
+    deepEqual(namesIn(two), ["a", "m"]);
+    const [waits] = await askers.ask("c", wish);
+    const next = (await askers.release(first)).find((effect) => idOf(effect) === waits);
+    deepEqual(namesIn(next), ["z"]);
+  });
+
+  Deno.test(`[P-104] [P-105] [I-1] [I-15] random requests are all eventually granted, on ${title}`, async () => {
+    for (let seed = 1; seed <= runsOf(12); seed++) await runHistory(open, seed);
+  });
+}
+
+const WISHES: readonly LockSpec[] = [
+  { names: ["api"], mode: "EX", slots: 4, take: 1 },
+  { names: ["api"], mode: "EX", slots: 4, take: 3 },
+  { names: ["x", "y", "z"], mode: "EX", take: 1 },
+  { names: ["z", "x"], mode: "PR", take: 1 },
+  { names: ["z", "y", "x"], mode: "EX", take: 2 },
+  { names: ["x"], mode: "EX" },
+  { names: ["y", "z"], mode: "PR" },
+];
+
+/** Acquires, cancels and releases at random, and checks that every remaining wait is eventually granted. */
+async function runHistory(open: () => StoreStage, seed: number): Promise<void> {
+  await using stage = open();
+  const random = randomFrom(seed);
+  const askers = new Requesters(stage);
+  const waiting = new Map<string, LockSpec>();
+  const held = new Map<string, { readonly mode: Mode; readonly places: readonly string[] }>();
+  const tokens = new Map<string, number>();
+  const follow = (effects: readonly Effect[]) => {
+    for (const effect of effects) {
+      if (effect.type !== "granted") continue;
+      const id = idOf(effect);
+      const { take, names, mode } = waiting.get(id)!;
+      const places = effect.fenced.map(({ name, slot }) => slot === undefined ? name : `${name} ${slot}`);
+      equal(new Set(places).size, take ?? names.length, JSON.stringify({ seed, id, places }));
+      for (const [other, beside] of held) {
+        const isShared = beside.places.some((place) => places.includes(place));
+        const fits = !isShared || COMPATIBLE_MODES[mode].includes(beside.mode);
+        ok(fits, JSON.stringify({ seed, id, places, other, beside }));
+      }
+      for (const [index, { token }] of effect.fenced.entries()) {
+        const place = places[index]!;
+        if (mode === "EX") ok(token > (tokens.get(place) ?? 0), JSON.stringify({ seed, id, place, token }));
+        tokens.set(place, Math.max(token, tokens.get(place) ?? 0));
+      }
+      waiting.delete(id);
+      held.set(id, { mode, places });
+    }
+  };
+  const releaseOne = async () => {
+    const id = oneOf(random, [...held.keys()] as [string, ...string[]]);
+    held.delete(id);
+    follow(await askers.release(id));
+  };
+  for (let request = 1; request <= 50; request++) {
+    const [session, wish] = [`s${random(5)}`, oneOf(random, WISHES as [LockSpec, ...LockSpec[]])];
+    waiting.set(`${session} ${request}`, wish);
+    follow((await askers.ask(session, wish))[2]);
+    if (held.size > 0 && random(2) === 0) await releaseOne();
+  }
+  while (held.size > 0) await releaseOne();
+  deepEqual([...waiting], [], `seed ${seed}: what is free is granted`);
+}

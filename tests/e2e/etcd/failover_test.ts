@@ -1,0 +1,307 @@
+/**
+ * Clients fail over to another daemon in the cluster and keep their locks and waits.
+ *
+ * @module
+ */
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { connect } from "../../../client/mod.ts";
+import { COMMAND, REASON, RESULT } from "../../../server/api/compat/original.ts";
+import {
+  type DaemonAddress,
+  scrapeLocks,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
+import { eventually, within } from "../../support/eventually.ts";
+import { connectRaw } from "../../support/raw_peer.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../../support/raw_web_socket.ts";
+import { RestPeer } from "../../support/rest_peer.ts";
+
+const FLAGS = ["--etcd-lease", "3s", "--heartbeat", "1s"];
+
+Deno.test({
+  name: "[smoke:etcd] [P-15] a client fails over with its locks and waits when its daemon is killed",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using one = await start();
+    await using two = await start();
+    await using mover = await connect([one.url, two.url], { name: "mover", grace: 8_000 });
+    await using other = await connect(two.url, { name: "other" });
+    const held = await mover.acquire("held");
+    const blocker = await other.acquire("wanted");
+    const expected = mover.acquire("wanted");
+    const work = await other.acquire("work", { every: 60_000 });
+    // This request is granted while no daemon serves the session, when the job is no longer due.
+    const workAgain = rejects(mover.acquire("work", { every: 60_000 }), { code: "DONE" });
+    await eventually("it waits", async () => (await other.who("work")).waitingCount === 1);
+    let lost = false;
+    held.signal.addEventListener("abort", () => lost = true);
+    one.kill("SIGKILL");
+    await work.markDone();
+    await work.release();
+    await blocker.release();
+    const got = await within("the wait is granted at the other daemon", expected);
+    await within("the work is not due", workAgain);
+    equal(lost, false);
+    equal(await other.tryAcquire("held"), null, "nobody else got it meanwhile");
+    await held.release();
+    ok(await other.tryAcquire("held"));
+    await got.release();
+  },
+});
+
+Deno.test({
+  name: "[I-18] a client fails over immediately when its daemon drains",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using one = await start();
+    await using two = await start();
+    await using mover = await connect([one.url, two.url], { name: "mover", grace: 8_000 });
+    await using other = await connect(two.url, { name: "other" });
+    const held = await mover.acquire("held");
+    one.kill("SIGTERM");
+    const { code } = await within("the daemon ends", one.status);
+    equal(code, 0);
+    equal(held.signal.aborted, false);
+    const state = await other.who("held");
+    deepEqual(state.held.map(({ client }) => client?.name), ["mover"]);
+    await held.release();
+    ok(await other.tryAcquire("held"));
+  },
+});
+
+Deno.test({
+  name: "[I-18] a client with a single address keeps its lock across a restart that waits for other clients",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const flags = ["--etcd", cluster.urls, ...FLAGS, "--drain-timeout", "3s"];
+    await using before = await startDaemonProcess(directory.path, flags);
+    await using client = await connect(before.url, { grace: 8_000 });
+    await using other = await connect(before.url);
+    const held = await client.acquire("held");
+    await other.acquire("other");
+    before.kill("SIGTERM");
+    for await (const { type } of other.status()) if (type === "draining") break;
+    ok(await client.tryAcquire("more"), "it goes on until the daemon ends");
+    await within("the daemon ends", before.status);
+    const address = `--address=127.0.0.1:${before.tcpPort}`;
+    await using _after = await startDaemonProcess(directory.path, [...flags, address]);
+    ok(await within("the client is back", held.verify()));
+  },
+});
+
+Deno.test({
+  name: "[I-4] a client's locks are free once close, kick or releaseAll is confirmed",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using other = await connect(daemon.url);
+    for (let round = 0; round < 60; round++) {
+      const client = await connect(daemon.url, { grace: 8_000 });
+      await client.acquire("x");
+      // Only this name stays locked, for its minimum hold.
+      if (round % 2 === 0) await client.acquire(`kept${round}`, { atLeast: 100 });
+      if (round % 3 === 0) await client.close();
+      else if (round % 3 === 1) await other.administrator.kick(client.session, "it hangs");
+      else equal(await client.releaseAll(), round % 2 === 0 ? 2 : 1);
+      await (await other.acquire("x", { wait: 0 })).release();
+      await client.close();
+    }
+  },
+});
+
+Deno.test({
+  name: "[I-18] a lock with a maximum hold and a wait fail over to a daemon in another time namespace",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    if (Deno.uid() !== 0) return console.log("not tried: only root can make a time namespace");
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    // See time_namespaces(7).
+    const contained = ["unshare", "--time", "--monotonic", "3600", "--boottime", "7200"];
+    const start = (through: string[]) =>
+      startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS], {}, [], through);
+    await using one = await start([]);
+    await using two = await start(contained);
+    await using mover = await connect([one.url, two.url], { grace: 8_000 });
+    await using other = await connect(two.url);
+    const held = await mover.acquire("held", { maxHold: 3_600_000 });
+    const blocker = await other.acquire("wanted");
+    const expected = mover.acquire("wanted", { wait: 3_600_000 });
+    await eventually("it waits", async () => (await other.who("wanted")).waitingCount === 1);
+    one.kill("SIGKILL");
+    await eventually("it moved", async () => await held.verify());
+    equal(await other.tryAcquire("held"), null);
+    await blocker.release();
+    ok((await within("the wait is granted", expected)).held);
+  },
+});
+
+Deno.test({
+  name: "[P-16] a stale resume at another daemon has no effect after a newer resume at the session's daemon",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--heartbeat", "0ms"]);
+    await using one = await start();
+    await using two = await start();
+    await using first = await connectRaw(one, "tcp", { hello: false });
+    const { session, secret } = await first.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+    await first.request({ id: 2, op: "acquire", name: "x" });
+    const hello = { op: "hello", version: 1, resume: { session, secret } };
+    await using again = await connectRaw(one, "tcp", { hello: false });
+    equal((await again.request({ id: 9, ...hello })).resumed, true);
+    await using late = await connectRaw(two, "tcp", { hello: false });
+    for (const id of [5, 9]) equal((await late.request({ id, ...hello })).error.code, "BAD_REQUEST");
+    equal((await again.request({ id: 10, op: "verify", lock: 2 })).ok, true);
+    const moved = await late.request({ id: 11, ...hello });
+    deepEqual(moved.locks.map(({ lock }: { lock: number }) => lock), [2]);
+    const reported = await eventually(
+      "the first daemon logs it",
+      () => one.log.find(({ event }) => event.startsWith("etcd.session")),
+    );
+    equal(reported.level, "info", "it is no trouble");
+    deepEqual(await scrapeLocks(one.httpPort), {}, "nothing is lost");
+    deepEqual(await scrapeLocks(two.httpPort), { 'distrilock_locks_held{mode="EX",class="other"}': 1 });
+  },
+});
+
+Deno.test({
+  name: "an event that affects many sessions is logged with a count",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--heartbeat", "0ms"]);
+    await using one = await start();
+    await using two = await start();
+    await using peers = new AsyncDisposableStack();
+    const greet = async (daemon: typeof one, more: object) => {
+      const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
+      return { peer, hello: await peer.request({ op: "hello", version: 1, id: 1, ...more }) };
+    };
+    const resumes = [];
+    for (let index = 0; index < 30; index++) {
+      const { peer, hello: { session, secret } } = await greet(one, { grace: 60_000 });
+      await peer.request({ id: 2, op: "acquire", name: `x${index}` });
+      resumes.push({ session, secret });
+    }
+    await Promise.all(resumes.map((resume) => greet(two, { id: 3, resume })));
+    const counts = () =>
+      one.log.filter(({ event }) => event === "etcd.session_moved").map(({ count = 1 }) => Number(count));
+    await eventually("all moves are logged", () => counts().reduce((sum, count) => sum + count, 0) === 30);
+    ok(counts().length < 30);
+  },
+});
+
+Deno.test({
+  name: "[L-7] [L-8] a client of the original distrilock sees that another daemon granted a lock",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const flags = ["--etcd", cluster.urls, ...FLAGS];
+    await using one = await startDaemonProcess(directory.path, flags);
+    await using two = await startDaemonProcess(directory.path, flags);
+    await using client = await connect(one.url);
+    await client.acquire("a");
+    const reasons = async (daemon: DaemonAddress) => {
+      using peer = await RawWebSocket.connect(daemon, "/distrilock");
+      const said: string[] = [];
+      for (const Command of [COMMAND.acquire, COMMAND.release]) {
+        await peer.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName: "a" }));
+        said.push(JSON.parse(new TextDecoder().decode((await peer.receive())?.payload)).Reason);
+      }
+      return said;
+    };
+    deepEqual(await reasons(two), [REASON.otherProcess, REASON.notFound]);
+    deepEqual(await reasons(one), [REASON.otherSession, REASON.otherSession]);
+  },
+});
+
+Deno.test({
+  name: "[L-7] [L-8] [L-9] pipelined requests of the original distrilock are executed in order",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    using peer = await RawWebSocket.connect(daemon, "/distrilock");
+    const { acquire, verify, release, peek } = COMMAND;
+    const commands = [acquire, acquire, verify, release, peek];
+    await peer.write(
+      new Uint8Array(commands.flatMap((Command) => {
+        const text = JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName: "a" });
+        return [...webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(text) })];
+      })),
+    );
+    for (const command of commands) {
+      const { Command, Result, IsLocked } = JSON.parse(
+        new TextDecoder().decode((await peer.receive())?.payload),
+      );
+      deepEqual([Command, Result, IsLocked], [
+        command,
+        RESULT.success,
+        command === acquire || command === verify,
+      ]);
+    }
+  },
+});
+
+Deno.test({
+  name: "[T-14] [L-10] legacy clients that lose locks in an etcd outage are disconnected",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    using original = await RawWebSocket.connect(daemon, "/distrilock");
+    for (const LockName of ["a", "b"]) {
+      await original.sendText(JSON.stringify({ VersionMinor: 1, Command: COMMAND.acquire, LockName }));
+      equal(JSON.parse(new TextDecoder().decode((await original.receive())?.payload)).IsLocked, true);
+    }
+    using text = await Deno.connect({ port: daemon.tcpPort });
+    await text.write(new TextEncoder().encode("ON c 3600000 n\n"));
+    const bytes = new Uint8Array(256);
+    await text.read(bytes);
+    match(new TextDecoder().decode(bytes), /^GIVE n \d+/);
+    await (await cluster.leader()).kill();
+    deepEqual(await within("the WebSocket ends", original.receiveAll()), { messages: [], status: 1001 });
+    equal(await within("the text lines end", text.read(bytes)), null);
+  },
+});
+
+Deno.test({
+  name: "[H-6] a daemon reports which other daemon owns an HTTP lock",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    using directory = temporaryDirectory();
+    const start = (name: string) => {
+      return startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--server-name", name, ...FLAGS]);
+    };
+    await using one = await start("lock1");
+    await using two = await start("lock2");
+    const [first, second] = [new RestPeer(one), new RestPeer(two)];
+    const { lock, key } = await first.acquire({ name: "x" });
+    await eventually("the other daemon knows it", async () => {
+      return (await second.request("GET /v1/names/x")).body.held.length === 1;
+    });
+    const response = await second.request(`POST /v1/locks/${lock}/renew`, { key });
+    deepEqual([response.status, response.body.code], [400, "BAD_REQUEST"]);
+    match(response.body.detail, /is held on server lock1/);
+    equal((await first.request(`DELETE /v1/locks/${lock}`, { key })).status, 200);
+  },
+});

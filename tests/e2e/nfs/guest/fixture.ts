@@ -1,0 +1,127 @@
+/**
+ * Two hosts and a file server inside the `guest.sh` guest. They share one clock, so events can be ordered.
+ * Daemons run alongside the test and stay reachable during a partition; only a daemon's mount and host name
+ * determine which host it belongs to.
+ *
+ * @module
+ */
+import { equal } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { type DaemonProcess, startDaemonProcess } from "../../../support/daemon.ts";
+import { eventually } from "../../../support/eventually.ts";
+
+const MAIN = fileURLToPath(new URL("../../../../server/main.ts", import.meta.url));
+
+/** One of the two NFS clients. */
+export type Host = "a" | "b";
+
+/** The lease time of the server, in milliseconds. */
+export const LEASE_MS = Number(Deno.env.get("GUEST_LEASE") ?? 10) * 1_000;
+
+/** Returns the export's mount point on a host. */
+export function mountOf(host: Host): string {
+  return environment(host === "a" ? "NFS_A" : "NFS_B");
+}
+
+/** Creates a directory for one test and returns its path within the export. */
+export function exportedDirectory(): string {
+  const path = Deno.makeTempDirSync({ dir: environment("NFS_SRV"), prefix: "locks-" });
+  return path.slice(environment("NFS_SRV").length);
+}
+
+/** Starts a daemon with a host's mount and host name. */
+export function startOn(
+  host: Host,
+  directory: string,
+  flags: readonly string[] = [],
+  environment: Readonly<Record<string, string>> = {},
+): Promise<DaemonProcess> {
+  const through = ["nsenter", `--uts=/run/uts-${host}`];
+  return startDaemonProcess(mountOf(host) + directory, flags, environment, [], through);
+}
+
+/** Runs a command in the guest. */
+export async function run(...command: readonly string[]): Promise<void> {
+  const [program = "", ...args] = command;
+  const { code, stderr } = await new Deno.Command(program, { args, stdout: "null", stderr: "piped" })
+    .output();
+  equal(code, 0, `${command.join(" ")}: ${new TextDecoder().decode(stderr)}`);
+}
+
+/** Partitions a host from the file server until disposed. */
+export async function partitionHost(host: Host): Promise<AsyncDisposable & { heal(): Promise<void> }> {
+  await run("nfs-cut", host);
+  let isCut = true;
+  const heal = async () => {
+    if (isCut) await run("nfs-heal", host);
+    isCut = false;
+  };
+  return { heal, [Symbol.asyncDispose]: heal };
+}
+
+/** A process's exit code and output. */
+export interface Ended {
+  readonly code: number;
+  readonly text: string;
+}
+
+/** Seconds after which a process that should have refused to start is killed. */
+export const KILL_AFTER_SECONDS = "40";
+/** Exit status of a process killed by that timeout. */
+export const KILLED = 137;
+
+/** Runs distrilock to completion under the given host name. */
+export async function program(name: string, ...args: string[]): Promise<Ended> {
+  // Use a file, because a killed process keeps a pipe open for as long as it hangs in the kernel.
+  const output = Deno.makeTempFileSync();
+  const shell = `hostname "$0"; exec "$@" >${output} 2>&1`;
+  const command = [
+    "timeout",
+    "-s",
+    "KILL",
+    KILL_AFTER_SECONDS,
+    Deno.execPath(),
+    "run",
+    "-A",
+    "--quiet",
+    MAIN,
+    ...args,
+  ];
+  const { code } = await new Deno.Command("unshare", { args: ["--uts", "sh", "-c", shell, name, ...command] })
+    .output();
+  return { code, text: Deno.readTextFileSync(output) };
+}
+
+/** Runs a daemon under the given host name until it exits. */
+export function serve(name: string, directory: string): Promise<Ended> {
+  return program(name, "--directory", directory, "--address", "127.0.0.1:0", "--http-address", "off");
+}
+
+/** Fills the disk of the server until disposed, with files beside the directories of tests. */
+export async function fillDisk(): Promise<AsyncDisposable & { free(): Promise<void> }> {
+  const path = `${environment("NFS_SRV")}/filler`;
+  // Use decreasing file sizes to fill the disk to the last block.
+  const script = 'mkdir "$0"; for size in 256M 64M 16M 4M 1M 256K 64K 16K 4K; do for n in 1 2 3 4 5 6; do ' +
+    'fallocate -l $size "$0/$size-$n" 2>/dev/null || break; done; done; sync';
+  await run("sh", "-c", script, path);
+  const free = () => run("rm", "-rf", path);
+  return { free, [Symbol.asyncDispose]: free };
+}
+
+/** Sleeps for `ms` milliseconds. */
+export function pause(ms: number): Promise<void> {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+/** Polls until the callback returns a value, for up to a few lease times. */
+export function soon<T>(what: string, look: () => T | Promise<T>) {
+  return eventually(what, look, 4 * LEASE_MS);
+}
+
+function environment(name: string): string {
+  const value = Deno.env.get(name);
+  if (value === undefined) {
+    throw new Error(`Cannot run: ${name} is not set, start through tests/e2e/nfs/guest.sh`);
+  }
+  return value;
+}

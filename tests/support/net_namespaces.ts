@@ -1,0 +1,112 @@
+/**
+ * Network namespaces, each connected to a shared bridge by a link that tests can take down. Requires root,
+ * iproute2 and permission to create namespaces.
+ *
+ * @module
+ */
+
+/** The reason namespaces are unavailable, if any. Printed once. */
+export const NO_NAMESPACES: string | undefined = missingReason();
+
+function missingReason(): string | undefined {
+  // The pid is not unique, because parallel test files share a process.
+  const name = `distrilock-try-${crypto.randomUUID()}`;
+  const reason = "network namespaces cannot be made here (root and iproute2 are needed)";
+  if (ip("netns", "add", name)) {
+    const works = ip("netns", "exec", name, "true");
+    ip("netns", "delete", name);
+    if (works) return undefined;
+  }
+  console.error(`skipped: tests that need network namespaces: ${reason}`);
+  return reason;
+}
+
+function ip(...args: string[]): boolean {
+  try {
+    return new Deno.Command("ip", { args, stdout: "null", stderr: "null" }).outputSync().success;
+  } catch (error) {
+    if (error instanceof Deno.errors.NotFound) return false;
+    throw error;
+  }
+}
+
+/** Runs `ip` with space-separated arguments, and throws on failure. */
+export function mustIp(line: string): void {
+  if (!ip(...line.split(" "))) throw new Error(`Cannot do: ip ${line}`);
+}
+
+/** A network namespace. */
+export interface NetNamespace {
+  readonly host: string;
+  /** A command prefix that execs a program in the namespace. */
+  readonly through: readonly string[];
+  /** Silently drops all traffic. Unavailable in the loopback fallback. */
+  cut(): void;
+  heal(): void;
+}
+
+/** Removes leftovers of killed test runs, identified by the pid in their names. */
+function removeOrphans(): void {
+  const { stdout } = new Deno.Command("ip", { args: ["netns", "list"] }).outputSync();
+  for (const [name, pid = "", count] of new TextDecoder().decode(stdout).matchAll(/dls-(\d+)x(\d+)-\d+/g)) {
+    if (isRunning(Number(pid))) continue;
+    ip("netns", "delete", name);
+    ip("link", "delete", `dls${pid}x${count}`);
+  }
+}
+
+function isRunning(pid: number): boolean {
+  return new Deno.Command("kill", { args: ["-0", String(pid)], stderr: "null" }).outputSync().success;
+}
+
+/** A set of bridged namespaces. */
+export class NetNamespaces implements Disposable {
+  static #count = 0;
+  readonly all: readonly NetNamespace[];
+  readonly #mark: string;
+
+  /** Falls back to loopback if namespaces are unavailable. */
+  constructor(count: number) {
+    // Interface names are limited to 15 characters.
+    const mark = this.#mark = `${Deno.pid}x${NetNamespaces.#count++ % 10}`;
+    const [half = 0, net = 0] = crypto.getRandomValues(new Uint8Array(2));
+    const network = `10.${192 + half % 32}.${net}`;
+    if (NO_NAMESPACES !== undefined) {
+      const cut = () => {
+        throw new Error(NO_NAMESPACES);
+      };
+      this.all = Array.from({ length: count }, () => ({ host: "127.0.0.1", through: [], cut, mend: cut }));
+      return;
+    }
+    removeOrphans();
+    mustIp(`link add dls${mark} type bridge`);
+    mustIp(`addr add ${network}.1/24 dev dls${mark}`);
+    mustIp(`link set dls${mark} up`);
+    this.all = Array.from({ length: count }, (_, index) => {
+      const [name, link, host] = [`dls-${mark}-${index}`, `dls${mark}${index}`, `${network}.${index + 2}`];
+      mustIp(`netns add ${name}`);
+      mustIp(`-n ${name} link set lo up`);
+      mustIp(`link add ${link} type veth peer name net netns ${name}`);
+      mustIp(`link set ${link} master dls${mark}`);
+      mustIp(`link set ${link} up`);
+      mustIp(`-n ${name} addr add ${host}/24 dev net`);
+      mustIp(`-n ${name} link set net up`);
+      return {
+        host,
+        through: ["ip", "netns", "exec", name],
+        cut: () => mustIp(`link set ${link} down`),
+        mend: () => mustIp(`link set ${link} up`),
+      };
+    });
+  }
+
+  [Symbol.dispose](): void {
+    if (NO_NAMESPACES !== undefined) return;
+    for (const index of this.all.keys()) {
+      // Delete the link explicitly, because lingering connections keep the namespace alive.
+      mustIp(`link delete dls${this.#mark}${index}`);
+      mustIp(`netns delete dls-${this.#mark}-${index}`);
+    }
+    mustIp(`link delete dls${this.#mark}`);
+  }
+}

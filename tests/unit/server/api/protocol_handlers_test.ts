@@ -1,0 +1,440 @@
+import fc from "fast-check";
+// Protocol handler behavior that only appears with a slow store. The protocol rules themselves are tested in
+// tests/conformance/.
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import type { ErrorResponse, HelloResponse, PingResponse } from "../../../../client/protocol/messages.ts";
+import type { Channel } from "../../../../server/api/protocol_handler.ts";
+import { COMMAND, LegacyHandler } from "../../../../server/api/compat/original.ts";
+import { NativeHandler, type NativeOptions } from "../../../../server/api/native.ts";
+import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
+import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
+import type { Store } from "../../../../server/store/store.ts";
+import { startOnEtcd } from "../../../support/daemon.ts";
+import { within } from "../../../support/eventually.ts";
+import { FakeEtcd } from "../../../support/fake_etcd.ts";
+import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
+import { SessionBench } from "../../../support/session_bench.ts";
+import { ScriptedSessions } from "./scripted_sessions.ts";
+import { ANY_TEXT } from "../../../support/any_text.ts";
+
+function begin(): { conversation: TextHandler; script: ScriptedSessions } {
+  const script = new ScriptedSessions();
+  return {
+    script,
+    conversation: new TextHandler({ sessions: script.sessions, textSilenceMs: 50 }, script.wire),
+  };
+}
+
+Deno.test("TextHandler uses increasing ids, one owner, and the timeout as the TTL", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "TRY b 600 n2", "IS c n3"]) conversation.receive(line);
+  deepEqual(script.asked, [
+    'acquire 1 {"names":["a"],"mode":"EX","ttl":500,"owner":"connection"}',
+    'acquire 2 {"names":["b"],"mode":"EX","wait":0,"ttl":600,"owner":"connection"}',
+    "who 3 c",
+  ]);
+  deepEqual(script.said, []);
+});
+
+Deno.test("TextHandler responds in completion order", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "TRY b 600 n2"]) conversation.receive(line);
+  script.grant(2, "b", 7);
+  script.grant(1, "a", 8);
+  deepEqual(script.said, ["GIVE n2 7", "GIVE n1 8"]);
+});
+
+Deno.test("[T-9] TextHandler forgets a lock that was granted while its OFF was pending", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "OFF a n2"]) conversation.receive(line);
+  equal(script.asked.at(-1), "cancel 2 1");
+  script.grant(1, "a", 8);
+  script.tell({ type: "cancelled", request: 2, target: 1, was: "held" });
+  deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
+  conversation.receive("REFRESH a 8 500 n3");
+  deepEqual(script.heard(), ["NO n3"]);
+});
+
+Deno.test("[T-8] TextHandler starts a new acquire while an OFF is pending", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  script.grant(1, "a", 8);
+  for (const line of ["OFF a n2", "ON a 500 n3"]) conversation.receive(line);
+  equal(script.asked.at(-2), "release 2 1");
+  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+  script.tell({ type: "released", request: 2, lock: 1 });
+  script.grant(3, "a", 9);
+  deepEqual(script.heard(), ["GIVE n1 8", "NO n2", "GIVE n3 9"]);
+  conversation.receive("REFRESH a 9 500 n4");
+  equal(script.asked.at(-1), "renew 4 3 500");
+});
+
+Deno.test("[T-9] [T-15] TextHandler keeps a cancelled wait separate from a new wait for the same name", () => {
+  const { conversation, script } = begin();
+  for (const line of ["ON a 500 n1", "OFF a n2", "ON a 500 n3"]) conversation.receive(line);
+  script.tell({ type: "refused", request: 1, code: "CANCELLED", message: "" });
+  script.tell({ type: "cancelled", request: 2, target: 1, was: "waiting" });
+  conversation.receive("ON a 500 n4");
+  deepEqual(script.heard().map((line) => line.split(" ").slice(0, 3).join(" ")), [
+    "NO n1",
+    "NO n2",
+    "ERR n4 DEADLOCK",
+  ]);
+  script.grant(3, "a", 9);
+  deepEqual(script.heard(), ["GIVE n3 9"]);
+});
+
+Deno.test("[T-10] TextHandler responds NO when the store no longer has the lock", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  script.grant(1, "a", 8);
+  conversation.receive("REFRESH a 8 500 n2");
+  script.tell({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+  deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
+});
+
+Deno.test("[T-14] TextHandler silently forgets a lost lock and keeps the others", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  script.grant(1, "a", 8);
+  script.tell({ type: "lost", lock: 99, name: "a", token: 1, reason: "expired" });
+  conversation.receive("REFRESH a 8 500 n2");
+  equal(script.asked.at(-1), "renew 2 1 500");
+  script.tell({ type: "renewed", request: 2, lock: 1 });
+  script.tell({ type: "expiring", lock: 1, expiresInMs: 5 });
+  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  conversation.receive("REFRESH a 8 500 n3");
+  deepEqual(script.heard(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
+});
+
+Deno.test("[T-14] [L-10] a legacy client stays connected when it loses a lock on a healthy cluster", () => {
+  const [text, legacy] = [begin(), beginLegacy()];
+  text.conversation.receive("ON a 500 n1");
+  legacy.ask(COMMAND.acquire, "a");
+  for (const { script } of [text, legacy]) {
+    script.store.isShared = true;
+    script.grant(1, "a", 8);
+    equal(script.heard().length, 1);
+    script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
+    deepEqual(script.heard(), []);
+  }
+});
+
+Deno.test("[T-13] TextHandler ignores the idle timeout while a request is pending or a lock is held", () => {
+  const { conversation, script } = begin();
+  conversation.receive("ON a 500 n1");
+  conversation.onTimeout(50);
+  deepEqual(script.heard(), []);
+  script.grant(1, "a", 8);
+  conversation.onTimeout(50);
+  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  conversation.onTimeout(50);
+  deepEqual(script.heard(), ["GIVE n1 8"]);
+  conversation.onTimeout(50);
+  deepEqual(script.heard(), [
+    "ERR - TIMEOUT Connection timed out: no command within 50 ms.",
+    "close 1008",
+  ]);
+  conversation.onClose();
+  equal(script.asked.at(-1), "end");
+});
+
+Deno.test("[T-16] TextHandler reports DRAINING and closes the connection", () => {
+  const { conversation, script } = begin();
+  script.full = true;
+  conversation.receive("TRY a 500 n1");
+  deepEqual(script.said, [
+    "ERR n1 DRAINING The server is shutting down. Retry, or use another server.",
+    "close 1001",
+  ]);
+});
+
+/** Valid lines and their parsed commands. */
+const COMMANDS: readonly [line: string, fields: Record<string, unknown>][] = [
+  ["HELLO 1 n", { verb: "HELLO" }],
+  ["ON a 100 n", { verb: "ON", lock: "a", timeoutMs: 100 }],
+  ["TRY a/b:c@d~e+f=g 31622400000 n", { verb: "TRY", lock: "a/b:c@d~e+f=g", timeoutMs: 31_622_400_000 }],
+  ["OFF a n", { verb: "OFF", lock: "a" }],
+  ["REFRESH a 9007199254740991 00100 n", { verb: "REFRESH", lock: "a", fence: 2 ** 53 - 1, timeoutMs: 100 }],
+  ["IS a n", { verb: "IS", lock: "a" }],
+  ["STATS n", { verb: "STATS" }],
+];
+
+Deno.test("[T-2] parseTextLine parses every command", async (t) => {
+  for (const [line, fields] of COMMANDS) {
+    await t.step(line, () => {
+      deepEqual(parseTextLine(line), {
+        nonce: "n",
+        accessKey: "",
+        lock: "",
+        timeoutMs: 0,
+        fence: 0,
+        ...fields,
+      });
+    });
+  }
+});
+
+Deno.test("[T-3] parseTextLine rejects the wrong number of fields", () => {
+  for (const [line] of COMMANDS) {
+    const fields = line.split(" ");
+    for (
+      const wrong of [
+        `${line} x`,
+        `${line} `,
+        ` ${line}`,
+        line.replace(" ", "  "),
+        fields.slice(0, -1).join(" "),
+      ]
+    ) {
+      const fault = parseTextLine(wrong);
+      ok("fault" in fault, wrong);
+      equal(fault.nonce, NO_NONCE, wrong);
+    }
+  }
+});
+
+Deno.test("[T-3] parseTextLine errors are one printable line for any input", () => {
+  const word = fc.oneof(
+    fc.constantFrom("ON", "TRY", "REFRESH", "STATS", "a", "100", "1", "", "\x7f", "\x9b2J", "\u2028"),
+    ANY_TEXT,
+  );
+  fc.assert(fc.property(fc.array(word, { maxLength: 6 }), (words) => {
+    const read = parseTextLine(words.join(" "));
+    ok(/^[!-~]{1,64}$/.test(read.nonce));
+    if ("fault" in read) ok(/^Invalid [ -~…]+$/.test(read.message), read.message);
+  }));
+});
+
+function beginLegacy(): {
+  ask: (command: number, name: string) => void;
+  conversation: LegacyHandler;
+  script: ScriptedSessions;
+} {
+  const script = new ScriptedSessions();
+  const conversation = new LegacyHandler(
+    { sessions: script.sessions, access: OPEN_ACCESS },
+    script.wire,
+  );
+  const ask = (Command: number, LockName: string) => {
+    conversation.receive(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
+  };
+  return { ask, conversation, script };
+}
+
+/** Extracts the command, name, result and reason from each response. */
+function summarize(frames: readonly string[]): unknown[] {
+  return frames.map((frame) => {
+    const { Command, LockName, Result, Reason, IsLocked } = JSON.parse(frame);
+    return [Command, LockName, Result, Reason, IsLocked];
+  });
+}
+
+Deno.test("LegacyHandler maps the four commands", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.grant(1, "a", 8);
+  ask(COMMAND.peek, "a");
+  ask(COMMAND.verify, "a");
+  ask(COMMAND.release, "a");
+  deepEqual(script.asked, [
+    'acquire 1 {"names":["a"],"mode":"EX","wait":0}',
+    "who 2 a",
+    "verify 3 1",
+    "release 4 1",
+  ]);
+});
+
+Deno.test("LegacyHandler matches delayed responses to their requests", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  ask(COMMAND.acquire, "b");
+  script.tell({ type: "refused", request: 2, code: "BUSY", message: "", blockedBy: [] });
+  script.grant(1, "a", 8);
+  deepEqual(summarize(script.heard()), [
+    [2, "b", 1, "resource acquired by different process", true],
+    [2, "a", 2, "", true],
+  ]);
+});
+
+Deno.test("[L-8] LegacyHandler starts a new acquire while a release is pending", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.grant(1, "a", 8);
+  ask(COMMAND.release, "a");
+  ask(COMMAND.acquire, "a");
+  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+});
+
+Deno.test("[L-9] LegacyHandler reports and forgets a lock that fails verification", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.grant(1, "a", 8);
+  ask(COMMAND.verify, "a");
+  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
+  script.tell({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+  deepEqual(summarize(script.heard()).at(-1), [4, "a", 1, "lock not found", false]);
+  ask(COMMAND.acquire, "a");
+  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+});
+
+Deno.test("[L-11] LegacyHandler reports store errors", () => {
+  const { ask, script } = beginLegacy();
+  ask(COMMAND.acquire, "a");
+  script.tell({ type: "refused", request: 1, code: "STORE_UNAVAILABLE", message: "Cannot lock a.lck: EIO" });
+  script.full = true;
+  deepEqual(summarize(script.heard()), [[2, "a", 4, "STORE_UNAVAILABLE: Cannot lock a.lck: EIO", false]]);
+});
+
+Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () => {
+  const { ask, script } = beginLegacy();
+  script.full = true;
+  ask(COMMAND.peek, "a");
+  const [answer = "", close] = script.heard();
+  deepEqual(summarize([answer]), [[
+    1,
+    "a",
+    4,
+    "DRAINING: The server is shutting down. Retry, or use another server.",
+    false,
+  ]]);
+  equal(close, "close 1001");
+});
+
+Deno.test("[L-10] LegacyHandler closes its session on disconnect", () => {
+  const { ask, conversation, script } = beginLegacy();
+  ask(COMMAND.peek, "a");
+  conversation.onClose();
+  equal(script.asked.at(-1), "end");
+});
+
+/** Connects a native handler to the bench, and records the ids of its responses per batch. */
+function connectNative(bench: SessionBench) {
+  let last = "null";
+  const wire: Channel = {
+    transport: "tcp",
+    peer: "127.0.0.1",
+    unsentBytes: 0,
+    send: (frame) => last = frame,
+    admit: () => undefined,
+    defer: (work) => Promise.resolve(work()),
+    close() {},
+    closeLater() {},
+  };
+  const options: Omit<NativeOptions, "administration"> = {
+    sessions: bench.sessions,
+    server: { name: "bench", version: "0" },
+    limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },
+    heartbeatMs: 0,
+  };
+  const conversation = new NativeHandler(options as NativeOptions, wire);
+  const ask = (request: object): HelloResponse & PingResponse => {
+    conversation.receive(JSON.stringify({ id: 1, ...request }));
+    return JSON.parse(last);
+  };
+  return { conversation, ask };
+}
+
+/** Returns a function that sends a request and returns the latest response. */
+function nativeClient(bench: SessionBench): (request: object) => HelloResponse & PingResponse {
+  return connectNative(bench).ask;
+}
+
+for (const transport of TRANSPORTS) {
+  Deno.test(`[P-15] [P-59] large grants are sent before the response to a later bye (${transport})`, async () => {
+    await using daemon = await startOnEtcd({});
+    await using peer = await connectRaw(daemon, transport);
+    const names = ["a", "b", "c"];
+    let id = 1;
+    for (const name of names) {
+      const { lock } = await peer.request({ id: ++id, op: "acquire", name });
+      await peer.request({ id: ++id, op: "set", lock, value: "v".repeat(1_024) });
+      await peer.request({ id: ++id, op: "release", lock });
+    }
+    await peer.send({ id: 20, op: "acquire", names, wait: 0 });
+    await peer.send({ id: 21, op: "bye" });
+    equal((await peer.receive()).all[2].value.text.length, 1_024);
+    deepEqual([await peer.receive(), await peer.receive()], [{ id: 21, ok: true }, undefined]);
+  });
+}
+
+Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping responses", () => {
+  using bench = new SessionBench();
+  let validForMs = 57_500;
+  bench.store.validForMs = () => validForMs;
+  const ask = nativeClient(bench);
+  const { secret, session, validFor } = ask({ op: "hello", version: 1, grace: 1_000 });
+  equal(validFor, 57_500);
+  validForMs = 1_234.9;
+  equal(ask({ op: "ping" }).validFor, 1_234);
+  validForMs = -5;
+  equal(ask({ op: "ping" }).validFor, 0);
+  validForMs = 7;
+  equal(nativeClient(bench)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
+});
+
+Deno.test("[P-15] NativeHandler resumes a session once the store confirms that no other daemon owns it", () => {
+  using bench = new SessionBench();
+  const store: Store = bench.store;
+  const { secret, session } = nativeClient(bench)({ op: "hello", version: 1, grace: 1_000 });
+  const resume = { session, secret };
+  const ask = nativeClient(bench);
+  let answer = (_fault?: Fault) => {};
+  store.resumed = (_session, _attempt, done) => answer = done;
+  equal(ask({ op: "hello", version: 1, resume }), null);
+  answer({ code: "STORE_UNAVAILABLE", message: "Cannot resume the session" });
+  const { id, error } = ask({ op: "ping", id: 2 }) as unknown as ErrorResponse;
+  deepEqual([id, error.code], [2, "BAD_REQUEST"], "there is no session yet");
+  ask({ op: "hello", version: 1, resume, id: 3 });
+  equal(bench.sessions.counts.resumed, 0);
+  answer();
+  equal(ask({ op: "ping", id: 4 }).id, 4);
+  equal(bench.sessions.counts.resumed, 1);
+});
+
+Deno.test("[P-15] NativeHandler closes a connection that resumed a session with a deferred bye", () => {
+  using bench = new SessionBench();
+  const store: Store = bench.store;
+  const [first, second] = [nativeClient(bench), nativeClient(bench)];
+  const { secret, session } = first({ op: "hello", version: 1, grace: 1_000 });
+  let end = () => {};
+  store.deferEnd = (_session, given) => Boolean(end = given);
+  first({ op: "bye", id: 2 });
+  equal(second({ op: "hello", version: 1, resume: { session, secret }, id: 3 }).id, 3);
+  end();
+  match(JSON.stringify(second({ op: "ping", id: 4 })), /"push":"closing".*ended by a bye/);
+});
+
+Deno.test("[P-15] a deferred bye does not close a session that has since visited another daemon", async () => {
+  const etcd = new FakeEtcd();
+  const bye = Promise.withResolvers<() => void>();
+  class Store extends EtcdStore {
+    override deferEnd(_session: string, end: () => void): boolean {
+      bye.resolve(end);
+      return true;
+    }
+  }
+  await using one = await startOnEtcd({ etcd, run: "one", Store });
+  await using two = await startOnEtcd({ etcd, run: "two" });
+  await using first = await connectRaw(one, "tcp", { hello: false });
+  const { session, secret } = await first.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  await first.request({ id: 2, op: "acquire", name: "x" });
+  await first.send({ id: 3, op: "bye" });
+  const end = await bye.promise;
+  const resume = { id: 4, op: "hello", version: 1, resume: { session, secret } };
+  await using second = await connectRaw(two, "tcp", { hello: false });
+  equal((await second.request(resume)).resumed, true);
+  await using third = await connectRaw(one, "tcp", { hello: false });
+  equal((await third.request({ ...resume, id: 5 })).locks.length, 1);
+  end();
+  equal((await within("the answer", third.request({ id: 6, op: "verify", lock: 2 }))).ok, true);
+});
+
+Deno.test("[P-18] NativeHandler omits the lease validity on a store without leases", () => {
+  using bench = new SessionBench();
+  const ask = nativeClient(bench);
+  equal("validFor" in ask({ op: "hello", version: 1 }), false);
+  equal("validFor" in ask({ op: "ping" }), false);
+});

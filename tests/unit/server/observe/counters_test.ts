@@ -1,0 +1,353 @@
+// Metric counters, on a real store and real files.
+import { deepEqual, equal, throws } from "node:assert/strict";
+import fc from "fast-check";
+import { MODES } from "../../../../client/protocol/modes.ts";
+import {
+  CountedCalls,
+  Histogram,
+  type LockCounters,
+  type Result,
+  RESULTS,
+  StoreCounters,
+} from "../../../../server/observe/counters.ts";
+import { observers } from "../../../../server/session/sessions.ts";
+import type { Acquire, SessionId } from "../../../../server/store/store.ts";
+import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
+import { AssertionError } from "../../../../server/runtime/assert.ts";
+import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/history.ts";
+import { Libc } from "../../../../ffi/libc.ts";
+import { emptyStatus, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
+import { temporaryDirectory } from "../../../support/daemon.ts";
+import { NAME_CLASSES_MAX, NameClasses, parseNameClasses } from "../../../../server/observe/name_classes.ts";
+import { runsOf } from "../../../support/short_run.ts";
+
+const JOB = "job/7";
+
+/** The sum over modes and classes. */
+function sum(counters: LockCounters, read: (cell: number) => number): number {
+  return counters.cells.reduce((total, _, cell) => total + read(cell), 0);
+}
+
+function held(counters: LockCounters): number {
+  return sum(counters, (cell) => counters.heldIn(cell));
+}
+
+function waiting(counters: LockCounters): number {
+  return sum(counters, (cell) => counters.waitingIn(cell));
+}
+
+/** All results that are not 0. */
+function results(counters: LockCounters): Partial<Record<Result, number>> {
+  const counts = RESULTS.map((result) =>
+    [result, sum(counters, (cell) => counters.resultsIn(cell, result))] as const
+  );
+  return Object.fromEntries(counts.filter(([, count]) => count > 0));
+}
+
+/** The labels of the only cell with a held lock. */
+function heldCell(counters: LockCounters): string[] {
+  return counters.cells.filter((_, cell) => counters.heldIn(cell) > 0).map(({ mode, className }) =>
+    `${mode} ${className}`
+  );
+}
+
+Deno.test("LockCounters counts a held lock by mode and class, and records its hold time", () => {
+  using bench = new SessionBench();
+  const session = bench.open(new RecordingListener());
+  bench.acquire(session, 1, { name: JOB });
+  deepEqual(heldCell(bench.tally), ["EX jobs"]);
+  bench.pass(2_000);
+  session.execute({ id: 2, op: "release", lock: 1 });
+  deepEqual([held(bench.tally), waiting(bench.tally)], [0, 0]);
+  const [cell = -1] = bench.tally.holds.cells();
+  deepEqual([bench.tally.cells[cell], bench.tally.holds.of(cell)?.sum], [
+    { mode: "EX", className: "jobs" },
+    2,
+  ]);
+});
+
+Deno.test("LockCounters keeps counting a lock that survives a retried releaseAll", () => {
+  using bench = new SessionBench();
+  const session = bench.open(new RecordingListener());
+  for (const id of [1, 2]) bench.acquire(session, id);
+  for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
+  deepEqual([bench.store.lockCount, held(bench.tally)], [1, 1]);
+});
+
+Deno.test("LockCounters counts waiters and wait times by class", () => {
+  using bench = new SessionBench();
+  const session = bench.open(new RecordingListener());
+  for (const name of ["x", JOB]) bench.acquire(session, name === "x" ? 1 : 2, { name });
+  bench.acquire(session, 3, { name: JOB });
+  bench.pass(1_500);
+  bench.acquire(session, 4);
+  bench.pass(500);
+  deepEqual(bench.tally.classNames, ["other", "jobs"]);
+  deepEqual(bench.tally.oldestMs("waiting", bench.nowMs), [500, 2_000]);
+  deepEqual(bench.tally.oldestMs("held", bench.nowMs), [2_000, 2_000]);
+  equal(waiting(bench.tally), 2);
+  session.execute({ id: 5, op: "release", lock: 2 });
+  deepEqual(bench.tally.oldestMs("waiting", bench.nowMs), [500, 0]);
+  deepEqual(bench.tally.oldestMs("held", bench.nowMs), [2_000, 0]);
+  equal(sum(bench.tally, (cell) => bench.tally.waits.of(cell)?.sum ?? 0), 2);
+});
+
+Deno.test("LockCounters counts each request once, by result", () => {
+  using bench = new SessionBench({});
+  const [holder, other] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  bench.acquire(holder, 1);
+  bench.acquire(holder, 1);
+  bench.acquire(other, 1, { waitMs: 0 });
+  bench.acquire(other, 2, { waitMs: 100 });
+  bench.acquire(other, 2, { waitMs: 100 });
+  bench.acquire(other, 3);
+  bench.pass(100);
+  other.execute({ id: 4, op: "cancel", request: 3 });
+  deepEqual(results(bench.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
+  bench.acquire(other, 5);
+  bench.sessions.drain(1_000);
+  bench.acquire(other, 6);
+  deepEqual(results(bench.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
+  bench.check();
+});
+
+Deno.test("LockCounters counts the waits and lost locks of a closed session", () => {
+  using bench = new SessionBench();
+  const [holder, other] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  bench.acquire(holder, 1);
+  bench.acquire(other, 1);
+  other.end();
+  holder.end();
+  deepEqual(results(bench.tally), { granted: 1, session_ended: 1 });
+  equal(bench.tally.losses.session, 1);
+  deepEqual([held(bench.tally), waiting(bench.tally)], [0, 0]);
+});
+
+Deno.test("LockCounters counts the pending conversions of a closed session", () => {
+  using bench = new SessionBench();
+  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  for (const session of [one, two]) {
+    session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
+  }
+  one.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
+  one.end();
+  deepEqual([bench.tally.conversions.session_ended, bench.tally.losses.session, waiting(bench.tally)], [
+    1,
+    1,
+    0,
+  ]);
+});
+
+Deno.test("LockCounters counts breaks, and losses by cause", () => {
+  using bench = new SessionBench();
+  const [ear, admin] = [new RecordingListener(), bench.open(new RecordingListener())];
+  const session = bench.open(ear);
+  bench.acquire(session, 1, { ttlMs: 1_000 });
+  bench.pass(1_000);
+  bench.acquire(session, 2);
+  const [, granted] = ear.effects.filter((effect) => effect.type === "granted");
+  admin.execute({ id: 1, op: "break", name: "x", token: granted?.fenced[0].token ?? 0, reason: "test" });
+  admin.execute({ id: 2, op: "break", name: "x", token: 1, reason: "nobody holds it" });
+  deepEqual(bench.tally.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
+  equal(bench.tally.breaks, 1);
+  equal(held(bench.tally), 0);
+});
+
+Deno.test("LockCounters moves a converted lock to its new mode and counts the result", () => {
+  using bench = new SessionBench();
+  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  for (const session of [one, two]) {
+    session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
+  }
+  one.execute({ id: 2, op: "convert", lock: 1, mode: "EX", wait: 0 });
+  one.execute({ id: 3, op: "convert", lock: 1, mode: "EX" });
+  deepEqual([heldCell(bench.tally), waiting(bench.tally)], [["PR other"], 1]);
+  two.execute({ id: 2, op: "release", lock: 1 });
+  deepEqual([heldCell(bench.tally), waiting(bench.tally)], [["EX other"], 0]);
+  one.execute({ id: 4, op: "convert", lock: 1, mode: "NL", wait: 0 });
+  one.execute({ id: 5, op: "convert", lock: 9, mode: "NL", wait: 0 });
+  deepEqual(heldCell(bench.tally), ["NL other"]);
+  deepEqual([bench.tally.conversions.granted, bench.tally.conversions.busy], [2, 1]);
+  bench.check();
+});
+
+Deno.test("LockCounters drops locks on releaseAll but keeps waiters", () => {
+  using bench = new SessionBench();
+  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  bench.acquire(two, 1, { name: "z" });
+  for (const [id, name] of [[1, "x"], [2, "y"], [3, "z"]] as const) bench.acquire(one, id, { name });
+  one.execute({ id: 4, op: "releaseAll" });
+  deepEqual([held(bench.tally), waiting(bench.tally)], [1, 1]);
+  bench.check();
+});
+
+/** Actions for the random walk below. Numbers select the session, name and mode. */
+const STEP = fc.record({
+  what: fc.constantFrom("acquire", "try", "release", "convert", "cancel", "end", "pass", "releaseAll"),
+  who: fc.nat(2),
+  id: fc.nat(30),
+  name: fc.constantFrom("x", "y", JOB),
+  mode: fc.constantFrom(...MODES),
+});
+
+Deno.test("LockCounters agrees with the store after random operations", () => {
+  fc.assert(
+    fc.property(fc.array(STEP, { maxLength: 60 }), (steps) => {
+      using bench = new SessionBench();
+      const sessions = [0, 1, 2].map(() => bench.open(new RecordingListener()));
+      let lastId = 30;
+      for (const { what, who, id, name, mode } of steps) {
+        const session = sessions[who] ?? bench.open(new RecordingListener());
+        const wish = { names: [name], mode, ttlMs: 40 * (id + 1) };
+        if (what === "acquire") session.execute({ id: lastId++, op: "acquire", ...wish, wait: 50 });
+        else if (what === "try") session.execute({ id: lastId++, op: "acquire", ...wish, wait: 0 });
+        else if (what === "release") session.execute({ id: lastId++, op: "release", lock: 30 + id });
+        else if (what === "convert") {
+          session.execute({ id: lastId++, op: "convert", lock: 30 + id, mode, wait: 30 });
+        } else if (what === "cancel") session.execute({ id: lastId++, op: "cancel", request: 30 + id });
+        else if (what === "releaseAll") session.execute({ id: lastId++, op: "releaseAll" });
+        else if (what === "pass") bench.pass(10 * id);
+        else {
+          session.end();
+          sessions[who] = bench.open(new RecordingListener());
+        }
+        equal(held(bench.tally), bench.store.lockCount);
+        equal(waiting(bench.tally), bench.store.waiterCount);
+        bench.check();
+      }
+    }),
+    { numRuns: runsOf(150) },
+  );
+});
+
+Deno.test("observers notifies every observer in order", () => {
+  const seen: string[] = [];
+  const each = (name: string) => ({
+    asked: () => seen.push(`${name} asked`),
+    converts: () => seen.push(`${name} converts`),
+    told: () => seen.push(`${name} told`),
+    continued: () => seen.push(`${name} continued`),
+    ended: () => seen.push(`${name} ended`),
+  });
+  const both = observers(each("a"), each("b"));
+  both.onAcquire({ session: "s" as SessionId } as Acquire, 0);
+  both.onRestore("s" as SessionId, []);
+  both.onSessionEnd("s" as SessionId, 0, false);
+  deepEqual(seen, ["a asked", "b asked", "a continued", "b continued", "a ended", "b ended"]);
+  const alone = each("c");
+  equal(observers(alone), alone);
+});
+
+Deno.test("Histogram has inclusive bounds and an overflow bucket", () => {
+  const distribution = new Histogram([1, 2]);
+  for (const seconds of [1, 1.5, 2, 3]) distribution.record(4, seconds);
+  deepEqual(distribution.of(4), { cumulated: [1, 3, 4], sum: 7.5, count: 4 });
+  deepEqual([distribution.of(0), [...distribution.cells()]], [undefined, [4]]);
+});
+
+Deno.test("Histogram requires ascending bounds", () => {
+  throws(() => new Histogram([1, 1]), AssertionError);
+});
+
+Deno.test("EventLoopLag records the timer's delay, which is never negative", () => {
+  let nowMs = 0;
+  using lag = new EventLoopLag({ now: () => nowMs, wallMs: () => 0 });
+  for (const lateMs of [0, 200, -3]) {
+    nowMs += LAG_INTERVAL_MS + lateMs;
+    lag.sample();
+  }
+  equal(lag.lags.of(0)?.sum, 0.2);
+  equal(lag.lags.of(0)?.count, 3);
+});
+
+function counts(counters: StoreCounters): Record<string, readonly number[]> {
+  const all = [...counters.all].map(([kind, { ok, refused, failed }]) =>
+    [kind, [ok, refused, failed]] as const
+  );
+  return Object.fromEntries(all.filter(([, numbers]) => numbers.some((number) => number > 0)));
+}
+
+Deno.test("CountedCalls counts calls by outcome and returns their results", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  const counters = new StoreCounters();
+  let nowMs = 0;
+  const calls = new CountedCalls(libc, counters, { now: () => nowMs += 2, wallMs: () => 0 });
+  const path = `${directory.path}/a`;
+  equal(calls.open(path, "existing"), -2);
+  const [one, two] = [calls.open(path, "create-new"), calls.open(path, "existing")];
+  equal(calls.tryLock(one, LOCK_WRITE, 0, LOCK_TO_END), 0);
+  equal(calls.tryLock(two, LOCK_WRITE, 0, LOCK_TO_END) < 0, true);
+  equal(calls.tryLock(two, LOCK_UNLOCK, 0, LOCK_TO_END), 0);
+  equal(calls.conflicting(two, LOCK_WRITE, 0, 1), LOCK_WRITE);
+  equal(calls.write(one, new Uint8Array(3), 0), 3);
+  equal(calls.read(one, new Uint8Array(9), 0), 3);
+  equal(calls.sync(one), 0);
+  equal(calls.status(one, emptyStatus()), 0);
+  equal(calls.links(one), 1);
+  equal(calls.unlink(path), 0);
+  equal(calls.unlink(path), -2);
+  deepEqual([calls.close(one), calls.close(two)], [0, 0]);
+  equal(calls.read(-1, new Uint8Array(9), 0) < 0, true);
+  deepEqual(counts(counters), {
+    open: [3, 0, 0],
+    close: [2, 0, 0],
+    lock: [2, 1, 0],
+    query: [1, 0, 0],
+    read: [1, 0, 1],
+    write: [1, 0, 0],
+    sync: [1, 0, 0],
+    status: [2, 0, 0],
+    unlink: [2, 0, 0],
+  });
+  deepEqual(counters.operation("sync").durations.of(0)?.sum, 0.002);
+  equal(counters.operation("lock").durations.of(0), undefined);
+});
+
+Deno.test("StoreCounters records externally timed operations", () => {
+  const counters = new StoreCounters();
+  counters.record({ operation: "lock", outcome: "refused", seconds: 0.25 });
+  counters.record({ operation: "lock", outcome: "ok", seconds: 0.5 });
+  deepEqual(counts(counters), { lock: [1, 1, 0] });
+  deepEqual(counters.operation("lock").durations.of(0)?.sum, 0.75);
+});
+
+Deno.test("CountedCalls counts a call on an invalid descriptor as failed", () => {
+  using libc = Libc.open();
+  const counters = new StoreCounters();
+  const calls = new CountedCalls(libc, counters, { now: () => 0, wallMs: () => 0 });
+  calls.tryLock(-1, LOCK_WRITE, 0, 1);
+  calls.open("/proc/1/nothing/that/is/there", "create-new");
+  calls.open("/dev/null/x", "create-new");
+  calls.sync(-1);
+  calls.unlink("/proc/version");
+  deepEqual(counts(counters), { open: [1, 0, 1], lock: [0, 0, 1], sync: [0, 0, 1], unlink: [0, 0, 1] });
+});
+
+Deno.test("NameClasses uses the longest matching prefix, regardless of rule order", () => {
+  const rules = parseNameClasses("a/=short,a/b/=long,x=short") ?? [];
+  for (const given of [rules, [...rules].reverse()]) {
+    const classes = new NameClasses(given);
+    const classOf = (name: string) => classes.names[classes.of(name)];
+    deepEqual(["a/c", "a/b/c", "xyz", "b"].map(classOf), ["short", "long", "short", "other"]);
+  }
+});
+
+Deno.test("NameClasses lets a rule map to the default class", () => {
+  const classes = new NameClasses([{ prefix: "a/b/", className: "other" }, { prefix: "a/", className: "a" }]);
+  deepEqual(classes.names, ["other", "a"]);
+  equal(classes.of("a/b/c"), 0);
+});
+
+Deno.test("parseNameClasses allows = in a prefix and rejects invalid rules", () => {
+  deepEqual(parseNameClasses("k=v/=kv"), [{ prefix: "k=v/", className: "kv" }]);
+  for (const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a b=x", "ä=x", `a=${"x".repeat(33)}`]) {
+    equal(parseNameClasses(text), undefined, text);
+  }
+});
+
+Deno.test("parseNameClasses limits the number of classes", () => {
+  const rules = (count: number) => Array.from({ length: count }, (_, index) => `p${index}/=c${index}`).join();
+  equal(parseNameClasses(rules(NAME_CLASSES_MAX))?.length, NAME_CLASSES_MAX);
+  equal(parseNameClasses(rules(NAME_CLASSES_MAX + 1)), undefined);
+});

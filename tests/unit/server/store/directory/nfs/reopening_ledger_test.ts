@@ -1,0 +1,119 @@
+// The ledger on NFS, when its descriptor fails or the server drops its locks.
+import { deepEqual, equal, notEqual, ok, throws } from "node:assert/strict";
+import { ERRNO } from "../../../../../../ffi/errno.ts";
+import { Libc } from "../../../../../../ffi/libc.ts";
+import { LedgerBusyError, LedgerError } from "../../../../../../server/store/directory/ledger.ts";
+import { LEASE_MS_MIN } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
+import { ReopeningLedger } from "../../../../../../server/store/directory/nfs/claim_host.ts";
+import { BENCH_START_MS } from "../../../../../support/store_bench.ts";
+import { temporaryDirectory } from "../../../../../support/daemon.ts";
+import { forwarded } from "../../../../../support/inline_worker_pool.ts";
+import { FaultyFiles } from "../../../../../support/faulty_files.ts";
+import { forgetfulFiles } from "../../../../../support/forgetful_files.ts";
+import { slowTest } from "../../../../../support/short_run.ts";
+
+const base = (ledger: ReopeningLedger) => ledger.reserve((from) => from);
+
+Deno.test("ReopeningLedger reopens transparently after losing its locks, and tokens keep increasing", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  const { calls, forget } = forgetfulFiles(libc);
+  const files = new FaultyFiles(calls);
+  const ledger = new ReopeningLedger(files, {
+    path: `${directory.path}/ledger`,
+    workerIndex: 0,
+    wallMs: () => BENCH_START_MS,
+    bootMs: () => 0,
+  });
+  const bases = [base(ledger), base(ledger)];
+  forget();
+  bases.push(base(ledger), base(ledger));
+  deepEqual(bases, [...new Set(bases)].sort((one, other) => one - other));
+  equal(files.openDescriptors.length, 1, "the old descriptor is closed");
+  const other = new ReopeningLedger(libc, {
+    path: `${directory.path}/ledger`,
+    workerIndex: 0,
+    wallMs: () => BENCH_START_MS,
+    bootMs: () => 0,
+  });
+  equal(other.floor, ledger.floor, "whoever comes later finds that this one lives");
+  other.close();
+  ledger.close();
+  deepEqual(files.openDescriptors, []);
+});
+
+Deno.test("ReopeningLedger reports a persistent failure once, leaks no descriptor, and recovers", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  const files = new FaultyFiles(libc);
+  const ledger = new ReopeningLedger(files, {
+    path: `${directory.path}/ledger`,
+    workerIndex: 0,
+    wallMs: () => BENCH_START_MS,
+    bootMs: () => 0,
+  });
+  const before = base(ledger);
+  for (const kind of ["write", "open", "sync"] as const) {
+    ledger.close();
+    files.fail({ errno: ERRNO.ENOSPC, kind, times: Infinity });
+    try {
+      throws(() => {
+        for (let count = 0; count < 1_000_000; count++) base(ledger);
+      }, LedgerError);
+    } finally {
+      files.heal();
+    }
+    deepEqual(files.openDescriptors, [], kind);
+  }
+  ok(base(ledger) > before);
+  ledger.close();
+});
+
+Deno.test("[I-12] ReopeningLedger stops using a lost slot that another daemon has acquired", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  const { calls, forget } = forgetfulFiles(libc);
+  let bootMs = 0;
+  const options = {
+    path: `${directory.path}/ledger`,
+    workerIndex: 0,
+    wallMs: () => BENCH_START_MS,
+    bootMs: () => bootMs,
+  };
+  const [ledger, other] = [new ReopeningLedger(calls, options), new ReopeningLedger(libc, options)];
+  const { slot } = ledger;
+  forget();
+  equal(other.slot, slot);
+  // No server drops locks sooner than this.
+  bootMs = LEASE_MS_MIN;
+  notEqual(ledger.slot, slot);
+  equal(other.slot, slot);
+  for (const one of [ledger, other]) one.close();
+});
+
+slowTest(
+  "ReopeningLedger waits for other hosts' transactions, but only once for a stalled host",
+  () => {
+    using directory = temporaryDirectory();
+    using libc = Libc.open();
+    let busyTries = 0;
+    const tryLock: typeof libc.tryLock = (...call) => busyTries-- > 0 ? -ERRNO.EAGAIN : libc.tryLock(...call);
+    const options = {
+      path: `${directory.path}/ledger`,
+      workerIndex: 0,
+      wallMs: () => BENCH_START_MS,
+      bootMs: () => 0,
+    };
+    const ledger = new ReopeningLedger({ ...forwarded(libc), tryLock }, options);
+    const before = base(ledger);
+    busyTries = 200;
+    ok(base(ledger) > before);
+    busyTries = Infinity;
+    throws(() => base(ledger), LedgerBusyError);
+    busyTries = 200;
+    throws(() => base(ledger), LedgerBusyError);
+    ledger.close();
+    busyTries = Infinity;
+    ledger.whileFree(1, () => ok(false, "a slot is not known to be free while the ledger is busy"));
+  },
+);

@@ -1,0 +1,94 @@
+import { deepEqual, equal, match } from "node:assert/strict";
+import { assessCluster, type ClusterState } from "../../../../../server/store/doctor/etcd.ts";
+import { EtcdFault, type MemberStatus } from "../../../../../server/store/etcd/calls.ts";
+
+const MB = 2 ** 20;
+const HEALTHY: MemberStatus = {
+  endpoint: "http://one:2379",
+  clusterId: "abc",
+  version: "3.5.23",
+  dbBytes: 20 * MB,
+  dbBytesInUse: 10 * MB,
+  revision: 7,
+  hasLeader: true,
+  errors: [],
+};
+const DOWN = new EtcdFault("connection refused", { ambiguous: true, reason: "failed" });
+
+/** Returns the findings that are not `ok`, formatted as `check verdict`. */
+function complaints({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
+  members?: readonly (Partial<MemberStatus> | EtcdFault)[];
+  isFull?: boolean | undefined;
+  trial?: ClusterState["trial"];
+} = {}): string[] {
+  const state: ClusterState = {
+    members: members.map((one) =>
+      one instanceof EtcdFault ? { endpoint: "e", fault: one } : { ...HEALTHY, ...one }
+    ),
+    isFull,
+    trial,
+  };
+  return assessCluster(state).filter(({ verdict }) => verdict !== "ok").map(({ check, verdict }) =>
+    `${check} ${verdict}`
+  );
+}
+
+Deno.test("assessCluster accepts three healthy members", () => {
+  deepEqual(complaints(), []);
+});
+
+Deno.test("assessCluster counts the responding members", () => {
+  deepEqual(complaints({ members: [{}, {}, DOWN] }), ["members warn"]);
+  deepEqual(complaints({ members: [DOWN, DOWN] }), ["members fail"]);
+  deepEqual(complaints({ members: [{}] }), ["members warn"]);
+  deepEqual(complaints({ members: [{ hasLeader: false }, DOWN, DOWN] }), ["members fail"]);
+  const silent = assessCluster({ members: [{ endpoint: "e", fault: DOWN }], isFull: undefined, trial: DOWN });
+  match(silent[0]?.advice ?? "", /https.*--etcd-cert/, "a refused certificate does not show");
+});
+
+Deno.test("assessCluster detects an endpoint of another cluster, even if others are down", () => {
+  deepEqual(complaints({ members: [{}, {}, { clusterId: "abd" }] }), ["members fail"]);
+  deepEqual(complaints({ members: [{}, { clusterId: "abd" }, DOWN] }), ["members fail"]);
+});
+
+Deno.test("assessCluster flags versions with lease bugs", () => {
+  const verdicts = ["3.3.27", "3.4.23", "3.4.38", "3.5.22", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
+    (version) => {
+      return complaints({ members: [{ version }, {}, {}] }).join();
+    },
+  );
+  deepEqual(verdicts, ["version fail", "version warn", "", "version warn", "", "", "", "version warn"]);
+});
+
+Deno.test("assessCluster warns about the lease bug in etcd 3.6.0 to 3.6.4, and recommends 3.6.5", () => {
+  for (const version of ["3.6.0", "3.6.4"]) {
+    const found = assessCluster({ members: [{ ...HEALTHY, version }], isFull: false, trial: 5 });
+    const finding = found.find(({ check }) => check === "version");
+    deepEqual([finding?.verdict, finding?.advice], ["warn", "use 3.6.5 or later"]);
+  }
+});
+
+Deno.test("assessCluster lists the checks that it skips when etcd restricts Status to root", () => {
+  const members = ["a", "b", "c"].map((endpoint) => ({ endpoint, clusterId: "abc", hasLeader: true }));
+  deepEqual(
+    assessCluster({ members, isFull: false, trial: 5 }).map(({ check, verdict }) => `${check} ${verdict}`),
+    ["members ok", "version skip", "space skip", "errors skip", "alarm ok", "trial ok"],
+  );
+});
+
+Deno.test("assessCluster checks the database size", () => {
+  deepEqual(complaints({ members: [{ dbBytes: 1_900 * MB, dbBytesInUse: 1_900 * MB }, {}, {}] }), [
+    "space warn",
+  ]);
+  deepEqual(complaints({ members: [{ dbBytes: 600 * MB }, {}, {}] }), ["space warn"]);
+  deepEqual(complaints({ isFull: true }), ["alarm fail"]);
+  deepEqual(complaints({ members: [{ errors: ["memberID:1 alarm:NOSPACE"] }, {}, {}] }), ["errors warn"]);
+});
+
+Deno.test("assessCluster reports the write test and missing permissions", () => {
+  deepEqual(complaints({ trial: DOWN }), ["trial fail"]);
+  deepEqual(complaints({ trial: 900 }), ["trial warn"]);
+  const denied = new EtcdFault("permission denied", { ambiguous: false, reason: "denied" });
+  const [finding] = assessCluster({ members: [], isFull: undefined, trial: denied }).slice(-1);
+  equal(finding?.advice, "grant the user read and write permission on --etcd-prefix");
+});
