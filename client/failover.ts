@@ -409,7 +409,7 @@ export class Failover implements SessionEvents {
       throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
     }
     search.abort(FOUND);
-    const entry = { session, address, sinceMs: this.clock.now(), asked: new Set<URL>() };
+    const entry = { session, address, sinceMs: this.clock.now(), pendingResumes: new Set<URL>() };
     this.#entries.set(session, entry);
     this.#current = entry;
     this.#emitConnected(entry, false);

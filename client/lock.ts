@@ -341,7 +341,7 @@ class SessionLock implements Lock {
     grant: GrantResponse,
     locks: Locks,
     options: AcquireOptions,
-    times: Pick<LeaseOptions, "sinceMs" | "askedMs">,
+    times: Pick<LeaseOptions, "sinceMs" | "requestedMs">,
   ) {
     this.name = grant.name;
     for (const { name, token, slot, value } of grant.all ?? [grant]) {

@@ -101,7 +101,7 @@ export interface DaemonOptions {
   /** Opens the etcd store. Injected so that programs that embed the daemon do not load gRPC. */
   readonly openEtcdStore?: typeof openEtcdStore;
   /** Creates the HTTP routes, and is injected for the same reason. Without it, only WebSockets are served. */
-  readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "answer">;
+  readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
 }
 
 /** A running daemon. */

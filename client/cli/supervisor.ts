@@ -44,7 +44,7 @@ const MAX_HOLD_FRACTION = 0.99;
 export interface SupervisorOptions
   extends Pick<LockTimes, "killAfterMs" | "leadMs">, Partial<Pick<LockTimes, "maxHoldMs">> {
   readonly lock: Pick<Lock, "signal" | "remaining">;
-  readonly child: Pick<Child, "family" | "signalFamily">;
+  readonly child: Pick<Child, "processTree" | "signalTree">;
   readonly watchdog: Pick<Watchdog, "feed" | "expire">;
   readonly clock: Clock;
   /** Prints a diagnostic. */

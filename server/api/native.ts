@@ -192,12 +192,12 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     const session = sessions.resume(this, resume, options);
     if (session && "code" in session) return this.#sendResumeFault(id, session);
     if (session) return this.#onResumed(id, this.#session = session);
-    const isWanted = () => !this.#isClosed;
+    const isConnected = () => !this.#isClosed;
     this.#resuming = Promise.withResolvers();
     const isLookupStarted = adoptSession(
       sessions,
       resume,
-      { ...options, listener: this, isConnected: isWanted },
+      { ...options, listener: this, isConnected },
       (found) => {
         this.#endResuming();
         if (found && "code" in found) this.#sendResumeFault(id, found);

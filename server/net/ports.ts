@@ -17,7 +17,7 @@ export interface DaemonAddresses {
   readonly http: Deno.NetAddr | null;
 }
 
-type PortsOptions = Pick<HttpServerOptions, "connections" | "dialects" | "gate" | "answer">;
+type PortsOptions = Pick<HttpServerOptions, "connections" | "protocols" | "gate" | "answer">;
 
 export class Ports {
   readonly addresses: DaemonAddresses;
@@ -50,7 +50,7 @@ export class Ports {
         this.#http = new HttpServer({ ...options, listener: http, pages, tcpPort: tcp?.addr.port });
       }
       this.addresses = { tcp: tcp?.addr ?? null, http: http?.addr ?? null };
-      const tcpOptions = { connections, dialects: protocols, httpPort: http?.addr.port };
+      const tcpOptions = { connections, protocols, httpPort: http?.addr.port };
       this.#servingTcp = tcp?.serve(connections, (socket) => new TcpConnection(socket, tcpOptions).serve());
     } catch (error) {
       this.close();

@@ -58,14 +58,14 @@ export const OPEN_ACCESS: Access = Object.freeze({
   account: "anybody",
   ended: undefined,
   allows: () => true,
-  allowsBelow: () => true,
+  allowsUnderPrefix: () => true,
 });
 
 /** Admits all clients, and ignores access keys. */
 export const OPEN_GATE: Gate = Object.freeze({
-  admitsStrangers: true,
-  nextEndWallMs: Infinity,
-  identify: (_accessKey: string | undefined, peer?: string) =>
+  allowsAnonymous: true,
+  nextExpiryWallMs: Infinity,
+  authenticate: (_accessKey: string | undefined, peer?: string) =>
     peer === undefined ? OPEN_ACCESS : { ...OPEN_ACCESS, account: peer },
 });
 

@@ -323,9 +323,9 @@ export class Sessions {
   /** Returns the session if both the secret and the subject match. */
   #authenticate({ session: id, secret }: Resume, access: Access): Session | undefined {
     const session = this.#sessions.get(id as SessionId) ?? this.#terminated.get(id as SessionId);
-    const isProven = (session?.secret ?? this.#decoy).matches(secret);
+    const isAuthentic = (session?.secret ?? this.#decoy).matches(secret);
     // A leaked secret is useless without an access key of the same subject.
-    return isProven && session?.secret && session.access.subject === access.subject ? session : undefined;
+    return isAuthentic && session?.secret && session.access.subject === access.subject ? session : undefined;
   }
 
   /** Registers a session adopted from another daemon, including its lost and kept locks. */
@@ -923,11 +923,11 @@ export function adoptSession(
   const { store } = sessions;
   const id = session as SessionId;
   if ((sessions.isShuttingDown && store.isShared) || !store.adoptSession || sessions.find(id)) return false;
-  const isProven = (digest: string, subject: string) =>
+  const isAuthentic = (digest: string, subject: string) =>
     (isKnown || isDigestOf(digest, text)) && subject === access.subject;
   store.adoptSession(
     id,
-    { attempt, isAuthentic: isProven, isConnected, account: access.account },
+    { attempt, isAuthentic, isConnected, account: access.account },
     (adopted) => {
       if (!adopted || "code" in adopted) return done(adopted);
       const { client, graceMs, sinceWallMs } = adopted;

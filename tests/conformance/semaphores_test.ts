@@ -163,7 +163,7 @@ for (const [title, open] of Object.entries(STAGES)) {
     }
     const listed: string[] = [];
     for (let after: string | null = ""; after !== null;) {
-      const query = { prefix: "", after, limit: 2, shows: () => true };
+      const query = { prefix: "", after, limit: 2, isVisible: () => true };
       askers.stage.home("a").list("a" as SessionId, 999, query, askers.stage.nowMs);
       await askers.stage.settle();
       const [page] = askers.effects();

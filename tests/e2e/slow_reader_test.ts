@@ -488,9 +488,9 @@ for (const transport of TRANSPORTS) {
     });
     await using peer = await connectRaw(daemon, transport, { hello: false });
     await peer.send(RESUME);
-    const { isWanted } = await asked.promise;
+    const { isConnected } = await asked.promise;
     peer.end();
-    await eventually("its session is left where it is", () => !isWanted());
+    await eventually("its session is left where it is", () => !isConnected());
   });
 }
 

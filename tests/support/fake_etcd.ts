@@ -282,7 +282,7 @@ export class FakeEtcd {
     { key, end, from }: { readonly key: string; readonly end: string; readonly from?: number },
     listener: ChangeListener,
   ): Disposable {
-    const watcher = { key, end, listener, untold: [] };
+    const watcher = { key, end, listener, undelivered: [] };
     setImmediate(() => {
       if (this.isDown) return listener.ended(fault("down", { ambiguous: true }));
       // etcd 3.4 accepts the revision of the compaction itself, though its deletes are forgotten.

@@ -53,7 +53,7 @@ export function inlineNfsStore(options: InlineNfsStoreOptions): {
     lanes,
   });
   const belief = leaseValidityOf(leaseMs);
-  const entry = { text: () => JSON.stringify({ daemon }), onTexts: () => {} };
+  const entry = { text: () => JSON.stringify({ daemon }), checkPeers: () => {} };
   const log = operatorLog(reports);
   const store = DirectoryStore.remote(options, (host) => {
     return new NfsClaims({

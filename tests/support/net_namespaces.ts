@@ -75,7 +75,7 @@ export class NetNamespaces implements Disposable {
       const cut = () => {
         throw new Error(NO_NAMESPACES);
       };
-      this.all = Array.from({ length: count }, () => ({ host: "127.0.0.1", through: [], cut, mend: cut }));
+      this.all = Array.from({ length: count }, () => ({ host: "127.0.0.1", through: [], cut, heal: cut }));
       return;
     }
     removeOrphans();
@@ -95,7 +95,7 @@ export class NetNamespaces implements Disposable {
         host,
         through: ["ip", "netns", "exec", name],
         cut: () => mustIp(`link set ${link} down`),
-        mend: () => mustIp(`link set ${link} up`),
+        heal: () => mustIp(`link set ${link} up`),
       };
     });
   }

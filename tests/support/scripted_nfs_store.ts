@@ -78,7 +78,7 @@ export class ScriptedNfsStore {
     const clock = { now: () => this.nowMs, wallMs: () => this.nowMs };
     const { pool } = this;
     const log = operatorLog(this.reports);
-    const entry = { text: () => "{}", onTexts: () => {} };
+    const entry = { text: () => "{}", checkPeers: () => {} };
     const wake = () => void this.woken++;
     this.store = new DirectoryStore({
       effects: (effect) => this.effects.push(effect),

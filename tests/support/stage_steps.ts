@@ -26,7 +26,7 @@ export function adopt(
   attempt = 1,
   session = "a",
 ): Promise<Adopted | undefined | Fault> {
-  const asker = { attempt, isProven: (known: string) => known === digest, isWanted: () => true };
+  const asker = { attempt, isAuthentic: (known: string) => known === digest, isConnected: () => true };
   return new Promise((resolve) => store.adoptSession?.(session as SessionId, asker, resolve));
 }
 

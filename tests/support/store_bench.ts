@@ -323,7 +323,7 @@ export class BenchDaemon {
   adopt(session = "s"): Adopted | undefined {
     let adopted: Adopted | undefined;
     this.adoptFault = undefined;
-    this.store.adoptSession(session as SessionId, { isProven: () => true }, (found) => {
+    this.store.adoptSession(session as SessionId, { isAuthentic: () => true }, (found) => {
       if (found && "code" in found) this.adoptFault = found.code;
       else adopted = found;
     });

@@ -322,9 +322,9 @@ export class HttpLocks {
       ...parts,
       id: `${session.id}.${request}`,
       value: undefined,
-      askers: new Set<() => void>(),
+      waiters: new Set<() => void>(),
       wasGranted: false,
-      isForRepetition: false,
+      keepForRetry: false,
       releases: 0,
       hasEnded: false,
     };
@@ -368,12 +368,12 @@ export class HttpLocks {
     const end = () => {
       if (this.#searches.get(name) === search) this.#searches.delete(name);
     };
-    const isWanted = () => {
+    const isConnected = () => {
       // Unregister a skipped search now, or a later request could join it and conclude "not found".
       if (search.size === 0) end();
       return search.size > 0;
     };
-    this.#adoptLocks(caller, { id, isWanted }).finally(end).then(
+    this.#adoptLocks(caller, { id, isConnected }).finally(end).then(
       () => search.forEach(({ resolve }) => resolve()),
       (error) => search.forEach(({ reject }) => reject(error)),
     );
@@ -532,7 +532,7 @@ export interface HttpSessionOptions {
 interface FormerSession {
   readonly id: string;
   /** Whether any request is still waiting for the recovery. */
-  readonly isWanted: () => boolean;
+  readonly isConnected: () => boolean;
 }
 
 export type EffectOf<T extends Effect["type"]> = Extract<Effect, { readonly type: T }>;
@@ -594,12 +594,12 @@ export class HttpSession implements SessionListener {
     this.id = before?.id ?? this.#session?.id ?? "";
   }
 
-  #recover({ id: session, isWanted }: FormerSession, access: Access): Promise<boolean> {
+  #recover({ id: session, isConnected }: FormerSession, access: Access): Promise<boolean> {
     const { sessions, batch } = this.#context;
     const { promise, resolve, reject } = Promise.withResolvers<boolean>();
     // HTTP clients prove ownership with the lock key, so the session secret is only a placeholder.
     const resume = { session, secret: crypto.randomUUID() };
-    const how = { attempt: 1, access, listener: this, transport: "http", isWanted, isProven: true };
+    const how = { attempt: 1, access, listener: this, transport: "http", isConnected, isVerified: true };
     batch(() => {
       const isLookupStarted = adoptSession(sessions, resume, how, (found) => {
         if (found && "code" in found) return reject(new Refusal(found));

@@ -287,8 +287,8 @@ export class DirectoryStore extends LockTable implements Store {
 
   adoptSession(
     id: SessionId,
-    { isProven, isConnected, account = "" }: Partial<ResumeCaller> & {
-      readonly isProven: (digest: string, subject: string) => boolean;
+    { isAuthentic, isConnected, account = "" }: Partial<ResumeCaller> & {
+      readonly isAuthentic: (digest: string, subject: string) => boolean;
     },
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void {
@@ -300,7 +300,7 @@ export class DirectoryStore extends LockTable implements Store {
     // Only an authenticated resume may block other attempts.
     let isFirst = false;
     const begin = (digest: string, subject: string) => {
-      isFirst = !this.#restoring.has(id) && isProven(digest, subject);
+      isFirst = !this.#restoring.has(id) && isAuthentic(digest, subject);
       if (isFirst) this.#restoring.add(id);
       return isFirst;
     };

@@ -754,10 +754,10 @@ export class Journals implements SessionJournals {
     const unread = {
       bytes: 0,
       run: undefined,
-      setMs: 0,
+      clockShiftMs: 0,
       graceMs: 0,
       index: undefined,
-      busyMs: 0,
+      busyUntilMs: 0,
       sessions: new Map(),
     };
     const dead = { path, fd, deadMs, ...unread };

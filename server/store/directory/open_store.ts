@@ -102,7 +102,7 @@ export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions
       idleFilesMax: Math.floor(limits.idleFilesMax / WORKER_COUNT),
     },
   };
-  const courier = new ThreadPool(setup, { workerCount: WORKER_COUNT, onBroken, onCall });
+  const pool = new ThreadPool(setup, { workerCount: WORKER_COUNT, onBroken, onCall });
   const entry = new Registration({
     daemon,
     host: facts.host,
@@ -114,7 +114,7 @@ export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions
         ),
       ),
   });
-  const belief = leaseValidityOf(facts.leaseMs);
-  const nfs = { ...options, courier, belief, entry, bootMs: () => libc.bootMs() };
+  const validity = leaseValidityOf(facts.leaseMs);
+  const nfs = { ...options, pool, validity, entry, bootMs: () => libc.bootMs() };
   return DirectoryStore.remote(options, (host) => new NfsClaims(nfs, host));
 }

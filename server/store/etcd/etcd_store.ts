@@ -819,11 +819,11 @@ export class EtcdStore implements Store {
     const note: LossNote = { reason: "broken", why, name, token, by };
     const reply = this.#trackCommand(command, `break lock "${name}"`);
     const tried: BreakAttempts = new Map();
-    const isWanted = () => !reply.isSent && !reply.caller?.isSilent && !this.#work.isClosed;
+    const isNeeded = () => !reply.isSent && !reply.caller?.isSilent && !this.#work.isClosed;
     const breakLocks = async () => {
-      for (let attempt = 0; isWanted(); attempt++) {
+      for (let attempt = 0; isNeeded(); attempt++) {
         try {
-          const effect = await this.#break(command, { note, tried, isWanted, caller: reply.caller });
+          const effect = await this.#break(command, { note, tried, isNeeded, caller: reply.caller });
           if (effect) return this.#respond(reply, effect);
         } catch (error) {
           if (!(error instanceof EtcdFault)) throw error;
@@ -838,15 +838,15 @@ export class EtcdStore implements Store {
   /**
    * Makes one break attempt. Resolves to undefined if a lock changed concurrently and the caller must retry.
    */
-  async #break(command: Break, { note, tried, isWanted, caller }: {
+  async #break(command: Break, { note, tried, isNeeded, caller }: {
     readonly note: LossNote;
     readonly caller: EtcdSession | undefined;
     readonly tried: BreakAttempts;
-    readonly isWanted: () => boolean;
+    readonly isNeeded: () => boolean;
   }): Promise<Effect | undefined> {
     const { session, request } = command;
     await this.#catchUp();
-    if (!isWanted()) return undefined;
+    if (!isNeeded()) return undefined;
     const { targets, other } = findBreakTargets(this.#mirror.resources, command);
     for (const place of targets) {
       const { request: { session: { id }, places }, mode } = place;
@@ -862,7 +862,7 @@ export class EtcdStore implements Store {
       const lease = this.#mirror.sessions.get(id)?.lease ?? 0;
       const noted = place.request.isKept ? { ...note, isKept: true } : note;
       const plan = this.#transactions.break({ key, mode, names, paths, places: created }, lease, noted);
-      if (!(await this.#sessions.transactIf(isWanted, plan, caller))?.succeeded) return undefined;
+      if (!(await this.#sessions.transactIf(isNeeded, plan, caller))?.succeeded) return undefined;
       attempt.isDone = true;
     }
     if (targets.length > 0) await this.#catchUp();
@@ -1755,7 +1755,7 @@ export class EtcdStore implements Store {
   who(session: SessionId, request: number, name: string): void {
     this.#read({ session, request }, `inspect lock "${name}"`, () => {
       const state = nameState(this.#mirror.resources, name, WHO_PARTIES_MAX, this.#epochMs);
-      const about = { most: WHO_PARTIES_MAX, epochMs: this.#epochMs };
+      const about = { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;
       const done = parseCompletionRecord(this.knownValue(name));

@@ -84,12 +84,12 @@ export interface SessionsListener {
 export interface ResumeRequest {
   /** Increases with each of the client's resume attempts. */
   readonly attempt: number;
-  readonly isProven: (digest: string, subject: string) => boolean;
+  readonly isAuthentic: (digest: string, subject: string) => boolean;
   /**
    * Returns false once the client has disconnected. A daemon that was paused may read resume requests that
    * their clients abandoned long ago.
    */
-  readonly isWanted: () => boolean;
+  readonly isConnected: () => boolean;
   /** See {@link SessionTerms}. */
   readonly account?: string;
 }
@@ -416,11 +416,11 @@ export class EtcdSessions {
 
   /** Sends a transaction for a session's command, unless it is no longer wanted when a slot is free. */
   transactIf(
-    isWanted: () => boolean,
+    isNeeded: () => boolean,
     transaction: Transaction,
     session?: EtcdSession,
   ): Promise<Outcome | undefined> {
-    const send = async () => isWanted() ? await this.#send(transaction) : undefined;
+    const send = async () => isNeeded() ? await this.#send(transaction) : undefined;
     return session ? this.#callFor(session, send) : this.#limiter.run(send);
   }
 
@@ -573,8 +573,8 @@ export class EtcdSessions {
       try {
         const [found] = (await this.#resumes.run(() => this.#limiter.run(read))).entries;
         const value = parseSession(found?.value);
-        const isProven = client.isProven(value?.digest ?? "", value?.subject ?? "");
-        if (!found || value?.digest === undefined || !isProven || !client.isWanted()) return undefined;
+        const isAuthentic = client.isAuthentic(value?.digest ?? "", value?.subject ?? "");
+        if (!found || value?.digest === undefined || !isAuthentic || !client.isConnected()) return undefined;
         if (value.run === run && this.#ending.has(id)) return undefined;
         // This daemon may have recorded the resume already: in this loop, or while it still had the session.
         const isOurs = value.run === run && value.attempt === client.attempt;

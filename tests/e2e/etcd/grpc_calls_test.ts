@@ -69,7 +69,7 @@ Deno.test({
   using calls = disposable(new GrpcCalls({ endpoints, callMs: 2_000 }));
   for (const expected of ["ended", "begun"]) {
     let heard = "";
-    const listener = { begun: () => heard = "begun", ended: () => heard = "ended", changed() {} };
+    const listener = { started: () => heard = "begun", ended: () => heard = "ended", changed() {} };
     using _watch = calls.watch({ key: "a/", end: "a0" }, listener);
     await eventually(`the watch has ${expected}`, () => heard === expected);
   }

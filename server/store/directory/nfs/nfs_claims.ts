@@ -257,7 +257,7 @@ export class NfsClaims implements Arbiter {
       mode,
       union: needed,
       graceMs,
-      tells: reportsHolder,
+      reportsHolder,
       competes,
       isTry,
       isOnly,
@@ -566,13 +566,13 @@ export class NfsClaims implements Arbiter {
     const claim = this.#claim(name);
     claim.lastSet = command;
     // Once the session or daemon is closing, nobody receives the responses, so write only the last value.
-    const isWanted = () =>
+    const isNeeded = () =>
       claim.lastSet === command || (!this.#isClosing && this.#host.hasSession(command.session));
     this.#send(claim, { op: "value", name, text: command.value }, (answer) => {
       const message = "Cannot set the value: the lock was lost.";
       const refusal = answer.type === "refused" ? answer.refusal : undefined;
       this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
-    }, { session: command.session, isNeeded: isWanted });
+    }, { session: command.session, isNeeded });
     return "later";
   }
 

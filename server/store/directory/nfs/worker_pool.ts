@@ -210,7 +210,7 @@ export class ThreadPool implements WorkerPool {
   readonly workerCount: number;
   readonly #workers: readonly Worker[];
 
-  constructor(setup: Omit<WorkerSetup, "lane">, { workerCount, onBroken, onCall }: ThreadPoolOptions) {
+  constructor(setup: Omit<WorkerSetup, "workerIndex">, { workerCount, onBroken, onCall }: ThreadPoolOptions) {
     this.workerCount = workerCount;
     this.#workers = Array.from({ length: workerCount + 1 }, (_, lane) => {
       const worker = new Worker(WORKER.href, { type: "module" });
@@ -376,7 +376,7 @@ export class Dispatcher {
     const { pool, wake } = options;
     this.#workerStates = Array.from(
       { length: pool.workerCount + 1 },
-      (_, index) => ({ index, queue: new WorkerQueue(), open: 0, lastMs: 0, used: false }),
+      (_, index) => ({ index, queue: new WorkerQueue(), inFlight: 0, lastMs: 0, used: false }),
     );
     pool.onReply = (_lane, reply) => {
       this.#inbox.push(reply);

@@ -117,11 +117,11 @@ Deno.test("readLockPlan rejects invalid arguments", () => {
   ) throws(() => plan(words), UsageError, words.join(" "));
 });
 
-const GENTLE = { isGentle: true };
+const GRACEFUL = { isGraceful: true };
 
 Deno.test("fitTimes adapts defaults to the specified durations", () => {
-  const fitted = (given: Omit<GivenTimes, "isGentle">) => {
-    const { graceMs, killAfterMs } = fitTimes({ ...GENTLE, ...given });
+  const fitted = (given: Omit<GivenTimes, "isGraceful">) => {
+    const { graceMs, killAfterMs } = fitTimes({ ...GRACEFUL, ...given });
     return [graceMs, killAfterMs];
   };
   deepEqual(fitted({}), [30_000, 5_000]);
@@ -137,11 +137,11 @@ Deno.test("fitTimes adapts defaults to the specified durations", () => {
 Deno.test("fitTimes rejects conflicting durations and suggests valid ones", () => {
   const refusal =
     /^Cannot use --kill-after 6s with --grace 10s: .*Lower --kill-after to 5s or raise --grace to 12s\.$/;
-  throws(() => fitTimes({ ...GENTLE, graceMs: 10_000, killAfterMs: 6_000 }), { message: refusal });
-  throws(() => fitTimes({ ...GENTLE, ttlMs: 10_000, killAfterMs: 6_000 }), UsageError);
-  throws(() => fitTimes({ ...GENTLE, maxHoldMs: 10_000, killAfterMs: 6_000 }), UsageError);
-  throws(() => fitTimes({ ...GENTLE, graceMs: 999 }), UsageError);
-  throws(() => fitTimes({ ...GENTLE, ttlMs: 99 }), UsageError);
+  throws(() => fitTimes({ ...GRACEFUL, graceMs: 10_000, killAfterMs: 6_000 }), { message: refusal });
+  throws(() => fitTimes({ ...GRACEFUL, ttlMs: 10_000, killAfterMs: 6_000 }), UsageError);
+  throws(() => fitTimes({ ...GRACEFUL, maxHoldMs: 10_000, killAfterMs: 6_000 }), UsageError);
+  throws(() => fitTimes({ ...GRACEFUL, graceMs: 999 }), UsageError);
+  throws(() => fitTimes({ ...GRACEFUL, ttlMs: 99 }), UsageError);
 });
 
 Deno.test("fitTimes allows no cleanup time with --on-lost kill", () => {
@@ -153,7 +153,7 @@ Deno.test("fitTimes allows no cleanup time with --on-lost kill", () => {
 Deno.test("fitTimes defaults leave time to fail over from an unresponsive daemon", () => {
   for (const ms of [1_000, 3_000, 10_000, 15_000, 30_000, 600_000]) {
     for (const given of [{ graceMs: ms }, { killAfterMs: ms }]) {
-      const { graceMs, leadMs } = fitTimes({ ...GENTLE, ...given });
+      const { graceMs, leadMs } = fitTimes({ ...GRACEFUL, ...given });
       // Detection takes half the grace period. Long grace periods add a sixth to retry the same address.
       ok(
         withoutMargin(graceMs) - leadMs > graceMs * (graceMs < 10_000 ? 1 / 2 : 2 / 3),
@@ -170,7 +170,7 @@ Deno.test("fitTimes always leaves time for a renewal after a third of the lease"
     killAfterMs: life,
     ttlMs: life,
     maxHoldMs: life,
-    isGentle: fc.boolean(),
+    isGraceful: fc.boolean(),
   });
   fc.assert(fc.property(given, (given) => {
     try {
@@ -184,7 +184,7 @@ Deno.test("fitTimes always leaves time for a renewal after a third of the lease"
 });
 
 Deno.test("[P-18] fitToGuarantee fits the cleanup time within a healthy lease when there is no grace period", () => {
-  const times = fitTimes({ ...GENTLE, graceMs: 0 });
+  const times = fitTimes({ ...GRACEFUL, graceMs: 0 });
   const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
     const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, guaranteedMs });
     return [killAfterMs, leadMs];
@@ -194,7 +194,7 @@ Deno.test("[P-18] fitToGuarantee fits the cleanup time within a healthy lease wh
   deepEqual(fitted(800), [100, 200]);
   deepEqual(fitted(9_000, "local"), [5_000, 5_250]);
   deepEqual(fitted(1_000, "local"), [350, 600]);
-  const graced = fitTimes(GENTLE);
+  const graced = fitTimes(GRACEFUL);
   deepEqual(fitToGuarantee(graced, { guarantee: "quorum", guaranteedMs: 9_000 }), graced);
   const atOnce = fitTimes({ isGraceful: false, graceMs: 0 });
   deepEqual(fitToGuarantee(atOnce, { guarantee: "quorum", guaranteedMs: 800 }), { ...atOnce, leadMs: 200 });

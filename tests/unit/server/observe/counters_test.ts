@@ -223,11 +223,11 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
 Deno.test("observers notifies every observer in order", () => {
   const seen: string[] = [];
   const each = (name: string) => ({
-    asked: () => seen.push(`${name} asked`),
-    converts: () => seen.push(`${name} converts`),
-    told: () => seen.push(`${name} told`),
-    continued: () => seen.push(`${name} continued`),
-    ended: () => seen.push(`${name} ended`),
+    onAcquire: () => seen.push(`${name} asked`),
+    onConvert: () => seen.push(`${name} converts`),
+    onEffect: () => seen.push(`${name} told`),
+    onRestore: () => seen.push(`${name} continued`),
+    onSessionEnd: () => seen.push(`${name} ended`),
   });
   const both = observers(each("a"), each("b"));
   both.onAcquire({ session: "s" as SessionId } as Acquire, 0);

@@ -898,19 +898,19 @@ class Bench extends FakeEtcdStage {
       attempt = ++this.#attempts,
       subject = "anybody",
       ear = new RecordingListener(),
-      isWanted = () => true,
+      isConnected = () => true,
     }: {
       readonly id: string;
       readonly secret: string;
       readonly attempt?: number;
       readonly subject?: string;
       readonly ear?: RecordingListener;
-      readonly isWanted?: () => boolean;
+      readonly isConnected?: () => boolean;
     },
   ): Promise<Session | undefined | Fault | null> {
     const access = { ...OPEN_ACCESS, subject };
     return new Promise((resolve) => {
-      const options = { attempt, listener: ear, access, transport: "tcp", isWanted };
+      const options = { attempt, listener: ear, access, transport: "tcp", isConnected };
       if (!adoptSession(at, { session: id, secret }, options, resolve)) resolve(null);
     });
   }
@@ -948,7 +948,7 @@ Deno.test("[P-15] adoptSession requires the secret and subject, and transfers lo
   const { id, secret } = await holding(bench, ear);
   equal(await bench.adopt(two, { id, secret: "wrong" }), undefined);
   equal(await bench.adopt(two, { id, secret, subject: "mallory" }), undefined);
-  equal(await bench.adopt(two, { id, secret, isWanted: () => false }), undefined);
+  equal(await bench.adopt(two, { id, secret, isConnected: () => false }), undefined);
   equal(await bench.adopt(two, { id: "no-such", secret }), undefined);
   equal(one.size, 1);
   const moved = await bench.adopt(two, { id, secret, ear: again });
@@ -1046,7 +1046,7 @@ for (const isQueryOnly of [false, true]) {
     if (isQueryOnly) daemon.drain(30_000);
     const session = daemon.open(new RecordingListener(), undefined, {
       access: OPEN_ACCESS,
-      isQueryOnly: isQueryOnly,
+      isQueryOnly,
     })!;
     session.execute({ id: 1, op: "who", name: "x" });
     daemon.drain(30_000);
@@ -1060,7 +1060,7 @@ for (const isQueryOnly of [false, true]) {
     using bench = new SessionBench();
     const { sessions, timers } = bench;
     if (isQueryOnly) sessions.drain(30_000);
-    sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, isQueryOnly: isQueryOnly })!
+    sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, isQueryOnly })!
       .trackResponse(1);
     sessions.drain(30_000);
     equal(sessions.isDrained(), false);

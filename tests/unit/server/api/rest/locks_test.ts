@@ -104,10 +104,10 @@ Deno.test("[H-7] acquire takes no lock for a client that has already disconnecte
 
 /** Stalls the store's journal searches, as during a file server outage. */
 function holdSearches({ store }: LockBench) {
-  const searches: { readonly isWanted: (() => boolean) | undefined; findNothing(): void }[] = [];
+  const searches: { readonly isConnected: (() => boolean) | undefined; findNothing(): void }[] = [];
   Object.defineProperty(store, "savesSessions", { value: true });
   store.adoptSession = (_id, { isConnected }, done) => {
-    searches.push({ isWanted: isConnected, findNothing: () => done(undefined) });
+    searches.push({ isConnected, findNothing: () => done(undefined) });
   };
   return searches;
 }
@@ -119,10 +119,10 @@ Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout
   const leaving = bench.locks.recoverByKey({ caller, signal: client.signal, waitMs: 60_000 }, "job");
   const trying = bench.locks.recoverByKey({ caller, waitMs: 0 }, "job");
   await rejects(within("the refusal", trying), refusedAs("STORE_UNAVAILABLE"));
-  deepEqual(searches.map(({ isWanted }) => isWanted?.()), [true]);
+  deepEqual(searches.map(({ isConnected }) => isConnected?.()), [true]);
   client.abort();
   await rejects(within("the end", leaving), refusedAs("STORE_UNAVAILABLE"));
-  equal(searches[0]?.isWanted?.(), false);
+  equal(searches[0]?.isConnected?.(), false);
   // A skipped search has no result, so the next request starts a new one.
   searches[0]?.findNothing();
   const next = bench.locks.recoverByKey({ caller }, "job");

@@ -703,7 +703,7 @@ Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry"
     one.kill();
     const next = bench.daemon({ saves: true });
     next.clock.freeze(bench.nowMs);
-    next.store.adoptSession("g" as SessionId, { isProven: () => (bench.nowMs = 4_000, true) }, () => {});
+    next.store.adoptSession("g" as SessionId, { isAuthentic: () => (bench.nowMs = 4_000, true) }, () => {});
     next.clock.freeze(undefined);
     bench.pass(10_990);
     ok(next.holds(1, "g"));
@@ -1416,7 +1416,7 @@ Deno.test("[I-11] session lookups are limited by a quota during an NFS outage", 
   const daemon = bench.daemon(SAVES.NFS);
   let refused = 0;
   const search = (account: string, id: number) => {
-    const asker = { account, isProven: () => true, isWanted: () => false };
+    const asker = { account, isAuthentic: () => true, isConnected: () => false };
     daemon.store.adoptSession(`${id}` as SessionId, asker, (found) => refused += found ? 1 : 0);
   };
   for (let id = 0; id <= SEARCHES_MAX; id++) search("greedy", id);
@@ -1446,7 +1446,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-41] abandoned locks are listed as they were before the crash (${kind})`, () => {
     using bench = new StoreBench();
     const listed = (daemon: BenchDaemon) => {
-      const query = { prefix: "", after: "", shows: () => true, limit: 100 };
+      const query = { prefix: "", after: "", isVisible: () => true, limit: 100 };
       daemon.store.list("s" as SessionId, 1, query);
       daemon.work();
       const answer = daemon.effects.findLast(({ type }) => type === "listed");
@@ -1650,7 +1650,7 @@ testLocalAndNfs(
       one.kill();
       let answer: Adopted | Fault | undefined;
       failure.begin();
-      other.store.adoptSession("g" as SessionId, { isProven: () => true }, (found) => answer = found);
+      other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => answer = found);
       other.work();
       failure.end();
       bench.pass(1_001);
@@ -2832,7 +2832,7 @@ Deno.test("[I-12] a name is not granted while a slow NFS server delays restoring
   one.kill();
   const answers: unknown[] = [];
   const ask = () =>
-    other.store.adoptSession("g" as SessionId, { isProven: () => true }, (found) => answers.push(found));
+    other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => answers.push(found));
   ask();
   // The session has been found, and the reclaim is pending.
   for (let step = 0; step < 2; step++) {
@@ -2852,7 +2852,7 @@ Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requ
   one.kill();
   const session = "w" as SessionId;
   other.store.openSession(session, undefined, bench.nowMs, {});
-  other.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+  other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
   // The writer's request arrives between the session's lookup and its takeover.
   other.pool?.work();
   other.store.tick(bench.nowMs);
@@ -2871,7 +2871,7 @@ Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () 
   one.kill();
   for (let deaths = 0; deaths < 2; deaths++) {
     const next = bench.daemon(SAVES.NFS);
-    next.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+    next.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
     // The session has been found and copied to the new journal.
     for (let step = 0; step < 2; step++) {
       next.pool?.work();
@@ -2979,7 +2979,7 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its success
   two.wait(1, "EX", { ...GRACED, session: "next" });
   bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
   two.kill();
-  last.store.adoptSession("next" as SessionId, { isProven: () => true }, () => {});
+  last.store.adoptSession("next" as SessionId, { isAuthentic: () => true }, () => {});
   deepEqual(last.adopt("g")?.lost?.map(({ reason }) => reason), ["store"]);
   ok(last.holds(1, "next"));
 });
@@ -2990,7 +2990,7 @@ Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", as
     const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
     const token = one.grant(1, "EX", GRACED);
     one.kill();
-    two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+    two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
     for (let step = 0; step < steps; step++) {
       two.pool?.work();
       two.store.tick(bench.nowMs);
@@ -3013,7 +3013,7 @@ Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => 
   });
   const other = bench.daemon({ ...SAVES.NFS, wrap });
   const reasons: string[] = [];
-  other.store.adoptSession("g" as SessionId, { isProven: () => true }, (adopted) => {
+  other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (adopted) => {
     if (adopted && "lost" in adopted) reasons.push(...adopted.lost?.map(({ reason }) => reason) ?? []);
   });
   bench.pass(GRACE_MS);
@@ -3116,7 +3116,7 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash"
       one.kill();
       two.wait(1, "EX", { ...GRACED, session: "next" });
       bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
-      two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+      two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
       for (let step = 0; step < steps; step++) {
         two.pool?.work();
         two.store.tick(bench.nowMs);
@@ -3134,7 +3134,7 @@ Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken 
   const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
   one.grant(1, "EX", GRACED);
   one.kill();
-  two.store.adoptSession("g" as SessionId, { isProven: () => true }, () => {});
+  two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
   two.pool?.work();
   two.store.tick(bench.nowMs);
   bench.wallOffsetMs += 5_000;
@@ -3155,7 +3155,7 @@ Deno.test("[I-18] on NFS, sessions whose resumes filled the disk survive the nex
   one.kill();
   for (const session of sessions) {
     two.store.adoptSession(session as SessionId, {
-      isProven: () => true,
+      isAuthentic: () => true,
     }, () => {});
   }
   two.pool?.work();
@@ -3292,7 +3292,7 @@ Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid re
   const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
   one.kill();
-  other.store.adoptSession("g" as SessionId, { isProven: () => false }, () => {});
+  other.store.adoptSession("g" as SessionId, { isAuthentic: () => false }, () => {});
   deepEqual(other.adopt("g")?.lost, []);
 });
 
@@ -3303,7 +3303,7 @@ Deno.test("on NFS, a session cannot be resumed twice concurrently", () => {
   one.kill();
   const answers: ("code" | "adopted" | "none")[] = [];
   const ask = () =>
-    other.store.adoptSession("g" as SessionId, { isProven: () => true }, (found) => {
+    other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => {
       answers.push(!found ? "none" : "code" in found ? "code" : "adopted");
     });
   ask();

@@ -879,7 +879,7 @@ Deno.test("[P-86] EtcdStore renews a lock before hundreds of resumes of one clie
   await using stage = new FakeEtcdStage({ daemons: 1 });
   await playOnStores(stage, "a 1 EX -> +a1");
   const store = stage.stores[0]!;
-  const eve = { attempt: 1, isProven: () => false, isWanted: () => true, account: "eve" };
+  const eve = { attempt: 1, isAuthentic: () => false, isConnected: () => true, account: "eve" };
   let refused = 0;
   for (let id = 0; id < 500; id++) store.adoptSession(`e${id}` as SessionId, eve, () => refused++);
   store.renew({ session: "a" as SessionId, request: 2, lock: 1 });

@@ -132,7 +132,7 @@ class Run implements Disposable {
   #resume(client: Client): void {
     const { session, lock } = client;
     const { store } = client.daemon = this.#anyDaemon();
-    store.adoptSession(session, { isProven: () => true }, (adopted) => {
+    store.adoptSession(session, { isAuthentic: () => true }, (adopted) => {
       if (!adopted) {
         this.#clients.splice(this.#clients.indexOf(client), 1);
         return this.#connect();

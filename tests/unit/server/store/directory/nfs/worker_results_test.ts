@@ -338,7 +338,7 @@ Deno.test("a multi-name waiter backs off between attempts, whatever mode waited 
   }
 });
 
-const LIST = { prefix: "", after: "", limit: 1, shows: () => true };
+const LIST = { prefix: "", after: "", limit: 1, isVisible: () => true };
 /** Requests that need a worker, sent by a session that holds lock 1. */
 const FLOODS: Record<string, (store: DirectoryStore, command: Command) => void> = {
   list: (store, { session, request }) => store.list(session, request, LIST),
@@ -348,7 +348,11 @@ const FLOODS: Record<string, (store: DirectoryStore, command: Command) => void> 
   acquire: (store, command) =>
     store.acquire({ ...command, names: [`n${command.request}`], mode: "EX", waitMs: 0 }, 0),
   resume: (store, { request }) =>
-    store.adoptSession(`r${request}` as SessionId, { account: "stranger", isProven: () => false }, () => {}),
+    store.adoptSession(
+      `r${request}` as SessionId,
+      { account: "stranger", isAuthentic: () => false },
+      () => {},
+    ),
 };
 
 for (const [what, ask] of Object.entries(FLOODS)) {
@@ -525,7 +529,7 @@ Deno.test("[I-18] [P-18] on NFS, a slow resume keeps its earliest locks and repo
   bench.pass(1);
   for (const lock of [1, 2]) one.grant(lock, "EX", { name: `n${lock}`, graceMs: 5_000 });
   one.kill();
-  other.store.adoptSession(SESSION, { isProven: () => true }, () => {});
+  other.store.adoptSession(SESSION, { isAuthentic: () => true }, () => {});
   perform(bench, other, 3);
   perform(bench, other, 1, 4_000);
   equal(other.store.countsOf(SESSION).locks, 2);
@@ -559,7 +563,7 @@ Deno.test("[I-18] on NFS, concurrent resumes are batched and each session is res
   const resumeAt = (daemon: BenchDaemon, unproven?: string) => {
     const resumed: string[] = [];
     for (const id of ids) {
-      const asker = { account: id, isProven: () => id !== unproven };
+      const asker = { account: id, isAuthentic: () => id !== unproven };
       daemon.store.adoptSession(id, asker, (adopted) => adopted && resumed.push(id));
     }
     daemon.work();
