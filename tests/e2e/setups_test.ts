@@ -234,7 +234,7 @@ Deno.test({
       (await ask("billing", "distrilocks://distrilock", "distrilock lock job -- echo alone")).output,
       "alone\n",
     );
-    equal(await run("ssh root@distrilock 'sed -n /warn/p /tmp/log'"), "", "the daemon finds nothing exposed");
+    equal(await run("ssh root@distrilock 'sed -n /warn/p /tmp/log'"), "");
 
     const server = three.map((host) => `distrilocks://${host}`).join(",");
     const job = ask("billing", server, holding("job"));
