@@ -56,7 +56,7 @@ export async function serve(
       ? terminalLog(config, write)
       : createLog({ level: config.logLevel, write, clock: SYSTEM_CLOCK });
     const onBroken = (error: unknown) => {
-      log.error("daemon.broken", { error });
+      log.error("daemon.fatal_error", { error });
       Deno.exit(EXIT_INTERNAL_ERROR);
     };
     const warning = checkDenoVersion();

@@ -49,7 +49,7 @@ export class Admission {
     const { connectionsMax } = this.#limits;
     if (this.size >= connectionsMax + spareConnections(connectionsMax)) {
       const [oldest] = this.#idle;
-      this.#log.warn("connection.cut", { reason: "idle at the connection limit", peer: oldest?.peer });
+      this.#log.warn("connection.dropped", { reason: "idle at the connection limit", peer: oldest?.peer });
       oldest?.destroy();
     }
     this.#idle.add(connection);

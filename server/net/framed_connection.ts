@@ -112,7 +112,7 @@ export abstract class FramedConnection implements Connection, Channel {
     // The current batch does not count: the peer has had no chance to read it.
     if (this.#overdueBytes > SLOW_READER_FACTOR * connections.limits.outputBytesMax) {
       connections.counts.slowReaders++;
-      connections.log.warn("connection.cut", { reason: "slow reader", peer: this.peer });
+      connections.log.warn("connection.dropped", { reason: "slow reader", peer: this.peer });
       return this.destroy();
     }
     this.#overdueBytes = this.unsentBytes;

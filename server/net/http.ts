@@ -192,7 +192,7 @@ export class HttpServer {
     const denial = pages.refusal(headers);
     if (denial) {
       // Browsers hide the response from the page, so the log is where a developer finds the reason.
-      connections.log.warn("http.page_refused", { peer, reason: denial.message });
+      connections.log.warn("http.origin_refused", { peer, reason: denial.message });
       return problemResponse(denial);
     }
     const isPreflight = method === "OPTIONS" && headers.has("access-control-request-method");

@@ -70,7 +70,7 @@ Deno.test("[P-88] [I-11] thousands of idle connections block no client, because 
   for (const [peer, name] of [[holder, "held"], [page, "on-page"]] as const) {
     equal((await peer.request({ id: 3, op: "who", name })).heldCount, 1);
   }
-  const cuts = daemon.log.filter(({ event }) => event === "connection.cut");
+  const cuts = daemon.log.filter(({ event }) => event === "connection.dropped");
   ok(cuts.length > 0 && cuts.length < 1_000, "told, and not for each");
   for (const socket of silent) socket.close();
 });
@@ -109,7 +109,7 @@ Deno.test("[P-88] connections that never start or finish the TLS handshake block
   await ask("/livez");
   await ask(`/v1/locks/${lock}/renew`, { method: "POST", headers: { "distrilock-key": key } });
   ok(await held.verify());
-  ok(daemon.log.some(({ event }) => event === "connection.cut"), "they have made room");
+  ok(daemon.log.some(({ event }) => event === "connection.dropped"), "they have made room");
 });
 
 Deno.test("[P-88] clients that request assets endlessly without reading are evicted", async () => {

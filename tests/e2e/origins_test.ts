@@ -47,7 +47,7 @@ Deno.test("[P-85] a rejected origin is logged, because the browser hides the rea
   equal((await rawHttp(daemon.httpPort, ask)).status, 403);
   equal((await rawHttp(daemon.httpPort, ["GET /v1/names HTTP/1.1", ...ask.slice(1, 3), ""])).status, 403);
   equal(told.length, 2, "once a second");
-  equal(told[0], "http.page_refused");
+  equal(told[0], "http.origin_refused");
   match(String(told[1]), /"https:\/\/app\.example" is not allowed\. Add it with --allow-origin/);
 });
 

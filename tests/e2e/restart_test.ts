@@ -881,7 +881,10 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
       equal(await within("it ends", Promise.race([ended, shared?.then(() => "granted") ?? ended])), 70);
     }
     await using _next = await restart(daemon, directory.path);
-    match(JSON.stringify(daemon.log.at(-1)), /daemon.broken.*neither written nor deleted \(EISDIR\).*EFBIG/);
+    match(
+      JSON.stringify(daemon.log.at(-1)),
+      /daemon.fatal_error.*neither written nor deleted \(EISDIR\).*EFBIG/,
+    );
     equal((await renew()).status, 200);
     await (await shared)?.release();
     await client.close();

@@ -195,7 +195,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     for (const config of configs) await config.release();
     equal((await within("the grant", waiter)).held, true);
     equal((await client.who("config0")).heldCount, 0);
-    ok(daemon.log.some(({ event, reason }) => event === "connection.cut" && reason === "slow reader"));
+    ok(daemon.log.some(({ event, reason }) => event === "connection.dropped" && reason === "slow reader"));
     const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
     match(metrics, /^distrilock_slow_readers_cut_total 1$/m);
   });
@@ -216,7 +216,7 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     await eventually("its waits are over", async () => (await client.who("busy")).waitingCount === 0);
     await beginManyWaits(client, "job");
     equal((await client.who("job")).heldCount, 1);
-    ok(daemon.log.every(({ event }) => event !== "connection.cut"));
+    ok(daemon.log.every(({ event }) => event !== "connection.dropped"));
   });
 
   Deno.test(`[P-62] unread events caused by others do not block a client's requests (${transport})`, async () => {

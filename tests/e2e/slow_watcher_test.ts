@@ -51,5 +51,5 @@ Deno.test("[P-62] a stalled watcher stays connected and gets a resync when it re
     }
   }
   ok(resyncs > 0 && seq < 2 * LOCKS, `${seq} pushes of ${2 * LOCKS} events, with ${resyncs} resyncs`);
-  ok(!daemon.log.some(({ event }) => event === "connection.cut"));
+  ok(!daemon.log.some(({ event }) => event === "connection.dropped"));
 });
