@@ -18,6 +18,9 @@ import { type WebSocketMaker, webSocketOpener } from "./transport/websocket.ts";
 /** Default port for `distrilock://` and `distrilocks://` addresses. */
 export const TCP_PORT_DEFAULT = 13_123;
 
+/** The server to use if `DISTRILOCK_SERVER` is not set. */
+export const SERVER_DEFAULT = "distrilock://127.0.0.1:13123";
+
 const WEBSOCKET_PATH_DEFAULT = "/v1/ws";
 
 /** Returns a transport opener for an address. Aborting `signal` rejects the attempt with `signal.reason`. */

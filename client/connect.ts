@@ -3,12 +3,14 @@
  *
  * @module
  */
-import { type Certificates, type Dial, dialer, parseAddress } from "./address.ts";
+import { type Certificates, type Dial, dialer, parseAddress, SERVER_DEFAULT } from "./address.ts";
 import { Client } from "./client.ts";
 import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts";
-import { LockError, sentence } from "./errors.ts";
+import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover } from "./failover.ts";
+import { builtin, environmentVariable, fileReader, hostName, onExit, programName } from "./host.ts";
 import { checkedOptions } from "./lock.ts";
+import { type Duration, durationMs } from "./protocol/duration.ts";
 import { LIFE_MS_MAX } from "./protocol/limits.ts";
 import type { Labels } from "./protocol/messages.ts";
 import type { AccessKey } from "./session.ts";
@@ -18,12 +20,19 @@ const CONNECT_MS_DEFAULT = 10_000;
 const CONNECT_MS_MAX = 2 ** 31 - 1;
 /** Minimum grace period. A shorter period would be dominated by network latency. */
 const GRACE_MS_MIN = 1_000;
+/** Long enough for a server restart, and short enough to wait out after a client crashes. */
+export const GRACE_MS_DEFAULT = 10_000;
+/** How long an exiting process gives its renewal worker to send the `bye`. */
+const WORKER_EXIT_MS = 100;
+
+/** An address, an array of addresses, or a comma-separated list as in `DISTRILOCK_SERVER`. */
+type Addresses = string | URL | readonly (string | URL)[];
 
 /** Options for {@link connect}. `name`, `host` and `pid` are visible to other clients and operators. */
 export interface ConnectOptions {
-  /** Display name of this client, such as `billing-1`. */
+  /** Display name of this client, such as `billing-1`. Default: the file name of the main script. */
   readonly name?: string | undefined;
-  /** Host name to display. Default: the client address that the server sees. */
+  /** Host name to display. Default: this machine's name, where available. */
   readonly host?: string | undefined;
   /** Process id to display. Default: `process.pid`, where available. */
   readonly pid?: number | undefined;
@@ -33,25 +42,25 @@ export interface ConnectOptions {
   readonly labels?: Labels | undefined;
   /**
    * Access key for authentication. To rotate keys, pass a function, which is called before each connection
-   * attempt. Surrounding whitespace is ignored.
+   * attempt. Surrounding whitespace is ignored. Default: the content of `DISTRILOCK_ACCESS_KEY_FILE`.
    */
   readonly accessKey?: AccessKey | undefined;
   /**
-   * Grace period in milliseconds (1 s to 366 days; the server may lower it). After a disconnect, the session
+   * Grace period (1 s to 366 days; the server may lower it). After a disconnect, the session
    * keeps its locks and queue positions this long while the client reconnects. If the session has any, new
    * lock requests wait for the reconnect too. The client measures the period from its last successful
    * heartbeat, minus a safety margin.
    *
-   * Default: 0, so locks are lost as soon as the connection drops.
+   * Default: 10 s. With 0, locks are lost as soon as the connection drops.
    */
-  readonly grace?: number | undefined;
+  readonly grace?: Duration | undefined;
   /** Cancels the initial connection attempt. Has no effect once connected. */
   readonly signal?: AbortSignal | undefined;
   /**
-   * How long to keep trying the servers, in milliseconds. Also limits how long later requests wait for a
-   * reconnect. Default: 10,000.
+   * How long to keep trying the servers. Also limits how long later requests wait for a
+   * reconnect. Default: 10 s.
    */
-  readonly connectTimeoutMs?: number | undefined;
+  readonly connectTimeoutMs?: Duration | undefined;
   /**
    * If true, the client keeps the process alive only while a request is pending. Waiting for a `watch` or
    * `leader` event does not count. A process that exits without `close()` loses its locks. Has no effect over
@@ -77,7 +86,8 @@ export interface ConnectOptions {
   readonly worker?: string | URL | undefined;
   /**
    * CA certificates in PEM format for `distrilocks://`, or a synchronous function that returns them before
-   * each connection attempt. Default: the runtime's trust store, which `wss://` always uses.
+   * each connection attempt. Default: the content of `DISTRILOCK_CA_FILE`, or else the runtime's trust
+   * store, which `wss://` always uses.
    */
   readonly ca?: Certificates | undefined;
   /** A WebSocket class, such as the one from the `ws` package, for runtimes that lack one (Node 20). */
@@ -88,17 +98,23 @@ export interface ConnectOptions {
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit: true | undefined;
+  /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
+  readonly releaseOnExit: boolean;
   readonly dial: Dial;
   readonly clock: Clock;
   readonly random: () => number;
 }
 
+/** Connects to `DISTRILOCK_SERVER`, or else to `distrilock://127.0.0.1:13123`. See the other overload. */
+export function connect(options?: ConnectOptions): Promise<Client>;
 /**
  * Connects to the first reachable server and opens a session. `urls` is an address, an array of addresses, or
  * a comma-separated list as in `DISTRILOCK_SERVER`.
  *
  * If the session ends, the client automatically opens a new one on the next reachable server. The old
  * session's locks are reported as lost and are never reacquired automatically.
+ *
+ * Locks are released when the process exits. If a signal kills the process, they remain for the grace period.
  *
  * ```ts ignore
  * const client = await connect("distrilock://127.0.0.1:13123", { name: "billing-1" });
@@ -114,21 +130,35 @@ export interface ConnectInternals {
  * Thrown immediately if every server fails with `UNAUTHENTICATED`, `DENIED`, `UNSUPPORTED` or `BAD_REQUEST`.
  * @throws `signal.reason` if `signal` aborts.
  */
-export function connect(
-  urls: string | URL | readonly (string | URL)[],
-  options: ConnectOptions = {},
+export function connect(urls: Addresses | undefined, options?: ConnectOptions): Promise<Client>;
+export async function connect(
+  first?: Addresses | ConnectOptions,
+  second: ConnectOptions = {},
 ): Promise<Client> {
-  return connectWith(urls, options, {});
+  const isOptions = Object.prototype.toString.call(first) === "[object Object]";
+  const urls = isOptions ? undefined : first as Addresses | undefined;
+  const options = checkedOptions(isOptions ? first as ConnectOptions : second);
+  return await connectWith(urls ?? environmentVariable("DISTRILOCK_SERVER") ?? SERVER_DEFAULT, {
+    ...options,
+    name: options.name ?? programName(),
+    host: options.host ?? hostName(),
+    grace: options.grace ?? GRACE_MS_DEFAULT,
+    accessKey: options.accessKey ?? fileReader("DISTRILOCK_ACCESS_KEY_FILE"),
+    ca: options.ca ?? fileReader("DISTRILOCK_CA_FILE"),
+  }, { releaseOnExit: true });
 }
 
-/** Like {@link connect}, with internal options and injected dependencies. */
+/**
+ * Like {@link connect}, with internal options and injected dependencies. Ignores the environment, and has no
+ * grace period by default.
+ */
 export async function connectWith(
-  urls: string | URL | readonly (string | URL)[],
+  urls: Addresses,
   options: ConnectOptions,
   parts: Partial<ConnectInternals>,
 ): Promise<Client> {
   // `String` joins arrays with commas. Split only before a scheme, because a URL may itself contain commas.
-  const list = String(urls ?? "");
+  const list = String(urls);
   if (list === "") throw new RangeError("A server address is required, such as distrilock://host:13123.");
   const servers = list.split(/,(?= *\w+:)/).map(parseAddress);
   // Browsers have no `process`, and polyfills may report a pid of 0.
@@ -136,9 +166,11 @@ export async function connectWith(
   const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
     options,
   );
-  const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...dialerOptions } = more;
-  checkDuration("connectTimeoutMs", connectTimeoutMs, 1, CONNECT_MS_MAX);
-  if (grace !== undefined && grace !== 0) checkDuration("grace", grace, GRACE_MS_MIN, LIFE_MS_MAX);
+  const { connectTimeoutMs: timeout = CONNECT_MS_DEFAULT, reconnect = true, ...dialerOptions } = more;
+  const connectTimeoutMs = checkedDuration("connectTimeoutMs", timeout, 1, CONNECT_MS_MAX);
+  const graceMs = durationMs(grace ?? 0) === 0
+    ? undefined
+    : checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
   const { dial, end } = await openDialer(dialerOptions, clock);
@@ -147,12 +179,29 @@ export async function connectWith(
     dial: parts.dial ?? dial,
     clock,
     random: parts.random ?? Math.random,
-    helloFields: { client: { name, host, pid }, accessKey, graceMs: grace || undefined, visit: parts.visit },
+    helloFields: { client: { name, host, pid }, accessKey, graceMs, visit: parts.visit },
     connectTimeoutMs,
     reconnect,
     onClosed: end,
   }, signal ?? new AbortController().signal);
-  return new Client(await keepingAlive(clock, opening), { reason, labels });
+  const failover = await keepingAlive(clock, opening);
+  if (parts.releaseOnExit && graceMs) void failover.closed.then(onExit(() => endSessions(failover)));
+  return new Client(failover, { reason, labels });
+}
+
+/**
+ * Sends `bye` synchronously, so that the locks do not outlive the process by the grace period. The client
+ * stays open, because a browser may restore the page.
+ */
+function endSessions({ sessions }: Failover): void {
+  const hasWorker = sessions.some(({ renewer }) => renewer);
+  for (const session of sessions) {
+    void session.close(new ConnectionError("Session ended: the program is exiting."));
+  }
+  // Browsers, which have no built-in modules, do not allow blocking.
+  if (hasWorker && builtin("os")) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, WORKER_EXIT_MS);
+  }
 }
 
 /** Returns the dial function, and a cleanup function to call when the client closes. */
@@ -178,8 +227,11 @@ async function openDialer(
   return startWorker(clock, { worker, ca, failure });
 }
 
-function checkDuration(option: string, ms: number, min: number, max: number): void {
-  if (typeof ms === "number" && ms >= min && ms <= max) return;
-  const shown = typeof ms === "string" ? `"${ms}"` : ms;
-  throw new RangeError(`Invalid ${option}: expected a number from ${min} to ${max} ms, got ${shown}.`);
+function checkedDuration(option: string, duration: Duration, min: number, max: number): number {
+  const ms = durationMs(duration);
+  if (typeof ms === "number" && ms >= min && ms <= max) return ms;
+  const shown = typeof duration === "string" ? `"${duration}"` : duration;
+  throw new RangeError(
+    `Invalid ${option}: expected a number or a string such as "10s", from ${min} to ${max} ms, got ${shown}.`,
+  );
 }

@@ -7,7 +7,7 @@ import { existsSync, readFileSync, statSync } from "node:fs";
 import { homedir, hostname, userInfo } from "node:os";
 import { resolve } from "node:path";
 import { isatty } from "node:tty";
-import { parseAddress } from "../address.ts";
+import { parseAddress, SERVER_DEFAULT } from "../address.ts";
 import type { Client } from "../client.ts";
 import { type ConnectOptions, connectWith } from "../connect.ts";
 import { LockError } from "../errors.ts";
@@ -117,8 +117,6 @@ export async function withCloseTimeout(closing: PromiseLike<void>): Promise<void
     clearTimeout(timer);
   }
 }
-
-export const SERVER_DEFAULT = "distrilock://127.0.0.1:13123";
 
 /** The variables allowed in a `client.env` settings file, which has one `NAME=value` per line. */
 const SETTINGS = ["DISTRILOCK_SERVER", "DISTRILOCK_ACCESS_KEY_FILE", "DISTRILOCK_CA_FILE"] as const;

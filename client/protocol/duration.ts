@@ -29,3 +29,39 @@ export function parseDuration(text: string, msMax: number = WAIT_MS_MAX): number
   const ms = Math.round(Number(match[1]) * MS_BY_UNIT[unit]);
   return ms <= msMax ? ms : undefined;
 }
+
+/** A number of milliseconds, or a string with a unit: `"500ms"`, `"30s"`, `"5m"`, `"1.5h"` or `"7d"`. */
+export type Duration = number | string;
+
+/** The request fields that hold durations. */
+export const DURATION_FIELDS = ["wait", "ttl", "maxHold", "atLeast", "every", "overdue"] as const;
+
+/** `T` with its durations in milliseconds. */
+export type InMs<T> = {
+  [K in keyof T]: K extends typeof DURATION_FIELDS[number] ? Exclude<T[K], string> : T[K];
+};
+
+/**
+ * Converts a {@link Duration} to milliseconds, or returns undefined for an invalid string. A string needs a
+ * unit, because the CLI reads `30` as seconds whereas numbers are milliseconds.
+ */
+export function durationMs(duration: Duration): number | undefined {
+  if (typeof duration !== "string") return duration;
+  return /\d$/.test(duration) ? undefined : parseDuration(duration, Infinity);
+}
+
+/** Copies `fields` with its durations in milliseconds. Throws `invalid(message)` for an invalid string. */
+export function inMs<T extends object>(fields: T, invalid: (message: string) => Error): InMs<T> {
+  const copy = { ...fields } as Record<string, unknown>;
+  for (const field of DURATION_FIELDS) {
+    const text = copy[field];
+    if (typeof text !== "string") continue;
+    copy[field] = durationMs(text);
+    if (copy[field] !== undefined) continue;
+    const shown = JSON.stringify(text.slice(0, 40));
+    throw invalid(
+      `Invalid field "${field}": expected milliseconds or a duration such as "30s", got ${shown}.`,
+    );
+  }
+  return copy as InMs<T>;
+}

@@ -7,7 +7,7 @@
 import { connect } from "../../mod.ts";
 
 const [url, name, ttl] = Deno.args;
-const client = await connect(url!, { name: "holder", pid: Deno.pid });
+const client = await connect(url!, { grace: 0, name: "holder", pid: Deno.pid });
 const lock = await client.acquire(name!, {
   reason: "failure scenario",
   ...(ttl === undefined ? {} : { ttl: Number(ttl) }),

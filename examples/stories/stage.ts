@@ -57,9 +57,9 @@ export class Stage implements AsyncDisposable {
     }
   }
 
-  /** Connects a client. */
+  /** Connects a client whose locks are bound to its connection. */
   async client(daemon: DaemonActor, options: ConnectOptions): Promise<Client> {
-    return this.#cleanup.use(await connect(daemon.url, options));
+    return this.#cleanup.use(await connect(daemon.url, { grace: 0, ...options }));
   }
 
   /** Starts a process that acquires and holds a lock. The process prints a line if it loses the lock. */

@@ -23,8 +23,8 @@ Deno.test("the audit log records every break, kick, drain and reload, across rot
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit.jsonl`;
   await using daemon = await startDaemonProcess(directory.path, ["--audit-log", path]);
-  await using holder = await connect(daemon.url, { name: "holder" });
-  await using admin = await connect(daemon.url, { name: "admin" });
+  await using holder = await connect(daemon.url, { grace: 0, name: "holder" });
+  await using admin = await connect(daemon.url, { grace: 0, name: "admin" });
   const lock = await holder.acquire("a");
   await admin.break("a", { token: lock.token, reason: "test" });
   await rejects(admin.break("a", { token: lock.token, reason: "again" }), { code: "NOT_HELD" });
@@ -86,7 +86,7 @@ Deno.test("a full disk for the audit log is logged and loses no lock", async () 
     onBroken: (error) => reportError(error),
   });
   const { tcp, http } = daemon.addresses;
-  const holder = await connect(`distrilock://127.0.0.1:${tcp?.port}`);
+  const holder = await connect(`distrilock://127.0.0.1:${tcp?.port}`, { grace: 0 });
   const [first, second] = [await holder.acquire("a"), await holder.acquire("b")];
   await holder.break("a", { token: first.token, reason: "test" });
   const failed = lines.map((line) => JSON.parse(line)).filter(({ event }) => event === "audit.failed");

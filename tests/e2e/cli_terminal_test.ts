@@ -172,7 +172,7 @@ testWithFixture("a daemon exits when its terminal closes", async ({ terminal, di
   const flags = ["--directory", `${directory}/own`, "--address", "127.0.0.1:0", "--http-address", "off"];
   await terminal.type(commandArgv(["serve", ...flags]).join(" ") + "\n");
   const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
-  await using client = await connect(url, { reconnect: false });
+  await using client = await connect(url, { grace: 0, reconnect: false });
   await terminal[Symbol.asyncDispose]();
   await within("the end of the daemon", client.closed);
 });
@@ -193,7 +193,7 @@ testWithFixture(
     const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
     const [, page = ""] = await shows(/Web UI: (http:\S+)\r\nPress Ctrl-C to stop.\r/);
     match(await (await fetch(page)).text(), /<title>/);
-    await using client = await connect(url, { reconnect: false });
+    await using client = await connect(url, { grace: 0, reconnect: false });
     await client.acquire("job");
     // This session can resume at the next daemon.
     await using lasting = await connect(url, { grace: 5_000, reconnect: false });

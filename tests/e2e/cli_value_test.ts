@@ -89,7 +89,7 @@ Deno.test("[P-104] verify and break with --slot reject another slot's token", as
 Deno.test("break, kick and drain report their result in every output format", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await using client = await connect(daemon.url, { name: "victim", reconnect: false });
+  await using client = await connect(daemon.url, { grace: 0, name: "victim", reconnect: false });
   const lock = await client.acquire("job");
   const run = (...words: string[]) => runCommand(daemon.url, words);
   const broken = await run("break", "job", "--token", String(lock.token), "--reason", "why", "-o", "json");
@@ -108,7 +108,7 @@ Deno.test("break and kick find their target at any of the listed daemons", async
   using directory = temporaryDirectory();
   await using first = await startDaemon(directory.path);
   await using home = await startDaemon(directory.path);
-  await using client = await connect(home.url, { reconnect: false });
+  await using client = await connect(home.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("job");
   const run = (...words: string[]) =>
     runCommand(`${first.url},${home.url},distrilock://127.0.0.1:1`, [...words, "--reason=why"]);

@@ -48,7 +48,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
-  await using client = await connect(daemon.url, { name: "a" });
+  await using client = await connect(daemon.url, { grace: 0, name: "a" });
   await using table = startCommand(daemon.url, ["watch", "in/"]);
   await using lines = startCommand(daemon.url, ["watch", "-o", "jsonl"]);
   // Generate events until both watchers print one, which shows that they have started.

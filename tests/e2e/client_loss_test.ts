@@ -88,7 +88,7 @@ Deno.test("when its daemon is killed, a client loses its lock and its wait is gr
   await using first = await startDaemonProcess(directory.path);
   await using second = await startDaemonProcess(directory.path);
   await using other = await connect(second.url);
-  await using client = await connect([first.url, second.url], { name: "mover" });
+  await using client = await connect([first.url, second.url], { grace: 0, name: "mover" });
   const lock = await client.acquire("a");
   const blocker = await other.acquire("b");
   const waiting = client.acquire("b");
@@ -106,7 +106,7 @@ Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock 
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path, ["--drain-timeout", "30s"]);
   await using second = await startDaemonProcess(directory.path);
-  await using client = await connect([first.url, second.url]);
+  await using client = await connect([first.url, second.url], { grace: 0 });
   await using other = await connect(second.url);
   const lock = await client.acquire("a");
   const status = client.status();
@@ -127,7 +127,7 @@ Deno.test("a client waits for a replacement daemon and reconnects", async () => 
   using directory = temporaryDirectory();
   const first = await startDaemonProcess(directory.path);
   const port = first.tcpPort;
-  await using client = await connect(first.url);
+  await using client = await connect(first.url, { grace: 0 });
   const lock = await client.acquire("a");
   first.kill("SIGKILL");
   await first[Symbol.asyncDispose]();
@@ -198,7 +198,7 @@ for (const liveness of ["process", "event-loop"] as const) {
 Deno.test("[P-95] a program that stalls for over three heartbeats treats its lock as lost", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
-  await using client = await connect(daemon.url);
+  await using client = await connect(daemon.url, { grace: 0 });
   const lock = await client.acquire("a");
   ok(lock.held);
   // Block the thread, including its timers.
@@ -331,8 +331,8 @@ Deno.test("[P-59] an upgrade reads a value that was set or cleared at another da
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
   await using two = await startDaemonProcess(directory.path);
-  await using client = await connect(one.url);
-  await using writer = await connect(two.url);
+  await using client = await connect(one.url, { grace: 0 });
+  await using writer = await connect(two.url, { grace: 0 });
   await using lock = await client.acquire("a", { mode: "CR" });
   for (const text of ["one", "two", undefined]) {
     await writer.request("a", { mode: "PW" }, (own) => own.setValue(text ?? ""));
@@ -346,7 +346,7 @@ Deno.test("[P-59] an upgrade reads a value that was set or cleared at another da
 Deno.test("[P-59] converting from NL to CR reads the value even if the token is unchanged", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await using client = await connect(daemon.url);
+  await using client = await connect(daemon.url, { grace: 0 });
   await using writer = await client.acquire("a", { mode: "PW" });
   await using lock = await client.acquire("a", { mode: "NL" });
   await writer.setValue("new");

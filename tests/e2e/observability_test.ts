@@ -148,7 +148,7 @@ Deno.test("/livez and /readyz return ok, and list each check when verbose", asyn
 Deno.test("/readyz fails as soon as the daemon drains, while /livez still passes", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
-  await using client = await connect(daemon.url);
+  await using client = await connect(daemon.url, { grace: 0 });
   await using lock = await client.acquire("a");
   const drained = daemon.daemon.drain();
   const { status, text } = await get(daemon.httpPort, "/readyz");

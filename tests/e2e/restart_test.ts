@@ -313,7 +313,7 @@ Deno.test("[I-12] an HTTP lock granted after another client disconnects survives
       headers: { "content-type": "application/json" },
       body: JSON.stringify({ name: "a", wait, ttl: 60_000 }),
     });
-  const holder = await connect(daemon.url);
+  const holder = await connect(daemon.url, { grace: 0 });
   await holder.acquire("a");
   const granted = ask(10_000);
   await eventually("it waits", async () => (await holder.who("a")).waitingCount === 1);

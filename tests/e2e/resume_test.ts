@@ -112,7 +112,7 @@ Deno.test("[P-15] a paused client learns on waking that its lock is lost, and it
 Deno.test("[P-17] a client disconnects from a stalled daemon", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
-  await using client = await connect(daemon.url, { reconnect: false });
+  await using client = await connect(daemon.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("a");
   daemon.kill("SIGSTOP");
   const error = await within("the end of the session", client.closed);

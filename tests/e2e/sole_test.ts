@@ -14,7 +14,7 @@ Deno.test("[I-1] serve --sole excludes other daemons; after kill -9, others can 
   let token: number;
   {
     await using daemon = await startDaemonProcess(directory.path, ["--sole"]);
-    await using client = await connect(daemon.url);
+    await using client = await connect(daemon.url, { grace: 0 });
     await using lock = await client.acquire("a");
     // A sole daemon takes no kernel lock on the file, because there is no other daemon to exclude.
     deepEqual(lockedFiles(directory.path), []);

@@ -29,7 +29,7 @@ function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>):
     const start = async (flags: readonly string[] = []) =>
       stack.use(await startDaemonProcess(directory.path, flags));
     const [a, b] = await Promise.all([start(), start()]);
-    const open = async (url: string) => stack.use(await connect(url, { reconnect: false }));
+    const open = async (url: string) => stack.use(await connect(url, { grace: 0, reconnect: false }));
     const [clientOfA, clientOfB] = [await open(a.url), await open(b.webSocketUrl)];
     await play({ directory: directory.path, a, b, clientOfA, clientOfB, start, connect: open });
   });
@@ -117,13 +117,13 @@ testWithFixture(
     a.kill("SIGKILL");
     await visit(clientOfB);
     const c = await start();
-    const clientOfC = await connect(c.url);
+    const clientOfC = await connect(c.url, { grace: 0 });
     for (const client of [clientOfC, clientOfB, clientOfC]) await visit(client);
     for (const daemon of [b, c]) daemon.kill("SIGKILL");
     await Promise.all([b.status, c.status]);
     // All daemons are dead, so the next token must come from the disk.
     const d = await start();
-    const clientOfD = await connect(d.url);
+    const clientOfD = await connect(d.url, { grace: 0 });
     await visit(clientOfD);
     deepEqual(tokens, [...new Set(tokens)].sort((one, other) => one - other));
 
@@ -178,7 +178,7 @@ testWithFixture(
   "[P-51] the drain timeout disconnects remaining holders, and another daemon grants the lock",
   async ({ start, connect, clientOfB }) => {
     const daemon = await start(["--drain-timeout", "100ms"]);
-    const client = await connect(daemon.url);
+    const client = await connect(daemon.url, { grace: 0 });
     const lock = await client.acquire("job");
     const waiter = clientOfB.acquire("job");
     await waiting(clientOfB, "job");

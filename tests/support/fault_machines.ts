@@ -102,7 +102,7 @@ export class DaemonMachine implements Machine, AsyncDisposable {
 
   /** Checks that a new client can acquire a lock. Throws LockError otherwise. */
   async serve(name: string): Promise<void> {
-    await using client = await connect(this.url, { reconnect: false, connectTimeoutMs: 2_000 });
+    await using client = await connect(this.url, { grace: 0, reconnect: false, connectTimeoutMs: 2_000 });
     await using _lock = await client.acquire(name, { wait: 2_000 });
   }
 

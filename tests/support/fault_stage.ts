@@ -270,7 +270,7 @@ export class FaultStage implements AsyncDisposable {
     } catch (error) {
       console.error(this.players.faults().join("\n"));
       for (const { url } of this.#daemons) {
-        await using client = await connect(url, { reconnect: false });
+        await using client = await connect(url, { grace: 0, reconnect: false });
         for await (const { name, held, waiting } of client.list()) {
           const wishes = held.map(({ reason }) => this.players.queues.wishes.find(({ id }) => id === reason));
           console.error(url, name, held, waiting, wishes);

@@ -8,7 +8,7 @@ import { connect, type ModeName, openDirectory } from "../../mod.ts";
 
 const [place = "", name = "", mode] = Deno.args;
 const client = place.includes("://")
-  ? await connect(place, { name: "holder", pid: Deno.pid, reconnect: false })
+  ? await connect(place, { grace: 0, name: "holder", pid: Deno.pid, reconnect: false })
   : await openDirectory(place, { name: "holder" });
 const lock = await client.acquire(name, { mode: mode as ModeName });
 console.log(lock.token);

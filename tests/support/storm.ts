@@ -143,7 +143,7 @@ export class StormClient implements AsyncDisposable {
       try {
         const url = overTcp ? `distrilock://127.0.0.1:${relay.port}` : `ws://127.0.0.1:${relay.port}`;
         const line = {
-          client: await connect(url, { reconnect: false, connectTimeoutMs: CONNECT_MS }),
+          client: await connect(url, { grace: 0, reconnect: false, connectTimeoutMs: CONNECT_MS }),
           lives: [life, newConnection()] as const,
           relay,
           ended: false,

@@ -86,7 +86,7 @@ Deno.test({
     const flags = ["--etcd", cluster.urls, ...FLAGS, "--drain-timeout", "3s"];
     await using before = await startDaemonProcess(directory.path, flags);
     await using client = await connect(before.url, { grace: 8_000 });
-    await using other = await connect(before.url);
+    await using other = await connect(before.url, { grace: 0 });
     const held = await client.acquire("held");
     await other.acquire("other");
     before.kill("SIGTERM");
@@ -215,7 +215,7 @@ Deno.test({
     const flags = ["--etcd", cluster.urls, ...FLAGS];
     await using one = await startDaemonProcess(directory.path, flags);
     await using two = await startDaemonProcess(directory.path, flags);
-    await using client = await connect(one.url);
+    await using client = await connect(one.url, { grace: 0 });
     await client.acquire("a");
     const reasons = async (daemon: DaemonAddress) => {
       using peer = await RawWebSocket.connect(daemon, "/distrilock");

@@ -119,7 +119,7 @@ Deno.test({
     await using cutOff = await start(`http://127.0.0.1:${wire.port}`);
     await using daemon = await start(cluster.urls);
     await using waiter = await connect(cutOff.url, { grace: 15_000, name: "waiter" });
-    await using holder = await connect(daemon.url, { name: "holder" });
+    await using holder = await connect(daemon.url, { grace: 0, name: "holder" });
     const [first, second] = [await holder.acquire("first"), await holder.acquire("second")];
     const waits = [waiter.acquire("first"), waiter.acquire("second")];
     for (const name of ["first", "second"]) {
@@ -159,7 +159,7 @@ for (const token of [undefined, "another"]) {
       using directory = temporaryDirectory();
       const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
       await using daemon = await start();
-      await using client = await connect(daemon.url, { reconnect: false });
+      await using client = await connect(daemon.url, { grace: 0, reconnect: false });
       const file = `${directory.path}/snapshot`;
       takeSnapshot(member!, file);
       const held = await client.acquire("held");

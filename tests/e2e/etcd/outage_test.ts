@@ -35,7 +35,7 @@ Deno.test({
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
     const [first, second] = storm.servers(0);
-    await using bound = await connect(first!, { name: "bound", reconnect: false });
+    await using bound = await connect(first!, { grace: 0, name: "bound", reconnect: false });
     await using lasting = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
     await using other = await connect(second!, { name: "other", grace: 15_000 });
     const lost = await bound.acquire("bound");
@@ -81,7 +81,7 @@ Deno.test({
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
     const [first, second] = storm.servers(0);
-    await using bound = await connect(first!, { name: "bound", reconnect: false });
+    await using bound = await connect(first!, { grace: 0, name: "bound", reconnect: false });
     await using lasting = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
     await using other = await connect(second!, { name: "other", grace: 15_000 });
     const lost = await bound.acquire("bound");
@@ -118,8 +118,8 @@ Deno.test({
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
     const servers = storm.servers(0);
-    await using holder = await connect(servers[1]!);
-    await using waiter = await connect(servers);
+    await using holder = await connect(servers[1]!, { grace: 0 });
+    await using waiter = await connect(servers, { grace: 0 });
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");
     // Avoid an unhandled rejection if the test fails early.
@@ -144,8 +144,8 @@ Deno.test({
     const [member] = cluster.members;
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
-    await using holder = await connect(daemon.url);
-    await using waiter = await connect(daemon.url);
+    await using holder = await connect(daemon.url, { grace: 0 });
+    await using waiter = await connect(daemon.url, { grace: 0 });
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");
     // Avoid an unhandled rejection if the test fails early.
@@ -204,8 +204,8 @@ Deno.test({
     const options = { grace: 60_000, reconnect: false };
     await using one = await connect(daemon.url, options);
     await using two = await connect(daemon.url, options);
-    await using three = await connect(daemon.url, { reconnect: false });
-    await using administrator = await connect(daemon.url);
+    await using three = await connect(daemon.url, { grace: 0, reconnect: false });
+    await using administrator = await connect(daemon.url, { grace: 0 });
     await one.acquire(one.session);
     await two.acquire(two.session, { atLeast: 3_000 });
     await three.acquire(three.session, { atLeast: 3_000 });

@@ -22,7 +22,7 @@ Deno.test({
     const flags = ["--etcd", cluster.urls, "--etcd-lease", `${LEASE_MS}ms`, "--heartbeat", "0ms"];
     await using one = await startDaemonProcess(directory.path, flags);
     await using two = await startDaemonProcess(directory.path, flags);
-    await using bound = await connect(one.url, { name: "bound", reconnect: false });
+    await using bound = await connect(one.url, { grace: 0, name: "bound", reconnect: false });
     await using other = await connect(two.url, { name: "other", reconnect: false });
     const held = await bound.acquire("x");
     await new Promise((resolve) => setTimeout(resolve, 2 * LEASE_MS));

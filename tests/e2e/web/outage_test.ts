@@ -20,7 +20,7 @@ Deno.test({
     const { httpPort } = first;
     const seen = await Visit.open(browser, httpPort);
     {
-      await using client = await connect(first.url, { name: "billing-1" });
+      await using client = await connect(first.url, { grace: 0, name: "billing-1" });
       await client.acquire("before");
       await seen.live();
       await seen.shows("#lock-rows", "before");
@@ -57,7 +57,7 @@ Deno.test({
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using browser = await openBrowser(chromium!);
-    await using client = await connect(daemon.url, { name: "billing-1" });
+    await using client = await connect(daemon.url, { grace: 0, name: "billing-1" });
     await client.acquire("held");
     const seen = await Visit.open(browser, daemon.httpPort);
     await seen.live();

@@ -44,14 +44,13 @@ Deno.test("parseAddress rejects invalid addresses", () => {
 });
 
 Deno.test("connect reports a missing address", async () => {
-  // Plain JavaScript allows `connect(process.env.DISTRILOCK_SERVER)` with the variable unset.
-  await rejects(connect(undefined as unknown as string), {
+  await rejects(connect(""), {
     name: "RangeError",
     message: "A server address is required, such as distrilock://host:13123.",
   });
 });
 
-Deno.test("connect rejects string durations and non-object options", async () => {
+Deno.test("connect rejects durations without a unit and non-object options", async () => {
   const address = "distrilock://127.0.0.1:1";
   for (const option of ["connectTimeoutMs", "grace"]) {
     await rejects(connect(address, { [option]: "1500" }), {

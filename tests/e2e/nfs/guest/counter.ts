@@ -20,7 +20,7 @@ Deno.test("[I-1] [I-2] two hosts increment a counter 1,000 times each without a 
   const startMs = performance.now();
   await Promise.all(hosts.flatMap(({ url }) =>
     Array.from({ length: CLIENTS_EACH }, async () => {
-      await using client = await connect(url);
+      await using client = await connect(url, { grace: 0 });
       for (let count = 0; count < COUNTS_EACH / CLIENTS_EACH; count++) {
         const lock = await client.acquire("counter");
         equal(++holders, 1, "nobody else is here");

@@ -73,8 +73,8 @@ export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
   const directory = exportedDirectory();
   const one = started.use(await startOn("a", directory));
   const other = started.use(await startOn("b", directory));
-  const a = started.use(await connect(one.url, { name: "a", ...ofA }));
-  const b = started.use(await connect(other.url, { name: "b" }));
+  const a = started.use(await connect(one.url, { grace: 0, name: "a", ...ofA }));
+  const b = started.use(await connect(other.url, { grace: 0, name: "b" }));
   const all = started.move();
   return {
     one,

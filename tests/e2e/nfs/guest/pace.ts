@@ -44,9 +44,9 @@ async function handOvers(clients: readonly Client[], count: number): Promise<voi
 const directory = exportedDirectory();
 await using one = await startOn("a", directory);
 await using other = await startOn("b", directory);
-await using a = await connect(one.url);
+await using a = await connect(one.url, { grace: 0 });
 await using graced = await connect(one.url, { grace: 5_000 });
-await using b = await connect(other.url);
+await using b = await connect(other.url, { grace: 0 });
 await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, 3)));
 await pairs(a, "alone", 3);
 console.log(markdownTable(["load", "pairs/s", "ms a pair", "calls of host A a pair"], [

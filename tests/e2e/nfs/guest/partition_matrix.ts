@@ -95,7 +95,7 @@ class Row {
       await this.#end(await this.#acquire(a));
     }
     if (["keeps", "releases", "passes on"].includes(this.#there)) this.#ofB = await this.#acquire(b, mode);
-    if (this.here === "leaves") this.#leaver = await connect(one.url, { reconnect: false });
+    if (this.here === "leaves") this.#leaver = await connect(one.url, { grace: 0, reconnect: false });
     if (["holds", "shares", "leaves"].includes(this.here)) {
       this.#ofA = await this.#acquire(this.#leaver ?? a, mode);
     }

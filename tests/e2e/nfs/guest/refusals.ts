@@ -90,7 +90,7 @@ Deno.test(
   async () => {
     const directory = exportedDirectory();
     const one = await startOn("a", directory);
-    const a = await connect(one.url);
+    const a = await connect(one.url, { grace: 0 });
     const { signal } = await a.acquire("x");
     await run("nfs-mount", "b", "vers=4.2", "host-a");
     const { code, text } = await serve("host-a", mountOf("b") + directory);

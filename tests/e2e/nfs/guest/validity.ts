@@ -21,9 +21,14 @@ Deno.test("[P-18] [I-1] [I-12] a client that loses its partitioned daemon report
   await using other = await startOn("b", directory);
   using link = await Relay.open(Number(new URL(one.url).port));
   const url = `distrilock://127.0.0.1:${link.port}`;
-  await using bound = await connect(url, { name: "bound", reconnect: false });
+  await using bound = await connect(url, { grace: 0, name: "bound", reconnect: false });
   await using graceful = await connect(url, { name: "graceful", grace: 60_000, reconnect: false });
-  await using piloted = await connect(url, { name: "piloted", liveness: "process", reconnect: false });
+  await using piloted = await connect(url, {
+    grace: 0,
+    name: "piloted",
+    liveness: "process",
+    reconnect: false,
+  });
   await using b = await connect(other.url, { name: "b" });
   const taken = async (client: Client, name: string, ttl?: number): Promise<Lock> => {
     const lock = await client.acquire(name, { ttl });
@@ -64,7 +69,7 @@ Deno.test("[P-18] [I-1] [I-12] a client that loses its partitioned daemon report
 Deno.test("[P-18] [I-6] clients keep their locks if their daemon is partitioned for less than a lease", async () => {
   const directory = exportedDirectory();
   await using one = await startOn("a", directory, ["--heartbeat", "0ms"]);
-  await using client = await connect(one.url, { name: "a" });
+  await using client = await connect(one.url, { grace: 0, name: "a" });
   const lock = await client.acquire("x");
   await pause(300);
   const cut = await partitionHost("a");

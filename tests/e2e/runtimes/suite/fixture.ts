@@ -89,13 +89,13 @@ export class ConnectionFixture extends Fixture {
   readonly setting: Setting;
 
   constructor(setting: Setting, prefix: string) {
-    super((options) => connect(setting.url, { webSocket: setting.webSocket, ...options }), prefix);
+    super((options) => connect(setting.url, { grace: 0, webSocket: setting.webSocket, ...options }), prefix);
     this.setting = setting;
   }
 
   /** Opens a client at one of several addresses. */
   async openAt(urls: readonly string[], options: ConnectOptions = {}): Promise<Client> {
-    return this.closing(await connect(urls, { webSocket: this.setting.webSocket, ...options }));
+    return this.closing(await connect(urls, { grace: 0, webSocket: this.setting.webSocket, ...options }));
   }
 
   /** Starts a relay or another daemon. */

@@ -2,7 +2,8 @@ import { deepEqual, equal, match, throws } from "node:assert/strict";
 import process from "node:process";
 import { ParsedArgs } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
-import { readServers, SERVER_DEFAULT } from "../../../../client/cli/session.ts";
+import { SERVER_DEFAULT } from "../../../../client/address.ts";
+import { readServers } from "../../../../client/cli/session.ts";
 import { commandArgv } from "../../../support/command.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 

@@ -1,0 +1,106 @@
+/**
+ * What the client learns from the process that hosts it: environment variables, its name, and its exit.
+ *
+ * Node modules are loaded with `process.getBuiltinModule`, which bundlers ignore, so this file also works in
+ * browsers.
+ *
+ * @module
+ */
+import { textFault } from "./protocol/text.ts";
+import { unsupported } from "./transport/transport.ts";
+
+interface Builtins {
+  os: { hostname(): string };
+  fs: { readFileSync(path: string, encoding: "utf8"): string };
+  async_hooks: { AsyncLocalStorage: new <T>() => AsyncContext<T> };
+}
+
+/** The part of `AsyncLocalStorage` that the client uses. */
+export interface AsyncContext<T> {
+  getStore(): T | undefined;
+  run<R>(store: T, body: () => R): R;
+}
+
+const HOST = globalThis as unknown as Partial<EventTarget> & {
+  readonly Deno?: { readonly permissions: { querySync?(permission: object): { readonly state: string } } };
+  readonly process?: {
+    readonly env?: Record<string, string | undefined>;
+    readonly argv?: readonly string[];
+    getBuiltinModule?(name: string): unknown;
+    on?(event: "exit", listener: () => void): void;
+    off?(event: "exit", listener: () => void): void;
+  };
+};
+
+/** Returns a Node module, or undefined in browsers and before Node 20.16. */
+export function builtin<N extends keyof Builtins>(name: N): Builtins[N] | undefined {
+  return HOST.process?.getBuiltinModule?.(name) as Builtins[N] | undefined;
+}
+
+/** Whether Deno grants a permission without prompting. Always true in other runtimes. */
+function isPermitted(permission: object): boolean {
+  return (HOST.Deno?.permissions.querySync?.(permission).state ?? "granted") === "granted";
+}
+
+/** Returns an environment variable, or undefined if it is unset or empty. */
+export function environmentVariable(name: string): string | undefined {
+  return HOST.process?.env?.[name] || undefined;
+}
+
+/**
+ * If `variable` is set, returns a function that reads the file that it names. The client calls the function
+ * before each connection attempt, so the file can be rotated.
+ */
+export function fileReader(variable: string): (() => string) | undefined {
+  const path = isPermitted({ name: "env", variable }) && environmentVariable(variable);
+  if (!path) return undefined;
+  return () => {
+    const fs = builtin("fs");
+    if (!fs) throw unsupported(`${variable} requires Node 20.16 or later`);
+    try {
+      return fs.readFileSync(path, "utf8");
+    } catch (cause) {
+      throw unsupported(`cannot read ${variable}: ${(cause as Error).message}`, cause);
+    }
+  };
+}
+
+export function hostName(): string | undefined {
+  return isPermitted({ name: "sys", kind: "hostname" }) ? displayable(builtin("os")?.hostname()) : undefined;
+}
+
+/** Returns the file name of the main script, such as `worker.js`. */
+export function programName(): string | undefined {
+  return displayable(HOST.process?.argv?.[1]?.split(/[\\/]/).pop());
+}
+
+function displayable(text: string | undefined): string | undefined {
+  return text && textFault(text) === undefined ? text : undefined;
+}
+
+/** All clients share one listener, because Node warns about more than ten. */
+const exitHooks = new Set<() => void>();
+
+function runExitHooks(): void {
+  for (const hook of exitHooks) hook();
+}
+
+/**
+ * Calls `hook` when the process exits or the user leaves the page, and returns a function that removes the
+ * hook. Installs no signal handlers, which would change how the application terminates.
+ */
+export function onExit(hook: () => void): () => void {
+  // `Deno.exit` does not emit Node's `exit` event.
+  const event = HOST.Deno ? "unload" : "pagehide";
+  if (exitHooks.size === 0) {
+    HOST.process?.on?.("exit", runExitHooks);
+    HOST.addEventListener?.(event, runExitHooks);
+  }
+  exitHooks.add(hook);
+  return () => {
+    exitHooks.delete(hook);
+    if (exitHooks.size > 0) return;
+    HOST.process?.off?.("exit", runExitHooks);
+    HOST.removeEventListener?.(event, runExitHooks);
+  };
+}
