@@ -10,6 +10,12 @@
  */
 import { LOCK_NAME_BYTES_MAX } from "./limits.ts";
 
+/**
+ * Separates a lock name from the suffix of an internal name (a semaphore slot or a subtree). It is a control
+ * character, so an internal name never equals a client's name.
+ */
+export const INTERNAL_SEPARATOR = "\x1f";
+
 const NAME_CHARACTERS = /^[A-Za-z0-9._\-:/@~+=]+$/;
 /** Fast path for validation: most names contain no dot. */
 const PLAIN_NAME = /^[A-Za-z0-9_\-:@~+=][A-Za-z0-9_\-:/@~+=]*$/;

@@ -1,23 +1,24 @@
 /**
  * Semaphores. Each slot is an ordinary lock with its own fencing token, and acquiring a semaphore is an
  * any-of request for its slots. Slot 0 of `api` is the name itself. The others have the internal names
- * `api*1`, `api*2` and so on, which clients cannot request directly.
+ * `api\x1f1`, `api\x1f2` and so on, which clients cannot request directly.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX, SLOTS_MAX } from "../../client/protocol/limits.ts";
+import { INTERNAL_SEPARATOR } from "../../client/protocol/names.ts";
 import type { Acquire, Break } from "./commands.ts";
 import type { LockRequest, QueueEntry, Resource } from "./request.ts";
 
-const SLOT = /\*(\d+)$/;
+const SLOT = new RegExp(`${INTERNAL_SEPARATOR}(\\d+)$`);
 
-/** In a store query, a suffix that matches every slot except slot 0, as in `api*+`. */
-export const OTHER_SLOTS = "*+";
+/** In a store query, a suffix that matches every slot except slot 0. */
+export const OTHER_SLOTS = `${INTERNAL_SEPARATOR}+`;
 
 /** Lists the internal names of a semaphore's slots. */
 export function slotNames(name: string, slots: number): string[] {
-  return Array.from({ length: slots }, (_, slot) => slot === 0 ? name : `${name}*${slot}`);
+  return Array.from({ length: slots }, (_, slot) => slot === 0 ? name : name + INTERNAL_SEPARATOR + slot);
 }
 
 /** Returns the slot number in an internal name, or 0 if it has no suffix. */
@@ -27,7 +28,7 @@ export function slotOf(name: string): number {
 
 /** Strips the slot suffix, if any. */
 export function withoutSlot(name: string): string {
-  return name.includes("*") ? name.replace(SLOT, "") : name;
+  return name.includes(INTERNAL_SEPARATOR) ? name.replace(SLOT, "") : name;
 }
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
