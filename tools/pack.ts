@@ -52,7 +52,8 @@ const FIELDS = {
   types: "./commonjs/mod.d.ts",
   typesVersions: { "*": { worker: ["./worker/distrilock_worker.d.ts"] } },
   module: "./mod.js",
-  bin: { distrilock: "cli/distrilock.js" },
+  // The name `distrilock` belongs to the server package, which can be installed beside this one.
+  bin: { "distrilock-client": "cli/distrilock.js" },
   // Browser replacements for Node-only modules.
   browser: {
     "./transport/sockets.js": "./transport/no_sockets.js",
@@ -163,12 +164,12 @@ async function addCommonJs(built: string): Promise<void> {
 }
 
 /** Runs a program and returns its output. On failure, throws an error that includes the output. */
-async function run(program: string, args: readonly string[], cwd: string): Promise<string> {
+export async function run(program: string, args: readonly string[], cwd: string): Promise<string> {
   const command = new Deno.Command(program, { args: [...args], cwd, stdin: "null", env: { NO_COLOR: "1" } });
   const { success, stdout, stderr } = await command.output();
   const log = [stdout, stderr].map((bytes) => new TextDecoder().decode(bytes)).join("\n");
   if (success) return log;
-  throw new Error(`Cannot pack the client: ${program} ${args[0]} failed\n${log}`);
+  throw new Error(`Cannot build the package: ${program} ${args[0]} failed\n${log}`);
 }
 
 if (import.meta.main) console.log(await packClient(`${ROOT}dist`));

@@ -335,11 +335,11 @@ export function agentOwner(): string {
   return agent ? idOf(agent) : `agent ${Deno.ppid}`;
 }
 
-/** Whether a process is the Node wrapper that launches Deno when npm's install scripts were skipped. */
+/** Whether a process is the Node launcher of the npm package `distrilock` or `deno`. */
 function startsDeno({ pid }: ProcessInfo): boolean {
   try {
     const [program = "", script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
-    return basename(program) === "node" && /\/deno$|\bdeno\/bin\.cjs$/.test(script);
+    return basename(program) === "node" && /\/(?:deno|distrilock(?:\.js)?)$|\bdeno\/bin\.cjs$/.test(script);
   } catch {
     // The process has exited or is hidden from this user.
     return false;

@@ -77,7 +77,8 @@ export const LAYERS: readonly Layer[] = [
   { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
   // Uses the test helpers to set up screenshots.
   { place: "tools/pictures.ts", may: ["server/", "client/", "tests/", "mod.ts"] },
-  { place: "tools/", may: ["tools/"] },
+  { place: "tools/npm/", may: ["tools/npm/", "client/cli/", "server/main.ts"] },
+  { place: "tools/", may: ["tools/", "client/protocol/version.ts"] },
   { place: "examples/", may: ["examples/", "mod.ts"] },
   // Tests also cover the examples and tools.
   { place: "tests/", may: ["server/", "client/", "ffi/", "tests/", "tools/", "examples/", "mod.ts"] },

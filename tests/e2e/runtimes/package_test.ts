@@ -87,7 +87,7 @@ Deno.test("package.json has the fields that npm and bundlers need", async () => 
     "./worker/browser/distrilock_worker.js",
   ]);
   equal(manifest.engines.node, ">=20");
-  deepEqual(manifest.bin, { distrilock: "cli/distrilock.js" });
+  deepEqual(manifest.bin, { "distrilock-client": "cli/distrilock.js" });
   ok(manifest.description.length > 20 && manifest.keywords.includes("lock"));
   deepEqual(Object.keys(manifest).filter((field) => /dependencies|scripts/i.test(field)), []);
   deepEqual(Object.keys(manifest.exports).toSorted(), [".", "./package.json", "./worker"]);
@@ -143,12 +143,12 @@ Deno.test("Deno type-checks a program against the package, installed as the READ
   await runProgram(Deno.execPath(), ["check", "main.ts"], options);
 });
 
-Deno.test("npx distrilock runs the commands of the client", async () => {
+Deno.test("npx distrilock-client runs the commands of the client", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const env = { HOME: project!.home, DISTRILOCK_SERVER: daemon.url };
   const npx = async (...words: string[]) => {
-    const args = ["--offline", "distrilock", ...words];
+    const args = ["--offline", "distrilock-client", ...words];
     const { code, stdout, stderr } = await new Deno.Command("npx", { args, cwd: project!.path, env })
       .output();
     return { code, output: new TextDecoder().decode(stdout), errors: new TextDecoder().decode(stderr) };
