@@ -531,7 +531,7 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Returns the holders and waiters of all names with `prefix`, up to 500 of each per name. As with {@link
+   * Returns the holders and waiters of all names with `prefix`, up to 1,000 of each per name. As with {@link
    * list}, the result is not an atomic snapshot.
    *
    * @throws the same errors as {@link who}.

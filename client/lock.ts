@@ -68,8 +68,9 @@ export interface AcquireOptions extends LockListeners {
   /** Acquires only this many of the names, whichever are free first. Earlier names are preferred. */
   readonly any?: number | undefined;
   /**
-   * Makes the name a semaphore with this many slots (1 to 64). All requests for the name must use the same
-   * number. Requires a single name in exclusive mode. See `Lock.slot`.
+   * Makes the name a semaphore with this many slots (1 to 1,000). The request competes for slots 0 to
+   * `slots - 1`, whatever number other clients use.
+   * Requires a single name in exclusive mode. See `Lock.slot`.
    */
   readonly slots?: number | undefined;
   /** Number of semaphore slots to acquire atomically. Default: 1. */

@@ -93,7 +93,7 @@ const TREE_OPTION: OptionSpec = {
 
 const CHOICE_OPTIONS: readonly OptionSpec[] = [
   { name: "any", value: "N", help: "Acquire whichever N of the names are available first" },
-  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 64)" },
+  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 1000)" },
   { name: "take", value: "N", help: "Acquire N semaphore slots atomically (default 1)" },
 ];
 

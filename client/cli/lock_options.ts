@@ -62,12 +62,10 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
   const { operands } = args;
   const [program, ...programArgs] = tail;
   // Strip the trailing slash that shell completion adds to directories.
-  const names = args.has("tree") ? operands.map((path) => path.replace(/\/+$/, "")) : operands;
+  const names = [...new Set(args.has("tree") ? operands.map((path) => path.replace(/\/+$/, "")) : operands)];
   if (names.length > NAMES_PER_REQUEST_MAX) {
     throw new UsageError(`Cannot lock ${names.length} names: the maximum is ${NAMES_PER_REQUEST_MAX}.`);
   }
-  const duplicate = names.find((name, index) => names.indexOf(name) < index);
-  if (duplicate !== undefined) throw new UsageError(`Lock "${duplicate}" is listed twice.`);
   if (!program) throw new UsageError("Missing command: specify the command to run after --.");
   const onLost = (args.text("on-lost") ?? "term") as LockPlan["onLost"];
   const time = (option: string, minMs = 0) => {

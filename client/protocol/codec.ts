@@ -305,12 +305,11 @@ const VALIDATORS = {
   name: readName,
   names(value, field) {
     if (!Array.isArray(value)) throw new FieldFault(field, `${formatValue(value)} is not an array`);
-    if (value.length < 1 || value.length > NAMES_PER_REQUEST_MAX) {
-      throw new FieldFault(field, `expected 1 to ${NAMES_PER_REQUEST_MAX} names, got ${value.length}`);
+    const names = [...new Set(value)];
+    if (names.length < 1 || names.length > NAMES_PER_REQUEST_MAX) {
+      throw new FieldFault(field, `expected 1 to ${NAMES_PER_REQUEST_MAX} names, got ${names.length}`);
     }
-    const names = value.map((one) => readName(one, field));
-    if (new Set(names).size < names.length) throw new FieldFault(field, "contains a duplicate name");
-    return names;
+    return names.map((one) => readName(one, field));
   },
   prefix(value, field) {
     const fault = typeof value === "string" ? lockPrefixFault(value) : "it is not a string";

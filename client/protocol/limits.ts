@@ -17,8 +17,11 @@ export const REQUEST_ID_MAX = Number.MAX_SAFE_INTEGER;
 /** Longest wait of a request, in milliseconds (about 24.8 days, the limit of a timer). */
 export const WAIT_MS_MAX = 2 ** 31 - 1;
 
-/** Default maximum frame size, including the line terminator. The hello response gives the actual limit. */
-export const FRAME_BYTES_MAX_DEFAULT = 65_536;
+/**
+ * Default maximum frame size, including the line terminator. The hello response gives the actual limit. The
+ * largest acquire has 256 KiB of names, which JSON escapes can triple.
+ */
+export const FRAME_BYTES_MAX_DEFAULT = 1_048_576;
 
 /** Maximum number of names in one `list` response. */
 export const LIST_NAMES_MAX = 1_000;
@@ -32,8 +35,8 @@ export const BLOCKED_BY_MAX = 8;
 /** Maximum number of entries in the `cycle` of a `DEADLOCK`. */
 export const CYCLE_PARTIES_MAX = 100;
 
-/** Maximum number of holders, and of waiters, in a `who` response. */
-export const WHO_PARTIES_MAX = 500;
+/** Maximum number of holders, and of waiters, in a `who` response. Covers every slot of a semaphore. */
+export const WHO_PARTIES_MAX = 1_000;
 
 /** Maximum number of holders, and of waiters, per name in a `list` response. */
 export const LIST_PARTIES_MAX = 4;
@@ -53,11 +56,11 @@ export const EXPLAIN_NAMES_MAX = 20;
 /** Maximum number of holders, and of waiters, per name in an `explain` response. */
 export const EXPLAIN_PARTIES_MAX = 100;
 
-/** Maximum number of names in one acquire. */
-export const NAMES_PER_REQUEST_MAX = 32;
+/** Maximum number of distinct names in one acquire. */
+export const NAMES_PER_REQUEST_MAX = 256;
 
 /** Maximum number of slots in a semaphore. */
-export const SLOTS_MAX = 64;
+export const SLOTS_MAX = 1_000;
 
 /** Longest owner, label name and label value, in bytes of UTF-8. */
 export const WORD_BYTES_MAX = 64;

@@ -17,6 +17,9 @@ x-etcd-environment: &etcd-environment
   # etcd keeps all history by default, which fills its 2 GiB quota in about a week at 10 locks per second.
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 1m
+  # Needed to lock up to 256 names in one request.
+  ETCD_MAX_TXN_OPS: "1024"
+  ETCD_MAX_REQUEST_BYTES: "8388608"
 
 x-daemon: &daemon
   image: distrilock:0.1.0

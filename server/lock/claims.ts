@@ -15,6 +15,9 @@ import type { Conversion, QueueEntry } from "./request.ts";
 /** One name in one mode, up for admission. An asynchronous result refers to this same object. */
 export type Candidate = QueueEntry | Conversion;
 
+/** A {@link Candidate}, or a semaphore slot that a request could take. */
+export type Prospect = Pick<Candidate, "mode" | "request"> & { readonly resource: { readonly name: string } };
+
 /**
  * The result of {@link Claims.admit}: a fencing token on success, `"outside"` if another process holds the
  * name, `"later"` if the result will be passed to `LockTable.admitted`, or an error.
@@ -77,7 +80,7 @@ export interface Claims {
    * - Two waiters with compatible modes would take turns requesting the claim forever.
    * - A multi-name request would claim its other names and roll them back, waking their waiters each time.
    */
-  isBlockedExternally(candidate: Candidate): boolean;
+  isBlockedExternally(candidate: Prospect): boolean;
 
   /**
    * Registers a wait for a name held by another process. The implementation calls `LockTable.retry` when the

@@ -48,7 +48,7 @@ export interface Acquire {
   readonly paths?: readonly string[] | undefined;
   /** For an any-of request, how many of the names to take, whichever are free first. Defaults to all. */
   readonly take?: number | undefined;
-  /** For a semaphore, the number of slots. `names` then lists every slot (see `slots.ts`). */
+  /** For a semaphore, the number of slots. `names` then has one element (see `slots.ts`). */
   readonly slots?: number | undefined;
   /** 0 = try once; Infinity = wait without limit. */
   readonly waitMs: number;

@@ -17,6 +17,7 @@ export interface Queueable<P> {
   readonly request: {
     readonly arrival: number;
     readonly places: readonly unknown[];
+    readonly wanted: { readonly slots?: number | undefined };
     readonly session: { readonly account: string };
   };
 }
@@ -81,11 +82,15 @@ export class WaitQueue<P extends Queueable<P>> {
   readonly #multi = listsByMode<P>();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
   readonly #accounts = new Map<string, number>();
+  /** The number of semaphore waiters, by the size that they requested. Created lazily. */
+  #sizes: Map<number, number> | undefined;
+  /** The largest semaphore size that a waiter requested, or 0. */
+  slotsMax = 0;
   /** The set of modes of all waiters. */
   modes = 0;
   /** The number of waiters. */
   size = 0;
-  /** The number of multi-name waiters. */
+  /** The number of multi-name and semaphore waiters. */
   multiNameCount = 0;
   /** False if a blocker has left since the last search for grantable waiters. See {@link blockerRemoved}. */
   isSearched = true;
@@ -93,19 +98,21 @@ export class WaitQueue<P extends Queueable<P>> {
   /** Adds a waiter in the order of its arrival. */
   add(entry: P): void {
     this.#listOf(entry).insert(entry);
-    if (entry.request.places.length > 1) this.multiNameCount++;
+    if (dependsOnOthers(entry)) this.multiNameCount++;
     this.modes |= MODE_BIT[entry.mode];
     this.#counts[entry.mode]++;
     this.#countAccount(entry, 1);
+    this.#countSize(entry, 1);
     this.size++;
   }
 
   /** Removes a waiter. */
   remove(entry: P): void {
     this.#listOf(entry).remove(entry);
-    if (entry.request.places.length > 1) this.multiNameCount--;
+    if (dependsOnOthers(entry)) this.multiNameCount--;
     if (--this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
     this.#countAccount(entry, -1);
+    this.#countSize(entry, -1);
     this.size--;
     this.blockerRemoved(entry.mode);
   }
@@ -196,9 +203,23 @@ export class WaitQueue<P extends Queueable<P>> {
     else this.#accounts.delete(account);
   }
 
-  #listOf(entry: P): EntryList<P> {
-    return (entry.request.places.length > 1 ? this.#multi : this.#single)[entry.mode];
+  #countSize({ request: { wanted: { slots } } }: P, change: 1 | -1): void {
+    if (slots === undefined) return;
+    const sizes = this.#sizes ??= new Map<number, number>();
+    const count = (sizes.get(slots) ?? 0) + change;
+    if (count > 0) sizes.set(slots, count);
+    else sizes.delete(slots);
+    this.slotsMax = Math.max(0, ...sizes.keys());
   }
+
+  #listOf(entry: P): EntryList<P> {
+    return (dependsOnOthers(entry) ? this.#multi : this.#single)[entry.mode];
+  }
+}
+
+/** Whether a waiter's grant also depends on other names or slots. */
+function dependsOnOthers({ request: { places, wanted } }: Queueable<unknown>): boolean {
+  return places.length > 1 || wanted.slots !== undefined;
 }
 
 function listsByMode<P extends Queueable<P>>(): Readonly<Record<Mode, EntryList<P>>> {

@@ -31,6 +31,7 @@ import type { Quotas } from "../runtime/quotas.ts";
 import type { Acquire, SessionId } from "./commands.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
+import { slotOf, withoutSlot } from "./slot_names.ts";
 
 /** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
 export const WARNING_FRACTION = 1 / 3;
@@ -86,7 +87,7 @@ export class LockRequest implements Timed {
   isKept = false;
   /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
-  /** One entry per name, sorted. */
+  /** One entry per name, sorted. A semaphore request has one while it waits, and then one per slot taken. */
   places: readonly QueueEntry[] = [];
   /** When the wait began or, once held, when the lock was granted: monotonic milliseconds. */
   sinceMs: number;
@@ -358,12 +359,18 @@ export class Resource {
   /** The ADMITTING conversions. Created lazily. */
   #admitting: ByMode<Conversion> | undefined;
   #newestToken = 0;
+  /** The semaphore slot, or 0 for the name itself. */
+  readonly slot: number;
 
   constructor(
     readonly name: string,
     /** The account charged for this name, which is the first account to use it. */
     readonly account = "",
-  ) {}
+    /** The collection in which to find the other slots of a semaphore. */
+    readonly all: Resources = new Resources(),
+  ) {
+    this.slot = slotOf(name);
+  }
 
   /** Whether it has neither holders nor waiters. */
   get empty(): boolean {
@@ -562,6 +569,42 @@ export class Resource {
     this.#heldByMode?.[place.mode].delete(place);
     this.queue?.blockerRemoved(place.mode);
     if (--this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
+  }
+}
+
+const NO_SLOTS: readonly Resource[] = [];
+
+/** A store's resources by internal name, with an index of each semaphore's slots. */
+export class Resources extends Map<string, Resource> {
+  readonly #slots = new Map<string, (Resource | undefined)[]>();
+
+  /** Adds the resource for a name that is not in use. */
+  create(name: string, account?: string): Resource {
+    const resource = new Resource(name, account, this);
+    this.set(name, resource);
+    if (resource.slot > 0) this.#slots.getOrInsert(withoutSlot(name), [])[resource.slot] = resource;
+    return resource;
+  }
+
+  /** Removes a resource that has neither holders nor waiters. Returns whether it was removed. */
+  removeIfEmpty({ empty, name, slot }: Resource): boolean {
+    if (!empty || !this.delete(name)) return false;
+    if (slot === 0) return true;
+    const slots = this.#slots.get(withoutSlot(name))!;
+    slots[slot] = undefined;
+    slots.length = slots.findLastIndex((each) => each !== undefined) + 1;
+    if (slots.length === 0) this.#slots.delete(withoutSlot(name));
+    return true;
+  }
+
+  /** Returns a name's slots other than slot 0, indexed by slot number. Empty if none is in use. */
+  otherSlots(name: string): readonly (Resource | undefined)[] {
+    return this.#slots.get(name) ?? NO_SLOTS;
+  }
+
+  /** Returns the resources in use for a name and its slots below `end`, in slot order. */
+  withSlots(name: string, end?: number): Resource[] {
+    return [this.get(name), ...this.otherSlots(name).slice(0, end)].filter((each) => each !== undefined);
   }
 }
 

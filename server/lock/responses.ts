@@ -41,13 +41,14 @@ import type {
 } from "./commands.ts";
 import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
 import { enclosingSubtrees, isRelated, isSubtreeName, modeAt, pathAt } from "./paths.ts";
-import { publicName, resourcesOf, slotOf, slotsOf, withoutSlot } from "./slots.ts";
+import { publicName, slotNames, slotOf, slotsOf, withoutSlot } from "./slots.ts";
 import {
   Conversion,
   type LockRequest,
   type QueueEntry,
   requestOf,
   type Resource,
+  type Resources,
   type SessionLocks,
   waitEntriesOf,
   type Waiter,
@@ -126,7 +127,11 @@ export class Responder {
     if (!isHeld) {
       const conflicting: Party[] = [];
       const sharing: Party[] = [];
-      for (const { resource: { name }, mode } of waitEntriesOf(waiter)) {
+      const slots = Math.min(requestOf(waiter).wanted.slots ?? 1, BLOCKED_BY_MAX);
+      const awaited = waitEntriesOf(waiter).flatMap(({ resource, mode }) => {
+        return slotNames(resource.name, resource.slot > 0 ? 1 : slots).map((name) => ({ name, mode }));
+      });
+      for (const { name, mode } of awaited) {
         const holder = this.#claims.outsideHolder(name);
         if (!holder) continue;
         // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
@@ -228,10 +233,10 @@ export class Responder {
   /** Publishes a lock event for each name of the request. */
   publish(what: LockEvent["what"], request: LockRequest, reason?: string): void {
     if (!this.onEvent) return;
-    const { places, hasWaited, state, wanted: { names, mode, slots } } = request;
+    const { places, hasWaited, state, wanted: { names, mode } } = request;
     // An any-of request also stops waiting for the names that were not chosen.
     const endsWait = hasWaited && (what === "granted" || (what === "gave-up" && state !== "held"));
-    for (const name of endsWait && slots === undefined && places.length < names.length ? names : []) {
+    for (const name of endsWait && places.length < names.length ? names : []) {
       if (places.some(({ resource }) => resource.name === name)) continue;
       const party = partyOf({ request, resource: { name }, mode, token: 0 }, this.#epochMs());
       this.onEvent({ what: "gave-up", name, party });
@@ -347,12 +352,9 @@ export function parseCompletionRecord(value: ValueBlock | undefined): Done | und
   return { at, by, ...(dueTime === undefined ? {} : { due }) };
 }
 
-/** A store's resources, by name. */
-type Resources = ReadonlyMap<string, Resource>;
-
 /** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
 export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {
-  return stateOf(resourcesOf(all, name), name, limit, epochMs);
+  return stateOf(all.withSlots(name), name, limit, epochMs);
 }
 
 /** Like {@link nameState}, for a caller that has already looked up the name's resources. */
@@ -364,7 +366,7 @@ export function stateOf(
 ): NameState {
   const [held, waiting]: [Party[], Party[]] = [[], []];
   let heldCount = 0;
-  // A semaphore waiter is queued on every slot, so count only one queue.
+  // A semaphore waiter is queued on the name itself.
   let waitingCount = resources[0]?.waiting ?? 0;
   for (const resource of resources) {
     const unanswered = resource.ungrantedReservations();
@@ -376,7 +378,7 @@ export function stateOf(
     if (waiting.length === limit) break;
     waiting.push(partyOf(place, epochMs));
   }
-  const slots = resources.map(slotsOf).find((count) => count !== undefined);
+  const slots = slotsOf(resources);
   return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
 }
 
@@ -396,7 +398,7 @@ function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
   return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
 }
 
-/** Yields the pending entries of a name. A waiter that is queued on every slot appears only once. */
+/** Yields the pending entries of a name and its slots. */
 function* pendingEntries([first, ...others]: readonly Resource[]): Generator<QueueEntry> {
   if (first) yield* first.pendingEntries();
   for (const other of others) yield* other.ungrantedReservations().filter(({ orphan }) => !orphan);
@@ -407,7 +409,7 @@ function* pendingEntries([first, ...others]: readonly Resource[]): Generator<Que
  * `epochMs` is the Unix time in milliseconds at monotonic zero.
  */
 export function pathHolders(
-  resources: ReadonlyMap<string, Resource>,
+  resources: Resources,
   name: string,
   { limit, epochMs }: { readonly limit: number; readonly epochMs: number },
 ): Party[] {
@@ -504,7 +506,7 @@ export function refuseLock(
   }
   if (session.names + wanted.names.length <= locksPerSessionMax) return undefined;
   const message = `Cannot lock "${wanted.names[0]}": the session would exceed --locks-per-session-max ` +
-    `(${session.names} of ${locksPerSessionMax} names and slots in use, ${wanted.names.length} requested).`;
+    `(${session.names} of ${locksPerSessionMax} names in use, ${wanted.names.length} requested).`;
   return { code: "LIMIT", message };
 }
 
@@ -566,8 +568,9 @@ export function refuseRepeat(
     const fault = "the request has already finished, or the id is out of order";
     return { code: "NOT_HELD", message: `${subject}: ${fault}. Use a higher id.` };
   }
-  const { names, mode } = existing.wanted;
-  if (mode === wanted.mode && [...names].sort().join() === [...wanted.names].sort().join()) return undefined;
+  const { names, mode, slots } = existing.wanted;
+  const hasSameNames = names.toSorted().join("\n") === wanted.names.toSorted().join("\n");
+  if (mode === wanted.mode && slots === wanted.slots && hasSameNames) return undefined;
   return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeRequest(existing)}.` };
 }
 
@@ -605,8 +608,8 @@ interface LockShape {
 }
 
 /** Formats a lock's name for a message, as the client requested it. */
-function nameOf({ wanted: { names, paths = names, slots } }: LockShape): string {
-  return paths.length > 1 && slots === undefined ? `the lock on "${paths[0]}" and others` : `"${paths[0]}"`;
+function nameOf({ wanted: { names, paths = names } }: LockShape): string {
+  return paths.length > 1 ? `the lock on "${paths[0]}" and others` : `"${paths[0]}"`;
 }
 
 /** Names the kind of a lock that supports neither conversions nor values. */
@@ -629,13 +632,14 @@ function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry | undefined, mo
 }
 
 /** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
-export function holdersToYield(
-  { yielding, heldModes }: Resource,
-  mode: Mode,
-  waiter?: QueueEntry,
-): QueueEntry[] {
-  if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
-  return [...yielding].filter((holder) => needsYieldNotice(holder, waiter, mode));
+export function holdersToYield(resource: Resource, mode: Mode, waiter?: QueueEntry): QueueEntry[] {
+  const slots = waiter?.request.wanted.slots;
+  const holders: QueueEntry[] = [];
+  for (const { yielding, heldModes } of slots ? resource.all.withSlots(resource.name, slots) : [resource]) {
+    if (!yielding || (CONFLICTS[mode] & heldModes) === 0) continue;
+    for (const holder of yielding) if (needsYieldNotice(holder, waiter, mode)) holders.push(holder);
+  }
+  return holders;
 }
 
 /** Yields each lock that is due a yield notice, together with its first waiter. */
@@ -661,19 +665,20 @@ export function* locksToYield(
 
 /** Yields the waiters that conflict with `holder`, starting with conversions (including its own). */
 function* waitersFor(holder: QueueEntry): Generator<QueueEntry> {
-  const { conversions, convertingModes, queue } = holder.resource;
+  const { conversions, convertingModes, all, name, slot } = holder.resource;
+  const queue = slot === 0 ? holder.resource.queue : all.get(withoutSlot(name))?.queue;
   const conflicting = CONFLICTS[holder.mode];
   if (conflicting & convertingModes) {
     for (const { place, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield place;
   }
   for (const place of queue?.inOrder(conflicting) ?? []) {
-    if (needsYieldNotice(holder, place, place.mode)) yield place;
+    if (slot < (place.request.wanted.slots ?? 1) && needsYieldNotice(holder, place, place.mode)) yield place;
   }
 }
 
 /** The input of {@link explain}. */
 export interface ExplanationOptions {
-  readonly resources: ReadonlyMap<string, Resource>;
+  readonly resources: Resources;
   /** Unix time in milliseconds at monotonic zero. */
   readonly epochMs: number;
   /** Maximum number of names in the result. */
@@ -695,7 +700,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   const visited = new Set<SessionLocks | string>();
   // Set iteration also visits the names that the loop adds.
   for (const each of names) {
-    const found = resourcesOf(resources, each);
+    const found = resources.withSlots(each);
     const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
     const state = explainHolders(found, holders, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
     const { mode, holder } = outside(each);
@@ -714,9 +719,7 @@ function explainHolders(
 ): Omit<ExplainedName, "outside"> {
   const waiters = first(pendingEntries(found));
   const blockers = (waiter: QueueEntry) => {
-    return waiter.request.wanted.slots || isFreeHere(waiter)
-      ? blockersOf(waiter.request)
-      : blockersAt(waiter);
+    return isFreeHere(waiter) ? blockersOf(waiter.request) : blockersAt(waiter);
   };
   return {
     ...state,

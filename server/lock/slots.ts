@@ -1,35 +1,17 @@
 /**
- * Semaphores. Each slot is an ordinary lock with its own fencing token, and acquiring a semaphore is an
- * any-of request for its slots. Slot 0 of `api` is the name itself. The others have the internal names
- * `api\x1f1`, `api\x1f2` and so on, which clients cannot request directly.
+ * Semaphores. Each slot is an ordinary lock with its own fencing token. A request with N slots competes for
+ * slots 0 to N-1. It waits in the queue of the name itself, and its slots are chosen when it is granted.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { BREAK_LOCKS_MAX, SLOTS_MAX } from "../../client/protocol/limits.ts";
-import { INTERNAL_SEPARATOR } from "../../client/protocol/names.ts";
+import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
 import type { Acquire, Break } from "./commands.ts";
-import type { LockRequest, QueueEntry, Resource } from "./request.ts";
+import { CONFLICTS } from "./mode.ts";
+import type { LockRequest, QueueEntry, Resource, Resources } from "./request.ts";
+import { OTHER_SLOTS, slotName, slotNames, slotOf, withoutSlot } from "./slot_names.ts";
 
-const SLOT = new RegExp(`${INTERNAL_SEPARATOR}(\\d+)$`);
-
-/** In a store query, a suffix that matches every slot except slot 0. */
-export const OTHER_SLOTS = `${INTERNAL_SEPARATOR}+`;
-
-/** Lists the internal names of a semaphore's slots. */
-export function slotNames(name: string, slots: number): string[] {
-  return Array.from({ length: slots }, (_, slot) => slot === 0 ? name : name + INTERNAL_SEPARATOR + slot);
-}
-
-/** Returns the slot number in an internal name, or 0 if it has no suffix. */
-export function slotOf(name: string): number {
-  return Number(SLOT.exec(name)?.[1] ?? 0);
-}
-
-/** Strips the slot suffix, if any. */
-export function withoutSlot(name: string): string {
-  return name.includes(INTERNAL_SEPARATOR) ? name.replace(SLOT, "") : name;
-}
+export * from "./slot_names.ts";
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
 export function publicName(
@@ -39,25 +21,77 @@ export function publicName(
   return slots === undefined ? { name } : { name: withoutSlot(name), slot: slotOf(name) };
 }
 
-/**
- * Returns the resources in use for a name, up to one per slot. All slots are checked because, after a
- * restart, a restored slot can coexist with an ordinary lock on the same name.
- */
-export function resourcesOf(resources: ReadonlyMap<string, Resource>, name: string): Resource[] {
-  return slotNames(name, SLOTS_MAX).flatMap((each) => resources.get(each) ?? []);
+/** Whether a request has more than one name or slot to claim, or to choose from. */
+export function isCompound({ names, slots = names.length }: Pick<Acquire, "names" | "slots">): boolean {
+  return slots > 1;
 }
 
-/** Returns the semaphore size that the resource's users requested, or undefined for an ordinary lock. */
-export function slotsOf({ held, queue }: Resource): number | undefined {
-  return (held.first ?? queue?.inOrder().next().value)?.request.wanted.slots;
+/** Returns the largest size that a semaphore's users requested, or undefined for an ordinary lock. */
+export function slotsOf(resources: readonly Resource[]): number | undefined {
+  let slots = 0;
+  for (const { held, queue } of resources) {
+    slots = Math.max(slots, held.first?.request.wanted.slots ?? 0, queue?.slotsMax ?? 0);
+  }
+  return slots || undefined;
+}
+
+/**
+ * Yields the semaphore waiters that are first in line for some slots, each with the lowest of those slots.
+ * Unless the semaphore is being resized, that is only the oldest waiter.
+ */
+export function* firstInLine({ queue }: Resource): Generator<readonly [waiter: QueueEntry, from: number]> {
+  const slotsMax = queue?.slotsMax;
+  if (!slotsMax) return;
+  let from = 0;
+  for (const waiter of queue.inOrder()) {
+    const { slots } = waiter.request.wanted;
+    if (slots !== undefined && slots > from) yield [waiter, from];
+    from = Math.max(from, slots ?? 1);
+    if (from >= slotsMax) return;
+  }
+}
+
+/** Returns the lowest slot that no earlier waiter competes for. Without `arrival`, every waiter is earlier. */
+export function firstUncontestedSlot(resource: Resource | undefined, arrival = Infinity): number {
+  if (!resource?.queue?.size) return 0;
+  const slotsMax = Math.max(1, resource.queue.slotsMax);
+  if (arrival === Infinity) return slotsMax;
+  let from = 0;
+  for (const { request } of resource.queue.inOrder()) {
+    if (request.arrival >= arrival || from === slotsMax) break;
+    from = Math.max(from, request.wanted.slots ?? 1);
+  }
+  return from;
+}
+
+/** A half-open range of slot numbers. */
+export interface SlotRange {
+  readonly from: number;
+  /** Defaults to the request's number of slots. */
+  readonly end?: number | undefined;
+}
+
+/** Yields the internal names of a request's slots that nobody but `leaving` holds, lowest first. */
+export function* freeSlots(
+  resources: Resources,
+  { names: [name = ""], slots = 0 }: Pick<Acquire, "names" | "slots">,
+  { from, end = slots }: SlotRange,
+  leaving?: LockRequest,
+): Generator<string> {
+  const others = resources.otherSlots(name);
+  for (let slot = from; slot < Math.min(end, slots); slot++) {
+    const resource = slot === 0 ? resources.get(name) : others[slot];
+    const isHeld = resource && resource.modesAhead & CONFLICTS.EX && resource.held.first?.request !== leaving;
+    if (!isHeld) yield slotName(name, slot);
+  }
 }
 
 /**
  * Lists the slots other than slot 0 that other daemons may hold. The semaphore's size is only known if the
  * name is in use locally.
  */
-export function slotsElsewhere(resources: ReadonlyMap<string, Resource>, name: string): string[] {
-  const count = resourcesOf(resources, name).map(slotsOf).find((count) => count !== undefined);
+export function slotsElsewhere(resources: Resources, name: string): string[] {
+  const count = slotsOf(resources.withSlots(name));
   if (count !== undefined) {
     return slotNames(name, count).slice(1).filter((slot) => !resources.get(slot)?.held.first);
   }
@@ -65,25 +99,21 @@ export function slotsElsewhere(resources: ReadonlyMap<string, Resource>, name: s
   return resources.get(name)?.blocks("EX") ? [] : [name + OTHER_SLOTS];
 }
 
-/**
- * Returns an error if one of the names is in use with a different number of slots. `isSlotted` reports
- * whether any slot other than slot 0 may be in use.
- */
+/** Returns an error if a name would be in use both as a semaphore and as an ordinary lock. */
 export function refuseSlots(
-  resources: ReadonlyMap<string, Resource>,
+  resources: Resources,
   { names, slots }: Pick<Acquire, "names" | "slots">,
-  isSlotted: (name: string) => boolean,
 ): Fault | undefined {
-  // All slots belong to the same semaphore, so checking the first is enough.
-  for (const name of slots === undefined ? names : names.slice(0, 1)) {
+  for (const name of names) {
     const own = resources.get(name);
-    const used = isSlotted(name) ? resourcesOf(resources, name) : own ? [own] : [];
-    const other = used.find((resource) => !resource.empty && slotsOf(resource) !== slots);
-    if (other === undefined) continue;
-    const theirs = slotsOf(other);
-    const [ours, others] = [slots, theirs].map((count) => count === undefined ? "without" : `with ${count}`);
-    const message = `Cannot lock "${withoutSlot(name)}" ${ours} slots: the name is in use ${others} slots. ` +
-      "All clients must use the same number of slots.";
+    const user = own?.held.first ?? own?.queue?.inOrder().next().value;
+    const isMixed = slots === undefined
+      ? user?.request.wanted.slots !== undefined || resources.otherSlots(name).length > 0
+      : user !== undefined && user.request.wanted.slots === undefined;
+    if (!isMixed) continue;
+    const [ours, theirs] = slots === undefined ? ["without", "a semaphore"] : ["with", "an ordinary lock"];
+    const message = `Cannot lock "${name}" ${ours} slots: the name is in use as ${theirs}. ` +
+      "Either all clients or none must specify slots.";
     return { code: "BAD_REQUEST", message };
   }
   return undefined;
@@ -104,13 +134,13 @@ export function describeBreak({ name, token, slot }: Break): string {
  * are skipped, because they block nobody and merely share the token of other holders.
  */
 export function findBreakTargets(
-  resources: ReadonlyMap<string, Resource>,
+  resources: Resources,
   { name, token, slot }: Break,
 ): { readonly targets: readonly QueueEntry[]; readonly other: QueueEntry | undefined } {
   // Keyed by request, because a lock on several slots may have the same token in each.
   const targets = new Map<LockRequest, QueueEntry>();
   let other: QueueEntry | undefined;
-  for (const resource of resourcesOf(resources, name)) {
+  for (const resource of resources.withSlots(name)) {
     if (!isInSlot(resource.name, slot)) continue;
     for (const place of resource.held) {
       if (targets.size === BREAK_LOCKS_MAX) break;

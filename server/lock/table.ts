@@ -53,12 +53,23 @@ import {
   Conversion,
   LockRequest,
   QueueEntry,
-  Resource,
+  type Resource,
+  Resources,
   SessionLocks,
   type Waiter,
   WARNING_FRACTION,
 } from "./request.ts";
-import { describeBreak, findBreakTargets, refuseSlots, withoutSlot } from "./slots.ts";
+import {
+  describeBreak,
+  findBreakTargets,
+  firstInLine,
+  firstUncontestedSlot,
+  freeSlots,
+  refuseSlots,
+  slotOf,
+  type SlotRange,
+  withoutSlot,
+} from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
 
 /** Options of a lock table. */
@@ -75,6 +86,8 @@ export interface LockTableOptions {
 interface Blocked {
   readonly modes: number;
   readonly request?: LockRequest | undefined;
+  /** Set if this slot of a semaphore is the only one that may have become free. */
+  readonly exceptSlot?: number;
 }
 
 /** The saved state of a lock or wait from a previous daemon. Times are monotonic, or Infinity. */
@@ -112,7 +125,7 @@ const LONG_QUEUE = 64;
 export class LockTable {
   readonly sessions = new Map<SessionId, SessionLocks>();
   /** The names that are held or waited for. */
-  readonly resources = new Map<string, Resource>();
+  readonly resources: Resources = new Resources();
   /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
   readonly #claims: Claims;
@@ -131,8 +144,6 @@ export class LockTable {
   readonly #lockQuotas: Quotas;
   /** The part of each account's lock count that is set aside for resumable sessions. See {@link reserve}. */
   protected readonly reserved: Map<string, number> = new Map();
-  /** For each semaphore, the number of slots in use other than slot 0. */
-  readonly #slotted = new Map<string, number>();
   #arrivals = 0;
 
   constructor({ claims, effects, timers, limits, epochMs }: LockTableOptions) {
@@ -320,7 +331,7 @@ export class LockTable {
     session.highestId = id;
     const refusal = refuseLock(session, wanted, this.#limits, this.#lockQuotas, this.reserved) ??
       this.#refuseNames(session, names) ??
-      refuseSlots(this.resources, wanted, (name) => this.#slotted.has(name));
+      refuseSlots(this.resources, wanted);
     if (refusal) return this.#responder.refused(sessionId, id, refusal);
     const request = new LockRequest(session, wanted, ++this.#arrivals, now);
     request.places = this.#entriesFor(request);
@@ -512,7 +523,8 @@ export class LockTable {
   retry(name: string, now: number): void {
     const queue = this.resources.get(name)?.queue;
     if (queue) queue.isSearched = false;
-    this.#reevaluate({ name }, now);
+    const slot = slotOf(name);
+    this.#reevaluate({ name }, now, slot > 0 ? { modes: 0, exceptSlot: slot } : NONE_BLOCKED);
   }
 
   /** Revokes the locks on a name whose claim was lost, and notifies the holders. Waiters stay queued. */
@@ -580,14 +592,16 @@ export class LockTable {
     for (const name of names) if (!this.resources.has(name)) wanted++;
     const refusal = wanted > 0 ? this.#fileQuotas.refusal(account, wanted) : undefined;
     if (refusal === undefined) return undefined;
-    return { code: "LIMIT", message: `Cannot lock "${names[0]}": too many open lock files; ${refusal}.` };
+    return {
+      code: "LIMIT",
+      message: `Cannot lock "${withoutSlot(names[0]!)}": too many open lock files; ${refusal}.`,
+    };
   }
 
   #resource(name: string, account: string): Resource {
     let resource = this.resources.get(name);
     if (!resource) {
-      this.resources.set(name, resource = new Resource(name, account));
-      this.#countSlot(name, 1);
+      resource = this.resources.create(name, account);
       // New requests were already checked, so only requests restored after a restart can exceed the quota.
       this.#fileQuotas.forceAdd(account);
     }
@@ -602,28 +616,17 @@ export class LockTable {
   }
 
   #dropIfEmpty(resource: Resource): void {
-    if (!resource.empty) return;
-    if (!this.resources.delete(resource.name)) return;
-    this.#fileQuotas.add(resource.account, -1);
-    this.#countSlot(resource.name, -1);
-  }
-
-  #countSlot(slot: string, change: 1 | -1): void {
-    const name = withoutSlot(slot);
-    if (name === slot) return;
-    const count = (this.#slotted.get(name) ?? 0) + change;
-    if (count > 0) this.#slotted.set(name, count);
-    else this.#slotted.delete(name);
+    if (this.resources.removeIfEmpty(resource)) this.#fileQuotas.add(resource.account, -1);
   }
 
   /** Grants, queues or refuses a new request. */
   #decide(request: LockRequest, now: number): void {
     const { session, places, id } = request;
-    const { requiredCount } = request;
-    const isBlocked = requiredCount === places.length
-      ? places.some(({ resource, mode }) => resource.blocks(mode))
-      : places.filter(({ resource, mode }) => !resource.blocks(mode)).length < requiredCount;
-    const outcome = isBlocked ? undefined : this.#reserve(request, now);
+    const outcome = request.wanted.slots !== undefined
+      ? this.#reserveSlots(request, { from: firstUncontestedSlot(request.place.resource) }, now)
+      : isBlockedLocally(request)
+      ? undefined
+      : this.#reserve(request, now);
     if (outcome === "granted") {
       this.#grant(request, now);
       // The grant may mean that an external holder has just left, which could unblock other waiters too.
@@ -708,19 +711,71 @@ export class LockTable {
   }
 
   /**
-   * Rolls back a request's reservations and gives it fresh entries. Entries with a pending claim stay behind
-   * as orphans.
+   * The semaphore variant of `#reserve`. Claims the lowest free slots in `range` and makes them the request's
+   * entries, or returns undefined if too few are free. `chosen` lists the slots that are already reserved.
    */
+  #reserveSlots(
+    request: LockRequest,
+    range: SlotRange,
+    now: number,
+    chosen: QueueEntry[] = [],
+  ): "granted" | "later" | Fault | undefined {
+    const { session, wanted, wanted: { mode }, requiredCount } = request;
+    const free = freeSlots(this.resources, wanted, range)
+      .filter((name) => !this.#claims.isBlockedExternally({ resource: { name }, mode, request }));
+    const candidates: string[] = [];
+    let fault: Fault | undefined;
+    for (const name of free) {
+      // Claim nothing until there are enough candidates.
+      if (chosen.length + candidates.push(name) < requiredCount) continue;
+      fault = this.#refuseNames(session, candidates);
+      for (const slot of candidates.splice(0)) fault ??= this.#reserveSlot(request, slot, chosen, now);
+      if (fault) break;
+      if (chosen.length < requiredCount) continue;
+      request.places = chosen;
+      return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
+    }
+    for (const place of chosen) this.#unreserve(place, now);
+    return fault;
+  }
+
+  /** Claims one slot and adds its entry to `chosen`, unless another process holds the slot. */
+  #reserveSlot(request: LockRequest, name: string, chosen: QueueEntry[], now: number): Fault | undefined {
+    const { session, wanted: { mode, waitMs } } = request;
+    const resource = this.#resource(name, session.account);
+    const place = new QueueEntry(request, resource, mode);
+    const admission = this.#claims.admit(place, mode, now);
+    if (typeof admission === "number") place.token = admission;
+    else if (admission === "later") place.isClaimPending = true;
+    else if (admission === "outside" && waitMs > 0) this.#claims.awaitOutside(name, mode, now);
+    if (place.reserved) {
+      resource.hold(place);
+      chosen.push(place);
+    } else if (resource.slot > 0) this.#dropIfEmpty(resource);
+    return typeof admission === "object" ? admission : undefined;
+  }
+
+  /** Gives up an entry's reservation. An entry with a pending claim stays behind as an orphan. */
+  #unreserve(place: QueueEntry, now: number): void {
+    const { resource } = place;
+    if (place.isClaimPending) place.orphan = true;
+    else resource.drop(place);
+    this.#claims.settle(resource.name, union(resource.claimedModes), now);
+    if (resource.slot > 0) this.#dropIfEmpty(resource);
+  }
+
+  /** Rolls back a request's reservations and gives it fresh entries. */
   #rollBack(request: LockRequest, now: number): void {
     request.places = request.places.map((place) => {
-      const { resource } = place;
-      if (!place.reserved) return place;
-      if (place.isClaimPending) place.orphan = true;
-      else resource.drop(place);
-      this.#claims.settle(resource.name, union(resource.claimedModes), now);
-      return new QueueEntry(request, resource, place.mode);
+      const { resource, reserved, mode } = place;
+      if (reserved) this.#unreserve(place, now);
+      else if (resource.slot > 0) this.#dropIfEmpty(resource);
+      return reserved ? new QueueEntry(request, resource, mode) : place;
     });
-    if (request.places.length < request.wanted.names.length) request.places = this.#entriesFor(request);
+    const { names, slots } = request.wanted;
+    if (request.places.length < names.length || slots !== undefined) {
+      request.places = this.#entriesFor(request);
+    }
   }
 
   /** WAITING or ADMITTING → HELD. */
@@ -887,6 +942,11 @@ export class LockTable {
    * the next {@link retry}.
    */
   #reevaluate({ name }: Pick<Resource, "name">, now: number, blocked = NONE_BLOCKED, isBulk = false): void {
+    const semaphore = withoutSlot(name);
+    // The waiters for a slot are queued on the semaphore's own name.
+    if (semaphore !== name && this.resources.get(semaphore)?.waiting) {
+      this.#reevaluate({ name: semaphore }, now, blocked, isBulk);
+    }
     const resource = this.resources.get(name);
     // An asynchronous claim may complete after the name has gone out of use.
     if (!resource) return this.#claims.settle(name, "NL", now);
@@ -898,6 +958,12 @@ export class LockTable {
       if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
       if (each.queue?.size && !canSkipSearch(each)) {
         this.#promoteWaiters(each, { now, passed, touched });
+      }
+      if (each.queue?.slotsMax && this.#promoteSlotWaiter(each, passed.exceptSlot, now)) {
+        // The next waiter may be content with other slots.
+        blocked = { modes: blocked.modes, request: blocked.request };
+        touched.add(each);
+        continue;
       }
       this.#claims.settle(each.name, union(each.claimedModes), now, isBulk);
       this.#dropIfEmpty(each);
@@ -917,7 +983,8 @@ export class LockTable {
       (place.resource === resource || place.resource.canGrant(place)) && !isBlockedExternally(place);
     // An any-of request that is externally blocked here is still found through its other names' queues.
     const ready = (place: QueueEntry) =>
-      !tried.has(place.request) && isFree(place) && hasEnough(place.request, isFree);
+      place.request.wanted.slots === undefined && !tried.has(place.request) && isFree(place) &&
+      hasEnough(place.request, isFree);
     const touchOthers = (places: readonly QueueEntry[]) => {
       // Deleting and re-adding moves each resource to the end of the work list.
       for (const { resource: other } of places) {
@@ -939,14 +1006,7 @@ export class LockTable {
         if (request.places.length === 1 || isRefusedHere) modes |= MODE_BIT[head.mode];
         return;
       }
-      request.session.removeWait(request);
-      if (outcome === "granted") this.#grant(request, now);
-      else if (outcome === "later") this.#awaitClaims(request, now);
-      else {
-        this.#responder.refused(request.session.id, request.id, outcome);
-        this.#responder.gaveUp(request);
-        this.#forget(request);
-      }
+      this.#endWait(request, outcome, now);
       // Leaving the queues of names that it did not take may have unblocked the waiters behind this request.
       if (request.state === "ended" || request.places.length < places.length) touchOthers(places);
     };
@@ -962,6 +1022,36 @@ export class LockTable {
     resource.queue!.isSearched = true;
   }
 
+  /**
+   * Grants or refuses one waiter of a semaphore, and returns false if all must keep waiting. `polled` is a slot
+   * that another process held. Each such slot is polled separately, so a poll need not check the others.
+   */
+  #promoteSlotWaiter(resource: Resource, polled: number | undefined, now: number): boolean {
+    for (const [waiter, from] of firstInLine(resource)) {
+      const { request } = waiter;
+      const isPoll = polled !== undefined && request.requiredCount === 1;
+      const range = isPoll ? { from: Math.max(from, polled), end: polled + 1 } : { from };
+      const outcome = this.#reserveSlots(request, range, now);
+      if (outcome === undefined) continue;
+      resource.queue!.remove(waiter);
+      this.#endWait(request, outcome, now);
+      return true;
+    }
+    return false;
+  }
+
+  /** WAITING → HELD, ADMITTING or ENDED, for a request that has left its queues. */
+  #endWait(request: LockRequest, outcome: "granted" | "later" | Fault, now: number): void {
+    request.session.removeWait(request);
+    if (outcome === "granted") this.#grant(request, now);
+    else if (outcome === "later") this.#awaitClaims(request, now);
+    else {
+      this.#responder.refused(request.session.id, request.id, outcome);
+      this.#responder.gaveUp(request);
+      this.#forget(request);
+    }
+  }
+
   /** Handles the result of an entry's asynchronous claim. */
   #entryAdmitted(place: QueueEntry, result: Exclude<Admission, "later">, now: number): void {
     assert(place.isClaimPending, "an admitted entry has a pending claim");
@@ -970,6 +1060,7 @@ export class LockTable {
     if (place.orphan) resource.drop(place);
     else if (typeof result !== "number") {
       resource.drop(place);
+      if (request.wanted.slots !== undefined) return this.#slotFailed(place, result, now);
       const mayChoose = result === "outside" && request.wanted.take !== undefined;
       return mayChoose ? this.#chooseAnother(place, now) : this.#claimFailed(place, result, now);
     } else {
@@ -1001,6 +1092,24 @@ export class LockTable {
     for (const place of all) this.#dropIfEmpty(place.resource);
   }
 
+  /** Handles a slot whose claim failed. If another process holds the slot, tries the higher slots. */
+  #slotFailed(failed: QueueEntry, result: "outside" | Fault, now: number): void {
+    const { request, resource, mode } = failed;
+    const { places, arrival, wanted: { waitMs } } = request;
+    if (result !== "outside") return this.#claimFailed(failed, result, now);
+    const uncontested = firstUncontestedSlot(this.resources.get(withoutSlot(resource.name)), arrival);
+    const from = Math.max(uncontested, places.at(-1)!.resource.slot + 1);
+    const outcome = this.#reserveSlots(request, { from }, now, places.filter((place) => place !== failed));
+    if (typeof outcome !== "string") {
+      // The other slots have been rolled back already.
+      request.places = [failed];
+      return this.#claimFailed(failed, outcome ?? "outside", now);
+    }
+    if (outcome === "granted") this.#grant(request, now);
+    if (waitMs > 0) this.#claims.awaitOutside(resource.name, mode, now);
+    this.#reevaluate(resource, now, { modes: 0, exceptSlot: resource.slot });
+  }
+
   /** Rolls back an ADMITTING request after one of its claims failed, then requeues or refuses it. */
   #claimFailed(place: QueueEntry, result: "outside" | Fault, now: number): void {
     const { request } = place;
@@ -1028,6 +1137,7 @@ export class LockTable {
       if (resource.queue) resource.queue.isSearched = false;
       this.#reevaluate(resource, now, { modes, request: tried });
     }
+    if (place.resource.slot > 0) this.#reevaluate(place.resource, now);
   }
 
   // Conversions
@@ -1170,6 +1280,13 @@ function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
  */
 function canSkipSearch({ queue, conversions }: Resource): boolean {
   return !!queue?.isSearched && queue.multiNameCount >= LONG_QUEUE && conversions.size === 0;
+}
+
+/** Whether this daemon's holders and waiters leave a new request too few of its names. */
+function isBlockedLocally({ places, requiredCount }: LockRequest): boolean {
+  return requiredCount === places.length
+    ? places.some(({ resource, mode }) => resource.blocks(mode))
+    : places.filter(({ resource, mode }) => !resource.blocks(mode)).length < requiredCount;
 }
 
 /** Whether enough of a request's entries are free to grant it. */

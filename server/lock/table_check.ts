@@ -8,6 +8,7 @@ import { assert } from "../runtime/assert.ts";
 import { blockersAt, blockersOf } from "./wait_graph.ts";
 import { LockRequest, type QueueEntry, type Resource, type SessionLocks, type Waiter } from "./request.ts";
 import { compatible, MODE_BIT } from "./mode.ts";
+import { firstUncontestedSlot, freeSlots } from "./slots.ts";
 import type { LockTable } from "./table.ts";
 
 /**
@@ -59,7 +60,8 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
     } else checkDeadline(request);
     if (request.state !== "waiting") continue;
     waiting += request.wanted.names.length;
-    checkBlocked(request, request.places, isHeldExternally);
+    if (request.wanted.slots === undefined) checkBlocked(request, request.places, isHeldExternally);
+    else checkSlotsBlocked(request, isHeldExternally);
   }
   for (const [id, conversion] of session.conversions) {
     const { request, place, state } = conversion;
@@ -114,6 +116,13 @@ function checkBlocked(
       ? !blockersOf(waiter).next().done
       : places.filter((place) => blockersAt(place).next().done).length < enough);
   assert(blocked, `request ${waiter.id}, which waits for ${resources[0]?.name}, has a blocker`);
+}
+
+function checkSlotsBlocked(request: LockRequest, isHeldExternally: (name: string) => boolean): void {
+  const { id, wanted, arrival, requiredCount, place: { resource } } = request;
+  const free = [...freeSlots(resource.all, wanted, { from: firstUncontestedSlot(resource, arrival) })];
+  const isBlocked = free.length < requiredCount || free.some(isHeldExternally);
+  assert(isBlocked, `request ${id}, which waits for ${resource.name}, has too few free slots`);
 }
 
 /** Checks the holder list and returns the number of entries that are not orphans. */

@@ -113,9 +113,10 @@ function searchFrom(
   return undefined;
 }
 
-/** Whether this is an any-of request, for which a cycle through one name need not be a deadlock. */
+/** Whether this is an any-of or semaphore request, for which a cycle through one name need not be a deadlock. */
 function isAnyOf(waiter: Waiter): boolean {
-  return !(waiter instanceof Conversion) && waiter.requiredCount < waiter.places.length;
+  if (waiter instanceof Conversion) return false;
+  return waiter.requiredCount < waiter.places.length || (waiter.wanted.slots ?? 1) > 1;
 }
 
 /**
@@ -198,9 +199,13 @@ export function* blockersOf(waiter: Waiter): Generator<QueueEntry> {
   for (const blockers of others) yield* blockers;
 }
 
-/** Yields the entries that block a request on one name. */
+/** Yields the entries that block a request on one name, including a semaphore's slots. */
 export function* blockersAt({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
   yield* conflictingHolders(resource, mode, request);
+  const { slots } = request.wanted;
+  for (const slot of slots === undefined ? [] : resource.all.otherSlots(resource.name).slice(0, slots)) {
+    if (slot) yield* conflictingHolders(slot, mode, request);
+  }
   for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
   if (!resource.queue || !anyConflict(MODE_BIT[mode], resource.queue.modes)) return;
   for (const waiter of resource.queue.inOrder(CONFLICTS[mode])) {

@@ -25,7 +25,6 @@ import { Quotas } from "../runtime/quotas.ts";
 import { parseCompletionRecord } from "../lock/responses.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
-import { slotNames } from "../lock/slots.ts";
 import type { Acquire, Convert, Effect, Refused, SessionId, Store } from "../store/store.ts";
 import { type Access, checkPermission, type Denial } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
@@ -292,7 +291,7 @@ export class Session implements Timed {
     return {
       session: this.id,
       request: id,
-      names: tree ? namesOfPaths(names) : slots === undefined ? names : slotNames(names[0] ?? "", slots),
+      names: tree ? namesOfPaths(names) : names,
       mode,
       paths: tree ? names : undefined,
       take,

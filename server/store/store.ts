@@ -37,8 +37,8 @@ import type {
   SetValue,
 } from "../lock/commands.ts";
 import { isSubtreeName } from "../lock/paths.ts";
-import type { Resource, RestoredRequest } from "../lock/request.ts";
-import { resourcesOf, withoutSlot } from "../lock/slots.ts";
+import type { Resources, RestoredRequest } from "../lock/request.ts";
+import { withoutSlot } from "../lock/slots.ts";
 
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
 export type {
@@ -295,7 +295,7 @@ export interface AbandonedNames {
  * is the Unix time in milliseconds at monotonic zero.
  */
 export function listNames(
-  resources: ReadonlyMap<string, Resource>,
+  resources: Resources,
   { prefix, after, limit, isVisible }: ListQuery,
   epochMs: number,
   abandoned: AbandonedNames = new Map(),
@@ -304,15 +304,12 @@ export function listNames(
   const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
   let found: string[] = [];
   let last: string | undefined;
-  // Remember which names are semaphores, because probing every name for slots would dominate the cost.
-  const slotted = new Set<string>();
   for (const known of [resources, abandoned]) {
     for (const key of known.keys()) {
       const name = withoutSlot(key);
       if (last !== undefined && name > last) continue;
       const matches = name > after && name.startsWith(prefix) && !isSubtreeName(name) && isVisible(name);
       if (matches && known.has(key)) found.push(name);
-      if (matches && key !== name) slotted.add(name);
       if (found.length < 4 * limit) continue;
       found = firstOf(found);
       last = found[limit];
@@ -323,7 +320,7 @@ export function listNames(
   let parties = 0;
   for (const [index, name] of found.entries()) {
     if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
-    const own = slotted.has(name) ? resourcesOf(resources, name) : [resources.get(name) ?? []].flat();
+    const own = resources.withSlots(name);
     const state = withAbandoned(stateOf(own, name, LIST_PARTIES_MAX, epochMs), abandoned.get(name));
     parties += state.held.length + state.waiting.length;
     if (state.heldCount + state.waitingCount > 0) names.push(state);

@@ -323,8 +323,7 @@ const REQUEST_TYPES: Schemas = {
     type: "array",
     items: ref("LockName"),
     minItems: 1,
-    maxItems: NAMES_PER_REQUEST_MAX,
-    uniqueItems: true,
+    description: `At most ${NAMES_PER_REQUEST_MAX} distinct names. Duplicates are ignored.`,
   },
   mode: { enum: [...MODES, ...Object.keys(MODE_ALIASES)] },
   wait: {

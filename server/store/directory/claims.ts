@@ -27,12 +27,12 @@ import type { Libc } from "../../../ffi/libc.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
-import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
+import type { Admission, Candidate, Claims, Prospect } from "../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
 import { isSubtreeName } from "../../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../../lock/request.ts";
-import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
+import { isCompound, OTHER_SLOTS, slotName } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
@@ -521,10 +521,10 @@ export class LocalClaims implements Claims {
     if (file) file.notifiedMode = "NL";
   }
 
-  isBlockedExternally({ resource: { name }, mode, request }: Candidate): boolean {
+  isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
     // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
     // thousands of them would each take and release many claims.
-    if (!request?.hasWaited || request.wanted.names.length === 1) return false;
+    if (!request?.hasWaited || !isCompound(request.wanted)) return false;
     const file = this.#files.get(name);
     return file !== undefined && file.heapIndex !== -1 && coversAny(mode, file.refusedModes);
   }
@@ -722,7 +722,8 @@ export class LocalClaims implements Claims {
 
   /** Returns the first semaphore slot after slot 0 that another process holds. */
   #externalLocksInSlots(name: string): ExternalLocks {
-    for (const slot of slotNames(name, SLOTS_MAX).slice(1)) {
+    for (let number = 1; number < SLOTS_MAX; number++) {
+      const slot = slotName(name, number);
       const seen = this.#files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
       if (typeof seen === "number") {
         return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);

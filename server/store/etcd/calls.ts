@@ -180,6 +180,9 @@ export interface Transaction {
 /** The default of etcd's `--max-txn-ops`. */
 export const OPERATIONS_MAX = 128;
 
+/** The etcd settings that the largest acquire needs: 256 names of 1,024 bytes each. */
+export const TRANSACTION_LIMITS = { "max-txn-ops": "1024", "max-request-bytes": "8388608" } as const;
+
 /**
  * Counts a transaction's operations as etcd does: the longest of its three lists, plus the count of its
  * largest nested transaction. Source: `checkTxnRequest` in etcd's server/etcdserver/api/v3rpc/key.go.

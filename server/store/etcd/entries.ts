@@ -8,7 +8,7 @@
  * | `h/NAME\0M SESSION.REQUEST` | a held lock in mode digit M (the space is not part of the key) |
  * | `w/NAME\0M SESSION.REQUEST` | a waiting request |
  * | `c/NAME\0M SESSION.LOCK.EPOCH.N` | a waiting conversion of a lock to mode M |
- * | `c/NAME\04 *SLOTS.SESSION.REQUEST` | the slot count used by a semaphore holder or waiter |
+ * | `c/NAME\04 *SLOTS.SESSION.REQUEST` | a *semaphore key*, one per holder or waiter; lists the slots granted to a waiter |
  * | `n/SESSION.REQUEST` | a *loss note*: why a lock ended without being released |
  * | `b/` | the *barrier*, written to synchronize a mirror; empty, or a daemon's clock reading |
  * | `v/NAME` | a value block; not attached to a lease |
@@ -22,12 +22,13 @@
  *
  * @module
  */
+import { SLOTS_MAX } from "../../../client/protocol/limits.ts";
 import type { ClientProfile, LossReason } from "../../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
 import type { Acquire, SessionId } from "../../lock/commands.ts";
 import { CONFLICTS, MODE_BIT } from "../../lock/mode.ts";
 import { modeAt, sortNames } from "../../lock/paths.ts";
-import { withoutSlot } from "../../lock/slots.ts";
+import { slotOf, withoutSlot } from "../../lock/slots.ts";
 import { absent, type Comparison } from "./calls.ts";
 
 /** In this order, the modes that conflict with any given mode are contiguous. */
@@ -92,32 +93,40 @@ export class Layout {
     return `${this.#prefix}${section}/${name}\0${ORDER.indexOf(mode)}${id}`;
   }
 
-  /** The keys of a request, in the order of its names. */
+  /** The keys of a request, in the order of its names. A semaphore request has only one wait key. */
   keysOf(section: "h" | "w", request: NamedRequest): string[] {
-    return request.names.map((name) => this.request(section, name, modeAt(request, name), request.key));
+    const isSlotWait = section === "w" && request.key.startsWith("*");
+    const names = isSlotWait ? [withoutSlot(request.names[0]!)] : request.names;
+    return names.map((name) => this.request(section, name, modeAt(request, name), request.key));
   }
 
-  /** Returns the key that records a semaphore request's slot count, or no keys for an ordinary lock. */
+  /** Returns a request's semaphore key, or no keys for an ordinary lock. */
   slotsKeys({ names: [name = ""], key }: Pick<NamedRequest, "names" | "key">): string[] {
     return key.startsWith("*") ? [this.request("c", withoutSlot(name), "EX", key)] : [];
   }
 
-  /** Returns all keys of a held or waiting request, including the slot count key. */
+  /** Returns all keys of a held or waiting request, including the semaphore key. */
   allKeysOf(section: "h" | "w", request: NamedRequest): string[] {
     return [...this.keysOf(section, request), ...this.slotsKeys(request)];
   }
 
-  /** Builds the conditions that no request uses `name` with a different slot count. */
-  sameSlots(name: string, slots: number | undefined): Comparison[] {
+  /** Builds the conditions that `name` would not be both a semaphore and an ordinary lock. */
+  sameKind(name: string, slots: number | undefined): Comparison[] {
     if (slots === undefined) {
       const key = this.request("c", name, "EX", "*");
       return [absent(key, prefixEnd(key))];
     }
     return (["h", "w", "c"] as const).flatMap((section) => {
       const { key, end } = this.nameRange(section, name);
-      const same = this.request(section, name, "EX", slotsPrefix(slots));
+      const same = this.request(section, name, "EX", "*");
       return [absent(key, same), absent(prefixEnd(same), end)];
     });
+  }
+
+  /** Builds the condition that no waiter competes for a slot, given by its internal name. */
+  uncontested(slot: string): Comparison {
+    const key = (id: string) => this.request("w", withoutSlot(slot), "EX", id);
+    return absent(key(slotsPrefix(slotOf(slot) + 1)), prefixEnd(key("*")));
   }
 
   /** Returns the range of all keys of a section for a name. */
@@ -400,9 +409,9 @@ export function requestId(session: string, request: number, slots?: number): str
   return `${slots === undefined ? "" : slotsPrefix(slots)}${session}.${request}`;
 }
 
-/** Returns the id prefix shared by all semaphore requests with this slot count. */
+/** Returns the id prefix shared by all semaphore requests with this slot count. Prefixes sort by count. */
 function slotsPrefix(slots: number): string {
-  return `*${slots}.`;
+  return `*${String(slots).padStart(String(SLOTS_MAX).length, "0")}.`;
 }
 
 /** Splits a cluster-wide id into session and request number. A conversion's id yields those of its lock. */

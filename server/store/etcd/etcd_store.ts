@@ -79,7 +79,17 @@ import {
   waitEntriesOf,
   type Waiter,
 } from "../../lock/request.ts";
-import { describeBreak, findBreakTargets, refuseSlots, withoutSlot } from "../../lock/slots.ts";
+import {
+  describeBreak,
+  findBreakTargets,
+  firstUncontestedSlot,
+  freeSlots,
+  isCompound,
+  refuseSlots,
+  slotName,
+  slotNames,
+  withoutSlot,
+} from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
@@ -132,6 +142,7 @@ import {
   type Reply,
   SendOrder,
   storeBusy,
+  tooLarge,
   unavailable,
 } from "./requests.ts";
 import {
@@ -337,26 +348,41 @@ export class EtcdStore implements Store {
         if (request.state === "ended") return;
         // A try-lock never joins the queue, so later requests need not wait for its response.
         if (waitMs === 0) this.#order.leave(sending);
-        if (request.enough < request.places.length) await this.#acquireAny(request);
-        else await this.#sendAcquire(request, request.names);
+        if (request.hasChoice) await this.#acquireAny(request);
+        else await this.#sendAcquire(request, this.#choose(request));
       } finally {
         this.#order.leave(sending);
       }
     });
   }
 
-  /** Returns the request's names that are unblocked according to the mirror. */
-  #freeNames({ names, wanted }: LocalRequest): string[] {
-    return names.filter((name) => !this.#mirror.resources.get(name)?.blocks(modeAt(wanted, name)));
+  /** Returns the request's names, or as many slots as it needs, that are unblocked according to the mirror. */
+  #freeNames({ names, wanted, enough }: LocalRequest): string[] {
+    const { resources } = this.#mirror;
+    if (wanted.slots === undefined) {
+      return names.filter((name) => !resources.get(name)?.blocks(modeAt(wanted, name)));
+    }
+    const from = firstUncontestedSlot(resources.get(names[0]!));
+    return freeSlots(resources, wanted, { from }).take(enough).toArray();
+  }
+
+  /** Chooses the names or slots to lock. If too few are free, tries the first, because the mirror may be behind. */
+  #choose(request: LocalRequest): string[] {
+    const { names, enough, hasChoice, wanted: { slots } } = request;
+    if (!hasChoice && slots === undefined) return names;
+    const free = this.#freeNames(request);
+    if (slots !== undefined) return free.length === enough ? free : slotNames(names[0]!, enough);
+    const chosen = new Set(new Set([...free, ...names]).values().take(enough));
+    return names.filter((name) => chosen.has(name));
   }
 
   /**
-   * Acquires any of several names, preferring those that are free in the mirror. Retries if the chosen names
+   * Acquires any of several names or slots, preferring those that are free in the mirror. Retries if they
    * were taken but others are free. After a lost response, retries only once the mirror shows that the
    * transaction was not applied.
    */
   async #acquireAny(request: LocalRequest): Promise<void> {
-    const { session, wanted, names, enough, key } = request;
+    const { session, wanted, key } = request;
     let revision = this.#sessions.writtenRevision;
     while (request.state === "pending") {
       // Keep waiting even if the request has timed out, because only the mirror shows which keys to withdraw.
@@ -364,12 +390,9 @@ export class EtcdStore implements Store {
       const known = this.#mirror.requests.get(key);
       if (known) return this.#onQueued(request, this.#mirror.waitOf(known)?.created ?? 0, revision);
       // The transaction covers only the chosen names, so check the others for semaphore use here.
-      const slotted = wanted.slots ? undefined : refuseSlots(this.#mirror.resources, wanted, () => true);
+      const slotted = wanted.slots ? undefined : refuseSlots(this.#mirror.resources, wanted);
       if (slotted) return this.#refuse(request, refused(wanted, slotted.code, slotted.message));
-      const free = this.#freeNames(request);
-      const others = names.filter((name) => !free.includes(name));
-      const chosen = [...free, ...others].slice(0, enough);
-      const next = await this.#sendAcquire(request, names.filter((name) => chosen.includes(name)));
+      const next = await this.#sendAcquire(request, this.#choose(request));
       if (next === undefined) return;
       revision = next;
     }
@@ -385,8 +408,7 @@ export class EtcdStore implements Store {
     taken: readonly string[],
     { onlyWaits: enqueueOnly = false } = {},
   ): Promise<number | undefined> {
-    const { session, wanted, wanted: { waitMs }, names, id } = request;
-    const hasChoice = taken.length < names.length;
+    const { session, wanted, wanted: { waitMs }, names, id, hasChoice } = request;
     let limit: Fault | undefined;
     let isTry = waitMs === 0;
     // A client that already queued to open its session does not go to the back of the queue again.
@@ -432,19 +454,20 @@ export class EtcdStore implements Store {
         // The revision may belong to a write outside our prefix, which the watch never delivers.
         if (!await this.reached(revision, MIRROR_WAIT_MS) && hasChoice) await this.#catchUp();
       }
-      const others = refuseSlots(this.#mirror.resources, wanted, () => true);
+      const others = refuseSlots(this.#mirror.resources, wanted);
       if (others) return void this.#refuse(request, refused(wanted, others.code, others.message));
       const isFree = hasChoice && !request.isLeaving && this.#freeNames(request).length >= taken.length;
       if (isFree) return this.#mirror.revision;
       if (limit) return void this.#refuse(request, refused(wanted, limit.code, limit.message));
-      // Queueing failed on a slot count mismatch that has since disappeared.
+      // Queueing failed on a clash between a semaphore and an ordinary lock that has since disappeared.
       if (!isTry) return await this.#sendAcquire(request, taken);
       this.#refuse(request, this.#blocked(request, "BUSY"));
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
       // The transaction may have been applied despite the error.
       if (error.ambiguous || error.reason === "no-space") this.#deleteKeys(request);
-      this.#refuse(request, unavailable(wanted, `lock ${describeRequest(request)}`, error));
+      const describe = error.reason === "invalid" ? tooLarge : unavailable;
+      this.#refuse(request, describe(wanted, `lock ${describeRequest(request)}`, error));
     }
     return undefined;
   }
@@ -460,7 +483,7 @@ export class EtcdStore implements Store {
     // mirror too, because the writer may have released since etcd responded.
     const mayHaveWriter = texts.some((text) => mayHaveLiveWriter(parseBlock(text), request));
     const isMirrored = mayHaveWriter && await this.reached(created, MIRROR_WAIT_MS);
-    request.places = request.places.filter(({ name }) => taken.includes(name));
+    if (request.wanted.take !== undefined) request.setNames(taken);
     request.places.forEach((place, index) => {
       place.created = place.token = created;
       place.value = this.#mirror.valueFor(place.name, request, isMirrored ? undefined : texts[index]);
@@ -517,9 +540,8 @@ export class EtcdStore implements Store {
 
   /** Copies the tokens and values of a lock from the mirror. */
   #copyGrant(request: LocalRequest, known: LockRequest): void {
-    const held = new Set(known.places.map(({ resource }) => resource.name));
-    if (held.size < request.places.length) {
-      request.places = request.places.filter(({ name }) => held.has(name));
+    if (request.wanted.take !== undefined) {
+      request.setNames(known.places.map(({ resource }) => resource.name));
     }
     for (const place of known.places) {
       const own = request.places.find(({ name }) => name === place.resource.name);
@@ -534,8 +556,9 @@ export class EtcdStore implements Store {
   #vanished(request: LocalRequest): void {
     const note = this.#mirror.note(request.key);
     if (request.state === "held") return this.#lose(request, note?.reason ?? "store", note?.why);
-    const message =
-      `Lock "${request.place.name}" was lost before the grant could be delivered. Retry the request.`;
+    const message = `Lock "${
+      withoutSlot(request.place.name)
+    }" was lost before the grant could be delivered. Retry the request.`;
     this.#refuse(request, refused(request.wanted, "CANCELLED", message));
   }
 
@@ -585,7 +608,12 @@ export class EtcdStore implements Store {
       return this.#transactions.withdraw(guard, request, waitCreated);
     });
     if (!outcome || outcome.succeeded) return undefined;
-    return outcome.results.slice(1).flatMap(({ entries }) => entries)[0]?.created;
+    const [entry] = outcome.results.slice(1).flatMap(({ entries }) => entries);
+    const { names: [name = ""], slots } = request.wanted;
+    if (slots === undefined || !entry?.value) return entry?.created;
+    // Only the semaphore key shows which slots to release, because the mirror may be behind.
+    request.setNames(entry.value.split(",").map((slot) => slotName(name, Number(slot))));
+    return entry.modified;
   }
 
   /** Builds a refusal that lists the holders and waiters blocking a request. */
@@ -598,7 +626,7 @@ export class EtcdStore implements Store {
       // Describe the request with a temporary waiter that is not added to the mirror.
       const newcomer = waiter = new LockRequest(new SessionLocks(id, client), wanted, Infinity, arrivedMs);
       newcomer.places = names.map((name) => {
-        const resource = this.#mirror.resources.get(name) ?? new Resource(name);
+        const resource = this.#mirror.resources.get(name) ?? new Resource(name, "", this.#mirror.resources);
         return new QueueEntry(newcomer, resource, modeAt(wanted, name));
       });
     }
@@ -1299,7 +1327,11 @@ export class EtcdStore implements Store {
     { isOrdered = false } = {},
   ): Promise<void> {
     const sending = isOrdered
-      ? { names: request.names, mode: "EX", paths: request.paths } as const
+      ? {
+        names: request.wanted.slots ? request.wanted.names : request.names,
+        mode: "EX",
+        paths: request.paths,
+      } as const
       : undefined;
     if (sending) this.#order.join(sending);
     const task = request.pending.then(work).finally(() => sending && this.#order.leave(sending));
@@ -1382,9 +1414,10 @@ export class EtcdStore implements Store {
     this.#deleteLater(request.session, this.#keysOf(request));
   }
 
-  /** Returns all keys that a request may have. */
-  #keysOf({ mode, key, paths, wanted, conversion }: LocalRequest): string[] {
-    const { names } = wanted;
+  /** Returns all keys that a request may have, except for slots that {@link #releaseUnwanted} will find. */
+  #keysOf({ mode, key, paths, wanted, conversion, names: own }: LocalRequest): string[] {
+    const mirrored = this.#mirror.requests.get(key)?.places.map(({ resource }) => resource.name) ?? [];
+    const names = wanted.slots === undefined ? wanted.names : [...own, ...mirrored];
     const keyOf = (section: "h" | "w", in_: typeof mode) => {
       return this.#layout.allKeysOf(section, { names, mode: in_, key, paths });
     };
@@ -1896,7 +1929,7 @@ export class EtcdStore implements Store {
         this.#responses.publish("granted", event.request);
         const request = this.#localOf(event.request);
         this.#notifyNewHolder(request);
-        return request && this.#grantIfHeld(request);
+        return request ? this.#grantIfHeld(request) : this.#releaseUnwanted(event.request);
       }
       case "aged":
         // The maximum hold counts from when the holder was sent the grant, which can be later than when this
@@ -1944,6 +1977,18 @@ export class EtcdStore implements Store {
     }
   }
 
+  /**
+   * Releases a grant to a local request that has already ended. {@link #deleteKeys} can miss such a grant,
+   * because it cannot know which slots were chosen, and needs several transactions for many names.
+   */
+  #releaseUnwanted({ session: { id }, id: request, wanted, state, places }: LockRequest): void {
+    const session = this.#sessions.all.get(id);
+    if (!session || state !== "held" || !isCompound(wanted)) return;
+    const names = places.map(({ resource }) => resource.name);
+    const keys = this.#layout.allKeysOf("h", { ...wanted, names, key: requestId(id, request, wanted.slots) });
+    void this.#trackTask(session, this.#deleteStale(session, keys));
+  }
+
   /** Schedules the cleanup of a wait, in case its own daemon fails to withdraw it after the timeout. */
   #scheduleOverdueCleanup(known: Waiter): void {
     const leftMs = this.#waitLeftMs(known);
@@ -1987,7 +2032,9 @@ export class EtcdStore implements Store {
     this.#responses.publish("gave-up", known, isSessionGone ? "session" : undefined);
     const request = this.#localOf(known);
     if (request?.state !== "waiting" || request.isLeaving || isSessionGone) return;
-    const message = `Cannot lock "${request.place.name}": the waiting request was deleted from etcd.`;
+    const message = `Cannot lock "${
+      withoutSlot(request.place.name)
+    }": the waiting request was deleted from etcd.`;
     this.#refuse(request, refused(request.wanted, "CANCELLED", message));
     this.#deleteKeys(request);
   }
@@ -2102,8 +2149,9 @@ export class EtcdStore implements Store {
     if (known?.state !== "held") return [];
     const found = new Map<Waiter, Promotion>();
     let operations = 0;
-    for (const { resource, mode } of known.places) {
-      if (!resource.queue?.size && resource.conversions.size === 0) continue;
+    for (const { resource: own, mode } of known.wanted.slots ? [known.place] : known.places) {
+      const resource = own.slot === 0 ? own : this.#mirror.resources.get(withoutSlot(own.name));
+      if (!resource || (resource.waiting === 0 && resource.conversions.size === 0)) continue;
       // At least two holders remain in this mode, so nobody is unblocked, even if one of them is converting.
       if (resource.countOf(mode) > 2 && !known.conversion) continue;
       for (const waiter of grantable(resource, known)) {

@@ -23,10 +23,12 @@ import {
   QueueEntry,
   removeFrom,
   requestOf,
-  Resource,
+  type Resource,
+  Resources,
   SessionLocks,
   type Waiter,
 } from "../../lock/request.ts";
+import { firstInLine, firstUncontestedSlot, freeSlots, slotOf, withoutSlot } from "../../lock/slots.ts";
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import { type Change, type Entry, type EtcdCalls, EtcdFault } from "./calls.ts";
 import {
@@ -157,7 +159,7 @@ export class Mirror {
   readonly keys = new Map<string, MirroredKey>();
   /** For each session, the cluster-wide ids of the locks that have a loss {@link note}. */
   readonly notes = new Map<string, Set<string>>();
-  readonly resources = new Map<string, Resource>();
+  readonly resources: Resources = new Resources();
   readonly sessions = new Map<SessionId, MirroredSession>();
   /** Locks and waits by cluster-wide id. */
   readonly requests = new Map<string, LockRequest>();
@@ -218,17 +220,12 @@ export class Mirror {
     const value = parseRequest(entry?.value);
     if (!wait || !entry || !value) return undefined;
     const { created, modified } = entry;
-    const places = isConversion
-      ? [place]
-      : waiter.requiredCount === waiter.places.length
-      ? waiter.places
-      : waiter.places.filter((place) => isFree(place, leaving)).slice(0, waiter.requiredCount);
     return {
       lease: entry.lease,
       value,
       key: requestId(session.id, id, wanted.slots),
       mode: isConversion ? waiter.mode : place.mode,
-      names: places.map(({ resource }) => resource.name),
+      names: isConversion ? [place.resource.name] : namesToGrant(waiter, leaving),
       paths: value.paths,
       created: wait.created,
       ...(isConversion ? { converts: { from: place.mode, created, modified, key: wait.key } } : {}),
@@ -353,7 +350,7 @@ export class Mirror {
     else if (at.section === "w") deltaOf(deltas, at.id).waits.push(known);
     else if (at.section === "c") conversions.push(known);
     else if (at.section === "n") this.notes.getOrInsert(splitId(at.id).session, new Set()).add(at.id);
-    if ("mode" in at) touched.add(at.name);
+    if ("mode" in at) touched.add(withoutSlot(at.name));
   }
 
   #deleteKey(key: string, { deltas, conversionsGone, sessionsGone, touched }: RevisionState): void {
@@ -369,7 +366,7 @@ export class Mirror {
       const notes = this.notes.get(session);
       if (notes?.delete(at.id) && notes.size === 0) this.notes.delete(session);
     }
-    if ("mode" in at) touched.add(at.name);
+    if ("mode" in at) touched.add(withoutSlot(at.name));
   }
 
   #putSession(id: SessionId, { value: text, modified: epoch, lease }: Entry): MirroredSession | undefined {
@@ -419,16 +416,13 @@ export class Mirror {
     const { at, entry: { created } } = first;
     // Another deployment's prefix may start with ours. Its keys then parse to names that are not in the
     // value.
-    if (!("mode" in at) || !value.names.includes(at.name)) return undefined;
+    if (!("mode" in at) || !value.names.includes(withoutSlot(at.name))) return undefined;
     const { id, mode } = at;
     const { session, request: number } = splitId(id);
     const locks = this.sessions.get(session)?.locks ?? new SessionLocks(session, undefined);
     const wanted = { ...value, session, request: number, mode, waitMs: Infinity };
     const request = new LockRequest(locks, wanted, created, this.#monotonic(value));
-    request.places = value.names.map((name) => {
-      const resource = this.resources.getOrInsertComputed(name, () => new Resource(name));
-      return new QueueEntry(request, resource, modeAt(wanted, name));
-    });
+    request.places = value.names.map((name) => this.#entryFor(request, name));
     this.requests.set(id, request);
     locks.add(request);
     if (isHeld) this.#hold(request, entries);
@@ -440,10 +434,17 @@ export class Mirror {
     return request;
   }
 
+  #entryFor(request: LockRequest, name: string): QueueEntry {
+    const resource = this.resources.get(name) ?? this.resources.create(name);
+    return new QueueEntry(request, resource, modeAt(request.wanted, name));
+  }
+
   #hold(request: LockRequest, entries: readonly MirroredKey[]): void {
     const at = entries[0]?.at;
     request.state = "held";
-    if (request.requiredCount < request.places.length) this.#narrowToGranted(request, entries);
+    if (request.requiredCount < request.places.length || request.wanted.slots) {
+      this.#narrowToGranted(request, entries);
+    }
     for (const place of request.places) {
       // After a listing, the lock may have been both granted and converted since it was last seen.
       if (at && "mode" in at && request.places.length === 1) place.mode = at.mode;
@@ -452,13 +453,15 @@ export class Mirror {
     this.#refresh(request, entries);
   }
 
-  /** Narrows an any-of request to the names that it was granted. */
+  /** Narrows an any-of or semaphore request to the names or slots that it was granted. */
   #narrowToGranted(request: LockRequest, entries: readonly MirroredKey[]): void {
     const held = new Set(entries.map(({ at }) => "name" in at ? at.name : ""));
     const { places } = request;
-    request.places = places.filter(({ resource }) => held.has(resource.name));
+    request.places = request.wanted.slots === undefined
+      ? places.filter(({ resource }) => held.has(resource.name))
+      : [...held].sort((a, b) => slotOf(a) - slotOf(b)).map((slot) => this.#entryFor(request, slot));
     for (const { resource } of places) {
-      if (resource.empty && !held.has(resource.name)) this.resources.delete(resource.name);
+      if (!held.has(resource.name)) this.resources.removeIfEmpty(resource);
     }
   }
 
@@ -504,8 +507,8 @@ export class Mirror {
     this.requests.delete(id);
     for (const { resource } of places) {
       // Any key of the request that remains in etcd is deleted with the session at the latest.
-      touched.add(resource.name);
-      if (resource.empty) this.resources.delete(resource.name);
+      touched.add(withoutSlot(resource.name));
+      this.resources.removeIfEmpty(resource);
     }
     const known = this.sessions.get(session.id)?.value;
     const isSessionGone = sessionsGone.includes(session.id) || !known || known.hasEnded === true;
@@ -612,6 +615,12 @@ export function* grantable(resource: Resource, leaving?: LockRequest): Generator
   }
   const { queue } = resource;
   if (!queue?.size) return;
+  if (queue.slotsMax > 0) {
+    for (const [{ request }] of firstInLine(resource)) {
+      if (namesToGrant(request, leaving).length === request.requiredCount) yield request;
+    }
+    return;
+  }
   let ahead = held | converting;
   for (const place of queue.inOrder()) {
     const { mode, request } = place;
@@ -620,6 +629,17 @@ export function* grantable(resource: Resource, leaving?: LockRequest): Generator
     ahead |= MODE_BIT[mode];
     if (allConflict(queue.modes, ahead)) return;
   }
+}
+
+/** Returns the names or slots that a waiter would get once `leaving` is released. */
+function namesToGrant(waiter: LockRequest, leaving?: LockRequest): string[] {
+  const { wanted, places, requiredCount, arrival, place: { resource } } = waiter;
+  if (wanted.slots !== undefined) {
+    const from = firstUncontestedSlot(resource, arrival);
+    return freeSlots(resource.all, wanted, { from }, leaving).take(requiredCount).toArray();
+  }
+  const free = requiredCount === places.length ? places : places.filter((place) => isFree(place, leaving));
+  return free.slice(0, requiredCount).map(({ resource }) => resource.name);
 }
 
 /** Caches, for each multi-name waiter, entries that sufficed to block it at the last check. */

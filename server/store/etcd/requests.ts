@@ -27,7 +27,7 @@ import { WARNING_FRACTION } from "../../lock/request.ts";
 import { publicName } from "../../lock/slots.ts";
 import type { SessionTerms } from "../store.ts";
 import { CallLimiter, OrderedMap, SESSION_CALLS_MAX } from "./background.ts";
-import type { EtcdFault } from "./calls.ts";
+import { type EtcdFault, TRANSACTION_LIMITS } from "./calls.ts";
 import { requestId, type SessionValue } from "./entries.ts";
 import type { Mirror } from "./mirror.ts";
 
@@ -155,8 +155,8 @@ export class LocalRequest implements Timed {
   /** See the diagram above. */
   state: "pending" | "waiting" | "held" | "ended" = "pending";
   mode: Mode;
-  /** The requested names, sorted. A granted any-of request keeps only the names that it holds. */
-  places: readonly LocalEntry[];
+  /** The requested names, sorted. Once the request is granted, the names or slots that it holds. */
+  places: readonly LocalEntry[] = [];
   /** The cluster-wide request id. */
   readonly key: string;
   /** Monotonic time of the next deadline: the wait timeout, the expiry warning or the expiry. */
@@ -197,9 +197,19 @@ export class LocalRequest implements Timed {
     this.arrivedMs = now;
     this.ttlMs = wanted.ttlMs ?? Infinity;
     const names = sortNames(wanted);
-    this.places = names.map((name) => ({ name, token: 0, created: 0, value: undefined }));
+    this.setNames(names);
     session.requests.set(this.id, this);
     session.names += names.length;
+  }
+
+  /** Replaces the request's entries with new entries that have no token yet. */
+  setNames(names: readonly string[]): void {
+    this.places = names.map((name) => ({ name, token: 0, created: 0, value: undefined }));
+  }
+
+  /** Whether the request needs only some of its names or slots. */
+  get hasChoice(): boolean {
+    return this.enough < (this.wanted.slots ?? this.wanted.names.length);
   }
 
   /** Whether the client is waiting for a response to the acquire or to a conversion. */
@@ -328,6 +338,17 @@ export function unavailable(command: Command, what: string, fault?: EtcdFault): 
     ? "etcd's database is full"
     : fault?.message ?? "etcd is not responding";
   return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}.`);
+}
+
+/** Builds the response to an acquire whose transaction exceeds one of etcd's limits. */
+export function tooLarge(command: Command, what: string, { message }: EtcdFault): Refused {
+  const flags = Object.entries(TRANSACTION_LIMITS).map(([flag, value]) => `--${flag}=${value}`).join(" ");
+  const advice = `Request fewer names or slots at once, or start etcd with ${flags}`;
+  return refused(
+    command,
+    "LIMIT",
+    `Cannot ${what}: the request is too large for etcd (${message}). ${advice}.`,
+  );
 }
 
 /** Builds the response to a command that timed out although etcd is responding to other calls. */

@@ -10,6 +10,7 @@
  */
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { modeAt } from "../../lock/paths.ts";
+import { slotOf } from "../../lock/slots.ts";
 import {
   absent,
   type Comparison,
@@ -78,7 +79,7 @@ export class Transactions {
 
   /**
    * Locks the names in `taken` if they have no conflicting holder or waiter. Otherwise queues the request on
-   * all of its names, unless it is a try-lock or a name is in use with a different slot count.
+   * all of its names, unless it is a try-lock or a name would be both a semaphore and an ordinary lock.
    *
    * A retry (`isRetry`) also reads the wait or lock that an earlier attempt may have created, along with the
    * value blocks, and turns such a wait into a lock if nothing blocks it.
@@ -102,13 +103,12 @@ export class Transactions {
     const [hold, wait] = [holds[0] as string, waits[0] as string];
     const own = this.#guard(guard);
     const { slots } = granted;
-    const sameSlots = (slots === undefined ? request.names : request.names.slice(0, 1))
-      .flatMap((name) => this.#layout.sameSlots(name, slots));
+    const sameKind = request.names.flatMap((name) => this.#layout.sameKind(name, slots));
     const slotsKeys = this.#layout.slotsKeys(request).map((key) => put(key, "", lease));
     // Semaphore requests have keys under `c/`, which must block ordinary locks but not each other.
-    const sections = slots === undefined ? ["h", "c", "w"] as const : ["h", "w"] as const;
+    const sections = slots === undefined ? ["h", "c", "w"] as const : ["h"] as const;
     const queue: Transaction = {
-      when: [own, absent(hold), absent(wait), ...sameSlots],
+      when: [own, absent(hold), absent(wait), ...sameKind],
       then: [...putRequest(waits, waiting, lease), ...slotsKeys],
       otherwise: [],
     };
@@ -117,8 +117,13 @@ export class Transactions {
       ...names.flatMap((name) =>
         sections.flatMap((section) => this.#layout.free(section, name, modeAt(request, name)))
       ),
-      ...(slots === undefined && mode !== "NL" ? [] : sameSlots),
+      ...(slots === undefined && mode !== "NL" ? [] : sameKind),
+      ...(slots === undefined ? [] : [this.#layout.uncontested(names[0]!)]),
     ];
+    // If etcd accepts the request, it must also accept a retry, promotion or release, which can have more
+    // operations. Padding makes a request that is too large fail now.
+    const largest = waits.length + 2 * holds.length + 4;
+    while (largest > OPERATIONS_MAX && when.length < largest) when.push(own);
     const values = names.map((name) => get(this.#layout.value(name)));
     const then = [
       ...(isRetry ? waits.map(remove) : []),
@@ -142,16 +147,18 @@ export class Transactions {
   }
 
   /**
-   * Deletes the wait with create revision `created`. If it was already granted, reads the lock keys instead.
+   * Deletes the wait with create revision `created`. If it was already granted, reads the lock keys or
+   * the semaphore key instead.
    */
   withdraw(guard: Guard, request: RequestKeys, created: number): Transaction {
     const waits = this.#layout.allKeysOf("w", request);
+    const slotsKeys = this.#layout.slotsKeys(request);
     return {
       when: [this.#guard(guard), createdAt(waits[0] as string, created)],
       then: waits.map(remove),
       otherwise: [
         get(this.#layout.session(guard.session)),
-        ...this.#layout.keysOf("h", request).map((key) => get(key)),
+        ...(slotsKeys.length > 0 ? slotsKeys : this.#layout.keysOf("h", request)).map((key) => get(key)),
       ],
     };
   }
@@ -320,8 +327,7 @@ export class Transactions {
     const { names, mode, key, created, converts, value } = promotion;
     const [name = ""] = names;
     if (!converts) {
-      // Waiting conversions have priority. Semaphores have no conversions: their `c/` keys record the slot
-      // count.
+      // Waiting conversions have priority. Semaphores have no conversions: their `c/` keys are semaphore keys.
       const sections = value.slots === undefined ? ["h", "c"] as const : ["h"] as const;
       return [
         createdAt(this.#layout.request("w", value.names[0] ?? "", mode, key), created),
@@ -354,6 +360,7 @@ export class Transactions {
     return [
       ...this.#layout.keysOf("w", { names: value.names, mode, key, paths }).map(remove),
       ...putRequest(this.#layout.keysOf("h", promotion), grantedValue(value, moment), lease),
+      ...this.#layout.slotsKeys(promotion).map((key) => put(key, names.map(slotOf).join(), lease)),
     ];
   }
 }

@@ -26,7 +26,8 @@ import type { Clock } from "../../../runtime/clock.ts";
 import { Deadlines, Heap, type Task, type Timed, type Timers } from "../../../runtime/deadlines.ts";
 import type { Log } from "../../../runtime/log.ts";
 import { Quotas } from "../../../runtime/quotas.ts";
-import type { Admission, Candidate } from "../../../lock/claims.ts";
+import type { Admission, Candidate, Prospect } from "../../../lock/claims.ts";
+import { isCompound, withoutSlot } from "../../../lock/slots.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, QueueEntry } from "../../../lock/request.ts";
@@ -227,7 +228,7 @@ export class NfsClaims implements Arbiter {
     if (reportsHolder) claim.holderReadMs = now;
     const admission: PendingAdmission = { candidate, claim, epoch: claim.epoch };
     this.#pendingAdmissions.add(admission);
-    const attempt = wanted.names.length === 1
+    const attempt = !isCompound(wanted)
       ? undefined
       : this.#attempts.getOrInsertComputed(request, () => this.#beginAttempt(request, now));
     if (attempt) attempt.pending++;
@@ -301,7 +302,7 @@ export class NfsClaims implements Arbiter {
         this.#retrySoon(claim, now + pauseMs);
       }
     }
-    const free = claims.filter(({ heapIndex }) => heapIndex === -1);
+    const free = claims.filter(({ heapIndex }) => heapIndex === -1 || request.wanted.slots !== undefined);
     for (const claim of claims) this.#forgetIfIdle(claim);
     if (!waits && reservedMode === "NL") return;
     for (const { name } of free) this.#host.retry(name, now);
@@ -521,14 +522,15 @@ export class NfsClaims implements Arbiter {
     return endMs - bootMs;
   }
 
-  isBlockedExternally({ resource: { name }, mode, request }: Candidate): boolean {
+  isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
     const claim = this.#known.get(name);
-    if (claim === undefined) return false;
-    if (claim.heapIndex !== -1 && coversAny(mode, claim.refusedModes)) return true;
+    if (claim && claim.heapIndex !== -1 && coversAny(mode, claim.refusedModes)) return true;
     // For a single-name waiter, true would make the table poll as if another host held the name.
-    if (request.wanted.names.length === 1) return false;
+    if (!isCompound(request.wanted)) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
-    return claim.attempts?.keys().some((kept) => !compatible(kept, mode)) ?? false;
+    // An attempt on a semaphore is recorded on its name, and covers all slots.
+    return this.#known.get(withoutSlot(name))?.attempts?.keys().some((kept) => !compatible(kept, mode)) ??
+      false;
   }
 
   /** Schedules a retry with exponential backoff, and renews the wait note when it is due. */

@@ -7,6 +7,7 @@
  * @module
  */
 import { isIP, isIPv6 } from "node:net";
+import { TRANSACTION_LIMITS } from "../calls.ts";
 
 /** The address of one member. */
 export interface MemberHost {
@@ -131,6 +132,7 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     // Each lock leaves about 200 bytes of unused history, and one client can produce megabytes per second.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1m",
+    ...TRANSACTION_LIMITS,
     // The gateway would let any website opened in a browser on this host read and delete all locks.
     "enable-grpc-gateway": "false",
     "logger": "zap",
