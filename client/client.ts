@@ -129,7 +129,6 @@ export class Requester {
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
     // Copy the options, because the caller may mutate them before the lock is granted.
     options = { ...checkedOptions(options) };
-    // The remaining options become request fields, and validation rejects unknown fields.
     const { wait, signal, onYield, onExpiring, renew: _renews, ...requestFields } = options;
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
@@ -170,8 +169,7 @@ export class Requester {
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockTimeoutError({ ...error, code: "TIMEOUT", message: error.message });
         }
-        // The request ended before the caller saw a grant, during an outage ([P-25]) or through `releaseAll`.
-        // Retry.
+        // Retry if an outage ([P-25]) or `releaseAll` ended the request before the caller saw a grant.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
           if (!isWaiting || left() !== 0) continue;
           throw new LockTimeoutError({
@@ -227,7 +225,8 @@ export class Requester {
    *
    * ```ts ignore
    * const total = await client.request("invoice/42", { wait: 30_000, reason: "rebill" }, async (lock) => {
-   *   const response = await fetch(url, { signal: lock.signal, headers: { "Fencing-Token": String(lock.token) } });
+   *   const headers = { "Fencing-Token": String(lock.token) };
+   *   const response = await fetch(url, { signal: lock.signal, headers });
    *   return await response.json();
    * });
    * ```
@@ -505,7 +504,7 @@ export class Client extends Requester implements AsyncDisposable {
    * paginated, so concurrent changes may be missed.
    *
    * ```ts ignore
-   * for await (const { name, heldCount } of client.list({ prefix: "invoice/" })) console.log(name, heldCount);
+   * for await (const { name } of client.list({ prefix: "invoice/" })) console.log(name);
    * ```
    *
    * @throws the same errors as {@link who}.

@@ -590,7 +590,7 @@ class SessionLock implements Lock {
     this.#released = Promise.resolve();
   }
 
-  /** Collects the worker's renewals before they are discarded with the connection. */
+  /** Updates the lease with the worker thread's renewals. Call before dropping the connection. */
   syncRenewals(): void {
     this.#lease.syncRenewals();
   }

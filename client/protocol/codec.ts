@@ -464,8 +464,8 @@ export function encodeMessage(message: ServerMessage): string {
 
 /**
  * Decodes a frame from the server. Returns the response or push, `"ignored"` for an unknown push type
- * ([P-9]), or undefined for an invalid frame. Unknown fields are allowed. Use {@link isResponseTo} to validate
- * a response against its request.
+ * ([P-9]), or undefined for an invalid frame. Unknown fields are allowed. Use {@link isResponseTo} to
+ * validate a response against its request.
  *
  * Unknown error codes become `INTERNAL`, so that the request still settles.
  *

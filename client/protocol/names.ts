@@ -1,6 +1,6 @@
 /**
- * Checks lock names (`docs/internals/protocol.md` [P-20]): 1 to 200 bytes of `A-Z a-z 0-9 . _ - : / @ ~ + =`, not
- * beginning with `/`, without a `.` or `..` path segment.
+ * Checks lock names (`docs/internals/protocol.md` [P-20]): 1 to 200 bytes of `A-Z a-z 0-9 . _ - : / @ ~ + =`,
+ * not beginning with `/`, without a `.` or `..` path segment.
  *
  * The Web Locks, GoDistLock and DoubleDutch interfaces accept arbitrary strings as names. For them, each
  * disallowed UTF-16 code unit is escaped as `~XX`, or `~uXXXX` above U+00FF, so even strings with lone
@@ -71,7 +71,9 @@ export function escapeLockName(text: string): string {
   );
 }
 
-/** Like {@link lockNameFault}, applied after escaping with {@link escapeLockName}. Rejects the empty string. */
+/**
+ * Like {@link lockNameFault}, applied after escaping with {@link escapeLockName}. Rejects the empty string.
+ */
 export function escapedNameFault(text: string): string | undefined {
   const name = text && escapeLockName(text);
   const fault = lockNameFault(name);

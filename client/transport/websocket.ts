@@ -1,6 +1,6 @@
 /**
- * WebSocket: one message per text frame (`docs/internals/protocol.md` [P-2]). Uses the global `WebSocket` of browsers,
- * Deno, Bun and Node 22, or a class that the program provides.
+ * WebSocket: one message per text frame (`docs/internals/protocol.md` [P-2]). Uses the global `WebSocket` of
+ * browsers, Deno, Bun and Node 22, or a class that the program provides.
  *
  * @module
  */

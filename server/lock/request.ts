@@ -444,7 +444,7 @@ export class Resource {
    * Yields the holders in any of `modes`. Long lists use an index, because a full scan for each of many
    * simultaneous timeouts would delay all later deadlines.
    */
-  *holdersIn(modes: number): Generator<QueueEntry> {
+  *holdersIn(modes: number): Generator<QueueEntry, undefined> {
     if (this.held.size <= LINEAR_SCAN_MAX || (this.heldModes & ~modes) === 0) {
       for (const place of this.held) if (MODE_BIT[place.mode] & modes) yield place;
       return;

@@ -731,7 +731,9 @@ export class LockTable {
       const passed = place.mode === "NL" && place.resource.holdersIn(MODE_BIT.EX).next().value;
       // This NL lock is overtaking an EX request that has its token but is still claiming other names. A
       // newer token would raise the EX token to one that the next CR lock also gets, so reuse the EX token.
-      if (passed && passed.request.state === "admitting" && !passed.asked) place.token = passed.token;
+      if (passed && passed.request.state === "admitting" && !passed.isClaimPending) {
+        place.token = passed.token;
+      }
       place.token = place.resource.newestToken(place.token);
       place.value = this.#claims.value(place.resource.name);
     }

@@ -14,7 +14,7 @@ const TLS_MAJOR_VERSION = 3;
 const TLS_ALERT = Uint8Array.of(0x15, 3, 1, 0, 2, 2, 0x46);
 /** The second alternative matches a request line that is longer than the first packet. */
 const HTTP_REQUEST = /^(?:[A-Z]+ [^ ]+ HTTP\/1|(?:GET|POST|PUT|DELETE) \/)/;
-const HTTP2_PREFACE = "PRI *";
+const HTTP2_PREFACE = "PRI ";
 /** How many bytes {@link detectProtocol} needs to recognise every protocol but HTTP/1. */
 export const DETECTION_BYTES = HTTP2_PREFACE.length;
 const ENCODER = new TextEncoder();

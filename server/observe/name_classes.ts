@@ -22,7 +22,8 @@ export interface NameClassRule {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const classes = new NameClasses([{ prefix: "job/", className: "jobs" }, { prefix: "job/x/", className: "x" }]);
+ * const rules = [{ prefix: "job/", className: "jobs" }, { prefix: "job/x/", className: "x" }];
+ * const classes = new NameClasses(rules);
  * equal(classes.names[classes.of("job/7")], "jobs");
  * equal(classes.names[classes.of("job/x/7")], "x");
  * equal(classes.names[classes.of("invoice/42")], "other");

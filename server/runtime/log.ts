@@ -43,8 +43,8 @@ export interface LogOptions {
  * let out = "";
  * const log = createLog({ level: "info", write: (line) => out += line, clock: { wallMs: () => 0 } });
  * log.debug("lock.waits");
- * log.info("lock.granted", { name: "invoice/42" });
- * equal(out, '{"ts":"1970-01-01T00:00:00.000Z","level":"info","event":"lock.granted","name":"invoice/42"}\n');
+ * log.info("lock.granted", { name: "job" });
+ * equal(out, '{"ts":"1970-01-01T00:00:00.000Z","level":"info","event":"lock.granted","name":"job"}\n');
  * ```
  */
 export function createLog(options: LogOptions): Log {

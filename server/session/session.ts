@@ -79,8 +79,8 @@ type SessionInit = Pick<
 >;
 
 /**
- * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see `Store`).
- * Only `Sessions` may modify the mutable fields.
+ * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see
+ * `Store`). Only `Sessions` may modify the mutable fields.
  */
 export class Session implements Timed {
   readonly id: SessionId;
@@ -445,7 +445,9 @@ export class Session implements Timed {
   }
 }
 
-/** Not tracked in {@link Session.pendingResponses}: a drain refuses waits itself, and a watch never completes. */
+/**
+ * Not tracked in {@link Session.pendingResponses}: a drain refuses waits itself, and a watch never completes.
+ */
 const UNTRACKED_OPS: ReadonlySet<Command["op"]> = new Set(["acquire", "convert", "watch"]);
 
 /** Reading from the client pauses once this many effects are buffered, not counting the grants. */
@@ -659,8 +661,8 @@ const EARLY_FRACTION = 0.05;
 
 /**
  * Returns a DONE error if a periodic job is not due. That is the case if its last run was due less than
- * `everyMs` ago (minus {@link EARLY_FRACTION}), or completed after this request was made. The record is only written
- * on completion, so it counts even if its writer died afterwards. Times are Unix milliseconds.
+ * `everyMs` ago (minus {@link EARLY_FRACTION}), or completed after this request was made. The record is only
+ * written on completion, so it counts even if its writer died afterwards. Times are Unix milliseconds.
  *
  * ```ts
  * import { equal } from "node:assert/strict";

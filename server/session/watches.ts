@@ -237,7 +237,7 @@ export class Watches {
     if (dueMs < this.#catchUp.dueMs) this.#options.timers.set(this.#catchUp, dueMs);
   }
 
-  /** Sends pending yields and resyncs to the sessions that have caught up. */
+  /** Sends pending yield notices and `resync` events to sessions whose output buffer has drained. */
   #resync(now: number): void {
     const { emit, store, timers } = this.#options;
     timers.set(this.#catchUp, Infinity);

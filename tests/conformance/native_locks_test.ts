@@ -183,6 +183,6 @@ rule("[P-70] every error has a documented code and a readable message", async ({
     const response = await peer.request({ id: index + 3, ...request });
     deepEqual(Object.keys(response).sort(), ["error", "id", "ok"]);
     equal(response.error.code, code);
-    ok(isErrorCode(response.error.code) && response.error.message.startsWith("Cannot "));
+    ok(isErrorCode(response.error.code) && /^[A-Z].+\.$/.test(response.error.message));
   }
 }, ["--locks-per-session-max", "1"]);

@@ -1,5 +1,5 @@
-// Path locks on every store: each pair of paths and modes against the definition of `docs/internals/protocol.md`, and
-// random histories of several daemons.
+// Path locks on every store: each pair of paths and modes against the definition of
+// `docs/internals/protocol.md`, and random histories of several daemons.
 import { deepEqual, equal } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { namesOfPaths } from "../../server/lock/paths.ts";

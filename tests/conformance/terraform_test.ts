@@ -1,5 +1,5 @@
-// The rules of docs/internals/http.md section 8, with requests that were recorded from Terraform 1.11.4 and OpenTofu
-// 1.11.5. tests/e2e/terraform_test.ts runs the programs themselves.
+// The rules of docs/internals/http.md section 8, with requests that were recorded from Terraform 1.11.4 and
+// OpenTofu 1.11.5. tests/e2e/terraform_test.ts runs the programs themselves.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";

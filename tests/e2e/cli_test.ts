@@ -519,8 +519,8 @@ testWithFixture(
     await eventually("it is told", () => careless.errors.includes('distrilock: Lock "job" was lost: '));
     await careless.feed("");
     equal(await codeOf(careless), 4);
-    // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their grace
-    // period.
+    // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their
+    // grace period.
     equal(await codeOf(lock(b, "-n", "--", "true")), 75);
     equal(await codeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
   },

@@ -68,7 +68,8 @@ const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
  * ```ts
  * import { deepEqual, equal } from "node:assert/strict";
  *
- * const { request, fault } = parseLegacyRequest('{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"nightly"}');
+ * const frame = '{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"nightly"}';
+ * const { request, fault } = parseLegacyRequest(frame);
  * deepEqual(request, { VersionMajor: 0, VersionMinor: 1, Command: COMMAND.acquire, LockName: "nightly" });
  * equal(fault, undefined);
  * equal(parseLegacyRequest('{"VersionMinor":1,"Command":2,"LockName":"a/b"}').fault, REASON.badName);

@@ -209,7 +209,9 @@ export class HttpLocks {
     return replay !== undefined && !replay.active;
   }
 
-  /** Recovers the lock that the caller acquired from an exited daemon with this {@link Requester.recoveryKey}. */
+  /**
+   * Recovers the lock that the caller acquired from an exited daemon with this {@link Requester.recoveryKey}.
+   */
   async recoverByKey(searcher: RecoveryCaller, text: string): Promise<HttpLock | undefined> {
     const { caller } = searcher;
     const id = this.#keys.sessionOf(scopedKey(caller, text));

@@ -24,7 +24,9 @@ export class HttpRequest {
   readonly peer: string;
   /** Decoded path parameters. */
   params: Readonly<Record<string, string>> = {};
-  /** The client's permissions, set by {@link authenticate}. For `/v1/` routes that happens before the handler. */
+  /**
+   * The client's permissions, set by {@link authenticate}. For `/v1/` routes that happens before the handler.
+   */
   caller!: Access;
   /** Called if the response could not be delivered. */
   onUndelivered: (() => void) | undefined;

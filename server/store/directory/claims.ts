@@ -337,7 +337,9 @@ export class LocalClaims implements Claims {
     return true;
   }
 
-  /** See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back. */
+  /**
+   * See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back.
+   */
   clearPredecessorMarks(name: string): void {
     const file = this.#files.get(name);
     // Unreadable marks are left to expire with their grace periods.
@@ -640,8 +642,8 @@ export class LocalClaims implements Claims {
 
   /**
    * Writes holder notes, so that other daemons can show who holds a lock. A note is written once, when the
-   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace marks
-   * of released files.
+   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace
+   * marks of released files.
    */
   #writeNotes(now: number): void {
     for (const file of this.#timers.takeBatch(this.#pendingHolderNotes)) {

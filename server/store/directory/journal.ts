@@ -203,9 +203,9 @@ export interface SessionJournals {
   /** Creates the journal or replaces its content. Throws like {@link append}. */
   replace(entries: readonly Entry[]): void;
   /**
-   * Starts an incremental compaction with these entries. Appends go to both files until {@link finishCompaction}
-   * renames the new file into place. A failure or a {@link replace} aborts the compaction. Both methods throw
-   * if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
+   * Starts an incremental compaction with these entries. Appends go to both files until {@link
+   * finishCompaction} renames the new file into place. A failure or a {@link replace} aborts the compaction.
+   * Both methods throw if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
    */
   beginCompaction?(entries: readonly Entry[]): void;
   finishCompaction?(): void;

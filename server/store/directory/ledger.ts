@@ -231,7 +231,7 @@ export class Ledger {
     const isNamed = refersTo(this.#calls, this.#path, this.#fd);
     if (isNamed === false) this.#isGone = true;
     if (isNamed === true && this.#isGone) this.#recover();
-    // The next token then needs a transaction, which reports the problem.
+    // Invalidate the cache, so that the next token starts a transaction and reports the missing ledger.
     if (this.#isGone && this.#sole) this.#knownTop = -1;
     return this.#isGone && this.#sole;
   }

@@ -549,8 +549,8 @@ const RANGES: Readonly<Record<Exclude<Mode, "NL" | "CW">, ByteRange>> = {
  *
  * CR locks only the gate, so only EX (and other programs that lock the whole file) excludes it. Two CW claims
  * lock different bytes of the field; PR and PW lock the whole of it, PW exclusively. A program that
- * write-locks the whole file has EX; one that read-locks it has PR. `docs/internals/design/0002-byte-range-locks.md` says why
- * there is no third byte.
+ * write-locks the whole file has EX; one that read-locks it has PR.
+ * `docs/internals/design/0002-byte-range-locks.md` says why there is no third byte.
  */
 export function claimRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRange {
   return mode === "CW" ? { type: LOCK_WRITE, start: ownByte, length: 1 } : RANGES[mode];

@@ -214,7 +214,8 @@ const NOTE_AT = LINE_BYTES;
  * for free when they read the token.
  *
  * - A new request that finds a fresh conflicting note releases the claim and waits too.
- * - A daemon that has held its claim for {@link FairnessTiming.timeSliceMs} stops granting locks that conflict with a fresh
+ * - A daemon that has held its claim for {@link FairnessTiming.timeSliceMs} stops granting locks that
+ * conflict with a fresh
  *   note. After its last holder leaves, it releases the claim and backs off for longer than any retry delay.
  * - A waiting daemon does not join holders on other daemons that are blocking the writer of a fresh note.
  *

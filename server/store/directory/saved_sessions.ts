@@ -125,7 +125,8 @@ export class SavedSessions {
   readonly #changed = new Set<LockRequest>();
   readonly #ended: SessionId[] = [];
   /**
-   * Requests temporarily omitted from the journal, with their number of pending {@link beforeResponding} calls.
+   * Requests temporarily omitted from the journal, with their number of pending {@link beforeResponding}
+   * calls.
    */
   readonly #withheld = new Map<LockRequest, number>();
   /** Rewrites the journal after a failed write. Due at Infinity while the journal is healthy. */

@@ -103,7 +103,8 @@ export function optionOf({ options }: Mount, name: string): string | undefined {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const text = "device s:/ mounted on /mnt/a with fstype nfs4 statvers=1.1\n\tnfsv4:\tbm0=0x1,lease_time=90,lease_expired=0\n";
+ * const text = "device s:/ mounted on /mnt/a with fstype nfs4 statvers=1.1\n" +
+ *   "\tnfsv4:\tbm0=0x1,lease_time=90,lease_expired=0\n";
  * equal(leaseMsOf(text, "/mnt/a"), 90_000);
  * equal(leaseMsOf(text, "/mnt"), undefined);
  * ```

@@ -251,17 +251,7 @@ export class NfsClaims implements Arbiter {
     const from = candidate instanceof QueueEntry ? "NL" : candidate.from;
     // An NL or CR request must not fail because a stronger concurrent request in `union` is refused.
     const needed = covers("CR", mode) ? mode : union;
-    const operation = {
-      name,
-      from,
-      mode,
-      union: needed,
-      graceMs,
-      reportsHolder,
-      competes,
-      isTry,
-      isOnly,
-    };
+    const operation = { name, from, mode, union: needed, graceMs, reportsHolder, competes, isTry, isOnly };
     this.#send(claim, { op: "admit", ...operation }, (answer) => {
       const isGranted = this.#pendingAdmissions.has(admission) &&
         typeof this.#toAdmission(admission, answer) === "number";

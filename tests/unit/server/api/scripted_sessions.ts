@@ -47,7 +47,7 @@ export class ScriptedSessions {
     const session = {
       id: "s",
       validForMs: 1_000,
-      do: ({ op, id, ...fields }: Command) => {
+      execute: ({ op, id, ...fields }: Command) => {
         // Except for acquire, record only the argument values.
         const shown = op === "acquire" ? [fields] : Object.values(fields);
         this.asked.push([op, id, ...shown.map(text)].join(" "));

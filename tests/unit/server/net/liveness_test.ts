@@ -104,7 +104,7 @@ Deno.test("[P-17] a stall of this process does not count against peers", () => {
 
 Deno.test("[T-5] traffic does not extend the hello timeout", () => {
   const { timers, monitor, peer } = setUp(
-    Object.assign(new Peer(100), { introduced: false, idleTimeoutMs: 50 }),
+    Object.assign(new Peer(100), { isHandshakeDone: false, idleTimeoutMs: 50 }),
   );
   monitor.received(peer.liveness, 100);
   monitor.sent(peer.liveness, 100);

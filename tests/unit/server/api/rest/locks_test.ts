@@ -379,10 +379,10 @@ Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
   const replays = new IdempotencyKeys<string>({ endedMax: 10 });
   equal(replays.find("k", 0), undefined);
   replays.begin("k", "asked", "lock");
-  deepEqual(replays.find("k", 0), { asked: "asked", living: "lock" });
-  deepEqual(replays.find("k", 10 * RETENTION_MS), { asked: "asked", living: "lock" });
+  deepEqual(replays.find("k", 0), { fingerprint: "asked", active: "lock" });
+  deepEqual(replays.find("k", 10 * RETENTION_MS), { fingerprint: "asked", active: "lock" });
   replays.end("k", { account: "a", now: 100 });
-  deepEqual(replays.find("k", 99 + RETENTION_MS), { asked: "asked", living: undefined });
+  deepEqual(replays.find("k", 99 + RETENTION_MS), { fingerprint: "asked", active: undefined });
   equal(replays.find("k", 100 + RETENTION_MS), undefined);
   equal(replays.size, 0);
 });

@@ -17,9 +17,9 @@ class Fixture {
       keepAlive: (listener: KeepAliveListener) => {
         const index = this.streams.push(listener);
         return {
-          ask: (lease: number) => this.said.push(`${index} asks ${lease}`),
+          renew: (lease: number) => this.said.push(`${index} asks ${lease}`),
           close: () => this.said.push(`${index} closed`),
-          giveUp: () => this.said.push(`${index} given up`),
+          abandon: () => this.said.push(`${index} given up`),
         };
       },
     } as unknown as EtcdCalls;
