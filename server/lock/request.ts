@@ -415,7 +415,7 @@ export class Resource {
       .map((sameMode) => sameMode.values().find(({ state }) => state === "waiting"));
     for (const mode of MODES) {
       if (this.#counts[mode] === 1) {
-        found.push(this.holdersIn(MODE_BIT[mode]).next().value.request.conversion);
+        found.push(this.holdersIn(MODE_BIT[mode]).next().value!.request.conversion!);
       }
     }
     const isFree = ({ state, mode, place, arrival }: Conversion) =>
