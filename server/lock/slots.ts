@@ -13,6 +13,9 @@ import { OTHER_SLOTS, slotName, slotNames, slotOf, withoutSlot } from "./slot_na
 
 export * from "./slot_names.ts";
 
+/** Bounds the search for slots that other daemons hold, which costs a file lookup per slot and query [P-40]. */
+export const SLOT_PROBES_MAX = 64;
+
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
 export function publicName(
   name: string,
@@ -93,7 +96,10 @@ export function* freeSlots(
 export function slotsElsewhere(resources: Resources, name: string): string[] {
   const count = slotsOf(resources.withSlots(name));
   if (count !== undefined) {
-    return slotNames(name, count).slice(1).filter((slot) => !resources.get(slot)?.held.first);
+    return slotNames(name, count).slice(1).filter((slot) => !resources.get(slot)?.held.first).slice(
+      0,
+      SLOT_PROBES_MAX,
+    );
   }
   // The wildcard search is slow, and unnecessary if a local holder already shows that the name is taken.
   return resources.get(name)?.blocks("EX") ? [] : [name + OTHER_SLOTS];

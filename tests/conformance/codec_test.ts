@@ -63,7 +63,7 @@ const GOOD_TESTS = new Map([
   ["P-23", "[P-23] decodeRequest accepts a wait of 0 to 2^31 - 1 ms, or none"],
   ["P-28", "[P-28] decodeRequest accepts a reason of up to 256 bytes"],
   ["P-31", "[P-31] decodeRequest accepts a cancel"],
-  ["P-32", "[P-32] decodeRequest accepts 1 to 32 names, and one name as a list of one"],
+  ["P-32", "[P-32] decodeRequest accepts 1 to 256 names, and one name as a list of one"],
   ["P-33", "[P-33] decodeRequest accepts an owner of 1 to 64 bytes"],
   ["P-34", "[P-34] decodeRequest accepts a ttl of 100 ms to 366 days"],
   ["P-35", "[P-35] decodeRequest accepts a maxHold of 100 ms to 366 days"],
@@ -103,7 +103,7 @@ const BAD_TESTS = new Map([
   ["P-31", "[P-31] decodeRequest rejects a cancel without a valid request id"],
   [
     "P-32",
-    "[P-32] decodeRequest rejects empty, oversized, duplicate or invalid names, or both name and names",
+    "[P-32] decodeRequest rejects empty, oversized or invalid names, or both name and names",
   ],
   ["P-33", "[P-33] decodeRequest rejects an empty, oversized or invalid owner"],
   ["P-34", "[P-34] decodeRequest rejects a ttl that is not an integer from 100 ms to 366 days"],

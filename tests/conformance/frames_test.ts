@@ -71,12 +71,12 @@ Deno.test("[P-3] LineFrames counts only the incomplete line toward the size limi
   deepEqual(push("\nabc\n"), []);
 });
 
-Deno.test("[P-3] LineFrames accepts 65,536 bytes including the newline by default", () => {
-  const line = new Uint8Array(65_536).fill(0x61);
-  line[65_535] = 0x0a;
+Deno.test("[P-3] LineFrames accepts 1,048,576 bytes including the newline by default", () => {
+  const line = new Uint8Array(1_048_576).fill(0x61);
+  line[1_048_575] = 0x0a;
   const frames = new LineFrames();
-  equal(frames.push(line)[0]?.length, 65_535);
-  deepEqual(frames.push(line.subarray(0, 65_535)), []);
+  equal(frames.push(line)[0]?.length, 1_048_575);
+  deepEqual(frames.push(line.subarray(0, 1_048_575)), []);
   equal(frames.fault?.code, undefined);
   frames.push(line.subarray(0, 1));
   equal(frames.fault?.code, "LIMIT");

@@ -1,7 +1,7 @@
 // Lock options other than the mode: minimum hold (`atLeast`), periodic jobs (`every`) and semaphores. Tests
 // run against real daemons, over both transports or on both stores.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
@@ -309,6 +309,39 @@ rule("[P-104] each slot has a number and a token, and others see who holds it", 
   );
 });
 
+onBothStores("[P-32] duplicate names are ignored, and 40 names fit", async (one) => {
+  const names = Array.from({ length: 40 }, (_, index) => `account/${10 + index}`);
+  const { all } = await one.request({ id: 2, op: "acquire", names: [...names, ...names] });
+  deepEqual(all.map(({ name }: RawMessage) => name), names);
+});
+
+onBothStores(
+  "[P-53] [P-104] a semaphore waiter is blocked by the holders of its own slots",
+  async (one, other) => {
+    const acquire = { op: "acquire", name: "api" } as const;
+    for (const id of [2, 3, 4]) await one.request({ id, ...acquire, slots: 3, yield: id === 3 });
+    equal((await other.request({ id: 2, op: "who", name: "api" })).slots, 3);
+    const { error } = await other.request({ id: 3, ...acquire, slots: 2, wait: 0 });
+    deepEqual(error.blockedBy.map(({ slot }: RawMessage) => slot), [0, 1]);
+    await other.send({ id: 4, ...acquire, slots: 2 });
+    const { push, lock } = await one.receive();
+    deepEqual([push, lock], ["yield", 3]);
+  },
+);
+
+rule("[P-29] [P-104] a request for one of 1,000 slots counts once towards limits", async ({ connect }) => {
+  const peer = await connect();
+  const acquire = { op: "acquire", name: "api", slots: 1_000 } as const;
+  for (const id of [2, 3, 4, 5]) ok((await peer.request({ id, ...acquire, take: 250 })).ok);
+  equal((await peer.request({ id: 6, ...acquire, wait: 1 })).error.code, "TIMEOUT");
+  equal((await peer.request({ id: 7, op: "who", name: "api" })).held.length, 1_000);
+}, ["--locks-per-session-max", "5", "--waiters-per-session-max", "1"]);
+
+rule("[P-3] [P-32] a request can have 256 names of the maximum length", async ({ connect }) => {
+  const names = Array.from({ length: 256 }, (_, index) => `${index}`.padEnd(LOCK_NAME_BYTES_MAX, "n"));
+  equal((await (await connect()).request({ id: 2, op: "acquire", names })).all.length, 256);
+});
+
 onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of other slots", async (one) => {
   const { token } = await one.request({ id: 2, op: "acquire", name: "api", slots: 3 });
   const second = await one.request({ id: 3, op: "acquire", name: "api", slots: 3 });
@@ -318,7 +351,7 @@ onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of othe
   equal(code, "STALE_TOKEN");
   equal(message, `Cannot break slot 1 of "api" with token ${token}: it is held with token ${second.token}.`);
   equal((await breakIn(2)).error.code, "NOT_HELD");
-  equal((await breakIn(64)).error.code, "BAD_REQUEST");
+  equal((await breakIn(1_000)).error.code, "BAD_REQUEST");
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
 });
 
@@ -358,12 +391,12 @@ rule(
   async ({ connect }) => {
     const peer = await connect();
     const cases: [object, RegExp][] = [
-      [{ name: "a", slots: 65 }, /field "slots": 65 is not/],
+      [{ name: "a", slots: 1_001 }, /field "slots": 1001 is not/],
       [{ name: "a", slots: 2, mode: "PR" }, /field "slots": requires a single name in mode EX/],
       [{ names: ["a", "b"], slots: 2 }, /field "slots": requires a single/],
       [{ name: "a", take: 1 }, /field "take": requires a lock with slots/],
       [{ name: "a", slots: 2, take: 3 }, /field "take": 3 exceeds the number of slots \(2\)/],
-      [{ name: "a", slots: 40, take: 33 }, /field "take": 33 exceeds the maximum of 32/],
+      [{ name: "a", slots: 300, take: 257 }, /field "take": 257 exceeds the maximum of 256/],
       [{ names: ["a", "b"], any: 3 }, /field "any": 3 exceeds the number of names \(2\)/],
       [{ name: "a", slots: 2, any: 1 }, /field "any": requires a lock with names/],
     ];

@@ -19,7 +19,7 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     session: "",
     guarantee: "local",
     server: "",
-    limits: { frameBytesMax: 65_536, locksPerSessionMax: 10_000, waitersPerSessionMax: 10_000 },
+    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000, waitersPerSessionMax: 10_000 },
     heartbeatMs: 15_000,
     now: 0,
   });
@@ -109,7 +109,7 @@ rule(
   async ({ connect, transport }) => {
     const [peer, other] = [await connect(), await connect()];
     await other.request({ id: 2, op: "acquire", name: "mine" });
-    await peer.send(`{"id":2,"op":"who","name":"${"x".repeat(70_000)}"}`);
+    await peer.send(`{"id":2,"op":"who","name":"${"x".repeat(1_048_576)}"}`);
     const { id, error } = await peer.receive();
     deepEqual([id, error.code], [null, "LIMIT"]);
     equal(await peer.receive(), undefined);
@@ -232,11 +232,11 @@ rule(
     await holder.request({ id: 4, op: "acquire", name: "c" });
     const { error } = await holder.request({ id: 5, op: "acquire", name: "d", slots: 2 });
     equal(error.code, "LIMIT");
-    match(error.message, /would exceed --locks-per-session-max \(3 of 3 names and slots in use/);
+    match(error.message, /would exceed --locks-per-session-max \(3 of 3 names in use/);
     const several = await peer.request({ id: 4, op: "acquire", names: ["d", "e", "f", "g"] });
     match(
       several.error.message,
-      /--locks-per-session-max \(1 of 3 names and slots in use, 4 requested\)\.$/,
+      /--locks-per-session-max \(1 of 3 names in use, 4 requested\)\.$/,
     );
     const waits = await peer.request({ id: 5, op: "acquire", names: ["b", "c"] });
     match(waits.error.message, /--waiters-per-session-max \(1 of 1 in use, 2 requested\)\.$/);

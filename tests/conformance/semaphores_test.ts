@@ -1,7 +1,6 @@
 // Semaphores and locks on any of several names, on every store: rules and randomized histories.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
-import { slotNames } from "../../server/lock/slots.ts";
 import type { Effect, SessionId } from "../../server/store/store.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";
@@ -29,8 +28,7 @@ class Requesters {
     waitMs = Infinity,
   ): Promise<[string, Effect | undefined, readonly Effect[]]> {
     const request = ++this.#request;
-    const all = slots === undefined ? names : slotNames(names[0] ?? "", slots);
-    const command = { session: session as SessionId, request, names: all, slots, waitMs, ...wish };
+    const command = { session: session as SessionId, request, names, slots, waitMs, ...wish };
     this.stage.home(session).acquire(command, this.stage.nowMs);
     await this.stage.settle();
     const id = `${session} ${request}`;
@@ -101,28 +99,57 @@ for (const [title, open] of Object.entries(STAGES)) {
     },
   );
 
-  oneQueue("[P-104] a request with a mismatched semaphore size is refused", async (askers) => {
-    await askers.ask("a", { names: ["api"], mode: "EX", slots: 3, take: 1 });
-    for (const other of [{ slots: 4, take: 1 }, {}]) {
-      const [, refused] = await askers.ask("b", { names: ["api"], mode: "EX", ...other });
+  test("[P-104] a request competes for its own number of slots while a semaphore is resized", async (askers) => {
+    const ask = (session: string, slots: number) =>
+      askers.ask(session, { names: ["api"], mode: "EX", slots, take: 1 });
+    const release = async (id: string) =>
+      (await askers.release(id)).flatMap((effect) => slotsIn(effect).map((slot) => [idOf(effect), slot]));
+    await ask("a", 2);
+    const [low] = await ask("a", 2);
+    const [small] = await ask("b", 2);
+    const [high, granted] = await ask("c", 3);
+    deepEqual(slotsIn(granted), [2]);
+    const [large] = await ask("b", 3);
+    await ask("b", 3);
+    deepEqual(await release(high), [[large, 2]]);
+    deepEqual(await release(low), [[small, 1]]);
+  });
+
+  oneQueue(
+    "[P-104] a larger semaphore size does not overtake a waiter for the lower slots",
+    async (askers) => {
+      const wish = { names: ["api"], mode: "EX" } as const;
+      await askers.ask("a", { ...wish, slots: 9, take: 1 });
+      await askers.ask("b", { ...wish, slots: 9, take: 9 });
+      deepEqual(slotsIn((await askers.ask("c", { ...wish, slots: 1_000, take: 2 }))[1]), [9, 10]);
+    },
+  );
+
+  oneQueue("[P-104] a name cannot be both a semaphore and an ordinary lock", async (askers) => {
+    const [plain, semaphore] = [{}, { slots: 3, take: 1 }];
+    for (
+      const [first, second, kind] of [[plain, semaphore, "an ordinary lock"], [
+        semaphore,
+        plain,
+        "a semaphore",
+      ]] as const
+    ) {
+      const [held] = await askers.ask("a", { names: ["api"], mode: "EX", ...first });
+      const [, refused] = await askers.ask("b", { names: ["api"], mode: "EX", ...second });
       ok(refused?.type === "refused");
       equal(refused.code, "BAD_REQUEST");
-      match(
-        refused.message,
-        /^Cannot lock "api" with(out| 4) slots: the name is in use with 3 slots\. All clients must use the same number of slots\.$/,
-      );
+      match(refused.message, new RegExp(`the name is in use as ${kind}`));
+      await askers.release(held);
     }
   });
 
-  test("[P-104] a mismatched size or a plain lock is not granted even if the first slot is free", async (askers) => {
+  test("[P-104] a plain lock is not granted even if the first slot is free", async (askers) => {
     const wish = { names: ["api"], mode: "EX", slots: 5 } as const;
     const [first] = await askers.ask("a", { ...wish, take: 1 });
     await askers.ask("a", { ...wish, take: 1 });
     await askers.release(first);
-    for (const other of [{}, { slots: 2, take: 2 }, { slots: 6, take: 1 }]) {
-      const [, answer] = await askers.ask("a", { names: ["api"], mode: "EX", ...other }, 0);
-      equal(answer?.type === "refused" && answer.code, "BAD_REQUEST", JSON.stringify(other));
-    }
+    const [, answer] = await askers.ask("a", { names: ["api"], mode: "EX" }, 0);
+    equal(answer?.type === "refused" && answer.code, "BAD_REQUEST");
     const [, fits] = await askers.ask("a", { ...wish, take: 1 }, 0);
     deepEqual(slotsIn(fits), [0]);
   });
@@ -194,6 +221,9 @@ for (const [title, open] of Object.entries(STAGES)) {
 const WISHES: readonly LockSpec[] = [
   { names: ["api"], mode: "EX", slots: 4, take: 1 },
   { names: ["api"], mode: "EX", slots: 4, take: 3 },
+  { names: ["api"], mode: "EX", slots: 1, take: 1 },
+  { names: ["api"], mode: "EX", slots: 2, take: 2 },
+  { names: ["api"], mode: "EX", slots: 6, take: 1 },
   { names: ["x", "y", "z"], mode: "EX", take: 1 },
   { names: ["z", "x"], mode: "PR", take: 1 },
   { names: ["z", "y", "x"], mode: "EX", take: 2 },
@@ -213,7 +243,8 @@ async function runHistory(open: () => StoreStage, seed: number): Promise<void> {
     for (const effect of effects) {
       if (effect.type !== "granted") continue;
       const id = idOf(effect);
-      const { take, names, mode } = waiting.get(id)!;
+      const { take, names, mode, slots = 1 } = waiting.get(id)!;
+      ok(effect.fenced.every(({ slot = 0 }) => slot < slots), JSON.stringify({ seed, id }));
       const places = effect.fenced.map(({ name, slot }) => slot === undefined ? name : `${name} ${slot}`);
       equal(new Set(places).size, take ?? names.length, JSON.stringify({ seed, id, places }));
       for (const [other, beside] of held) {

@@ -207,6 +207,7 @@ Deno.test("every etcd member in the Compose cluster compacts its history", () =>
     const environment = services[name]?.environment ?? {};
     equal(environment.ETCD_AUTO_COMPACTION_MODE, "periodic", name);
     equal(environment.ETCD_AUTO_COMPACTION_RETENTION, "1m", name);
+    equal(environment.ETCD_MAX_TXN_OPS, "1024", name);
   }
 });
 

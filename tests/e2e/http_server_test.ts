@@ -180,9 +180,9 @@ Deno.test("[P-3] an oversized WebSocket message is refused before its end, and t
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   using peer = await RawWebSocket.connect(daemon);
-  // The header and the first 200 kB of a 60 MB message.
+  // The header and the first 2.2 MB of a 60 MB message.
   await peer.write(Uint8Array.of(0x81, 0xff, 0, 0, 0, 0, 3, 0x93, 0x87, 0, 0, 0, 0, 0));
-  await peer.write(new Uint8Array(200_000));
+  await peer.write(new Uint8Array(2_200_000));
   const { messages, status } = await within("a refusal", peer.receiveAll());
   deepEqual([messages.map((text) => JSON.parse(text).error.code), status], [["LIMIT"], 1009]);
   equal(await within("the disconnect", peer.receive()), undefined);
@@ -192,7 +192,7 @@ Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message",
   using directory = temporaryDirectory();
   let nowMs = 0;
   const clock = { now: () => nowMs, wallMs: () => Date.now() };
-  await using daemon = await startDaemon(directory.path, [], { clock });
+  await using daemon = await startDaemon(directory.path, [withLimit("frameBytesMax", 65_536)], { clock });
   using peer = await RawWebSocket.connect(daemon, "/distrilock");
   for (let count = 0; count < 1_200; count++, nowMs += 300_000) {
     await peer.write(webSocketBytes({ opcode: OPCODE.ping, payload: new Uint8Array(125) }));

@@ -245,10 +245,10 @@ export class BenchDaemon {
     request: number,
     names: readonly string[],
     waitMs: number,
-    { graceMs = 0, take }: { graceMs?: number; take?: number } = {},
+    { graceMs = 0, take, slots }: { graceMs?: number; take?: number; slots?: number } = {},
   ): Effect | undefined {
     this.#open("s", graceMs);
-    const overrides = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take } as const;
+    const overrides = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take, slots } as const;
     this.store.acquire(overrides, this.#bench.nowMs);
     this.work();
     return this.answer(request);

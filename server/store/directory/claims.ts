@@ -32,7 +32,7 @@ import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
 import { isSubtreeName } from "../../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../../lock/request.ts";
-import { isCompound, OTHER_SLOTS, slotName } from "../../lock/slots.ts";
+import { isCompound, OTHER_SLOTS, SLOT_PROBES_MAX, slotName } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals, type TakenSession } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
@@ -724,12 +724,13 @@ export class LocalClaims implements Claims {
 
   /** Returns the first semaphore slot after slot 0 that another process holds. */
   #externalLocksInSlots(name: string): ExternalLocks {
-    for (let number = 1; number < SLOTS_MAX; number++) {
+    for (let number = 1, missing = 0; number < SLOTS_MAX && missing < SLOT_PROBES_MAX; number++) {
       const slot = slotName(name, number);
       const seen = this.#files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
       if (typeof seen === "number") {
         return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);
       }
+      if (!seen) missing++;
       if (seen?.mode) return seen;
       // Slots are tried in order and NFS lock files are never removed, so the first missing file is the end.
       if (!seen && this.#isOnNfs) break;

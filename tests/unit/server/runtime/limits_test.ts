@@ -22,7 +22,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     waitersPerSessionMax: 10_000,
     queueLengthMax: 20_000,
     watchesPerSessionMax: 100,
-    frameBytesMax: 65_536,
+    frameBytesMax: 1_048_576,
     outputBytesMax: 1_048_576,
     idleFilesMax: 1_024,
     helloTimeoutMs: 10_000,

@@ -9,7 +9,6 @@ import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../../server/lock/responses.ts";
 import type { Acquire, SessionId } from "../../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
-import { slotNames } from "../../../../../server/lock/slots.ts";
 import {
   IDLE_FILE_MS,
   NOTE_INTERVAL_MS,
@@ -1462,7 +1461,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     for (const session of ["g", "h"]) one.grant(1, "PR", { ...GRACED, session });
     const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0, reason: "nightly" } as const;
     one.store.acquire({ ...wanted, request: 2, names: ["a", "b"], ttlMs: 4_000 }, bench.nowMs);
-    one.store.acquire({ ...wanted, request: 3, names: slotNames("t", 3), slots: 3, take: 2 }, bench.nowMs);
+    one.store.acquire({ ...wanted, request: 3, names: ["t"], slots: 3, take: 2 }, bench.nowMs);
     one.store.acquire({ ...wanted, request: 4, names: namesOfPaths(paths), paths }, bench.nowMs);
     one.work();
     const before = listed(one);
@@ -1525,7 +1524,7 @@ testLocalAndNfs(
     const [one, other] = [bench.daemon({ ...saves, lanes: 4 }), bench.daemon({ ...saves, lanes: 4 })];
     const names = ["a", "b", "c", "d"];
     const tokens = names.map((name, index) => one.grant(1 + index, "EX", { ...GRACED, name }));
-    const pool = { names: slotNames("t", 2), slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
+    const pool = { names: ["t"], slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
     one.store.acquire({ session: "g" as SessionId, request: 5, ...pool }, bench.nowMs);
     one.work();
     const kept = one.grant(6, "EX", GRACED);
@@ -1812,7 +1811,7 @@ testLocalAndNfs(
   (saves) => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-    holdLong(bench, one, "g", { names: slotNames("x", 2), mode: "EX", slots: 2, take: 1 });
+    holdLong(bench, one, "g", { names: ["x"], mode: "EX", slots: 2, take: 1 });
     const { token } = one.store.holdingsOf("g" as SessionId).locks[0]!;
     bench.pass(300);
     one.kill();
@@ -2350,7 +2349,7 @@ testLocalAndNfs(
   (saves) => {
     using bench = new StoreBench();
     const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-    const terms = { names: slotNames("x", 3), slots: 3, take: 1 };
+    const terms = { names: ["x"], slots: 3, take: 1 };
     const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
     const [, , token] = [take(1), take(2), take(3)];
     for (const request of [1, 2]) one.release(request, "g");
@@ -2384,7 +2383,7 @@ testLocalAndNfs(
   (saves) => {
     using bench = new StoreBench();
     const one = bench.daemon(saves);
-    const terms = { names: slotNames("x", 2), slots: 2, take: 1 };
+    const terms = { names: ["x"], slots: 2, take: 1 };
     const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
     const [, token] = [take(1), take(2)];
     one.release(1, "g");
@@ -2436,7 +2435,7 @@ Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's na
   one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
   const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
   for (const request of [1, 2]) {
-    one.store.acquire({ ...wanted, request, names: slotNames("t", 2), slots: 2, take: 1 }, bench.nowMs);
+    one.store.acquire({ ...wanted, request, names: ["t"], slots: 2, take: 1 }, bench.nowMs);
   }
   one.work();
   one.kill();

@@ -15,7 +15,6 @@ import { Heap } from "../../../../../server/runtime/deadlines.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
 import { Resource } from "../../../../../server/lock/request.ts";
-import { slotNames } from "../../../../../server/lock/slots.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import { FakeEtcd } from "../../../../support/fake_etcd.ts";
 import { slowTest } from "../../../../support/short_run.ts";
@@ -392,7 +391,7 @@ for (
   const [what, wanted] of Object.entries({
     "32 names": { names: MANY },
     "31 of 32 names": { names: MANY, take: 31 },
-    "32 of 62 slots": { names: slotNames("x", 62), slots: 62, take: 32 },
+    "32 of 62 slots": { names: ["x"], slots: 62, take: 32 },
   })
 ) {
   Deno.test(`[P-32] [P-104] EtcdStore grants ${what} to a waiting request, immediately or once they are free`, async () => {
@@ -412,6 +411,32 @@ for (
     deepEqual(stage.etcd.keys().filter((key) => /^t\/[hwc]/.test(key)), []);
   });
 }
+
+Deno.test("[P-32] EtcdStore names etcd's setting if a request or its later release would be too large", async () => {
+  const names = Array.from({ length: 256 }, (_, index) => `n${index}`);
+  for (
+    const wanted of [{ names }, { names: names.slice(0, 120), take: 20 }, {
+      names: ["x"],
+      slots: 99,
+      take: 63,
+    }]
+  ) {
+    await using stage = new FakeEtcdStage();
+    const acquire = { session: "a" as SessionId, mode: "EX", waitMs: 5_000, ...wanted } as const;
+    stage.home("a").acquire({ ...acquire, request: 1 }, 0);
+    await stage.settle();
+    ok(
+      stage.effects.some((effect) =>
+        effect.type === "refused" && effect.message.includes("--max-txn-ops=1024")
+      ),
+    );
+    deepEqual(takeSortedEffects(stage), ["refused a1 LIMIT"]);
+    stage.etcd.operationsMax = 1_024;
+    stage.home("a").acquire({ ...acquire, request: 2 }, 0);
+    await stage.settle();
+    deepEqual(takeSortedEffects(stage), ["granted a2"]);
+  }
+});
 
 Deno.test("[P-86] EtcdStore does not delay renewals while another session releases a thousand locks", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
@@ -436,8 +461,8 @@ Deno.test("[P-86] EtcdStore does not delay renewals while another session releas
   equal(store.lockCount, 1);
 });
 
-Deno.test("[P-104] EtcdStore grants only one of concurrent requests with different slot counts", async () => {
-  for (const [one, other] of [[undefined, 3], [3, undefined], [1, 4], [4, 1], [2, 3]] as const) {
+Deno.test("[P-104] EtcdStore grants only one of concurrent requests with and without slots", async () => {
+  for (const [one, other] of [[undefined, 3], [3, undefined], [undefined, 1], [1, undefined]] as const) {
     for (const mode of ["EX", "PR", "NL"] as const) {
       for (const waitMs of [0, Infinity]) {
         await using stage = new FakeEtcdStage();
@@ -445,7 +470,7 @@ Deno.test("[P-104] EtcdStore grants only one of concurrent requests with differe
         for (const [session, slots] of [["a", one], ["b", other]] as const) {
           const wanted = slots === undefined
             ? { names: ["x"], mode }
-            : { names: slotNames("x", slots), mode: "EX", slots, take: 1 } as const;
+            : { names: ["x"], mode: "EX", slots, take: 1 } as const;
           const id = session as SessionId;
           stage.home(session).acquire({ session: id, request: 2, waitMs, ...wanted }, 0);
         }

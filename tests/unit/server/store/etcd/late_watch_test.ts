@@ -7,7 +7,6 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../../client/protocol/modes.ts";
 import type { Acquire } from "../../../../../server/lock/commands.ts";
-import { slotNames } from "../../../../../server/lock/slots.ts";
 import { remove } from "../../../../../server/store/etcd/calls.ts";
 import type { SessionId, StoreEffect } from "../../../../../server/store/store.ts";
 import { eventually, NEVER_MS } from "../../../../support/eventually.ts";
@@ -16,7 +15,7 @@ import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 const [A, B] = ["a", "b"] as [SessionId, SessionId];
-const TRY_SLOT = { names: slotNames("x", 2), slots: 2, take: 1, waitMs: 0 };
+const TRY_SLOT = { names: ["x"], slots: 2, take: 1, waitMs: 0 };
 
 /** A stage that pauses its watches after an initial scenario. Commands resolve to the emitted effects. */
 class LateStage extends FakeEtcdStage {
@@ -254,7 +253,7 @@ Deno.test("[I-7] EtcdStore leaves no conversion key when the retry succeeds imme
 Deno.test("[P-30] EtcdStore accepts a different slot count for a name that was just released", async () => {
   await using stage = await LateStage.after("a 1 EX -> +a1");
   deepEqual(await stage.release(A, 1), ["released a90"]);
-  const heard = await stage.acquire(A, 2, { names: slotNames("x", 5), slots: 5, take: 1 });
+  const heard = await stage.acquire(A, 2, { names: ["x"], slots: 5, take: 1 });
   deepEqual([...heard, ...await stage.catchUp()], ["granted a2"]);
 });
 
@@ -354,9 +353,37 @@ Deno.test("[P-104] EtcdStore grants a try-lock a slot whose release is not yet i
   deepEqual(await stage.catchUp(), ["granted a2"]);
 });
 
+Deno.test("[I-4] [P-104] EtcdStore cancels a wait that was granted a slot which the mirror does not show", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
+  for (const [session, request] of [[A, 2], [A, 3], [B, 2]] as const) {
+    await stage.acquire(session, request, { slots: 2, take: 1 });
+    await stage.catchUp();
+  }
+  stage.etcd.isHeldBack = true;
+  await stage.release(A, 3);
+  equal(stage.etcd.keys("t/h/x").length, 2);
+  stage.home(B).cancel(B, 3, 2, 0);
+  await eventually("the response", () => stage.effects.some(({ type }) => type === "cancelled"));
+  equal(stage.etcd.keys("t/h/x").length, 1);
+});
+
+Deno.test("[I-19] [P-104] EtcdStore releases a slot that a full etcd granted despite its error", async () => {
+  await using stage = await LateStage.after("a 1 EX z -> +a1");
+  await stage.acquire(A, 2, TRY_SLOT);
+  await stage.catchUp();
+  stage.etcd.isHeldBack = true;
+  stage.etcd.fate = () => {
+    stage.etcd.fate = () => "fine";
+    return "fills";
+  };
+  deepEqual(await stage.acquire(A, 3, TRY_SLOT), ["refused a3 STORE_UNAVAILABLE"]);
+  await stage.catchUp();
+  equal(stage.etcd.keys("t/h/x").length, 1);
+});
+
 Deno.test("[P-44] EtcdStore breaks a multi-slot lock once", async () => {
   await using stage = await LateStage.after("a 1 EX z -> +a1\nb 1 EX y -> +b1");
-  await stage.acquire(A, 2, { ...TRY_SLOT, names: slotNames("x", 3), slots: 3, take: 3 });
+  await stage.acquire(A, 2, { ...TRY_SLOT, names: ["x"], slots: 3, take: 3 });
   await stage.catchUp();
   const before = stage.etcd.transactions;
   await stage.break(B);

@@ -7,7 +7,6 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Fault } from "../../../../../client/protocol/codes.ts";
 import type { EtcdStore } from "../../../../../server/store/etcd/etcd_store.ts";
 import { WaitQueue } from "../../../../../server/lock/queue.ts";
-import { slotNames } from "../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import {
@@ -74,7 +73,7 @@ Deno.test("[P-15] EtcdStore reports a lost slot with its name and reason after a
   const [one, two] = stage.stores;
   ok(one && two);
   one.openSession("a" as SessionId, { name: "a" }, 0, { graceMs: 5_000, digest: "d1" });
-  const wanted = { names: slotNames("x", 2), mode: "EX", take: 1, slots: 2, waitMs: 0 } as const;
+  const wanted = { names: ["x"], mode: "EX", take: 1, slots: 2, waitMs: 0 } as const;
   for (const request of [1, 2]) {
     one.acquire({ session: "a" as SessionId, request, ...wanted }, 0);
     await stage.settle();

@@ -234,16 +234,17 @@ for (const others of ["keep all others", "pass each on among themselves"]) {
     const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
     const names = slotNames("t", 16);
     const held = others === "keep all others" ? names.slice(0, -1) : names;
+    const slot = { name: "t", terms: { slots: 16, take: 1 } };
     let id = 0;
-    for (const name of held) one.grant(++id, "EX", { name });
+    held.forEach(() => one.grant(++id, "EX", slot));
     cut(other);
-    other.acquireAll(1, names, Infinity, { take: 1 });
+    other.acquireAll(1, ["t"], Infinity, { slots: 16, take: 1 });
     for (let trips = 0; !other.holds(1); trips++) {
       ok(trips < 200, "it is granted");
       roundTrip(bench, other);
       // Infrequently, so that no wait note is present by chance.
       if (held !== names || trips % 40 !== 39) continue;
-      for (const name of names) one.wait(++id, "EX", { name });
+      names.forEach(() => one.wait(++id, "EX", slot));
       for (let lock = id - 31; lock <= id - 16; lock++) if (one.holds(lock)) one.release(lock);
     }
     other.check();
@@ -338,7 +339,7 @@ Deno.test("[I-15] [P-104] with a slow server, semaphore waiters are granted in o
   const names = slotNames("t", 8);
   const ids = [1, 2, 3, 4, 5, 6];
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
-  for (const id of ids) other.acquireAll(id, names, Infinity, { take: 1 });
+  for (const id of ids) other.acquireAll(id, ["t"], Infinity, { slots: 8, take: 1 });
   cut(other);
   for (const id of ids) {
     one.release(names.length + 1 - id);
