@@ -62,7 +62,7 @@ import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
-import { secretOf } from "./store/directory/saved_sessions.ts";
+import { secretOf } from "./store/directory/secret.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { Store, StoreEffect } from "./store/store.ts";

@@ -5,20 +5,17 @@
  */
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { type Log, SILENT_LOG } from "../../server/runtime/log.ts";
-import {
-  DirectoryStore,
-  type DirectoryStoreOptions,
-  type LocalStoreOptions,
-} from "../../server/store/directory/directory_store.ts";
+import { DirectoryStore, type LocalStoreOptions } from "../../server/store/directory/directory_store.ts";
+import type { TableStoreOptions } from "../../server/store/table_store.ts";
 import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
 import { NfsClaims } from "../../server/store/directory/nfs/nfs_claims.ts";
 import { InlineWorkerPool } from "./inline_worker_pool.ts";
 
 /** NFS-specific additions to the directory store's options. */
-export interface InlineNfsStoreOptions extends Omit<DirectoryStoreOptions, "arbiter"> {
+export interface InlineNfsStoreOptions extends Omit<TableStoreOptions, "arbiter"> {
   readonly calls: FileCalls;
   readonly directory: string;
-  readonly limits: DirectoryStoreOptions["limits"] & {
+  readonly limits: TableStoreOptions["limits"] & {
     readonly lockFilesMax: number;
     readonly idleFilesMax: number;
   };

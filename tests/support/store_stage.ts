@@ -10,6 +10,7 @@ import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
+import { StandaloneStore } from "../../server/store/standalone/standalone_store.ts";
 import type { LockEvent } from "../../server/lock/commands.ts";
 import type { SessionId, Store, StoreEffect } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
@@ -82,8 +83,6 @@ export interface DirectoryStageOptions {
   readonly mount?: string;
   /** The kind of directory. Default: local. NFS jobs run on the calling thread. */
   readonly over?: "local" | "nfs";
-  /** The daemon has exclusive use of the directory. Local only. */
-  readonly sole?: boolean;
   /** The number of daemons. Default: 1. Local only. */
   readonly daemons?: number;
 }
@@ -99,7 +98,7 @@ export class DirectoryStage extends StoreStage {
   readonly #pool: InlineWorkerPool | undefined;
   readonly #directory: string;
 
-  constructor({ mount, over = "local", sole = false, daemons = 1, limits }: DirectoryStageOptions = {}) {
+  constructor({ mount, over = "local", daemons = 1, limits }: DirectoryStageOptions = {}) {
     super();
     const prefix = "distrilock-stage-";
     this.#directory = Deno.makeTempDirSync(mount ? { prefix, dir: mount } : { prefix });
@@ -114,7 +113,7 @@ export class DirectoryStage extends StoreStage {
     };
     const calls = mount ? openedDirect(LIBC) : UNSYNCED_LIBC;
     if (over === "local") {
-      const open = () => DirectoryStore.local({ ...common, calls, libc: LIBC, keepFiles: false, sole });
+      const open = () => DirectoryStore.local({ ...common, calls, libc: LIBC, keepFiles: false });
       this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
       return;
     }
@@ -136,6 +135,26 @@ export class DirectoryStage extends StoreStage {
   async [Symbol.asyncDispose](): Promise<void> {
     for (const store of this.stores) await store.close();
     Deno.removeSync(this.#directory, { recursive: true });
+  }
+}
+
+/** A standalone store without persistence. */
+export class StandaloneStage extends StoreStage {
+  readonly stores = [
+    new StandaloneStore({
+      effects: (effect) => this.effects.push(effect),
+      clock: this.clock,
+      timers: this.timers,
+      limits: LIMITS,
+    }),
+  ] as const;
+
+  settle(): Promise<void> {
+    return Promise.resolve();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.stores[0].close();
   }
 }
 
@@ -221,5 +240,6 @@ export const STAGES: Readonly<Record<string, () => StoreStage>> = {
   "a directory": () => new DirectoryStage(),
   "two daemons of a directory": () => new DirectoryStage({ daemons: 2 }),
   "a directory on NFS": () => new DirectoryStage({ over: "nfs" }),
+  "a standalone store": () => new StandaloneStage(),
   "three daemons on etcd": () => new FakeEtcdStage(),
 };

@@ -29,14 +29,11 @@ import {
 } from "../../../ffi/file_calls.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { LIST_PARTIES_MAX } from "../../../client/protocol/limits.ts";
-import type { ClientProfile, Party } from "../../../client/protocol/messages.ts";
+import type { Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
-import { LOCK_BYTES } from "../../runtime/limits.ts";
-import type { Acquire } from "../../lock/commands.ts";
-import { distinct, partyOf } from "../../lock/responses.ts";
-import type { RestoredState } from "../../lock/table.ts";
+import { distinct } from "../../lock/responses.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
 import { isInSlot, withoutSlot } from "../../lock/slots.ts";
 import type { AbandonedName, AbandonedNames } from "../store.ts";
@@ -44,6 +41,19 @@ import { type AbandonedLocks, type BreakRequest, newRun, NOTHING_ABANDONED } fro
 import { tryFor } from "./ledger.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 import { MARK_SLOTS } from "./record.ts";
+import {
+  entriesOf,
+  type Entry,
+  holderAt,
+  type SavedLock,
+  type SavedPlace,
+  type SavedRequest,
+  type SavedSession,
+  type SessionJournals,
+  type TakenSession,
+  weightOf,
+  type Weights,
+} from "../journal_records.ts";
 
 /** A journal is compacted when it exceeds this size. */
 const BYTES_MAX = 4 * 2 ** 20;
@@ -65,11 +75,6 @@ const RETENTION_MS_MIN = 60_000;
  */
 const OVERDUE_MAX = MARK_SLOTS / 2;
 const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
-/**
- * Upper bounds on a request's heap use, before or after a resume: per name, and per character of its line.
- */
-const NAME_BYTES = 2_048;
-const CHARACTER_BYTES = 4;
 /** Wall clock differences below this are measurement noise, not a clock step. */
 const CLOCK_TOLERANCE_MS = 10;
 /** The tolerance for an NFS server's clock, which is read from coarse file timestamps. */
@@ -98,71 +103,6 @@ export function slotsOfJournals(directory: string, own?: number): ReadonlySet<nu
   return new Set(names.flatMap((match) => match && Number(match[2]) !== own ? Number(match[1]) : []));
 }
 
-/** The client that is trying to resume a session. */
-export interface ResumeCaller {
-  readonly id: string;
-  readonly account: string;
-  /** Returns false once the result is no longer needed. */
-  readonly isConnected?: (() => boolean) | undefined;
-}
-
-/** A session's journal record. Timestamps are Unix milliseconds. */
-export interface SavedSession {
-  readonly client?: ClientProfile | undefined;
-  readonly graceMs: number;
-  readonly digest?: string | undefined;
-  readonly subject?: string | undefined;
-  readonly account?: string | undefined;
-  readonly countsTtl?: boolean | undefined;
-  /**
-   * On NFS, during a takeover: the runs that owned the session before, whose grace marks still protect its
-   * locks.
-   */
-  readonly earlierRuns?: readonly number[];
-  readonly sinceMs: number;
-}
-
-/** The journal record of a lock or wait. Timestamps are Unix milliseconds, and null means never. */
-export interface SavedRequest {
-  readonly wanted: Omit<Acquire, "session" | "request">;
-  /** One entry per name, in order. A token of 0 means that the request is waiting. */
-  readonly places: RestoredState["places"];
-  readonly arrival: number;
-  readonly sinceMs: number;
-  /** When the wait times out or the lock expires. */
-  readonly endsMs: number | null;
-  readonly ttlMs: number | null;
-  /** The reason, if the lock was broken after its daemon exited. */
-  readonly brokenWhy?: string;
-}
-
-/** One change: of a session, or of one of its locks. */
-export type Entry = readonly [session: string, lock: number | null, value?: SavedSession | SavedRequest];
-
-/** A session taken over from a dead daemon. */
-export interface TakenSession {
-  /** The run number in the dead daemon's grace marks. */
-  readonly run: number;
-  /** See {@link RestoredState.generations}. */
-  readonly generations: number;
-  readonly saved: SavedSession;
-  readonly requests: ReadonlyMap<number, SavedRequest>;
-  /** The highest id of any acquire request, including finished requests, or 0. */
-  readonly highestId: number;
-  /** See {@link weightOf}; absent if it was not counted. */
-  readonly weight?: number;
-}
-
-/** The lock quota that each account's sessions in dead daemons' journals use. */
-export type Weights = ReadonlyMap<string, number>;
-
-/** Serializes a session as journal entries. */
-export function entriesOf(id: string, { saved, requests, highestId }: TakenSession): Entry[] {
-  const entries = [...requests].map(([lock, request]): Entry => [id, lock, request]);
-  if (!requests.has(highestId)) entries.unshift([id, highestId]);
-  return [[id, null, saved], ...entries];
-}
-
 /** The journal header. `run` and `slot` match the daemon's grace marks. */
 export interface Run {
   readonly run: number;
@@ -184,56 +124,6 @@ export interface Run {
   readonly deadMs?: number;
   /** One more than the highest generation among the daemons that were dead when this run started. */
   readonly generation?: number;
-}
-
-/** The journal operations that {@link SavedSessions} uses. On NFS a worker performs them asynchronously. */
-export interface SessionJournals {
-  /** Whether this daemon's journal is mostly obsolete and should be compacted with {@link replace}. */
-  readonly needsCompaction: boolean;
-  /**
-   * On NFS, receives the errors that would otherwise be thrown. `isFirst` means that the previous write
-   * succeeded.
-   */
-  onFailed?: (error: Error, how: { readonly isFirst: boolean }) => void;
-  /**
-   * Appends changes, and throws if the journal cannot grow. Existing records then stay accurate, but new
-   * locks may be missing until the journal is replaced.
-   */
-  append(entries: readonly Entry[]): void;
-  /** Creates the journal or replaces its content. Throws like {@link append}. */
-  replace(entries: readonly Entry[]): void;
-  /**
-   * Starts an incremental compaction with these entries. Appends go to both files until {@link finishCompaction}
-   * renames the new file into place. A failure or a {@link replace} aborts the compaction. Both methods throw
-   * if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
-   */
-  beginCompaction?(entries: readonly Entry[]): void;
-  finishCompaction?(): void;
-  /** On NFS, calls `done` once the worker has processed all changes so far. */
-  afterWrites?(done: () => void): void;
-  /**
-   * Takes over a dead daemon's session. `proceed` receives the session if it exists and passes
-   * authentication, a fault if the journals are unreadable, and otherwise undefined. Unless `proceed` returns
-   * false, the session then belongs to this daemon and no other daemon can find it.
-   */
-  take(
-    session: string,
-    isAuthentic: (saved: SavedSession) => boolean,
-    proceed: (taken: TakenSession | Fault | undefined) => boolean,
-    caller?: ResumeCaller,
-  ): void;
-  /**
-   * Lists the abandoned locks: those of dead daemons whose clients may still resume. Calls `done` within one
-   * second, with an empty list if the journals cannot be read in time.
-   */
-  listAbandoned(done: (left: AbandonedNames) => void): void;
-  /**
-   * Deletes journals that no client can resume from. Calls `done`, possibly later, with the quota used by the
-   * rest.
-   */
-  tidy(done: (weights: Weights) => void): void;
-  /** Closes this daemon's journal so that other daemons can take over, or deletes it if `isEmpty`. */
-  close(isEmpty: boolean): void;
 }
 
 /** The part of a dead daemon's journal that has been read so far. */
@@ -264,21 +154,6 @@ interface DeadSession {
   weight?: number;
 }
 
-/**
- * Returns how much of `locksMax` a session uses until it is resumed [P-92]. A lock with little metadata
- * counts as about a third, so that a client that died with its daemon has enough quota to acquire its locks
- * again.
- */
-function weightOf({ requests }: DeadSession): number {
-  let weight = 0;
-  for (const request of requests.values()) {
-    const names = request.wanted.names.length;
-    const bytes = names * NAME_BYTES + JSON.stringify(request).length * CHARACTER_BYTES;
-    weight += Math.min(names, bytes / LOCK_BYTES.directory);
-  }
-  return Math.ceil(weight);
-}
-
 type IsAuthentic = (saved: SavedSession, id: string) => boolean;
 type Proceed = (taken: ReadonlyMap<string, TakenSession>) => boolean;
 
@@ -292,16 +167,6 @@ function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | u
   const held = (journal: DeadJournal) => all(journal).filter(({ places }) => places[0]?.token !== 0);
   return journals.filter(({ sessions }) => sessions.has(id))
     .sort((one, other) => all(other).length - all(one).length || held(other).length - held(one).length)[0];
-}
-
-type SavedPlace = SavedRequest["places"][number];
-
-/** A lock in a journal. `id` is the session id, and `lock` the request id. */
-interface SavedLock {
-  readonly id: string;
-  readonly lock: number;
-  readonly saved: SavedRequest;
-  readonly session: SavedSession;
 }
 
 /** The locks on a name and its slots. */
@@ -1222,14 +1087,6 @@ function removeFromIndex(index: Map<string, IndexedName>, { places }: Pick<Saved
 /** Returns the locks in a journal on a name or its slots. */
 function locksOn(journal: DeadJournal, name: string): IteratorObject<[SavedPlace, SavedLock]> {
   return indexOf(journal).get(name)?.locks.entries() ?? [].values();
-}
-
-/** Describes the holder of one of a lock's names. */
-function holderAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Party {
-  const places = saved.places.map((each) => ({ ...each, resource: each }));
-  const endsMs = saved.endsMs ?? Infinity;
-  const request = { ...saved, id: lock, session: { id, client: session.client }, places, endsMs };
-  return partyOf({ ...place, resource: place, request }, 0);
 }
 
 /** One name of an abandoned lock, and the deadline for its client to resume, if any. */

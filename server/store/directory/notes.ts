@@ -19,6 +19,7 @@ import type { Clock } from "../../runtime/clock.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { lockedByOthers, type LockFile } from "./lock_files.ts";
 import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
+import type { HolderNote } from "../arbiter.ts";
 
 /** Offset of the value block, in bytes. */
 export const VALUE_AT = 2560;
@@ -177,12 +178,6 @@ export function readHolderNote(calls: FileCalls, fd: number, reader?: string): P
   // An EX grant stores its token plus one. Concurrent grants may move the record past a CR holder's token.
   const newest = readMode(bytes, 0) === "EX" ? number - 1 : number;
   return fileToken === newest ? party : undefined;
-}
-
-/** A holder as shown to other daemons. */
-export interface HolderNote extends Party {
-  /** The lock's token in this file, if it differs from `token`. */
-  readonly fileToken?: number;
 }
 
 /** A note as it is stored. */

@@ -8,7 +8,8 @@ import type { Libc } from "../../../ffi/libc.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { newRun } from "./grace_marks.ts";
-import { DirectoryStore, type DirectoryStoreOptions, type LocalStoreOptions } from "./directory_store.ts";
+import { DirectoryStore, type LocalStoreOptions } from "./directory_store.ts";
+import type { TableStoreOptions } from "../table_store.ts";
 import { slotsOfJournals } from "./journal.ts";
 import { SharingError } from "./ledger.ts";
 import { idleTimeoutMs, leaseValidityOf } from "./nfs/lease_validity.ts";
@@ -24,7 +25,7 @@ const WORKER_COUNT = 4;
 const SILENT_HEARTBEATS = 4;
 
 /** Options of {@link openStore}. */
-export interface OpenStoreOptions extends Omit<DirectoryStoreOptions, "arbiter"> {
+export interface OpenStoreOptions extends Omit<TableStoreOptions, "arbiter"> {
   readonly directory: string;
   readonly limits: Limits & { readonly lockFilesMax: number };
   /** The file calls of a local store. */

@@ -30,19 +30,17 @@ import type { Admission, Candidate } from "../../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, QueueEntry } from "../../../lock/request.ts";
+import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "../claims.ts";
 import {
   type Arbiter,
   type ArbiterHost,
   type ExternalLocks,
   type ExternalLookup,
-  NFS_FAIRNESS,
-  NFS_RETRY_MS_MAX,
-  NFS_RETRY_MS_MIN,
   NO_EXTERNAL_LOCKS,
   type OnBroken,
   unknownExternalLocks,
   type Verdict,
-} from "../claims.ts";
+} from "../../arbiter.ts";
 import type { AbandonedNames } from "../../store.ts";
 import type {
   Entry,
@@ -51,7 +49,7 @@ import type {
   SessionJournals,
   TakenSession,
   Weights,
-} from "../journal.ts";
+} from "../../journal_records.ts";
 import { idleTimeoutMs, type LeaseValidity } from "./lease_validity.ts";
 import {
   Dispatcher,

@@ -18,7 +18,7 @@ import {
 import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace_marks.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
-import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
+import { secretOf } from "../../../../../server/store/directory/secret.ts";
 import { MARK_SLOTS, slotAt } from "../../../../../server/store/directory/record.ts";
 import type { Adopted } from "../../../../../server/store/store.ts";
 import { type CallKind, FaultyFiles } from "../../../../support/faulty_files.ts";

@@ -4,17 +4,14 @@
  *
  * @module
  */
-import { errnoName } from "../../../ffi/errno.ts";
-import type { Fault } from "../../../client/protocol/codes.ts";
-import type { ClientProfile } from "../../../client/protocol/messages.ts";
-import type { FileCalls } from "../../../ffi/file_calls.ts";
-import { type Clock, epochMsOf } from "../../runtime/clock.ts";
-import type { Task, Timers } from "../../runtime/deadlines.ts";
-import type { Log } from "../../runtime/log.ts";
-import type { SessionId, SessionParams } from "../../lock/commands.ts";
-import { PRIVATE_DIRECTORY } from "./lock_files.ts";
-import type { LockRequest } from "../../lock/request.ts";
-import type { AbandonedNames } from "../store.ts";
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { ClientProfile } from "../../client/protocol/messages.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
+import type { Log } from "../runtime/log.ts";
+import type { SessionId, SessionParams } from "../lock/commands.ts";
+import type { LockRequest } from "../lock/request.ts";
+import type { AbandonedNames } from "./store.ts";
 import type {
   Entry,
   ResumeCaller,
@@ -23,7 +20,7 @@ import type {
   SessionJournals,
   TakenSession,
   Weights,
-} from "./journal.ts";
+} from "./journal_records.ts";
 
 /** Options of {@link SavedSessions}. */
 export interface SavedSessionsOptions {
@@ -37,8 +34,6 @@ export interface SavedSessionsOptions {
   readonly onWeighed: (weights: Weights) => void;
 }
 
-/** Length of the secret of a directory, in bytes. */
-const SECRET_BYTES = 32;
 /** Retry interval after a journal write has failed. */
 const REPAIR_INTERVAL_MS = 1_000;
 /**
@@ -48,58 +43,6 @@ const CLEANUP_INTERVAL_MS = 5_000;
 /** Requests copied per batch during compaction, and the delay between batches. */
 const COPY_BATCH_SIZE = 256;
 const COPY_INTERVAL_MS = 1;
-
-/**
- * Returns the secret from which HTTP lock keys are derived, creating it on first use. All daemons of a
- * directory share it, so keys survive a restart. May throw an OS error, for example on a full disk.
- */
-export function secretOf(calls: FileCalls, directory: string): Uint8Array {
-  const path = `${directory}/${PRIVATE_DIRECTORY}/secret`;
-  const known = readSecret(calls, path);
-  if (known) return known;
-  const scratch = `${path}-${crypto.randomUUID()}`;
-  const secret = crypto.getRandomValues(new Uint8Array(SECRET_BYTES));
-  const checked = (result: number) => orThrow(result, `write ${path}`);
-  const fd = checked(calls.open(scratch, "open-or-create"));
-  try {
-    for (let at = 0; at < SECRET_BYTES;) at += checked(calls.write(fd, secret.subarray(at), at));
-    checked(calls.sync(fd));
-    // link(2) publishes the file atomically, and only one of two racing daemons succeeds.
-    Deno.linkSync(scratch, path);
-  } catch (error) {
-    // On a file system without hard links, the secret stays private to this daemon.
-    const isKnown = error instanceof Deno.errors.AlreadyExists ||
-      error instanceof Deno.errors.PermissionDenied;
-    if (!isKnown) throw error;
-  } finally {
-    calls.close(fd);
-    calls.unlink(scratch);
-  }
-  return readSecret(calls, path) ?? secret;
-}
-
-function readSecret(calls: FileCalls, path: string): Uint8Array | undefined {
-  try {
-    const { isFile, size } = Deno.lstatSync(path);
-    // A truncated secret would make keys guessable, and a symlink could make root read an arbitrary file.
-    if (!isFile || size !== SECRET_BYTES) return void Deno.removeSync(path);
-  } catch (error) {
-    if (!(error instanceof Deno.errors.NotFound)) throw error;
-    return undefined;
-  }
-  const fd = orThrow(calls.open(path, "existing"), `read ${path}`);
-  const secret = new Uint8Array(SECRET_BYTES);
-  const count = calls.read(fd, secret, 0);
-  calls.close(fd);
-  return orThrow(count, `read ${path}`) === SECRET_BYTES ? secret : undefined;
-}
-
-/** Returns the result of a file call, or throws its error. */
-function orThrow(result: number, action: string): number {
-  if (result >= 0) return result;
-  const code = errnoName(-result);
-  throw Object.assign(new Error(`Cannot ${action}: ${code}.`), { code });
-}
 
 /** A session of this daemon. */
 interface OwnSession {

@@ -1,0 +1,618 @@
+/**
+ * The common part of the directory and standalone stores. The lock table arbitrates between this daemon's
+ * sessions, and an {@link Arbiter} accounts for the locks of other daemons.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import type {
+  ClientProfile,
+  ExplainedName,
+  Guarantee,
+  HeldLock,
+  LostLock,
+  ValueBlock,
+} from "../../client/protocol/messages.ts";
+import { MODES } from "../../client/protocol/modes.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
+import {
+  distinct,
+  explain,
+  type LockTableLimits,
+  nameState,
+  parseCompletionRecord,
+  partyOf,
+  pathHolders,
+  termsOf,
+  wallTime,
+} from "../lock/responses.ts";
+import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionParams } from "../lock/commands.ts";
+import { TRY_ADMISSION_MS } from "../lock/claims.ts";
+import { enclosingSubtrees, isRelated } from "../lock/paths.ts";
+import { findBreakTargets, publicName, refuseBreak, slotsElsewhere, withoutSlot } from "../lock/slots.ts";
+import type { LockRequest, RestoredRequest, SessionLocks } from "../lock/request.ts";
+import { LockTable } from "../lock/table.ts";
+import {
+  type AbandonedNames,
+  type Adopted,
+  CONGESTION_POLL_MS,
+  type Holdings,
+  listNames,
+  type ListQuery,
+  type Store,
+} from "./store.ts";
+import type { ResumeCaller, SavedRequest, TakenSession, Weights } from "./journal_records.ts";
+import { SavedSessions, type SavedSessionsOptions } from "./saved_sessions.ts";
+import {
+  type Arbiter,
+  type ArbiterHost,
+  type ExternalLocks,
+  type ExternalLookup,
+  type HolderNote,
+  NO_EXTERNAL_LOCKS,
+} from "./arbiter.ts";
+
+/** Pending NFS reads at which a session is paused. Their responses may all be built in one go. */
+const READS_MAX = 16;
+/** The limit while the file server is unavailable. It is higher so that heartbeats still get through. */
+const STALLED_READS_MAX = 1_024;
+
+/** The pending `who`, `explain` and `list` requests of a session. */
+interface Reads {
+  count: number;
+  /** Set while the session is paused; resolves when no read is pending. */
+  backlog?: PromiseWithResolvers<void>;
+}
+
+/** Options of {@link TableStore}. */
+export interface TableStoreOptions {
+  readonly effects: EffectSink;
+  readonly clock: Clock;
+  readonly timers: Timers;
+  readonly limits: LockTableLimits;
+  /** This daemon's name in holder notes, e.g. `app3[4711]`. */
+  readonly daemon: string;
+  /**
+   * Logs a lock file fault during a resume and returns the version for the client. By default the client gets
+   * the full fault.
+   */
+  readonly report?: (fault: Fault) => Fault;
+  /** Creates the arbiter that manages the claims. */
+  readonly arbiter: (host: ArbiterHost) => Arbiter;
+}
+
+/** A store that keeps its lock table in this process. */
+export class TableStore extends LockTable implements Store {
+  readonly guarantee: Guarantee;
+  isCongested?: (session: SessionId) => boolean;
+  readonly #emit: EffectSink;
+  readonly #daemon: string;
+  readonly #clock: Clock;
+  readonly #timers: Timers;
+  readonly #arbiter: Arbiter;
+  #closed: Promise<void> | undefined;
+  /** Undefined if journaling is disabled. */
+  #saved: SavedSessions | undefined;
+  /** Dead daemons' sessions whose takeover is in progress. */
+  readonly #restoring = new Set<SessionId>();
+  /** Sessions that have been removed from their old journal but are not in the lock table yet. */
+  readonly #taken = new Set<TakenSession>();
+  /** The timeout of each lock's latest renewal that had to wait for a journal write. */
+  readonly #renewing = new WeakMap<LockRequest, Task>();
+  readonly #reads = new WeakMap<SessionLocks, Reads>();
+  readonly #report: TableStoreOptions["report"];
+
+  /** Throws the errors of `arbiter`. */
+  constructor(
+    { effects, clock, timers, limits, daemon, report, arbiter: makeArbiter }: TableStoreOptions,
+  ) {
+    const arbiter = makeArbiter({
+      retry: (name, now) => table.retry(name, now),
+      lose: (name, now) => table.lose(name, "store", now),
+      admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
+      beforeResponding: (request, tell) =>
+        table.#saved ? table.#saved.beforeResponding(request, tell) : tell(),
+      valueSet: (command, refusal) => table.valueSet(command, refusal),
+      holderOf: (name) => table.#holderOf(name),
+      hasSession: (id) => table.sessions.has(id),
+      awaited: (name, mode, now) => table.notifyExternalWait(name, mode, now),
+    });
+    super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
+    // deno-lint-ignore no-this-alias -- the arbiter's callbacks only run after construction
+    const table = this;
+    this.#emit = effects;
+    this.#report = report;
+    this.#daemon = daemon;
+    this.#clock = clock;
+    this.#timers = timers;
+    this.#arbiter = arbiter;
+    this.guarantee = arbiter.guarantee;
+  }
+
+  /** Starts journaling sessions that have a grace period, so that another daemon can restore them. */
+  protected enableJournal(saving: Pick<SavedSessionsOptions, "log" | "journals">): void {
+    const { sessions } = this;
+    const requests = function* () {
+      for (const { requests } of sessions.values()) yield* requests.values();
+    };
+    const [clock, timers, onWeighed] = [this.#clock, this.#timers, this.#updateReservations.bind(this)];
+    this.#saved = new SavedSessions({ ...saving, clock, timers, requests, onWeighed });
+  }
+
+  #updateReservations(inJournals: Weights): void {
+    const weights = new Map(inJournals);
+    for (const { saved: { account = "" }, weight = 0 } of this.#taken) {
+      weights.set(account, (weights.get(account) ?? 0) + weight);
+    }
+    for (const account of this.reserved.keys()) if (!weights.has(account)) this.reserve(account, 0);
+    for (const [account, weight] of weights) this.reserve(account, weight);
+  }
+
+  override openSession(
+    id: SessionId,
+    client?: ClientProfile,
+    now = 0,
+    terms: Partial<SessionParams> = {},
+  ): void {
+    super.openSession(id, client, now, terms);
+    this.#saved?.open(id, client, terms, this.#epochMs + now);
+  }
+
+  revokeSecret(id: SessionId): void {
+    this.#saved?.end(id);
+  }
+
+  override endSession(id: SessionId, now: number): void {
+    this.#saved?.end(id);
+    super.endSession(id, now);
+  }
+
+  /**
+   * On NFS, a renewal that raises the TTL waits for the journal. After a crash, the next daemon would
+   * otherwise apply the old TTL.
+   */
+  override renew(command: Renew, now: number): void {
+    const { session, request, lock, ttlMs = 0 } = command;
+    const held = this.guarantee === "nfs" ? this.lockOf(command) : undefined;
+    if (!this.#saved || !held || held.graceMs === 0 || ttlMs === 0) return super.renew(command, now);
+    const isBehind = (this.#renewing.get(held)?.heapIndex ?? -1) !== -1;
+    if (ttlMs <= held.ttlMs && !isBehind) return super.renew(command, now);
+    // Restart the current TTL so that the lock does not expire during the write.
+    this.resetExpiry(held, now);
+    const message = `Cannot change the TTL of lock ${lock}: the NFS server is not responding. Retry later.`;
+    const run = () => this.#emit({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
+    const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
+    this.#renewing.set(held, refusal);
+    this.#timers.set(refusal, now + TRY_ADMISSION_MS);
+    this.#saved.beforeResponding(held, () => {
+      if (refusal.heapIndex === -1) return;
+      this.#timers.set(refusal, Infinity);
+      super.renew(command, this.#clock.now());
+    });
+  }
+
+  override break(command: Break, now: number): void {
+    const { targets } = findBreakTargets(this.resources, command);
+    const refusal = refuseBreak(command, targets);
+    if (refusal) return super.break(command, now, refusal);
+    // Breaking a locally held lock must not wait for the NFS server or fail because of a journal.
+    const isHere = targets.length > 0;
+    if (isHere && this.guarantee === "nfs") return super.break(command, now);
+    this.#arbiter.break(command, now, (left, then) => {
+      super.break(command, then, isHere && "code" in left ? [] : left);
+    });
+  }
+
+  protected override changed(request: LockRequest): void {
+    this.#saved?.change(request);
+  }
+
+  override commit(): void {
+    this.#saved?.commit();
+  }
+
+  adoptSession(
+    id: SessionId,
+    { isAuthentic, isConnected, account = "" }: Partial<ResumeCaller> & {
+      readonly isAuthentic: (digest: string, subject: string) => boolean;
+    },
+    done: (adopted: Adopted | undefined | Fault) => void,
+  ): void {
+    // A session that is still in the table has been handed off to the next daemon.
+    if (!this.#saved || this.sessions.has(id)) return done(undefined);
+    const message = "Cannot resume the session: another resume is still in progress. Retry later.";
+    const refuse = () => done({ code: "STORE_UNAVAILABLE", message });
+    if (this.#restoring.has(id)) return refuse();
+    // Only an authenticated resume may block other attempts.
+    let isFirst = false;
+    const begin = (digest: string, subject: string) => {
+      isFirst = !this.#restoring.has(id) && isAuthentic(digest, subject);
+      if (isFirst) this.#restoring.add(id);
+      return isFirst;
+    };
+    this.#saved.take({ id, account, isConnected }, begin, (taken) => {
+      if (!isFirst && (this.#restoring.has(id) || this.sessions.has(id))) {
+        refuse();
+        return false;
+      }
+      const proceed = () => {
+        this.#restoring.delete(id);
+        if (taken && "saved" in taken) return this.#restoreSession(id, taken, done);
+        done(taken);
+        return true;
+      };
+      if (!taken || !("saved" in taken) || !this.#arbiter.prepare) return proceed();
+      this.#taken.add(taken);
+      this.#arbiter.prepare(id, taken, () => {
+        this.#taken.delete(taken);
+        proceed();
+        this.commit();
+        return [...taken.requests.keys()].filter((request) => !this.hasRequest(id, request));
+      });
+      return true;
+    });
+  }
+
+  /**
+   * Restores a dead daemon's session with its locks and waits, and calls `done`. On a temporary failure, such
+   * as a full disk, rolls back and returns false.
+   */
+  #restoreSession(
+    id: SessionId,
+    { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId, weight = 0 }: TakenSession,
+    done: (adopted: Adopted | Fault) => void,
+  ): boolean {
+    const now = this.#clock.now();
+    this.openSession(id, client, sinceMs - this.#epochMs, terms);
+    const session = this.sessions.get(id) as SessionLocks;
+    const lost: LostLock[] = [];
+    const waited = new Set<string>();
+    for (const [request, before] of inRestoreOrder(requests)) {
+      const wanted = { ...before.wanted, waitMs: before.wanted.waitMs ?? Infinity, session: id, request };
+      const { places: [place], brokenWhy: why } = before;
+      const endsMs = before.endsMs === null ? Infinity : before.endsMs - this.#epochMs;
+      if (place?.token === 0) { for (const name of wanted.names) waited.add(name); }
+      else if (place && (why !== undefined || endsMs <= now)) {
+        // Allow 1 ms, because the journal rounds both timestamps.
+        const isLast = endsMs >= before.sinceMs - this.#epochMs + (wanted.maxHoldMs ?? Infinity) - 1;
+        const reason = why !== undefined ? "broken" : isLast ? "max-hold" : "expired";
+        lost.push({
+          lock: request,
+          name: withoutSlot(place.name),
+          token: place.token,
+          reason,
+          ...(why === undefined ? {} : { why }),
+        });
+        continue;
+      }
+      const restoreResult = this.restore(session, wanted, {
+        places: before.places,
+        arrival: before.arrival,
+        sinceMs: before.sinceMs - this.#epochMs,
+        endsMs,
+        ttlMs: before.ttlMs ?? Infinity,
+        run,
+        generations,
+      }, now);
+      if (typeof restoreResult === "object") {
+        // The rollback must not invalidate value blocks: their writer is alive and may still release cleanly.
+        for (const { place } of session.requests.values()) place.valueOpen = false;
+        this.#saved?.end(id);
+        super.endSession(id, now, { mayResume: true });
+        done(this.#report?.(restoreResult) ?? restoreResult);
+        return false;
+      }
+      if (restoreResult || !place) continue;
+      lost.push({ lock: request, name: withoutSlot(place.name), token: place.token, reason: "store" });
+    }
+    this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
+    // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
+    if (!terms.countsTtl && !session.requests.has(highestId)) {
+      session.highestId = highestId;
+      this.#saved?.recordFinishedId(id, highestId);
+    }
+    for (const { state, places } of session.requests.values()) {
+      for (const { mode, resource } of state === "held" ? places : []) {
+        if (mode === "EX") this.#arbiter.clearPredecessorMarks?.(resource.name);
+      }
+    }
+    done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
+    // Grant only after the resume response, which lists these requests as waiting.
+    this.checkWaits(session, now);
+    for (const name of waited) this.retry(name, now);
+    return true;
+  }
+
+  get savesSessions(): boolean {
+    return this.#saved !== undefined;
+  }
+
+  get available(): boolean {
+    return this.#arbiter.available;
+  }
+
+  get trouble(): string | undefined {
+    return this.#arbiter.trouble ?? this.#saved?.trouble;
+  }
+
+  get nextDueMs(): number {
+    return this.#arbiter.nextDueMs ?? Infinity;
+  }
+
+  get waiterCount(): number {
+    let count = 0;
+    for (const { waiterCount } of this.sessions.values()) count += waiterCount;
+    return count;
+  }
+
+  locksOf(session: SessionId): number {
+    return this.sessions.get(session)?.requests.size ?? 0;
+  }
+
+  hasRequest(session: SessionId, request: number): boolean {
+    return this.sessions.get(session)?.requests.has(request) ?? false;
+  }
+
+  holdingsOf(session: SessionId): Holdings {
+    const { requests, conversions } = this.sessions.get(session) ?? NO_LOCKS;
+    const locks: HeldLock[] = [];
+    const waiting: number[] = [...conversions.keys()];
+    for (const request of requests.values()) {
+      if (request.state === "held") locks.push(heldLock(request, this.#epochMs));
+      else waiting.push(request.id);
+    }
+    return { locks, waiting: waiting.sort((a, b) => a - b) };
+  }
+
+  holdingOf(session: SessionId, lock: number): HeldLock | undefined {
+    const held = this.lockOf({ session, lock });
+    return held && heldLock(held, this.#epochMs);
+  }
+
+  restoredRequestsOf(session: SessionId): RestoredRequest[] {
+    return this.sessions.get(session)?.restoredRequests() ?? [];
+  }
+
+  conversionsOf(session: SessionId, lock: number): number[] {
+    const conversion = this.lockOf({ session, lock })?.conversion;
+    return conversion ? [conversion.id] : [];
+  }
+
+  valueBlockOf(session: SessionId, lock: number): ValueBlock | undefined {
+    const place = this.lockOf({ session, lock })?.place;
+    return place?.valueOpen ? this.#arbiter.value(place.resource.name) : place?.value;
+  }
+
+  knownValue(name: string): ValueBlock | undefined {
+    return this.#arbiter.knownValue?.(name);
+  }
+
+  countsOf(session: SessionId): { readonly locks: number; readonly waits: number } {
+    const { requests, conversions } = this.sessions.get(session) ?? NO_LOCKS;
+    let locks = 0;
+    for (const { state } of requests.values()) if (state === "held") locks++;
+    return { locks, waits: requests.size - locks + conversions.size };
+  }
+
+  validForMs(session: SessionId, now: number): number {
+    const names = new Set<string>();
+    for (const { state, places } of this.sessions.get(session)?.requests.values() ?? []) {
+      if (state === "held") { for (const { resource } of places) names.add(resource.name); }
+    }
+    return this.#arbiter.validForMs(names, now);
+  }
+
+  leaveSession(session: SessionId): boolean {
+    const { locks, waits } = this.countsOf(session);
+    return (this.sessions.get(session)?.graceMs ?? 0) > 0 && (locks > 0 || (this.savesSessions && waits > 0));
+  }
+
+  verify(command: LockCommand, now: number): void {
+    const held = this.lockOf(command);
+    if (!held) return this.#notVerified(command, "this session does not hold it");
+    let open = held.places.length;
+    let refusal: Fault | undefined;
+    for (const place of held.places) {
+      const { resource: { name } } = place;
+      this.#arbiter.verify(name, place, now, (verdict, then) => {
+        if (verdict === false) this.lose(name, "store", then);
+        else if (verdict !== true) refusal = verdict;
+        if (--open > 0) return;
+        if (held.state !== "held") {
+          return this.#notVerified(command, "it was lost");
+        }
+        const { session, request, lock } = command;
+        if (refusal) this.#emit({ type: "refused", session, request, ...refusal });
+        else this.#emit({ type: "verified", session, request, lock, token: held.place.token });
+      });
+    }
+  }
+
+  who(session: SessionId, request: number, name: string, now: number): void {
+    const meetings = enclosingSubtrees(name);
+    const answer = this.#trackRead<ExternalLookup>(session, (externalOf) => {
+      const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
+      const [own, atMeetings] = [externalOf(name), meetings.map(externalOf)];
+      const fault = state.heldCount === 0 ? lookupFault([own, ...atMeetings]) : undefined;
+      if (fault) return this.#emit({ type: "refused", session, request, ...fault });
+      const { mode: outside, holder } = own;
+      const outsidePaths = atMeetings.flatMap(({ holder }) => holder ?? [])
+        .filter(({ path }) => path !== undefined && isRelated(path, name));
+      const paths = distinct([
+        ...pathHolders(this.resources, name, { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
+        ...outsidePaths,
+      ]);
+      const done = parseCompletionRecord(own.value ?? this.knownValue(name));
+      this.#emit({
+        type: "described",
+        session,
+        request,
+        state,
+        outside,
+        ...(holder ? { outsideHolder: holder } : {}),
+        ...(paths.length > 0 ? { paths } : {}),
+        ...(done ? { done } : {}),
+      });
+    });
+    this.#inspect(name, meetings, { session, now }, answer);
+  }
+
+  explain(session: SessionId, request: number, name: string, now: number): void {
+    const names = this.#explain(name, () => NO_EXTERNAL_LOCKS).map((explained) => explained.name);
+    const own = [name, ...enclosingSubtrees(name)];
+    const answer = this.#trackRead<ExternalLookup>(session, (externalOf) => {
+      const explained = this.#explain(name, externalOf);
+      const fault = explained[0]?.heldCount === 0 ? lookupFault(own.map(externalOf)) : undefined;
+      if (fault) this.#emit({ type: "refused", session, request, ...fault });
+      else this.#emit({ type: "explained", session, request, names: explained });
+    });
+    this.#inspect(name, [...own, ...names], { session, now }, answer);
+  }
+
+  /** Reads other processes' locks on `name`, its semaphore slots, and `others`. */
+  #inspect(
+    name: string,
+    others: readonly string[],
+    { session, now }: { readonly session: SessionId; readonly now: number },
+    done: (externalOf: ExternalLookup) => void,
+  ): void {
+    const slots = slotsElsewhere(this.resources, name);
+    const withSlots = (externalOf: ExternalLookup) => (each: string) => {
+      const outside = externalOf(each);
+      if (each !== name || outside.mode || outside.fault) return outside;
+      for (const slot of slots) {
+        const found = externalOf(slot);
+        if (found.mode || found.fault) return found;
+      }
+      return outside;
+    };
+    const names = [...new Set([name, ...others, ...slots])];
+    this.#arbiter.inspect(names, now, (externalOf) => done(withSlots(externalOf)), session);
+  }
+
+  /** Counts a read towards the session's backlog until the returned callback has sent the response. */
+  #trackRead<T>(id: SessionId, respond: (found: T) => void): (found: T) => void {
+    const session = this.sessions.get(id);
+    if (this.guarantee !== "nfs" || !session) return respond;
+    const reads = this.#reads.getOrInsert(session, { count: 0 });
+    reads.count++;
+    const finish = (found: T): void => {
+      if (this.isCongested?.(id)) {
+        const retry: Task = { dueMs: Infinity, heapIndex: -1, run: () => finish(found) };
+        return this.#timers.set(retry, this.#clock.now() + CONGESTION_POLL_MS);
+      }
+      if (this.sessions.get(id) === session && !this.#closed) respond(found);
+      if (--reads.count > 0) return;
+      this.#reads.delete(session);
+      reads.backlog?.resolve();
+    };
+    return finish;
+  }
+
+  backlogOf(id: SessionId): Promise<void> | undefined {
+    const session = this.#arbiter.backlogOf && this.sessions.get(id);
+    if (!session) return undefined;
+    const reads = this.#reads.get(session);
+    if (reads && reads.count >= (this.available ? READS_MAX : STALLED_READS_MAX)) {
+      return (reads.backlog ??= Promise.withResolvers<void>()).promise;
+    }
+    return this.#arbiter.backlogOf?.(id);
+  }
+
+  override resendYieldNotices(id: SessionId): void {
+    super.resendYieldNotices(id);
+    for (const { wanted, places } of this.sessions.get(id)?.requests.values() ?? []) {
+      if (wanted.yieldNotice) {
+        for (const { resource: { name } } of places) this.#arbiter.resendYieldNotice?.(name);
+      }
+    }
+  }
+
+  list(session: SessionId, request: number, query: ListQuery): void {
+    const answer = this.#trackRead<AbandonedNames>(session, (left) => {
+      const page = listNames(this.resources, query, this.#epochMs, left);
+      this.#emit({ type: "listed", session, request, ...page });
+    });
+    if (this.#saved) this.#saved.abandoned(answer);
+    else answer(new Map());
+  }
+
+  drain(now: number, stays?: (session: SessionId) => boolean): void {
+    const message = "The server is shutting down. Retry, or use another server.";
+    this.refuseWaiters({ code: "DRAINING", message }, now, stays);
+  }
+
+  tick(now: number): void {
+    this.#arbiter.tick?.(now);
+  }
+
+  close(): Promise<void> {
+    // Closing twice could close descriptors that have been reused.
+    if (this.#closed) return this.#closed;
+    // Release the claims first: other daemons may start restoring the locks as soon as the journal is closed.
+    this.commit();
+    this.#arbiter.unlockAll?.();
+    this.#saved?.close({ isTaking: this.#restoring.size > 0 });
+    return this.#closed = this.#arbiter.close();
+  }
+
+  #notVerified({ session, request, lock }: LockCommand, fault: string): void {
+    const message = `Cannot verify lock ${lock}: ${fault}.`;
+    this.#emit({ type: "refused", session, request, code: "NOT_HELD", message });
+  }
+
+  /** The wall clock time at monotonic zero, for converting timestamps. */
+  get #epochMs(): number {
+    return epochMsOf(this.#clock);
+  }
+
+  #explain(name: string, outside: (name: string) => ExternalLocks): ExplainedName[] {
+    const { resources } = this;
+    return explain(name, { resources, epochMs: this.#epochMs, namesMax: EXPLAIN_NAMES_MAX, outside });
+  }
+
+  #holderOf(name: string): HolderNote | undefined {
+    for (const place of this.resources.get(name)?.held ?? []) {
+      if (place.request.state !== "held" || place.mode === "NL") continue;
+      const party = { ...partyOf(place, this.#epochMs), daemon: this.#daemon };
+      return party.token === place.token ? party : { ...party, fileToken: place.token };
+    }
+    return undefined;
+  }
+}
+
+/**
+ * Returns the fault, if any, that prevents us from reporting a name as free. The first element describes the
+ * name itself, and the rest its related paths.
+ */
+function lookupFault(externals: readonly ExternalLocks[]): Fault | undefined {
+  return externals[0]?.mode ? undefined : externals.find(({ fault }) => fault)?.fault;
+}
+
+/** Sorts requests for restoring: held locks from strongest to weakest, then waits in arrival order. */
+function inRestoreOrder(requests: ReadonlyMap<number, SavedRequest>): [number, SavedRequest][] {
+  const rank = ({ places: [first] }: SavedRequest) =>
+    first?.token === 0 ? -1 : MODES.indexOf(first?.mode ?? "NL");
+  return [...requests].sort(([, one], [, other]) => rank(other) - rank(one) || one.arrival - other.arrival);
+}
+
+const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {
+  requests: new Map(),
+  conversions: new Map(),
+};
+
+function heldLock({ id, place, places, endsMs, sinceMs, wanted }: LockRequest, epochMs: number): HeldLock {
+  const expires = wallTime(endsMs, epochMs);
+  const all = places.map(({ resource: { name }, token }) => ({ ...publicName(name, wanted), token }));
+  return {
+    lock: id,
+    ...publicName(place.resource.name, wanted),
+    mode: place.mode,
+    token: place.token,
+    ...(expires === undefined ? {} : { expires }),
+    ...(all.length > 1 ? { all } : {}),
+    ...termsOf(wanted, epochMs + sinceMs),
+  };
+}
