@@ -193,6 +193,18 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     throw new LibcUnavailableError(tried);
   }
 
+  /** Like {@link open}, but returns undefined if FFI is unavailable and no particular library was requested. */
+  static openIfAvailable(path: string | null): Libc | undefined {
+    try {
+      return Libc.open(path ?? undefined);
+    } catch (error) {
+      const isUnavailable = error instanceof LibcUnavailableError ||
+        error instanceof UnsupportedPlatformError;
+      if (isUnavailable && path === null) return undefined;
+      throw error;
+    }
+  }
+
   [Symbol.dispose](): void {
     this.#library.close();
   }

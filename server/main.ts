@@ -17,6 +17,10 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
   const { OUTPUT_OPTION } = await import("../client/cli/output.ts");
   const { configOptions } = await import("./config/options.ts");
   const options = configOptions();
+  const showingOnly = (names: RegExp) =>
+    options.map(({ group: _group, isAdvanced: _isAdvanced, ...option }) =>
+      names.test(option.name) ? option : { ...option, help: "" }
+    );
   return [
     {
       name: "serve",
@@ -37,14 +41,19 @@ Every option can also be set in the environment or in the --config file: --http-
         `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions and free space, and writes a test key with a lease. Exits with 1 if a check fails.
 
 The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
-      options: [
-        OUTPUT_OPTION,
-        ...options.map(({ group: _group, isAdvanced: _isAdvanced, ...option }) =>
-          /^(directory|etcd|config)/.test(option.name) ? option : { ...option, help: "" }
-        ),
-      ],
+      options: [OUTPUT_OPTION, ...showingOnly(/^(directory|standalone|etcd|config)/)],
       examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).doctor(args),
+    },
+    {
+      name: "raise-tokens",
+      operands: "TOKEN",
+      summary: "Make all future fencing tokens exceed TOKEN",
+      description:
+        `Raises the fencing tokens of a lock directory above TOKEN, and never lowers them. After restoring a backup, pass the highest token that your resources have seen. Stop the directory's servers first.`,
+      options: showingOnly(/^(directory|config)$/),
+      examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After a restore"]],
+      run: async (_words, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
     },
     {
       name: "access-key",

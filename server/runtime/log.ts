@@ -43,8 +43,8 @@ export interface LogOptions {
  * let out = "";
  * const log = createLog({ level: "info", write: (line) => out += line, clock: { wallMs: () => 0 } });
  * log.debug("lock.waits");
- * log.info("lock.granted", { name: "invoice/42" });
- * equal(out, '{"ts":"1970-01-01T00:00:00.000Z","level":"info","event":"lock.granted","name":"invoice/42"}\n');
+ * log.info("lock.granted", { name: "job" });
+ * equal(out, '{"ts":"1970-01-01T00:00:00.000Z","level":"info","event":"lock.granted","name":"job"}\n');
  * ```
  */
 export function createLog(options: LogOptions): Log {
@@ -123,6 +123,9 @@ export interface OutputCalls {
   /** Writes to a terminal without blocking. Returns the number of bytes written, or a negative errno. */
   writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number;
 }
+
+/** The fallback without libc. A write then blocks while the pipe is full. */
+export const BLOCKING_OUTPUT: OutputCalls = { isWritable: () => true, writeToTerminal: () => -1 };
 
 /**
  * Writes lines to stdout or stderr without blocking, so that a stalled log collector cannot stall the daemon.

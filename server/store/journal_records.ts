@@ -99,9 +99,9 @@ export interface SessionJournals {
   /** Creates the journal or replaces its content. Throws like {@link append}. */
   replace(entries: readonly Entry[]): void;
   /**
-   * Starts an incremental compaction with these entries. Appends go to both files until {@link finishCompaction}
-   * renames the new file into place. A failure or a {@link replace} aborts the compaction. Both methods throw
-   * if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
+   * Starts an incremental compaction with these entries. Appends go to both files until {@link
+   * finishCompaction} renames the new file into place. A failure or a {@link replace} aborts the compaction.
+   * Both methods throw if the disk is full. Absent on NFS, where a rewrite does not block the main thread.
    */
   beginCompaction?(entries: readonly Entry[]): void;
   finishCompaction?(): void;
@@ -164,4 +164,10 @@ export function holderAt(place: SavedPlace, { id, lock, saved, session }: SavedL
   const endsMs = saved.endsMs ?? Infinity;
   const request = { ...saved, id: lock, session: { id, client: session.client }, places, endsMs };
   return partyOf({ ...place, resource: place, request }, 0);
+}
+
+/** Returns a session or request with its times moved by `ms`. */
+export function shiftTimes<T extends SavedSession | SavedRequest>(saved: T, ms: number): T {
+  const ends = "endsMs" in saved && saved.endsMs !== null ? { endsMs: saved.endsMs + ms } : {};
+  return { ...saved, sinceMs: saved.sinceMs + ms, ...ends };
 }

@@ -54,7 +54,6 @@ import {
   writeHolderNote,
 } from "./notes.ts";
 import {
-  type FileRecord,
   hasValue,
   HEAD_BYTES,
   LINE_BYTES,
@@ -117,8 +116,6 @@ export interface LocalClaimsOptions {
   readonly files: LockFiles;
   readonly ledger: TokenSource & Slots;
   readonly clock: Clock;
-  /** No other daemon uses the directory, and no kernel locks are taken. */
-  readonly sole?: boolean;
   /** Defaults to the timing for daemons on one host. */
   readonly fairness?: FairnessTiming;
   /** Absent in a worker, where the main thread decides when to try again. */
@@ -158,11 +155,8 @@ export class LocalClaims implements Claims {
   readonly #values: ValueBlocks;
   readonly #notes: WaitNotes;
   readonly #marks: GraceMarks;
-  readonly #isSole: boolean;
   readonly #isOnNfs: boolean;
   readonly #pendingHolderNotes: LockFile[] = [];
-  /** Files whose grace mark must be cleared. */
-  readonly #pendingMarkClears: LockFile[] = [];
   readonly #host: LocalClaimsOptions["host"];
   readonly #timers: Timers;
   /** Files locked by other processes, ordered by next retry time. */
@@ -185,8 +179,7 @@ export class LocalClaims implements Claims {
   #staleMarkScan: { readonly files: LockFile[]; readonly dueMs: number };
 
   constructor(options: LocalClaimsOptions) {
-    const { calls, files, ledger, clock, sole = false, fairness = LOCAL_FAIRNESS, timers = new Timers() } =
-      options;
+    const { calls, files, ledger, clock, fairness = LOCAL_FAIRNESS, timers = new Timers() } = options;
     this.#host = options.host;
     this.#isOnNfs = fairness === NFS_FAIRNESS;
     this.#timers = timers;
@@ -196,11 +189,10 @@ export class LocalClaims implements Claims {
       if (file.heapIndex === -1) this.endAwaiting(file.name);
     });
     this.#staleMarkScan = { files: [], dueMs: clock.now() + STALE_MARKS_INTERVAL_MS };
-    this.#isSole = sole;
     this.#calls = calls;
     this.#libc = options.libc;
     this.#files = files;
-    this.#tokens = new Tokens(calls, files, { ledger, isAlone: sole });
+    this.#tokens = new Tokens(calls, files, ledger);
     this.#values = new ValueBlocks(calls);
     this.#notes = new WaitNotes(calls, clock, fairness);
     this.#marks = new GraceMarks(calls, clock, ledger);
@@ -226,10 +218,6 @@ export class LocalClaims implements Claims {
       if (refused) return refused;
     }
     try {
-      if (file.record && this.#canSkipRead(file, file.record, { mode, graceMs })) {
-        if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
-        return this.#tokens.next(file, mode, this.#head);
-      }
       this.#readHead(file);
       const waits = this.#marks.blocksGrant(file, this.#head, { mode, graceMs }, now) ||
         this.#notes.mustDefer(file, this.#head, { from, mode, before, covered, competes, now });
@@ -242,8 +230,6 @@ export class LocalClaims implements Claims {
       file.value = this.#valueFor(file, { mode });
       if (claimRequest.isOnly && file.marks.graceMs > graceMs) this.#marks.weaken(file, "NL");
       if (graceMs > 0) this.#marks.ensureMark(file, this.#head, { mode, graceMs });
-      // Marks of other daemons must be checked at every grant.
-      if (file.record && file.marks.hasForeignMarks(this.#head)) file.record = undefined;
       this.#scheduleHolderNote(file, now);
       if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
       if (file.isNew) this.#files.creationFailure = undefined;
@@ -297,18 +283,6 @@ export class LocalClaims implements Claims {
     file.convert("NL");
   }
 
-  /**
-   * Whether a grant can skip reading the file: there is no value block, and our existing grace mark covers
-   * the grant.
-   */
-  #canSkipRead(
-    { marks }: LockFile,
-    { origin }: FileRecord,
-    wanted: { mode: Mode; graceMs: number },
-  ): boolean {
-    return !hasValue(origin) && (wanted.graceMs === 0 || marks.suffices(wanted));
-  }
-
   /** Sets the source of information about other daemon runs. */
   set runs(runs: Runs) {
     this.#marks.runs = runs;
@@ -345,7 +319,9 @@ export class LocalClaims implements Claims {
     return true;
   }
 
-  /** See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back. */
+  /**
+   * See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back.
+   */
   clearPredecessorMarks(name: string): void {
     const file = this.#files.get(name);
     // Unreadable marks are left to expire with their grace periods.
@@ -388,7 +364,7 @@ export class LocalClaims implements Claims {
    */
   #isIntact(file: LockFile, place: ClaimedLock, run: number): boolean {
     const head = this.#readHead(file);
-    return this.#marks.covers(head, run, place.mode) && hasToken(file, head, place);
+    return this.#marks.covers(head, run, place.mode) && hasToken(head, place);
   }
 
   /** Reads the head of a file. Throws a LockFileError. */
@@ -429,7 +405,7 @@ export class LocalClaims implements Claims {
 
   /** Starts polling on behalf of a new holder for waiters on other daemons, including existing waiters. */
   #watchForWaiters(file: LockFile, mode: Mode, now: number): void {
-    if (!this.#host || this.#isSole) return;
+    if (!this.#host) return;
     this.#yieldSubscribers.add(file);
     if (!compatible(file.notifiedMode, mode)) file.notifiedMode = "NL";
     if (this.#yieldTask.heapIndex === -1) this.#timers.set(this.#yieldTask, now + YIELD_POLL_MS);
@@ -437,7 +413,7 @@ export class LocalClaims implements Claims {
 
   #scheduleHolderNote(file: LockFile, now: number): void {
     file.grantedMs = now;
-    if (file.needsHolderNote || this.#isSole || !this.#host) return;
+    if (file.needsHolderNote || !this.#host) return;
     file.needsHolderNote = true;
     this.#pendingHolderNotes.push(file);
     this.#scheduleNotes(now);
@@ -446,7 +422,7 @@ export class LocalClaims implements Claims {
   settle(name: string, union: Mode, now: number, isOneOfMany = false): void {
     const file = this.#files.get(name);
     if (!file || file.claim === union) return;
-    if (union === "NL" && isOneOfMany && !this.#isSole) {
+    if (union === "NL" && isOneOfMany) {
       if (!file.isReleasePending) this.#pendingReleases.push(file);
       file.isReleasePending = true;
       if (this.#settleTask.heapIndex === -1) this.#timers.set(this.#settleTask, now);
@@ -470,7 +446,6 @@ export class LocalClaims implements Claims {
   /** Completes all deferred releases. */
   protected settleAll(now: number): void {
     this.#releaseBatch(now, this.#pendingReleases.splice(0));
-    this.#clearMarks(this.#pendingMarkClears.splice(0));
   }
 
   #settle(file: LockFile, union: Mode, now: number): void {
@@ -481,15 +456,7 @@ export class LocalClaims implements Claims {
     ) {
       this.#marks.clearExpired(file, this.#head);
     }
-    if (this.#isSole && union === "NL") {
-      // No other daemon could mistake the leftover mark for a dead daemon's, so clear it later in a batch.
-      if (file.marks.number !== 0 && !file.isMarkClearPending) {
-        file.isMarkClearPending = true;
-        this.#pendingMarkClears.push(file);
-        this.#scheduleNotes(now);
-      }
-      file.convert("NL");
-    } else if (this.#marks.weaken(file, union)) file.convert(union);
+    if (this.#marks.weaken(file, union)) file.convert(union);
     if (union === "NL") file.idleMs = Math.max(file.idleMs, now);
     else this.#scheduleHolderNote(file, now);
     this.#notes.yield(file, union, now);
@@ -634,8 +601,8 @@ export class LocalClaims implements Claims {
     const file = this.#files.get(name);
     // A file with only NL locks is idle, and may have been closed.
     if (!file) return lock.mode === "NL";
-    // With `--sole` there are no kernel locks. On NFS, a successful read proves that the lock is held.
-    const verdict = this.#isSole || !this.#host
+    // On NFS, a successful read proves that the lock is held.
+    const verdict = !this.#host
       ? covers(file.claim, lock.mode) && checkToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
@@ -648,8 +615,7 @@ export class LocalClaims implements Claims {
 
   /**
    * Writes holder notes, so that other daemons can show who holds a lock. A note is written once, when the
-   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace marks
-   * of released files.
+   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner.
    */
   #writeNotes(now: number): void {
     for (const file of this.#timers.takeBatch(this.#pendingHolderNotes)) {
@@ -662,17 +628,8 @@ export class LocalClaims implements Claims {
       const holder = isHeld ? this.#host?.holderOf(file.name) : undefined;
       if (holder) writeHolderNote(this.#calls, file.fd, holder, this.#writer);
     }
-    this.#clearMarks(this.#timers.takeBatch(this.#pendingMarkClears));
-    const hasMore = this.#pendingHolderNotes.length + this.#pendingMarkClears.length > 0;
+    const hasMore = this.#pendingHolderNotes.length > 0;
     this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
-  }
-
-  /** Clears the grace marks that {@link settle} deferred. */
-  #clearMarks(files: Iterable<LockFile>): void {
-    for (const file of files) {
-      file.isMarkClearPending = false;
-      if (file.claim === "NL" && file.fd >= 0) this.#marks.weaken(file, "NL");
-    }
   }
 
   awaitOutside(name: string, mode: Mode, now: number): void {
@@ -780,11 +737,8 @@ export class LocalClaims implements Claims {
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
       if (!fresh) return undefined;
-      // With `--sole` no other daemon removes files, so one check per interval is enough.
-      const wasChecked = this.#isSole &&
-        Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
-      if (wasChecked || this.#calls.links(file.fd) > 0) return undefined;
+      if (this.#calls.links(file.fd) > 0) return undefined;
       // Reset our grace mark, which the replacement file will not contain.
       this.#marks.weaken(file, "NL");
       file.convert("NL");
@@ -815,11 +769,6 @@ export interface LocalArbiterOptions {
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
   /** Lock files are never removed. */
   readonly keepFiles: boolean;
-  /**
-   * This daemon has the directory to itself: other daemons cannot use it, and other programs are not
-   * excluded.
-   */
-  readonly sole?: boolean;
   /** Called if other daemons occupy all grace mark slots. Grace periods then do not outlast this daemon. */
   readonly onSlotsExhausted?: (() => void) | undefined;
   /** See {@link Journals.onDropped}. */
@@ -864,8 +813,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   /** Opens the directory. Throws a LedgerError when it is unusable. */
   constructor(options: LocalArbiterOptions, host: ArbiterHost) {
-    const { directory, clock, timers, limits, keepFiles, sole = false } = options;
-    const calls = sole ? soleCalls(options.calls) : options.calls;
+    const { calls, directory, clock, timers, limits, keepFiles } = options;
     const onOpen = () => this.#scheduleCleanup();
     const onFull = () => {
       if (!this.#isSweeping) timers.set(this.#sweepTask, this.#sweptMs + FULL_SWEEP_INTERVAL_MS);
@@ -873,12 +821,11 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const files = new LockFiles({ calls, directory, ...limits, keepFiles, onOpen, onFull });
     const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
     const wallMs = () => clock.wallMs();
-    const ledger = Ledger.open(options.calls, path, {
+    const ledger = Ledger.open(calls, path, {
       wallMs,
-      sole,
-      avoidance: Journals.slotsToAvoid(options.calls, directory, options),
+      avoidance: Journals.slotsToAvoid(calls, directory, options),
     });
-    super({ calls, libc: options.libc, files, ledger, clock, sole, timers, host });
+    super({ calls, libc: options.libc, files, ledger, clock, timers, host });
     if (ledger.slot < 0) options.onSlotsExhausted?.();
     this.#files = files;
     this.#ledger = ledger;
@@ -949,13 +896,9 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   #cleanUp(now: number): void {
     this.#ledger.retryUnlock();
-    const { sole, timers } = this.#options;
-    const lost = this.#ledger.checkPath()
-      ? this.#files.releaseAll()
-      : sole
-      ? []
-      : this.#files.releaseDeleted();
-    for (const name of lost) this.#host.lose(name, now);
+    const { timers } = this.#options;
+    this.#ledger.checkPath();
+    for (const name of this.#files.releaseDeleted()) this.#host.lose(name, now);
     this.retryDowngrades(now);
     this.clearFinishedMarks(now);
     this.#sweepBatch(now);
@@ -996,25 +939,6 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   }
 }
 
-/**
- * File calls for `--sole`. Locking is a no-op because there is no other daemon to exclude. Files are still
- * written for the next daemon to read.
- */
-function soleCalls(calls: FileCalls): FileCalls {
-  return {
-    open: (path, mode) => calls.open(path, mode),
-    close: (fd) => calls.close(fd),
-    tryLock: () => 0,
-    conflicting: () => LOCK_UNLOCK,
-    read: (fd, into, offset) => calls.read(fd, into, offset),
-    write: (fd, from, offset) => calls.write(fd, from, offset),
-    sync: (fd) => calls.sync(fd),
-    status: (fd, into) => calls.status(fd, into),
-    links: (fd) => calls.links(fd),
-    unlink: (path) => calls.unlink(path),
-  };
-}
-
 /** A lock as known to its holder. */
 export interface KnownLock {
   readonly mode: Mode;
@@ -1035,18 +959,18 @@ function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean
 }
 
 /** Whether the token is still valid according to the file, which begins with `head`. */
-function hasToken(file: LockFile, head: Uint8Array, { mode, token }: KnownLock): boolean {
+function hasToken(head: Uint8Array, { mode, token }: KnownLock): boolean {
   // An NL lock excludes nobody, so its file may have been removed.
   if (mode === "NL") return true;
   // An EX grant stores its token plus one. Concurrent NL grants may raise the record after a restart.
-  return (file.record?.number ?? readNumber(head, 0, "T")) >= (mode === "EX" ? token + 1 : token);
+  return readNumber(head, 0, "T") >= (mode === "EX" ? token + 1 : token);
 }
 
-/** Like {@link hasToken}, but reads the file if necessary. Returns a negative errno on failure. */
+/** Like {@link hasToken}, but reads the file. Returns a negative errno on failure. */
 function checkToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const line = new Uint8Array(LINE_BYTES);
-  const bytes = lock.mode === "NL" || file.record ? 0 : calls.read(file.fd, line, 0);
-  return bytes < 0 ? bytes : hasToken(file, line, lock);
+  const bytes = lock.mode === "NL" ? 0 : calls.read(file.fd, line, 0);
+  return bytes < 0 ? bytes : hasToken(line, lock);
 }
 
 function isLocked(calls: FileCalls, file: LockFile): boolean | number {

@@ -50,6 +50,7 @@ import {
   type SavedRequest,
   type SavedSession,
   type SessionJournals,
+  shiftTimes,
   type TakenSession,
   weightOf,
   type Weights,
@@ -1014,12 +1015,6 @@ function msBetweenBoots(one: Run, other: Run): number | undefined {
   if (one.boot !== undefined && one.boot === other.boot) return 0;
   if (one.serverEpochMs === undefined || other.serverEpochMs === undefined) return undefined;
   return other.serverEpochMs - one.serverEpochMs;
-}
-
-/** Returns a session or request with its times moved by `ms`. */
-function shiftTimes<T extends SavedSession | SavedRequest>(saved: T, ms: number): T {
-  const ends = "endsMs" in saved && saved.endsMs !== null ? { endsMs: saved.endsMs + ms } : {};
-  return { ...saved, sinceMs: saved.sinceMs + ms, ...ends };
 }
 
 /**

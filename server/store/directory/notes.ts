@@ -80,24 +80,15 @@ export class ValueBlocks {
   }
 
   /** Reads the raw value block, which needs no lock. Returns a negative errno on failure. */
-  peek(fd: number): Readonly<{ text: string; state: State; number: number }> | undefined | number {
+  peek(fd: number): ReturnType<typeof parseValueBlock> | number {
     const count = this.#calls.read(fd, this.#block.fill(0), VALUE_AT);
     if (count < 0) return count;
-    const state = STATES.find((letter) => readNumber(this.#block, 0, letter) >= 0);
-    if (!state) return undefined;
-    const number = readNumber(this.#block, 0, state);
-    const bytes = this.#block.subarray(LINE_BYTES, LINE_BYTES + Math.floor(number / HASHES));
-    if (fnv1a(bytes, 0, bytes.length) !== number % HASHES) return undefined;
-    return { text: new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes), state, number };
+    return parseValueBlock(this.#block);
   }
 
   /** Writes a value for a holder that has not released the lock yet. Throws a LockFileError. */
   write(file: LockFile, text: string): void {
-    const bytes = new TextEncoder().encode(text);
-    const block = new Uint8Array(LINE_BYTES + bytes.length);
-    const number = bytes.length * HASHES + fnv1a(bytes, 0, bytes.length);
-    writeLine(block, 0, { letter: "U", number, mode: "NL", origin: "d" });
-    block.set(bytes, LINE_BYTES);
+    const block = formatValueBlock(text, "U");
     const written = this.#calls.write(file.fd, block, VALUE_AT);
     if (written === block.length) return void this.#open.add(file);
     throw new LockFileError(
@@ -134,6 +125,28 @@ export class ValueBlocks {
     // A failed write is safe: the state stays `U`, so the next reader treats the value as invalid.
     this.#calls.write(file.fd, line, VALUE_AT);
   }
+}
+
+/** Parses a value block. Returns undefined if it is missing or corrupt. */
+export function parseValueBlock(
+  block: Uint8Array,
+): Readonly<{ text: string; state: State; number: number }> | undefined {
+  const state = STATES.find((letter) => readNumber(block, 0, letter) >= 0);
+  if (!state) return undefined;
+  const number = readNumber(block, 0, state);
+  const bytes = block.subarray(LINE_BYTES, LINE_BYTES + Math.floor(number / HASHES));
+  if (fnv1a(bytes, 0, bytes.length) !== number % HASHES) return undefined;
+  return { text: new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes), state, number };
+}
+
+/** Encodes a value block. */
+export function formatValueBlock(text: string, letter: State): Uint8Array<ArrayBuffer> {
+  const bytes = new TextEncoder().encode(text);
+  const block = new Uint8Array(LINE_BYTES + bytes.length);
+  const number = bytes.length * HASHES + fnv1a(bytes, 0, bytes.length);
+  writeLine(block, 0, { letter, number, mode: "NL", origin: "d" });
+  block.set(bytes, LINE_BYTES);
+  return block;
 }
 
 /** Offset of the holder note, in bytes. */
@@ -209,7 +222,8 @@ const NOTE_AT = LINE_BYTES;
  * for free when they read the token.
  *
  * - A new request that finds a fresh conflicting note releases the claim and waits too.
- * - A daemon that has held its claim for {@link FairnessTiming.timeSliceMs} stops granting locks that conflict with a fresh
+ * - A daemon that has held its claim for {@link FairnessTiming.timeSliceMs} stops granting locks that
+ * conflict with a fresh
  *   note. After its last holder leaves, it releases the claim and backs off for longer than any retry delay.
  * - A waiting daemon does not join holders on other daemons that are blocking the writer of a fresh note.
  *

@@ -11,7 +11,6 @@ import { newRun } from "./grace_marks.ts";
 import { DirectoryStore, type LocalStoreOptions } from "./directory_store.ts";
 import type { TableStoreOptions } from "../table_store.ts";
 import { slotsOfJournals } from "./journal.ts";
-import { SharingError } from "./ledger.ts";
 import { idleTimeoutMs, leaseValidityOf } from "./nfs/lease_validity.ts";
 import { type CallSample, checkWorkersAllowed, ThreadPool } from "./nfs/worker_pool.ts";
 import { type NfsFacts, nfsFacts } from "./nfs/mount.ts";
@@ -36,7 +35,6 @@ export interface OpenStoreOptions extends Omit<TableStoreOptions, "arbiter"> {
   readonly libc: Pick<Libc, "path" | "bootMs" | "list" | "hasProcessLock">;
   readonly keepFiles: boolean;
   readonly saving?: LocalStoreOptions["saving"];
-  readonly sole: boolean;
   readonly log: Log;
   /** Called when the store has pending work. The caller must then run `tick` in a batch. */
   readonly wake: () => void;
@@ -77,19 +75,14 @@ export function clientLimits(
 }
 
 /**
- * Opens the store on a directory; `facts` has the properties of its NFS mount. Throws a LedgerError, a
- * SharingError or a `Deno.errors.NotCapable`.
+ * Opens the store on a directory; `facts` has the properties of its NFS mount. Throws a LedgerError or
+ * a `Deno.errors.NotCapable`.
  */
 export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions): DirectoryStore {
   if (facts?.leaseMs === undefined) {
     const onSlotsExhausted = () =>
       options.log.warn("store.grace_slots_exhausted", { daemonsMax: MARK_SLOTS });
     return DirectoryStore.local({ ...options, onSlotsExhausted });
-  }
-  if (options.sole) {
-    throw new SharingError(
-      `Cannot use --sole with ${options.directory}: exclusive access cannot be guaranteed on NFS. Remove --sole.`,
-    );
   }
   checkWorkersAllowed();
   const { libc, limits, clock, daemon, onBroken, onCall } = options;

@@ -19,7 +19,7 @@ import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "./grpc_call
 /** What the store needs besides the configuration. */
 export interface EtcdOpenOptions
   extends Pick<EtcdStoreOptions, "clock" | "log" | "daemon" | "wake" | "onBroken"> {
-  readonly libc: Libc;
+  readonly libc: Libc | undefined;
   readonly limits: Limits;
   readonly effects: EtcdStoreOptions["emit"];
 }
@@ -44,7 +44,7 @@ export function openEtcdStore(
   const { etcdLeaseMs: leaseMs, etcdCallMs: callMs } = limits;
   const prefix = config.etcdPrefix;
   const run = randomString(RUN_BYTES);
-  const calls = openCluster(config, callMs, { log, tune: (port) => libc.tuneSocket(port, 0) });
+  const calls = openCluster(config, callMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
   let isClosed = false;
   const runChecks = async () => {
     const findings = await checkCluster(calls, prefix);
@@ -64,8 +64,8 @@ export function openEtcdStore(
   });
   // The kernel's monotonic clock is shared by all daemons on this host, across daemon restarts. Like their
   // own clocks, it stops while the host is suspended.
-  const boot = readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
-  const host = { clock: boot ?? run, zeroMs: zeroMsOf(clock, () => libc.monotonicMs()) };
+  const boot = libc && readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim();
+  const host = { clock: boot ?? run, zeroMs: libc ? zeroMsOf(clock, () => libc.monotonicMs()) : 0 };
   const times: EtcdStoreOptions["times"] = { leaseMs, callMs, backoffMs: BACKOFF_MS };
   const events = { emit, wake, onBroken };
   // An etcd outage affects all sessions at once, so throttle the per-session log events.

@@ -47,6 +47,8 @@ export interface Persistence {
   nextToken(): number | Fault;
   /** Announces that the next journal write changes a lock with this grace period. */
   protect(graceMs: number): void;
+  /** Journals the changes to the locks of earlier daemons. */
+  commit(): void;
   /** Whether a lock of an earlier daemon may conflict with a grant. */
   blocks(name: string, mode: Mode): boolean;
   /** Returns the locks of earlier daemons on a name. */
@@ -74,6 +76,11 @@ export class StandaloneStore extends TableStore {
     super({ ...options, limits: { ...options.limits, lockFilesMax: Infinity }, daemon: "", arbiter });
     this.#persistence = persistence;
     if (persistence) this.enableJournal({ log: persistence.log, journals: persistence.journals });
+  }
+
+  override commit(): void {
+    super.commit();
+    this.#persistence?.commit();
   }
 
   protected override changed(request: LockRequest): void {

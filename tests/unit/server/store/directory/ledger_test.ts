@@ -21,52 +21,36 @@ Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of 
   deepEqual([old.store.available, old.holds(1)], [false, true]);
 });
 
-Deno.test("a --sole daemon keeps its locks when the ledger check runs out of descriptors", () => {
-  for (const kind of ["open", "status"] as const) {
-    using bench = new StoreBench();
-    const sole = bench.daemon({ sole: true });
-    sole.grant(1, "EX");
-    sole.calls.fail({ kind, errno: ERRNO.EMFILE, times: Infinity });
-    bench.pass(2 * CLEANUP_INTERVAL_MS);
-    sole.calls.heal();
-    deepEqual([sole.holds(1), sole.calls.openDescriptors.length], [true, 2]);
-    sole.grant(2, "EX", { name: "y" });
-  }
-});
-
 Deno.test("[I-2] when a moved directory returns, tokens continue above those of its temporary replacement", () => {
-  for (const sole of [false, true]) {
-    using bench = new StoreBench();
-    const old = sole ? [bench.daemon({ sole })] : [bench.daemon(), bench.daemon()];
-    const before = old.map((daemon, index) => daemon.grant(1, "EX", { name: `held-${index}` }));
-    for (let request = 2; request < 10; request++) {
-      old[0]!.grant(request, "EX");
-      old[0]!.release(request);
-    }
-    const away = `${bench.directory}.away`;
-    Deno.renameSync(bench.directory, away);
-    Deno.mkdirSync(bench.path(PRIVATE_DIRECTORY), { recursive: true });
-    bench.pass(CLEANUP_INTERVAL_MS);
-    if (sole) equal(old[0]!.refusal(10, "EX"), "STORE_UNAVAILABLE", "also of a name that it knows well");
-    // More tokens than the old ledger has reserved.
-    bench.nowMs += 3_600_000;
-    bench.pass(CLEANUP_INTERVAL_MS);
-    const young = bench.daemon();
-    const token = young.grant(1, "EX");
-    young.close();
-    deepEqual(old.map((daemon) => daemon.store.available), old.map(() => false));
-    Deno.removeSync(bench.directory, { recursive: true });
-    Deno.renameSync(away, bench.directory);
-    bench.pass(CLEANUP_INTERVAL_MS);
-    deepEqual(old.map((daemon) => daemon.store.available), old.map(() => true));
-    for (const daemon of [...old, ...sole ? [] : [bench.daemon()]]) {
-      const next = daemon.grant(11, "EX");
-      ok(next > token, `${next} is above ${token}`);
-      daemon.release(11);
-      bench.pass(YIELD_BACKOFF_MS);
-    }
-    deepEqual(old.map((daemon) => daemon.holds(1)), before.map(() => !sole), "others may have come");
+  using bench = new StoreBench();
+  const old = [bench.daemon(), bench.daemon()];
+  const before = old.map((daemon, index) => daemon.grant(1, "EX", { name: `held-${index}` }));
+  for (let request = 2; request < 10; request++) {
+    old[0]!.grant(request, "EX");
+    old[0]!.release(request);
   }
+  const away = `${bench.directory}.away`;
+  Deno.renameSync(bench.directory, away);
+  Deno.mkdirSync(bench.path(PRIVATE_DIRECTORY), { recursive: true });
+  bench.pass(CLEANUP_INTERVAL_MS);
+  // More tokens than the old ledger has reserved.
+  bench.nowMs += 3_600_000;
+  bench.pass(CLEANUP_INTERVAL_MS);
+  const young = bench.daemon();
+  const token = young.grant(1, "EX");
+  young.close();
+  deepEqual(old.map((daemon) => daemon.store.available), old.map(() => false));
+  Deno.removeSync(bench.directory, { recursive: true });
+  Deno.renameSync(away, bench.directory);
+  bench.pass(CLEANUP_INTERVAL_MS);
+  deepEqual(old.map((daemon) => daemon.store.available), old.map(() => true));
+  for (const daemon of [...old, bench.daemon()]) {
+    const next = daemon.grant(11, "EX");
+    ok(next > token, `${next} is above ${token}`);
+    daemon.release(11);
+    bench.pass(YIELD_BACKOFF_MS);
+  }
+  deepEqual(old.map((daemon) => daemon.holds(1)), before.map(() => true));
 });
 
 Deno.test("a full, failing or read-only disk refuses new locks, keeps existing ones, and recovers", () => {
