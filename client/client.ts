@@ -4,12 +4,21 @@
  * @module
  */
 import { keepingAlive } from "./clock.ts";
-import { ConnectionError, LockError, LockLostError, LockTimeoutError, withCallerStack } from "./errors.ts";
-import { backoffMs, type Failover, pause, type SessionWait } from "./failover.ts";
+import {
+  ConnectionError,
+  invalidRequest,
+  isDisconnect,
+  LockBusyError,
+  LockError,
+  LockLostError,
+  withCallerStack,
+} from "./errors.ts";
+import { backoffMs, type Failover, pause } from "./failover.ts";
 import { lead, LEAD_OPTIONS, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
 import { type AcquireOptions, checkedOptions, type Lock, rejectGenerators, RESPONSE_MS } from "./lock.ts";
-import { parseDuration } from "./protocol/duration.ts";
-import { BREAK_LOCKS_MAX, LIFE_MS_MAX } from "./protocol/limits.ts";
+import { type Body, requestReentrant } from "./nesting.ts";
+import { type Duration, inMs } from "./protocol/duration.ts";
+import { BREAK_LOCKS_MAX } from "./protocol/limits.ts";
 import type {
   DaemonStatus,
   Done,
@@ -30,13 +39,24 @@ import { type StatusStream, Watch, type WatchOptions } from "./watch.ts";
 /** Options for {@link Requester.tryAcquire}: the acquire options without `wait`. */
 export type TryOptions = Omit<AcquireOptions, "wait">;
 
+/** Options for {@link Requester.request}. */
+export interface RequestOptions extends AcquireOptions {
+  /**
+   * Lets nested calls share the lock instead of waiting for it. Set it on both the outer and the inner call.
+   * Nesting follows the async context, so unrelated tasks still exclude each other. The inner body receives
+   * the outer lock, whose terms apply. An inner request that conflicts with the outer lock but needs more
+   * names or a stronger mode fails with `DEADLOCK`. Not available in browsers.
+   */
+  readonly reentrant?: boolean | undefined;
+}
+
 /** Options for {@link Requester.once}. */
 export interface OnceOptions extends Omit<AcquireOptions, "mode" | "every"> {
   /**
    * Interval between runs, in milliseconds or as a string such as `"30m"`, `"24h"` or `"7d"`. A run is
    * allowed up to 5% early.
    */
-  readonly every: number | string;
+  readonly every: Duration;
 }
 
 /** The result of {@link Requester.once}. */
@@ -81,9 +101,6 @@ export interface RequestDefaults {
   readonly labels?: Labels | undefined;
 }
 
-/** Runs while a lock is held. */
-type Body<T> = (lock: Lock) => T | PromiseLike<T>;
-
 /** Requests locks for a client, or for one owner within it (see `Client.owner`). */
 export class Requester {
   readonly #failover: Failover;
@@ -116,11 +133,12 @@ export class Requester {
    * lock.assertHeld();
    * ```
    *
-   * @throws {LockTimeoutError} if `wait` expires.
-   * @throws {ConnectionError} if the client is closed, or no server is reachable for `connectTimeoutMs` (2 s
-   * with `wait: 0`). A waiting request first allows the session its grace period to resume.
-   * @throws {LockError} for other rejections, such as `BUSY`, `DEADLOCK`, `QUEUE_FULL`, or `BAD_REQUEST` for
-   * an invalid name.
+   * @throws {LockBusyError} if someone else still has the lock when `wait` expires.
+   * @throws {ConnectionError} if the client is closed, the store is unavailable, or no server is reachable
+   * within `wait` or `connectTimeoutMs` (2 s with `wait: 0`). A waiting request first allows the session its
+   * grace period to resume.
+   * @throws {InvalidRequestError} for an invalid name or option.
+   * @throws {LockError} for other rejections, such as `DEADLOCK` or `QUEUE_FULL`.
    * @throws {LockLostError} if the lock expired or was broken before it could be returned.
    * @throws {TypeError} if `options` is not a plain object.
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
@@ -128,9 +146,9 @@ export class Requester {
    */
   async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
     // Copy the options, because the caller may mutate them before the lock is granted.
-    options = { ...checkedOptions(options) };
+    const terms = inMs(checkedOptions(options), invalidRequest);
     // The remaining options become request fields, and validation rejects unknown fields.
-    const { wait, signal, onYield, onExpiring, renew: _renews, ...requestFields } = options;
+    const { wait, signal, onYield, onExpiring, renew: _renews, ...requestFields } = terms;
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
     const fields = {
       ...requestFields,
@@ -152,10 +170,8 @@ export class Requester {
       // Avoid `await` when a session exists, so that requests are sent in call order.
       let session = this.#failover.current;
       if (session === undefined) {
-        const limitMs = Math.max(0, tryEndsMs - clock.now());
-        session = await (isWaiting
-          ? this.#session({ signal, sequence, limitMs: Math.max(leftMs ?? Infinity, limitMs) })
-          : this.#failover.session({ signal, sequence, limitMs }));
+        const limitMs = Math.max(isWaiting ? leftMs ?? Infinity : 0, tryEndsMs - clock.now());
+        session = await this.#failover.session({ signal, sequence, limitMs });
         leftMs = left();
       }
       // Time spent reconnecting must not shift the schedule of a periodic job.
@@ -164,21 +180,18 @@ export class Requester {
         : Math.round((requestFields.overdue ?? 0) + clock.now() - startMs);
       const timed = { ...fields, overdue, wait: leftMs };
       try {
-        return await session.locks.acquire(timed, options);
+        return await session.locks.acquire(timed, terms);
       } catch (error) {
-        if (!isRequestError(error, options)) throw error;
+        if (!isRequestError(error, terms)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
-          throw new LockTimeoutError({ ...error, code: "TIMEOUT", message: error.message });
+          throw new LockBusyError({ ...error, code: "TIMEOUT", message: error.message });
         }
         // The request ended before the caller saw a grant, during an outage ([P-25]) or through `releaseAll`.
         // Retry.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
           if (!isWaiting || left() !== 0) continue;
-          throw new LockTimeoutError({
-            code: "TIMEOUT",
-            message: `Lock not acquired within ${wait} ms.`,
-            cause: error,
-          });
+          const message = `Lock not acquired within ${wait} ms: the request was interrupted.`;
+          throw new ConnectionError(message, { code: "UNREACHABLE", cause: error });
         }
         // The store outage that ended the previous session may be ongoing, so keep retrying.
         if (hasFailedOver && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
@@ -188,7 +201,7 @@ export class Requester {
         }
         // Retry in a new session if this session has ended or its server is draining.
         const shouldFailOver = error.code === "DRAINING" ||
-          (error instanceof ConnectionError && session.end !== undefined);
+          (isDisconnect(error) && session.end !== undefined);
         if (!shouldFailOver || !this.#failover.hasLeft(session)) throw error;
         // Being this far past the deadline means that the process stalled, so allow one final attempt.
         if (!hasFailedOver && clock.now() > startMs + (wait ?? 0) + RESPONSE_MS) {
@@ -238,21 +251,33 @@ export class Requester {
    * @throws {TypeError} if `body` is a generator, which would run after the release.
    * @throws the same errors as {@link acquire}.
    */
-  request<T>(names: string | readonly string[], options: AcquireOptions, body: Body<T>): Promise<Awaited<T>>;
+  request<T>(names: string | readonly string[], options: RequestOptions, body: Body<T>): Promise<Awaited<T>>;
   async request<T>(
     names: string | readonly string[],
-    ...rest: [Body<T>] | [AcquireOptions, Body<T>]
+    ...rest: [Body<T>] | [RequestOptions, Body<T>]
   ): Promise<Awaited<T>> {
     const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    return await runHolding(await this.acquire(names, options), rejectGenerators(body));
+    if (!("reentrant" in Object(options))) {
+      return await runHolding(await this.acquire(names, options), rejectGenerators(body));
+    }
+    const { reentrant, ...terms } = checkedOptions<RequestOptions>(options);
+    const request = (body: Body<T>) => this.request(names, terms, body);
+    if (!reentrant) return await request(body);
+    terms.signal?.throwIfAborted();
+    return await requestReentrant(
+      this.#failover,
+      { ...terms, names: [names].flat() },
+      rejectGenerators(body),
+      request,
+    );
   }
 
   /**
    * Runs `body` unless any client has completed it within the last `every`. If another client is running the
    * job, waits and takes over only if that client fails. The completion time survives server restarts.
    *
-   * Use a dedicated name, and connect with `grace`. Without a grace period, a server restart during `body`
-   * loses the lock and the next caller runs the job again.
+   * Use a dedicated name. If the server is down for longer than the grace period during `body`, the lock is
+   * lost and the next caller runs the job again.
    *
    * ```ts ignore
    * await client.once("nightly", { every: "24h" }, async (lock) => await backup(lock.signal));
@@ -261,7 +286,7 @@ export class Requester {
    * @returns `{ ran: true, result }`, or `{ ran: false, done }` if the job was skipped.
    * @throws any error from `body`. The job then remains due.
    * @throws {LockLostError} if `body` succeeded but the lock was lost while it ran.
-   * @throws {TypeError} if `every` is invalid or a string without a unit, or if `body` is a generator.
+   * @throws {TypeError} if `body` is a generator.
    * @throws the same errors as {@link acquire}, including `BUSY` with `wait: 0` while the job runs elsewhere.
    */
   async once<T>(
@@ -269,34 +294,17 @@ export class Requester {
     options: OnceOptions,
     body: Body<T>,
   ): Promise<OnceResult<Awaited<T>>> {
-    const { every } = checkedOptions(options);
-    const everyMs = typeof every === "number" ? every : parseDuration(every, LIFE_MS_MAX);
-    // A string without a unit is ambiguous: the CLI reads it as seconds, but numbers here are milliseconds.
-    if (everyMs === undefined || (typeof every === "string" && /\d$/.test(every))) {
-      throw new TypeError(`Invalid every: expected a duration such as 30m, 24h or 7d, got ${every}.`);
+    if (!checkedOptions(options).every) {
+      throw invalidRequest('Option "every" is required: expected a duration such as "24h".');
     }
     let lock: Lock;
     try {
-      lock = await this.acquire(name, { ...options, every: everyMs });
+      lock = await this.acquire(name, options);
     } catch (error) {
       if (isRequestError(error, options) && error.done) return { ran: false, done: error.done };
       throw error;
     }
     return { ran: true, result: await runHolding(lock, rejectGenerators(body), () => lock.markDone()) };
-  }
-
-  /** Waits for a session, and throws LockTimeoutError if the caller's `wait` expires first. */
-  async #session(wait: Required<SessionWait>): Promise<Session> {
-    const { clock } = this.#failover;
-    const untilMs = clock.now() + wait.limitMs;
-    try {
-      return await this.#failover.session(wait);
-    } catch (error) {
-      if (!isRequestError(error, wait) || !(error instanceof ConnectionError) || clock.now() < untilMs) {
-        throw error;
-      }
-      throw new LockTimeoutError({ code: "TIMEOUT", message: error.message, cause: error });
-    }
   }
 }
 
@@ -349,8 +357,8 @@ export async function runHolding<T>(
  * A distrilock client, created by `connect`. Locks belong to the client's session. If the session ends, its
  * locks are lost and the client opens a new session.
  *
- * Concurrent tasks can share a client. Locks are not reentrant: two requests from the same client conflict
- * just like requests from different clients.
+ * Concurrent tasks can share a client. Two requests from the same client conflict just like requests from
+ * different clients, unless they are nested and `reentrant`.
  */
 export class Client extends Requester implements AsyncDisposable {
   readonly #failover: Failover;
@@ -717,7 +725,7 @@ async function sendRequest<O extends Operation>(
     try {
       return await answer;
     } catch (error) {
-      const isOver = error instanceof ConnectionError && session.end !== undefined;
+      const isOver = isDisconnect(error) && session.end !== undefined;
       if (!READS.has(op) || !isOver || !failover.hasLeft(session)) throw error;
     } finally {
       stop();

@@ -98,6 +98,8 @@ export interface ConnectOptions {
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit: true | undefined;
+  /** See `reserve` in the hello request. */
+  readonly reserve: true | undefined;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
   readonly releaseOnExit: boolean;
   readonly dial: Dial;
@@ -179,7 +181,13 @@ export async function connectWith(
     dial: parts.dial ?? dial,
     clock,
     random: parts.random ?? Math.random,
-    helloFields: { client: { name, host, pid }, accessKey, graceMs, visit: parts.visit },
+    helloFields: {
+      client: { name, host, pid },
+      accessKey,
+      graceMs,
+      visit: parts.visit,
+      reserve: parts.reserve,
+    },
     connectTimeoutMs,
     reconnect,
     onClosed: end,

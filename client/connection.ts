@@ -15,7 +15,7 @@
  */
 import { onAbort } from "./abort.ts";
 import type { Clock } from "./clock.ts";
-import { ConnectionError, errorFrom, LockError, sentence } from "./errors.ts";
+import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "./protocol/codec.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
@@ -248,7 +248,7 @@ export class Requests {
     const call = new Error();
     if (this.#end !== undefined) return { id, answer: Promise.reject(errorFrom(this.#end, call)) };
     const request = checkRequest(inWholeMs({ id, op, ...fields }));
-    if ("fault" in request) return { id, answer: Promise.reject(new LockError(request)) };
+    if ("fault" in request) return { id, answer: Promise.reject(rejection(request)) };
     const frame = encodeRequest(request);
     const releaseHold = BACKGROUND_OPERATIONS.has(op) ? undefined : this.#clock.hold?.();
     const answer = new Promise<T>((resolve, reject) => {

@@ -2,10 +2,11 @@
  * The client's error classes. Check the class or `code`; message text may change between versions.
  *
  * ```text
- * LockError                 a request was rejected: see code, blockedBy and cycle
- * ├─ LockTimeoutError       TIMEOUT: the lock was not granted within `wait`
- * ├─ LockLostError          NOT_HELD: a lock ended before its holder released it
- * └─ ConnectionError        no server is reachable, or the session ended
+ * LockError                 any other rejection, such as DENIED or DEADLOCK: see code
+ * ├─ LockBusyError          someone else has the lock, with or without waiting
+ * ├─ ConnectionError        the server or its store is unavailable
+ * ├─ LockLostError          a lock ended before its holder released it
+ * └─ InvalidRequestError    the request is invalid, so retrying cannot help
  * ```
  *
  * An aborted call rejects with `signal.reason` rather than with one of these errors.
@@ -22,7 +23,7 @@ import type { CycleParty, Done, ErrorBody, LossReason, Party } from "./protocol/
  * try {
  *   await client.acquire("invoice/42", { wait: 0 });
  * } catch (error) {
- *   if (error instanceof LockError && error.code === "BUSY") console.log(error.blockedBy[0]?.client?.name);
+ *   if (error instanceof LockBusyError) console.log(error.blockedBy[0]?.client?.name);
  * }
  * ```
  */
@@ -63,11 +64,20 @@ export class LockError extends Error {
 }
 
 /**
- * The lock was not granted within `wait`. `blockedBy` lists the conflicting holders and waiters. If the wait
- * timed out because no server accepted the connection, `cause` is a {@link ConnectionError}.
+ * Someone else has the lock. `code` is `BUSY` with `wait: 0`, and `TIMEOUT` if the wait expired. `blockedBy`
+ * lists the conflicting holders and waiters.
  */
-export class LockTimeoutError extends LockError {
-  override readonly name: string = "LockTimeoutError";
+export class LockBusyError extends LockError {
+  override readonly name: string = "LockBusyError";
+}
+
+/** A name or an option is invalid, so retrying cannot help. `code` is `BAD_REQUEST`. */
+export class InvalidRequestError extends LockError {
+  override readonly name: string = "InvalidRequestError";
+}
+
+export function invalidRequest(message: string): InvalidRequestError {
+  return new InvalidRequestError({ code: "BAD_REQUEST", message });
 }
 
 /** Additional context for a {@link LockLostError}. */
@@ -105,9 +115,9 @@ export class LockLostError extends LockError {
 }
 
 /**
- * The client has no session: no server is reachable, the server rejected the client, or the connection was
- * lost. A session's locks and pending requests end with it. `code` is the server's error code if it sent one,
- * otherwise `UNREACHABLE` (could not connect) or `SESSION_GONE` (the session ended).
+ * The server or its store is unavailable, so the lock may well be free. `code` is `UNREACHABLE` (no server
+ * responds), `SESSION_GONE` (the session ended), `STORE_UNAVAILABLE`, `DRAINING`, or the code with which the
+ * server rejected the connection, such as `UNAUTHENTICATED`.
  */
 export class ConnectionError extends LockError {
   override readonly name: string = "ConnectionError";
@@ -122,6 +132,22 @@ export class ConnectionError extends LockError {
     super({ code, message, cause });
     if (detail !== undefined) this.detail = detail;
   }
+}
+
+/** An outage that the server reported in a response. The session and its locks continue. */
+class ReportedOutage extends ConnectionError {}
+
+/** Whether `error` means that the connection or session has ended, as opposed to one request failing. */
+export function isDisconnect(error: unknown): boolean {
+  return error instanceof ConnectionError && !(error instanceof ReportedOutage);
+}
+
+/** Creates the error for a rejected request, with the class that belongs to its code. */
+export function rejection(body: ErrorBody & { readonly cause?: unknown }): LockError {
+  const { code, message } = body;
+  if (code === "BUSY" || code === "TIMEOUT") return new LockBusyError(body);
+  if (code === "STORE_UNAVAILABLE" || code === "DRAINING") return new ReportedOutage(message, body);
+  return code === "BAD_REQUEST" ? new InvalidRequestError(body) : new LockError(body);
 }
 
 const LOSS_DESCRIPTIONS: { readonly [R in LossReason]: string } = {
@@ -139,11 +165,7 @@ export function sentence(message: string): string {
 
 /** Creates the error for a failed request. The second argument supplies the caller's stack trace. */
 export function errorFrom(body: ErrorBody, { stack = "" }: Error): LockError {
-  const error = body instanceof ConnectionError
-    ? new ConnectionError(body.message, body)
-    : body.code === "TIMEOUT"
-    ? new LockTimeoutError(body)
-    : new LockError(body);
+  const error = isDisconnect(body) ? new ConnectionError(body.message, body) : rejection(body);
   // The first line of a stack trace holds the name and message, so replace it with the new error's.
   error.stack = `${error}${stack.slice(stack.indexOf("\n"))}`;
   return error;

@@ -68,7 +68,7 @@ export interface FailoverOptions {
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
   /** Client details sent in the hello of each session. */
-  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
+  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit" | "reserve">;
   /** Total connection timeout across all servers. */
   readonly connectTimeoutMs: number;
   /** If false, the client closes when its first session ends. */

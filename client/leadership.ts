@@ -261,8 +261,7 @@ async function fetchLeader(client: ElectionClient, name: string): Promise<Leader
     report = await client.who(name);
   } catch (error) {
     // If the client has closed, the watch reports that error.
-    const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
-    if (isTransient || error instanceof ConnectionError) return undefined;
+    if (error instanceof ConnectionError) return undefined;
     throw error;
   }
   const { held, outsideHolder } = report;

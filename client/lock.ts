@@ -18,14 +18,17 @@ import { type Clock, keepingAlive } from "./clock.ts";
 import { isSettledFirst, type Requests, type SentRequest } from "./connection.ts";
 import {
   ConnectionError,
+  invalidRequest,
+  isDisconnect,
   LockError,
   LockLostError,
-  LockTimeoutError,
   type LossDetails,
+  rejection,
   sentence,
   withCallerStack,
 } from "./errors.ts";
 import { Lease, type LeaseOptions, STOP_MS_MAX } from "./lease.ts";
+import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
 import type {
   GrantResponse,
   Guarantee,
@@ -55,7 +58,7 @@ export interface LockListeners {
   readonly onExpiring?: ((lock: Lock) => void) | undefined;
 }
 
-/** Options for acquiring a lock. All durations are in milliseconds. */
+/** Options for acquiring a lock. Durations are milliseconds, or strings such as `"30s"`. */
 export interface AcquireOptions extends LockListeners {
   /** `"exclusive"` (default), `"shared"`, `"update"`, or one of `NL`, `CR`, `CW`, `PR`, `PW` and `EX`. */
   readonly mode?: ModeName | undefined;
@@ -74,8 +77,8 @@ export interface AcquireOptions extends LockListeners {
   readonly slots?: number | undefined;
   /** Number of semaphore slots to acquire atomically. Default: 1. */
   readonly take?: number | undefined;
-  /** Maximum time to wait, in milliseconds. 0 fails immediately if the lock is busy. Default: no limit. */
-  readonly wait?: number | undefined;
+  /** Maximum time to wait. 0 fails immediately if the lock is busy. Default: no limit. */
+  readonly wait?: Duration | undefined;
   /** Why you need the lock, shown to other clients and operators. At most 256 bytes. */
   readonly reason?: string | undefined;
   /** Up to 8 metadata labels. Keys and values are limited to 64 bytes each. */
@@ -85,40 +88,40 @@ export interface AcquireOptions extends LockListeners {
    */
   readonly owner?: string | undefined;
   /**
-   * Time to live in milliseconds (100 ms to 366 days). The lock expires this long after its last renewal.
+   * Time to live (100 ms to 366 days). The lock expires this long after its last renewal.
    * Default: the lock lasts as long as the session.
    */
-  readonly ttl?: number | undefined;
+  readonly ttl?: Duration | undefined;
   /**
    * Whether to renew automatically after each third of `ttl`. If false, call `lock.renew()`. Default: true.
    */
   readonly renew?: boolean | undefined;
-  /** Maximum hold time in milliseconds (100 ms to 366 days). Renewals do not extend it. */
-  readonly maxHold?: number | undefined;
+  /** Maximum hold time (100 ms to 366 days). Renewals do not extend it. */
+  readonly maxHold?: Duration | undefined;
   /**
-   * Minimum hold time in milliseconds. The name stays locked this long after the grant, even if the holder
+   * Minimum hold time. The name stays locked this long after the grant, even if the holder
    * releases it or crashes. Use it to stop a short scheduled job from running again on a host whose clock is
-   * behind. Limited by the server's `--grace-max` (one hour by default).
+   * behind. Limited by the server's `--grace-max` (24 hours by default).
    */
-  readonly atLeast?: number | undefined;
+  readonly atLeast?: Duration | undefined;
   /**
-   * Rejects the request with `DONE` if `lock.markDone()` was called within this many milliseconds. Requires a
+   * Rejects the request with `DONE` if `lock.markDone()` was called within this time. Requires a
    * single name in exclusive mode. See `Client.once`.
    */
-  readonly every?: number | undefined;
+  readonly every?: Duration | undefined;
   /**
-   * With `every`: how many milliseconds ago the job became due. The period is measured from that time, so
+   * With `every`: how long ago the job became due. The period is measured from that time, so
    * connection delays do not shift the schedule. Default: 0.
    */
-  readonly overdue?: number | undefined;
+  readonly overdue?: Duration | undefined;
   /** Cancels the wait. Has no effect once the lock is granted. */
   readonly signal?: AbortSignal | undefined;
 }
 
 /** Options for {@link Lock.convert}. */
 export interface ConvertOptions {
-  /** Maximum time to wait, in milliseconds. 0 fails immediately on a conflict. Default: no limit. */
-  readonly wait?: number | undefined;
+  /** Maximum time to wait. 0 fails immediately on a conflict. Default: no limit. */
+  readonly wait?: Duration | undefined;
   /** Cancels the wait. Does not undo a conversion that has already completed. */
   readonly signal?: AbortSignal | undefined;
 }
@@ -205,9 +208,9 @@ export interface Lock extends AsyncDisposable {
    * await lock.convert("EX", { wait: 5_000 });
    * ```
    *
-   * @throws {LockTimeoutError} if `wait` expires.
-   * @throws {LockError} `BUSY` on a conflict with `wait: 0`, `DEADLOCK` if two conversions wait for each
-   * other (see `cycle`), or `BAD_REQUEST` for a multi-name lock.
+   * @throws {LockBusyError} if a conflict outlasts `wait`.
+   * @throws {LockError} `DEADLOCK` if two conversions wait for each other (see `cycle`), or `BAD_REQUEST` for
+   * a multi-name lock.
    * @throws {LockLostError} if the lock was lost. While disconnected, this can take until the end of the
    * grace period, whereas {@link signal} aborts immediately.
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
@@ -215,7 +218,7 @@ export interface Lock extends AsyncDisposable {
    */
   convert(mode: ModeName, options?: ConvertOptions): Promise<void>;
   /**
-   * Extends the lock by `ttl` milliseconds from now (rounded up; default: the current TTL). You need this
+   * Extends the lock by `ttl` from now (rounded up; default: the current TTL). You need this
    * only with `renew: false` or to change the TTL.
    *
    * ```ts ignore
@@ -227,7 +230,7 @@ export interface Lock extends AsyncDisposable {
    * during a reconnect. In both cases the shorter TTL applies. Overlapping {@link convert} and {@link
    * setValue} calls can be superseded too, and a superseded value may or may not be stored.
    */
-  renew(ttl?: number): Promise<void>;
+  renew(ttl?: Duration): Promise<void>;
   /**
    * Asks the server to check the lock against its store. Resolves to whether the lock is still held, and
    * never reacquires it.
@@ -340,7 +343,7 @@ class SessionLock implements Lock {
   constructor(
     grant: GrantResponse,
     locks: Locks,
-    options: AcquireOptions,
+    options: InMs<AcquireOptions>,
     times: Pick<LeaseOptions, "sinceMs" | "requestedMs">,
   ) {
     this.name = grant.name;
@@ -421,7 +424,7 @@ class SessionLock implements Lock {
   }
 
   async convert(mode: ModeName, options: ConvertOptions = {}): Promise<void> {
-    const { wait, signal } = checkedOptions(options, ["wait", "signal"]);
+    const { wait, signal } = inMs(checkedOptions(options, ["wait", "signal"]), invalidRequest);
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
@@ -439,9 +442,9 @@ class SessionLock implements Lock {
     this.signal.throwIfAborted();
   }
 
-  async renew(ttl?: number): Promise<void> {
+  async renew(ttl?: Duration): Promise<void> {
     this.assertHeld();
-    await keepingAlive(this.#session.clock, this.#renew(ttl));
+    await keepingAlive(this.#session.clock, this.#renew(inMs({ ttl }, invalidRequest).ttl));
   }
 
   async verify(): Promise<boolean> {
@@ -572,7 +575,7 @@ class SessionLock implements Lock {
     if (!hasValidityLease) this.lossesBeforeRelease.add("store");
     this.#released = answer.then(() => {}, (error) => {
       // The session has ended, which also releases the lock.
-      if (error instanceof ConnectionError) return;
+      if (isDisconnect(error)) return;
       this.#released = undefined;
       this.lossesBeforeRelease.clear();
       throw error;
@@ -656,7 +659,7 @@ class SessionLock implements Lock {
       if (error instanceof LockError && error.code === "NOT_HELD") {
         this.#locks.forget(this.id);
         this.lose("expired", { cause: error });
-      } else if (!(error instanceof ConnectionError)) throw error;
+      } else if (!isDisconnect(error)) throw error;
       throw this.signal.aborted ? withCallerStack(this.signal.reason) : error;
     }
   }
@@ -745,10 +748,10 @@ export class Locks {
    * ANSWER_MS} passes, and releases any lock granted in the meantime. While disconnected, an abort rejects
    * immediately and the cancel is sent after the resume.
    *
-   * @throws {LockTimeoutError} if `wait` expires, even if the server does not respond.
+   * @throws {ConnectionError} if `wait` expires and the server does not respond.
    * @throws {LockError} `NOT_HELD` if the lock was granted but ended before the caller received it.
    */
-  async acquire(fields: Pick<AcquireOptions, "wait">, options: AcquireOptions): Promise<Lock> {
+  async acquire(fields: Pick<InMs<AcquireOptions>, "wait">, options: InMs<AcquireOptions>): Promise<Lock> {
     const { ttl = Infinity, maxHold = Infinity, signal } = options;
     signal?.throwIfAborted();
     const { clock, requests } = this.session;
@@ -871,7 +874,7 @@ export class Locks {
       // The caller never received the lock, so report an outage rather than a lost lock.
       if (this.session.end) throw this.session.end;
       if (!(error instanceof LockLostError) || error.reason !== "store") throw error;
-      throw new LockError({ code: "STORE_UNAVAILABLE", message: error.message, cause: error });
+      throw rejection({ code: "STORE_UNAVAILABLE", message: error.message, cause: error });
     }
   }
 }
@@ -884,7 +887,7 @@ export class Locks {
 async function waitOrCancel<T>(
   session: LockSession,
   { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
-  { wait, signal, withdraw }: ConvertOptions & { readonly withdraw?: () => Promise<T> },
+  { wait, signal, withdraw }: InMs<ConvertOptions> & { readonly withdraw?: () => Promise<T> },
 ): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
   const { clock, requests } = session;
   const overdue = new AbortController();
@@ -916,9 +919,7 @@ async function waitOrCancel<T>(
     ? session.refusal
     : { code: "UNREACHABLE", message: "the server is not responding" } as const;
   const message = sentence(`Lock not acquired within ${wait} ms: ${why}`);
-  const cause = new ConnectionError(message, { code });
-  // With `wait: 0`, a timeout error would wrongly suggest that another client holds the lock.
-  return { reason: wait === 0 ? cause : new LockTimeoutError({ code: "TIMEOUT", message, cause }) };
+  return { reason: new ConnectionError(message, { code }) };
 }
 
 /**

@@ -24,6 +24,7 @@ export type {
   OnceOptions,
   OnceResult,
   Requester,
+  RequestOptions,
   Snapshot,
   TryOptions,
 } from "./client.ts";
@@ -44,7 +45,8 @@ export type {
   WatchedEvent,
   WatchOptions,
 } from "./watch.ts";
-export { ConnectionError, LockError, LockLostError, LockTimeoutError } from "./errors.ts";
+export { ConnectionError, InvalidRequestError, LockBusyError, LockError, LockLostError } from "./errors.ts";
+export type { Duration } from "./protocol/duration.ts";
 export type { ErrorCode } from "./protocol/codes.ts";
 export type {
   ClientProfile,

@@ -26,7 +26,7 @@
 import { onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "./connection.ts";
-import { ConnectionError, LockError, sentence } from "./errors.ts";
+import { ConnectionError, isDisconnect, LockError, rejection, sentence } from "./errors.ts";
 import { Lease } from "./lease.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
 import { isErrorCode } from "./protocol/codes.ts";
@@ -49,6 +49,8 @@ export interface SessionOptions {
   readonly graceMs?: number | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit?: true | undefined;
+  /** See `reserve` in the hello request. */
+  readonly reserve?: true | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
@@ -112,8 +114,8 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace, visit } = options;
-    await session.#handshake(openTransport, { client, grace, visit }, signal);
+    const { client, graceMs: grace, visit, reserve } = options;
+    await session.#handshake(openTransport, { client, grace, visit, reserve }, signal);
     return session;
   }
 
@@ -279,7 +281,7 @@ export class Session implements ConnectionListener, LockSession {
     if (connection !== this.#connection && connection !== this.#handshaking) return;
     if ("push" in message) return this.#onPush(message);
     // The server may reject a watch that was resent after a resume.
-    if (!message.ok) this.#watches.get(message.id!)?.listener.end(new LockError(message.error));
+    if (!message.ok) this.#watches.get(message.id!)?.listener.end(rejection(message.error));
     if (this.requests.onResponse(message)) {
       // Browsers throttle timers in hidden tabs, and the server does not ping an active client. Use each
       // response as a chance to renew.
@@ -348,7 +350,7 @@ export class Session implements ConnectionListener, LockSession {
       this.#helloId = helloId = id;
       await answer;
     } catch (error) {
-      if (error instanceof LockError && !(error instanceof ConnectionError)) this.refusal = error;
+      if (error instanceof LockError && !isDisconnect(error)) this.refusal = error;
       if (this.#handshaking === connection) this.#handshaking = undefined;
       connection.close();
       await connection.ended;

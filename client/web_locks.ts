@@ -23,6 +23,7 @@ import { RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
 import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
+import { type Duration, durationMs } from "./protocol/duration.ts";
 import type { Party } from "./protocol/messages.ts";
 import type { Mode } from "./protocol/modes.ts";
 import { escapeLockName, lockNameFault, unescapeLockName } from "./protocol/names.ts";
@@ -53,10 +54,10 @@ export interface WebLocksOptions {
    */
   readonly prefix?: string | undefined;
   /**
-   * Timeout for `steal` in milliseconds, needed because locks held through another daemon may not be
+   * Timeout for `steal`, needed because locks held through another daemon may not be
    * breakable. Default: {@link STEAL_MS}.
    */
-  readonly stealMs?: number | undefined;
+  readonly stealMs?: Duration | undefined;
 }
 
 /** The name and the mode of a request or lock. */
@@ -154,7 +155,11 @@ export class WebLocks {
     if (fault !== undefined) throw new TypeError(`Invalid prefix "${prefix}": ${fault}.`);
     this.#client = client;
     this.#prefix = prefix;
-    this.#stealMs = stealMs;
+    const ms = durationMs(stealMs);
+    if (ms === undefined) {
+      throw new TypeError(`Invalid stealMs "${stealMs}": expected a duration such as "10s".`);
+    }
+    this.#stealMs = ms;
   }
 
   /** Calls `callback` while it holds the lock. See the next overload. */
@@ -358,8 +363,8 @@ const POLL_MS_MAX = 200;
  * acquires NL (always granted), requests a conversion to EX, and then breaks each holder by token. With
  * concurrent steals, each breaks its predecessor, so the last caller wins.
  *
- * @throws {LockTimeoutError} if unbreakable holders remain after `waitMs` (see `blockedBy`), or the server
- * has not responded 2 s later.
+ * @throws {LockBusyError} if unbreakable holders remain after `waitMs` (see `blockedBy`).
+ * @throws {ConnectionError} if the server has not responded 2 s later.
  * @throws {LockError} if the server rejects a step, for example with `DENIED` without the `break` permission.
  */
 async function stealLock(client: Client, name: string, waitMs: number, more: ExtraOptions): Promise<Lock> {

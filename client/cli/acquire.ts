@@ -14,7 +14,7 @@ import { dialer } from "../address.ts";
 import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "../connection.ts";
-import { ConnectionError, LockError, LockLostError } from "../errors.ts";
+import { ConnectionError, isDisconnect, LockError, LockLostError } from "../errors.ts";
 import { backoffMs, connectError, HEAD_START_MS, pause, PERMANENT_CODES, ROUND_MS_MIN } from "../failover.ts";
 import type { Lock } from "../lock.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
@@ -23,6 +23,7 @@ import { PROTOCOL_VERSION } from "../protocol/version.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { acquireLock, withSignals } from "./lock.ts";
 import { type LockPlan, readLockPlan } from "./lock_options.ts";
+import { checkNesting } from "./nesting.ts";
 import { durationText, printData, printMessage, process, quoteNames } from "./output.ts";
 import {
   connectTo,
@@ -57,7 +58,13 @@ export async function acquire(args: ParsedArgs): Promise<number> {
   let isAcquired = false;
   try {
     return await withSignals(plan, async ({ waiting: signal }) => {
-      const client = await connectTo(servers, { grace: ttlMs, reconnect: true, signal, isQuiet });
+      const client = await connectTo(servers, {
+        grace: ttlMs,
+        reserve: true,
+        reconnect: true,
+        signal,
+        isQuiet,
+      });
       try {
         const text = keyText(client, await take(client, { plan, ttlMs, servers, signal }));
         if (keyFile === undefined && !await printData(text)) {
@@ -93,9 +100,10 @@ async function take(
   if (client.grace < ttlMs) {
     throw new UsageError(
       `Cannot use --ttl ${durationText(ttlMs)}: the server's maximum grace period is ` +
-        `${durationText(client.grace)} (set by --grace-max, and lower on NFS).`,
+        `${durationText(client.grace)} (set by --grace-max).`,
     );
   }
+  await checkNesting(client, plan);
   const times = { ...plan.times, ttlMs: Math.min(ttlMs, INITIAL_TTL_MS) };
   const lock = await acquireLock(client, { ...plan, times }, options);
   const renewed = lock.renew(ttlMs);
@@ -161,8 +169,7 @@ export async function release(args: ParsedArgs): Promise<number> {
     await requests.ask("releaseAll", {});
     await requests.ask("bye", {}).catch((error) => {
       // The lock is already released. If the daemon or store is unavailable, the empty session just expires.
-      const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
-      if (!isTransient && !(error instanceof ConnectionError)) throw error;
+      if (!(error instanceof ConnectionError)) throw error;
     });
     return wasHeld;
   };
@@ -198,7 +205,7 @@ async function withSession(
       break;
     } catch (error) {
       // Another command with the same key took the session over.
-      if (!(error instanceof ConnectionError) || round === TAKEOVERS_MAX) throw error;
+      if (!isDisconnect(error) || round === TAKEOVERS_MAX) throw error;
     } finally {
       session.disconnect();
     }

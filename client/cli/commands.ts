@@ -97,6 +97,11 @@ const CHOICE_OPTIONS: readonly OptionSpec[] = [
   { name: "take", value: "N", help: "Acquire N semaphore slots atomically (default 1)" },
 ];
 
+const REENTRANT_OPTION: OptionSpec = {
+  name: "reentrant",
+  help: "If an enclosing distrilock command holds the lock, run CMD under that lock instead of failing",
+};
+
 const LABEL_OPTION: OptionSpec = {
   name: "label",
   value: "KEY=VALUE",
@@ -176,7 +181,7 @@ export const COMMANDS: readonly Command[] = [
 CMD receives DISTRILOCK_NAME, DISTRILOCK_TOKEN, DISTRILOCK_MODE and DISTRILOCK_SESSION, plus DISTRILOCK_SLOT and DISTRILOCK_EXPIRES (Unix time in milliseconds) where they apply. Multiple names are sorted and space-separated, with their tokens in the same order.
 
 If the lock is lost or about to expire, CMD and its subprocesses are terminated and the exit code is 76. On expiry, they are terminated before another client can acquire the lock.`,
-    options: [MODE_OPTION, TREE_OPTION, ...CHOICE_OPTIONS, ...RUN_OPTIONS],
+    options: [MODE_OPTION, TREE_OPTION, ...CHOICE_OPTIONS, REENTRANT_OPTION, ...RUN_OPTIONS],
     examples: [
       [
         "distrilock lock deploy -- make deploy",

@@ -17,7 +17,7 @@ import { onAbort } from "../abort.ts";
 import type { Client } from "../client.ts";
 import { RUNTIME_CLOCK, STEADY_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
-import { ConnectionError, LockError, LockLostError } from "../errors.ts";
+import { LockError, LockLostError } from "../errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../failover.ts";
 import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
@@ -33,6 +33,7 @@ import {
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLockPlan } from "./lock_options.ts";
+import { checkNesting, withEnclosing } from "./nesting.ts";
 import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
 import {
   LOCK_CONNECT_TIMEOUT_MS,
@@ -68,6 +69,20 @@ export async function lock(args: ParsedArgs): Promise<number> {
     plan,
     (signals) =>
       withClientOf(servers, connectOptions(plan, signals), async (client) => {
+        const shared = await checkNesting(client, plan, args.has("reentrant"));
+        signals.waiting.throwIfAborted();
+        if (shared) {
+          // The enclosing command supervises its whole process tree, which includes this child.
+          const markerName = markerNameOf(client.session);
+          const environment = { ...servers.environment, ...shared, [markerName]: "1" };
+          const child = new Child(command, {
+            environment,
+            marker: `${markerName}=1`,
+            ignored: signals.ignored,
+          });
+          signals.forwardTo(child);
+          return await child.exited;
+        }
         const lock = await acquireLock(client, plan, { startMs, servers, signal: signals.waiting });
         return await runHolding({ client, lock, plan, command, servers, signals }) ?? EXIT_CODES.unreachable;
       }),
@@ -87,6 +102,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
   let exitCode: number = EXIT_CODES.ok;
   return await withSignals(plan, async (signals) => {
     await withClientOf(servers, connectOptions(plan, signals), async (client) => {
+      await checkNesting(client, plan);
       signals.waiting.throwIfAborted();
       const noticeTimer = setTimeout(() => void reportHolder(client, [name]), WAIT_NOTICE_MS);
       let isLeading = false;
@@ -229,10 +245,13 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
     await lock[Symbol.asyncDispose]();
     return undefined;
   }
-  // The marker's name includes the session, so nested `lock` commands do not overwrite each other's markers.
-  const markerName = `DISTRILOCK_IN_${Buffer.from(lock.session).toString("hex")}`;
+  const markerName = markerNameOf(lock.session);
   const marker = `${markerName}=1`;
-  const environment = { ...servers.environment, ...environmentOf(lock), [markerName]: "1" };
+  const environment = {
+    ...servers.environment,
+    ...withEnclosing(environmentOf(lock), lock, plan),
+    [markerName]: "1",
+  };
   const start = () => {
     const child = new Child(command, { environment, marker, ignored: signals.ignored });
     signals.forwardTo(child);
@@ -243,6 +262,11 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
   return plan.onLost === "ignore"
     ? await runUnsupervised(run, start())
     : await runSupervised(run, { times, marker, start });
+}
+
+/** The name includes the session, so nested `lock` commands do not overwrite each other's markers. */
+function markerNameOf(session: string): string {
+  return `DISTRILOCK_IN_${Buffer.from(session).toString("hex")}`;
 }
 
 /** How long the command runs before the CLI checks that all `--server` addresses share a store. */
@@ -329,12 +353,8 @@ export async function acquireLock(
       try {
         const overdue = everyMs === undefined ? undefined : Math.round(STEADY_CLOCK.now() - startMs);
         return await requestLock(client, { ...plan, wait }, { signal, overdue });
-      } catch (thrown) {
-        if (!(thrown instanceof LockError)) throw thrown;
-        // A timeout caused by a connection failure is not contention, so `-E 0` must not hide it.
-        const error = thrown.code === "TIMEOUT" && thrown.cause instanceof ConnectionError
-          ? thrown.cause
-          : thrown;
+      } catch (error) {
+        if (!(error instanceof LockError)) throw error;
         // Being blocked by our own earlier attempt, granted late and kept for `--at-least`, is not contention
         // either.
         if (transientError && error.blockedBy.some(({ session }) => session === client.session)) {
@@ -401,11 +421,7 @@ async function reportHolder(client: Client, names: readonly string[]): Promise<v
     const what = report === undefined
       ? quoteNames(names)
       : `"${report.name}", ${holderText(report, client.now())}`;
-    const { DISTRILOCK_SESSION: own } = process.env;
-    const isOwn = own !== undefined && report?.held.some(({ session }) => session === own);
-    printMessage(
-      `Waiting for ${what}.${isOwn ? " Deadlock: an enclosing distrilock command holds this lock." : ""}`,
-    );
+    printMessage(`Waiting for ${what}.`);
   } catch (error) {
     if (!(error instanceof LockError)) throw error;
     // The lookup can fail (no read permission, or an outage) without affecting the pending acquire.

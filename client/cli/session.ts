@@ -47,6 +47,7 @@ export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
     readonly visit?: boolean;
+    readonly reserve?: true;
     /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
   };
@@ -68,7 +69,7 @@ export async function withClientOf<T>(
 /** Connects and identifies this process by user name, host and pid. */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { visit, isQuiet, ...options }: ClientOptions,
+  { visit, reserve, isQuiet, ...options }: ClientOptions,
 ): Promise<Client> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
@@ -82,7 +83,7 @@ export async function connectTo(
     ca,
     ...options,
     connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS,
-  }, { visit: visit || undefined });
+  }, { visit: visit || undefined, reserve });
   return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }
 

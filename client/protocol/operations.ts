@@ -64,6 +64,8 @@ export const OPERATIONS = {
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
       visit: "flag?",
+      /** Declares that the client relies on its locks while disconnected, so NFS does not lower `grace`. */
+      reserve: "flag?",
     },
     answer: {
       version: "count",

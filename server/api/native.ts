@@ -135,7 +135,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
-  #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
+  #hello({ id, version, accessKey, client, grace, resume, visit, reserve }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
       this.#refuse(id, "UNSUPPORTED", message);
@@ -159,7 +159,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     }
     const { transport } = this.#channel;
     const profile = clientProfile(this.#channel, client);
-    const options = { access, graceMs: grace, transport, isQueryOnly: visit };
+    const options = { access, graceMs: grace, transport, isQueryOnly: visit, neverRenews: reserve };
     const session = this.#session = sessions.open(this, profile, options);
     if (session) this.#sendHelloResponse(id, session, { secret: session.secret?.reveal() });
   }

@@ -38,7 +38,7 @@ export const LIMIT_RULES = {
    * Longer grace periods are clamped to this value, and 0 disables them [P-15]. A longer minimum hold fails
    * with `LIMIT` [P-100].
    */
-  graceMsMax: [3_600_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
+  graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
   /** Counted across all HTTP sessions. Excess acquires fail with `LIMIT` [H-20]. */
   httpLocksMax: [10_000, 0, COUNT_MAX, "Maximum locks and waiting requests across all HTTP clients"],
   /** With 0, a drain does not wait for holders [P-51]. */

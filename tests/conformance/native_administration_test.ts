@@ -119,7 +119,7 @@ rule("[P-48] status reports the daemon's state", async ({ connect, directory }) 
   match(version, /^\d+\.\d+\.\d+/);
   notEqual(server, "");
   ok(uptime >= 0 && uptime < 60_000);
-  deepEqual([limits.queueLengthMax, limits.graceMsMax, limits.heartbeatMs], [20_000, 3_600_000, 15_000]);
+  deepEqual([limits.queueLengthMax, limits.graceMsMax, limits.heartbeatMs], [20_000, 86_400_000, 15_000]);
   deepEqual(rest, {
     id: 3,
     ok: true,

@@ -12,7 +12,7 @@ rule(
     equal(hello.grace, 60_000);
     match(hello.secret, /^[A-Za-z0-9_-]{22}$/);
     equal(hello.resumed, undefined);
-    equal((await graceful(connect, 366 * 24 * 3_600_000)).hello.grace, 3_600_000);
+    equal((await graceful(connect, 366 * 24 * 3_600_000)).hello.grace, 86_400_000);
     const none = (await graceful(connect, 0)).hello;
     deepEqual([none.grace, none.secret], [undefined, undefined]);
     const peer = await connect({ hello: false });

@@ -181,11 +181,6 @@ testWithFixture("lock reports the blocker unless it is quiet", async ({ a, clien
   await eventually("both wait", async () => (await client.who("job")).waitingCount === 2);
   await eventually("it is told", () => waiting.errors !== "");
   match(waiting.errors, /^distrilock: Waiting for "job", held by .* for \ds \(rebill\)\.\n$/);
-  await using inner = startCommand(a.url, ["lock", "job", "--", "true"], {
-    environment: { DISTRILOCK_SESSION: client.session },
-  });
-  await eventually("it is told", () => inner.errors !== "");
-  match(inner.errors, / \(rebill\)\. Deadlock: an enclosing distrilock command holds this lock\.\n$/);
   // The name is free, but its first waiter is also waiting for another name.
   await using _site = await client.acquire("site");
   await using first = startCommand(a.url, ["lock", "deploy", "site", "--reason", "release7", "--", "true"]);
@@ -206,7 +201,7 @@ testWithFixture("lock reports the blocker unless it is quiet", async ({ a, clien
   deepEqual(await Promise.all(losers.map(codeOf)), [0, 75, 75]);
   deepEqual(losers.map(({ errors }) => errors === ""), [true, true, false]);
   // A command that can never run, because the daemon rejects its duration, is still reported.
-  const never = lock(a, "-qn", "-E", "0", "--at-least", "2h", "--", "true");
+  const never = lock(a, "-qn", "-E", "0", "--at-least", "2d", "--", "true");
   equal(await codeOf(never), 69);
   match(never.errors, /^distrilock: The minimum hold of \d+ ms exceeds /);
   await held.release();

@@ -2,7 +2,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { mock } from "node:test";
 import { fileURLToPath } from "node:url";
-import { connect, LockError, LockLostError, LockTimeoutError, openDirectory } from "../../mod.ts";
+import { connect, LockBusyError, LockError, LockLostError, openDirectory } from "../../mod.ts";
 import {
   daemonPermissions,
   failDisk,
@@ -26,7 +26,7 @@ Deno.test("openDirectory supports locks, waits, conversions and watches", async 
   const lock = await locks.acquire("a", { mode: "PR" });
   deepEqual(lockedFiles(directory.path), ["a.lck"]);
   equal(await locks.tryAcquire("a"), null);
-  await rejects(locks.acquire("a", { wait: 10 }), LockTimeoutError);
+  await rejects(locks.acquire("a", { wait: 10 }), LockBusyError);
   const { held } = await locks.who("a");
   deepEqual(held.map(({ client, reason }) => [client?.name, client?.pid, reason]), [[
     "embedded",

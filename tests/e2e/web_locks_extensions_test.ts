@@ -1,13 +1,6 @@
 // WebLocks behaviour that the standard does not cover, or that differs in a distributed setting.
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
-import {
-  type Client,
-  connect,
-  LockLostError,
-  LockTimeoutError,
-  WebLock,
-  WebLocks,
-} from "../../client/mod.ts";
+import { type Client, connect, LockBusyError, LockLostError, WebLock, WebLocks } from "../../client/mod.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { errorOf, hold, type Locks } from "../support/web_locks/lock_case.ts";
@@ -132,7 +125,7 @@ Deno.test("WebLocks.request with steal waits for a holder at another daemon, the
   const holder = await far.acquire("a", { reason: "a long job" });
   await eventually("the other daemon says who holds it", async () => (await near.who("a")).outsideHolder);
   const error = await errorOf(new WebLocks(near, { stealMs: 200 }).request("a", { steal: true }, () => {}));
-  ok(error instanceof LockTimeoutError);
+  ok(error instanceof LockBusyError);
   equal(error.blockedBy[0]?.client?.name, "far");
   equal(holder.held, true);
   const stolen = new WebLocks(near).request("a", { steal: true }, () => "mine");

@@ -10,8 +10,8 @@ import {
   ConnectionError,
   type ErrorCode,
   type Lock,
+  LockBusyError,
   LockError,
-  LockTimeoutError,
   type Mode,
 } from "../../client/mod.ts";
 import type { DaemonProcess } from "./daemon.ts";
@@ -192,7 +192,7 @@ async function acquireBy(
   } catch (error) {
     const aborted = controller.signal.aborted && error === controller.signal.reason;
     if (error instanceof LockError && mayRefuse.includes(error.code)) return null;
-    if (aborted || error instanceof LockTimeoutError || error instanceof ConnectionError) return null;
+    if (aborted || error instanceof LockBusyError || error instanceof ConnectionError) return null;
     throw error;
   } finally {
     clearTimeout(timer);

@@ -8,8 +8,8 @@ import {
   type Client,
   ConnectionError,
   type Lock,
+  LockBusyError,
   LockError,
-  LockTimeoutError,
   type Mode,
 } from "../../client/mod.ts";
 import { checkHistory, type History, type Hold } from "./history.ts";
@@ -194,7 +194,7 @@ export class StormWorkload {
         return client.acquire(names.length > 1 ? names : names[0] as string, { ...options, signal });
       }, (error) => {
         wish.error = String(error);
-        if (error instanceof LockTimeoutError) wish.leftMs = wish.sentMs + ms;
+        if (error instanceof LockBusyError) wish.leftMs = wish.sentMs + ms;
         else if (error !== signal.reason) delete wish.leftMs;
         return signal.aborted && error === signal.reason;
       });
@@ -213,7 +213,7 @@ export class StormWorkload {
     } catch (error) {
       if (isWished(error)) return undefined;
       const code = error instanceof LockError ? error.code : "";
-      const mayBe = error instanceof LockTimeoutError || error instanceof ConnectionError ||
+      const mayBe = error instanceof LockBusyError || error instanceof ConnectionError ||
         FAILURES.has(code);
       if (!mayBe) throw error;
       this.failures.set(code, (this.failures.get(code) ?? 0) + 1);

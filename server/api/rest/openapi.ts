@@ -311,6 +311,12 @@ const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
+/** Requests also accept a duration as a string with a unit. */
+const MS_OR_STRING = {
+  type: ["integer", "string"],
+  pattern: "^\\d+(\\.\\d+)?(ms|s|m|h|d)$",
+  examples: [30_000, "30s"],
+};
 const EXPIRES_IN = {
   ...COUNT,
   description: "Milliseconds for which the lock is guaranteed, from this response",
@@ -328,12 +334,12 @@ const REQUEST_TYPES: Schemas = {
   },
   mode: { enum: [...MODES, ...Object.keys(MODE_ALIASES)] },
   wait: {
-    type: "integer",
+    ...MS_OR_STRING,
     minimum: 0,
     maximum: WAIT_MS_MAX,
     description: "Milliseconds to wait, up to the server's httpWaitMsMax. Default: 0 (try once).",
   },
-  life: DURATION,
+  life: { ...DURATION, ...MS_OR_STRING },
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
   text: { type: "string", maxLength: TEXT_BYTES_MAX },
   reason: ref("Reason"),

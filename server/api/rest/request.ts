@@ -6,6 +6,7 @@
 import { Buffer, isUtf8 } from "node:buffer";
 import { isIPv4, isIPv6 } from "node:net";
 import { checkRequest, type Fields, isFields } from "../../../client/protocol/codec.ts";
+import { inMs } from "../../../client/protocol/duration.ts";
 import type { Checked, ClientProfile, Operation } from "../../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Limits } from "../../runtime/limits.ts";
@@ -318,7 +319,7 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
   for (const name of NOT_IN_BODIES) {
     if (Object.hasOwn(fields, name)) throw badRequest(`Unknown field "${name}".`);
   }
-  const request = checkRequest({ ...fields, ...own, id: 1, op });
+  const request = checkRequest({ ...inMs(fields, badRequest), ...own, id: 1, op });
   if ("fault" in request) throw new Refusal({ code: request.code, message: request.message });
   return request as unknown as Checked<O>;
 }

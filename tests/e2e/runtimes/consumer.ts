@@ -31,10 +31,10 @@ import {
   type LeadOptions,
   type ListOptions,
   type Lock,
+  LockBusyError,
   LockError,
   type LockListeners,
   LockLostError,
-  LockTimeoutError,
   type LossReason,
   type MissedEvents,
   type Mode,
@@ -145,7 +145,7 @@ export async function workOnTheWeb(client: Client): Promise<number> {
 /** Exercises the error types. */
 export function explain(error: unknown): ErrorCode | LossReason | undefined {
   if (error instanceof LockLostError) return error.reason;
-  if (error instanceof LockTimeoutError || error instanceof ConnectionError) return error.code;
+  if (error instanceof LockBusyError || error instanceof ConnectionError) return error.code;
   if (error instanceof LockError) return error.blockedBy.length > 0 ? error.code : undefined;
   return undefined;
 }

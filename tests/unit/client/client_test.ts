@@ -6,7 +6,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { runInNewContext } from "node:vm";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ConnectionError, LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
+import { ConnectionError, LockBusyError, LockError, LockLostError } from "../../../client/errors.ts";
 import { grantedLock, openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
 const party = { session: "s2", request: 2, mode: "EX", since: 1, token: 7 } as const;
@@ -129,9 +129,16 @@ Deno.test("Client rejects a generator body and does not mark the job as done", a
 Deno.test("Client.once rejects a duration string without a unit", async () => {
   const { client } = await openClient();
   await rejects(client.once("a", { every: "3600000" }, () => {}), {
-    name: "TypeError",
-    message: "Invalid every: expected a duration such as 30m, 24h or 7d, got 3600000.",
+    name: "InvalidRequestError",
+    message: 'Invalid field "every": expected milliseconds or a duration such as "30s", got "3600000".',
   });
+});
+
+Deno.test("A store outage is a ConnectionError", async () => {
+  const { client, server } = await openClient();
+  const acquiring = client.acquire("a");
+  server.refuse(server.take("acquire").id, "STORE_UNAVAILABLE");
+  await rejects(acquiring, { name: "ConnectionError", code: "STORE_UNAVAILABLE" });
 });
 
 Deno.test("[P-8] Client accepts responses in any order", async () => {
@@ -148,19 +155,22 @@ Deno.test("[P-8] Client accepts responses in any order", async () => {
   deepEqual([second.reason.code, second.reason.blockedBy], ["BUSY", [party]]);
 });
 
-Deno.test("Client.acquire maps TIMEOUT to LockTimeoutError", async () => {
+Deno.test("Client.acquire maps TIMEOUT to LockBusyError", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a", { wait: 1 });
   server.refuse(server.take("acquire").id, "TIMEOUT", { blockedBy: [party] });
-  await rejects(acquiring, (error) => error instanceof LockTimeoutError && error.blockedBy.length === 1);
+  await rejects(acquiring, (error) => error instanceof LockBusyError && error.blockedBy.length === 1);
 });
 
 Deno.test("Client.acquire rejects an invalid request without sending it", async () => {
   const { client, server } = await openClient();
   for (const [name, options] of [["../a", {}], ["a", { wait: NaN }], ["a", { reason: "\n" }]] as const) {
-    await rejects(client.acquire(name, options), { name: "LockError", code: "BAD_REQUEST" });
+    await rejects(client.acquire(name, options), { name: "InvalidRequestError", code: "BAD_REQUEST" });
   }
-  await rejects(client.acquire("a", { wait: 5n as never }), { name: "LockError", code: "BAD_REQUEST" });
+  await rejects(client.acquire("a", { wait: 5n as never }), {
+    name: "InvalidRequestError",
+    code: "BAD_REQUEST",
+  });
   await rejects(client.acquire(42 as never), { code: "BAD_REQUEST", message: /42 .* not a string/ });
   equal(server.received.length, 0);
 });

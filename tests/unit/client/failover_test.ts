@@ -6,7 +6,7 @@
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { connectWith } from "../../../client/connect.ts";
-import { ConnectionError, LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
+import { ConnectionError, LockError, LockLostError } from "../../../client/errors.ts";
 import { BACKOFF_MS_MAX } from "../../../client/failover.ts";
 import type { StatusEvent } from "../../../client/watch.ts";
 import { ManualClientClock } from "./manual_clock.ts";
@@ -267,7 +267,7 @@ Deno.test("An idle client with unref lets the process exit during an outage", as
   const opened = await openClient({ grace: 600_000 });
   const { client, clock, network } = opened;
   await grantedLock(opened, "a", { ttl: 9_000 });
-  const late = rejects(client.acquire("b", { wait: 100 }), { code: "TIMEOUT" });
+  const late = rejects(client.acquire("b", { wait: 100 }), { code: "UNREACHABLE" });
   ok(clock.isHeld);
   await clock.advance(5_000);
   await late;
@@ -306,7 +306,7 @@ Deno.test("Client retries requests in call order", async () => {
   await opened.client.close();
 });
 
-Deno.test("Client.acquire reports TIMEOUT if its wait expires between sessions", async () => {
+Deno.test("Client.acquire reports an outage if its wait expires between sessions", async () => {
   const opened = await openWithServers();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
   const waiting = opened.client.acquire("a", { wait: 3_000 });
@@ -314,7 +314,7 @@ Deno.test("Client.acquire reports TIMEOUT if its wait expires between sessions",
   await opened.clock.advance(2_999);
   equal(await stateOf(waiting), "pending");
   await opened.clock.advance(1);
-  await rejects(waiting, LockTimeoutError);
+  await rejects(waiting, ConnectionError);
   await opened.client.close();
 });
 

@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
-import { LockError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
+import { LockBusyError, LockError, LockLostError } from "../../../client/errors.ts";
 import type { Lock } from "../../../client/lock.ts";
 import type { Party } from "../../../client/protocol/messages.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
@@ -187,7 +187,7 @@ Deno.test("[P-38] Lock.convert keeps the old mode if rejected", async () => {
   const { token } = lock;
   const late = lock.convert("EX", { wait: 5 });
   server.refuse(server.take("convert").id, "TIMEOUT", { blockedBy: [party] });
-  await rejects(late, (error) => error instanceof LockTimeoutError && error.blockedBy.length === 1);
+  await rejects(late, (error) => error instanceof LockBusyError && error.blockedBy.length === 1);
   const stuck = lock.convert("EX");
   const cycle = [{ ...party, name: "a" }, { ...party, session: "s1", name: "a" }];
   server.refuse(server.take("convert").id, "DEADLOCK", { cycle });

@@ -8,7 +8,7 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import type { Clock } from "../../../client/clock.ts";
 import { connectWith } from "../../../client/connect.ts";
 import { Connection } from "../../../client/connection.ts";
-import { ConnectionError, LockLostError, LockTimeoutError } from "../../../client/errors.ts";
+import { ConnectionError, LockBusyError, LockLostError } from "../../../client/errors.ts";
 import type { Lock } from "../../../client/lock.ts";
 import type { HeldLock } from "../../../client/protocol/messages.ts";
 import { Session } from "../../../client/session.ts";
@@ -216,7 +216,7 @@ Deno.test("[I-17] A resumed wait times out on schedule despite other responses",
   const opened = await openGraceful();
   const { client, clock, network } = opened;
   const waiting = client.acquire("a", { wait: 1_000 });
-  const outcome = rejects(waiting, { code: "TIMEOUT" });
+  const outcome = rejects(waiting, { code: "UNREACHABLE" });
   const { id } = opened.server.take("acquire");
   opened.server.cut();
   await resumeWith(opened, { waiting: [id] });
@@ -855,7 +855,7 @@ for (const isBack of [true, false]) {
 Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover requests", async () => {
   const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
-  const refused = rejects(client.acquire("a", { wait: 100 }), LockTimeoutError);
+  const refused = rejects(client.acquire("a", { wait: 100 }), LockBusyError);
   const { id } = server.take("acquire");
   server.refuse(id, "TIMEOUT");
   await refused;
@@ -1046,7 +1046,7 @@ Deno.test("[I-17] Client.acquire does not retry if its wait expired while discon
   server.refuse(server.take("acquire").id, "NOT_HELD");
   await opened.clock.advance(500);
   equal(await stateOf(acquiring), "fulfilled");
-  equal(await acquiring, "TIMEOUT");
+  equal(await acquiring, "UNREACHABLE");
 });
 
 Deno.test("Client.acquire rejects an invalid wait even without a session", async () => {
@@ -1082,7 +1082,7 @@ Deno.test("[I-17] Client.acquire times out on schedule despite repeated disconne
     await settle();
   }
   equal(await stateOf(acquiring), "rejected");
-  await rejects(acquiring, LockTimeoutError);
+  await rejects(acquiring, ConnectionError);
   await client.close();
 });
 
@@ -1197,7 +1197,7 @@ Deno.test("[I-17] Client.acquire times out while disconnected", async () => {
   await opened.clock.advance(3_999);
   equal(await stateOf(acquiring), "pending");
   await opened.clock.advance(1);
-  await rejects(acquiring, LockTimeoutError);
+  await rejects(acquiring, ConnectionError);
 });
 
 Deno.test("[P-54] A lock lost to a kick reports the administrator's reason", async () => {
@@ -1240,7 +1240,7 @@ Deno.test("[I-17] Lock.convert honours wait and signal while disconnected", asyn
   await opened.clock.advance(2_999);
   equal(await stateOf(waiting), "pending");
   await opened.clock.advance(1);
-  await rejects(waiting, LockTimeoutError);
+  await rejects(waiting, ConnectionError);
   equal(lock.mode, "EX");
 });
 
@@ -1252,7 +1252,7 @@ Deno.test("[I-17] Client.acquire times out on a connected but unresponsive serve
   await opened.clock.advance(2_999);
   equal(await stateOf(acquiring), "pending");
   await opened.clock.advance(1);
-  await rejects(acquiring, (error) => error instanceof LockTimeoutError && / caller /.test(error.stack!));
+  await rejects(acquiring, (error) => error instanceof ConnectionError && / caller /.test(error.stack!));
   // A later grant is released.
   opened.server.grant(request);
   const cancel = opened.server.take("cancel");

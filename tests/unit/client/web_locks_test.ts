@@ -57,7 +57,7 @@ for (const unanswered of ["acquire", "who", "break"]) {
   Deno.test(`[I-17] A steal times out on an unanswered ${unanswered} and breaks nothing afterwards`, async () => {
     const { client, server, clock } = await openClient();
     const stealing = new WebLocks(client, { stealMs: 1_000 }).request("a", { steal: true }, () => {});
-    const outcome = rejects(stealing, { name: "LockTimeoutError" });
+    const outcome = rejects(stealing, { name: "ConnectionError" });
     const held = [7, 8].map((
       token,
     ) => ({ session: "s2", request: token, mode: "PR", since: 1, token } as const));

@@ -148,7 +148,7 @@ const OPTION_CASES: readonly [
     limits({ queueLengthMax: 77_777 }),
   ],
   ["--heartbeat", "0ms", "HEARTBEAT", "heartbeat", "0ms", limits({ heartbeatMs: 0 })],
-  ["--grace-max", "1d", "GRACE_MAX", "graceMax", "1d", limits({ graceMsMax: 86_400_000 })],
+  ["--grace-max", "2d", "GRACE_MAX", "graceMax", "2d", limits({ graceMsMax: 172_800_000 })],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],
   ["--http-locks-max", "7", "HTTP_LOCKS_MAX", "httpLocksMax", 7, limits({ httpLocksMax: 7 })],
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],

@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { LockTimeoutError, type Party } from "../../../../client/mod.ts";
+import { LockBusyError, type Party } from "../../../../client/mod.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../server/store/directory/claims.ts";
 import { storeSuite } from "../../../conformance/store_suite.ts";
 import { eventually } from "../../../support/eventually.ts";
@@ -47,7 +47,7 @@ Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder on the 
   isHe(explained?.outsideHolder);
   equal(explained?.waiting[0]?.client?.name, "b");
   const error = await refusal;
-  ok(error instanceof LockTimeoutError, `${error}`);
+  ok(error instanceof LockBusyError, `${error}`);
   isHe(error.blockedBy[0]);
   const metrics = await (await fetch(`http://127.0.0.1:${other.httpPort}/metrics`)).text();
   match(metrics, /^distrilock_store_operations_total\{operation="lock",result="refused"\} [1-9]/m);
@@ -76,7 +76,7 @@ Deno.test("[I-1] [I-2] the documented NFS cleanup removes only old files of free
   deepEqual(files.sort(), ["held.lck", "recent.lck", "shared.lck"]);
   await using next = await b.acquire("free");
   ok(next.token > free.token);
-  await rejects(a.acquire("free", { wait: 1_000 }), LockTimeoutError);
+  await rejects(a.acquire("free", { wait: 1_000 }), LockBusyError);
 });
 
 Deno.test("[I-1] [I-2] [P-22] a two-host stress test with kills and disconnects causes no conflicting grants", async () => {

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { LockError, LockLostError, LockTimeoutError } from "@distrilock/client";
+import { LockBusyError, LockError, LockLostError } from "@distrilock/client";
 import { aborted, equal, failure, ok, rejection, within } from "./check.ts";
 import type { Cases } from "./fixture.ts";
 
@@ -134,10 +134,10 @@ export const LOCK_CASES: Cases = {
     await both.release();
   },
 
-  "a timed-out wait throws a LockTimeoutError that names the blocker": async (stage) => {
+  "a timed-out wait throws a LockBusyError that names the blocker": async (stage) => {
     const [one, other] = [await stage.open("in the way"), await stage.open()];
     const held = await one.acquire(stage.name(), { reason: "inventory", labels: { job: "7" } });
-    const error = await failure(other.acquire(stage.name(), { wait: 30 }), LockTimeoutError);
+    const error = await failure(other.acquire(stage.name(), { wait: 30 }), LockBusyError);
     equal(error.code, "TIMEOUT");
     const [by] = error.blockedBy;
     equal([by?.client?.name, by?.reason, by?.mode, by?.labels], ["in the way", "inventory", "EX", {

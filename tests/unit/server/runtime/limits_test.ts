@@ -30,7 +30,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     refusalPauseMs: 500,
     textSilenceMs: 300_000,
     heartbeatMs: 15_000,
-    graceMsMax: 3_600_000,
+    graceMsMax: 86_400_000,
     detachedSessionsMax: 10_000,
     lossesPerSessionMax: 100,
     httpLocksMax: 10_000,
