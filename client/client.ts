@@ -186,8 +186,7 @@ export class Requester {
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockBusyError({ ...error, code: "TIMEOUT", message: error.message });
         }
-        // The request ended before the caller saw a grant, during an outage ([P-25]) or through `releaseAll`.
-        // Retry.
+        // Retry if an outage ([P-25]) or `releaseAll` ended the request before the caller saw a grant.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
           if (!isWaiting || left() !== 0) continue;
           const message = `Lock not acquired within ${wait} ms: the request was interrupted.`;
@@ -240,7 +239,8 @@ export class Requester {
    *
    * ```ts ignore
    * const total = await client.request("invoice/42", { wait: 30_000, reason: "rebill" }, async (lock) => {
-   *   const response = await fetch(url, { signal: lock.signal, headers: { "Fencing-Token": String(lock.token) } });
+   *   const headers = { "Fencing-Token": String(lock.token) };
+   *   const response = await fetch(url, { signal: lock.signal, headers });
    *   return await response.json();
    * });
    * ```
@@ -513,7 +513,7 @@ export class Client extends Requester implements AsyncDisposable {
    * paginated, so concurrent changes may be missed.
    *
    * ```ts ignore
-   * for await (const { name, heldCount } of client.list({ prefix: "invoice/" })) console.log(name, heldCount);
+   * for await (const { name } of client.list({ prefix: "invoice/" })) console.log(name);
    * ```
    *
    * @throws the same errors as {@link who}.

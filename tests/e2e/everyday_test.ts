@@ -13,7 +13,7 @@ async function runScript(
   env: Record<string, string>,
   flag = "-A",
 ): Promise<string> {
-  const path = `${directory}/billing.js`;
+  const path = `${directory}/billing.ts`;
   Deno.writeTextFileSync(
     path,
     `import { connect } from "${import.meta.resolve("../../client/mod.ts")}";${text}`,
@@ -82,7 +82,7 @@ Deno.test(
     for (const _ of [1, 2]) {
       equal(
         await runScript(directory.path, text, env),
-        `billing.js,${hostname()},10000`,
+        `billing.ts,${hostname()},10000`,
       );
     }
     const failing = "await connect().catch(({ message }) => console.log(message));";
