@@ -141,13 +141,6 @@ export class Responder {
     if (blockedBy.length === 0) {
       if (waiter.state === "admitting") fault = "the store has not responded yet";
       else if (mayBeFree) fault = TIMED_OUT;
-      // The whole wait was spent on the store, so a timeout would wrongly suggest contention.
-      if (waiter.state === "admitting" && code === "TIMEOUT" && !mayBeFree) {
-        return this.refused(session, waiter.id, {
-          code: "STORE_UNAVAILABLE",
-          message: `${errorPrefix(waiter)}: ${fault}.`,
-        });
-      }
     }
     this.#notGranted(waiter, { code, fault, blockedBy });
   }

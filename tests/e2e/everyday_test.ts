@@ -60,8 +60,8 @@ Deno.test("by default, a lock neither delays a restart nor is lost in it", async
   await using first = await startDaemonProcess(directory.path);
   await using client = await connect(first.url);
   const lock = await client.acquire("a");
-  first.child.kill("SIGTERM");
-  await first.child.status;
+  first.kill("SIGTERM");
+  await first.status;
   await using _second = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
   ok(await lock.verify());
 });

@@ -443,7 +443,7 @@ Deno.test("[P-26] a stalled request's blockers include neither itself nor withdr
   const [first, second, third, ...rest] = bench.effects;
   deepEqual(rest, []);
   ok(first?.type === "refused" && second?.type === "refused" && third?.type === "refused");
-  deepEqual([first.code, first.blockedBy], ["STORE_UNAVAILABLE", undefined]);
+  deepEqual(first.blockedBy, []);
   match(first.message, /the store has not responded yet/);
   deepEqual(second.blockedBy, [], "a has gone");
   deepEqual(third.blockedBy, []);
