@@ -11,6 +11,7 @@ import { Failover } from "./failover.ts";
 import { checkedOptions } from "./lock.ts";
 import { LIFE_MS_MAX } from "./protocol/limits.ts";
 import type { Labels } from "./protocol/messages.ts";
+import { lockNameFault } from "./protocol/names.ts";
 import type { AccessKey } from "./session.ts";
 import type { WebSocketMaker } from "./transport/websocket.ts";
 
@@ -27,6 +28,11 @@ export interface ConnectOptions {
   readonly host?: string | undefined;
   /** Process id to display. Default: `process.pid`, where available. */
   readonly pid?: number | undefined;
+  /**
+   * A namespace such as `billing/`. It is prepended to every lock name that you pass and removed from the
+   * names that you receive, and it limits `list` and `watch` to that namespace.
+   */
+  readonly prefix?: string | undefined;
   /** Default `reason` of requests. */
   readonly reason?: string | undefined;
   /** Default `labels` of requests. */
@@ -136,9 +142,11 @@ export async function connectWith(
   const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
     options,
   );
-  const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, ...dialerOptions } = more;
+  const { connectTimeoutMs = CONNECT_MS_DEFAULT, reconnect = true, prefix = "", ...dialerOptions } = more;
   checkDuration("connectTimeoutMs", connectTimeoutMs, 1, CONNECT_MS_MAX);
   if (grace !== undefined && grace !== 0) checkDuration("grace", grace, GRACE_MS_MIN, LIFE_MS_MAX);
+  const prefixFault = typeof prefix === "string" ? lockNameFault(`${prefix}x`) : "it is not a string";
+  if (prefixFault) throw new TypeError(`Invalid prefix ${JSON.stringify(prefix)}: ${prefixFault}.`);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
   const { dial, end } = await openDialer(dialerOptions, clock);
@@ -150,6 +158,7 @@ export async function connectWith(
     helloFields: { client: { name, host, pid }, accessKey, graceMs: grace || undefined, visit: parts.visit },
     connectTimeoutMs,
     reconnect,
+    prefix,
     onClosed: end,
   }, signal ?? new AbortController().signal);
   return new Client(await keepingAlive(clock, opening), { reason, labels });

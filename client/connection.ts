@@ -16,6 +16,7 @@
 import { onAbort } from "./abort.ts";
 import type { Clock } from "./clock.ts";
 import { ConnectionError, errorFrom, LockError, sentence } from "./errors.ts";
+import { addPrefix } from "./prefix.ts";
 import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "./protocol/codec.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
@@ -212,6 +213,7 @@ interface Pending {
 export class Requests {
   readonly #clock: Clock;
   readonly #write: (frame: string) => boolean;
+  readonly #prefix: string;
   readonly #pending = new Map<number, Pending>();
   /** Ids of unsent requests. Renewals have priority over other requests. */
   readonly #renewals = new Set<number>();
@@ -226,8 +228,10 @@ export class Requests {
   /**
    * @param write Sends one frame, or returns false while there is no connection.
    * @param lastId New ids start above this value, since ids must increase within a session.
+   * @param prefix Prepended to every lock name.
    */
-  constructor(clock: Clock, write: (frame: string) => boolean, lastId: number = 0) {
+  constructor(clock: Clock, write: (frame: string) => boolean, lastId: number = 0, prefix: string = "") {
+    this.#prefix = prefix;
     this.#lastId = lastId;
     this.#clock = clock;
     this.#write = write;
@@ -247,7 +251,11 @@ export class Requests {
     const id = ++this.#lastId;
     const call = new Error();
     if (this.#end !== undefined) return { id, answer: Promise.reject(errorFrom(this.#end, call)) };
-    const request = checkRequest(inWholeMs({ id, op, ...fields }));
+    let request = checkRequest(inWholeMs({ id, op, ...fields }));
+    // Validate both forms: the prefix would hide an empty name, and can make a name too long.
+    if (this.#prefix !== "" && !("fault" in request)) {
+      request = checkRequest(addPrefix(this.#prefix, request));
+    }
     if ("fault" in request) return { id, answer: Promise.reject(new LockError(request)) };
     const frame = encodeRequest(request);
     const releaseHold = BACKGROUND_OPERATIONS.has(op) ? undefined : this.#clock.hold?.();

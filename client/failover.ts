@@ -69,6 +69,8 @@ export interface FailoverOptions {
   readonly random: () => number;
   /** Client details sent in the hello of each session. */
   readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
+  /** See `ConnectOptions.prefix`. */
+  readonly prefix?: string | undefined;
   /** Total connection timeout across all servers. */
   readonly connectTimeoutMs: number;
   /** If false, the client closes when its first session ends. */
@@ -401,7 +403,12 @@ export class Failover implements SessionEvents {
     openTransport: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
-    const options = { ...this.#options.helloFields, clock: this.clock, events: this };
+    const options = {
+      ...this.#options.helloFields,
+      prefix: this.#options.prefix,
+      clock: this.clock,
+      events: this,
+    };
     const session = await Session.open(openTransport, options, signal);
     if (signal.aborted || (needsStore && session.hello.storeAway)) {
       this.#run(session.close(FOUND));

@@ -349,7 +349,7 @@ class SessionLock implements Lock {
       if (slot !== undefined) this.slots.set(slot, token);
       if (value) this.values.set(name, value);
     }
-    this.names = [...this.tokens.keys()].filter((name) => !name.endsWith("*"));
+    this.names = [...this.tokens.keys()];
     this.slot = grant.slot;
     this.guarantee = grant.guarantee;
     this.id = grant.lock;

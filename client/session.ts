@@ -29,6 +29,7 @@ import { Connection, type ConnectionListener, isSettledFirst, Requests } from ".
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Lease } from "./lease.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
+import { removePrefix } from "./prefix.ts";
 import { isErrorCode } from "./protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
 import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "./protocol/messages.ts";
@@ -43,6 +44,8 @@ const BYE_MS_MAX = 1_000;
 export type AccessKey = string | (() => string | undefined | PromiseLike<string | undefined>);
 
 export interface SessionOptions {
+  /** See `ConnectOptions.prefix`. */
+  readonly prefix?: string | undefined;
   readonly client: { readonly [K in keyof ClientProfile]?: ClientProfile[K] | undefined };
   readonly accessKey?: AccessKey | undefined;
   /** Requested grace period. If undefined, the session ends with its connection. */
@@ -96,7 +99,8 @@ export class Session implements ConnectionListener, LockSession {
   private constructor(options: SessionOptions) {
     this.#options = options;
     this.clock = options.clock;
-    this.requests = new Requests(options.clock, (frame) => this.#connection?.send(frame) ?? false);
+    const write = (frame: string) => this.#connection?.send(frame) ?? false;
+    this.requests = new Requests(options.clock, write, 0, options.prefix);
   }
 
   /**
@@ -277,6 +281,7 @@ export class Session implements ConnectionListener, LockSession {
 
   onMessage(connection: Connection, message: ServerMessage): void {
     if (connection !== this.#connection && connection !== this.#handshaking) return;
+    if (this.#options.prefix) removePrefix(this.#options.prefix, message);
     if ("push" in message) return this.#onPush(message);
     // The server may reject a watch that was resent after a resume.
     if (!message.ok) this.#watches.get(message.id!)?.listener.end(new LockError(message.error));

@@ -25,7 +25,8 @@ import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import type { Party } from "./protocol/messages.ts";
 import type { Mode } from "./protocol/modes.ts";
-import { escapeLockName, lockNameFault, unescapeLockName } from "./protocol/names.ts";
+import { lockNameFault } from "./protocol/names.ts";
+import { replaceInvalidCharacters } from "./protocol/text.ts";
 
 /** The modes of the Web Locks API. */
 export type WebLockMode = "exclusive" | "shared";
@@ -213,12 +214,12 @@ export class WebLocks {
     const shown = WEB_MODES[mode];
     if (shown === undefined) return [];
     const rest = lockName.slice(this.#prefix.length);
-    return [{ name: unescapeLockName(rest) ?? rest, mode: shown, clientId: party.session, lockName, party }];
+    return [{ name: unescapeName(rest), mode: shown, clientId: party.session, lockName, party }];
   }
 
   #acquire(request: WebLockRequest<unknown>, stealMs: number): Promise<Lock | null> {
     const { name, mode, ifAvailable, steal, signal, more } = request;
-    const lockName = this.#prefix + escapeLockName(name);
+    const lockName = this.#prefix + escapeName(name);
     const fault = lockNameFault(lockName);
     if (fault !== undefined) throw notSupported(`"${lockName}"`, fault);
     const queue = this.#behindSteal.get(lockName);
@@ -404,4 +405,23 @@ async function breakToken(client: Client, name: string, token: number): Promise<
     const isGone = error instanceof LockError && (error.code === "NOT_HELD" || error.code === "STALE_TOKEN");
     if (!isGone) throw error;
   }
+}
+
+/** Starts an escape sequence. Real names do not contain the replacement character, so they stay unchanged. */
+const ESCAPE = "\ufffd";
+
+/**
+ * Maps a Web Locks name to a lock name. The standard also allows control characters and lone surrogates,
+ * which become {@link ESCAPE} and four hex digits, and the empty string, which becomes `ESCAPE` alone.
+ */
+export function escapeName(name: string): string {
+  const escape = (unit: string) => ESCAPE + unit.charCodeAt(0).toString(16).padStart(4, "0");
+  return replaceInvalidCharacters(name.replaceAll(ESCAPE, escape), escape) || ESCAPE;
+}
+
+/** The inverse of {@link escapeName}. Returns other lock names unchanged. */
+export function unescapeName(lockName: string): string {
+  if (lockName === ESCAPE) return "";
+  const name = lockName.replace(/\ufffd([0-9a-f]{4})/g, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
+  return escapeName(name) === lockName ? name : lockName;
 }

@@ -18,7 +18,8 @@ import type { Daemon } from "./daemon.ts";
 const ADDRESS = "distrilock://in-process";
 
 /** Options for {@link openDirectory}, including how this process appears to other clients. */
-export interface DirectoryOptions extends Pick<ConnectOptions, "name" | "host" | "reason" | "labels"> {
+export interface DirectoryOptions
+  extends Pick<ConnectOptions, "name" | "host" | "prefix" | "reason" | "labels"> {
   /** Path of the C library; found automatically by default. */
   readonly libc?: string | undefined;
   /** Keep unused lock files instead of deleting them. Default: false. */
@@ -64,7 +65,7 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   if (checkDenoVersion() && !Deno.build.standalone) {
     throw new Error(`Cannot open ${directory}: ${checkDenoVersion()}`);
   }
-  const { name, host, reason, labels } = options;
+  const { name, host, prefix, reason, labels } = options;
   const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
   // Make the path absolute now, because the working directory may change. `resolve` is unsuitable because it
   // would change the meaning of `symlink/..`.
@@ -72,7 +73,7 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   const daemon = await startPortless(path, options, onBroken);
   const dial = () => Promise.resolve(transportFactory(daemon, broken));
   // The daemon stops when its only client disconnects, so there is nothing to reconnect to.
-  const connectOptions = { name, host, reason, labels, reconnect: false, unref: true };
+  const connectOptions = { name, host, prefix, reason, labels, reconnect: false, unref: true };
   try {
     return await connectWith(ADDRESS, connectOptions, { dial });
   } catch (error) {

@@ -121,12 +121,13 @@ function keyText(client: Client, lock: Lock): string {
   }
   const variables = {
     DISTRILOCK_KEY: `${identity.session}.${identity.secret}`,
-    DISTRILOCK_NAME: names.join(" "),
+    DISTRILOCK_NAME: names.join("\t"),
     DISTRILOCK_TOKEN: names.map((name) => tokens.get(name)).join(" "),
     ...(slots.size === 0 ? {} : { DISTRILOCK_SLOT: [...slots.keys()].join(" ") }),
   };
   // Quote only when necessary, because some consumers treat quotes as part of the value.
-  const quoted = (value: string) => /[ ~]/.test(value) ? `"${value}"` : value;
+  const quoted = (value: string) =>
+    /^[\p{L}\p{N}_.,:/@%+=-]+$/u.test(value) ? value : `"${value.replace(/["$\\`]/g, "\\$&")}"`;
   return Object.entries(variables).map(([name, value]) => `${name}=${quoted(value)}\n`).join("");
 }
 

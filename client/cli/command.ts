@@ -123,8 +123,7 @@ export class ParsedArgs {
 
   /** @throws {UsageError} if the arguments do not match `spec`. */
   constructor(args: readonly string[], spec: ArgsSpec) {
-    // For TEXT and PATH operands, which may start with a dash, `--` only marks the end of the options.
-    const end = /TEXT|PATH/.test(spec.operands) ? -1 : args.indexOf("--");
+    const end = commandSeparatorIndex(spec, args);
     this.tail = end < 0 ? undefined : args.slice(end + 1);
     const options = optionsOf(spec);
     if (end < 0 && spec.operands.includes("-- CMD")) checkCommandSeparator(spec, args);
@@ -188,6 +187,17 @@ export class ParsedArgs {
       `Invalid --${option} ${text}: expected a duration such as 30, 500ms, 30s, 5m, 2h or 1d, up to ${days} days.`,
     );
   }
+}
+
+/** Returns the index of the `--` that precedes the command to run, or -1. */
+function commandSeparatorIndex({ operands }: ArgsSpec, args: readonly string[]): number {
+  // For TEXT and PATH operands, which may start with a dash, `--` only marks the end of the options.
+  if (/TEXT|PATH/.test(operands)) return -1;
+  const first = args.indexOf("--");
+  if (first < 0 || !args[first + 1]?.startsWith("-") || !/NAME|PREFIX/.test(operands)) return first;
+  // The same goes for a name that starts with a dash, as in `who -- -42` and `lock -- -42 -- CMD`.
+  const second = args.indexOf("--", first + 2);
+  return second < 0 && operands.includes("-- CMD") ? first : second;
 }
 
 /** Detects a missing `--`, which would turn the command into lock names and its flags into CLI options. */

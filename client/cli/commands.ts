@@ -173,7 +173,7 @@ export const COMMANDS: readonly Command[] = [
     description:
       `Waits for the lock, runs CMD without a shell, and releases the lock when CMD exits. Multiple names are acquired atomically. Standard streams, signals and the exit code (128+n for signal n) are passed through.
 
-CMD receives DISTRILOCK_NAME, DISTRILOCK_TOKEN, DISTRILOCK_MODE and DISTRILOCK_SESSION, plus DISTRILOCK_SLOT and DISTRILOCK_EXPIRES (Unix time in milliseconds) where they apply. Multiple names are sorted and space-separated, with their tokens in the same order.
+CMD receives DISTRILOCK_NAME, DISTRILOCK_TOKEN, DISTRILOCK_MODE and DISTRILOCK_SESSION, plus DISTRILOCK_SLOT and DISTRILOCK_EXPIRES (Unix time in milliseconds) where they apply. Multiple names are sorted and tab-separated, with their space-separated tokens in the same order.
 
 If the lock is lost or about to expire, CMD and its subprocesses are terminated and the exit code is 76. On expiry, they are terminated before another client can acquire the lock.`,
     options: [MODE_OPTION, TREE_OPTION, ...CHOICE_OPTIONS, ...RUN_OPTIONS],

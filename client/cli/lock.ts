@@ -463,7 +463,7 @@ function isLeaseLongEnough(
 /** Describes the lock in environment variables. `undefined` clears a value set by an enclosing lock. */
 function environmentOf(lock: Lock): Record<string, string | undefined> {
   return {
-    DISTRILOCK_NAME: lock.names.join(" "),
+    DISTRILOCK_NAME: lock.names.join("\t"),
     DISTRILOCK_TOKEN: lock.names.map((name) => lock.tokens.get(name)).join(" "),
     DISTRILOCK_MODE: lock.mode,
     DISTRILOCK_SESSION: lock.session,

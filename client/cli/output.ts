@@ -257,9 +257,10 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
   };
   const paths = names.flatMap(({ held, outsideHolder }) => [...held, outsideHolder])
     .flatMap((holder) => holder?.path ?? []);
-  return names.map(({ name, held, waiting, heldCount, waitingCount, outside, outsideHolder }) => {
+  return names.map(({ name, subtree, held, waiting, heldCount, waitingCount, outside, outsideHolder }) => {
     // A path lock is also listed under its ancestors, so show which path it is on.
-    const modeText = ({ mode, path = name }: Party) => path === name ? mode : `${mode} on ${path}`;
+    const modeText = ({ mode, path = name }: Party) =>
+      path === name && !subtree ? mode : `${mode} on ${path}`;
     const heldRow = (party: Party, ...more: (string | undefined)[]) => {
       return [
         "held",
@@ -289,7 +290,7 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
       ...moreRow(waitingCount - waiting.length),
     ];
     const lines = layOut([0, 1, 2, 3].map((column) => rows.map((row) => row[column] ?? "")));
-    const title = name.endsWith("/*") ? `path locks on ${name.slice(0, -2)} and below` : name;
+    const title = subtree ? `path locks on ${name} and below` : name;
     const isCovered = paths.some((path) => path.startsWith(`${name}/`) || name.startsWith(`${path}/`));
     const text = lines || (isCovered ? "not held itself, but a path above or below it is" : "free");
     return `${title}\n${text.replaceAll(/^/gm, "  ").trimEnd()}\n`;

@@ -192,7 +192,7 @@ async function setValue(name: string, text: string, args: ParsedArgs): Promise<n
     );
   }
   const { DISTRILOCK_NAME = "", DISTRILOCK_MODE = "" } = process.env;
-  const isHeldAbove = DISTRILOCK_NAME.split(" ").includes(name) && !["NL", "CR"].includes(DISTRILOCK_MODE);
+  const isHeldAbove = DISTRILOCK_NAME.split("\t").includes(name) && !["NL", "CR"].includes(DISTRILOCK_MODE);
   if (wait === undefined && isHeldAbove) {
     throw new UsageError(
       `Cannot set the value of "${name}": the enclosing "distrilock lock" holds the lock, so waiting would deadlock.`,
@@ -289,7 +289,7 @@ function readKnownLocks(
     throw new UsageError("Pass both NAME and --token, or neither.");
   }
   const { DISTRILOCK_NAME = "", DISTRILOCK_TOKEN = "", DISTRILOCK_SESSION: session } = process.env;
-  const names = DISTRILOCK_NAME.split(" ");
+  const names = DISTRILOCK_NAME.split("\t");
   const tokens = DISTRILOCK_TOKEN.split(" ").map(Number);
   if (DISTRILOCK_NAME === "" || names.length !== tokens.length || !tokens.every(Number.isSafeInteger)) {
     throw new UsageError('NAME and --token are required when not running under "distrilock lock".');

@@ -92,7 +92,7 @@ export function parseObject(text: string): Fields | undefined {
  *
  * const request = checkRequest({ id: 2, op: "acquire", name: "a", mode: "shared" });
  * equal("mode" in request && request.mode, "PR");
- * ok("fault" in checkRequest({ id: 2, op: "acquire", name: "../a" }));
+ * ok("fault" in checkRequest({ id: 2, op: "acquire", name: "" }));
  * ```
  */
 export function checkRequest(fields: Fields): CheckedRequest | RequestFault {
@@ -441,8 +441,7 @@ const ROWS = Object.entries<OperationSchema>(OPERATIONS);
 const READERS = new Map(ROWS.map(([op, row]) => [op, readerOf(op, row.fields, row.defaults)]));
 
 /**
- * Encodes a response or push as one frame. The values come from the server, so they are not validated, and a
- * valid lock name ([P-20]) needs no JSON escaping.
+ * Encodes a response or push as one frame. The values come from the server, so they are not validated.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -451,13 +450,14 @@ const READERS = new Map(ROWS.map(([op, row]) => [op, readerOf(op, row.fields, ro
  * ```
  */
 export function encodeMessage(message: ServerMessage): string {
-  // Fast path for simple grants, which dominate on a busy server: 10 times faster than JSON.stringify.
+  // Fast path for simple grants, which dominate on a busy server.
   if (
     "guarantee" in message && "lock" in message && message.all === undefined && message.slot === undefined &&
     message.expires === undefined && message.value === undefined
   ) {
     const { id, lock, name, mode, token, guarantee } = message;
-    return `{"id":${id},"ok":true,"lock":${lock},"name":"${name}","mode":"${mode}","token":${token},"guarantee":"${guarantee}"}`;
+    const quoted = JSON.stringify(name);
+    return `{"id":${id},"ok":true,"lock":${lock},"name":${quoted},"mode":"${mode}","token":${token},"guarantee":"${guarantee}"}`;
   }
   return JSON.stringify(message);
 }

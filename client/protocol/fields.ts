@@ -192,6 +192,8 @@ export interface ExplainedWaiter extends Party {
 
 /** A name with up to {@link EXPLAIN_PARTIES_MAX} holders and waiters each, and what blocks them. */
 export interface ExplainedName extends Omit<NameReport, "done"> {
+  /** Set if this entry describes the path locks on `name` and its descendants, rather than the name itself. */
+  readonly subtree?: true;
   readonly held: readonly ExplainedHolder[];
   readonly waiting: readonly ExplainedWaiter[];
 }

@@ -5,8 +5,8 @@
  * @module
  */
 
-/** Longest lock name, in bytes (names are ASCII, so also in characters). */
-export const LOCK_NAME_BYTES_MAX = 200;
+/** Longest lock name, in bytes of UTF-8. */
+export const LOCK_NAME_BYTES_MAX = 1_024;
 
 /** Maximum length of free-form text (reason, client name, host), in UTF-8 bytes. */
 export const TEXT_BYTES_MAX = 256;

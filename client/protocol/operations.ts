@@ -409,7 +409,12 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   partyRef: { session: "text", request: "id" },
   explainedHolder: { ...PARTY, blockedBy: "partyRef[]?" },
   explainedWaiter: { ...PARTY, position: "count", blockedBy: "partyRef[]" },
-  explainedName: { ...NAME_REPORT, held: "explainedHolder[]", waiting: "explainedWaiter[]" },
+  explainedName: {
+    ...NAME_REPORT,
+    subtree: "true?",
+    held: "explainedHolder[]",
+    waiting: "explainedWaiter[]",
+  },
   sessionState: {
     session: "text",
     subject: "text?",

@@ -32,6 +32,13 @@ export function textFault(text: string, bytesMax: number = TEXT_BYTES_MAX): stri
   return undefined;
 }
 
+const INVALID_CHARACTERS = new RegExp(`${CONTROL_CHARACTER.source}|\\p{Cs}`, "gu");
+
+/** Replaces each character that {@link textFault} rejects: control characters and lone surrogates. */
+export function replaceInvalidCharacters(text: string, replace: (character: string) => string): string {
+  return text.replace(INVALID_CHARACTERS, replace);
+}
+
 /**
  * Whether a string has the syntax of an access key: printable ASCII without spaces, which is safe in HTTP
  * headers and line-based protocols.

@@ -32,6 +32,7 @@ import type { Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
+import { publicExplanation, publicGrants } from "../lock/paths.ts";
 import {
   type Channel,
   clientProfile,
@@ -383,7 +384,7 @@ export function messageOf(
     case "granted": {
       const { request: id, mode, fenced, expires } = effect;
       const [{ name, token, slot, value }] = fenced;
-      const all = fenced.length > 1 ? fenced : undefined;
+      const all = publicGrants(fenced);
       return { id, ok: true, lock: id, name, mode, token, guarantee, slot, value, all, expires };
     }
     case "refused": {
@@ -424,7 +425,7 @@ export function messageOf(
       return { id, ok: true, ...state, outside, outsideHolder, paths, done };
     }
     case "explained":
-      return { id: effect.request, ok: true, names: effect.names };
+      return { id: effect.request, ok: true, names: effect.names.map(publicExplanation) };
     case "listed":
       return { id: effect.request, ok: true, names: effect.names, next: effect.next };
     case "watching":

@@ -16,9 +16,9 @@ import type { Client } from "../../client/client.ts";
 import { type ProcessInfo, readProcess } from "../../client/cli/child.ts";
 import { type OptionSpec, type ParsedArgs, UsageError } from "../../client/cli/command.ts";
 import { type ClientOptions, connectTo, readServers } from "../../client/cli/session.ts";
-import { LOCK_NAME_BYTES_MAX } from "../../client/protocol/limits.ts";
 import type { NameReport, Party } from "../../client/protocol/messages.ts";
-import { escapeLockName, unescapeLockName } from "../../client/protocol/names.ts";
+import { lockNameFault } from "../../client/protocol/names.ts";
+import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
 import { openDirectory } from "../embedded.ts";
 import { isRelated, isSubtreeName } from "../lock/paths.ts";
 import { HASHED_NAME, lockNameOf as lockOfFile, PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
@@ -151,10 +151,15 @@ export function lockOfPath(repository: Repository, path: string, from: string = 
   const target = targetIn(repository, absolutePath(from, path));
   if (target === undefined) throw new UsageError(`Path "${path}" is outside the repository ${root}.`);
   for (let inside = relative(root, target) || "."; inside !== "."; inside = dirname(inside)) {
-    const lock = escapeLockName(`${name}/${inside}`);
-    if (lock.length <= LOCK_NAME_BYTES_MAX) return lock;
+    const lock = printable(`${name}/${inside}`);
+    if (lockNameFault(lock) === undefined) return lock;
   }
-  return escapeLockName(name);
+  return printable(name);
+}
+
+/** Replaces control characters. Files whose names differ only in those share a claim, which is safe. */
+function printable(text: string): string {
+  return replaceInvalidCharacters(text, () => "\ufffd");
 }
 
 /**
@@ -215,7 +220,7 @@ function targetOf(path: string): string | undefined {
 
 /** Returns the lock name for a resource other than a file, such as a ticket or a port. */
 export function lockOfName({ name }: Repository, what: string): string {
-  return escapeLockName(`${name}:${what}`);
+  return printable(`${name}:${what}`);
 }
 
 /** Lists the locks that have a lock file. Without a server, this is the only way to find all claims. */
@@ -248,9 +253,9 @@ async function lockInFile(file: string): Promise<string | undefined> {
 
 /** Converts a lock name back to a path or resource name for display, replacing control characters. */
 export function describeLock({ name }: Repository, lock: string): string {
-  const text = (unescapeLockName(lock) ?? lock).replace(/\p{C}/gu, "\u{fffd}");
-  if (text === name) return "the whole repository";
-  return text.startsWith(`${name}/`) || text.startsWith(`${name}:`) ? text.slice(name.length + 1) : text;
+  if (lock === printable(name)) return "the whole repository";
+  const isOwn = lock.startsWith(printable(`${name}/`)) || lock.startsWith(printable(`${name}:`));
+  return printable(isOwn ? lock.slice(name.length + 1) : lock);
 }
 
 /**

@@ -9,8 +9,8 @@
  * | `repo/*`, the subtree of each ancestor | an intention mode, see {@link ANCESTOR_MODE} |
  *
  * Locks on an ancestor and a descendant contend for the ancestor's subtree name. Siblings only share names in
- * intention modes, which are compatible. Clients cannot put `*` in a name, so a path lock conflicts with an
- * ordinary lock only on the exact same name.
+ * intention modes, which are compatible. The `*` stands for a control character, which clients cannot put in
+ * a name, so a path lock conflicts with an ordinary lock only on the exact same name.
  *
  * Source: J. Gray, R. Lorie, G. Putzolu, I. Traiger, *Granularity of Locks and Degrees of Consistency in a
  * Shared Data Base*, 1976. CR and CW are its intention locks IS and IX; PR is S; EX is X.
@@ -18,7 +18,9 @@
  * @module
  */
 import { NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
+import type { ExplainedName, Fenced } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
+import { INTERNAL_SEPARATOR } from "../../client/protocol/names.ts";
 import type { Acquire } from "./commands.ts";
 
 /** The mode that a path lock takes on its own subtree. CR and CW remain intention modes. */
@@ -40,7 +42,7 @@ const ANCESTOR_MODE: Readonly<Record<Mode, Mode>> = {
   EX: "CW",
 };
 
-const SUBTREE_SUFFIX = "/*";
+const SUBTREE_SUFFIX = "/\x1e";
 
 /** Returns the internal name that represents a path's subtree. */
 export function subtreeName(path: string): string {
@@ -55,6 +57,25 @@ export function isSubtreeName(name: string): boolean {
 /** Returns the path of a subtree name. Other names are returned unchanged. */
 export function withoutSubtreeSuffix(name: string): string {
   return isSubtreeName(name) ? name.slice(0, -SUBTREE_SUFFIX.length) : name;
+}
+
+/** Formats a name for a message: a subtree name becomes `PATH/*`, and a slot name `NAME*SLOT`. */
+export function displayName(name: string): string {
+  return isSubtreeName(name) ? `${withoutSubtreeSuffix(name)}/*` : name.replace(INTERNAL_SEPARATOR, "*");
+}
+
+/** Returns the `all` field of a grant: the names that the client requested, if there are several. */
+export function publicGrants(fenced: readonly Fenced[]): readonly Fenced[] | undefined {
+  if (fenced.length < 2) return undefined;
+  const all = fenced.filter(({ name }) => !isSubtreeName(name));
+  return all.length > 1 ? all : undefined;
+}
+
+/** Converts an `explain` entry to what clients see, where a subtree is its path and a flag. */
+export function publicExplanation(state: ExplainedName): ExplainedName {
+  return isSubtreeName(state.name)
+    ? { ...state, name: withoutSubtreeSuffix(state.name), subtree: true }
+    : state;
 }
 
 /** Lists a path's ancestors, nearest first. */
@@ -82,6 +103,9 @@ export function namesOfPaths(paths: readonly string[]): string[] {
 export function validatePaths(paths: readonly string[]): string | undefined {
   const path = paths.find((path) => path.endsWith("/") || path.includes("//"));
   if (path !== undefined) return `path "${path}" has an empty segment`;
+  // Paths are not normalized, so a lock on `./src` would silently fail to exclude a lock on `src`.
+  const dotted = paths.find((path) => /(^|\/)\.\.?(\/|$)/.test(path));
+  if (dotted !== undefined) return `path "${dotted}" has a . or .. segment`;
   const count = namesOfPaths(paths).length;
   if (count <= NAMES_PER_REQUEST_MAX) return undefined;
   return `the paths and their ancestors expand to ${count} names, but the limit is ${NAMES_PER_REQUEST_MAX}`;

@@ -40,7 +40,15 @@ import type {
   SessionId,
 } from "./commands.ts";
 import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
-import { enclosingSubtrees, isRelated, isSubtreeName, modeAt, pathAt } from "./paths.ts";
+import {
+  displayName,
+  enclosingSubtrees,
+  isRelated,
+  isSubtreeName,
+  modeAt,
+  pathAt,
+  withoutSubtreeSuffix,
+} from "./paths.ts";
 import { publicName, resourcesOf, slotOf, slotsOf, withoutSlot } from "./slots.ts";
 import {
   Conversion,
@@ -434,7 +442,7 @@ export function distinct(parties: readonly Party[]): Party[] {
 /** Describes each waiter in a deadlock cycle, together with the name it is waiting for. */
 export function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
   return cycle.map(({ waiter, blocker }) => {
-    const name = withoutSlot(blocker.resource.name);
+    const name = withoutSubtreeSuffix(withoutSlot(blocker.resource.name));
     if (waiter instanceof Conversion) {
       return { ...partyOf(waiter.place, epochMs), name, convertingTo: waiter.mode };
     }
@@ -529,7 +537,10 @@ export function refuseQueues(
     if (free > 0 && isWithinQuota(own, free)) continue;
     const fault = free > 0 ? `${account} has reached its quota` : "the queue is full";
     const usage = `${free > 0 ? own : waiting} of ${queueLengthMax}, limit: --queue-length-max`;
-    return { code: "QUEUE_FULL", message: `Cannot wait for "${name}": ${fault} (${usage}). Retry later.` };
+    return {
+      code: "QUEUE_FULL",
+      message: `Cannot wait for "${displayName(name)}": ${fault} (${usage}). Retry later.`,
+    };
   }
   return undefined;
 }
@@ -649,7 +660,7 @@ export function* locksToYield(
     if (!wanted.yieldNotice || state !== "held") continue;
     for (const holder of places) {
       const { name } = holder.resource;
-      const key = `${holder.mode} ${name} ${pathAt(wanted, name)}`;
+      const key = `${holder.mode} ${name}\0${pathAt(wanted, name)}`;
       const waiters = firstTwo.getOrInsertComputed(key, () => waitersFor(holder).take(2).toArray());
       const waiter = waiters.find((place) => place !== holder);
       if (!waiter) continue;

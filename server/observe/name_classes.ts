@@ -60,9 +60,8 @@ export class NameClasses {
  * ```
  */
 export function parseNameClasses(text: string): readonly NameClassRule[] | undefined {
-  const rules = text.split(",").map((rule) =>
-    /^([A-Za-z0-9._:/@~+=-]{1,200})=([a-z0-9_-]{1,32})$/.exec(rule)
-  );
+  // A leading space or a trailing `*` is a typo that would silently match nothing.
+  const rules = text.split(",").map((rule) => /^(?! )(\P{Cc}+)(?<!\*)=([a-z0-9_-]{1,32})$/u.exec(rule));
   const found = rules.flatMap((match) =>
     match ? [{ prefix: match[1] ?? "", className: match[2] ?? "" }] : []
   );

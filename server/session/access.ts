@@ -7,6 +7,7 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
+import { displayName } from "../lock/paths.ts";
 
 /** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
 export const PERMISSIONS = ["read", "acquire", "break", "admin"] as const;
@@ -83,7 +84,7 @@ export function checkPermission(
   { right, name, cannot }: { readonly right: Permission; readonly name: string; readonly cannot: string },
 ): Denial | undefined {
   if (access.allows(right, name)) return undefined;
-  const [what, scope] = name === WHOLE_DAEMON ? ["", ""] : [` "${name}"`, " for this name"];
+  const [what, scope] = name === WHOLE_DAEMON ? ["", ""] : [` "${displayName(name)}"`, " for this name"];
   const state = access.ended ?? `${access.subject} lacks the ${right} permission${scope}`;
   return { code: "DENIED", message: `${cannot}${what}: ${state}.` };
 }

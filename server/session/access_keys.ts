@@ -200,6 +200,10 @@ export class AccessKeysFileError extends Error {
   override readonly name = "AccessKeysFileError";
 }
 
+/** Fields are separated by whitespace, unless a backslash precedes it. */
+const FIELD_OR_COMMENT = /#.*|(?:\\.|\S)+/gs;
+/** A rule's pattern: literal text with backslash escapes, and an optional wildcard at the end. */
+const PATTERN = /^((?:\\[\s*"\\]|[^\s*"\\])*)(\*?)$/;
 const SUBJECT = /^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$/;
 const DIGEST = /^sha256:([0-9a-fA-F]{64})$/;
 const ANONYMOUS = "anonymous";
@@ -224,8 +228,8 @@ export function parseAccessKeys(text: string): AccessKeyEntry[] {
   const entries: AccessKeyEntry[] = [];
   const seen = new Map<string, number>();
   for (const [index, line] of text.split(/\r?\n/).entries()) {
-    const fields = line.replace(/(^|\s)#.*$/, "").trim().split(/\s+/);
-    if (fields[0] === "") continue;
+    const fields = line.match(FIELD_OR_COMMENT)?.filter((field) => !field.startsWith("#")) ?? [];
+    if (fields.length === 0) continue;
     const entry = parseLine(fields, index + 1);
     const key = entry.digest?.toString("hex") ?? ANONYMOUS;
     const before = seen.get(key);
@@ -333,6 +337,7 @@ export interface RuleFault {
  * | `read,acquire:invoice/*` | may read and acquire all names that begin with `invoice/` |
  * | `acquire:deploy` | may acquire the name `deploy` and no other |
  * | `!acquire:invoice/closed/*` | may not acquire names that begin with `invoice/closed/` |
+ * | `acquire:Q3\ report` | a backslash escapes a space, `*`, `"` or backslash |
  * | `read,acquire,break,admin:*` | may do everything; `admin` requires the pattern `*` |
  *
  * Each permission is evaluated separately, and the longest matching pattern wins. On a tie, an exact name
@@ -346,10 +351,14 @@ export interface RuleFault {
  * ```
  */
 export function parseRule(text: string): readonly Rule[] | RuleFault {
-  const [, not = "", rights = "", shape = ""] = /^(!?)([^:]*):(.*)$/.exec(text) ?? [];
+  const [, not = "", rights = "", shape = ""] = /^(!?)([^:]*):(.*)$/s.exec(text) ?? [];
   if (shape === "") return { fault: 'expected PERMISSIONS:PATTERN, such as "read,acquire:invoice/*"' };
-  const whole = !shape.endsWith("*");
-  const pattern = whole ? shape : shape.slice(0, -1);
+  const [, literal, wildcard] = PATTERN.exec(shape) ?? [];
+  if (literal === undefined) {
+    return { fault: '* is a wildcard only at the end, and a literal space, *, " or \\ needs a backslash' };
+  }
+  const whole = wildcard === "";
+  const pattern = literal.replace(/\\(.)/gs, "$1");
   // Reject patterns that can never match, or a mistyped deny rule would silently protect nothing.
   const fault = lockNameFault(whole ? pattern : `${pattern}x`);
   if (fault !== undefined) {

@@ -83,7 +83,7 @@ export class Api {
    * @returns {Promise<NameReport & { readonly free: boolean }>}
    */
   async who(name) {
-    return await this.#request(`v1/names/${encodeURIComponent(name)}`);
+    return await this.#request("v1/who", { query: { name } });
   }
 
   /**

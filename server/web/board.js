@@ -492,9 +492,9 @@ function namesTaken(name, { path }, mode) {
   /** @type {[string, Mode][]} */
   const taken = [[name, mode]];
   if (path === undefined) return taken;
-  taken.push([`${path}/*`, RULES[mode].below]);
+  taken.push([`${path}/\x1e`, RULES[mode].below]);
   for (let end = path.lastIndexOf("/"); end > 0; end = path.lastIndexOf("/", end - 1)) {
-    taken.push([`${path.slice(0, end)}/*`, RULES[mode].above]);
+    taken.push([`${path.slice(0, end)}/\x1e`, RULES[mode].above]);
   }
   return taken;
 }

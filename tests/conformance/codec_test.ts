@@ -14,7 +14,6 @@ import {
 } from "../../client/protocol/codec.ts";
 import type { Operation, Request, ServerMessage, ServerResponse } from "../../client/protocol/messages.ts";
 import { MODE_ALIASES, type ModeName, MODES } from "../../client/protocol/modes.ts";
-import { lockNameFault } from "../../client/protocol/names.ts";
 import {
   LABELS_MAX,
   LIFE_MS_MAX,
@@ -24,7 +23,7 @@ import {
 } from "../../client/protocol/limits.ts";
 import { textFault } from "../../client/protocol/text.ts";
 import { joinText, joinWithin, type Parts, readVectors } from "./vectors.ts";
-import { ANY_TEXT } from "../support/any_text.ts";
+import { ANY_NAME, ANY_TEXT } from "../support/any_text.ts";
 
 interface GoodVector {
   readonly rules: readonly string[];
@@ -193,9 +192,7 @@ Deno.test("encodeMessage produces frames that a client can decode", () => {
 });
 
 const id = fc.oneof(fc.integer({ min: 1, max: 9 }), fc.integer({ min: 1, max: Number.MAX_SAFE_INTEGER }));
-const lockName = fc.stringMatching(/^[A-Za-z0-9._\-:/@~+=]{1,200}$/).filter((name) =>
-  lockNameFault(name) === undefined
-);
+const lockName = ANY_NAME;
 const text = fc.string({ unit: "grapheme", maxLength: 80 }).filter((value) => textFault(value) === undefined);
 const modeName = fc.constantFrom<ModeName>(...MODES, "shared", "update", "exclusive");
 

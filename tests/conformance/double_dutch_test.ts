@@ -85,7 +85,7 @@ testDutch(
   async (peer, daemon) => {
     await peer.request("GET /getLock/b%C3%BCro%203");
     await using native = await connectRaw(daemon, "tcp");
-    equal((await native.request({ id: 2, op: "acquire", name: "b~fcro~203", wait: 0 })).error.code, "BUSY");
+    equal((await native.request({ id: 2, op: "acquire", name: "büro 3", wait: 0 })).error.code, "BUSY");
   },
 );
 

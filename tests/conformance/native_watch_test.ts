@@ -67,7 +67,7 @@ rule(
       true,
       "any end of a prefix will do",
     );
-    equal((await watcher.request({ id: 3, op: "watch", prefix: "a b" })).error.code, "BAD_REQUEST");
+    equal((await watcher.request({ id: 3, op: "watch", prefix: "a\tb" })).error.code, "BAD_REQUEST");
     await peer.request({ id: 2, op: "acquire", name: "a" });
     deepEqual(await watcher.request({ id: 4, op: "watch" }), { id: 4, ok: true });
     deepEqual(
@@ -170,7 +170,7 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
     waitingCount: 0,
     outside: null,
   }]);
-  equal((await c.request({ id: 6, op: "explain", name: "../x" })).error.code, "BAD_REQUEST");
+  equal((await c.request({ id: 6, op: "explain", name: "a\tb" })).error.code, "BAD_REQUEST");
 });
 
 rule(

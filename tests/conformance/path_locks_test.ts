@@ -2,7 +2,7 @@
 // random histories of several daemons.
 import { deepEqual, equal } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import { namesOfPaths } from "../../server/lock/paths.ts";
+import { namesOfPaths, subtreeName } from "../../server/lock/paths.ts";
 import type { SessionId } from "../../server/store/store.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";
@@ -130,7 +130,7 @@ for (const [kind, makeStage] of Object.entries(STAGES)) {
     await stage.settle();
     const names = stage.effects.flatMap((effect) => effect.type === "explained" ? effect.names : []);
     const modes = names.map(({ name, held, outside }) => [name, held[0]?.mode ?? outside]);
-    deepEqual(modes, [["src/db", null], ["src/*", "EX"]]);
+    deepEqual(modes, [["src/db", null], [subtreeName("src"), "EX"]]);
   });
 }
 

@@ -67,6 +67,8 @@ const REQUESTS: readonly (readonly [line: string, body?: object])[] = [
   ["POST /v1/locks", { names: ["a/1", "b/1"], wait: 0 }],
   ["GET /v1/names/b/1"],
   ["GET /v1/explain/b/1"],
+  ["GET /v1/who?name=b/1"],
+  ["GET /v1/explain?name=b/1"],
   ["GET /v1/names?prefix=b/"],
   ["GET /v1/events?prefix=b/"],
   ["POST /v1/break", { name: "b/1", token: 1, reason: "mine" }],

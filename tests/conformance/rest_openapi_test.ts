@@ -207,6 +207,8 @@ async function exerciseNameRoutes(answers: ResponseValidator, peer: RestPeer): P
   const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
   await peer.untilWaiting("x", 1);
   await answers.ask("getName", "GET /v1/names/x");
+  await answers.ask("getNameByQuery", "GET /v1/who?name=x");
+  await answers.ask("explainNameByQuery", "GET /v1/explain?name=x");
   await answers.ask("explainName", "GET /v1/explain/x");
   await answers.ask("listNames", "GET /v1/names?prefix=x&limit=1");
   const { body: { sessions } } = await answers.ask("listSessions", "GET /v1/sessions?limit=10");
@@ -272,6 +274,8 @@ async function leave(answers: ResponseValidator, peer: RestPeer): Promise<void> 
   for (
     const [id, line] of [
       ["getName", "GET /v1/names/a"],
+      ["getNameByQuery", "GET /v1/who?name=a"],
+      ["explainNameByQuery", "GET /v1/explain?name=a"],
       ["explainName", "GET /v1/explain/a"],
       ["listNames", "GET /v1/names"],
       ["streamEvents", "GET /v1/events"],
@@ -313,10 +317,10 @@ function checkSeen({ seen }: ResponseValidator): void {
 
 Deno.test("[H-19] the request schemas accept valid requests and reject invalid ones", () => {
   const schema = "/components/schemas/AcquireRequest";
-  for (const good of [{ name: "a/b" }, { names: ["a", "b"], mode: "shared", wait: 0, ttl: 100 }]) {
+  for (const good of [{ name: "/ä b" }, { names: ["a", "b"], mode: "shared", wait: 0, ttl: 100 }]) {
     equal(check(schema, good), "", JSON.stringify(good));
   }
-  for (const name of ["", "/a", "a/../b", ".", "a b", "ä", "x".repeat(201)]) {
+  for (const name of ["", "a\nb", "\x7f", "x".repeat(1_025)]) {
     ok(check(schema, { name }) !== "", name);
   }
   for (const bad of [{}, { name: "a", names: ["b"] }, { name: "a", tll: 1 }, { name: "a", mode: "ex" }]) {

@@ -196,7 +196,7 @@ Deno.test("[H-53] [H-54] the password is the access key, and unlocking another's
   for (const body of [APPLY, forced(APPLY.ID), ""]) {
     equal(await ask("ben", "UNLOCK /terraform/prod", body), body === "" ? 403 : 404);
   }
-  equal(await ask("tim", `UNLOCK /terraform/${"x".repeat(300)}`, ""), 400);
+  equal(await ask("tim", `UNLOCK /terraform/${"x".repeat(1_024)}`, ""), 400);
   equal(await ask("tim", "UNLOCK /terraform/prod", ""), 403);
   deepEqual(audited.slice(-2), ["denied.break ben terraform/prod", "denied.break tim terraform/prod"]);
   // Nor does the ID reported to contenders, even for another job of the same subject.

@@ -159,7 +159,7 @@ Deno.test("an impossible claim is refused immediately, with advice", async () =>
   match(await claim(["src/db"]), /is yours: src\/db\./);
   match(await claim(["src"]), /src\/db: you, .*\nYou already hold part of this/);
   // A path too long for a lock name falls back to its parent directory.
-  const long = `src/db/${"ü".repeat(100)}`;
+  const long = `src/db/${"ü".repeat(512)}`;
   match(await claim([long]), /Already covered by your claim/);
   deepEqual(await agent.ask("hook", long), { code: 0, text: "" });
   deepEqual(await agent.ask("hook", `src/db/${"x".repeat(300)}`), { code: 0, text: "" });
@@ -290,7 +290,7 @@ Deno.test("agents of two clones see each other's claims on a server", async () =
   match(await two.ask("claim", { paths: ["src"], reason: "typo" }), /src\/db: first@/);
 });
 
-Deno.test("claims work in a repository whose name is not a valid lock name", async () => {
+Deno.test("claims work in a repository whose name has spaces and accents", async () => {
   using repository = newRepository("my répo");
   using locks = temporaryDirectory();
   await using daemon = await startDaemon(locks.path);

@@ -125,7 +125,7 @@ for (const store of ["directory", "etcd"]) {
 Deno.test("a lock from acquire survives its daemon and is released at the next one", () =>
   setUp(async (daemon, keyFile, directory) => {
     await run(daemon.url, `acquire deploy site --ttl 1m --key-file ${keyFile}`, 0);
-    match(Deno.readTextFileSync(keyFile), /\nDISTRILOCK_NAME="deploy site"\nDISTRILOCK_TOKEN="\d+ \d+"\n$/);
+    match(Deno.readTextFileSync(keyFile), /\nDISTRILOCK_NAME="deploy\tsite"\nDISTRILOCK_TOKEN="\d+ \d+"\n$/);
     daemon.kill("SIGKILL");
     await daemon.status;
     await using next = await startDaemonProcess(directory);

@@ -152,7 +152,7 @@ testWithFixture(
     const line = await eventually("its words", () => /^.*\n/.exec(command.output)?.[0].trim());
     const [names, tokens, expires, server] = line.split("|");
     const held = await Promise.all(["a", "b"].map(async (name) => (await client.who(name)).held[0]));
-    equal(names, "a b");
+    equal(names, "a\tb");
     deepEqual(tokens, held.map((party) => party?.token).join(" "));
     equal(Number(expires), held[0]?.expires);
     equal(server, daemon.url);

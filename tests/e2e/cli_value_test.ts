@@ -41,7 +41,7 @@ Deno.test("value with an empty string clears the value", async () => {
 Deno.test("value does not wait for the lock that it runs under", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  const environment = { DISTRILOCK_NAME: "a job", DISTRILOCK_MODE: "EX" };
+  const environment = { DISTRILOCK_NAME: "a\tjob", DISTRILOCK_MODE: "EX" };
   await using command = startCommand(daemon.url, ["value", "job", "x"], { environment });
   equal((await command.status).code, 64);
   match(command.errors, /waiting would deadlock/);
@@ -57,12 +57,12 @@ Deno.test("verify reports whether the same grant is still held", async () => {
   equal((await verify("a", "--token", String(a))).code, 0);
   equal((await verify("a", "--token", String(a! + 1))).code, 76);
   equal((await verify("free", "--token", "7")).code, 76);
-  for (const words of [[], ["a"], ["--token", "7"], ["a", "b", "--token", "7"], ["../a", "--token", "7"]]) {
+  for (const words of [[], ["a"], ["--token", "7"], ["a", "b", "--token", "7"], ["a\tb", "--token", "7"]]) {
     equal((await verify(...words)).code, 64, words.join(" "));
   }
   const under = async (session: string) => {
     const environment = {
-      DISTRILOCK_NAME: "a b",
+      DISTRILOCK_NAME: "a\tb",
       DISTRILOCK_TOKEN: `${a} ${b}`,
       DISTRILOCK_SESSION: session,
     };

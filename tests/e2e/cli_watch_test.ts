@@ -38,7 +38,7 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   match((await runCommand(daemon.url, ["explain", "site/other"])).output, /held {2}EX on site\/assets /);
   equal((await runCommand(daemon.url, ["explain", "site/assets/img"])).errors, "");
   for (
-    const words of [["explain"], ["explain", "a", "b"], ["explain", "../a"], ["explain", "a", "-o", "yaml"]]
+    const words of [["explain"], ["explain", "a", "b"], ["explain", "a\tb"], ["explain", "a", "-o", "yaml"]]
   ) {
     equal((await runCommand(daemon.url, words)).code, 64, words.join(" "));
   }
@@ -78,7 +78,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   match(lines.output, /"event":"resync"/);
   lines.kill("SIGTERM");
   equal((await lines.status).signal, "SIGTERM");
-  for (const words of [["watch", "a", "b"], ["watch", "a b"], ["watch", "-o", "json"]]) {
+  for (const words of [["watch", "a", "b"], ["watch", "a\tb"], ["watch", "-o", "json"]]) {
     equal((await runCommand(daemon.url, words)).code, 64, words.join(" "));
   }
 });

@@ -150,8 +150,8 @@ Deno.test("lead rejects if its callback throws or the name cannot be locked", as
   const failing = client.lead("scheduler", () => Promise.reject(new Error("disk full")));
   await rejects(within("the end", failing), { message: "disk full" });
   deepEqual((await client.who("scheduler")).held, []);
-  await rejects(client.lead("../x", () => {}), { code: "BAD_REQUEST" });
-  await rejects(client.leader("../x").next(), { code: "BAD_REQUEST" });
+  await rejects(client.lead("a\tb", () => {}), { code: "BAD_REQUEST" });
+  await rejects(client.leader("a\tb").next(), { code: "BAD_REQUEST" });
 });
 
 Deno.test("lead yields to other candidates when its callback returns", async () => {

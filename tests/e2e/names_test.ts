@@ -6,6 +6,7 @@ import { overTcp } from "../support/hostile_input.ts";
 import { rawHttp } from "../support/raw_http.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket } from "../support/raw_web_socket.ts";
+import { commandArgv, runCommand } from "../support/command.ts";
 
 const NAMES = [
   "..",
@@ -31,8 +32,8 @@ const NAMES = [
   ".distrilock/ledger",
   ".distrilock",
   "a//..//x",
-  "x".repeat(200),
-  "x".repeat(201),
+  "x".repeat(1_024),
+  "x".repeat(1_025),
   "../".repeat(60) + "x",
   "a".repeat(4_000),
   "CON",
@@ -86,10 +87,23 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
   equal(ledger(), before.ledger);
   deepEqual(
     [...Deno.readDirSync(directory)].filter(({ name, isFile }) =>
-      isFile && !/^[A-Za-z0-9._%-]+\.lck$/.test(name)
+      isFile && !/^[A-Za-z0-9._%=-]+\.lck$/.test(name)
     ),
     [],
   );
   await using client = await connect(daemon.url);
   await (await client.acquire("goes/on")).release();
+});
+
+Deno.test("the CLI passes any name to its command, and quotes it for the shell", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const names = ["-42", "Q3 \"Büro\" $(id) `id` 'x' \\"];
+  const print = 'printf %s "$DISTRILOCK_NAME"';
+  const script = ["sh", "-c", `"$@" >&2 && ${print}`, "sh", ...commandArgv(["verify"])];
+  const locked = await runCommand(daemon.url, ["lock", "--", ...names, "--", ...script]);
+  equal(locked.output, names.join("\t"), locked.errors);
+  const { output, errors } = await runCommand(daemon.url, ["acquire", "--ttl", "30", "--", ...names]);
+  const { stdout } = await new Deno.Command("sh", { args: ["-c", output + print] }).output();
+  equal(new TextDecoder().decode(stdout), names.join("\t"), errors);
 });

@@ -59,15 +59,15 @@ Deno.test("WebLocks and other clients contend on names that are valid for both",
   withClients(async (client, other) => {
     const locks = new WebLocks(client);
     await locks.request("invoice/42", async () => equal(await other.tryAcquire("invoice/42"), null));
-    await locks.request("two words", async () => equal(await other.tryAcquire("two~20words"), null));
+    await locks.request("two words", async () => equal(await other.tryAcquire("two words"), null));
   }));
 
 Deno.test("WebLocks.request refuses a name that is too long as a lock name", () =>
   withClients(async (client) => {
     const locks = new WebLocks(client);
-    equal(await locks.request("x".repeat(200), ({ name }) => name.length), 200);
-    equal(await locks.request("é".repeat(66), ({ name }) => name.length), 66);
-    for (const name of ["x".repeat(201), "é".repeat(67)]) {
+    equal(await locks.request("x".repeat(1_024), ({ name }) => name.length), 1_024);
+    equal(await locks.request("é".repeat(512), ({ name }) => name.length), 512);
+    for (const name of ["x".repeat(1_025), "é".repeat(513)]) {
       await rejects(locks.request(name, () => {}), { name: "NotSupportedError" });
     }
   }));
@@ -84,7 +84,7 @@ Deno.test("WebLocks with a prefix sees and locks only names with that prefix", (
         ["cart", "shop/cart", client.session],
       ]);
     });
-    for (const prefix of ["/", "a b", "x/../", "x".repeat(200)]) {
+    for (const prefix of ["a\n", "x".repeat(1_024)]) {
       let error: unknown;
       try {
         new WebLocks(client, { prefix });

@@ -6,7 +6,7 @@
  * @module
  */
 import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../../client/protocol/limits.ts";
-import { escapedNameFault, escapeLockName, unescapeLockName } from "../../../client/protocol/names.ts";
+import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
 import { constantTimeEqual, type HttpLock, type HttpLocks } from "../rest/locks.ts";
@@ -200,7 +200,7 @@ class DutchLocks {
       const { expires } = lock.session.holding(lock.request) ?? {};
       if (expires === undefined || !caller.allows("read", name)) return [];
       return {
-        lockname: unescapeLockName(name) ?? name,
+        lockname: name,
         sessiontoken: apiKey !== null && lock.session.belongsTo(caller) ? key : "",
         remaining: Math.max(0, Math.ceil((expires - wallMs) / 1_000)),
       };
@@ -228,10 +228,10 @@ class DutchLocks {
   }
 }
 
-/** Escapes a `lockname`, which may be any string, into a valid lock name. Throws a {@link Refusal}. */
+/** Validates a `lockname`. Throws a {@link Refusal}. */
 function readDutchName(text: string): string {
-  const fault = escapedNameFault(text);
-  if (fault === undefined) return escapeLockName(text);
+  const fault = lockNameFault(text);
+  if (fault === undefined) return text;
   throw badRequest(`Invalid lockname ${formatValue(text)}: ${fault}.`);
 }
 

@@ -20,7 +20,7 @@ import {
   LIFE_MS_MIN,
   WORD_BYTES_MAX,
 } from "../../../client/protocol/limits.ts";
-import { escapedNameFault, escapeLockName } from "../../../client/protocol/names.ts";
+import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
@@ -439,7 +439,7 @@ export function parseTextLine(line: string): TextCommand | TextFault {
     const fault = validateField(field, value);
     if (fault !== undefined) return invalidField(field, value, nonce, fault);
     if (field === "access-key") accessKey = value;
-    else if (field === "lock") lock = escapeLockName(value);
+    else if (field === "lock") lock = value;
     else if (field === "timeout") timeoutMs = Math.min(Math.max(Number(value), LIFE_MS_MIN), LIFE_MS_MAX);
     else if (field === "fence" && Number.isSafeInteger(Number(value))) fence = Number(value);
   }
@@ -458,7 +458,7 @@ function validateField(field: Field | "nonce", value: string): string | undefine
       if (isAccessKeyText(value)) return undefined;
       return `expected 1 to ${ACCESS_KEY_BYTES_MAX} printable ASCII characters`;
     case "lock":
-      return escapedNameFault(value);
+      return lockNameFault(value);
     case "timeout":
       // There is no upper bound, because the caller clamps the value to the maximum TTL.
       return /^\d+$/.test(value) ? undefined : "expected a number of milliseconds";

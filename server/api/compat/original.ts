@@ -7,7 +7,6 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { FrameFault } from "../../../client/protocol/frames.ts";
-import { LOCK_NAME_BYTES_MAX } from "../../../client/protocol/limits.ts";
 import type { NameState } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { parseObject } from "../../../client/protocol/codec.ts";
@@ -61,6 +60,8 @@ export const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Com
 
 const [MAJOR, MINOR] = [0, 1];
 const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
+/** The longest name for which `<name>.lck` is a valid file name. */
+const LOCK_NAME_LENGTH_MAX = 251;
 
 /**
  * Parses a JSON request. `fault` is set if the request is invalid.
@@ -92,7 +93,7 @@ export function parseLegacyRequest(
 function faultOf({ VersionMajor, VersionMinor, Command, LockName }: LegacyRequest): string | undefined {
   if (VersionMajor !== MAJOR || VersionMinor !== MINOR) return REASON.badVersion;
   if (!Object.values<number>(COMMAND).includes(Command)) return REASON.badCommand;
-  if (!LOCK_NAME.test(LockName) || LockName.length > LOCK_NAME_BYTES_MAX) return REASON.badName;
+  if (!LOCK_NAME.test(LockName) || LockName.length > LOCK_NAME_LENGTH_MAX) return REASON.badName;
   return undefined;
 }
 

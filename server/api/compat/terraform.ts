@@ -143,7 +143,7 @@ function nameOf({ params }: HttpRequest): string {
   return readRest("who", { name: `terraform/${params.name}` }).name;
 }
 
-/** Returns the idempotency key for a LOCK. IDs are scoped to one lock name. */
+/** Returns the idempotency key for a LOCK. IDs are scoped to one lock name, which cannot contain a tab. */
 function idempotencyKeyOf(name: string, id: string): string {
-  return `${name} ${id}`;
+  return `${name}\t${id}`;
 }

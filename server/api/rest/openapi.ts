@@ -154,6 +154,20 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "Explanation",
     refusals: STORE,
   }),
+  operation("getNameByQuery", "GET /v1/who", {
+    summary: "Get the state of a name given in the query",
+    description: "Like `getName`, but also works for names that a URL path cannot hold, such as `..`.",
+    parameters: ["nameInQuery"],
+    response: "NameDetails",
+    refusals: STORE,
+  }),
+  operation("explainNameByQuery", "GET /v1/explain", {
+    summary: "Explain a name given in the query",
+    description: "Like `explainName`, but also works for names that a URL path cannot hold, such as `..`.",
+    parameters: ["nameInQuery"],
+    response: "Explanation",
+    refusals: STORE,
+  }),
   operation("breakLock", "POST /v1/break", {
     summary: "Break a lock",
     description:
@@ -373,7 +387,8 @@ const RESPONSE_TYPES: Schemas = {
 
 const PARAMETERS = {
   lock: parameter("path", "lock", "The `lock` id from the acquire response"),
-  name: parameter("path", "name", "The lock name. Slashes need no escaping.", ref("LockName")),
+  name: parameter("path", "name", "The lock name, percent-encoded", ref("LockName")),
+  nameInQuery: { ...parameter("query", "name", "The lock name", ref("LockName")), required: true },
   prefix: parameter("query", "prefix", "Include only names with this prefix"),
   after: parameter("query", "after", "Pagination cursor: the `next` value from the previous page"),
   limit: {
@@ -494,7 +509,8 @@ const SCHEMAS: Schemas = {
     type: "string",
     minLength: 1,
     maxLength: LOCK_NAME_BYTES_MAX,
-    pattern: "^(?!/)(?!(?:.*/)?\\.{1,2}(?:/|$))[A-Za-z0-9._\\-:/@~+=]+$",
+    description: `Up to ${LOCK_NAME_BYTES_MAX} bytes of UTF-8 without control characters`,
+    pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f\\u202a-\\u202e\\u2066-\\u2069]+$",
   },
   Reason: { type: "string", minLength: 1, maxLength: TEXT_BYTES_MAX },
   ...Object.fromEntries(

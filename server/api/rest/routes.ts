@@ -5,8 +5,10 @@
  * @module
  */
 import { RegExpRouter } from "hono/router/reg-exp-router";
+import type { Fields } from "../../../client/protocol/codec.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { covers } from "../../lock/mode.ts";
+import { publicExplanation, publicGrants } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
 import { HISTORY_STEP_MS } from "../../observe/history.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
@@ -94,7 +96,7 @@ function decodeParams(indexes: ParamIndexes, values: readonly string[]): Record<
 }
 
 /** The paths that accept query parameters. Their handlers validate them. */
-const WITH_QUERY = ["/v1/events", "/v1/names", "/v1/sessions"];
+const WITH_QUERY = ["/v1/events", "/v1/explain", "/v1/names", "/v1/sessions", "/v1/who"];
 
 /** Validates and authenticates a `/v1/` request before routing. Throws a {@link Refusal}. */
 function admit(request: HttpRequest, { gate }: Sessions): void {
@@ -221,7 +223,7 @@ async function acquire(
   const key = headers.get("distrilock-key") ?? undefined;
   const lock = await locks.acquire(acquireRequest, { ...client, signal, idempotencyKey, key });
   request.onUndelivered = () => locks.releaseUndelivered(lock);
-  const { fenced: all } = await lock.granted;
+  const { fenced } = await lock.granted;
   // Report the current state: on a retry, the lock may have been converted or renewed since the grant.
   const held = describe(lock);
   return json(
@@ -231,7 +233,7 @@ async function acquire(
       guarantee: sessions.store.guarantee,
       ttl: lock.ttlMs,
       expiresIn: locks.expiresInMs(lock, held.expires),
-      all: all.length > 1 ? all : undefined,
+      all: publicGrants(fenced),
     },
     201,
     { location: `/v1/locks/${lock.id}` },
@@ -271,6 +273,16 @@ async function convert(
 
 /** Routes for inspecting names and breaking locks (section 3). */
 function nameRoutes(context: HttpContext): Routes {
+  const who = ({ client }: HttpRequest, fields: Fields) =>
+    executeOnce(context, client, "described", readRest("who", fields), (described) => {
+      const { state, outside, outsideHolder, paths, done } = described;
+      const free = outside === null && state.held.every(({ mode }) => mode === "NL");
+      return json({ ...state, free, outside, outsideHolder, paths, done });
+    });
+  const explain = ({ client }: HttpRequest, fields: Fields) =>
+    executeOnce(context, client, "explained", readRest("explain", fields), ({ names }) => {
+      return json({ names: names.map(publicExplanation) });
+    });
   return {
     "GET /v1/names": (request) => {
       const command = readRest("list", request.queryFields("limit"));
@@ -282,14 +294,11 @@ function nameRoutes(context: HttpContext): Routes {
         ({ names, next }) => json({ names, next }),
       );
     },
-    "GET /v1/names/*": ({ client, params }) =>
-      executeOnce(context, client, "described", readRest("who", params), (described) => {
-        const { state, outside, outsideHolder, paths, done } = described;
-        const free = outside === null && state.held.every(({ mode }) => mode === "NL");
-        return json({ ...state, free, outside, outsideHolder, paths, done });
-      }),
-    "GET /v1/explain/*": ({ client, params }) =>
-      executeOnce(context, client, "explained", readRest("explain", params), ({ names }) => json({ names })),
+    "GET /v1/names/*": (request) => who(request, request.params),
+    "GET /v1/explain/*": (request) => explain(request, request.params),
+    // HTTP clients and proxies rewrite paths that contain `..` or `//`, but leave the query alone.
+    "GET /v1/who": (request) => who(request, request.queryFields()),
+    "GET /v1/explain": (request) => explain(request, request.queryFields()),
     "POST /v1/break": async (request) => {
       const command = readRest("break", request.bodyFields());
       const { parties } = await executeOnce(context, request.client, "broken", command);

@@ -30,7 +30,7 @@ import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
-import { isSubtreeName } from "../../lock/paths.ts";
+import { displayName, isSubtreeName } from "../../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../../lock/request.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
@@ -631,7 +631,10 @@ export class LocalClaims implements Claims {
       ? covers(file.claim, lock.mode) && checkToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
-    return { code: "STORE_UNAVAILABLE", message: `Cannot verify lock "${name}": ${errnoText(-verdict)}.` };
+    return {
+      code: "STORE_UNAVAILABLE",
+      message: `Cannot verify lock "${displayName(name)}": ${errnoText(-verdict)}.`,
+    };
   }
 
   #scheduleNotes(now: number): void {
@@ -1008,7 +1011,7 @@ export const NO_EXTERNAL_LOCKS: ExternalLocks = { mode: null, holder: undefined 
 
 /** Returns the result for a name whose file could not be read. */
 export function unknownExternalLocks(name: string, why: string): ExternalLocks {
-  const message = `Cannot determine who holds lock "${name}": ${why}.`;
+  const message = `Cannot determine who holds lock "${displayName(name)}": ${why}.`;
   return { ...NO_EXTERNAL_LOCKS, fault: { code: "STORE_UNAVAILABLE", message } };
 }
 

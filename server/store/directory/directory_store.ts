@@ -30,7 +30,7 @@ import {
 } from "../../lock/responses.ts";
 import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionParams } from "../../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../lock/claims.ts";
-import { enclosingSubtrees, isRelated } from "../../lock/paths.ts";
+import { enclosingSubtrees, isRelated, publicGrants } from "../../lock/paths.ts";
 import { findBreakTargets, publicName, refuseBreak, slotsElsewhere, withoutSlot } from "../../lock/slots.ts";
 import type { LockRequest, RestoredRequest, SessionLocks } from "../../lock/request.ts";
 import { LockTable } from "../../lock/table.ts";
@@ -673,14 +673,16 @@ const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {
 
 function heldLock({ id, place, places, endsMs, sinceMs, wanted }: LockRequest, epochMs: number): HeldLock {
   const expires = wallTime(endsMs, epochMs);
-  const all = places.map(({ resource: { name }, token }) => ({ ...publicName(name, wanted), token }));
+  const all = publicGrants(
+    places.map(({ resource: { name }, token }) => ({ ...publicName(name, wanted), token })),
+  );
   return {
     lock: id,
     ...publicName(place.resource.name, wanted),
     mode: place.mode,
     token: place.token,
     ...(expires === undefined ? {} : { expires }),
-    ...(all.length > 1 ? { all } : {}),
+    ...(all ? { all } : {}),
     ...termsOf(wanted, epochMs + sinceMs),
   };
 }

@@ -13,6 +13,7 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { createHash } from "node:crypto";
+import { unescape } from "node:querystring";
 import type { ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
@@ -593,7 +594,7 @@ const PLAIN_NAME = /^[A-Za-z0-9._-]+$/;
 export const HASHED_NAME = /^=[0-9a-f]{64}\.lck$/;
 
 /**
- * Returns the file name of a valid lock name: `<name>.lck`, with every character outside `A-Z a-z 0-9 . _ -`
+ * Returns the file name of a valid lock name: `<name>.lck`, with every UTF-8 byte outside `A-Z a-z 0-9 . _ -`
  * percent-encoded, so that a name can never leave the directory. If that exceeds the limit for file names, it
  * is `=` and the SHA-256 of the name instead. No encoded name begins with `=`, since `=` itself is encoded.
  *
@@ -606,8 +607,8 @@ export const HASHED_NAME = /^=[0-9a-f]{64}\.lck$/;
  */
 export function lockFileName(name: string): string {
   if (PLAIN_NAME.test(name) && name.length + SUFFIX.length <= FILE_NAME_BYTES_MAX) return name + SUFFIX;
-  const encoded = name.replace(/[^A-Za-z0-9._-]/g, (character) => {
-    return "%" + character.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0");
+  const encoded = encodeURIComponent(name).replace(/[!'()*~]/g, (character) => {
+    return "%" + character.charCodeAt(0).toString(16).toUpperCase();
   });
   if (encoded.length + SUFFIX.length <= FILE_NAME_BYTES_MAX) return encoded + SUFFIX;
   return "=" + createHash("sha256").update(name).digest("hex") + SUFFIX;
@@ -618,7 +619,6 @@ export function lockFileName(name: string): string {
  * only as a hash.
  */
 export function lockNameOf(fileName: string): string | undefined {
-  const name = fileName.slice(0, -SUFFIX.length)
-    .replace(/%([0-9A-F]{2})/g, (_, code: string) => String.fromCharCode(parseInt(code, 16)));
+  const name = unescape(fileName.slice(0, -SUFFIX.length));
   return name !== "" && lockFileName(name) === fileName ? name : undefined;
 }

@@ -10,7 +10,7 @@
  * @module
  */
 import { isParties } from "../../../client/protocol/codec.ts";
-import { VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
+import { LOCK_NAME_BYTES_MAX, VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
 import type { Party, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { errnoText } from "../../../ffi/errno.ts";
@@ -21,7 +21,7 @@ import { lockedByOthers, type LockFile } from "./lock_files.ts";
 import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
 
 /** Offset of the value block, in bytes. */
-export const VALUE_AT = 2560;
+export const VALUE_AT = HEAD_BYTES;
 
 const HASHES = 2 ** 32;
 const STATES = ["V", "U", "I"] as const;
@@ -32,8 +32,8 @@ export type ValueReader = { readonly mode: Mode; readonly valueOpen?: boolean };
 
 /**
  * The value block of a lock file: up to 1 KiB of text that a holder of PW or EX leaves for later holders (an
- * idea of OpenVMS' `$ENQ`, LKSB value block). It begins at {@link VALUE_AT}, after the lines and the holder
- * note, with a line whose letter says whether it is valid:
+ * idea of OpenVMS' `$ENQ`, LKSB value block). It begins at {@link VALUE_AT}, after the grace marks,
+ * with a line whose letter says whether it is valid:
  *
  * - `V`: its writer released the lock
  * - `U`: its writer has not released the lock yet; if a lock that excludes writers finds this, the writer has
@@ -135,10 +135,14 @@ export class ValueBlocks {
   }
 }
 
-/** Offset of the holder note, in bytes. */
-export const NOTE_TEXT_AT = HEAD_BYTES;
+/** Offset of the holder note, in bytes. It comes last, so that only a long note needs a second disk block. */
+export const NOTE_TEXT_AT = VALUE_AT + LINE_BYTES + VALUE_BYTES_MAX;
 
-const NOTE_BYTES_MAX = VALUE_AT - NOTE_TEXT_AT;
+/** Shorter notes are padded to this size, which blanks out the previous note for people who read the file. */
+const NOTE_BYTES_MIN = 448;
+/** Leaves room for the longest path, which JSON escaping can double. */
+const NOTE_BYTES_MAX = NOTE_BYTES_MIN + 2 * LOCK_NAME_BYTES_MAX;
+export const NOTE_TEXT_END = NOTE_TEXT_AT + NOTE_BYTES_MAX;
 /** How much of a daemon's name fits in a note with the longest path and an agent's owner string. */
 const TRUNCATED_DAEMON_LENGTH = 8;
 
@@ -156,7 +160,7 @@ export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote
   for (const shown of [party, short, shorter, shortest, cut]) {
     const bytes = new TextEncoder().encode(JSON.stringify({ ...shown, writer }) + "\n");
     if (bytes.length > NOTE_BYTES_MAX) continue;
-    const note = new Uint8Array(NOTE_BYTES_MAX).fill(0x20);
+    const note = new Uint8Array(Math.max(bytes.length, NOTE_BYTES_MIN)).fill(0x20);
     note.set(bytes);
     // Exclusion does not depend on the note.
     calls.write(fd, note, NOTE_TEXT_AT);
@@ -166,7 +170,7 @@ export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote
 
 /** Returns the holder from a file's note, or undefined if the note is invalid or was written by `reader`. */
 export function readHolderNote(calls: FileCalls, fd: number, reader?: string): Party | undefined {
-  const bytes = new Uint8Array(VALUE_AT);
+  const bytes = new Uint8Array(NOTE_TEXT_END);
   if (calls.read(fd, bytes, 0) < NOTE_TEXT_AT) return undefined;
   const number = readNumber(bytes, 0, "T");
   const note = parseHolderNote(bytes);
@@ -192,7 +196,7 @@ interface StoredHolderNote extends HolderNote {
 
 /** Parses the holder note from a lock file's content. The note may be stale. */
 export function parseHolderNote(bytes: Uint8Array): StoredHolderNote | undefined {
-  const text = new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT, VALUE_AT));
+  const text = new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT, NOTE_TEXT_END));
   const end = text.indexOf("\n");
   if (end < 0 || !text.startsWith("{")) return undefined;
   try {

@@ -22,7 +22,7 @@ import type { Timed } from "../../runtime/deadlines.ts";
 import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/responses.ts";
 import type { Acquire, Command, Effect, Granted, Refused, SessionId } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
-import { modeAt, sortNames } from "../../lock/paths.ts";
+import { modeAt, publicGrants, sortNames } from "../../lock/paths.ts";
 import { WARNING_FRACTION } from "../../lock/request.ts";
 import { publicName } from "../../lock/slots.ts";
 import type { SessionTerms } from "../store.ts";
@@ -358,15 +358,14 @@ export function granted(request: LocalRequest, epochMs: number): Granted {
 export function heldLock(request: LocalRequest, epochMs: number): HeldLock {
   const { id, reportedMode: mode, place, places, endsMs, wanted, grantedMs } = request;
   const expires = wallTime(endsMs, epochMs);
+  const all = publicGrants(places.map(({ name, token }) => ({ ...publicName(name, wanted), token })));
   return {
     lock: id,
     ...publicName(place.name, wanted),
     mode,
     token: place.token,
     ...(expires === undefined ? {} : { expires }),
-    ...(places.length > 1
-      ? { all: places.map(({ name, token }) => ({ ...publicName(name, wanted), token })) }
-      : {}),
+    ...(all ? { all } : {}),
     ...termsOf(wanted, epochMs + grantedMs),
   };
 }

@@ -157,7 +157,7 @@ Deno.test("Client.acquire maps TIMEOUT to LockTimeoutError", async () => {
 
 Deno.test("Client.acquire rejects an invalid request without sending it", async () => {
   const { client, server } = await openClient();
-  for (const [name, options] of [["../a", {}], ["a", { wait: NaN }], ["a", { reason: "\n" }]] as const) {
+  for (const [name, options] of [["a\tb", {}], ["a", { wait: NaN }], ["a", { reason: "\n" }]] as const) {
     await rejects(client.acquire(name, options), { name: "LockError", code: "BAD_REQUEST" });
   }
   await rejects(client.acquire("a", { wait: 5n as never }), { name: "LockError", code: "BAD_REQUEST" });

@@ -2,68 +2,32 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import fc from "fast-check";
 import { checkRequest, decodeServerMessage } from "../../../client/protocol/codec.ts";
-import { escapeLockName, lockNameFault, unescapeLockName } from "../../../client/protocol/names.ts";
+import { lockNameFault } from "../../../client/protocol/names.ts";
 import { OPERATIONS, type OperationSchema } from "../../../client/protocol/operations.ts";
+import { escapeName, unescapeName } from "../../../client/web_locks.ts";
 
 /**
- * Arbitrary strings, biased towards characters that affect escaping: dots, slashes, tildes and hex digits.
+ * Arbitrary strings, biased towards characters that affect escaping.
  */
 const text = fc.array(
   fc.oneof(
-    fc.constantFrom(".", "/", "~", "u", "2", "e", "-", " ", "a"),
+    fc.constantFrom("\ufffd", "fffd", "000a", "\n", "\ud83d", "\udd12", "~", " ", "a"),
     fc.integer({ min: 0, max: 0xffff }).map((unit) => String.fromCharCode(unit)),
   ),
   { maxLength: 30 },
 ).map((units) => units.join(""));
 
-Deno.test("Escaping round-trips any string through a valid lock name", () => {
+Deno.test("Web Locks escaping round-trips any string through a valid lock name", () => {
   fc.assert(fc.property(text, (name) => {
-    equal(lockNameFault(escapeLockName(name)), undefined);
-    equal(unescapeLockName(escapeLockName(name)), name);
+    equal(lockNameFault(escapeName(name)), undefined);
+    equal(unescapeName(escapeName(name)), name);
   }));
 });
 
-Deno.test("Escaping leaves plain lock names unchanged", () => {
+Deno.test("Web Locks escaping leaves plain lock names unchanged", () => {
   fc.assert(fc.property(text, (name) => {
-    if (lockNameFault(name) === undefined && !/~(u|..)|^~$/.test(name)) equal(escapeLockName(name), name);
+    if (lockNameFault(name) === undefined && !name.includes("\ufffd")) equal(escapeName(name), name);
   }));
-});
-
-Deno.test("Unescaping returns undefined for a non-canonical name", () => {
-  for (const name of ["~", "~61", "~u0020", "~7eb", "~2e.a", "a~2e"]) {
-    equal(unescapeLockName(name), name === "~" ? "" : undefined, name);
-  }
-  fc.assert(fc.property(text, (name) => {
-    const web = unescapeLockName(name);
-    if (web !== undefined) equal(escapeLockName(web), name);
-  }));
-});
-
-Deno.test("A tilde is escaped only where it would start an escape sequence", () => {
-  const named = {
-    "a~1": "a~1",
-    "~~": "~~",
-    "~": "~7e",
-    "a~20b": "a~7e20b",
-    "~u2603": "~7eu2603",
-    "~U2603": "~U2603",
-  };
-  for (const [name, lockName] of Object.entries(named)) equal(escapeLockName(name), lockName);
-});
-
-Deno.test("Dot segments and a leading slash are escaped", () => {
-  const named = {
-    "/a": "~2fa",
-    "//": "~2f/",
-    ".": "~2e",
-    "..": "~2e.",
-    "...": "...",
-    "a/.": "a/~2e",
-    "./.": "~2e/~2e",
-    "../..": "~2e./~2e.",
-    ".a/b.": ".a/b.",
-  };
-  for (const [name, lockName] of Object.entries(named)) equal(escapeLockName(name), lockName);
 });
 
 Deno.test("docs/internals/protocol.md lists every operation with its fields and permission", () => {

@@ -148,7 +148,7 @@ Deno.test("Client.watch delivers buffered events before an error", async () => {
   await none.return();
   deepEqual(refused.server.received, []);
   await rejects(
-    refused.client.watch("a b").next(),
+    refused.client.watch("a\tb").next(),
     (error) => error instanceof LockError && error.code === "BAD_REQUEST",
   );
   const cut = await openClient();

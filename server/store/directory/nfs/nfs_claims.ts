@@ -52,6 +52,7 @@ import type {
   TakenSession,
   Weights,
 } from "../journal.ts";
+import { displayName } from "../../../lock/paths.ts";
 import { idleTimeoutMs, type LeaseValidity } from "./lease_validity.ts";
 import {
   Dispatcher,
@@ -588,7 +589,9 @@ export class NfsClaims implements Arbiter {
     now: number,
     answer: (verdict: Verdict, now: number) => void,
   ): void {
-    const message = `Cannot verify lock "${name}": the NFS server is not responding. Retry later.`;
+    const message = `Cannot verify lock "${
+      displayName(name)
+    }": the NFS server is not responding. Retry later.`;
     const finish = this.#withQueryTimeout<Verdict>(now, answer, { code: "STORE_UNAVAILABLE", message });
     const claim = this.#claim(name);
     this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {

@@ -52,7 +52,7 @@ export const SESSION_CASES: Cases = {
 
   "errors have a code": async (stage) => {
     const client = await stage.open();
-    equal((await failure(client.acquire("../a"), LockError)).code, "BAD_REQUEST");
+    equal((await failure(client.acquire("a\tb"), LockError)).code, "BAD_REQUEST");
     const never = client.break(stage.name(), { token: 1, reason: "none" });
     equal((await failure(never, LockError)).code, "NOT_HELD");
     const nobody = client.administrator.kick("nobody", "none");

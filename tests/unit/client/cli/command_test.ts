@@ -88,10 +88,10 @@ Deno.test("the parser validates operands against the usage string", () => {
   equal(refusal("NAME --token N", "a", "b"), 'Invalid argument "b": try takes NAME --token N.');
   equal(refusal("", "off"), 'Invalid argument "off": try takes options only.');
   equal(refusal("a|b", "c"), 'Invalid argument "c": expected a|b.');
-  equal(refusal("NAME…", "a", "../b"), 'Invalid argument "../b": it has a . or .. segment.');
+  equal(refusal("NAME…", "a", ""), 'Invalid argument "": it is empty.');
   equal(
-    refusal("[PREFIX]", "b c"),
-    'Invalid argument "b c": it has a character outside A-Z a-z 0-9 . _ - : / @ ~ + =.',
+    refusal("[PREFIX]", "b\nc"),
+    'Invalid argument "b\\nc": it has a control character.',
   );
   equal(refusal("NAME", "a", "--", "true"), 'Unexpected --: "try" does not run a command.');
 });

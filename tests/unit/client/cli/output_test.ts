@@ -231,7 +231,7 @@ Deno.test("resultText supports json and jsonl, and unknown formats are rejected"
 Deno.test("explanationText does not show a name as free when an ancestor or descendant is locked", () => {
   const none = { held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
   const holder = { session: "s", request: 1, mode: "EX", since: NOW, path: "site/a" } as const;
-  const below = { ...none, name: "site/*", held: [holder], heldCount: 1 };
+  const below = { ...none, name: "site", subtree: true as const, held: [holder], heldCount: 1 };
   const covered = "not held itself, but a path above or below it is";
   for (const [name, state] of [["site", covered], ["site/a/b", covered], ["site/ab", "free"]] as const) {
     const text = explanationText([{ ...none, name }, below], NOW);

@@ -38,7 +38,7 @@ Deno.test("readBreak rejects invalid arguments", () => {
       ["a", "--token", "1e3", ...reason],
       ["a", "--token", "9007199254740992", ...reason],
       ["a", "b", "--token", "1", ...reason],
-      ["../a", "--token", "1", ...reason],
+      ["a\tb", "--token", "1", ...reason],
     ]
   ) throws(() => plan(words), UsageError, words.join(" "));
 });

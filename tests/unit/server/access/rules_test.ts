@@ -1,7 +1,15 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import fc from "fast-check";
-import { allows, allowsUnderPrefix, parseRule, type Rule } from "../../../../server/session/access_keys.ts";
+import {
+  allows,
+  allowsUnderPrefix,
+  parseAccessKeys,
+  parseRule,
+  type Rule,
+} from "../../../../server/session/access_keys.ts";
 import { type Permission, PERMISSIONS } from "../../../../server/session/access.ts";
+import { subtreeName } from "../../../../server/lock/paths.ts";
+import { ANY_NAME } from "../../../support/any_text.ts";
 
 function rules(...texts: string[]): Rule[] {
   return texts.flatMap((text) => {
@@ -103,4 +111,21 @@ Deno.test("allowsUnderPrefix is true if any name with the prefix is allowed", ()
   equal(allowsUnderPrefix(rules("read:a/*"), "read", "a/b"), true);
   equal(allowsUnderPrefix(rules("read:a/*"), "read", "b"), false);
   equal(allowsUnderPrefix(rules("read:a/*", "!read:a/b/*"), "read", "a/b/"), false);
+});
+
+Deno.test("[P-20] a rule can be written for any name, and no name or path lock evades it", () => {
+  const parsed = (text: string) => parseAccessKeys(`guest anonymous ${text} # comment`)[0]!.rules;
+  const short = ANY_NAME.filter((name) => name.length < 400);
+  fc.assert(
+    fc.property(short, ANY_NAME, (name, other) => {
+      const pattern = name.replace(/[\s*"\\]/g, "\\$&");
+      for (const each of [name, other, name + other, `${other}/../${name}`]) {
+        equal(allows(parsed(`read:${pattern}`), "read", each), each === name);
+        equal(allows(parsed(`read:* !read:${pattern}*`), "read", each), !each.startsWith(name));
+      }
+      equal(allows(parsed(`read:* !read:${pattern}/x`), "read", subtreeName(name)), false);
+      equal(allows(parsed(`read:${pattern}/\\*`), "read", subtreeName(name)), false);
+    }),
+    { numRuns: 500 },
+  );
 });

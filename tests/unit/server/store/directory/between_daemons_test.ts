@@ -620,7 +620,7 @@ Deno.test("readHolderNote returns the current token's holder, except to the note
 
 Deno.test("readHolderNote returns the owner and path when the metadata does not fit", () =>
   withFile((libc, fd) => {
-    const [owner, path, host] = ["agent 4194304.12345678901", "p".repeat(200), "h".repeat(64)];
+    const [owner, path, host] = ["agent 4194304.12345678901", '"'.repeat(1_024), "h".repeat(64)];
     const texts = { client: { name: "first", host }, reason: "r".repeat(256), daemon: `${host}[4194304]` };
     writeHolderNote(libc, fd, { ...HOLDER, ...texts, owner, path }, crypto.randomUUID());
     const holder = readHolderNote(libc, fd, "other");

@@ -28,6 +28,7 @@ import {
 import { HEAD_BYTES } from "../../../../../server/store/directory/record.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { ANY_NAME } from "../../../../support/any_text.ts";
 
 /** The ledger uses one descriptor. */
 const openFiles = (daemon: BenchDaemon) => daemon.calls.openDescriptors.length - 1;
@@ -433,6 +434,7 @@ const CHARACTERS = "ABYZabyz0189._-:/@~+=";
 
 /** Valid names of various lengths, similar to each other and rich in characters that need escaping. */
 const names = fc.oneof(
+  ANY_NAME,
   fc.string({ unit: fc.constantFrom(...CHARACTERS), minLength: 1, maxLength: 200 }),
   fc.string({ unit: fc.constantFrom(..."a/.=:"), minLength: 1, maxLength: 6 }),
   fc.string({ unit: fc.constantFrom(..."/:a"), minLength: 80, maxLength: 90 }),
@@ -456,7 +458,19 @@ Deno.test("lockNameOf inverts lockFileName, except for hashes and unrelated file
     const file = lockFileName(name);
     equal(lockNameOf(file), file.startsWith("=") ? undefined : name);
   }));
-  for (const other of [PRIVATE_DIRECTORY, ".lck", "a", "a%2f.lck", "a%41.lck", "a b.lck", "a.lck~"]) {
+  for (
+    const other of [
+      PRIVATE_DIRECTORY,
+      ".lck",
+      "a",
+      "a%2f.lck",
+      "a%41.lck",
+      "a b.lck",
+      "a.lck~",
+      "%FF.lck",
+      "%.lck",
+    ]
+  ) {
     equal(lockNameOf(other), undefined, other);
   }
 });

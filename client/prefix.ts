@@ -1,0 +1,36 @@
+/**
+ * Implements the `prefix` option. Names are translated where requests are sent and messages are received, so
+ * the rest of the client only sees the application's names.
+ *
+ * @module
+ */
+import { type Fields, isFields } from "./protocol/codec.ts";
+import type { CheckedRequest } from "./protocol/messages.ts";
+
+/** Returns a copy of a request with `prefix` prepended to each lock name, name prefix and cursor. */
+export function addPrefix(prefix: string, request: CheckedRequest): Fields {
+  const fields: Record<string, unknown> = { ...request };
+  if (request.op === "acquire") fields.names = request.names.map((name) => prefix + name);
+  else if ("name" in request) fields.name = prefix + request.name;
+  if ("prefix" in request) fields.prefix = prefix + request.prefix;
+  if (request.op === "list" && request.after !== undefined) fields.after = prefix + request.after;
+  return fields;
+}
+
+/** The objects in which `name` and `path` are not lock names. */
+const WITHOUT_LOCK_NAMES = ["client", "server", "labels"];
+
+/**
+ * Removes `prefix` from each lock name in a server message, in place. Names outside the prefix, which a wait
+ * chain can lead to, stay complete.
+ */
+export function removePrefix(prefix: string, message: unknown): void {
+  if (Array.isArray(message)) return message.forEach((each) => removePrefix(prefix, each));
+  if (!isFields(message)) return;
+  for (const [field, value] of Object.entries(message)) {
+    const isName = field === "name" || field === "path" || (field === "next" && "names" in message);
+    if (isName && typeof value === "string" && value.startsWith(prefix)) {
+      Object.assign(message, { [field]: value.slice(prefix.length) });
+    } else if (!WITHOUT_LOCK_NAMES.includes(field)) removePrefix(prefix, value);
+  }
+}
