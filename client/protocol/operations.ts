@@ -411,7 +411,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   explainedWaiter: { ...PARTY, position: "count", blockedBy: "partyRef[]" },
   explainedName: {
     ...NAME_REPORT,
-    subtree: "true?",
+    subtree: "flag?",
     held: "explainedHolder[]",
     waiting: "explainedWaiter[]",
   },

@@ -64,11 +64,11 @@ Deno.test("parseRule rejects malformed and ambiguous rules", () => {
       ["write:a*", /unknown permission "write"/],
       ["admin:a*", /whole server/],
       ["read,admin:a", /whole server/],
-      ["read:a**", /must be a lock name/],
-      ["read:/a*", /must be a lock name/],
-      ["read:../*", /must be a lock name/],
-      ["read:a b", /must be a lock name/],
-      ["read:ü*", /must be a lock name/],
+      ["read:a**", /wildcard only at the end/],
+      ["read:a b", /needs a backslash/],
+      ['read:"a"', /needs a backslash/],
+      ["read:C:\\data", /needs a backslash/],
+      ["read:a\x1f*", /must be a lock name/],
     ] as const
   ) {
     const parsed = parseRule(text);
