@@ -341,7 +341,7 @@ Deno.test("NameClasses lets a rule map to the default class", () => {
 
 Deno.test("parseNameClasses allows = in a prefix and rejects invalid rules", () => {
   deepEqual(parseNameClasses("k=v/=kv"), [{ prefix: "k=v/", className: "kv" }]);
-  for (const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a b=x", "ä=x", `a=${"x".repeat(33)}`]) {
+  for (const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a\tb=x", "ä=x", `a=${"x".repeat(33)}`]) {
     equal(parseNameClasses(text), undefined, text);
   }
 });
