@@ -26,9 +26,10 @@
 import { onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "./connection.ts";
-import { ConnectionError, LockError, sentence } from "./errors.ts";
+import { ConnectionError, isDisconnect, LockError, rejection, sentence } from "./errors.ts";
 import { Lease } from "./lease.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
+import { removePrefix } from "./prefix.ts";
 import { isErrorCode } from "./protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
 import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "./protocol/messages.ts";
@@ -43,12 +44,16 @@ const BYE_MS_MAX = 1_000;
 export type AccessKey = string | (() => string | undefined | PromiseLike<string | undefined>);
 
 export interface SessionOptions {
+  /** See `ConnectOptions.prefix`. */
+  readonly prefix?: string | undefined;
   readonly client: { readonly [K in keyof ClientProfile]?: ClientProfile[K] | undefined };
   readonly accessKey?: AccessKey | undefined;
   /** Requested grace period. If undefined, the session ends with its connection. */
   readonly graceMs?: number | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit?: true | undefined;
+  /** See `reserve` in the hello request. */
+  readonly reserve?: true | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
@@ -96,7 +101,8 @@ export class Session implements ConnectionListener, LockSession {
   private constructor(options: SessionOptions) {
     this.#options = options;
     this.clock = options.clock;
-    this.requests = new Requests(options.clock, (frame) => this.#connection?.send(frame) ?? false);
+    const write = (frame: string) => this.#connection?.send(frame) ?? false;
+    this.requests = new Requests(options.clock, write, 0, options.prefix);
   }
 
   /**
@@ -112,8 +118,8 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace, visit } = options;
-    await session.#handshake(openTransport, { client, grace, visit }, signal);
+    const { client, graceMs: grace, visit, reserve } = options;
+    await session.#handshake(openTransport, { client, grace, visit, reserve }, signal);
     return session;
   }
 
@@ -277,9 +283,10 @@ export class Session implements ConnectionListener, LockSession {
 
   onMessage(connection: Connection, message: ServerMessage): void {
     if (connection !== this.#connection && connection !== this.#handshaking) return;
+    if (this.#options.prefix) removePrefix(this.#options.prefix, message);
     if ("push" in message) return this.#onPush(message);
     // The server may reject a watch that was resent after a resume.
-    if (!message.ok) this.#watches.get(message.id!)?.listener.end(new LockError(message.error));
+    if (!message.ok) this.#watches.get(message.id!)?.listener.end(rejection(message.error));
     if (this.requests.onResponse(message)) {
       // Browsers throttle timers in hidden tabs, and the server does not ping an active client. Use each
       // response as a chance to renew.
@@ -348,7 +355,7 @@ export class Session implements ConnectionListener, LockSession {
       this.#helloId = helloId = id;
       await answer;
     } catch (error) {
-      if (error instanceof LockError && !(error instanceof ConnectionError)) this.refusal = error;
+      if (error instanceof LockError && !isDisconnect(error)) this.refusal = error;
       if (this.#handshaking === connection) this.#handshaking = undefined;
       connection.close();
       await connection.ended;

@@ -8,6 +8,7 @@ import type { Guarantee, Party, ValueBlock } from "../../client/protocol/message
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Admission, Candidate, Claims } from "../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
+import { displayName } from "../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
 import type { TakenSession } from "./journal_records.ts";
 
@@ -37,7 +38,7 @@ export const NO_EXTERNAL_LOCKS: ExternalLocks = { mode: null, holder: undefined 
 
 /** Returns the result for a name whose file could not be read. */
 export function unknownExternalLocks(name: string, why: string): ExternalLocks {
-  const message = `Cannot determine who holds lock "${name}": ${why}.`;
+  const message = `Cannot determine who holds lock "${displayName(name)}": ${why}.`;
   return { ...NO_EXTERNAL_LOCKS, fault: { code: "STORE_UNAVAILABLE", message } };
 }
 

@@ -154,6 +154,20 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "Explanation",
     refusals: STORE,
   }),
+  operation("getNameByQuery", "GET /v1/who", {
+    summary: "Get the state of a name given in the query",
+    description: "Like `getName`, but also works for names that a URL path cannot hold, such as `..`.",
+    parameters: ["nameInQuery"],
+    response: "NameDetails",
+    refusals: STORE,
+  }),
+  operation("explainNameByQuery", "GET /v1/explain", {
+    summary: "Explain a name given in the query",
+    description: "Like `explainName`, but also works for names that a URL path cannot hold, such as `..`.",
+    parameters: ["nameInQuery"],
+    response: "Explanation",
+    refusals: STORE,
+  }),
   operation("breakLock", "POST /v1/break", {
     summary: "Break a lock",
     description:
@@ -311,6 +325,12 @@ const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
+/** Requests also accept a duration as a string with a unit. */
+const MS_OR_STRING = {
+  type: ["integer", "string"],
+  pattern: "^\\d+(\\.\\d+)?(ms|s|m|h|d)$",
+  examples: [30_000, "30s"],
+};
 const EXPIRES_IN = {
   ...COUNT,
   description: "Milliseconds for which the lock is guaranteed, from this response",
@@ -328,12 +348,12 @@ const REQUEST_TYPES: Schemas = {
   },
   mode: { enum: [...MODES, ...Object.keys(MODE_ALIASES)] },
   wait: {
-    type: "integer",
+    ...MS_OR_STRING,
     minimum: 0,
     maximum: WAIT_MS_MAX,
     description: "Milliseconds to wait, up to the server's httpWaitMsMax. Default: 0 (try once).",
   },
-  life: DURATION,
+  life: { ...DURATION, ...MS_OR_STRING },
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
   text: { type: "string", maxLength: TEXT_BYTES_MAX },
   reason: ref("Reason"),
@@ -373,7 +393,8 @@ const RESPONSE_TYPES: Schemas = {
 
 const PARAMETERS = {
   lock: parameter("path", "lock", "The `lock` id from the acquire response"),
-  name: parameter("path", "name", "The lock name. Slashes need no escaping.", ref("LockName")),
+  name: parameter("path", "name", "The lock name, percent-encoded", ref("LockName")),
+  nameInQuery: { ...parameter("query", "name", "The lock name", ref("LockName")), required: true },
   prefix: parameter("query", "prefix", "Include only names with this prefix"),
   after: parameter("query", "after", "Pagination cursor: the `next` value from the previous page"),
   limit: {
@@ -494,7 +515,8 @@ const SCHEMAS: Schemas = {
     type: "string",
     minLength: 1,
     maxLength: LOCK_NAME_BYTES_MAX,
-    pattern: "^(?!/)(?!(?:.*/)?\\.{1,2}(?:/|$))[A-Za-z0-9._\\-:/@~+=]+$",
+    description: `Up to ${LOCK_NAME_BYTES_MAX} bytes of UTF-8 without control characters`,
+    pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f\\u202a-\\u202e\\u2066-\\u2069]+$",
   },
   Reason: { type: "string", minLength: 1, maxLength: TEXT_BYTES_MAX },
   ...Object.fromEntries(

@@ -30,7 +30,7 @@ import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { Break, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
-import { isSubtreeName } from "../../lock/paths.ts";
+import { displayName, isSubtreeName } from "../../lock/paths.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals } from "./journal.ts";
@@ -606,7 +606,10 @@ export class LocalClaims implements Claims {
       ? covers(file.claim, lock.mode) && checkToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
-    return { code: "STORE_UNAVAILABLE", message: `Cannot verify lock "${name}": ${errnoText(-verdict)}.` };
+    return {
+      code: "STORE_UNAVAILABLE",
+      message: `Cannot verify lock "${displayName(name)}": ${errnoText(-verdict)}.`,
+    };
   }
 
   #scheduleNotes(now: number): void {
