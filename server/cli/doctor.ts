@@ -17,6 +17,7 @@ import { configOptions } from "../config/options.ts";
 import { checkCluster } from "../store/doctor/etcd.ts";
 import { checkDirectory, checkLedger, type SecondProcessResult } from "../store/doctor/directory.ts";
 import { type Finding, formatReport, worstOf } from "../store/doctor/finding.ts";
+import { checkStandalone } from "../store/doctor/standalone.ts";
 
 /**
  * Runs `doctor`. Resolves to the text to print, and the exit code.
@@ -52,19 +53,29 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
 }
 
 /** Checks a lock directory, creating it temporarily if it does not exist. */
-function examine({ directory, limits, libc: path }: Config): readonly Finding[] {
-  using libc = Libc.open(path ?? undefined);
-  const rival = (path: string) => runLockProbe(path, libc.path);
+function examine({ directory, limits, standalone, libc: path }: Config): readonly Finding[] {
+  using libc = Libc.openIfAvailable(path);
   const created = makeDirectories(directory);
   try {
     const wallMs = SYSTEM_CLOCK.wallMs();
-    const findings = checkDirectory({ calls: libc, directory, limits, wallMs, rival });
-    if (worstOf(findings) !== "fail") findings.push(...checkLedger(libc, directory, wallMs));
+    const findings = libc && !standalone
+      ? checkShared(libc, { directory, limits }, wallMs)
+      : checkStandalone(directory, libc, wallMs);
     const text = `${directory} does not exist yet; the server will create it`;
     return created.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {
     for (const path of created) Deno.removeSync(path);
   }
+}
+
+function checkShared(
+  libc: Libc,
+  { directory, limits }: Pick<Config, "directory" | "limits">,
+  wallMs: number,
+): Finding[] {
+  const rival = (path: string) => runLockProbe(path, libc.path);
+  const findings = checkDirectory({ calls: libc, directory, limits, wallMs, rival });
+  return worstOf(findings) === "fail" ? findings : [...findings, ...checkLedger(libc, directory, wallMs)];
 }
 
 /**

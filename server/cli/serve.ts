@@ -13,7 +13,14 @@ import { errnoName } from "../../ffi/errno.ts";
 import { Libc, LibcUnavailableError, unixAddress, UnsupportedPlatformError } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { LimitsError } from "../runtime/limits.ts";
-import { createLog, LineWriter, type Log, type LogFields, type LogOptions } from "../runtime/log.ts";
+import {
+  BLOCKING_OUTPUT,
+  createLog,
+  LineWriter,
+  type Log,
+  type LogFields,
+  type LogOptions,
+} from "../runtime/log.ts";
 import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
 import { type Config, managedCluster, readConfig } from "../config/config.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
@@ -49,8 +56,8 @@ export async function serve(
   // Install handlers before reporting readiness, because a script may send a signal immediately afterwards.
   const signals = listenToSignals();
   return await reportStartErrors(async () => {
-    const libc = Libc.open(config.libc ?? undefined);
-    const output = new LineWriter(2, libc, SYSTEM_CLOCK);
+    const libc = Libc.openIfAvailable(config.libc);
+    const output = new LineWriter(2, libc ?? BLOCKING_OUTPUT, SYSTEM_CLOCK);
     const write = (line: string) => void output.write(line);
     const log = isInteractive(config)
       ? terminalLog(config, write)
@@ -114,6 +121,15 @@ export async function doctor(argv: readonly string[]): Promise<number> {
     const { text, exitCode } = await runDoctor(argv, readEnvironment);
     await printData(text);
     return exitCode;
+  });
+}
+
+/** Runs `distrilock raise-tokens`. Resolves to the exit code. */
+export async function raiseTokens(argv: readonly string[]): Promise<number> {
+  return await reportStartErrors(async () => {
+    const { runRaiseTokens } = await import("./raise_tokens.ts");
+    await printData(runRaiseTokens(argv, readEnvironment));
+    return EXIT_CODES.ok;
   });
 }
 
@@ -183,9 +199,9 @@ function listenToSignals(): Signals {
  *
  * Sources: sd_notify(3), sd_watchdog_enabled(3).
  */
-function systemdNotifier(calls: Pick<Libc, "sendDatagram">, log: Log): (message: string) => void {
+function systemdNotifier(calls: Pick<Libc, "sendDatagram"> | undefined, log: Log): (message: string) => void {
   const address = unixAddress(readEnvironment("NOTIFY_SOCKET") ?? "");
-  if (address === undefined) return () => {};
+  if (address === undefined || !calls) return () => {};
   const notify = (message: string) => {
     const answer = calls.sendDatagram(address, new TextEncoder().encode(message));
     if (answer < 0) log.warn("systemd.failed", { message, fault: errnoName(-answer) });
@@ -224,6 +240,9 @@ function formatInfo(event: string, fields: LogFields, { tlsCert }: Config): stri
   const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;
   return [
     `Serving locks from ${directory === undefined ? `etcd (${etcd})` : directory} at ${at}`,
+    ...fields.store === "standalone"
+      ? [`Using the standalone store${fields.reason ? `, because ${fields.reason}` : ""}.`]
+      : [],
     // Browsers cannot open a wildcard address, so show localhost.
     ...(http
       ? [`Web UI: http${secure}://${String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost")}/`]
@@ -253,23 +272,28 @@ function tracedApp(tracing: Tracing): NonNullable<DaemonOptions["createApp"]> {
 /** Opens the audit log. Without `--audit-log`, records go to the main log regardless of `--log-level`. */
 function openAudit(
   config: Config,
-  { log, write, libc }: Pick<LogOptions, "write"> & { readonly log: Log; readonly libc: Libc },
+  { log, write, libc }: Pick<LogOptions, "write"> & { readonly log: Log; readonly libc: Libc | undefined },
 ): Audit & { reopen?(): void; close?(): Promise<void> } {
   const clock = SYSTEM_CLOCK;
   if (config.auditLog === null) {
     return auditInLog(isInteractive(config) ? log : createLog({ level: "info", write, clock }));
   }
-  const output = config.auditLog === "-" ? new LineWriter(1, libc, clock) : undefined;
+  const output = config.auditLog === "-" ? new LineWriter(1, libc ?? BLOCKING_OUTPUT, clock) : undefined;
   return new AuditFile({ path: config.auditLog, output, log, clock });
 }
 
 /** Starts the managed etcd member, if configured. Its files and connections stay open until process exit. */
 async function startMember(
   config: Config,
-  { libc, log, onBroken }: Pick<DaemonOptions, "log" | "onBroken"> & { readonly libc: Libc },
+  { libc, log, onBroken }: Pick<DaemonOptions, "log" | "onBroken"> & { readonly libc: Libc | undefined },
 ): Promise<Member | undefined> {
   const cluster = managedCluster(config);
   if (!cluster) return undefined;
+  if (!libc) {
+    throw new MemberError(
+      "Option --etcd-managed requires Linux and --allow-ffi. Run etcd yourself and use --etcd.",
+    );
+  }
   await checkEtcdVersion();
   const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
   const { clusterOptions } = await import("../store/etcd/open_store.ts");

@@ -724,35 +724,42 @@ export class LockTable {
     const free = freeSlots(this.resources, wanted, range)
       .filter((name) => !this.#claims.isBlockedExternally({ resource: { name }, mode, request }));
     const candidates: string[] = [];
+    const outside: string[] = [];
     let fault: Fault | undefined;
     for (const name of free) {
       // Claim nothing until there are enough candidates.
       if (chosen.length + candidates.push(name) < requiredCount) continue;
       fault = this.#refuseNames(session, candidates);
-      for (const slot of candidates.splice(0)) fault ??= this.#reserveSlot(request, slot, chosen, now);
+      for (const slot of candidates.splice(0)) {
+        const result: QueueEntry | "outside" | Fault = fault ?? this.#reserveSlot(request, slot, now);
+        if (result instanceof QueueEntry) chosen.push(result);
+        else if (result === "outside") outside.push(slot);
+        else fault = result;
+      }
       if (fault) break;
       if (chosen.length < requiredCount) continue;
       request.places = chosen;
       return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
     }
     for (const place of chosen) this.#unreserve(place, now);
+    for (const slot of wanted.waitMs > 0 ? outside : []) this.#claims.awaitOutside(slot, mode, now);
     return fault;
   }
 
-  /** Claims one slot and adds its entry to `chosen`, unless another process holds the slot. */
-  #reserveSlot(request: LockRequest, name: string, chosen: QueueEntry[], now: number): Fault | undefined {
-    const { session, wanted: { mode, waitMs } } = request;
-    const resource = this.#resource(name, session.account);
-    const place = new QueueEntry(request, resource, mode);
-    const admission = this.#claims.admit(place, mode, now);
+  /** Claims one slot, and returns its entry if the claim is granted or pending. */
+  #reserveSlot(request: LockRequest, name: string, now: number): QueueEntry | "outside" | Fault {
+    const resource = this.#resource(name, request.session.account);
+    const place = new QueueEntry(request, resource, request.wanted.mode);
+    const admission = this.#claims.admit(place, place.mode, now);
     if (typeof admission === "number") place.token = admission;
     else if (admission === "later") place.isClaimPending = true;
-    else if (admission === "outside" && waitMs > 0) this.#claims.awaitOutside(name, mode, now);
-    if (place.reserved) {
-      resource.hold(place);
-      chosen.push(place);
-    } else if (resource.slot > 0) this.#dropIfEmpty(resource);
-    return typeof admission === "object" ? admission : undefined;
+    else {
+      // Slot 0 has the queue, which the caller still needs.
+      if (resource.slot > 0) this.#dropIfEmpty(resource);
+      return admission;
+    }
+    resource.hold(place);
+    return place;
   }
 
   /** Gives up an entry's reservation. An entry with a pending claim stays behind as an orphan. */

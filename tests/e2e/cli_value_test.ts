@@ -41,7 +41,7 @@ Deno.test("value with an empty string clears the value", async () => {
 Deno.test("value does not wait for the lock that it runs under", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  const environment = { DISTRILOCK_NAME: "a job", DISTRILOCK_MODE: "EX" };
+  const environment = { DISTRILOCK_NAME: "a\tjob", DISTRILOCK_MODE: "EX" };
   await using command = startCommand(daemon.url, ["value", "job", "x"], { environment });
   equal((await command.status).code, 64);
   match(command.errors, /waiting would deadlock/);
@@ -57,12 +57,12 @@ Deno.test("verify reports whether the same grant is still held", async () => {
   equal((await verify("a", "--token", String(a))).code, 0);
   equal((await verify("a", "--token", String(a! + 1))).code, 76);
   equal((await verify("free", "--token", "7")).code, 76);
-  for (const words of [[], ["a"], ["--token", "7"], ["a", "b", "--token", "7"], ["../a", "--token", "7"]]) {
+  for (const words of [[], ["a"], ["--token", "7"], ["a", "b", "--token", "7"], ["a\tb", "--token", "7"]]) {
     equal((await verify(...words)).code, 64, words.join(" "));
   }
   const under = async (session: string) => {
     const environment = {
-      DISTRILOCK_NAME: "a b",
+      DISTRILOCK_NAME: "a\tb",
       DISTRILOCK_TOKEN: `${a} ${b}`,
       DISTRILOCK_SESSION: session,
     };
@@ -89,12 +89,17 @@ Deno.test("[P-104] verify and break with --slot reject another slot's token", as
 Deno.test("break, kick and drain report their result in every output format", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await using client = await connect(daemon.url, { grace: 0, name: "victim", reconnect: false });
+  await using client = await connect(daemon.url, {
+    grace: 0,
+    name: "victim",
+    host: "app1",
+    reconnect: false,
+  });
   const lock = await client.acquire("job");
   const run = (...words: string[]) => runCommand(daemon.url, words);
   const broken = await run("break", "job", "--token", String(lock.token), "--reason", "why", "-o", "json");
   deepEqual(JSON.parse(broken.output).map((party: { token: number }) => party.token), [lock.token]);
-  match(broken.errors, /^distrilock: Broke lock "job" \(EX\), held by victim@127\.0\.0\.1\[\d+\] since /);
+  match(broken.errors, /^distrilock: Broke lock "job" \(EX\), held by victim@app1\[\d+\] since /);
   equal((await run("break", "job", "--token", String(lock.token), "--reason", "why")).code, 76);
   const kicked = await run("kick", client.session, "--reason", "why", "-o", "jsonl");
   equal(kicked.output, `{"session":"${client.session}"}\n`);

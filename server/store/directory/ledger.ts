@@ -14,7 +14,7 @@
  * had run ahead of the clock. Each cold start skips up to {@link LIMIT_STEP} tokens.
  *
  * Locks on `.distrilock/ledger`: byte 0 during a transaction, and byte 1 during startup. Every running daemon
- * read-locks byte 2, or write-locks it with `--sole`. Each daemon also locks one byte from 16 upwards, which
+ * read-locks byte 2. Each daemon also locks one byte from 16 upwards, which
  * assigns its grace mark slot (`grace_marks.ts`).
  *
  * Layout (see `record.ts`): `top` at offset 0, `floor` at 512, and `limit` at both 1024 and 1536. The two
@@ -71,8 +71,6 @@ export const LIMITS_AT = [1024, 1536] as const;
 export interface LedgerOptions {
   /** The wall clock, in milliseconds since 1970. */
   readonly wallMs: () => number;
-  /** Prevents other daemons from using the directory. */
-  readonly sole?: boolean | undefined;
   /** The NFS worker's index, by default 0. Each worker has its own lock files and grace mark slots. */
   readonly workerIndex?: number;
   /** The preferred grace mark slot. Absent or -1 means any. */
@@ -90,7 +88,6 @@ export class Ledger {
   readonly #calls: FileCalls;
   readonly #path: string;
   readonly #wallMs: () => number;
-  readonly #sole: boolean;
   readonly #slotsAt: number;
   readonly #timeoutMs: number | undefined;
   readonly #line = new Uint8Array(LINE_BYTES);
@@ -115,12 +112,11 @@ export class Ledger {
     path: string,
     options: LedgerOptions & { readonly fd: number },
   ) {
-    const { fd, wallMs, sole = false, workerIndex = 0, slot = -1, avoidance = () => 0, timeoutMs } = options;
+    const { fd, wallMs, workerIndex = 0, slot = -1, avoidance = () => 0, timeoutMs } = options;
     this.#calls = calls;
     this.#path = path;
     this.#fd = fd;
     this.#wallMs = wallMs;
-    this.#sole = sole;
     this.#slotsAt = SLOT_BYTES + workerIndex * MARK_SLOTS;
     this.#timeoutMs = timeoutMs;
     // After an error nothing is unlocked here: the caller closes the file.
@@ -128,22 +124,14 @@ export class Ledger {
       throw new LedgerError(`Cannot lock ${path}: timed out waiting for another daemon to finish starting.`);
     }
     const isAlone = this.#tryLock(LOCK_WRITE, ALIVE_BYTE);
-    if (sole && !isAlone) {
-      throw new SharingError(
-        `Cannot use --sole: other daemons are using ${path}. Stop them, or remove --sole.`,
-      );
-    }
     this.#floor = this.#knownTop = isAlone ? this.#resetFloor() : this.#join();
     if (this.#floor < 0) {
       throw new LedgerError(
         `Cannot use ${path}: its token floor is corrupt. Stop all daemons that use the directory, then restart them.`,
       );
     }
-    // This fails only against a `--sole` daemon. Others write-lock the byte only while they start.
-    if (!sole && !this.#tryLock(LOCK_READ, ALIVE_BYTE)) {
-      throw new SharingError(
-        `Cannot use ${path}: another daemon is running with --sole. Stop it, or use a different directory.`,
-      );
+    if (!this.#tryLock(LOCK_READ, ALIVE_BYTE)) {
+      throw new LedgerError(`Cannot lock ${path}: another program has it locked.`);
     }
     // Vary the slot by the clock. A daemon that restarted into its previous slot would have to wait for its
     // own old marks to expire.
@@ -223,17 +211,11 @@ export class Ledger {
     if (this.#isStuck) this.#unlock();
   }
 
-  /**
-   * Checks whether the ledger file was moved or deleted. Returns true if that breaks the exclusivity of
-   * `--sole`, since other daemons could now start with a new ledger.
-   */
-  checkPath(): boolean {
+  /** Checks whether the ledger file was moved or deleted, or has reappeared. */
+  checkPath(): void {
     const isNamed = refersTo(this.#calls, this.#path, this.#fd);
     if (isNamed === false) this.#isGone = true;
     if (isNamed === true && this.#isGone) this.#recover();
-    // Invalidate the cache, so that the next token starts a transaction and reports the missing ledger.
-    if (this.#isGone && this.#sole) this.#knownTop = -1;
-    return this.#isGone && this.#sole;
   }
 
   /**
@@ -258,17 +240,9 @@ export class Ledger {
    * exceeds the clock-derived number by at least `ahead`.
    */
   #resetFloor(ahead = 0): number {
-    const old = Math.max(this.#read(TOP_AT), ...LIMITS_AT.map((at) => this.#read(at)));
-    if (old < 0 && this.#calls.read(this.#fd, this.#line, 0) > 0) {
-      throw new LedgerError(
-        `Cannot use ${this.#path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
-      );
-    }
-    const byClock = Math.floor((this.#wallMs() - CLOCK_START_MS) / 1000) * TOKENS_PER_SECOND;
-    const floor = Math.max(old, byClock + ahead, 0);
-    if (floor > TOKEN_MAX) {
-      throw new LedgerError(`Cannot use ${this.#path}: fencing tokens are exhausted at ${floor}.`);
-    }
+    const highest = Math.max(this.#read(TOP_AT), ...LIMITS_AT.map((at) => this.#read(at)));
+    const isEmpty = highest < 0 && this.#calls.read(this.#fd, this.#line, 0) <= 0;
+    const floor = floorOf(this.#path, { highest, isEmpty, wallMs: this.#wallMs() }, ahead);
     this.#writeLimit(floor + LIMIT_STEP);
     this.#write(TOP_AT, floor);
     this.#write(FLOOR_AT, floor);
@@ -368,6 +342,33 @@ export class Ledger {
   #unlock(): void {
     this.#isStuck = this.#calls.tryLock(this.#fd, LOCK_UNLOCK, TRANSACTION_BYTE, 2) < 0;
   }
+}
+
+/**
+ * Returns the floor for a cold start. `highest` is the greatest valid number in the ledger, or -1, and `ahead`
+ * is a margin above the clock. Throws a LedgerError.
+ */
+export function floorOf(
+  path: string,
+  { highest, isEmpty, wallMs }: Readonly<{ highest: number; isEmpty: boolean; wallMs: number }>,
+  ahead = 0,
+): number {
+  if (highest < 0 && !isEmpty) {
+    throw new LedgerError(
+      `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
+    );
+  }
+  const byClock = Math.floor((wallMs - CLOCK_START_MS) / 1000) * TOKENS_PER_SECOND;
+  const floor = Math.max(highest, byClock + ahead, 0);
+  if (floor > TOKEN_MAX) {
+    throw new LedgerError(`Cannot use ${path}: fencing tokens are exhausted at ${floor}.`);
+  }
+  return floor;
+}
+
+/** Whether a daemon of the directory store has the ledger open. */
+export function isLedgerInUse(calls: FileCalls, fd: number): boolean {
+  return calls.conflicting(fd, LOCK_WRITE, ALIVE_BYTE, 1) !== LOCK_UNLOCK;
 }
 
 /** Retries `attempt` for up to `waitMs`, blocking the thread. Returns whether it succeeded. */

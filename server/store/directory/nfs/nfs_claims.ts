@@ -31,19 +31,17 @@ import { isCompound, withoutSlot } from "../../../lock/slots.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, QueueEntry } from "../../../lock/request.ts";
+import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "../claims.ts";
 import {
   type Arbiter,
   type ArbiterHost,
   type ExternalLocks,
   type ExternalLookup,
-  NFS_FAIRNESS,
-  NFS_RETRY_MS_MAX,
-  NFS_RETRY_MS_MIN,
   NO_EXTERNAL_LOCKS,
   type OnBroken,
   unknownExternalLocks,
   type Verdict,
-} from "../claims.ts";
+} from "../../arbiter.ts";
 import type { AbandonedNames } from "../../store.ts";
 import type {
   Entry,
@@ -52,7 +50,8 @@ import type {
   SessionJournals,
   TakenSession,
   Weights,
-} from "../journal.ts";
+} from "../../journal_records.ts";
+import { displayName } from "../../../lock/paths.ts";
 import { idleTimeoutMs, type LeaseValidity } from "./lease_validity.ts";
 import {
   Dispatcher,
@@ -169,7 +168,7 @@ export class NfsClaims implements Arbiter {
     this.#retries = new Deadlines(options.timers, (claim, now) => {
       host.retry(claim.name, now);
       // The waiter is trying another name and will return, so keep its wait note for fairness.
-      if (claim.attempts?.size && claim.admissions === 0) this.#retrySoon(claim, now);
+      if (this.#attemptsOn(claim.name)?.size && claim.admissions === 0) this.#retrySoon(claim, now);
       this.#clearWaitNoteIfDone(claim);
     });
     this.#dispatcher = new Dispatcher({ ...options, downMs: options.validity.validMs });
@@ -518,9 +517,12 @@ export class NfsClaims implements Arbiter {
     // For a single-name waiter, true would make the table poll as if another host held the name.
     if (!isCompound(request.wanted)) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
-    // An attempt on a semaphore is recorded on its name, and covers all slots.
-    return this.#known.get(withoutSlot(name))?.attempts?.keys().some((kept) => !compatible(kept, mode)) ??
-      false;
+    return this.#attemptsOn(name)?.keys().some((kept) => !compatible(kept, mode)) ?? false;
+  }
+
+  /** An attempt on a semaphore is recorded on its name, and covers all slots. */
+  #attemptsOn(name: string): RemoteClaim["attempts"] {
+    return this.#known.get(withoutSlot(name))?.attempts;
   }
 
   /** Schedules a retry with exponential backoff, and renews the wait note when it is due. */
@@ -580,7 +582,9 @@ export class NfsClaims implements Arbiter {
     now: number,
     answer: (verdict: Verdict, now: number) => void,
   ): void {
-    const message = `Cannot verify lock "${name}": the NFS server is not responding. Retry later.`;
+    const message = `Cannot verify lock "${
+      displayName(name)
+    }": the NFS server is not responding. Retry later.`;
     const finish = this.#withQueryTimeout<Verdict>(now, answer, { code: "STORE_UNAVAILABLE", message });
     const claim = this.#claim(name);
     this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {

@@ -340,8 +340,10 @@ Deno.test("NameClasses lets a rule map to the default class", () => {
 });
 
 Deno.test("parseNameClasses allows = in a prefix and rejects invalid rules", () => {
-  deepEqual(parseNameClasses("k=v/=kv"), [{ prefix: "k=v/", className: "kv" }]);
-  for (const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a b=x", "ä=x", `a=${"x".repeat(33)}`]) {
+  deepEqual(parseNameClasses("ü k=v/=kv"), [{ prefix: "ü k=v/", className: "kv" }]);
+  for (
+    const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a\tb=x", "a*=x", `a=${"x".repeat(33)}`]
+  ) {
     equal(parseNameClasses(text), undefined, text);
   }
 });
