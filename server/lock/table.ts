@@ -724,7 +724,6 @@ export class LockTable {
     const free = freeSlots(this.resources, wanted, range)
       .filter((name) => !this.#claims.isBlockedExternally({ resource: { name }, mode, request }));
     const candidates: string[] = [];
-    const outside: string[] = [];
     let fault: Fault | undefined;
     for (const name of free) {
       // Claim nothing until there are enough candidates.
@@ -733,8 +732,8 @@ export class LockTable {
       for (const slot of candidates.splice(0)) {
         const result: QueueEntry | "outside" | Fault = fault ?? this.#reserveSlot(request, slot, now);
         if (result instanceof QueueEntry) chosen.push(result);
-        else if (result === "outside") outside.push(slot);
-        else fault = result;
+        else if (result !== "outside") fault = result;
+        else if (wanted.waitMs > 0) this.#claims.awaitOutside(slot, mode, now);
       }
       if (fault) break;
       if (chosen.length < requiredCount) continue;
@@ -742,7 +741,6 @@ export class LockTable {
       return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
     }
     for (const place of chosen) this.#unreserve(place, now);
-    for (const slot of wanted.waitMs > 0 ? outside : []) this.#claims.awaitOutside(slot, mode, now);
     return fault;
   }
 

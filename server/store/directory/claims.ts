@@ -498,8 +498,10 @@ export class LocalClaims implements Claims {
 
   isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
     // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
-    // thousands of them would each take and release many claims.
-    if (!request?.hasWaited || !isCompound(request.wanted)) return false;
+    // thousands of them would each take and release many claims. So do new semaphore requests that can wait,
+    // which would each try hundreds of slots.
+    if (!request || !isCompound(request.wanted)) return false;
+    if (!request.hasWaited && !(request.wanted.slots && request.wanted.waitMs > 0)) return false;
     const file = this.#files.get(name);
     return file !== undefined && file.heapIndex !== -1 && coversAny(mode, file.refusedModes);
   }
