@@ -19,7 +19,7 @@ import { COMMANDS } from "./commands.ts";
 import { completion } from "./completion.ts";
 import { describe, flushMessages, printData, printMessage } from "./output.ts";
 
-/** Commands that are in the full binary but not in the npm package. */
+/** Commands that are in the full binary but not in `@distrilock/client`. */
 const DAEMON_COMMANDS: readonly string[] = ["serve", "doctor", "access-key", "mcp", "guard"];
 
 /**

@@ -95,7 +95,7 @@ function runLockProbe(path: string, libcPath: string): SecondProcessResult {
   const main = new URL("../main.ts", import.meta.url).href;
   const program = Deno.build.standalone
     ? []
-    : ["run", "--quiet", "--no-prompt", `--allow-ffi=${libcPath}`, main];
+    : ["run", "--quiet", "--no-prompt", "--no-config", `--allow-ffi=${libcPath}`, main];
   const { stdout } = new Deno.Command(Deno.execPath(), {
     args: [...program, "doctor", "--rival", path, libcPath],
     stdin: "null",

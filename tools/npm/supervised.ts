@@ -4,7 +4,7 @@
  *
  * @module
  */
-const stop = () => Deno.kill(Deno.pid, "SIGTERM");
+const stop = () => Deno.kill(Deno.pid, "SIGKILL");
 Deno.stdin.read(new Uint8Array(1)).then(stop, stop);
 
 await import("../../server/main.ts");
