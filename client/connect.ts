@@ -13,6 +13,7 @@ import { checkedOptions } from "./lock.ts";
 import { type Duration, durationMs } from "./protocol/duration.ts";
 import { LIFE_MS_MAX } from "./protocol/limits.ts";
 import type { Labels } from "./protocol/messages.ts";
+import { lockNameFault } from "./protocol/names.ts";
 import type { AccessKey } from "./session.ts";
 import type { WebSocketMaker } from "./transport/websocket.ts";
 
@@ -36,6 +37,11 @@ export interface ConnectOptions {
   readonly host?: string | undefined;
   /** Process id to display. Default: `process.pid`, where available. */
   readonly pid?: number | undefined;
+  /**
+   * A namespace such as `billing/`. It is prepended to every lock name that you pass and removed from the
+   * names that you receive, and it limits `list` and `watch` to that namespace.
+   */
+  readonly prefix?: string | undefined;
   /** Default `reason` of requests. */
   readonly reason?: string | undefined;
   /** Default `labels` of requests. */
@@ -98,6 +104,8 @@ export interface ConnectOptions {
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit: true | undefined;
+  /** See `reserve` in the hello request. */
+  readonly reserve: true | undefined;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
   readonly releaseOnExit: boolean;
   readonly dial: Dial;
@@ -166,11 +174,14 @@ export async function connectWith(
   const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
     options,
   );
-  const { connectTimeoutMs: timeout = CONNECT_MS_DEFAULT, reconnect = true, ...dialerOptions } = more;
+  const { connectTimeoutMs: timeout = CONNECT_MS_DEFAULT, reconnect = true, prefix = "", ...dialerOptions } =
+    more;
   const connectTimeoutMs = checkedDuration("connectTimeoutMs", timeout, 1, CONNECT_MS_MAX);
   const graceMs = durationMs(grace ?? 0) === 0
     ? undefined
     : checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX);
+  const prefixFault = typeof prefix === "string" ? lockNameFault(`${prefix}x`) : "it is not a string";
+  if (prefixFault) throw new TypeError(`Invalid prefix ${JSON.stringify(prefix)}: ${prefixFault}.`);
   signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
   const { dial, end } = await openDialer(dialerOptions, clock);
@@ -179,9 +190,16 @@ export async function connectWith(
     dial: parts.dial ?? dial,
     clock,
     random: parts.random ?? Math.random,
-    helloFields: { client: { name, host, pid }, accessKey, graceMs, visit: parts.visit },
+    helloFields: {
+      client: { name, host, pid },
+      accessKey,
+      graceMs,
+      visit: parts.visit,
+      reserve: parts.reserve,
+    },
     connectTimeoutMs,
     reconnect,
+    prefix,
     onClosed: end,
   }, signal ?? new AbortController().signal);
   const failover = await keepingAlive(clock, opening);

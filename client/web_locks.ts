@@ -23,9 +23,11 @@ import { RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
 import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
+import { type Duration, durationMs } from "./protocol/duration.ts";
 import type { Party } from "./protocol/messages.ts";
 import type { Mode } from "./protocol/modes.ts";
-import { escapeLockName, lockNameFault, unescapeLockName } from "./protocol/names.ts";
+import { lockNameFault } from "./protocol/names.ts";
+import { replaceInvalidCharacters } from "./protocol/text.ts";
 
 /** The modes of the Web Locks API. */
 export type WebLockMode = "exclusive" | "shared";
@@ -53,10 +55,10 @@ export interface WebLocksOptions {
    */
   readonly prefix?: string | undefined;
   /**
-   * Timeout for `steal` in milliseconds, needed because locks held through another daemon may not be
+   * Timeout for `steal`, needed because locks held through another daemon may not be
    * breakable. Default: {@link STEAL_MS}.
    */
-  readonly stealMs?: number | undefined;
+  readonly stealMs?: Duration | undefined;
 }
 
 /** The name and the mode of a request or lock. */
@@ -154,7 +156,11 @@ export class WebLocks {
     if (fault !== undefined) throw new TypeError(`Invalid prefix "${prefix}": ${fault}.`);
     this.#client = client;
     this.#prefix = prefix;
-    this.#stealMs = stealMs;
+    const ms = durationMs(stealMs);
+    if (ms === undefined) {
+      throw new TypeError(`Invalid stealMs "${stealMs}": expected a duration such as "10s".`);
+    }
+    this.#stealMs = ms;
   }
 
   /** Calls `callback` while it holds the lock. See the next overload. */
@@ -213,12 +219,12 @@ export class WebLocks {
     const shown = WEB_MODES[mode];
     if (shown === undefined) return [];
     const rest = lockName.slice(this.#prefix.length);
-    return [{ name: unescapeLockName(rest) ?? rest, mode: shown, clientId: party.session, lockName, party }];
+    return [{ name: unescapeName(rest), mode: shown, clientId: party.session, lockName, party }];
   }
 
   #acquire(request: WebLockRequest<unknown>, stealMs: number): Promise<Lock | null> {
     const { name, mode, ifAvailable, steal, signal, more } = request;
-    const lockName = this.#prefix + escapeLockName(name);
+    const lockName = this.#prefix + escapeName(name);
     const fault = lockNameFault(lockName);
     if (fault !== undefined) throw notSupported(`"${lockName}"`, fault);
     const queue = this.#behindSteal.get(lockName);
@@ -358,8 +364,8 @@ const POLL_MS_MAX = 200;
  * acquires NL (always granted), requests a conversion to EX, and then breaks each holder by token. With
  * concurrent steals, each breaks its predecessor, so the last caller wins.
  *
- * @throws {LockTimeoutError} if unbreakable holders remain after `waitMs` (see `blockedBy`), or the server
- * has not responded 2 s later.
+ * @throws {LockBusyError} if unbreakable holders remain after `waitMs` (see `blockedBy`).
+ * @throws {ConnectionError} if the server has not responded 2 s later.
  * @throws {LockError} if the server rejects a step, for example with `DENIED` without the `break` permission.
  */
 async function stealLock(client: Client, name: string, waitMs: number, more: ExtraOptions): Promise<Lock> {
@@ -404,4 +410,23 @@ async function breakToken(client: Client, name: string, token: number): Promise<
     const isGone = error instanceof LockError && (error.code === "NOT_HELD" || error.code === "STALE_TOKEN");
     if (!isGone) throw error;
   }
+}
+
+/** Starts an escape sequence. Real names do not contain the replacement character, so they stay unchanged. */
+const ESCAPE = "\ufffd";
+
+/**
+ * Maps a Web Locks name to a lock name. The standard also allows control characters and lone surrogates,
+ * which become {@link ESCAPE} and four hex digits, and the empty string, which becomes `ESCAPE` alone.
+ */
+export function escapeName(name: string): string {
+  const escape = (unit: string) => ESCAPE + unit.charCodeAt(0).toString(16).padStart(4, "0");
+  return replaceInvalidCharacters(name.replaceAll(ESCAPE, escape), escape) || ESCAPE;
+}
+
+/** The inverse of {@link escapeName}. Returns other lock names unchanged. */
+export function unescapeName(lockName: string): string {
+  if (lockName === ESCAPE) return "";
+  const name = lockName.replace(/\ufffd([0-9a-f]{4})/g, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
+  return escapeName(name) === lockName ? name : lockName;
 }

@@ -64,6 +64,8 @@ export const OPERATIONS = {
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
       visit: "flag?",
+      /** Declares that the client relies on its locks while disconnected, so NFS does not lower `grace`. */
+      reserve: "flag?",
     },
     answer: {
       version: "count",
@@ -409,7 +411,12 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   partyRef: { session: "text", request: "id" },
   explainedHolder: { ...PARTY, blockedBy: "partyRef[]?" },
   explainedWaiter: { ...PARTY, position: "count", blockedBy: "partyRef[]" },
-  explainedName: { ...NAME_REPORT, held: "explainedHolder[]", waiting: "explainedWaiter[]" },
+  explainedName: {
+    ...NAME_REPORT,
+    subtree: "flag?",
+    held: "explainedHolder[]",
+    waiting: "explainedWaiter[]",
+  },
   sessionState: {
     session: "text",
     subject: "text?",

@@ -53,9 +53,11 @@ export class DenoTlsStream extends Duplex {
 
   override _writev(chunks: { chunk: Buffer }[], done: (error?: Error) => void): void {
     const bytes = Buffer.concat(chunks.map(({ chunk }) => chunk));
-    this.#secured.then(async (connection) => {
+    const write = async (connection: Deno.TlsConn) => {
       for (let sent = 0; sent < bytes.length;) sent += await connection.write(bytes.subarray(sent));
-    }).then(() => done(), done);
+    };
+    // Start the write synchronously if possible, so that a `bye` is sent even while the process is exiting.
+    (this.connecting ? this.#secured.then(write) : write(this.#connection!)).then(() => done(), done);
   }
 
   override _final(done: (error?: Error) => void): void {

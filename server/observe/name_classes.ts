@@ -22,7 +22,8 @@ export interface NameClassRule {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const classes = new NameClasses([{ prefix: "job/", className: "jobs" }, { prefix: "job/x/", className: "x" }]);
+ * const rules = [{ prefix: "job/", className: "jobs" }, { prefix: "job/x/", className: "x" }];
+ * const classes = new NameClasses(rules);
  * equal(classes.names[classes.of("job/7")], "jobs");
  * equal(classes.names[classes.of("job/x/7")], "x");
  * equal(classes.names[classes.of("invoice/42")], "other");
@@ -60,9 +61,8 @@ export class NameClasses {
  * ```
  */
 export function parseNameClasses(text: string): readonly NameClassRule[] | undefined {
-  const rules = text.split(",").map((rule) =>
-    /^([A-Za-z0-9._:/@~+=-]{1,200})=([a-z0-9_-]{1,32})$/.exec(rule)
-  );
+  // A leading space or a trailing `*` is a typo that would silently match nothing.
+  const rules = text.split(",").map((rule) => /^(?! )(\P{Cc}+)(?<!\*)=([a-z0-9_-]{1,32})$/u.exec(rule));
   const found = rules.flatMap((match) =>
     match ? [{ prefix: match[1] ?? "", className: match[2] ?? "" }] : []
   );

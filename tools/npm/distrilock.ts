@@ -38,7 +38,7 @@ async function runInDeno(): Promise<void> {
  */
 function stopWithNpm(child: ChildProcess): void {
   const script = process.env.npm_lifecycle_script ?? "";
-  if (!/\bdistrilock"?(?: |$)/.test(script) || script.replace(/&&|>&/g, "").includes("&")) return;
+  if (!/\bdistrilock["']?(?: |$)/.test(script) || script.replace(/&&|>&/g, "").includes("&")) return;
   const parent = process.ppid;
   const timer = setInterval(() => {
     if (process.ppid === parent) return;

@@ -30,7 +30,7 @@ import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
-import { isSubtreeName } from "../../lock/paths.ts";
+import { displayName, isSubtreeName } from "../../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../../lock/request.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
@@ -337,7 +337,9 @@ export class LocalClaims implements Claims {
     return true;
   }
 
-  /** See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back. */
+  /**
+   * See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back.
+   */
   clearPredecessorMarks(name: string): void {
     const file = this.#files.get(name);
     // Unreadable marks are left to expire with their grace periods.
@@ -631,7 +633,10 @@ export class LocalClaims implements Claims {
       ? covers(file.claim, lock.mode) && checkToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
-    return { code: "STORE_UNAVAILABLE", message: `Cannot verify lock "${name}": ${errnoText(-verdict)}.` };
+    return {
+      code: "STORE_UNAVAILABLE",
+      message: `Cannot verify lock "${displayName(name)}": ${errnoText(-verdict)}.`,
+    };
   }
 
   #scheduleNotes(now: number): void {
@@ -640,8 +645,8 @@ export class LocalClaims implements Claims {
 
   /**
    * Writes holder notes, so that other daemons can show who holds a lock. A note is written once, when the
-   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace marks
-   * of released files.
+   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace
+   * marks of released files.
    */
   #writeNotes(now: number): void {
     for (const file of this.#timers.takeBatch(this.#pendingHolderNotes)) {
@@ -1008,7 +1013,7 @@ export const NO_EXTERNAL_LOCKS: ExternalLocks = { mode: null, holder: undefined 
 
 /** Returns the result for a name whose file could not be read. */
 export function unknownExternalLocks(name: string, why: string): ExternalLocks {
-  const message = `Cannot determine who holds lock "${name}": ${why}.`;
+  const message = `Cannot determine who holds lock "${displayName(name)}": ${why}.`;
   return { ...NO_EXTERNAL_LOCKS, fault: { code: "STORE_UNAVAILABLE", message } };
 }
 

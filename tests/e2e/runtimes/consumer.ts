@@ -20,21 +20,23 @@ import {
   type DisconnectedEvent,
   type Done,
   type DrainingEvent,
+  type Duration,
   type ErrorCode,
   type EventName,
   type ExplainedHolder,
   type ExplainedName,
   type ExplainedWaiter,
   type Guarantee,
+  InvalidRequestError,
   type Labels,
   type Leader,
   type LeadOptions,
   type ListOptions,
   type Lock,
+  LockBusyError,
   LockError,
   type LockListeners,
   LockLostError,
-  LockTimeoutError,
   type LossReason,
   type MissedEvents,
   type Mode,
@@ -49,6 +51,7 @@ import {
   type PartyRef,
   type ReleaseFailedEvent,
   type Requester,
+  type RequestOptions,
   type RetryingEvent,
   type SessionState,
   type Snapshot,
@@ -97,6 +100,7 @@ export interface Everything {
     WebLockSnapshot,
     WebLocksOptions,
   ];
+  readonly requests: readonly [RequestOptions, Duration];
   readonly once: readonly [OnceOptions, OnceResult<number>];
   readonly leadership: readonly [Leader, LeadOptions, Term, TermBody];
   readonly statusStream: readonly [StatusEvent, StatusStream];
@@ -145,7 +149,8 @@ export async function workOnTheWeb(client: Client): Promise<number> {
 /** Exercises the error types. */
 export function explain(error: unknown): ErrorCode | LossReason | undefined {
   if (error instanceof LockLostError) return error.reason;
-  if (error instanceof LockTimeoutError || error instanceof ConnectionError) return error.code;
+  if (error instanceof LockBusyError || error instanceof ConnectionError) return error.code;
+  if (error instanceof InvalidRequestError) return error.code;
   if (error instanceof LockError) return error.blockedBy.length > 0 ? error.code : undefined;
   return undefined;
 }

@@ -2,9 +2,9 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { Client } from "@modelcontextprotocol/sdk/client/index.js";
-import { StdioClientTransport } from "@modelcontextprotocol/sdk/client/stdio.js";
+import { pathToFileURL } from "node:url";
 import { connect } from "../../../client/mod.ts";
+import { Libc } from "../../../ffi/libc.ts";
 import { ASSETS } from "../../../server/web/assets.ts";
 import { packClient } from "../../../tools/pack.ts";
 import { packServer } from "../../../tools/pack_server.ts";
@@ -121,14 +121,32 @@ Deno.test("the server package runs doctor's second process inside a project", as
   match(output, /^ok +two processes/m, output + errors);
 });
 
+Deno.test("the server package's NFS worker runs a job", async () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  using stack = new DisposableStack();
+  const script = pathToFileURL(`${app}/node_modules/distrilock/lib/claim_worker.js`);
+  const worker = stack.adopt(new Worker(script, { type: "module" }), (worker) => worker.terminate());
+  const limits = { lockFilesMax: 10, idleFilesMax: 10 };
+  worker.postMessage({ directory: directory.path, libc: libc.path, run: 1, limits, workerIndex: 0 });
+  worker.postMessage({ id: 1, operation: { op: "drop", name: "x" } });
+  const { data } = await new Promise<MessageEvent>((resolve) => worker.onmessage = resolve);
+  equal(data.answer.type, "done");
+});
+
 Deno.test("the server package attributes MCP claims to the agent, not to the launcher", async () => {
   using repository = temporaryDirectory();
   const cwd = repository.path;
   Deno.mkdirSync(`${cwd}/.git`);
+  const mcp = new Deno.Command(distrilock, { args: ["mcp"], cwd, stdin: "piped", stdout: "piped" }).spawn();
   await using stack = new AsyncDisposableStack();
-  const agent = stack.adopt(new Client({ name: "agent", version: "1" }), (client) => client.close());
-  await agent.connect(new StdioClientTransport({ command: distrilock, args: ["mcp"], cwd }));
-  await agent.callTool({ name: "claim", arguments: { paths: ["a.ts"], reason: "edit" } });
+  stack.defer(async () => equal((await mcp.status).code, 0));
+  const responses = stack.adopt(mcp.stdout.getReader(), (reader) => reader.cancel());
+  const requests = stack.adopt(mcp.stdin.getWriter(), (writer) => writer.close());
+  const params = { name: "claim", arguments: { paths: ["a.ts"], reason: "edit" } };
+  const request = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "tools/call", params });
+  await requests.write(new TextEncoder().encode(`${request}\n`));
+  await responses.read();
   await runProgram(distrilock, ["guard", "--claimed", "a.ts"], { cwd });
 });
 

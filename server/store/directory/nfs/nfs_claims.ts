@@ -52,6 +52,7 @@ import type {
   TakenSession,
   Weights,
 } from "../journal.ts";
+import { displayName } from "../../../lock/paths.ts";
 import { idleTimeoutMs, type LeaseValidity } from "./lease_validity.ts";
 import {
   Dispatcher,
@@ -251,17 +252,7 @@ export class NfsClaims implements Arbiter {
     const from = candidate instanceof QueueEntry ? "NL" : candidate.from;
     // An NL or CR request must not fail because a stronger concurrent request in `union` is refused.
     const needed = covers("CR", mode) ? mode : union;
-    const operation = {
-      name,
-      from,
-      mode,
-      union: needed,
-      graceMs,
-      reportsHolder,
-      competes,
-      isTry,
-      isOnly,
-    };
+    const operation = { name, from, mode, union: needed, graceMs, reportsHolder, competes, isTry, isOnly };
     this.#send(claim, { op: "admit", ...operation }, (answer) => {
       const isGranted = this.#pendingAdmissions.has(admission) &&
         typeof this.#toAdmission(admission, answer) === "number";
@@ -588,7 +579,9 @@ export class NfsClaims implements Arbiter {
     now: number,
     answer: (verdict: Verdict, now: number) => void,
   ): void {
-    const message = `Cannot verify lock "${name}": the NFS server is not responding. Retry later.`;
+    const message = `Cannot verify lock "${
+      displayName(name)
+    }": the NFS server is not responding. Retry later.`;
     const finish = this.#withQueryTimeout<Verdict>(now, answer, { code: "STORE_UNAVAILABLE", message });
     const claim = this.#claim(name);
     this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {
