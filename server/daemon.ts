@@ -62,7 +62,13 @@ import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
-import { secretOf } from "./store/directory/saved_sessions.ts";
+import { secretOf } from "./store/directory/secret.ts";
+import { SharingError } from "./store/directory/ledger.ts";
+import { isOnNfs } from "./store/doctor/standalone.ts";
+import type { Boot } from "./store/standalone/journal.ts";
+import { exportLockFiles } from "./store/standalone/migration.ts";
+import { openStandaloneStore, standaloneSecret } from "./store/standalone/open_store.ts";
+import { shareDirectory } from "./store/standalone/owner.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
 import type { Store, StoreEffect } from "./store/store.ts";
@@ -84,6 +90,8 @@ const SECRET_BYTES = 16;
 /** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
 const STREAM_ID_BYTES = 12;
 const KEY_SECRET_BYTES = 32;
+/** The open file limit where it cannot be read. Deno raises the limit at startup, on macOS at least to this. */
+const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */
 export interface DaemonOptions {
@@ -169,9 +177,7 @@ export class Daemon {
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
-      keySecret: store.savesSessions
-        ? secretOf(store.guarantee === "nfs" ? new DirectFiles(opened.libc) : opened.libc, config.directory)
-        : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES)),
+      keySecret: keySecretOf(opened, config),
     });
     this.#ports = new Ports(config, {
       connections: this.#connections,
@@ -207,7 +213,7 @@ export class Daemon {
       // client may stall indefinitely.
       const peerTimeoutMs = heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * heartbeatMs);
       const ports = started.#ports.numbers;
-      for (const port of ports) opened.libc.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES);
+      for (const port of ports) opened.libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES);
       if (ports.length > 0) {
         await started.#poll.open().catch((error) => options.log.warn("daemon.io_poll_failed", { error }));
       }
@@ -385,7 +391,7 @@ export class Daemon {
 
   #administration({ directory }: Config): Administration {
     const { sessions, storeKind: store, serverName: server, limits } = this.#opened;
-    const where = store === "directory" ? { directory: Deno.realPathSync(directory) } : {};
+    const where = store !== "etcd" ? { directory: Deno.realPathSync(directory) } : {};
     return new Administration({
       sessions,
       clock: this.#clock,
@@ -399,11 +405,14 @@ export class Daemon {
     });
   }
 
-  #logReady({ directory, etcd, etcdPrefix }: Config): void {
+  #logReady({ directory, etcd, etcdPrefix, standalone }: Config): void {
+    const { storeKind: store } = this.#opened;
     this.#log.info("daemon.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
       ...(etcd ? { etcd, etcdPrefix } : { directory: Deno.realPathSync(directory) }),
+      store,
+      ...store === "standalone" && !standalone && { reason: "sharing a directory requires Linux and FFI" },
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
       pid: Deno.pid,
@@ -428,7 +437,8 @@ const NOT_FOUND: RequestHandler = () => Promise.resolve({ status: 404, headers: 
 
 /** An open store with its sessions and their dependencies. */
 interface OpenedStore {
-  readonly libc: Libc;
+  /** Undefined without FFI. */
+  readonly libc: Libc | undefined;
   readonly clock: BatchClock;
   readonly serverName: string;
   /** The configured limits, lowered to fit the available memory and file descriptors. */
@@ -436,8 +446,7 @@ interface OpenedStore {
   readonly plan: DescriptorPlan;
   readonly timers: Timers;
   readonly store: Store;
-  /** `directory` or `etcd`, for display. */
-  readonly storeKind: string;
+  readonly storeKind: "directory" | "standalone" | "etcd";
   readonly sessions: Sessions;
   readonly audit: NonNullable<DaemonOptions["audit"]>;
   /** Undefined without an access key file. On an AccessKeysFileError the previous keys stay in effect. */
@@ -458,15 +467,14 @@ function openStoreFor(
   const { log, extraObservers = [], audit = auditInLog(log) } = options;
   const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
   const { directory, etcd, accessKeys } = config;
-  const libc = resources.use(Libc.open(config.libc ?? undefined));
-  if (!etcd) prepareDirectory(config, libc, log, clock);
+  const libc = resources.use(Libc.openIfAvailable(config.libc));
+  const isShared = libc !== undefined && !etcd && !config.standalone;
+  if (isShared) prepareDirectory(config, libc, log, clock);
   const timers = new Timers(() => clock.running.now());
-  const facts = etcd ? undefined : detectNfs(libc, directory);
+  const facts = isShared ? detectNfs(libc, directory) : undefined;
   const { plan, limits: fitted } = fitLimits(config, libc);
   const limits = { ...fitted, ...clientLimits(config.limits, facts?.leaseMs, log) };
-  // `Deno.hostname()` would require an additional permission.
-  const host = readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
-  const serverName = config.serverName ?? host ?? "distrilock";
+  const serverName = config.serverName ?? hostName(libc) ?? "distrilock";
   const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
   const locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
   const operations = new StoreCounters();
@@ -477,23 +485,30 @@ function openStoreFor(
       assert(options.openEtcdStore, "openEtcdStore is provided when etcd is configured");
       return options.openEtcdStore(config, parts, resources);
     }
-    const { keepFiles, sole } = config;
-    const calls = new CountedCalls(libc, operations, clock.running);
-    const report = failureReporter(directory, throttledLog(log, resources.use(new Throttle())));
+    const [boot, throttled] = [bootOf(libc), throttledLog(log, resources.use(new Throttle()))];
+    if (!isShared) {
+      prepareStandalone(directory, libc);
+      return openStandaloneStore({ ...parts, directory, boot, log: throttled });
+    }
+    const ownership = resources.use(new DisposableStack());
+    exportLockFiles(libc, directory, {
+      ...parts,
+      boot,
+      owner: ownership.use(shareDirectory(libc, directory)),
+    });
+    // Standalone daemons refuse NFS, and closing the file later could hang while the file server is down.
+    if (facts) ownership.dispose();
+    const report = failureReporter(directory, throttled);
     return openStore(facts, {
       ...parts,
-      saving: {
-        log,
-        bootMs: () => libc.bootMs(),
-        boot: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
-      },
+      libc,
+      saving: { log, bootMs: boot.uptimeMs, boot: boot.id },
       effects: (effect) => effects(effect.type === "refused" ? report(effect) : effect),
       report,
       directory,
-      calls,
+      calls: new CountedCalls(libc, operations, clock.running),
       onCall: operations.record.bind(operations),
-      keepFiles,
-      sole,
+      keepFiles: config.keepFiles,
     });
   };
   const store = resources.adopt(open(), (opened) => void opened.close());
@@ -510,18 +525,53 @@ function openStoreFor(
     observer: observers(locks, ...extraObservers),
   });
   const reloadAccessKeys = keys && (() => keys.reload());
-  const storeKind = etcd ? "etcd" : "directory";
-  const components = { timers, store, storeKind, sessions, audit, reloadAccessKeys, locks, operations };
-  return { libc, clock, serverName, limits, plan, ...components };
+  const storeKind = etcd ? "etcd" : isShared ? "directory" : "standalone";
+  const components = { timers, store, sessions, audit, reloadAccessKeys, locks, operations };
+  return { libc, clock, serverName, limits, plan, storeKind, ...components };
+}
+
+/** Returns the host name. Prefers libc, because `Deno.hostname()` requires an additional permission. */
+function hostName(libc: Libc | undefined): string | undefined {
+  if (libc) return readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
+  return Deno.permissions.querySync({ name: "sys", kind: "hostname" }).state === "granted"
+    ? Deno.hostname()
+    : undefined;
+}
+
+function bootOf(libc: Libc | undefined): Boot {
+  if (!libc) return { id: undefined, uptimeMs: () => Deno.osUptime() * 1_000 };
+  return {
+    id: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
+    uptimeMs: () => libc.bootMs(),
+  };
+}
+
+/** Returns the secret from which HTTP lock keys are derived. It is persistent if sessions are. */
+function keySecretOf({ store, storeKind, libc }: OpenedStore, { directory }: Config): Uint8Array {
+  if (storeKind === "standalone") return standaloneSecret(directory);
+  if (!store.savesSessions || !libc) return crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES));
+  return secretOf(store.guarantee === "nfs" ? new DirectFiles(libc) : libc, directory);
+}
+
+/** Creates a standalone daemon's directory if needed, and throws if it is on NFS. */
+function prepareStandalone(directory: string, libc: Libc | undefined): void {
+  withErrorContext(
+    `Cannot create the directory ${JSON.stringify(directory)}`,
+    () => Deno.mkdirSync(`${directory}/${PRIVATE_DIRECTORY}`, { recursive: true, mode: 0o700 }),
+  );
+  if (!isOnNfs(directory, libc)) return;
+  throw new SharingError(
+    `Cannot use ${directory}: the standalone store does not support NFS. Use a local disk, or run with FFI and without --standalone.`,
+  );
 }
 
 /** Lowers the configured limits to fit the memory and file descriptors of this process. */
-function fitLimits(config: Config, libc: Libc) {
-  const memoryBytes = memoryLimit((path) => readKernelText(libc, path));
+function fitLimits(config: Config, libc: Libc | undefined) {
+  const memoryBytes = memoryLimit((path) => libc && readKernelText(libc, path));
   const connectionsMax = config.fitsConnectionsToMemory
     ? defaultConnectionsMax(memoryBytes)
     : config.limits.connectionsMax;
-  const plan = planDescriptors(raiseDescriptorLimit(libc), { connectionsMax });
+  const plan = planDescriptors(libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS, { connectionsMax });
   const heapBytes = getHeapStatistics().heap_size_limit;
   const locksMax = planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);

@@ -5,6 +5,7 @@
  *
  * @module
  */
+import { isAbsolute } from "node:path";
 import type { Client } from "../client/client.ts";
 import { type ConnectOptions, connectWith } from "../client/connect.ts";
 import type { OpenTransport } from "../client/transport/transport.ts";
@@ -22,6 +23,8 @@ export interface DirectoryOptions
   extends Pick<ConnectOptions, "name" | "host" | "prefix" | "reason" | "labels"> {
   /** Path of the C library; found automatically by default. */
   readonly libc?: string | undefined;
+  /** Use the standalone store, which is faster but refuses other processes. Default: only without FFI. */
+  readonly standalone?: boolean | undefined;
   /** Keep unused lock files instead of deleting them. Default: false. */
   readonly keepFiles?: boolean | undefined;
   /**
@@ -38,7 +41,8 @@ export interface DirectoryOptions
  * are kernel locks, so they are released whenever this process exits. Closing the client closes all files. A
  * relative path is resolved against the current working directory.
  *
- * Requires Linux, `--allow-ffi` for the C library, and `--allow-read` and `--allow-write` for the directory.
+ * Requires `--allow-read` and `--allow-write` for the directory. Sharing it between processes requires Linux
+ * and `--allow-ffi` for the C library. Otherwise the standalone store is used, which needs `--allow-sys`.
  *
  * Like a client with `unref`, it keeps the process alive only while a request is pending, not while it holds
  * a lock or waits for a `watch` or `leader` event. On NFS, worker threads (loaded from separate files) renew
@@ -58,7 +62,7 @@ export interface DirectoryOptions
  * Deno.removeSync(directory, { recursive: true });
  * ```
  *
- * @throws {Error} if the directory is unusable, the C library is not found, or Deno is older than 2.9.
+ * @throws {Error} if the directory is unusable or in exclusive use, or Deno is older than 2.9.
  * @throws {LockError} with the code `BAD_REQUEST` for an invalid name.
  */
 export async function openDirectory(directory: string, options: DirectoryOptions = {}): Promise<Client> {
@@ -69,7 +73,7 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
   // Make the path absolute now, because the working directory may change. `resolve` is unsuitable because it
   // would change the meaning of `symlink/..`.
-  const path = /^[^/]/.test(directory) ? `${Deno.cwd()}/${directory}` : directory;
+  const path = directory !== "" && !isAbsolute(directory) ? `${Deno.cwd()}/${directory}` : directory;
   const daemon = await startPortless(path, options, onBroken);
   const dial = () => Promise.resolve(transportFactory(daemon, broken));
   // The daemon stops when its only client disconnects, so there is nothing to reconnect to.
@@ -110,6 +114,7 @@ async function startPortless(
   const flags = ["--heartbeat=0s", `--directory=${directory}`];
   if (libc !== undefined) flags.push(`--libc=${libc}`);
   if (keepFiles) flags.push("--keep-files");
+  if (options.standalone) flags.push("--standalone");
   if (force) flags.push("--force");
   const config = { ...readConfig(flags, () => undefined, () => ""), address: null, httpAddress: null };
   const log = write ? createLog({ level: "info", write, clock: SYSTEM_CLOCK }) : SILENT_LOG;

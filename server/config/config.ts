@@ -175,11 +175,16 @@ function checkStore(config: Config): void {
   if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
   const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
-  const ofDirectory = etcd || hosts ? firstNonDefault("directory", "keepFiles", "sole", "force") : undefined;
+  const ofDirectory = etcd || hosts
+    ? firstNonDefault("directory", "keepFiles", "standalone", "force")
+    : undefined;
   if (ofDirectory) {
     throw new UsageError(
       `Cannot use ${flagOf(ofDirectory)} with --etcd: it applies only to the directory store.`,
     );
+  }
+  if (config.standalone && config.keepFiles) {
+    throw new UsageError("Cannot use --keep-files with --standalone, which creates no lock files.");
   }
   if (hosts) checkMember(config, hosts.map(hostName));
 }

@@ -52,7 +52,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "own-keys",
     title: "64 connections, own keys",
-    servers: ["directory", "sole", "redis", "safe redis", "postgres"],
+    servers: ["directory", "standalone", "redis", "safe redis", "postgres"],
     cases: [
       { title: "text", show: SPEED, target: "0.60, 0.75" },
       { title: "JSON", wire: "json", show: SPEED, target: "0.50, 0.65" },
@@ -73,7 +73,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "one-key",
     title: "One key for all",
-    servers: ["directory", "sole", "redis", "postgres"],
+    servers: ["directory", "standalone", "redis", "postgres"],
     cases: [{
       title: "64 connections",
       names: 1,
@@ -84,7 +84,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "connections",
     title: "Own keys, over connections",
-    servers: ["directory", "sole", "redis"],
+    servers: ["directory", "standalone", "redis"],
     cases: [
       ...[1, 4, 16, 64, 256].map((connections) => ({
         title: `${connections}`,
@@ -102,7 +102,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "polite",
     title: "A client that locks every 20 ms, beside eight that pipeline",
-    servers: ["directory", "sole", "redis"],
+    servers: ["directory", "standalone", "redis"],
     cases: (["text", "json"] as const).map((wire) => ({
       title: wire === "text" ? "text lines" : "JSON",
       wire,
@@ -125,7 +125,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "release",
     title: "Locks that end with their connection: until the last is another's",
-    servers: ["directory", "sole", "postgres"],
+    servers: ["directory", "standalone", "postgres"],
     cases: [1_000, MANY_LOCKS].map((held) => ({
       title: `${held.toLocaleString("en")} locks`,
       held,
@@ -150,7 +150,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "rest",
     title: "REST",
-    servers: ["directory", "sole", "redis"],
+    servers: ["directory", "standalone", "redis"],
     cases: [{ title: "64 connections, own keys", wire: "rest", show: SPEED, target: "0.5" }],
   },
   {
@@ -168,7 +168,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "names",
     title: "Many names, 64 connections",
-    servers: ["directory", "sole", "redis"],
+    servers: ["directory", "standalone", "redis"],
     cases: [1_000, 10_000, 100_000].map((names) => ({
       title: `${names.toLocaleString("en")} names in turns`,
       names,
@@ -179,7 +179,7 @@ export const TABLES: readonly Table[] = [
   {
     id: "waiters",
     title: "Many waiters for one key",
-    servers: ["directory", "sole"],
+    servers: ["directory", "standalone"],
     reference: "directory",
     cases: [10, 100, 1_000, MANY].map((connections) => ({
       title: `${connections.toLocaleString("en")} connections`,

@@ -336,7 +336,7 @@ async function countLasting({ httpPort }: DaemonProcess): Promise<object> {
   return samples.filter(([sample]) => !/CR|losses/.test(sample));
 }
 
-for (const flags of [[], ["--sole"]]) {
+for (const flags of [[], ["--standalone"]]) {
   Deno.test(`[I-18] locks of every kind survive restarts ${flags.join()}`, async () => {
     using directory = temporaryDirectory();
     let daemon = await startDaemonProcess(directory.path, flags);
@@ -497,7 +497,7 @@ Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its 
   }
 });
 
-for (const flags of [[], ["--sole"]]) {
+for (const flags of [[], ["--standalone"]]) {
   Deno.test(`[P-44] a lock can be broken after a restart before its client reconnects ${flags.join()}`, async () => {
     using directory = temporaryDirectory();
     let daemon = await startDaemonProcess(directory.path, flags);

@@ -1,0 +1,179 @@
+/**
+ * Opens the standalone store on a directory. See `docs/internals/design/0032-standalone-store.md`.
+ *
+ * @module
+ */
+import type { Fault } from "../../../client/protocol/codes.ts";
+import type { Mode } from "../../../client/protocol/modes.ts";
+import type { Break } from "../../lock/commands.ts";
+import { compatible } from "../../lock/mode.ts";
+import { Deadlines, type Task, type Timed } from "../../runtime/deadlines.ts";
+import type { Log } from "../../runtime/log.ts";
+import type { ExternalLocks, OnBroken } from "../arbiter.ts";
+import { lockFileName, lockNameOf } from "../directory/lock_files.ts";
+import { SECRET_BYTES } from "../directory/secret.ts";
+import { ifExists, openFile, readAt, RecordFile, writeAt } from "./files.ts";
+import { Journal, type JournalOptions, type JournalRecord } from "./journal.ts";
+import { importLockFiles, removeLockFile, type Reservation } from "./migration.ts";
+import { ownDirectory, pathOf } from "./owner.ts";
+import { type Persistence, StandaloneStore, type StandaloneStoreOptions } from "./standalone_store.ts";
+import { readFloor, TokenCounter } from "./token_counter.ts";
+import { ValueFile, type ValueRecord } from "./value_file.ts";
+
+/** Interval for checking that the owner file has not been deleted or moved. */
+const OWNER_CHECK_MS = 1_000;
+
+/** Options of {@link openStandaloneStore}. */
+export interface OpenStandaloneOptions
+  extends Omit<StandaloneStoreOptions, "persistence">, Pick<JournalOptions, "boot" | "onBroken"> {
+  /** The directory. Its private subdirectory must exist. */
+  readonly directory: string;
+  readonly log: Log;
+}
+
+/** Opens the store. Throws a LedgerError, a SharingError or an OS error. */
+export function openStandaloneStore(options: OpenStandaloneOptions): StandaloneStore {
+  const persistence = new DirectoryPersistence(options, (name, now) => {
+    for (const each of name === undefined ? [...store.resources.keys()] : [name]) store.retry(each, now);
+  });
+  const store = new StandaloneStore({ ...options, persistence });
+  return store;
+}
+
+/** Returns the secret from which HTTP lock keys are derived. The directory's store must be open. */
+export function standaloneSecret(directory: string): Uint8Array {
+  using file = openFile(pathOf(directory, "secret"));
+  if (file.statSync().size < SECRET_BYTES) {
+    writeAt(file, 0, crypto.getRandomValues(new Uint8Array(SECRET_BYTES)));
+    file.syncDataSync();
+  }
+  return readAt(file, 0, SECRET_BYTES);
+}
+
+/** Re-evaluates the waiters of a name, or of all names. */
+type Retry = (name: string | undefined, now: number) => void;
+
+/** Owns the files of a standalone directory. */
+class DirectoryPersistence implements Persistence {
+  readonly log: Log;
+  readonly values: ValueFile;
+  readonly journals: Journal;
+  readonly #tokens: TokenCounter;
+  /** The locks that daemons of the directory store left behind, by file name. */
+  readonly #reserved: Map<string, Reservation>;
+  readonly #resources: DisposableStack;
+
+  constructor(options: OpenStandaloneOptions, retry: Retry) {
+    const { directory, clock, timers, log } = options;
+    using opening = new DisposableStack();
+    const owner = opening.use(ownDirectory(directory));
+    const ledgerPath = pathOf(directory, "ledger");
+    const ledger = opening.use(openFile(ledgerPath));
+    this.log = log;
+    this.#tokens = new TokenCounter(ledger, readFloor(ledger, ledgerPath, clock.wallMs()));
+    this.values = new ValueFile(opening.use(new RecordFile<ValueRecord>(pathOf(directory, "values"))), log);
+    this.#reserved = importLockFiles(directory, this.values);
+    const file = opening.use(new RecordFile<JournalRecord>(pathOf(directory, "sessions")));
+    this.journals = new Journal({ ...options, file, owner });
+    this.journals.abandoned.onFreed = retry;
+    const tasks = [
+      this.#watchOwner(owner, options),
+      this.#awaitMarks(options, retry),
+      this.#pause(options, retry),
+    ];
+    opening.defer(() => tasks.forEach((task) => timers.set(task, Infinity)));
+    this.#resources = opening.move();
+  }
+
+  /** Stops the daemon if its directory disappears, because a second daemon could then start at that path. */
+  #watchOwner(owner: Deno.FsFile, { directory, clock, timers, onBroken }: OpenStandaloneOptions): Task {
+    const [path, { ino }] = [pathOf(directory, "owner"), owner.statSync()];
+    const run = (now: number) => {
+      if (ifExists(() => Deno.statSync(path))?.ino === ino) timers.set(task, now + OWNER_CHECK_MS);
+      else onBroken(new Error(`${path} was deleted or moved while in use. Restart the server.`));
+    };
+    const task = { dueMs: Infinity, heapIndex: -1, run };
+    timers.set(task, clock.now() + OWNER_CHECK_MS);
+    return task;
+  }
+
+  #awaitMarks({ directory, clock, timers }: OpenStandaloneOptions, retry: Retry): Task {
+    const deadlines = new Deadlines<Timed & { readonly fileName: string }>(timers, ({ fileName }, now) => {
+      this.#reserved.delete(fileName);
+      this.#orWarn(() => removeLockFile(`${directory}/${fileName}`));
+      retry(lockNameOf(fileName), now);
+    });
+    for (const [fileName, { graceMs }] of this.#reserved) {
+      deadlines.add({ fileName, dueMs: clock.now() + graceMs, heapIndex: -1 });
+    }
+    return deadlines;
+  }
+
+  #pause({ clock, timers, log }: OpenStandaloneOptions, retry: Retry): Task {
+    const run = (now: number) => {
+      this.journals.endPause();
+      retry(undefined, now);
+    };
+    const task = { dueMs: Infinity, heapIndex: -1, run };
+    if (this.outage === undefined) return task;
+    log.warn("store.recovery_pause", { warning: this.outage });
+    timers.set(task, clock.now() + this.journals.pauseMs);
+    return task;
+  }
+
+  #orWarn(work: () => void): void {
+    try {
+      work();
+    } catch (error) {
+      this.log.warn("directory.failed", { error });
+    }
+  }
+
+  get outage(): string | undefined {
+    return this.journals.outage;
+  }
+
+  nextToken(): number | Fault {
+    try {
+      return this.#tokens.next();
+    } catch (error) {
+      this.log.warn("directory.failed", { error });
+      return { code: "STORE_UNAVAILABLE", message: "Cannot issue a fencing token. See the server log." };
+    }
+  }
+
+  protect(graceMs: number): void {
+    this.journals.protect(graceMs);
+  }
+
+  commit(): void {
+    this.journals.flush();
+  }
+
+  blocks(name: string, mode: Mode): boolean {
+    if (this.journals.pauseMs > 0 || this.journals.abandoned.blocks(name, mode)) return true;
+    return this.#reserved.size > 0 && !compatible(this.#reserved.get(lockFileName(name))?.mode ?? "NL", mode);
+  }
+
+  locksOn(name: string): ExternalLocks {
+    const reservation = this.#reserved.size > 0 && this.#reserved.get(lockFileName(name));
+    const found = reservation
+      ? { mode: reservation.mode, holder: undefined }
+      : this.journals.abandoned.locksOn(name);
+    const message = this.outage;
+    return message === undefined ? found : { ...found, fault: { code: "STORE_UNAVAILABLE", message } };
+  }
+
+  hasWriter(name: string): boolean {
+    return this.journals.abandoned.hasWriter(name);
+  }
+
+  break(command: Break, now: number, done: OnBroken): void {
+    this.journals.abandoned.break(command, now, (holders) => done(holders, now));
+  }
+
+  close(): void {
+    this.#orWarn(() => this.values.sync());
+    this.#resources.dispose();
+  }
+}
