@@ -3,14 +3,15 @@
  *
  * With a controlling terminal, the command stays in the CLI's process group so that job control (Ctrl-C,
  * Ctrl-Z) and password prompts work. Without a terminal, the command gets its own session, which lets the CLI
- * signal the whole tree at once. See `docs/internals/design/0011`.
+ * signal the whole tree at once. On Windows, the command always shares the CLI's console. See
+ * `docs/internals/design/0011`.
  *
- * Sources: proc_pid_stat(5), proc_pid_environ(5), signal(7), nohup(1).
+ * Sources: proc_pid_stat(5), proc_pid_environ(5), signal(7), nohup(1), ps(1).
  *
  * @module
  */
 import { Buffer, isUtf8 } from "node:buffer";
-import { type ChildProcess, spawn } from "node:child_process";
+import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import { constants } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
@@ -18,6 +19,7 @@ import { isatty } from "node:tty";
 import { RUNTIME_CLOCK } from "../clock.ts";
 import { EXIT_CODES, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
+import { IS_WINDOWS, killTreeOnWindows, spawnOnWindows } from "./windows.ts";
 
 /** A program and its arguments. */
 type CommandLine = readonly [string, ...string[]];
@@ -41,8 +43,8 @@ export class Child {
   /** Undefined if `spawn` threw. */
   #process: ChildProcess | undefined;
   readonly #marker: string;
-  readonly #hasOwnSession = !hasTerminal();
-  readonly #groupProbe = new SignalProbe(false);
+  readonly #hasOwnSession = !IS_WINDOWS && !hasTerminal();
+  readonly #groupProbe = IS_WINDOWS ? undefined : new SignalProbe(false);
   readonly #sessionProbe = this.#hasOwnSession ? new SignalProbe(true) : undefined;
   /** Received signals whose target the probes are still determining. */
   readonly #undecided = new Set<NodeJS.Signals>();
@@ -74,7 +76,7 @@ export class Child {
         this.#hasExited = true;
         this.#exitSignal = WATCHED_SIGNALS.find((signal) => exitCodeOfSignal(signal) === exitCode);
         if (this.#exitSignal) await this.#awaitSubprocesses(this.#exitSignal);
-        this.#groupProbe.stop();
+        this.#groupProbe?.stop();
         this.#sessionProbe?.stop();
         resolve(exitCode);
       };
@@ -83,11 +85,10 @@ export class Child {
         void end(error.code === "ENOENT" ? EXIT_CODES.notFound : EXIT_CODES.notExecutable);
       };
       try {
-        this.#process = spawn(program, args, {
-          stdio: "inherit",
-          env: { ...process.env, PATH, ...environment },
-          detached: this.#hasOwnSession,
-        });
+        const env = { ...process.env, ...environment };
+        this.#process = IS_WINDOWS
+          ? spawnOnWindows(command, env)
+          : spawn(program, args, { stdio: "inherit", env: { ...env, PATH }, detached: this.#hasOwnSession });
       } catch (error) {
         // Node emits some spawn errors as events but throws others, such as ENOTDIR and E2BIG.
         if ((error as NodeJS.ErrnoException).syscall === undefined) throw error;
@@ -113,7 +114,8 @@ export class Child {
    * a request to exit without cleaning up.
    */
   async forward(signal: NodeJS.Signals): Promise<void> {
-    if (this.#undecided.has(signal)) return;
+    // Windows delivers Ctrl-C and similar events to every process in the console.
+    if (IS_WINDOWS || this.#undecided.has(signal)) return;
     this.#undecided.add(signal);
     const probes = [this.#sessionProbe, this.#groupProbe];
     const [isForAll, isForGroup] = await Promise.all(probes.map((probe) => probe?.wasSignalled(signal)));
@@ -121,6 +123,8 @@ export class Child {
     this.#undecided.delete(signal);
     const { pid, session } = this;
     if (pid === undefined || (this.#hasExited && this.#subprocesses.length === 0)) return;
+    // The marker is unreadable without /proc, so record the subprocesses before the signal orphans them.
+    if (!hasProcfs()) this.#scanTree();
     if (signalsOf(pid, "SigCgt").includes(signal)) this.#handled.add(signal);
     // Match flock(1), where the command and its subprocesses would be in the signalled group.
     if (session !== undefined && this.#received.get(signal) === "group") {
@@ -189,8 +193,12 @@ export class Child {
     return this.#subprocesses = rows.filter(({ pid, session }) => session === own && !isBackground(pid));
   }
 
-  /** Sends a signal to the command and all its descendants. */
-  signalTree(signal: NodeJS.Signals): void {
+  /** Sends a signal to the command and all its descendants. On Windows, SIGTERM acts like SIGKILL. */
+  signalTree(signal: "SIGTERM" | "SIGCONT" | "SIGKILL"): void {
+    if (IS_WINDOWS) {
+      if (signal !== "SIGCONT") this.processTree.forEach(killTreeOnWindows);
+      return;
+    }
     const { session } = this;
     // The scan follows parent links, so it must precede the kill. Stop the group now because the scan is
     // slow.
@@ -211,7 +219,7 @@ export class Child {
     if (child === undefined) return [];
     const rows = allProcesses();
     if (rows === undefined) {
-      // Without /proc, signal 0 is the only way to check whether the group still exists.
+      // Without a process list, signal 0 is the only way to check whether the group still exists.
       const isAlive = this.#hasOwnSession ? send(-child, 0) : !this.#hasExited;
       return isAlive ? [{ pid: child, group: this.#hasOwnSession ? child : 0 }] : [];
     }
@@ -259,6 +267,7 @@ export function toolPath(): string {
 
 function startFault(program: string, { code, message }: NodeJS.ErrnoException): string {
   if (code !== "ENOENT") return code ?? message;
+  if (IS_WINDOWS) return "command not found. To run a built-in command or a command line, use cmd /c";
   if (/\s/.test(program)) return "command not found. To run a shell command line, use sh -c '…'";
   const exists = program.includes("/") && existsSync(program);
   return exists ? "the interpreter in its #! line was not found" : "command not found";
@@ -316,6 +325,7 @@ export interface RawInvocation {
 
 /** Reads the CLI's raw arguments and environment. Returns undefined without `/proc`. */
 export function readRawInvocation(): RawInvocation | undefined {
+  if (!hasProcfs()) return undefined;
   try {
     const read = (file: string) => readFileSync(`/proc/self/${file}`, "latin1");
     return { cmdline: read("cmdline"), environ: read("environ") };
@@ -376,24 +386,62 @@ function escaped(bytes: string): string {
   );
 }
 
-/** A process, as described by `/proc/PID/stat`. */
+/** A process, as described by `/proc/PID/stat` or ps(1). */
 export interface ProcessInfo {
   readonly pid: number;
   /** The executable name, truncated to 15 bytes. */
   readonly program: string;
   readonly parent: number;
   readonly group: number;
+  /** The ps(1) of macOS does not report sessions, so the group stands in for the session there. */
   readonly session: number;
-  /** Device number of the controlling terminal, or 0 for none. */
+  /** Nonzero if the process has a controlling terminal. */
   readonly terminal: number;
-  /** Clock ticks since boot. */
+  /** Clock ticks since boot, or Unix milliseconds from ps(1). */
   readonly startedAt: number;
   /** The process has exited but has not been reaped. */
   readonly isZombie: boolean;
 }
 
-/** Lists all processes. Returns undefined without `/proc`. */
+let isProcfsReadable: boolean | undefined;
+
+/** Whether Linux's `/proc` is available. */
+function hasProcfs(): boolean {
+  return isProcfsReadable ??= process.platform === "linux" && readStat("self") !== undefined;
+}
+
+/** Lists the selected processes with ps(1). Returns undefined if there are none, or if there is no `ps`. */
+function runPs(...selection: string[]): readonly ProcessInfo[] | undefined {
+  if (IS_WINDOWS) return undefined;
+  const columns = ["pid", "ppid", "pgid", "state", "tty", "lstart", "ucomm"];
+  const { stdout } = spawnSync("ps", [...selection, ...columns.flatMap((name) => ["-o", `${name}=`])], {
+    cwd: "/",
+    env: { PATH: toolPath(), LC_ALL: "C", TZ: "UTC" },
+    encoding: "utf8",
+  });
+  const rows = (stdout ?? "").split("\n").flatMap((line) => parsePsLine(line) ?? []);
+  return rows.length === 0 ? undefined : rows;
+}
+
+/** Parses a line such as `  42  7  40 S+  ttys001  Sat Jan  2 19:27:40 2027  node`. */
+function parsePsLine(line: string): ProcessInfo | undefined {
+  const [pid, parent, group, state = "", tty, ...rest] = line.trim().split(/\s+/);
+  if (tty === undefined) return undefined;
+  return {
+    pid: Number(pid),
+    program: rest.slice(5).join(" "),
+    parent: Number(parent),
+    group: Number(group),
+    session: Number(group),
+    terminal: tty.startsWith("?") ? 0 : 1,
+    startedAt: Date.parse(`${rest.slice(0, 5).join(" ")} UTC`),
+    isZombie: state.startsWith("Z"),
+  };
+}
+
+/** Lists all processes. Returns undefined if neither `/proc` nor ps(1) is available. */
 export function allProcesses(): readonly ProcessInfo[] | undefined {
+  if (!hasProcfs()) return runPs("-A");
   let names: readonly string[];
   try {
     names = readdirSync("/proc");
@@ -407,8 +455,12 @@ export function allProcesses(): readonly ProcessInfo[] | undefined {
 /** Large enough for the 52 fields of `/proc/PID/stat`. */
 const STAT_LINE = Buffer.alloc(2_048);
 
-/** Reads a process by pid or `"self"`. Returns undefined if `/proc` has no such entry. */
+/** Reads a process by pid or `"self"`. Returns undefined if it cannot be found. */
 export function readProcess(name: string): ProcessInfo | undefined {
+  return hasProcfs() ? readStat(name) : runPs("-p", name === "self" ? `${process.pid}` : name)?.[0];
+}
+
+function readStat(name: string): ProcessInfo | undefined {
   try {
     // On Deno, `readFileSync` takes twice as long.
     const fd = openSync(`/proc/${name}/stat`, "r");
@@ -467,7 +519,9 @@ export function processTreeOf(
   return rows.filter(({ pid, isZombie }) => processTree.has(pid) && !isZombie);
 }
 
-const WATCHED_SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"] as const;
+const WATCHED_SIGNALS: readonly NodeJS.Signals[] = IS_WINDOWS
+  ? ["SIGINT", "SIGBREAK", "SIGHUP"]
+  : ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"];
 
 /** Catches signals until {@link stop}, so that the CLI can release its lock before exiting. */
 export class SignalWatch {
@@ -494,6 +548,7 @@ export class SignalWatch {
 
 /** Returns the watched signals that a process ignores or catches. Empty without Linux's `/proc`. */
 function signalsOf(pid: number | "self", field: "SigIgn" | "SigCgt"): readonly NodeJS.Signals[] {
+  if (!hasProcfs()) return [];
   let status: string;
   try {
     status = readFileSync(`/proc/${pid}/status`, "utf8");

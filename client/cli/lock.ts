@@ -41,7 +41,7 @@ import {
   withClientOf,
   withCloseTimeout,
 } from "./session.ts";
-import { Supervisor, Watchdog } from "./supervisor.ts";
+import { startWatchdog, Supervisor } from "./supervisor.ts";
 
 /** Default connect timeout of `once`. It is long because nobody is there to retry a scheduled job. */
 const ONCE_CONNECT_TIMEOUT_MS = 3_600_000;
@@ -187,7 +187,7 @@ export class CommandSignals {
    * died of the signal, because many programs reload on SIGHUP.
    */
   requestedExit(code: number): boolean {
-    return ["SIGINT", "SIGTERM", "SIGQUIT"].some((signal) => this.#received.has(signal as NodeJS.Signals)) ||
+    return (["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"] as const).some((signal) => this.#received.has(signal)) ||
       (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
   }
 
@@ -504,7 +504,7 @@ async function runSupervised(
   },
 ): Promise<number> {
   const { client, lock, signals } = run;
-  const watchdog = new Watchdog({ marker, killAfterMs: times.killAfterMs });
+  const watchdog = startWatchdog({ marker, killAfterMs: times.killAfterMs });
   const status = client.status();
   try {
     // Arm the watchdog first, because the CLI could be suspended right after starting the command.

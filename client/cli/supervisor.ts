@@ -25,6 +25,7 @@ import type { Lock } from "../lock.ts";
 import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
 import { printMessage } from "./output.ts";
+import { IS_WINDOWS } from "./windows.ts";
 
 /** Bounds on the interval between lock checks. */
 const CHECK_MS_MIN = 20;
@@ -193,8 +194,9 @@ const KILLS_MAX = 20;
 const LAST_SCAN_MS = 1_000;
 
 /**
- * The watchdog script. Requires a POSIX shell, `timeout` and `grep -z` (GNU or BusyBox). Its arguments are
- * the process tree's marker variable and the delay between SIGTERM and SIGKILL. The CLI sends it these lines:
+ * The watchdog script. Requires a POSIX shell, `timeout` and `grep -z` (GNU or BusyBox), or `ps` and `awk`
+ * where there is no `/proc`. Its arguments are the process tree's marker variable and the delay between
+ * SIGTERM and SIGKILL. The CLI sends it these lines:
  *
  * - `group N`: the command leads process group and session N.
  * - `command N`: the command has pid N and shares the CLI's group.
@@ -238,6 +240,9 @@ look() {
   done
   # Prints "/proc/PID/stat:) STATE PARENT GROUP SESSION" per process, skipping zombies without live threads.
   rows=$(grep -soE '[)] ([A-Wt]( [0-9]+){3}|Z( -?[0-9]+){16} ([2-9]|1[0-9]))' /proc/[0-9]*/stat)
+  if [ -z "$rows" ]; then
+    rows=$(ps -A -o pid= -o state= -o ppid= -o pgid= | awk '$2 !~ /^Z/ { print "/proc/" $1 "/stat S", $3, $4, $4 }')
+  fi
   if [ -z "$rows" ]; then return; fi
   : $((seen$group = round))
   last=$round round=$((round + 1)) family= grew=yes
@@ -314,8 +319,25 @@ while :; do
 done
 `;
 
+/**
+ * Starts a {@link Watchdog}. Windows has no shell to run one. There, Node and Deno put the command in a job
+ * object, which terminates the command (but not its subprocesses) if the CLI dies.
+ */
+export function startWatchdog(options: WatchdogOptions): Pick<Watchdog, keyof Watchdog> {
+  if (!IS_WINDOWS) return new Watchdog(options);
+  const done = () => Promise.resolve();
+  return { hasActed: false, watch() {}, feed() {}, arm: done, stop: done, expire: () => Promise.resolve(true) };
+}
+
+interface WatchdogOptions {
+  /** The `NAME=value` environment entry that identifies the command's process tree. */
+  readonly marker: string;
+  /** Delay between SIGTERM and SIGKILL. 0 skips SIGTERM. */
+  readonly killAfterMs: number;
+}
+
 /** A separate process that terminates the command if the CLI dies or stalls. */
-export class Watchdog {
+class Watchdog {
   readonly #process: ChildProcess;
   readonly #ended: Promise<void>;
   readonly #armed: Promise<void>;
@@ -327,13 +349,8 @@ export class Watchdog {
   #isOver = false;
   #isExpired = false;
 
-  /**
-   * Starts the watchdog. On failure, prints a warning and lets the command run without one.
-   *
-   * @param options.mark The `NAME=value` environment entry that identifies the command's process tree.
-   * @param options.killAfterMs Delay between SIGTERM and SIGKILL. 0 skips SIGTERM.
-   */
-  constructor({ marker, killAfterMs }: { readonly marker: string; readonly killAfterMs: number }) {
+  /** Starts the watchdog. On failure, prints a warning and lets the command run without one. */
+  constructor({ marker, killAfterMs }: WatchdogOptions) {
     this.#killAfterMs = killAfterMs;
     const graceTime = String(Math.floor(killAfterMs / 10));
     this.#process = spawn("/bin/sh", ["-c", 'eval "$GUARD"', "distrilock-guard", marker, graceTime], {
