@@ -91,10 +91,7 @@ function open(
       fail(isTransient(error) ? error : unsupported(describeError(error), error));
     socket.once("error", onError);
     // A no-op once the promise has settled.
-    socket.once(
-      "the socket closed while connecting",
-      () => fail(new Error("the socket was closed before it was open")),
-    );
+    socket.once("close", () => fail(new Error("the socket closed while connecting")));
     socket.once(ready, () => {
       signal.removeEventListener("abort", onAbort);
       socket.off("error", onError);
