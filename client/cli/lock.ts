@@ -187,7 +187,9 @@ export class CommandSignals {
    * died of the signal, because many programs reload on SIGHUP.
    */
   requestedExit(code: number): boolean {
-    return (["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"] as const).some((signal) => this.#received.has(signal)) ||
+    return (["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"] as const).some((signal) =>
+      this.#received.has(signal)
+    ) ||
       (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
   }
 

@@ -326,7 +326,14 @@ done
 export function startWatchdog(options: WatchdogOptions): Pick<Watchdog, keyof Watchdog> {
   if (!IS_WINDOWS) return new Watchdog(options);
   const done = () => Promise.resolve();
-  return { hasActed: false, watch() {}, feed() {}, arm: done, stop: done, expire: () => Promise.resolve(true) };
+  return {
+    hasActed: false,
+    watch() {},
+    feed() {},
+    arm: done,
+    stop: done,
+    expire: () => Promise.resolve(true),
+  };
 }
 
 interface WatchdogOptions {

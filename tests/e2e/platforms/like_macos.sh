@@ -9,10 +9,7 @@ mkdir /proc/self /proc/bin
 ln -s "$1" /proc/self/exe
 shift
 # Linux's ps(1) reads /proc, so it alone gets to see the real one.
-cat >/proc/bin/ps <<END
-#!/bin/sh
-exec unshare --mount sh -c 'umount -l /proc && exec "\$0" "\$@"' $(command -v ps) "\$@"
-END
+printf '#!/bin/sh\nexec unshare --mount-proc %s "$@"\n' "$(command -v ps)" >/proc/bin/ps
 printf '#!/bin/sh\nexit 127\n' >/proc/bin/timeout
 chmod +x /proc/bin/*
 mount --bind /bin/bash /bin/sh

@@ -33,7 +33,14 @@ process.on("exit", (code) => {
 
 let daemon = await serve();
 for (const cli of clis) {
-  for (const check of [runsCommand, IS_WINDOWS ? runsBatchFile : forwardsSignal, terminatesAfterBreak, terminatesWhenKilled]) {
+  for (
+    const check of [
+      runsCommand,
+      IS_WINDOWS ? runsBatchFile : forwardsSignal,
+      terminatesAfterBreak,
+      terminatesWhenKilled,
+    ]
+  ) {
     console.log(`${check.name}: ${cli.join(" ")}`);
     await check(cli);
   }
@@ -45,7 +52,11 @@ console.log("passed");
 
 async function runsCommand(cli) {
   const script = "console.log(process.env.DISTRILOCK_NAME); process.exitCode = 7";
-  deepEqual(await run(cli, "lock", "job", "--", NODE, "-e", script), { code: 7, output: "job\n", errors: "" });
+  deepEqual(await run(cli, "lock", "job", "--", NODE, "-e", script), {
+    code: 7,
+    output: "job\n",
+    errors: "",
+  });
   const missing = await run(cli, "lock", "job", "--", "no-such-program");
   equal(missing.code, 127);
   match(missing.errors, /^distrilock: Cannot run "no-such-program": command not found.*\n$/);
@@ -105,7 +116,14 @@ async function survivesRestart(cli) {
 }
 
 async function serve() {
-  const flags = ["--directory", join(directory, "locks"), "--address", address, "--http-address", httpAddress];
+  const flags = [
+    "--directory",
+    join(directory, "locks"),
+    "--address",
+    address,
+    "--http-address",
+    httpAddress,
+  ];
   const started = start(clis[0], ["serve", ...flags], {});
   await eventually("the daemon is ready", () => {
     equal(started.code, undefined, "the daemon exited");
