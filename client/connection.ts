@@ -15,7 +15,7 @@
  */
 import { onAbort } from "./abort.ts";
 import type { Clock } from "./clock.ts";
-import { ConnectionError, errorFrom, LockError, sentence } from "./errors.ts";
+import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { addPrefix } from "./prefix.ts";
 import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "./protocol/codec.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
@@ -256,7 +256,7 @@ export class Requests {
     if (this.#prefix !== "" && !("fault" in request)) {
       request = checkRequest(addPrefix(this.#prefix, request));
     }
-    if ("fault" in request) return { id, answer: Promise.reject(new LockError(request)) };
+    if ("fault" in request) return { id, answer: Promise.reject(rejection(request)) };
     const frame = encodeRequest(request);
     const releaseHold = BACKGROUND_OPERATIONS.has(op) ? undefined : this.#clock.hold?.();
     const answer = new Promise<T>((resolve, reject) => {

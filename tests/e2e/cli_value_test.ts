@@ -89,12 +89,17 @@ Deno.test("[P-104] verify and break with --slot reject another slot's token", as
 Deno.test("break, kick and drain report their result in every output format", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await using client = await connect(daemon.url, { grace: 0, name: "victim", reconnect: false });
+  await using client = await connect(daemon.url, {
+    grace: 0,
+    name: "victim",
+    host: "app1",
+    reconnect: false,
+  });
   const lock = await client.acquire("job");
   const run = (...words: string[]) => runCommand(daemon.url, words);
   const broken = await run("break", "job", "--token", String(lock.token), "--reason", "why", "-o", "json");
   deepEqual(JSON.parse(broken.output).map((party: { token: number }) => party.token), [lock.token]);
-  match(broken.errors, /^distrilock: Broke lock "job" \(EX\), held by victim@127\.0\.0\.1\[\d+\] since /);
+  match(broken.errors, /^distrilock: Broke lock "job" \(EX\), held by victim@app1\[\d+\] since /);
   equal((await run("break", "job", "--token", String(lock.token), "--reason", "why")).code, 76);
   const kicked = await run("kick", client.session, "--reason", "why", "-o", "jsonl");
   equal(kicked.output, `{"session":"${client.session}"}\n`);

@@ -48,7 +48,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
-  await using client = await connect(daemon.url, { grace: 0, name: "a" });
+  await using client = await connect(daemon.url, { grace: 0, name: "a", host: "app1" });
   await using table = startCommand(daemon.url, ["watch", "in/"]);
   await using lines = startCommand(daemon.url, ["watch", "-o", "jsonl"]);
   // Generate events until both watchers print one, which shows that they have started.
@@ -60,7 +60,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   await eventually("the last event", () => lines.output.includes("out/1"));
   match(
     table.output,
-    /^TIME +EVENT +NAME +MODE +CLIENT\n\d\d:\d\d:\d\d {2}(granted|released) +in\/1 +EX +a@127\.0\.0\.1\[\d+\] {2}why\n/,
+    /^TIME +EVENT +NAME +MODE +CLIENT\n\d\d:\d\d:\d\d {2}(granted|released) +in\/1 +EX +a@app1\[\d+\] {2}why\n/,
   );
   equal(table.output.includes("out/1"), false);
   const [first = ""] = lines.output.split("\n");
