@@ -410,16 +410,20 @@ function hasProcfs(): boolean {
   return isProcfsReadable ??= process.platform === "linux" && readStat("self") !== undefined;
 }
 
-/** Lists the selected processes with ps(1). Returns undefined if there are none, or if there is no `ps`. */
-function runPs(...selection: string[]): readonly ProcessInfo[] | undefined {
-  if (IS_WINDOWS) return undefined;
-  const columns = ["pid", "ppid", "pgid", "state", "tty", "lstart", "ucomm"];
+/** Returns the output of ps(1) without a header, or "" if `ps` is unavailable. */
+function runPs(selection: readonly string[], columns: readonly string[]): string {
+  if (IS_WINDOWS) return "";
   const { stdout } = spawnSync("ps", [...selection, ...columns.flatMap((name) => ["-o", `${name}=`])], {
     cwd: "/",
     env: { PATH: toolPath(), LC_ALL: "C", TZ: "UTC" },
     encoding: "utf8",
   });
-  const rows = (stdout ?? "").split("\n").flatMap((line) => parsePsLine(line) ?? []);
+  return stdout ?? "";
+}
+
+function listWithPs(...selection: string[]): readonly ProcessInfo[] | undefined {
+  const output = runPs(selection, ["pid", "ppid", "pgid", "state", "tty", "lstart", "ucomm"]);
+  const rows = output.split("\n").flatMap((line) => parsePsLine(line) ?? []);
   return rows.length === 0 ? undefined : rows;
 }
 
@@ -441,7 +445,7 @@ function parsePsLine(line: string): ProcessInfo | undefined {
 
 /** Lists all processes. Returns undefined if neither `/proc` nor ps(1) is available. */
 export function allProcesses(): readonly ProcessInfo[] | undefined {
-  if (!hasProcfs()) return runPs("-A");
+  if (!hasProcfs()) return listWithPs("-A");
   let names: readonly string[];
   try {
     names = readdirSync("/proc");
@@ -457,7 +461,7 @@ const STAT_LINE = Buffer.alloc(2_048);
 
 /** Reads a process by pid or `"self"`. Returns undefined if it cannot be found. */
 export function readProcess(name: string): ProcessInfo | undefined {
-  return hasProcfs() ? readStat(name) : runPs("-p", name === "self" ? `${process.pid}` : name)?.[0];
+  return hasProcfs() ? readStat(name) : listWithPs("-p", name === "self" ? `${process.pid}` : name)?.[0];
 }
 
 function readStat(name: string): ProcessInfo | undefined {
@@ -492,6 +496,17 @@ export function parseStat(line: string): ProcessInfo | undefined {
   // The state describes only the main thread. Other threads can keep running after it calls pthread_exit(3).
   const isZombie = "ZX".includes(state) && (more[12] ?? 1) <= 1;
   return { pid: Number(pid), program, parent, group, session, terminal, startedAt: more[14] ?? 0, isZombie };
+}
+
+/** Returns a process's program and arguments, or nothing if they are unreadable. ps(1) splits at spaces. */
+export function commandLineOf(pid: number): readonly string[] {
+  if (!hasProcfs()) return runPs(["-ww", "-p", `${pid}`], ["args"]).match(/\S+/g) ?? [];
+  try {
+    return splitAtNul(readFileSync(`/proc/${pid}/cmdline`, "utf8"));
+  } catch {
+    // The process has exited or is hidden from this user.
+    return [];
+  }
 }
 
 /** Whether a process started with `NAME=value` in its environment. False if that is unreadable. */

@@ -13,7 +13,7 @@ import { existsSync } from "node:fs";
 import { hostname } from "node:os";
 import { basename, dirname, isAbsolute, join, relative, resolve } from "node:path";
 import type { Client } from "../../client/client.ts";
-import { type ProcessInfo, readProcess } from "../../client/cli/child.ts";
+import { commandLineOf, type ProcessInfo, readProcess } from "../../client/cli/child.ts";
 import { type OptionSpec, type ParsedArgs, UsageError } from "../../client/cli/command.ts";
 import { type ClientOptions, connectTo, readServers } from "../../client/cli/session.ts";
 import type { NameReport, Party } from "../../client/protocol/messages.ts";
@@ -51,6 +51,9 @@ export interface Repository {
 
 /** Finds the repository containing the working directory, or falls back to the directory itself. */
 export function findRepository(args: ParsedArgs): Repository {
+  if (Deno.build.os === "windows") {
+    throw new UsageError('The "mcp" and "guard" commands are not supported on Windows. Run them in WSL.');
+  }
   const here = Deno.realPathSync(".");
   return repositoryAt(args, rootsAbove(here)[0] ?? here);
 }
@@ -342,13 +345,8 @@ export function agentOwner(): string {
 
 /** Whether a process is the Node launcher of the npm package `distrilock` or `deno`. */
 function startsDeno({ pid }: ProcessInfo): boolean {
-  try {
-    const [program = "", script = ""] = Deno.readTextFileSync(`/proc/${pid}/cmdline`).split("\0");
-    return basename(program) === "node" && /\/(?:deno|distrilock(?:\.js)?)$|\bdeno\/bin\.cjs$/.test(script);
-  } catch {
-    // The process has exited or is hidden from this user.
-    return false;
-  }
+  const [program = "", script = ""] = commandLineOf(pid);
+  return basename(program) === "node" && /\/(?:deno|distrilock(?:\.js)?)$|\bdeno\/bin\.cjs$/.test(script);
 }
 
 /** Whether a claim belongs to an agent that is an ancestor of this process. */

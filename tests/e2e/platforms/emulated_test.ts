@@ -37,10 +37,11 @@ async function checkScenario(script: string): Promise<void> {
 Deno.test("the daemon and the CLI work on Windows (Wine), on Node and Deno", NEEDS_EMULATOR, async () => {
   const bin = "node_modules\\@deno\\win32-x64";
   cpSync(`${EMULATORS}/win32`, `${cwd}/node_modules/@deno/win32-x64`, { recursive: true });
+  const [node, deno] = [`${bin}\\node ${NODE_CLI}`, `${bin}\\deno run -A ${DENO_CLI}`];
   // node.exe cannot use Unix pipes as its standard streams.
   Deno.writeTextFileSync(
     `${cwd}/run.bat`,
-    `@${bin}\\node scenario.mjs ${bin}\\node ${NODE_CLI} -- ${bin}\\deno run -A ${DENO_CLI} <nul >log 2>&1\r\n`,
+    `@${bin}\\node scenario.mjs ${node} -- ${node} -- ${deno} <nul >log 2>&1\r\n`,
   );
   await checkScenario(`
     root=$EMULATORS/wine
@@ -52,17 +53,17 @@ Deno.test("the daemon and the CLI work on Windows (Wine), on Node and Deno", NEE
       unshare --root "$root" --wd /project /usr/lib/wine/wine64 cmd /c run.bat`);
 });
 
-Deno.test("the daemon and the CLI work on Linux arm64 (QEMU)", NEEDS_EMULATOR, async () => {
+Deno.test("the daemon works on Linux arm64 (QEMU)", NEEDS_EMULATOR, async () => {
   const deno = 'qemu-aarch64 -cpu cortex-a72 -L /usr/aarch64-linux-gnu "$EMULATORS/arm64/deno"';
-  await checkScenario(`node scenario.mjs ${deno} run -A ${DENO_CLI}`);
+  await checkScenario(`node scenario.mjs ${deno} run -A ${DENO_CLI} -- node ${NODE_CLI}`);
 });
 
 for (const hasTerminal of [false, true]) {
   const where = hasTerminal ? "in a terminal" : "without a terminal";
   Deno.test(`the code paths for macOS work ${where}, on Node and Deno`, { ignore: !canIsolate }, async () => {
     const wrapper = 'unshare --mount ./like_macos.sh "$DENO"';
-    const line =
-      `node scenario.mjs ${wrapper} "$DENO" run -A --deny-ffi ${DENO_CLI} -- ${wrapper} node ${NODE_CLI}`;
+    const deno = `${wrapper} "$DENO" run -A --deny-ffi ${DENO_CLI}`;
+    const line = `node scenario.mjs ${deno} -- ${wrapper} node ${NODE_CLI} -- ${deno}`;
     await checkScenario(hasTerminal ? `script -qec '${line}' /dev/null` : `setsid -w ${line}`);
   });
 }

@@ -1,8 +1,8 @@
 // A smoke test of the daemon and the CLI that runs on any operating system, with only Node.
 //
-// Usage: node scenario.mjs CLI… [-- CLI…]
+// Usage: node scenario.mjs SERVER… [-- CLI…]…
 //
-// Each CLI is a command line that runs distrilock. The first one also runs the daemon.
+// SERVER and each CLI are command lines that run distrilock. Without a CLI, SERVER also runs the client commands.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -18,7 +18,8 @@ const TIMEOUT_MS = 180_000;
 const IS_WINDOWS = process.platform === "win32";
 const NODE = process.execPath;
 
-const clis = process.argv.slice(2).join("\0").split("\0--\0").map((line) => line.split("\0"));
+const [serverCli, ...clis] = process.argv.slice(2).join("\0").split("\0--\0").map((line) => line.split("\0"));
+if (clis.length === 0) clis.push(serverCli);
 const directory = mkdtempSync(join(tmpdir(), "distrilock smoke "));
 const [address, httpAddress] = [await freeAddress(), await freeAddress()];
 process.env.PATH = `${directory}${delimiter}${process.env.PATH}`;
@@ -48,7 +49,7 @@ for (const cli of clis) {
 await survivesRestart(clis[0]);
 await kill(daemon);
 rmSync(directory, { recursive: true, maxRetries: 10 });
-console.log("passed");
+console.log(`${daemon.errors}passed`);
 
 async function runsCommand(cli) {
   const script = "console.log(process.env.DISTRILOCK_NAME); process.exitCode = 7";
@@ -124,7 +125,7 @@ async function serve() {
     "--http-address",
     httpAddress,
   ];
-  const started = start(clis[0], ["serve", ...flags], {});
+  const started = start(serverCli, ["serve", ...flags], {});
   await eventually("the daemon is ready", () => {
     equal(started.code, undefined, "the daemon exited");
     return fetch(`http://${httpAddress}/readyz`).then(({ ok }) => ok, () => false);
