@@ -2,7 +2,7 @@
  * The interface between the lock table and other processes. A *claim* is this daemon's hold on a name against
  * other daemons, in the union of the modes that its sessions hold. The table arbitrates between local
  * sessions and does no I/O. A claim is implemented as a kernel lock (taken through a worker on NFS), or as
- * just a token counter when the daemon has the directory to itself.
+ * just a token counter in the standalone store.
  *
  * @module
  */

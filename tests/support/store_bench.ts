@@ -25,7 +25,6 @@ import { IS_SHORT } from "./short_run.ts";
 /** Overrides for a daemon's defaults. */
 export interface BenchOptions {
   readonly keepFiles?: boolean;
-  readonly sole?: boolean;
   readonly lockFilesMax?: number;
   readonly locksMax?: number;
   readonly idleFilesMax?: number;
@@ -176,14 +175,13 @@ export class BenchDaemon {
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const saving = options.saves ? { log, boot: bench.boot, bootMs: () => bench.nowMs } : undefined;
     if (options.over !== "nfs") {
-      const { keepFiles = false, sole = false, onBroken } = options;
+      const { keepFiles = false, onBroken } = options;
       const onUnmarked = () => void this.reports.push("unmarked");
       this.store = DirectoryStore.local({
         ...common,
         calls,
         libc,
         keepFiles,
-        sole,
         onSlotsExhausted: onUnmarked,
         onBroken,
         saving,

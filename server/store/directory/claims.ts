@@ -12,7 +12,7 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { SLOTS_MAX } from "../../../client/protocol/limits.ts";
-import type { Guarantee, Party, ValueBlock } from "../../../client/protocol/messages.ts";
+import type { Party, ValueBlock } from "../../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../../client/protocol/modes.ts";
 import { errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
 import {
@@ -28,13 +28,12 @@ import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
 import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
-import type { Break, SessionId, SetValue } from "../../lock/commands.ts";
+import type { Break, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
 import { displayName, isSubtreeName } from "../../lock/paths.ts";
-import type { LockRequest, QueueEntry } from "../../lock/request.ts";
 import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
-import { Journals, type TakenSession } from "./journal.ts";
+import { Journals } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
 import {
   claimRange,
@@ -48,7 +47,6 @@ import {
 } from "./lock_files.ts";
 import {
   type FairnessTiming,
-  type HolderNote,
   readHolderNote,
   ValueBlocks,
   type ValueReader,
@@ -56,7 +54,6 @@ import {
   writeHolderNote,
 } from "./notes.ts";
 import {
-  type FileRecord,
   hasValue,
   HEAD_BYTES,
   LINE_BYTES,
@@ -66,6 +63,16 @@ import {
   readOrigin,
 } from "./record.ts";
 import { Tokens, type TokenSource } from "./tokens.ts";
+import {
+  type Arbiter,
+  type ArbiterHost,
+  type ExternalLocks,
+  type ExternalLookup,
+  NO_EXTERNAL_LOCKS,
+  type OnBroken,
+  unknownExternalLocks,
+  type Verdict,
+} from "../arbiter.ts";
 
 /** Initial delay before retrying a name that another process holds. */
 export const RETRY_MS_MIN = 1;
@@ -109,8 +116,6 @@ export interface LocalClaimsOptions {
   readonly files: LockFiles;
   readonly ledger: TokenSource & Slots;
   readonly clock: Clock;
-  /** No other daemon uses the directory, and no kernel locks are taken. */
-  readonly sole?: boolean;
   /** Defaults to the timing for daemons on one host. */
   readonly fairness?: FairnessTiming;
   /** Absent in a worker, where the main thread decides when to try again. */
@@ -150,11 +155,8 @@ export class LocalClaims implements Claims {
   readonly #values: ValueBlocks;
   readonly #notes: WaitNotes;
   readonly #marks: GraceMarks;
-  readonly #isSole: boolean;
   readonly #isOnNfs: boolean;
   readonly #pendingHolderNotes: LockFile[] = [];
-  /** Files whose grace mark must be cleared. */
-  readonly #pendingMarkClears: LockFile[] = [];
   readonly #host: LocalClaimsOptions["host"];
   readonly #timers: Timers;
   /** Files locked by other processes, ordered by next retry time. */
@@ -177,8 +179,7 @@ export class LocalClaims implements Claims {
   #staleMarkScan: { readonly files: LockFile[]; readonly dueMs: number };
 
   constructor(options: LocalClaimsOptions) {
-    const { calls, files, ledger, clock, sole = false, fairness = LOCAL_FAIRNESS, timers = new Timers() } =
-      options;
+    const { calls, files, ledger, clock, fairness = LOCAL_FAIRNESS, timers = new Timers() } = options;
     this.#host = options.host;
     this.#isOnNfs = fairness === NFS_FAIRNESS;
     this.#timers = timers;
@@ -188,11 +189,10 @@ export class LocalClaims implements Claims {
       if (file.heapIndex === -1) this.endAwaiting(file.name);
     });
     this.#staleMarkScan = { files: [], dueMs: clock.now() + STALE_MARKS_INTERVAL_MS };
-    this.#isSole = sole;
     this.#calls = calls;
     this.#libc = options.libc;
     this.#files = files;
-    this.#tokens = new Tokens(calls, files, { ledger, isAlone: sole });
+    this.#tokens = new Tokens(calls, files, ledger);
     this.#values = new ValueBlocks(calls);
     this.#notes = new WaitNotes(calls, clock, fairness);
     this.#marks = new GraceMarks(calls, clock, ledger);
@@ -218,10 +218,6 @@ export class LocalClaims implements Claims {
       if (refused) return refused;
     }
     try {
-      if (file.record && this.#canSkipRead(file, file.record, { mode, graceMs })) {
-        if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
-        return this.#tokens.next(file, mode, this.#head);
-      }
       this.#readHead(file);
       const waits = this.#marks.blocksGrant(file, this.#head, { mode, graceMs }, now) ||
         this.#notes.mustDefer(file, this.#head, { from, mode, before, covered, competes, now });
@@ -234,8 +230,6 @@ export class LocalClaims implements Claims {
       file.value = this.#valueFor(file, { mode });
       if (claimRequest.isOnly && file.marks.graceMs > graceMs) this.#marks.weaken(file, "NL");
       if (graceMs > 0) this.#marks.ensureMark(file, this.#head, { mode, graceMs });
-      // Marks of other daemons must be checked at every grant.
-      if (file.record && file.marks.hasForeignMarks(this.#head)) file.record = undefined;
       this.#scheduleHolderNote(file, now);
       if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
       if (file.isNew) this.#files.creationFailure = undefined;
@@ -287,18 +281,6 @@ export class LocalClaims implements Claims {
     if (!isFree) return this.#files.discard(name);
     this.#marks.sweep(file, this.#head);
     file.convert("NL");
-  }
-
-  /**
-   * Whether a grant can skip reading the file: there is no value block, and our existing grace mark covers
-   * the grant.
-   */
-  #canSkipRead(
-    { marks }: LockFile,
-    { origin }: FileRecord,
-    wanted: { mode: Mode; graceMs: number },
-  ): boolean {
-    return !hasValue(origin) && (wanted.graceMs === 0 || marks.suffices(wanted));
   }
 
   /** Sets the source of information about other daemon runs. */
@@ -382,7 +364,7 @@ export class LocalClaims implements Claims {
    */
   #isIntact(file: LockFile, place: ClaimedLock, run: number): boolean {
     const head = this.#readHead(file);
-    return this.#marks.covers(head, run, place.mode) && hasToken(file, head, place);
+    return this.#marks.covers(head, run, place.mode) && hasToken(head, place);
   }
 
   /** Reads the head of a file. Throws a LockFileError. */
@@ -423,7 +405,7 @@ export class LocalClaims implements Claims {
 
   /** Starts polling on behalf of a new holder for waiters on other daemons, including existing waiters. */
   #watchForWaiters(file: LockFile, mode: Mode, now: number): void {
-    if (!this.#host || this.#isSole) return;
+    if (!this.#host) return;
     this.#yieldSubscribers.add(file);
     if (!compatible(file.notifiedMode, mode)) file.notifiedMode = "NL";
     if (this.#yieldTask.heapIndex === -1) this.#timers.set(this.#yieldTask, now + YIELD_POLL_MS);
@@ -431,7 +413,7 @@ export class LocalClaims implements Claims {
 
   #scheduleHolderNote(file: LockFile, now: number): void {
     file.grantedMs = now;
-    if (file.needsHolderNote || this.#isSole || !this.#host) return;
+    if (file.needsHolderNote || !this.#host) return;
     file.needsHolderNote = true;
     this.#pendingHolderNotes.push(file);
     this.#scheduleNotes(now);
@@ -440,7 +422,7 @@ export class LocalClaims implements Claims {
   settle(name: string, union: Mode, now: number, isOneOfMany = false): void {
     const file = this.#files.get(name);
     if (!file || file.claim === union) return;
-    if (union === "NL" && isOneOfMany && !this.#isSole) {
+    if (union === "NL" && isOneOfMany) {
       if (!file.isReleasePending) this.#pendingReleases.push(file);
       file.isReleasePending = true;
       if (this.#settleTask.heapIndex === -1) this.#timers.set(this.#settleTask, now);
@@ -464,7 +446,6 @@ export class LocalClaims implements Claims {
   /** Completes all deferred releases. */
   protected settleAll(now: number): void {
     this.#releaseBatch(now, this.#pendingReleases.splice(0));
-    this.#clearMarks(this.#pendingMarkClears.splice(0));
   }
 
   #settle(file: LockFile, union: Mode, now: number): void {
@@ -475,15 +456,7 @@ export class LocalClaims implements Claims {
     ) {
       this.#marks.clearExpired(file, this.#head);
     }
-    if (this.#isSole && union === "NL") {
-      // No other daemon could mistake the leftover mark for a dead daemon's, so clear it later in a batch.
-      if (file.marks.number !== 0 && !file.isMarkClearPending) {
-        file.isMarkClearPending = true;
-        this.#pendingMarkClears.push(file);
-        this.#scheduleNotes(now);
-      }
-      file.convert("NL");
-    } else if (this.#marks.weaken(file, union)) file.convert(union);
+    if (this.#marks.weaken(file, union)) file.convert(union);
     if (union === "NL") file.idleMs = Math.max(file.idleMs, now);
     else this.#scheduleHolderNote(file, now);
     this.#notes.yield(file, union, now);
@@ -628,8 +601,8 @@ export class LocalClaims implements Claims {
     const file = this.#files.get(name);
     // A file with only NL locks is idle, and may have been closed.
     if (!file) return lock.mode === "NL";
-    // With `--sole` there are no kernel locks. On NFS, a successful read proves that the lock is held.
-    const verdict = this.#isSole || !this.#host
+    // On NFS, a successful read proves that the lock is held.
+    const verdict = !this.#host
       ? covers(file.claim, lock.mode) && checkToken(this.#calls, file, lock)
       : isStillOurs(this.#calls, file, lock);
     if (typeof verdict === "boolean") return verdict;
@@ -645,8 +618,7 @@ export class LocalClaims implements Claims {
 
   /**
    * Writes holder notes, so that other daemons can show who holds a lock. A note is written once, when the
-   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner. Also clears the deferred grace
-   * marks of released files.
+   * lock is {@link HOLDER_NOTE_DELAY_MS} old; most locks are released sooner.
    */
   #writeNotes(now: number): void {
     for (const file of this.#timers.takeBatch(this.#pendingHolderNotes)) {
@@ -659,17 +631,8 @@ export class LocalClaims implements Claims {
       const holder = isHeld ? this.#host?.holderOf(file.name) : undefined;
       if (holder) writeHolderNote(this.#calls, file.fd, holder, this.#writer);
     }
-    this.#clearMarks(this.#timers.takeBatch(this.#pendingMarkClears));
-    const hasMore = this.#pendingHolderNotes.length + this.#pendingMarkClears.length > 0;
+    const hasMore = this.#pendingHolderNotes.length > 0;
     this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
-  }
-
-  /** Clears the grace marks that {@link settle} deferred. */
-  #clearMarks(files: Iterable<LockFile>): void {
-    for (const file of files) {
-      file.isMarkClearPending = false;
-      if (file.claim === "NL" && file.fd >= 0) this.#marks.weaken(file, "NL");
-    }
   }
 
   awaitOutside(name: string, mode: Mode, now: number): void {
@@ -777,11 +740,8 @@ export class LocalClaims implements Claims {
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
       if (!fresh) return undefined;
-      // With `--sole` no other daemon removes files, so one check per interval is enough.
-      const wasChecked = this.#isSole &&
-        Math.floor(now / NOTE_INTERVAL_MS) === Math.floor(file.claimedMs / NOTE_INTERVAL_MS);
       file.claimedMs = now;
-      if (wasChecked || this.#calls.links(file.fd) > 0) return undefined;
+      if (this.#calls.links(file.fd) > 0) return undefined;
       // Reset our grace mark, which the replacement file will not contain.
       this.#marks.weaken(file, "NL");
       file.convert("NL");
@@ -812,11 +772,6 @@ export interface LocalArbiterOptions {
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
   /** Lock files are never removed. */
   readonly keepFiles: boolean;
-  /**
-   * This daemon has the directory to itself: other daemons cannot use it, and other programs are not
-   * excluded.
-   */
-  readonly sole?: boolean;
   /** Called if other daemons occupy all grace mark slots. Grace periods then do not outlast this daemon. */
   readonly onSlotsExhausted?: (() => void) | undefined;
   /** See {@link Journals.onDropped}. */
@@ -861,8 +816,7 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   /** Opens the directory. Throws a LedgerError when it is unusable. */
   constructor(options: LocalArbiterOptions, host: ArbiterHost) {
-    const { directory, clock, timers, limits, keepFiles, sole = false } = options;
-    const calls = sole ? soleCalls(options.calls) : options.calls;
+    const { calls, directory, clock, timers, limits, keepFiles } = options;
     const onOpen = () => this.#scheduleCleanup();
     const onFull = () => {
       if (!this.#isSweeping) timers.set(this.#sweepTask, this.#sweptMs + FULL_SWEEP_INTERVAL_MS);
@@ -870,12 +824,11 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
     const files = new LockFiles({ calls, directory, ...limits, keepFiles, onOpen, onFull });
     const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
     const wallMs = () => clock.wallMs();
-    const ledger = Ledger.open(options.calls, path, {
+    const ledger = Ledger.open(calls, path, {
       wallMs,
-      sole,
-      avoidance: Journals.slotsToAvoid(options.calls, directory, options),
+      avoidance: Journals.slotsToAvoid(calls, directory, options),
     });
-    super({ calls, libc: options.libc, files, ledger, clock, sole, timers, host });
+    super({ calls, libc: options.libc, files, ledger, clock, timers, host });
     if (ledger.slot < 0) options.onSlotsExhausted?.();
     this.#files = files;
     this.#ledger = ledger;
@@ -946,13 +899,9 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
 
   #cleanUp(now: number): void {
     this.#ledger.retryUnlock();
-    const { sole, timers } = this.#options;
-    const lost = this.#ledger.checkPath()
-      ? this.#files.releaseAll()
-      : sole
-      ? []
-      : this.#files.releaseDeleted();
-    for (const name of lost) this.#host.lose(name, now);
+    const { timers } = this.#options;
+    this.#ledger.checkPath();
+    for (const name of this.#files.releaseDeleted()) this.#host.lose(name, now);
     this.retryDowngrades(now);
     this.clearFinishedMarks(now);
     this.#sweepBatch(now);
@@ -993,134 +942,6 @@ export class LocalArbiter extends LocalClaims implements Arbiter {
   }
 }
 
-/** The locks of other daemons and programs on a name. */
-export interface ExternalLocks {
-  /** The strongest mode held, or null if there is no lock. */
-  readonly mode: Mode | null;
-  /** One of the holders, if its daemon has written a holder note. */
-  readonly holder: Party | undefined;
-  /** On NFS, the value block. Set only for the first name of a query. */
-  readonly value?: ValueBlock | undefined;
-  /** Set if the locks could not be read. */
-  readonly fault?: Fault;
-}
-
-/** Returns other processes' locks on one of the queried names. */
-export type ExternalLookup = (name: string) => ExternalLocks;
-
-/** No other process holds the name. */
-export const NO_EXTERNAL_LOCKS: ExternalLocks = { mode: null, holder: undefined };
-
-/** Returns the result for a name whose file could not be read. */
-export function unknownExternalLocks(name: string, why: string): ExternalLocks {
-  const message = `Cannot determine who holds lock "${displayName(name)}": ${why}.`;
-  return { ...NO_EXTERNAL_LOCKS, fault: { code: "STORE_UNAVAILABLE", message } };
-}
-
-/** Whether a lock is still held, or the fault that prevented the check. */
-export type Verdict = boolean | Fault;
-
-/** Receives the holders whose locks were broken, or a fault. */
-export type OnBroken = (left: readonly Party[] | Fault, now: number) => void;
-
-/** The callbacks through which an arbiter reports to the lock table. */
-export interface ArbiterHost {
-  /** Other processes' locks on the name may have changed. */
-  retry(name: string, now: number): void;
-  /** The claim on the name was lost. */
-  lose(name: string, now: number): void;
-  /** Delivers the result of an admission that returned `"later"`. */
-  admitted(candidate: Candidate, answer: Exclude<Admission, "later">, now: number): void;
-  /** Calls back, possibly synchronously, once the journal no longer contradicts a grant to the request. */
-  beforeResponding(request: LockRequest, respond: () => void): void;
-  /** Delivers the result of a value write that returned `"later"`. */
-  valueSet(command: SetValue, refusal: Fault | undefined): void;
-  /** Whether a session is still open. */
-  hasSession(session: SessionId): boolean;
-  /** Returns a local holder of the name, for the holder note. */
-  holderOf(name: string): HolderNote | undefined;
-  /** Reports that a request on another daemon is waiting for the name in `mode`. NL means no waiter. */
-  awaited(name: string, mode: Mode, now: number): void;
-}
-
-/**
- * Arbitrates between the daemons that share a directory. It maintains the lock table's claims and does all
- * other lock file I/O. {@link LocalArbiter} serves a single host synchronously, and `nfs/nfs_claims.ts`
- * serves NFS through workers, so callbacks may run synchronously or later. Times are monotonic milliseconds.
- */
-export interface Arbiter extends Claims {
-  /** What enforces exclusion. */
-  readonly guarantee: Guarantee;
-  /** See {@link Store.trouble}. */
-  readonly trouble?: string | undefined;
-  /** Checks that the daemon still holds the lock, with its mode and token. */
-  verify(name: string, lock: QueueEntry, now: number, answer: (verdict: Verdict, now: number) => void): void;
-  /**
-   * Breaks dead daemons' locks with the given name and token. Their clients receive the reason when they
-   * resume.
-   */
-  break(command: Break, now: number, done: OnBroken): void;
-  /** See {@link LocalClaims.resendYieldNotice}. Absent if yield notices do not work across daemons. */
-  resendYieldNotice?(name: string): void;
-  /** See {@link Store.knownValue}. Absent on NFS, where reads are asynchronous. */
-  knownValue?(name: string): ValueBlock | undefined;
-  /** Reads other processes' locks on the names, and calls `done` within one second. */
-  inspect(
-    names: readonly string[],
-    now: number,
-    done: (outside: ExternalLookup) => void,
-    session: SessionId,
-  ): void;
-  /** See {@link Store.backlogOf}. */
-  backlogOf?(session: SessionId): Promise<void> | undefined;
-  /**
-   * Returns how long the claims on these names, and any later grants, stay valid if the NFS server stops
-   * responding now. Returns Infinity on a local directory.
-   */
-  validForMs(names: Iterable<string>, now: number): number;
-  /**
-   * When {@link tick} has something to do, or Infinity. Absent if the arbiter uses only the timers of the
-   * daemon.
-   */
-  readonly nextDueMs?: number;
-  /** Does all work that is due. */
-  tick?(now: number): void;
-  /**
-   * Acquires the claims for a session that is being restored, and calls `done` once {@link reclaim} can
-   * return synchronously. `done` returns the ids of the requests that were not restored. Absent on a local
-   * directory.
-   */
-  prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
-  /** See {@link LocalClaims.clearPredecessorMarks}. Absent where {@link prepare} does that. */
-  clearPredecessorMarks?(name: string): void;
-  /**
-   * Releases all claims ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS, where a
-   * worker also closes the journal.
-   */
-  unlockAll?(): void;
-  /** Releases all claims. Resolves when all descriptors are closed, or cannot be. */
-  close(): Promise<void>;
-}
-
-/**
- * File calls for `--sole`. Locking is a no-op because there is no other daemon to exclude. Files are still
- * written for the next daemon to read.
- */
-function soleCalls(calls: FileCalls): FileCalls {
-  return {
-    open: (path, mode) => calls.open(path, mode),
-    close: (fd) => calls.close(fd),
-    tryLock: () => 0,
-    conflicting: () => LOCK_UNLOCK,
-    read: (fd, into, offset) => calls.read(fd, into, offset),
-    write: (fd, from, offset) => calls.write(fd, from, offset),
-    sync: (fd) => calls.sync(fd),
-    status: (fd, into) => calls.status(fd, into),
-    links: (fd) => calls.links(fd),
-    unlink: (path) => calls.unlink(path),
-  };
-}
-
 /** A lock as known to its holder. */
 export interface KnownLock {
   readonly mode: Mode;
@@ -1141,18 +962,18 @@ function isStillOurs(calls: FileCalls, file: LockFile, lock: KnownLock): boolean
 }
 
 /** Whether the token is still valid according to the file, which begins with `head`. */
-function hasToken(file: LockFile, head: Uint8Array, { mode, token }: KnownLock): boolean {
+function hasToken(head: Uint8Array, { mode, token }: KnownLock): boolean {
   // An NL lock excludes nobody, so its file may have been removed.
   if (mode === "NL") return true;
   // An EX grant stores its token plus one. Concurrent NL grants may raise the record after a restart.
-  return (file.record?.number ?? readNumber(head, 0, "T")) >= (mode === "EX" ? token + 1 : token);
+  return readNumber(head, 0, "T") >= (mode === "EX" ? token + 1 : token);
 }
 
-/** Like {@link hasToken}, but reads the file if necessary. Returns a negative errno on failure. */
+/** Like {@link hasToken}, but reads the file. Returns a negative errno on failure. */
 function checkToken(calls: FileCalls, file: LockFile, lock: KnownLock): boolean | number {
   const line = new Uint8Array(LINE_BYTES);
-  const bytes = lock.mode === "NL" || file.record ? 0 : calls.read(file.fd, line, 0);
-  return bytes < 0 ? bytes : hasToken(file, line, lock);
+  const bytes = lock.mode === "NL" ? 0 : calls.read(file.fd, line, 0);
+  return bytes < 0 ? bytes : hasToken(line, lock);
 }
 
 function isLocked(calls: FileCalls, file: LockFile): boolean | number {

@@ -30,7 +30,7 @@ import { assert } from "../../runtime/assert.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
 import { covers } from "../../lock/mode.ts";
 import { FileMarks, hasMarks } from "./grace_marks.ts";
-import { type FileRecord, hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
+import { hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
 
 /** Options of {@link LockFiles}. */
 export interface LockFilesOptions {
@@ -127,8 +127,6 @@ export class LockFiles {
     if (!HASHED_NAME.test(fileName)) return;
     const { calls, directory } = this.#options;
     const path = `${directory}/${fileName}`;
-    // With `--sole` there is no kernel lock to reveal that we are using the file ourselves.
-    if (this.#files.values().some((file) => file.path === path)) return;
     const fd = calls.open(path, "existing");
     const file = new LockFile(calls, fileName, path, fd, false, 0);
     if (fd < 0) this.#recordOpenError(path, -fd);
@@ -174,8 +172,6 @@ export class LockFiles {
 
   /** Releases all claims, and returns their names. */
   releaseAll(): string[] {
-    // Drop the cached records, or grants would continue without checking the ledger.
-    for (const file of this.#files.values()) file.record = undefined;
     return this.#releaseWhere(() => true);
   }
 
@@ -200,7 +196,6 @@ export class LockFiles {
     const { calls, keepFiles } = this.#options;
     if (file.fd >= 0) calls.close(file.fd);
     file.fd = -1;
-    file.record = undefined;
     for (let tries = 0; tries < OPEN_TRIES; tries++) {
       let fd = calls.open(file.path, keepFiles ? "open-or-create" : "existing");
       file.created = fd === -ERRNO.ENOENT;
@@ -285,7 +280,6 @@ export class LockFiles {
       if (file.claim === "NL" || !shouldRelease(file)) continue;
       file.convert("NL");
       file.yieldsTo = "NL";
-      file.record = undefined;
       file.marks = new FileMarks();
       names.push(file.name);
     }
@@ -422,13 +416,6 @@ export class LockFile implements Timed {
   needsHolderNote = false;
   /** Whether the claim is unused, and still has to be released. */
   isReleasePending = false;
-  /** Whether the claim was released, and its grace mark still has to be cleared. */
-  isMarkClearPending = false;
-  /** The cached token record. Used only with `--sole`, and only if the file has no marks of other daemons. */
-  record: FileRecord | undefined = undefined;
-  /** The token number on disk, which runs ahead of `record`, and how far ahead the next write goes. */
-  writtenNumber = 0;
-  writeAhead = 1;
   /** Delay until the next try, in milliseconds. */
   backoffMs = 0;
   /** The wall clock timestamp of our current wait note, or 0. */
@@ -466,7 +453,7 @@ export class LockFile implements Timed {
 
   /** Whether the file is unused and may be closed. */
   get idle(): boolean {
-    return this.claim === "NL" && !this.awaiting && !this.isMarkClearPending;
+    return this.claim === "NL" && !this.awaiting;
   }
 
   /** Converts the claim to `mode`. Returns 0, or a negative errno with the claim unchanged. */

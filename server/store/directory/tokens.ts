@@ -29,9 +29,6 @@ export type TokenSource = Pick<Ledger, "floor" | "reserve" | "cover">;
 /** Read attempts for a record that looks corrupt, since a concurrent write may be in progress. */
 const READ_TRIES = 3;
 
-/** Maximum number of tokens preallocated in a file with `--sole`. */
-const WRITE_AHEAD_MAX = 1024;
-
 /** Assigns the tokens of a directory. */
 export class Tokens {
   readonly #calls: FileCalls;
@@ -39,47 +36,28 @@ export class Tokens {
   readonly #ledger: TokenSource;
   readonly #line = new Uint8Array(LINE_BYTES);
 
-  readonly #isAlone: boolean;
-
-  /** `isAlone` means that no other daemon uses the directory (`--sole`). */
-  constructor(
-    calls: FileCalls,
-    files: LockFiles,
-    { ledger, isAlone }: { readonly ledger: TokenSource; readonly isAlone: boolean },
-  ) {
+  constructor(calls: FileCalls, files: LockFiles, ledger: TokenSource) {
     this.#calls = calls;
     this.#files = files;
     this.#ledger = ledger;
-    this.#isAlone = isAlone;
   }
 
   /**
    * Returns the token for a grant in `mode` under a claim that was just granted. `lines` is the content of
    * the file, read under that claim. Throws a LockFileError, LedgerError or LedgerBusyError, and then no
    * token is used.
-   *
-   * With `--sole`, the record is cached and a higher number is written to disk, so most grants of a busy name
-   * need no write. A restart skips the unused numbers.
    */
   next(file: LockFile, mode: Mode, lines: Uint8Array): number {
-    const record = file.record ?? this.#recordIn(file, lines);
+    const record = this.#recordIn(file, lines);
     const { token, write } = nextToken(mode, record);
     if (!write) {
-      if (token > file.writtenNumber) this.#ledger.cover(token);
-      if (this.#isAlone) file.record = record;
+      this.#ledger.cover(token);
       return token;
     }
     // If another daemon wrote the first record, its origin field does not show that we created the file.
     const ours: Origin = hasValue(record.origin) ? "D" : "d";
-    const next = { ...write, origin: file.created ? ours : record.origin };
-    if (!this.#isAlone || write.number > file.writtenNumber) {
-      const number = write.number + (this.#isAlone ? file.writeAhead : 0);
-      this.#ledger.cover(number);
-      this.#write(file, { ...next, number });
-      file.writtenNumber = number;
-      file.writeAhead = Math.min(2 * file.writeAhead, WRITE_AHEAD_MAX);
-    }
-    if (this.#isAlone) file.record = next;
+    this.#ledger.cover(write.number);
+    this.#write(file, { ...write, origin: file.created ? ours : record.origin });
     return token;
   }
 
@@ -99,7 +77,7 @@ export class Tokens {
 
   /** Returns the record of a file in which a lock is held. Throws a LockFileError. */
   recordOf(file: LockFile): FileRecord {
-    const record = file.record ?? this.#read(file);
+    const record = this.#read(file);
     if (!record) throw new LockFileError(`Cannot read ${file.path}: its token record is missing or corrupt.`);
     return record;
   }
@@ -112,14 +90,9 @@ export class Tokens {
     const { origin: before } = record;
     const origin = (how === "set" ? before.toUpperCase() : before.toLowerCase()) as Origin;
     if (origin === before) return;
-    const mark = (present: FileRecord) => {
-      const marked = { ...present, origin };
-      this.#write(file, marked);
-      file.writtenNumber = present.number;
-      if (file.record) file.record = marked;
-    };
+    const mark = (present: FileRecord) => this.#write(file, { ...present, origin });
     try {
-      if (this.#isAlone || this.#usable(record.number)) return mark(record);
+      if (this.#usable(record.number)) return mark(record);
       // The record predates a restart, so a CR or NL grant on another daemon may be reinitializing it.
       this.#ledger.reserve(() => mark(this.recordOf(file)));
     } catch (error) {

@@ -10,15 +10,11 @@ import { nameState } from "../../../../../server/lock/responses.ts";
 import type { Acquire, SessionId } from "../../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../../server/lock/paths.ts";
 import { slotNames } from "../../../../../server/lock/slots.ts";
-import {
-  IDLE_FILE_MS,
-  NOTE_INTERVAL_MS,
-  STALE_MARKS_INTERVAL_MS,
-} from "../../../../../server/store/directory/claims.ts";
+import { IDLE_FILE_MS, STALE_MARKS_INTERVAL_MS } from "../../../../../server/store/directory/claims.ts";
 import { MARK_RETRY_MS, RUNS } from "../../../../../server/store/directory/grace_marks.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
-import { secretOf } from "../../../../../server/store/directory/saved_sessions.ts";
+import { secretOf } from "../../../../../server/store/directory/secret.ts";
 import { MARK_SLOTS, slotAt } from "../../../../../server/store/directory/record.ts";
 import type { Adopted } from "../../../../../server/store/store.ts";
 import { type CallKind, FaultyFiles } from "../../../../support/faulty_files.ts";
@@ -46,7 +42,6 @@ type Trio = [BenchDaemon, BenchDaemon, BenchDaemon];
 /** The directory variants under test. */
 const SAVES: Readonly<Record<string, BenchOptions>> = {
   local: { saves: true },
-  sole: { saves: true, sole: true },
   NFS: { saves: true, over: "nfs" },
 };
 
@@ -978,9 +973,9 @@ Deno.test("[I-2] tokens do not decrease when a client resumes late on the only d
   other.release(1);
   const newest = other.grant(2, "EX");
   other.close();
-  const sole = bench.daemon({ saves: true, sole: true });
-  equal(sole.adopt("g")?.lost.length, 1);
-  ok(sole.grant(1, "EX") > newest);
+  const third = bench.daemon({ saves: true });
+  equal(third.adopt("g")?.lost.length, 1);
+  ok(third.grant(1, "EX") > newest);
 });
 
 testLocalAndNfs("a dead daemon's journal is kept while any of its locks has TTL left", (saves) => {
@@ -1170,15 +1165,14 @@ Deno.test("[I-12] the next daemon finds all names free after a bulk release", ()
 });
 
 Deno.test("[I-18] a lock survives a crash during a conversion to any mode", () => {
-  for (const saves of [SAVES.local, SAVES.sole]) {
-    for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
-      using bench = new StoreBench();
-      const one = bench.daemon(saves);
-      one.grant(1, from, GRACED);
-      convert(bench, one, 1, to);
-      one.kill();
-      deepEqual(bench.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
-    }
+  const saves = SAVES.local;
+  for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
+    using bench = new StoreBench();
+    const one = bench.daemon(saves);
+    one.grant(1, from, GRACED);
+    convert(bench, one, 1, to);
+    one.kill();
+    deepEqual(bench.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
   }
 });
 
@@ -1289,8 +1283,6 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     equal(other.outside(), null);
     other.release(1, "g");
     equal(other.outside(), null);
-    // With `--sole` marks are wiped later.
-    bench.pass(NOTE_INTERVAL_MS);
     deepEqual(markSummaries(bench), []);
   });
 }

@@ -1,0 +1,154 @@
+/**
+ * File access for the standalone store, using only portable Deno APIs. Failures throw OS errors.
+ *
+ * @module
+ */
+import { dirname } from "node:path";
+
+const CHUNK_BYTES = 2 ** 20;
+/** A file is compacted once it exceeds this size and has doubled since the last compaction. */
+const COMPACTION_BYTES_MIN = 16 * 2 ** 20;
+const ENCODER = new TextEncoder();
+
+/** Opens a private file for reading and writing, and creates it if it is missing. */
+export function openFile(path: string): Deno.FsFile {
+  return Deno.openSync(path, { read: true, write: true, create: true, mode: 0o600 });
+}
+
+/** Reads up to `length` bytes. */
+export function readAt(file: Deno.FsFile, offset: number, length: number): Uint8Array {
+  const bytes = new Uint8Array(length);
+  file.seekSync(offset, Deno.SeekMode.Start);
+  return bytes.subarray(0, file.readSync(bytes) ?? 0);
+}
+
+/** Writes all of `bytes`, and returns their number. */
+export function writeAt(file: Deno.FsFile, offset: number, bytes: Uint8Array): number {
+  file.seekSync(offset, Deno.SeekMode.Start);
+  for (let at = 0; at < bytes.length;) at += file.writeSync(bytes.subarray(at));
+  return bytes.length;
+}
+
+/** Runs `work`, and returns undefined if the file that it uses does not exist. */
+export function ifExists<T>(work: () => T): T | undefined {
+  try {
+    return work();
+  } catch (error) {
+    if (error instanceof Deno.errors.NotFound) return undefined;
+    throw error;
+  }
+}
+
+/** Makes created, renamed and deleted files durable. Windows has no such call. */
+export function syncDirectory(path: string): void {
+  if (Deno.build.os === "windows") return;
+  using directory = Deno.openSync(path);
+  directory.syncSync();
+}
+
+/** Parses JSON, and returns undefined if the text is incomplete or damaged. */
+export function parseJson<T>(text: string): T | undefined {
+  try {
+    return JSON.parse(text);
+  } catch (error) {
+    if (error instanceof SyntaxError) return undefined;
+    throw error;
+  }
+}
+
+/** An append-only file with one JSON record per line. A record is recovered completely or not at all. */
+export class RecordFile<T> implements Disposable {
+  readonly #path: string;
+  #file: Deno.FsFile | undefined;
+  #bytes = 0;
+  #bytesMax = COMPACTION_BYTES_MIN;
+  /** The file that a running compaction writes. */
+  #next: { readonly file: Deno.FsFile; bytes: number } | undefined;
+
+  constructor(path: string) {
+    this.#path = path;
+  }
+
+  get #current(): Deno.FsFile {
+    return this.#file ??= openFile(this.#path);
+  }
+
+  /** Yields the records, and cuts the file off at the first line that a crash has damaged. */
+  *recover(): Generator<T> {
+    const decoder = new TextDecoder();
+    reading: for (let length = CHUNK_BYTES;;) {
+      const chunk = readAt(this.#current, this.#bytes, length);
+      let start = 0;
+      for (let end; (end = chunk.indexOf(0x0a, start) + 1) > 0; start = end) {
+        const record = parseJson<T>(decoder.decode(chunk.subarray(start, end)));
+        if (record === undefined) break reading;
+        this.#bytes += end - start;
+        yield record;
+      }
+      if (chunk.length < length) break;
+      if (start === 0) length *= 2;
+    }
+    this.#current.truncateSync(this.#bytes);
+  }
+
+  get needsCompaction(): boolean {
+    return this.#bytes > this.#bytesMax && !this.#next;
+  }
+
+  /** Appends a record. The remains of a failed write lack a newline, and the next record overwrites them. */
+  append(record: T): void {
+    const line = ENCODER.encode(`${JSON.stringify(record)}\n`);
+    this.#bytes += writeAt(this.#current, this.#bytes, line);
+    if (this.#next) this.#next.bytes += writeAt(this.#next.file, this.#next.bytes, line);
+  }
+
+  sync(): void {
+    this.#current.syncDataSync();
+  }
+
+  /** Starts a new file with these records. Appends go to both files until {@link finishCompaction}. */
+  beginCompaction(records: Iterable<T>): void {
+    this.abortCompaction();
+    // If this compaction fails, do not retry it at every append.
+    this.#bytesMax = this.#bytes + COMPACTION_BYTES_MIN;
+    const next = this.#next = { file: openFile(`${this.#path}.new`), bytes: 0 };
+    next.file.truncateSync();
+    let text = "";
+    for (const record of records) {
+      text += `${JSON.stringify(record)}\n`;
+      if (text.length < CHUNK_BYTES) continue;
+      next.bytes += writeAt(next.file, next.bytes, ENCODER.encode(text));
+      text = "";
+    }
+    next.bytes += writeAt(next.file, next.bytes, ENCODER.encode(text));
+  }
+
+  /** Replaces the file, durably. */
+  finishCompaction(): void {
+    if (!this.#next) return;
+    const { file, bytes } = this.#next;
+    file.syncDataSync();
+    // Windows cannot rename over an open file.
+    file.close();
+    this.#file?.close();
+    this.#next = this.#file = undefined;
+    Deno.renameSync(`${this.#path}.new`, this.#path);
+    this.#bytes = bytes;
+    this.#bytesMax = Math.max(COMPACTION_BYTES_MIN, 2 * bytes);
+    this.#file = openFile(this.#path);
+    syncDirectory(dirname(this.#path));
+  }
+
+  abortCompaction(): void {
+    if (!this.#next) return;
+    this.#next.file.close();
+    this.#next = undefined;
+    ifExists(() => Deno.removeSync(`${this.#path}.new`));
+  }
+
+  [Symbol.dispose](): void {
+    this.abortCompaction();
+    this.#file?.close();
+    this.#file = undefined;
+  }
+}
