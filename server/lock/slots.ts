@@ -13,7 +13,7 @@ import { OTHER_SLOTS, slotName, slotNames, slotOf, withoutSlot } from "./slot_na
 
 export * from "./slot_names.ts";
 
-/** Bounds the search for slots that other daemons hold, which costs a file lookup per slot and query [P-40]. */
+/** Bounds the search for slots that other daemons hold, which costs a file lookup per slot [P-40]. */
 export const SLOT_PROBES_MAX = 64;
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
@@ -54,7 +54,7 @@ export function* firstInLine({ queue }: Resource): Generator<readonly [waiter: Q
   }
 }
 
-/** Returns the lowest slot that no earlier waiter competes for. Without `arrival`, every waiter is earlier. */
+/** Returns the lowest slot that no earlier waiter competes for. Without `arrival`, all are earlier. */
 export function firstUncontestedSlot(resource: Resource | undefined, arrival = Infinity): number {
   if (!resource?.queue?.size) return 0;
   const slotsMax = Math.max(1, resource.queue.slotsMax);

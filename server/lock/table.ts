@@ -1030,7 +1030,7 @@ export class LockTable {
   }
 
   /**
-   * Grants or refuses one waiter of a semaphore, and returns false if all must keep waiting. `polled` is a slot
+   * Grants or refuses one waiter of a semaphore. Returns false if all must keep waiting. `polled` is a slot
    * that another process held. Each such slot is polled separately, so a poll need not check the others.
    */
   #promoteSlotWaiter(resource: Resource, polled: number | undefined, now: number): boolean {

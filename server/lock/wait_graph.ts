@@ -113,7 +113,7 @@ function searchFrom(
   return undefined;
 }
 
-/** Whether this is an any-of or semaphore request, for which a cycle through one name need not be a deadlock. */
+/** Whether this is an any-of or semaphore request. A cycle through one name need not be a deadlock. */
 function isAnyOf(waiter: Waiter): boolean {
   if (waiter instanceof Conversion) return false;
   return waiter.requiredCount < waiter.places.length || (waiter.wanted.slots ?? 1) > 1;

@@ -356,7 +356,7 @@ export class EtcdStore implements Store {
     });
   }
 
-  /** Returns the request's names, or as many slots as it needs, that are unblocked according to the mirror. */
+  /** Returns the request's names, or as many slots as it needs, that are unblocked in the mirror. */
   #freeNames({ names, wanted, enough }: LocalRequest): string[] {
     const { resources } = this.#mirror;
     if (wanted.slots === undefined) {
@@ -366,7 +366,7 @@ export class EtcdStore implements Store {
     return freeSlots(resources, wanted, { from }).take(enough).toArray();
   }
 
-  /** Chooses the names or slots to lock. If too few are free, tries the first, because the mirror may be behind. */
+  /** Chooses the names or slots to lock. If too few are free, tries the first: the mirror may be behind. */
   #choose(request: LocalRequest): string[] {
     const { names, enough, hasChoice, wanted: { slots } } = request;
     if (!hasChoice && slots === undefined) return names;

@@ -327,7 +327,7 @@ export class Transactions {
     const { names, mode, key, created, converts, value } = promotion;
     const [name = ""] = names;
     if (!converts) {
-      // Waiting conversions have priority. Semaphores have no conversions: their `c/` keys are semaphore keys.
+      // Waiting conversions have priority. Semaphores have no conversions, only semaphore keys.
       const sections = value.slots === undefined ? ["h", "c"] as const : ["h"] as const;
       return [
         createdAt(this.#layout.request("w", value.names[0] ?? "", mode, key), created),
