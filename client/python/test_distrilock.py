@@ -31,6 +31,7 @@ from typing import Any, Callable, Dict, Generator, Iterator, List, Optional, Tup
 from unittest import mock
 
 import distrilock
+from distrilock import _clock, _connection, _errors, _waiting
 
 SERVERS = os.environ["TEST_SERVERS"].split(",")
 RELAY = os.environ["TEST_RELAY"]
@@ -58,7 +59,7 @@ def is_free(client: distrilock.Client, name: str, **options: Any) -> bool:
     try:
         with client.lock(name, wait=0, **options):
             return True
-    except distrilock.LockBusy:
+    except distrilock.LockBusyError:
         return False
 
 
@@ -109,7 +110,7 @@ class ClientTest(unittest.TestCase):
             self.assertFalse(is_free(self.other, "a"))
         self.assertFalse(lock.held)
         self.assertFalse(lock.lost.is_set())
-        self.assertRaises(distrilock.LockLost, lock.check)
+        self.assertRaises(distrilock.LockLostError, lock.check)
         self.assertTrue(is_free(self.other, "a"))
 
     def test_server_with_another_protocol_is_reported(self) -> None:
@@ -123,7 +124,7 @@ class ClientTest(unittest.TestCase):
         for line in (b"HTTP/1.1 400 Bad Request\r\n", b"7\n", b"{}\n"):
             with self.subTest(line), socket.create_server(("127.0.0.1", 0)) as server:
                 threading.Thread(target=answer, args=(server, line), daemon=True).start()
-                with self.assertRaisesRegex(distrilock.ServerGone, "does not speak this protocol"):
+                with self.assertRaisesRegex(distrilock.ConnectionError, "does not speak this protocol"):
                     distrilock.connect(f"distrilock://127.0.0.1:{server.getsockname()[1]}", connect_timeout=1)
                 server.shutdown(socket.SHUT_RDWR)
 
@@ -131,7 +132,7 @@ class ClientTest(unittest.TestCase):
         errors: queue.Queue[Any] = queue.Queue()
         with mock.patch("threading.excepthook", errors.put):
             with self.client.acquire("a", on_yield=lambda _: asyncio.sleep(0)):
-                self.assertRaises(distrilock.LockTimeout, self.other.acquire, "a", wait=0.1)
+                self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=0.1)
                 self.assertRegex(str(errors.get(timeout=TIMEOUT).exc_value), "^on_yield.. requires a synchronous function")
 
     def test_coroutines_and_generators_are_rejected(self) -> None:
@@ -146,13 +147,13 @@ class ClientTest(unittest.TestCase):
         for work in (later, steps, later_steps):
             self.assertRaises(TypeError, self.client.once, "undone", work, every=60)
             for lock in (self.client.lock, distrilock.lock):
-                self.assertRaises(TypeError, lambda: lock("a")(work))  # type: ignore[operator]
+                self.assertRaises(TypeError, lambda: lock("a")(work))
         blocks = (contextlib.contextmanager(steps), contextlib.asynccontextmanager(later_steps))
         for hidden in (lambda _: later(), lambda _: steps(), lambda _: later_steps(), *blocks):
             self.assertRaisesRegex(TypeError, "once.. requires", self.client.once, "undone", hidden, every=60)
-            decorated = self.client.lock("a")(hidden)  # type: ignore[operator]
+            decorated = self.client.lock("a")(hidden)
             self.assertRaisesRegex(TypeError, "lock.. requires", decorated, None)
-        self.assertEqual(self.client.lock("a")(abs)(-1), 1)  # type: ignore[operator]
+        self.assertEqual(self.client.lock("a")(abs)(-1), 1)
         self.assertTrue(self.client.once("undone", lambda _: None, every=60))
 
     def test_semaphore_admits_several_holders(self) -> None:
@@ -183,11 +184,11 @@ class ClientTest(unittest.TestCase):
         with open(path) as file:
             self.assertEqual(file.read().split()[0], "100")
 
-    def test_client_name_defaults_to_user_and_host(self) -> None:
+    def test_client_name_defaults_to_program_and_host(self) -> None:
         host = socket.gethostname()
-        # The server would refuse the second.
-        for user, shown in (("ann", {"name": "ann"}), ("two\nlines", {})):
-            with mock.patch.dict(os.environ, LOGNAME=user), distrilock.connect(SERVERS[0]) as client:
+        # The server would reject the last name.
+        for path, shown in (("/srv/bill.py", {"name": "bill.py"}), ("app/__main__.py", {"name": "app"}), ("two\nlines", {})):
+            with mock.patch("sys.argv", [path]), distrilock.connect(SERVERS[0]) as client:
                 with client.lock("a"):
                     [held] = self.other.who("a")["held"]
             self.assertEqual(held["client"], {**shown, "host": host, "pid": os.getpid()})
@@ -195,14 +196,13 @@ class ClientTest(unittest.TestCase):
     def test_timeout_lists_blockers(self) -> None:
         with self.client.lock(["b", "a"], reason="rebill") as lock:
             self.assertEqual(list(lock.tokens), ["a", "b"])
-            with self.assertRaises(distrilock.LockTimeout) as caught:
+            with self.assertRaises(distrilock.LockBusyError) as caught:
                 self.other.acquire("a", wait=0.05)
-            self.assertIsInstance(caught.exception, TimeoutError)
             self.assertEqual(caught.exception.code, "TIMEOUT")
             self.assertEqual(caught.exception.blocked_by[0]["client"]["name"], "one")
             copy = pickle.loads(pickle.dumps(caught.exception))  # as from a process pool
             self.assertEqual((str(copy), copy.code), (str(caught.exception), "TIMEOUT"))
-            with self.assertRaises(distrilock.LockBusy):
+            with self.assertRaises(distrilock.LockBusyError):
                 self.other.acquire("a", wait=0)
 
     def test_break_is_reported_by_event_callback_and_block_exit(self) -> None:
@@ -213,7 +213,7 @@ class ClientTest(unittest.TestCase):
             told.append(lock)
             called.set()
 
-        with self.assertRaises(distrilock.LockLost) as caught:
+        with self.assertRaises(distrilock.LockLostError) as caught:
             with self.client.lock("a", on_lost=on_lost) as lock:
                 self.other.ask("break", name="a", token=lock.token, reason="host is gone")
                 self.assertTrue(lock.lost.wait(TIMEOUT))
@@ -253,7 +253,7 @@ class ClientTest(unittest.TestCase):
 
     def test_interrupt_at_any_line_leaves_the_client_usable_and_no_lock_behind(self) -> None:
         # Also use errors typical of SIGALRM handlers, since the client catches those types internally.
-        for make in (KeyboardInterrupt, TimeoutError, lambda: distrilock.LockLost("of another", "NOT_HELD")):
+        for make in (KeyboardInterrupt, TimeoutError, lambda: distrilock.LockLostError("of another", "NOT_HELD")):
             with self.subTest(error=make()):
                 self.interrupt_each_line(make)
 
@@ -262,7 +262,7 @@ class ClientTest(unittest.TestCase):
             lines, error = itertools.count(), make()
 
             def trace(frame: types.FrameType, event: str, _: object) -> Any:
-                if frame.f_code.co_filename != distrilock.__file__:
+                if frame.f_globals.get("__package__") != "distrilock":
                     return None
                 if event == "line" and next(lines) == line:
                     raise error  # which also ends the tracing
@@ -315,7 +315,7 @@ class ClientTest(unittest.TestCase):
             lines = itertools.count()
 
             def trace(frame: types.FrameType, event: str, _: object) -> Any:
-                if frame.f_code.co_name != "wait":
+                if frame.f_code.co_name not in ("wait", "block"):
                     return None
                 if event == "line" and next(lines) == line:
                     self.other.ask("break", name="a", token=lock.token, reason="test")
@@ -347,7 +347,7 @@ class ClientTest(unittest.TestCase):
             return really(message, **options)
 
         with mock.patch("json.dumps", dumps):
-            self.assertRaises(distrilock.ServerGone, self.client.who, "b")
+            self.assertRaises(distrilock.ConnectionError, self.client.who, "b")
         self.assertEqual(released, [True])
         self.assertTrue(is_free(self.other, "a"))
 
@@ -373,7 +373,7 @@ class ClientTest(unittest.TestCase):
     def test_convert_renew_and_value(self) -> None:
         with self.client.lock("a", mode="shared", ttl=30, max_hold=60) as lock:
             with self.other.lock("a", mode="shared", wait=0):
-                with self.assertRaises(distrilock.LockTimeout):
+                with self.assertRaises(distrilock.LockBusyError):
                     lock.convert("exclusive", wait=0.05)
                 self.assertEqual((lock.mode, lock.held), ("PR", True))
             token = lock.token
@@ -413,18 +413,18 @@ class ClientTest(unittest.TestCase):
             self.assertFalse(second.result().lost.is_set())
 
     def test_lock_expires_locally_without_server_contact(self) -> None:
-        with distrilock.connect(RELAY) as client:
+        with distrilock.connect(RELAY, grace=0) as client:
             for options in ({"max_hold": 1.0}, {"ttl": 1.0}):
                 lock = client.acquire("a", **options)  # type: ignore[arg-type]
                 command("freeze")
                 with self.other.lock("a"):
                     self.assertTrue(lock.lost.is_set())
-                with self.assertRaisesRegex(distrilock.LockLost, "its ttl or max_hold expired"):
+                with self.assertRaisesRegex(distrilock.LockLostError, "its ttl or max_hold expired"):
                     lock.check()
                 command("cut")
 
     def test_lock_is_lost_while_the_machine_sleeps(self) -> None:
-        with distrilock.connect(RELAY) as client:
+        with distrilock.connect(RELAY, grace=0) as client:
             lock = client.acquire("a", max_hold=1.0)
             command("freeze")
             # This clock stops during system suspend.
@@ -441,7 +441,7 @@ class ClientTest(unittest.TestCase):
         self.assertRaises(ZeroDivisionError, self.client.once, "nightly", work, every=3_600)
         ran = [client.once("nightly", work, every=3_600) for client in (self.client, self.other)]
         self.assertEqual((ran, work.call_count), ([True, False], 2))
-        with self.assertRaises(distrilock.LockDone) as caught:
+        with self.assertRaises(distrilock.JobDoneError) as caught:
             self.client.acquire("nightly", every=3_600)
         self.assertIn("one", (caught.exception.done or {})["by"])
 
@@ -469,7 +469,7 @@ class ClientTest(unittest.TestCase):
 
     def test_lock_survives_unreadable_key_and_ca_files(self) -> None:
         self.addCleanup(os.chdir, os.getcwd())
-        texts = {"ACCESS_KEY_FILE": os.environ["TEST_ACCESS_KEY"], "CA_FILE": distrilock._read(CA) if CA else ""}
+        texts = {"ACCESS_KEY_FILE": os.environ["TEST_ACCESS_KEY"], "CA_FILE": _connection.read_text(CA) if CA else ""}
         for how in ("chdir", "removed", "closed", "pipe"):
             os.chdir(os.environ["TEST_DIRECTORY"])
             with self.subTest(how), contextlib.ExitStack() as stack:
@@ -490,7 +490,7 @@ class ClientTest(unittest.TestCase):
                         stack.enter_context(mock.patch(opener, side_effect=PermissionError))
                 for name in texts if how == "removed" else ():
                     os.remove(name)
-                client._session()._socket.shutdown(socket.SHUT_RDWR)
+                client._current()._socket.shutdown(socket.SHUT_RDWR)
                 client.acquire("a/after", wait=TIMEOUT)
                 lock.check()
 
@@ -499,9 +499,9 @@ class ClientTest(unittest.TestCase):
         with distrilock.connect(SERVERS[0], access_key=key, grace=3) as client:
             lock = client.acquire("keyless")
             key.side_effect = RuntimeError("the vault is sealed")
-            client._session()._socket.shutdown(socket.SHUT_RDWR)
+            client._current()._socket.shutdown(socket.SHUT_RDWR)
             lock.lost.wait(TIMEOUT)
-            self.assertRaisesRegex(distrilock.LockLost, "the vault is sealed", lock.check)
+            self.assertRaisesRegex(distrilock.LockLostError, "the vault is sealed", lock.check)
 
     def test_settings_file_names_the_server_and_a_wrong_line_is_refused(self) -> None:
         home = os.path.join(os.environ["TEST_DIRECTORY"], "home")
@@ -529,7 +529,7 @@ class ClientTest(unittest.TestCase):
     def test_missing_permissions_are_rejected(self) -> None:
         away = "distrilock://127.0.0.1:1"
         for servers in ([GUARDED], [GUARDED, away], [away, GUARDED]):
-            with self.subTest(servers), self.assertRaises(distrilock.LockDenied) as caught:
+            with self.subTest(servers), self.assertRaises(distrilock.AccessDeniedError) as caught:
                 distrilock.connect(servers, ca_file=CA, access_key="x" * 32, connect_timeout=2)
             self.assertEqual(caught.exception.code, "UNAUTHENTICATED")
         key = os.environ["TEST_ACCESS_KEY"]
@@ -560,9 +560,9 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(len(granted), 1)
 
     def test_short_lived_connection_triggers_backoff(self) -> None:
-        soon = mock.patch("distrilock.RESUME_SECONDS_MAX", TIMEOUT)
+        soon = mock.patch("distrilock._clock.RESUME_SECONDS_MAX", TIMEOUT)
         with soon, distrilock.connect(RELAY, grace=30) as client, client.lock("a"):
-            with mock.patch("distrilock._backoff", return_value=0) as backoff:
+            with mock.patch("distrilock._clock.backoff", return_value=0) as backoff:
                 command("cut")
                 client.who("a")
             backoff.assert_called()
@@ -589,9 +589,9 @@ class ClientTest(unittest.TestCase):
                 command("freeze")
                 earlier, later = lock._send_renewal(100), lock._send_renewal(200)
                 lock._session.run(lambda: command("cut"))
-                self.assertGreater(later.result()["expiresIn"], 100_000)
+                self.assertGreater(_waiting.run(later.result())["expiresIn"], 100_000)
                 with self.assertRaisesRegex(distrilock.LockError, "superseded by a later request"):
-                    earlier.result()
+                    _waiting.run(earlier.result())
 
     def test_wait_that_is_sent_again_counts_from_its_call(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client, self.other.lock("a"):
@@ -599,7 +599,7 @@ class ClientTest(unittest.TestCase):
             command("freeze")
             cut = threading.Timer(2.5, command, ["cut"])
             cut.start()
-            with self.assertRaises(distrilock.LockTimeout) as caught:
+            with self.assertRaises(distrilock.LockBusyError) as caught:
                 client.acquire("a", wait=3)
             cut.join()
             self.assertEqual(len(caught.exception.blocked_by), 1)
@@ -617,13 +617,13 @@ class ClientTest(unittest.TestCase):
     def test_expired_unsent_request_never_acquires_the_lock(self) -> None:
         with distrilock.connect(RELAY, grace=300) as client, client.lock("a") as lock:
             command("freeze")
-            self.assertRaises(distrilock.LockTimeout, client.acquire, "ghost", wait=0.1, at_least=60)
+            self.assertRaises(distrilock.ConnectionError, client.acquire, "ghost", wait=0.1, at_least=60)
             command("cut")
             self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
             self.assertEqual(client.who("ghost")["heldCount"], 0)
 
     def test_disconnect_without_grace_period_loses_the_lock(self) -> None:
-        with distrilock.connect(RELAY) as client:
+        with distrilock.connect(RELAY, grace=0) as client:
             lock = client.acquire("a")
             command("cut")
             self.assertTrue(lock.lost.wait(TIMEOUT))
@@ -632,7 +632,7 @@ class ClientTest(unittest.TestCase):
 
     def test_loss_is_reported_despite_a_thread_start_failure(self) -> None:
         told: "queue.SimpleQueue[distrilock.Lock]" = queue.SimpleQueue()
-        with distrilock.connect(RELAY) as client, refuse_a_thread("on_lost"):
+        with distrilock.connect(RELAY, grace=0) as client, refuse_a_thread("on_lost"):
             locks = [client.acquire(name, on_lost=told.put) for name in "ab"]
             command("cut")
             self.assertEqual([told.get(timeout=TIMEOUT) for _ in locks], locks)
@@ -641,33 +641,33 @@ class ClientTest(unittest.TestCase):
     def test_access_key_and_thread_start_failures_are_retried(self) -> None:
         key = mock.Mock(side_effect=KeyError("test"))
         self.assertRaises(KeyError, distrilock.connect, SERVERS[0], access_key=key)
-        for grace in (30, None):
+        for grace in (30, 0):
             key.side_effect = None
             key.return_value = None
             with distrilock.connect(RELAY, grace=grace, access_key=key) as client:
                 lock = client.acquire("a")
-                errors = [KeyError("test"), distrilock.ServerGone("of another client", "SESSION_GONE")]
+                errors = [KeyError("test"), distrilock.ConnectionError("of another client", "SESSION_GONE")]
                 key.side_effect = itertools.chain(errors, itertools.repeat(None))
                 command("cut")
                 client.acquire("b")
                 with refuse_a_thread("distrilock-hello"):
                     command("cut")
                     client.acquire("c")
-                self.assertEqual(lock.held, grace is not None)
+                self.assertEqual(lock.held, grace > 0)
 
     def test_wait_survives_a_temporary_access_key_rejection(self) -> None:
         right = os.environ["TEST_ACCESS_KEY"]
         with distrilock.connect(GUARDED, access_key=right, ca_file=CA) as other, other.lock("a/rotated") as lock:
             key = mock.Mock(return_value=right)
-            with distrilock.connect(GUARDED, access_key=key, ca_file=CA) as client:
+            with distrilock.connect(GUARDED, access_key=key, ca_file=CA, grace=0) as client:
                 key.side_effect = itertools.chain(["wrong", "wrong"], itertools.repeat(right))
-                client._session()._socket.shutdown(socket.SHUT_RDWR)
+                client._current()._socket.shutdown(socket.SHUT_RDWR)
                 threading.Timer(1, lock.release).start()
                 client.acquire("a/rotated", wait=TIMEOUT)
                 self.assertGreater(key.call_count, 3)
 
     def test_wait_survives_temporary_plaintext_proxy_responses(self) -> None:
-        address = distrilock._address(GUARDED)
+        address = _connection.parse_address(GUARDED)
         right = socket.getaddrinfo(address.hostname, address.port, 0, socket.SOCK_STREAM)
         with socket.create_server(("127.0.0.1", 0)) as proxy:
             def refuse() -> None:
@@ -679,11 +679,11 @@ class ClientTest(unittest.TestCase):
 
             thread = threading.Thread(target=refuse)
             thread.start()
-            with distrilock.connect(GUARDED, access_key=os.environ["TEST_ACCESS_KEY"], ca_file=CA) as client:
+            with distrilock.connect(GUARDED, access_key=os.environ["TEST_ACCESS_KEY"], ca_file=CA, grace=0) as client:
                 wrong = socket.getaddrinfo(*proxy.getsockname(), 0, socket.SOCK_STREAM)
                 places = itertools.chain([wrong, wrong], itertools.repeat(right))
                 with mock.patch("socket.getaddrinfo", side_effect=places):
-                    client._session()._socket.shutdown(socket.SHUT_RDWR)
+                    client._current()._socket.shutdown(socket.SHUT_RDWR)
                     client.acquire("a/proxied", wait=TIMEOUT)
                     thread.join()
 
@@ -711,13 +711,13 @@ class ClientTest(unittest.TestCase):
         key = mock.Mock(return_value=None)
         is_over = threading.Event()
         self.addCleanup(is_over.set)
-        with distrilock.connect(RELAY, access_key=key) as client:
+        with distrilock.connect(RELAY, grace=0, access_key=key) as client:
             lock = client.acquire("a")
             key.side_effect = lambda: None if is_over.wait() else "x"
             command("cut")
             lock.lost.wait(TIMEOUT)
-            with mock.patch("distrilock.RESPONSE_SECONDS", 0):
-                self.assertRaises(distrilock.ServerGone, client.acquire, "a", wait=0)
+            with mock.patch("distrilock._clock.RESPONSE_SECONDS", 0):
+                self.assertRaises(distrilock.ConnectionError, client.acquire, "a", wait=0)
             is_over.set()
             client.acquire("a", wait=0)
         self.assertEqual(key.call_count, 2)
@@ -739,24 +739,11 @@ class ClientTest(unittest.TestCase):
             (functools.partial(lock.convert, "EX"), "wait"),
             *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least", "every")),
         ]
-        for (call, option), odd in itertools.product(calls, ("10s", "10", math.inf, [10], -1, True, 1e10)):
-            with self.subTest(option=option, odd=odd), self.assertRaises(ValueError) as caught:
+        for (call, option), odd in itertools.product(calls, ("soon", "-1s", math.inf, [10], -1, True, 1e10)):
+            with self.subTest(option=option, odd=odd), self.assertRaises(distrilock.InvalidRequestError) as caught:
                 call(**{option: odd})
-            self.assertEqual(str(caught.exception), f"Invalid {option}={odd!r}: expected a number of seconds.")
-
-    def test_recipe_for_asyncio_serves_more_tasks_than_asyncio_has_threads(self) -> None:
-        with open("README.md", encoding="utf-8") as file:
-            [recipe] = [text for text in file.read().split("```") if "async def job" in text]
-        work = mock.AsyncMock()
-        names: Any = {**globals(), "client": self.client, "work": work}
-        exec(recipe[len("python"):], names)
-
-        async def crowd() -> None:
-            await asyncio.gather(*(names["job"]() for _ in range(40)))
-
-        with names["waits"]:
-            asyncio.run(crowd())
-        self.assertEqual(work.await_count, 40)
+            expected = f'Invalid {option}={odd!r}: expected seconds, or a duration such as "30s".'
+            self.assertEqual(str(caught.exception), expected)
 
     def test_connect_names_the_argument_that_is_wrong(self) -> None:
         self.assertRaisesRegex(ValueError, "Invalid servers", distrilock.connect, [])
@@ -790,7 +777,7 @@ class ClientTest(unittest.TestCase):
         with self.client.acquire("a") as lock:
             self.assertTrue(lock.held)
         self.assertTrue(is_free(self.client, "a"))
-        with self.assertRaises(distrilock.LockLost), self.client.acquire("a", max_hold=0.1) as lock:
+        with self.assertRaises(distrilock.LockLostError), self.client.acquire("a", max_hold=0.1) as lock:
             lock.lost.wait()
 
     def test_reduced_grace_period_emits_a_warning(self) -> None:
@@ -859,8 +846,8 @@ class ClientTest(unittest.TestCase):
         gc.disable()
         self.addCleanup(gc.enable)
         Garbage(self.client.acquire("a").release)
-        really = distrilock._gone
-        with mock.patch("distrilock._gone", lambda why: gc.collect() and really(why)):
+        really = _errors.session_ended
+        with mock.patch("distrilock._session.session_ended", lambda why: gc.collect() and really(why)):
             process = multiprocessing.get_context("fork").Process(target=int)
             process.start()
         process.join(TIMEOUT)
@@ -875,7 +862,7 @@ class ClientTest(unittest.TestCase):
         def wait() -> None:
             try:
                 client.acquire("a")
-            except distrilock.ServerGone as error:
+            except distrilock.ConnectionError as error:
                 refused.append(error.code)
 
         thread = threading.Thread(target=wait)
@@ -887,7 +874,7 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(refused, ["SESSION_GONE"])
         self.assertLessEqual(set(threading.enumerate()), before)
         self.assertTrue(lock.lost.is_set())
-        self.assertRaises(distrilock.ServerGone, client.acquire, "a")
+        self.assertRaises(distrilock.ConnectionError, client.acquire, "a")
         self.assertTrue(is_free(self.other, "a"))
 
     def test_each_thread_gets_its_own_session_error(self) -> None:
@@ -899,7 +886,7 @@ class ClientTest(unittest.TestCase):
                     raise KeyError(name)
                 except KeyError:
                     self.client.acquire("a")
-            except distrilock.ServerGone as error:
+            except distrilock.ConnectionError as error:
                 errors[name] = error
 
         self.other.acquire("a")
@@ -1010,7 +997,7 @@ class ClockTest(unittest.TestCase):
             server.before["release"] = refuse
             self.assertRaises(distrilock.LockError, lock.release)
             self.assertEqual((held, lock.held), ([False], False))
-            self.assertRaises(distrilock.LockLost, lock.check)
+            self.assertRaises(distrilock.LockLostError, lock.check)
             del server.before["release"]
             self.assertTrue(lock.release())
             heard = [server.heard.get() for _ in range(4)]
@@ -1032,7 +1019,7 @@ class ClockTest(unittest.TestCase):
                 second.before["acquire"] = lambda: next(refusals)
                 self.assertTrue(client.acquire("a").held)
                 # A new request is rejected instead of retried.
-                with self.assertRaises(distrilock.LockError) as refusal:
+                with self.assertRaises(distrilock.ConnectionError) as refusal:
                     client.acquire("b")
                 self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
@@ -1054,7 +1041,7 @@ class ClockTest(unittest.TestCase):
 
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.before.update(acquire=lambda: time.sleep(0.2), renew=lose)
-            with self.assertRaises(distrilock.LockError) as refusal:
+            with self.assertRaises(distrilock.ConnectionError) as refusal:
                 client.acquire("a", max_hold=10)
             self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
@@ -1081,7 +1068,7 @@ class ClockTest(unittest.TestCase):
         main = threading.get_ident()
         self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
         for (op, call), code in itertools.product(calls, codes):
-            error = distrilock._CLASSES.get(code, distrilock.LockError)("of another lock", code)
+            error = _errors.ERROR_CLASSES.get(code, distrilock.LockError)("of another lock", code)
             pending = [error]
             with self.subTest(op=op, code=code), FakeServer({}) as server:
                 server.before[op] = interrupt
@@ -1094,8 +1081,8 @@ class ClockTest(unittest.TestCase):
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", mode="EX")
             server.before["convert"] = lambda: None if is_over.wait(TIMEOUT) else "INTERNAL"
-            with mock.patch("distrilock.RESPONSE_SECONDS", 0):
-                self.assertRaises(distrilock.LockTimeout, lock.convert, "PW", 0)
+            with mock.patch("distrilock._clock.RESPONSE_SECONDS", 0):
+                self.assertRaises(distrilock.ConnectionError, lock.convert, "PW", 0)
             self.assertEqual((lock.mode, lock.token), ("EX", 7))
             is_over.set()
             client.ask("status")  # its response follows the conversion's
@@ -1127,8 +1114,8 @@ class ClockTest(unittest.TestCase):
             self.assertTrue(lock.release())
 
     def test_lock_without_expiry_survives_rejection_of_its_first_ttl(self) -> None:
-        now, delays = distrilock._now(), [0]
-        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+        now, delays = _clock.now(), [0]
+        with mock.patch.object(_clock, "now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a")
                 refusals = iter(["STORE_UNAVAILABLE"])
@@ -1139,8 +1126,8 @@ class ClockTest(unittest.TestCase):
                     lock.renew()
 
     def test_rejected_shorter_ttl_applies_after_a_pending_longer_ttl(self) -> None:
-        now, delays = distrilock._now(), [0]
-        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+        now, delays = _clock.now(), [0]
+        with mock.patch.object(_clock, "now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", ttl=60)
                 sent, refusals = threading.Event(), iter([None, "STORE_UNAVAILABLE"])
@@ -1148,7 +1135,7 @@ class ClockTest(unittest.TestCase):
                 lock._send_renewal(120)
                 shorter = lock._send_renewal(15)
                 sent.set()
-                self.assertRaises(distrilock.LockError, shorter.result)
+                self.assertRaises(distrilock.LockError, _waiting.run, shorter.result())
                 server.answers["renew"] = {"expiresIn": 120_000}
                 lock.renew()
                 delays.append(15)
@@ -1167,7 +1154,7 @@ class ClockTest(unittest.TestCase):
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.before["acquire"] = lambda: time.sleep(0.4)
             server.before["renew"] = lambda: None if is_over.wait(TIMEOUT) else "INTERNAL"
-            self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.5, max_hold=30)
+            self.assertRaises(distrilock.ConnectionError, client.acquire, "a", wait=0.5, max_hold=30)
             is_over.set()
             heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
             self.assertEqual(heard, ["hello", "acquire", "renew", "cancel"])
@@ -1182,8 +1169,8 @@ class ClockTest(unittest.TestCase):
             self.assertEqual(heard, ["hello", "acquire", "renew", "release"])
 
     def test_slow_renewal_does_not_shorten_max_hold(self) -> None:
-        now, delays = distrilock._now(), [0]
-        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+        now, delays = _clock.now(), [0]
+        with mock.patch.object(_clock, "now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", max_hold=600)
                 # The response reports 2 s remaining.
@@ -1192,8 +1179,8 @@ class ClockTest(unittest.TestCase):
                 lock.check()
 
     def test_time_to_stop_does_not_shrink_as_max_hold_runs_out(self) -> None:
-        now, delays = distrilock._now(), [0.0]
-        with mock.patch.object(distrilock, "_now", lambda: now + sum(delays)):
+        now, delays = _clock.now(), [0.0]
+        with mock.patch.object(_clock, "now", lambda: now + sum(delays)):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a", ttl=30, max_hold=600)
                 # The response reports 2 s remaining. With a 30 s TTL, 0.9 s of that is the stop margin.
@@ -1219,7 +1206,7 @@ class ClockTest(unittest.TestCase):
                 lock = client.acquire("a")
                 server.is_silent = True
                 server.before[op] = lambda: server.connection.shutdown(socket.SHUT_RDWR)
-                with self.assertRaises(distrilock.LockLost):
+                with self.assertRaises(distrilock.LockLostError):
                     ask(lock)
 
     def test_holders_know_of_a_close_before_the_server_does(self) -> None:
@@ -1253,10 +1240,10 @@ class ClockTest(unittest.TestCase):
             lock = client.acquire("a")
             server.is_silent = True
             self.assertTrue(lock.lost.wait(TIMEOUT))
-            self.assertRaises(distrilock.LockLost, lock.check)
+            self.assertRaises(distrilock.LockLostError, lock.check)
 
     def test_holder_has_time_to_stop_before_an_expired_lock_is_released(self) -> None:
-        with FakeServer({}) as server, mock.patch("distrilock.STOP_SECONDS", 600):
+        with FakeServer({}) as server, mock.patch("distrilock._clock.STOP_SECONDS", 600):
             with distrilock.connect(server.url) as client:
                 self.assertTrue(client.acquire("a", max_hold=0.1).lost.wait(TIMEOUT))
                 client.ask("status")
@@ -1265,26 +1252,26 @@ class ClockTest(unittest.TestCase):
             self.assertIn(heard, (["hello", "acquire", "status"], ["hello", "acquire", "renew", "status"]))
 
     def test_lock_granted_during_a_stall_is_requested_again(self) -> None:
-        really, asleep = distrilock._now, [0.0]
+        really, asleep = _clock.now, [0.0]
         hello = {"grace": 2_000, "secret": "x"}
         with FakeServer(hello) as one, FakeServer(hello) as two:
             one.before["acquire"] = lambda: asleep.__setitem__(0, 5.0)
-            with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+            with mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
                 with distrilock.connect([one.url, two.url]) as client:
                     self.assertTrue(client.acquire("a").held)
 
     def test_short_wait_gets_its_response_after_a_stall(self) -> None:
-        really, asleep = distrilock._now, [0.0]
+        really, asleep = _clock.now, [0.0]
         hello = {"grace": 2_000, "secret": "x"}
         for wait in (0, 1):
             with FakeServer(hello) as one, FakeServer(hello) as two:
                 one.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 5)
-                with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                with mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
                     with distrilock.connect([one.url, two.url]) as client:
                         self.assertTrue(client.acquire("a", wait=wait).held)
 
     def test_last_server_may_take_most_of_a_short_connect_timeout_for_its_answer(self) -> None:
-        really, passed = distrilock._now, [0.0]
+        really, passed = _clock.now, [0.0]
 
         def delay() -> None:
             time.sleep(0.1)
@@ -1292,7 +1279,7 @@ class ClockTest(unittest.TestCase):
             time.sleep(0.1)
 
         with FakeServer({}) as server, mock.patch.multiple(
-            distrilock, HEAD_START_SECONDS=50, SLICE_SECONDS=0.01, _now=lambda: really() + passed[0]
+            _clock, HEAD_START_SECONDS=50, SLICE_SECONDS=0.01, now=lambda: really() + passed[0]
         ):
             server.before["hello"] = delay
             distrilock.connect(server.url, connect_timeout=50).close()
@@ -1301,7 +1288,7 @@ class ClockTest(unittest.TestCase):
         program = "import distrilock, sys; print(distrilock.connect(sys.argv[1]).acquire('a', wait=1).token)"
 
         def stop() -> None:
-            for pause, number in ((0.1, signal.SIGSTOP), (1 + distrilock.RESPONSE_SECONDS, signal.SIGCONT)):
+            for pause, number in ((0.1, signal.SIGSTOP), (1 + _clock.RESPONSE_SECONDS, signal.SIGCONT)):
                 time.sleep(pause)
                 child.send_signal(number)
             time.sleep(0.05)  # The thread that waits wakes first.
@@ -1312,25 +1299,25 @@ class ClockTest(unittest.TestCase):
             self.assertEqual(child.communicate(timeout=TIMEOUT)[0], b"7\n")
 
     def test_grant_after_a_stall_is_held_once_validity_is_confirmed(self) -> None:
-        really, asleep = distrilock._now, [0.0]
+        really, asleep = _clock.now, [0.0]
         for ping in ({"validFor": 60_000}, {}):
             with FakeServer({"validFor": 60_000}) as server:
                 server.answers["ping"] = ping
                 server.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 70)
-                with mock.patch("distrilock._now", lambda: really() + asleep[0]):
+                with mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
                     with distrilock.connect(server.url) as client:
                         if ping:
                             self.assertTrue(client.acquire("a").held)
                         else:
-                            with self.assertRaises(distrilock.LockError) as refusal:
+                            with self.assertRaises(distrilock.ConnectionError) as refusal:
                                 client.acquire("a")
                             self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
     def test_client_sends_bye_after_stalling_past_its_grace_period(self) -> None:
-        really = distrilock._now
+        really = _clock.now
         with FakeServer({"grace": 1_500, "secret": "x"}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
-            with mock.patch("distrilock._now", lambda: really() + 2):
+            with mock.patch("distrilock._clock.now", lambda: really() + 2):
                 self.assertTrue(lock.lost.wait(TIMEOUT))
                 while server.heard.get(timeout=TIMEOUT) != "bye":
                     pass
@@ -1357,32 +1344,32 @@ class ClockTest(unittest.TestCase):
             with distrilock.connect(server.url, connect_timeout=1) as client:
                 lock = client.acquire("a")
                 server.hang_up()
-                with mock.patch("distrilock.RESPONSE_SECONDS", 0):
+                with mock.patch("distrilock._clock.RESPONSE_SECONDS", 0):
                     for give_up in (lambda: client.who("a"), lambda: client.acquire("b", wait=0)):
-                        with self.assertRaises(distrilock.ServerGone) as caught:
+                        with self.assertRaises(distrilock.ConnectionError) as caught:
                             give_up()
                         self.assertEqual(caught.exception.code, "UNREACHABLE")
-                    self.assertRaises(distrilock.LockTimeout, client.acquire, "b", wait=0.05)
+                    self.assertRaises(distrilock.ConnectionError, client.acquire, "b", wait=0.05)
                 lock.check()
 
-    def test_wait_expiring_during_an_outage_raises_timeout(self) -> None:
+    def test_wait_expiring_during_an_outage_raises_connection_error(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.hang_up()
-            with self.assertRaises(distrilock.LockTimeout) as caught:
+            with self.assertRaises(distrilock.ConnectionError) as caught:
                 client.acquire("a", wait=0.05)
-            self.assertIsInstance(caught.exception.__cause__, distrilock.ServerGone)
+            self.assertEqual(caught.exception.code, "UNREACHABLE")
 
     def test_cleanup_shares_one_timeout_on_an_unresponsive_server(self) -> None:
         waits: List[float] = []
-        really = distrilock._Latch.wait
+        really = _waiting.Latch.block
 
-        def wait(latch: Any, timeout: float = -1) -> bool:
+        def wait(latch: Any, timeout: float = -1) -> None:
             waits.append(timeout)
             return really(latch, timeout)
 
-        with FakeServer({}) as server, mock.patch("distrilock.RESPONSE_SECONDS", 0.5):
-            with mock.patch("distrilock._Latch.wait", wait), self.assertRaises(ZeroDivisionError):
-                with distrilock.connect(server.url) as client, client.lock("a"), client.lock("a"):
+        with FakeServer({}) as server, mock.patch("distrilock._clock.RESPONSE_SECONDS", 0.5):
+            with mock.patch("distrilock._waiting.Latch.block", wait), self.assertRaises(ZeroDivisionError):
+                with distrilock.connect(server.url) as client, client.lock("a"), client.lock("b"):
                     server.is_silent = True
                     waits.clear()
                     raise ZeroDivisionError
@@ -1398,7 +1385,7 @@ class ClockTest(unittest.TestCase):
 
         program = (
             "import distrilock, sys\n"
-            "distrilock.RESPONSE_SECONDS = 1_000\n"
+            "distrilock._clock.RESPONSE_SECONDS = 1_000\n"
             "clients = [distrilock.connect(url) for url in sys.argv[1:]]\n"
         )
         with contextlib.ExitStack() as stack:
@@ -1502,7 +1489,7 @@ class SeveralDaemonsTest(unittest.TestCase):
         with FakeServer(hello) as one, FakeServer({**hello, "waiting": [2]}) as two:
             one.before["acquire"] = lambda: "TIMEOUT"
             with distrilock.connect([one.url, two.url]) as client:
-                self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=1)
+                self.assertRaises(distrilock.LockBusyError, client.acquire, "a", wait=1)
                 one.hang_up()
                 try:
                     self.assertEqual([two.heard.get(timeout=TIMEOUT) for _ in range(2)], ["hello", "cancel"])
@@ -1513,7 +1500,7 @@ class SeveralDaemonsTest(unittest.TestCase):
         with FakeServer({}) as server:
             server.before["acquire"] = lambda: time.sleep(0.1) or "NOT_HELD"
             with distrilock.connect(server.url) as client:
-                self.assertRaises(distrilock.LockTimeout, client.acquire, "a", wait=0.05)
+                self.assertRaises(distrilock.ConnectionError, client.acquire, "a", wait=0.05)
             self.assertEqual([server.heard.get() for _ in range(3)], ["hello", "acquire", "bye"])
 
     def test_loss_reports_the_access_key_rejection(self) -> None:
@@ -1524,7 +1511,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 one.hang_up()
                 while lock.held:  # This thread detects the expiry itself.
                     time.sleep(0)
-                with self.assertRaisesRegex(distrilock.LockLost, f"{two.url}: Cannot do that: test"):
+                with self.assertRaisesRegex(distrilock.LockLostError, f"{two.url}: Cannot do that: test"):
                     lock.check()
 
     def test_break_during_release_is_a_loss_but_expiry_is_not(self) -> None:
@@ -1588,18 +1575,18 @@ class SeveralDaemonsTest(unittest.TestCase):
                 lock.check()
 
     def test_stall_within_the_grace_period_keeps_the_connection(self) -> None:
-        really = distrilock._now
+        really = _clock.now
         with FakeServer({"grace": 90_000, "secret": "x"}) as server, distrilock.connect(server.url) as client:
             client.acquire("a")
-            with mock.patch("distrilock._now", lambda: really() + 40):
+            with mock.patch("distrilock._clock.now", lambda: really() + 40):
                 self.assertEqual([server.heard.get(timeout=TIMEOUT) for _ in range(3)], ["hello", "acquire", "ping"])
 
     def test_conversion_granted_before_a_stall_reports_the_loss(self) -> None:
-        really, asleep = distrilock._now, [0.0]
-        with FakeServer({}) as server, mock.patch("distrilock._now", lambda: really() + asleep[0]):
+        really, asleep = _clock.now, [0.0]
+        with FakeServer({}) as server, mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
             server.before["convert"] = lambda: asleep.__setitem__(0, 61.0)
             with distrilock.connect(server.url) as client:
-                self.assertRaises(distrilock.LockLost, client.acquire("a", mode="PR", ttl=60).convert, "EX")
+                self.assertRaises(distrilock.LockLostError, client.acquire("a", mode="PR", ttl=60).convert, "EX")
 
     def test_conversion_missing_from_the_store_is_repeated(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
@@ -1677,7 +1664,8 @@ class SeveralDaemonsTest(unittest.TestCase):
                     lock.check()
 
     def test_killed_daemon_loses_locks_and_waiters_fail_over(self) -> None:
-        with distrilock.connect(SERVERS[1]) as other, distrilock.connect(reversed(SERVERS[1:4])) as client:
+        servers = reversed(SERVERS[1:4])
+        with distrilock.connect(SERVERS[1]) as other, distrilock.connect(servers, grace=0) as client:
             lock = client.acquire("b")
             holder = other.acquire("b")
             tokens: List[int] = []

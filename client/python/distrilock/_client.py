@@ -1,0 +1,276 @@
+"""Client operations and failover between sessions, and the handlers for process exit and fork."""
+from __future__ import annotations
+
+import atexit
+import functools
+import math
+import os
+import socket
+import ssl
+import threading
+import warnings
+import weakref
+from typing import Any, Callable, Generic, Iterable, List, Optional, Set, Tuple, Type, TypeVar, Union, cast
+
+from . import _clock as clock
+from ._connection import (
+    PORT, connections, display_name, parse_address, program_name, read_settings, read_text, rereading,
+    tls_context,
+)
+from ._errors import (
+    ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
+    ignoring, invalid, is_interrupt, sentence, session_ended,
+)
+from ._lock import BaseLock, release_quietly
+from ._nesting import check_self_deadlock, enter_block, find_reusable
+from ._options import Duration, Names, to_fields, to_names, to_seconds
+from ._session import Session
+from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
+
+GRACE_SECONDS = 10.0
+TERM_SECONDS_MIN = 1.0  # prevents a busy loop if a leader's work returns immediately
+DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functions, so that their blocks nest
+
+LockT = TypeVar("LockT", bound=BaseLock)
+
+
+class BaseClient(Generic[LockT]):
+    """
+    The part of a client that the synchronous and asyncio interfaces share. A client has one current session,
+    and opens a new session when a request finds that it has ended.
+    """
+
+    def __init__(
+        self,
+        servers: Union[str, Iterable[str], None] = None,
+        *,
+        prefix: str = "",
+        name: Optional[str] = None,
+        host: Optional[str] = None,
+        access_key: Union[str, Callable[[], Optional[str]], None] = None,
+        ca_file: Optional[str] = None,
+        grace: Optional[Duration] = None,
+        connect_timeout: Duration = 10,
+    ) -> None:
+        if servers is None:
+            settings = read_settings()
+            servers = settings.get("DISTRILOCK_SERVER", f"distrilock://127.0.0.1:{PORT}")
+            ca_file = ca_file or settings.get("DISTRILOCK_CA_FILE")
+            if access_key is None and "DISTRILOCK_ACCESS_KEY_FILE" in settings:
+                access_key = rereading(read_text, settings["DISTRILOCK_ACCESS_KEY_FILE"])
+        servers = servers.split(",") if isinstance(servers, str) else servers
+        self._servers = [parse_address(server) for server in servers]
+        if not self._servers:
+            raise invalid("Invalid servers=[]: expected at least one address.")
+        self._name = display_name(program_name()) if name is None else name
+        self._host = display_name(socket.gethostname()) if host is None else host
+        self._grace = GRACE_SECONDS if grace is None else to_seconds("grace", grace)
+        self._is_grace_explicit = grace is not None
+        if not isinstance(prefix, str):
+            raise TypeError(f"prefix must be a str, got {type(prefix).__name__}.")
+        self._prefix = prefix
+        self._scope = object()  # only blocks with the same scope count as nested
+        self._access_key = access_key
+        self._tls = rereading(tls_context, ca_file) if ca_file else ssl.create_default_context
+        self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
+        self._is_closed = False
+        self._sessions: Set[Session] = set()
+        self._opening = threading.RLock()
+        _clients.add(self)
+        # During the first connect, other exceptions (from the access key callback, say) propagate to the
+        # caller.
+        self._retryable: Tuple[Type[Exception], ...] = (OSError, LockError, ValueError)
+        self._on_created()
+
+    def _on_created(self) -> None:
+        """Lets the synchronous client connect in its constructor."""
+
+    def _lock_factory(self, options: Message) -> Callable[[Session, Message, Message, float], LockT]:
+        """Validates the callbacks in `options`, and returns the constructor for this interface's locks."""
+        raise NotImplementedError
+
+    def _open(self, stacklevel: int) -> Steps[None]:
+        given = (yield from self._session()).hello.get("grace", 0)
+        if self._is_grace_explicit and given < round(self._grace * 1000):
+            text = f"The server reduced the grace period from {self._grace:g} s to {given / 1000:g} s."
+            warnings.warn(text, stacklevel=stacklevel)
+
+    def _offline_timeout(self) -> float:
+        return max(self._connect_timeout, 0.1)
+
+    def _ask(self, op: str, fields: Message) -> Steps[Message]:
+        if op in ("releaseAll", "release", "cancel", "convert", "renew"):
+            raise invalid(f"ask() does not support {op}. Use the Lock methods or close().")
+        # A draining daemon rejects new sessions but still serves sessions that hold locks.
+        holding = next((one for one in list(self._sessions) if one.end is None and one._locks), None)
+        session = holding if holding is not None and self._current() is None else (yield from self._session())
+        return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
+
+    def _leader(self, name: str) -> Steps[Optional[Message]]:
+        report = yield from self._ask("who", {"name": name})
+        for party in (*report["held"], report.get("outsideHolder")):
+            if party and party["mode"] == "EX":
+                return {"value": party.get("reason"), **{key: party.get(key) for key in ("token", "since", "client")}}
+        return None
+
+    def _enter(self, names: Names, taken: List[LockT], reentrant: bool, **options: Any) -> Steps[LockT]:
+        """Starts a `lock()` block. `taken` stays empty if the lock of an enclosing block is reused."""
+        names = to_names(names)
+        if reentrant and (outer := find_reusable(self._scope, names, options)):
+            return cast(LockT, outer)
+        lock = yield from self._acquire(names, taken, **options)
+        enter_block(self._scope, lock)
+        return lock
+
+    def _campaign(self, name: str, taken: List[LockT], **options: Any) -> Steps[Optional[LockT]]:
+        """Waits for leadership, retrying through outages. Returns None once the client is closed."""
+        failures = 0
+        while not self._is_closed:
+            with ignoring(ConnectionError, LockBusyError, LockLostError):
+                return (yield from self._acquire(name, taken, **options))
+            yield from release_quietly(taken)
+            taken.clear()
+            yield from sleep(clock.backoff(failures))
+            failures += 1
+        return None
+
+    def _acquire(self, names: Names, taken: List[LockT], **options: Any) -> Steps[LockT]:
+        """Appends each grant to `taken` on arrival, so that the caller can release it after any interrupt."""
+        wait: Optional[float] = options.pop("wait", None)
+        wait = None if wait is None else to_seconds("wait", wait)
+        until = math.inf if wait is None else clock.now() + wait
+        names = to_names(names)
+        is_single = len(names) == 1 and options.get("any") is None
+        fields = to_fields(**options, **({"name": names[0]} if is_single else {"names": names}))
+        create_lock = self._lock_factory(options)
+        options.update({name: to_seconds(name, options[name]) for name in ("ttl", "max_hold") if options.get(name)})
+        if wait != 0:
+            check_self_deadlock(self._scope, names, options)
+        due = clock.now()
+        if options.get("on_yield"):
+            fields["yield"] = True
+        has_failed_over, failures = False, 0
+        deadline = due + clock.RESPONSE_SECONDS if wait == 0 else until
+        while True:
+            session = yield from self._session(deadline)
+            left = None if wait is None else max(until - clock.now(), 0)
+            granted = functools.partial(create_lock, session, options)
+            if "every" in fields:
+                fields["overdue"] = round((clock.now() - due) * 1000)
+            try:
+                yield from session.ask("acquire", fields, left, lambda *grant: taken.append(granted(*grant)))
+                yield from taken[-1]._confirm(until)
+                return taken[-1]
+            except LockBusyError as error:
+                if wait and error.code == "BUSY" and not is_interrupt(error):
+                    raise LockBusyError(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
+                raise
+            except LockError as error:
+                if is_interrupt(error):
+                    raise
+                # The store outage that ended the previous session may be ongoing, so keep retrying.
+                if has_failed_over and error.code == "STORE_UNAVAILABLE" and not taken and clock.now() < until:
+                    yield from sleep(min(clock.backoff(failures), until - clock.now()))
+                    failures += 1
+                    continue
+                # Retry if the session has ended, the server is draining, or the request ended with an unknown
+                # outcome while disconnected [P-25].
+                session.is_draining |= error.code == "DRAINING"
+                is_unknown = error.code == "NOT_HELD" and not taken
+                # After a process stall, the session may have expired and taken the new lock with it.
+                is_past = session.end is not None or clock.now() >= session.alive_until
+                is_unconfirmed = bool(taken) and error.code == "STORE_UNAVAILABLE"
+                is_over = is_past and (is_unconfirmed or isinstance(error, (NoSessionError, LockLostError)))
+                if self._is_closed or not (session.is_draining or is_over or is_unknown):
+                    raise
+                if is_over and not has_failed_over and clock.now() > until + clock.RESPONSE_SECONDS:
+                    deadline = clock.now() + clock.RESPONSE_SECONDS  # The process stalled, so allow one final attempt.
+                if clock.now() >= deadline:
+                    raise ConnectionError(str(error), "UNREACHABLE") from error
+                if is_over:
+                    taken.clear()
+                has_failed_over |= not is_unknown
+            # Add jitter, so that the clients of a failed server do not all retry together.
+            yield from sleep(clock.backoff(0))
+
+    def _current(self) -> Optional[Session]:
+        """Returns the session for new requests, skipping draining sessions, which only keep their locks."""
+        for session in list(self._sessions):
+            if session.end is None and not session.is_draining:
+                return session
+            if session.end is not None and not session._thread.is_alive():
+                self._sessions.discard(session)
+        return None
+
+    def _session(self, until: float = math.inf) -> Steps[Session]:
+        """
+        Returns the session for new requests, opening one if necessary. Connecting continues in the background
+        after `until`, so that a later caller can use the session.
+        """
+        if self._is_closed:
+            exit_daemon_thread()
+            raise session_ended("the client was closed")
+        self._connect_until = clock.now() + self._offline_timeout()
+        with self._opening:
+            session = self._current() or Session(self)
+        timeout = max(min(until, self._connect_until) - clock.now(), 0.1)
+        if (yield from session.opened.wait(timeout)) and session.hello:
+            self._retryable = (Exception,)
+            return session
+        if self._is_closed:
+            raise session_ended("the client was closed")
+        failures = [session.failures.get(one, TimeoutError("response timed out")) for one in self._servers]
+        for last in failures:
+            if not isinstance(last, self._retryable):
+                raise last
+        text = "; ".join(f"{server.geturl()}: {error}" for server, error in zip(self._servers, failures))
+        # A rejection from one server is more informative than another server being unreachable.
+        cause = next((one for one in failures if isinstance(one, LockError)), last)
+        code = cause.code if isinstance(cause, LockError) and cause.code != "TIMEOUT" else "UNREACHABLE"
+        raise ERROR_CLASSES.get(code, NoSessionError)(sentence(f"Cannot connect to {text}"), code) from cause
+
+
+_clients: weakref.WeakSet[BaseClient[Any]] = weakref.WeakSet()
+_disowned: list[socket.socket] = []  # sockets inherited from the parent process
+
+
+def close_clients(clients: List[BaseClient[Any]]) -> Steps[List[Session]]:
+    """Closes clients concurrently, so that timeouts from unresponsive servers do not add up."""
+    for client in clients:
+        client._is_closed = True
+    sessions = [session for client in clients for session in list(client._sessions)]
+    for session in sessions:
+        session.send_bye()
+    for session in sessions:
+        yield from session.close()
+    return sessions
+
+
+def _close_all() -> None:
+    begin_exit()
+    for session in run(close_clients(list(_clients))):
+        session.join()
+
+
+def _disown_all() -> None:
+    # Finalizers that run during this function must not wait for a response.
+    io_threads.add(threading.get_ident())
+    for client in list(_clients):
+        client._opening = threading.RLock()
+        for session in list(client._sessions):
+            session.disown()
+    io_threads.clear()
+    # Close the inherited sockets but keep their descriptor numbers in use, because gevent may be polling
+    # them.
+    with socket.socket() as other:
+        for connection in list(connections):
+            if connection.fileno() >= 0:
+                os.dup2(other.fileno(), connection.fileno(), inheritable=False)
+    # The child may reuse these descriptor numbers, so later forks and garbage collection must not touch them.
+    _disowned.extend(connections)
+    connections.clear()
+
+
+atexit.register(_close_all)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_disown_all)

@@ -1,0 +1,34 @@
+"""The clock, timeouts and lease arithmetic."""
+from __future__ import annotations
+
+import random
+import sys
+import time
+from typing import Optional
+
+RESPONSE_SECONDS = 2.0  # how long to wait for a response after `wait` expires
+RESUME_SECONDS_MAX = 1.0  # maximum backoff between connection attempts
+SLICE_SECONDS = 2.0  # longest sleep of the I/O thread, because timers stop during system suspend
+HEAD_START_SECONDS = 1.0  # how long to wait for a server before also trying the next
+STOP_SECONDS = 1.0  # time for the holder of an expired lock to stop before the client releases it
+RECORD_SECONDS = 5.0  # how long a clustered daemon tries to write a request to etcd before rejecting it
+STORE_RETRY_SECONDS = 30.0  # how long to retry while the server's store is unavailable
+
+
+def now() -> float:
+    """Returns monotonic seconds including system suspend, which time.monotonic() omits on Linux and macOS."""
+    if sys.platform == "win32":
+        return time.monotonic()
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+def deadline_of(since: float, life: float, left: Optional[float] = None) -> float:
+    """
+    Returns the local deadline of a lease. The safety margin is 2% of the time `left` for clock drift, plus 3%
+    of the full duration (at most 1 s) for the holder to stop.
+    """
+    return since + (life if left is None else left) * 0.98 - min(life * 0.03, 1.0)
+
+
+def backoff(attempt: int) -> float:
+    return min(RESUME_SECONDS_MAX, 0.1 * 2.0 ** min(attempt, 30)) * random.uniform(0.5, 1)

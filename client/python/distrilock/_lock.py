@@ -1,0 +1,259 @@
+"""
+The state and operations of a granted lock.
+
+Expiry is tracked on the local clock, from when the request was sent and minus a safety margin, so a lock
+expires locally before it expires on the server. A lost lock is never reacquired automatically.
+"""
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import Any, Callable, Dict, Iterable, Optional
+
+from . import _clock as clock
+from ._errors import (
+    ConnectionError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
+    is_interrupt, sentence,
+)
+from ._options import Duration, to_fields, to_seconds
+from ._session import Request, Session
+from ._waiting import Latch, Steps, may_wait, sleep
+
+TTL_MS_MIN = 100  # the server rejects shorter TTLs
+
+
+class BaseLock:
+    """The part of a lock that the synchronous and asyncio interfaces share."""
+
+    def __init__(self, session: Session, options: Message, grant: Message, sent: float) -> None:
+        every = grant.get("all", [grant])
+        self.name: str = grant["name"]
+        self.tokens: Dict[str, int] = {}
+        for one in every:  # the slots of a semaphore share one name
+            self.tokens.setdefault(one["name"], one["token"])
+        self.slot: Optional[int] = grant.get("slot")  # zero-based; the first if several were taken
+        self.slots: Dict[int, int] = {one["slot"]: one["token"] for one in every if "slot" in one}
+        # Values stored by previous holders: `text`, and `valid` (False if the writer died without releasing).
+        self.values: Dict[str, Message] = {one["name"]: one["value"] for one in every if "value" in one}
+        self.mode: str = grant["mode"]
+        self._lost = Latch()
+        self._block_owner: object = None  # the thread or task whose `lock()` block is running
+        self._id: int = grant["lock"]
+        self._session = session
+        self._options = options
+        self._loss_text: Optional[str] = None  # set once the lock is lost
+        self._loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
+        self._is_releasing = self._is_released = False
+        self._has_early_yield = self._is_handed_over = False
+        self._ttl: float = options.get("ttl") or math.inf
+        self._max_hold: float = options.get("max_hold") or math.inf
+        # After a long wait the time of the grant is unknown, so a renewal must establish the remaining time.
+        self._is_late = clock.now() - sent > min(self._ttl / 3, self._max_hold / 100)
+        self._until = clock.deadline_of(clock.now() if self._is_late else sent, min(self._ttl, self._max_hold))
+        self._renew_at = sent + self._ttl / 3
+        self._last_change = 0
+        self._renewal: Optional[Request] = None  # the most recent renewal
+        # If the session's validity has run out (after a stall, for example), confirm it with a ping [P-18].
+        self._validity_ping = session.ping() if clock.now() >= session.valid_until else None
+        session.track(self._id, self)
+
+    def __repr__(self) -> str:
+        return f"<distrilock.Lock {self.name} {self.mode} token={self.token} held={self.held}>"
+
+    @property
+    def token(self) -> int:
+        return self.tokens[self.name]
+
+    @property
+    def held(self) -> bool:
+        return not self._is_releasing and not self._is_lost()
+
+    def check(self) -> None:
+        """Raises LockLostError unless the lock is held."""
+        if not self.held:
+            state = f"lost: {self._loss_text}" if self._loss_text else "already released"
+            raise LockLostError(sentence(f'Lock "{self.name}" was {state}'), "NOT_HELD")
+
+    def _release(self, timeout: float = -1) -> Steps[bool]:
+        if not self._is_released and not self._is_lost():
+            # Never reset this flag: the release may take effect before the response, or despite an error.
+            self._is_releasing = True
+            try:
+                # A lock that is already gone counts as released. An earlier loss is reported by a push.
+                with ignoring(LockLostError, NoSessionError):
+                    request = Request("release", {"lock": self._id}, self._released)
+                    self._session.send(request)
+                    if may_wait():
+                        yield from request.result(timeout)
+                self._released()
+            finally:
+                self._session.track(self._id, None)
+        return self._loss_text is None
+
+    def _released(self, *_: object) -> None:
+        self._is_releasing = self._is_released = True
+        self._session.track(self._id, None)
+
+    def _convert(self, mode: str, wait: Optional[Duration]) -> Steps[None]:
+        def done(response: Message, _sent: float) -> None:
+            self.mode, self.tokens[self.name] = response["mode"], response["token"]
+            self.values = {self.name: response["value"]} if "value" in response else {}
+
+        self.check()
+        wait = None if wait is None else to_seconds("wait", wait)
+        yield from self._request("convert", {"lock": self._id, "mode": mode}, wait, done)
+        if self._is_lost():  # The process may have stalled since the response was sent.
+            self.check()
+
+    def _renew(self, ttl: Optional[Duration]) -> Steps[None]:
+        self.check()
+        yield from self._detect_loss(self._send_renewal(None if ttl is None else to_seconds("ttl", ttl)).result())
+
+    def _set_value(self, text: str) -> Steps[None]:
+        self.check()
+        yield from self._request("set", {"lock": self._id, "value": text})
+
+    def _set_done(self) -> Steps[None]:
+        self.check()
+        try:
+            yield from self._retry_on_outage(lambda: self._request("set", {"lock": self._id, "done": True}))
+        except LockError:
+            self.check()
+            raise
+
+    def _retry_on_outage(self, ask: Callable[[], Steps[None]], until: float = math.inf) -> Steps[None]:
+        """Retries on STORE_UNAVAILABLE while the lock is held. Raises the last error."""
+        until = min(until, clock.now() + clock.STORE_RETRY_SECONDS)
+        while True:
+            try:
+                return (yield from ask())
+            except LockError as error:
+                if error.code != "STORE_UNAVAILABLE" or clock.now() >= until or is_interrupt(error):
+                    raise
+                yield from sleep(0.5)
+                if not self.held:
+                    raise
+
+    def _request(self, *request: Any) -> Steps[None]:
+        return self._detect_loss(self._session.ask(*request))
+
+    def _detect_loss(self, request: Steps[Message]) -> Steps[None]:
+        """Runs a request, and reports the end of the session as LockLostError."""
+        try:
+            yield from request
+        except NoSessionError:
+            self.check()
+            raise
+
+    def _confirm(self, until: float) -> Steps[None]:
+        """Confirms that a new grant is still valid, within the wait that ends at `until`."""
+
+        def response(request: Request) -> Steps[Message]:
+            left = max(until + clock.RESPONSE_SECONDS - clock.now(), clock.RESPONSE_SECONDS / 2)
+            return request.result(-1 if left == math.inf else left)
+
+        try:
+            if self._validity_ping is not None:
+                yield from response(self._validity_ping)
+            if self._is_late:
+                self.check()
+                yield from self._retry_on_outage(lambda: self._detect_loss(response(self._send_renewal())), until)
+            self.check()
+        except NoResponseError:
+            self._session.send(Request("cancel", {"request": self._id}))
+            self._released()
+            raise
+        except LockLostError as error:
+            # The caller never received the lock, so report an outage rather than a lost lock.
+            is_outage = self._loss_reason == "store" or clock.now() >= self._session.valid_until
+            if is_outage and self._session.end is None and not is_interrupt(error):
+                raise ConnectionError(str(error), "STORE_UNAVAILABLE") from error
+            raise
+        if self._options.get("on_yield"):
+            self._session.run(self._hand_over)
+
+    def _hand_over(self) -> None:
+        self._is_handed_over = True
+        if self._has_early_yield and self.held:
+            self._call("on_yield")
+
+    def _deadline(self) -> float:
+        is_pending = self._validity_ping is not None and not self._validity_ping.settled.is_open
+        return min(self._until, self._session.alive_until, math.inf if is_pending else self._session.valid_until)
+
+    def _is_lost(self) -> bool:
+        """Also checks the clock, because the I/O thread may be delayed."""
+        self._check_expiry()
+        return self._loss_text is not None
+
+    def _check_expiry(self) -> None:
+        """
+        Marks the lock as lost if it has expired. Safe in any thread; the I/O thread later calls `_lose`.
+        """
+        if self._loss_text is None and not self._is_releasing and clock.now() >= self._deadline():
+            is_over = clock.now() >= self._until
+            unconfirmed = self._session.refusal() or "the server did not confirm it in time"
+            self._loss_text = "its ttl or max_hold expired" if is_over else unconfirmed
+
+    def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None:
+        """Reports the loss of the lock. Runs in the I/O thread."""
+        self._session.track(self._id, None)
+        if is_expiry and self._is_releasing and self._loss_text is None:
+            return  # The release began before the lock expired.
+        if self._loss_text is None:
+            self._loss_reason, self._loss_text = reason, why
+        self._lost.open()
+        self._call("on_lost")
+
+    def _call(self, callback: str) -> None:
+        function = self._options.get(callback)
+        if callback == "on_yield" and not self._is_handed_over:
+            # Defer, or the callback could release the lock before the caller has it.
+            self._has_early_yield = True
+        elif function is not None and not self._session.is_closing:
+            self._dispatch(callback, function)
+
+    def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
+        """Schedules a callback outside the I/O thread, because the callback may wait for a response."""
+        raise NotImplementedError
+
+    def _send_renewal(self, ttl: Optional[float] = None) -> Request:
+        def done(response: Message, sent: float) -> None:
+            # Ignore the response to a renewal that predates the latest TTL change.
+            if request.id < self._last_change:
+                return
+            self._ttl = ttl or self._ttl
+            life = min(self._ttl, self._max_hold)
+            # `expiresIn` is absent if the lock's first TTL was rejected, although that TTL may still take
+            # effect.
+            left = clock.deadline_of(0, life, min(life, response.get("expiresIn", math.inf) / 1000))
+            # The server measured `left` between `sent` and now. Clamp the known deadline to that range.
+            known = -math.inf if self._is_late else self._until
+            self._until = max(sent + left, min(known, clock.now() + left))
+            self._is_late = False
+            self._renew_at = sent + self._ttl / 3
+
+        def send() -> None:
+            self._session.put(request)
+            self._renewal = request
+            if ttl and round(ttl * 1000) >= TTL_MS_MIN:
+                self._last_change = request.id
+                # The new TTL may take effect before the response arrives, or despite an error.
+                self._ttl = min(self._ttl, ttl)
+                self._until = min(self._until, clock.deadline_of(request.sent, ttl))
+            self._renew_at = clock.now() + min(self._ttl, ttl or self._ttl) / 6
+            self._session.due = 0
+
+        request = Request("renew", to_fields(lock=self._id, ttl=ttl), done)
+        self._session.run(send)
+        return request
+
+
+def release_quietly(taken: Iterable[BaseLock]) -> Steps[None]:
+    """
+    Releases locks while an exception propagates, without masking it or blocking for long. If the server is
+    unreachable, the release is sent on reconnect.
+    """
+    for lock in taken:
+        with contextlib.suppress(LockError):
+            yield from lock._release(lock._session.cleanup_timeout())

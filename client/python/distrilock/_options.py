@@ -1,0 +1,117 @@
+"""Converts options, durations and prefixed names to and from their protocol form."""
+from __future__ import annotations
+
+import datetime
+import math
+import re
+from typing import Any, Callable, Dict, Iterable, List, Optional, TypedDict, Union
+
+from ._errors import Message, invalid
+
+Names = Union[str, Iterable[str]]
+Duration = Union[float, str, datetime.timedelta]  # seconds, or a string such as "500ms" or "2h"
+
+
+class HoldOptions(TypedDict, total=False):
+    """Options for holding a lock, which `lead` also accepts."""
+
+    labels: Optional[Dict[str, str]]
+    owner: Optional[str]  # identifies the requesting task, which enables deadlock detection
+    ttl: Optional[Duration]  # the lock expires this long after its last renewal; renewed automatically
+    max_hold: Optional[Duration]  # maximum hold time, which renewals do not extend
+    # Callbacks receive the lock. Each call runs in its own thread or, with asyncio, in its own task.
+    on_lost: Optional[Callable[[Any], object]]
+    on_expiring: Optional[Callable[[Any], object]]  # a third of `ttl` or `max_hold` is left
+    on_yield: Optional[Callable[[Any], object]]  # another request started waiting for the lock
+
+
+class AcquireOptions(HoldOptions, total=False):
+    """
+    Options for acquiring a lock.
+
+    Options are sent to the server with camelCase names (`max_hold` as `maxHold`). A new protocol field needs
+    an entry here only for type checkers, and an entry in `_SECONDS` if it is a duration.
+    """
+
+    wait: Optional[Duration]  # maximum wait; 0 fails immediately if busy, None (default) has no limit
+    slots: int  # makes the name a semaphore with this many slots; see `lock.slot`
+    take: int  # number of slots to acquire atomically (default 1)
+    any: int  # acquire only this many of the names, whichever are free first
+    mode: str  # "exclusive" (default), "shared", "update", or one of NL CR CW PR PW EX
+    reason: Optional[str]  # why you need the lock, shown to other clients and operators
+    at_least: Optional[Duration]  # minimum hold time: the name stays locked even after a release
+    every: Optional[Duration]  # raise JobDoneError if the job completed within this period
+
+
+_SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
+CALLBACKS = ("on_lost", "on_expiring", "on_yield")
+_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)(ms|s|m|h|d)?")
+_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
+
+
+def to_fields(**options: Any) -> Message:
+    """Converts options to request fields, with camelCase names and durations in milliseconds."""
+    fields = {}
+    for option, value in options.items():
+        first, *others = option.split("_")
+        if first == "on" and option not in CALLBACKS:
+            raise TypeError(f"Unknown callback {option}. Expected one of: {', '.join(CALLBACKS)}.")
+        # The server rejects unknown fields, but it would accept `maxHold` and read it as milliseconds.
+        if option in ("id", "op") or not option.islower():
+            raise TypeError(f"Unknown option {option}.")
+        if option == "reentrant":
+            raise TypeError("Only lock() supports reentrant, because it needs a with block.")
+        if value is not None and first != "on":
+            value = round(to_seconds(option, value) * 1000) if option in _SECONDS else value
+            fields[first + "".join(map(str.title, others))] = value
+    return fields
+
+
+def to_seconds(option: str, value: Any) -> float:
+    """Converts a duration to seconds. Raises InvalidRequestError if it is invalid."""
+    seconds = value
+    if isinstance(value, datetime.timedelta):
+        seconds = value.total_seconds()
+    elif isinstance(value, str) and (match := _DURATION.fullmatch(value)):
+        seconds = float(match[1]) * _UNIT_SECONDS[match[2] or "s"]
+    try:
+        is_time = seconds is not True and math.isfinite(seconds) and 0 <= seconds < 1e9
+    except TypeError:
+        is_time = False
+    if not is_time:
+        raise invalid(f'Invalid {option}={value!r}: expected seconds, or a duration such as "30s".')
+    return float(seconds)
+
+
+def to_names(names: Names) -> List[str]:
+    """Returns the distinct names, in order."""
+    given = list(names) if isinstance(names, Iterable) and not isinstance(names, (str, bytes)) else [names]
+    for name in given:
+        if not isinstance(name, str):
+            raise TypeError(f"Lock name must be a str, got {type(name).__name__}.")
+    return list(dict.fromkeys(given))
+
+
+def add_prefix(prefix: str, op: str, fields: Message) -> Message:
+    """Returns request fields with prefixed names. An empty name stays empty, for the server to reject."""
+    if not prefix:
+        return fields
+    fields = dict(fields)
+    if fields.get("name"):
+        fields["name"] = prefix + fields["name"]
+    if "names" in fields:
+        fields["names"] = [name and prefix + name for name in fields["names"]]
+    if op in ("list", "watch"):
+        fields["prefix"] = prefix + fields.get("prefix", "")
+        if fields.get("after"):
+            fields["after"] = prefix + fields["after"]
+    return fields
+
+
+def remove_prefix(prefix: str, message: Message) -> None:
+    """Removes the prefix from the lock names in a response or push."""
+    for key in ("name", "next") if "names" in message else ("name",):
+        if message.get(key):
+            message[key] = message[key].removeprefix(prefix)
+    for part in (*message.get("all", ()), *message.get("names", ()), *message.get("error", {}).get("cycle", ())):
+        remove_prefix(prefix, part)

@@ -1,0 +1,389 @@
+"""The synchronous interface."""
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import threading
+from typing import TYPE_CHECKING, Any, Callable, Generator, Iterator, List, Optional, Type, TypeVar, cast
+
+from . import _clock as clock
+from ._client import BaseClient, DEFAULT_SCOPE, TERM_SECONDS_MIN, close_clients
+from ._errors import JobDoneError, Message, is_interrupt
+from ._lock import BaseLock, release_quietly
+from ._nesting import enter_block, exit_block
+from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names
+from ._waiting import run, sleep
+from ._watch import BaseWatch
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class Lock(BaseLock):
+    """
+    A granted lock.
+
+    - `token`: the fencing token. The protected resource should reject tokens lower than the highest it has
+      seen. `tokens` has a token for each name, and `slots` for each semaphore slot.
+    - `held`: True until the lock is released or lost.
+    - `lost`: a threading.Event that is set when the lock is lost. On expiry, that is shortly before the
+      server can grant the lock to another client.
+    """
+
+    def __enter__(self) -> Lock:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        """Releases the lock. Raises LockLostError if it was lost, unless the block raised its own exception."""
+        if failure is not None:
+            run(release_quietly([self]))
+        elif not self.release():
+            self.check()
+
+    @property
+    def lost(self) -> threading.Event:
+        return _Lost(self)
+
+    def release(self) -> bool:
+        """
+        Releases the lock. Returns False if it had already been lost. Raises LockError if the server could not
+        release it. The lock counts as not held in every case, and you can safely call this again.
+        """
+        return run(self._release())
+
+    def convert(self, mode: str, wait: Optional[Duration] = None) -> None:
+        """
+        Changes the mode without releasing the lock. An upgrade also refreshes `values`.
+
+            lock.convert("exclusive", wait=5)
+
+        Raises LockLostError if the lock was lost. After any other LockError you keep the old mode,
+        but an unresponsive server may still apply the change later, updating `mode` and `token`. After
+        requesting a downgrade, always assume the weaker mode.
+        """
+        run(self._convert(mode, wait))
+
+    def renew(self, ttl: Optional[Duration] = None) -> None:
+        """
+        Extends the lock by `ttl` from now (default: the current TTL). Renewal is automatic, so you
+        need this only to change the TTL. Raises LockLostError if the lock is not held.
+        """
+        run(self._renew(ttl))
+
+    def set_value(self, text: str) -> None:
+        """
+        Stores up to 1,024 UTF-8 bytes, which later holders read from `values`. Requires a single name in mode
+        PW or EX. Raises LockLostError if the lock is not held.
+        """
+        run(self._set_value(text))
+
+    def set_done(self) -> None:
+        """
+        Records that the job has completed, for a lock acquired with `every`. Retries for 30 s while the
+        server's store is unavailable, since the job would otherwise run again. Raises LockLostError if the lock is
+        not held.
+        """
+        run(self._set_done())
+
+    def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
+        thread = threading.Thread(
+            target=lambda: _require_sync(callback, function(self)), name=callback, daemon=True
+        )
+        self._session.callbacks.append(thread)
+
+
+class _Lost(threading.Event):
+    """The `lock.lost` event."""
+
+    def __init__(self, lock: Lock) -> None:
+        super().__init__()
+        self._lock = lock
+
+    def is_set(self) -> bool:
+        return self._lock._is_lost()
+
+    def set(self) -> None:
+        self._lock._lost.open()
+
+    def wait(self, timeout: Optional[float] = None) -> bool:
+        self._lock._lost.block(-1 if timeout is None else max(timeout, 0))
+        return self.is_set()
+
+
+class Watch(BaseWatch):
+    """An iterator of lock events. See `Client.watch`."""
+
+    def __iter__(self) -> Watch:
+        return self
+
+    def __next__(self) -> Message:
+        event = run(self._next())
+        if event is None:
+            raise StopIteration
+        return event
+
+
+class Client(BaseClient[Lock]):
+    """
+    Connects to the first reachable server. A client is thread-safe, and a forked child gets its own session.
+
+        with distrilock.connect("distrilock://a:13123,distrilock://b:13123") as client:
+            print(client.who("invoice/42")["held"])
+
+    - `servers`: a list or comma-separated string of `distrilock://host:13123` or, for TLS,
+      `distrilocks://host`. If omitted, the CLI's configuration applies: DISTRILOCK_SERVER,
+      DISTRILOCK_ACCESS_KEY_FILE and DISTRILOCK_CA_FILE, or a settings file (docs/reference/cli.md).
+    - `prefix`: prepended to every lock name that you pass, and removed from the names that you receive.
+    - `name`, `host`: shown to other clients and operators. Default: the program and host name.
+    - `access_key`: a string, or a function that is called in another thread before each connection attempt.
+    - `ca_file`: path of the PEM file with the CA certificates to trust.
+    - `grace`: how long locks and queue positions survive a disconnect (default 10 s). With 0, they end with
+      the connection. Emits a warning if the server grants less than you specify.
+    - `connect_timeout`: how long to keep trying the servers, initially and whenever a request needs a new
+      session (2 s with `wait=0`). During a resume it also limits `who` and `ask`, whereas lock requests wait
+      for the resume if the session holds or awaits any lock.
+
+    Raises ConnectionError if no server is reachable, AccessDeniedError if the access key is rejected, and
+    InvalidRequestError for an invalid address or duration.
+    """
+
+    def _on_created(self) -> None:
+        try:
+            run(self._open(stacklevel=5))
+        except BaseException:
+            self.close()
+            raise
+
+    def _lock_factory(self, options: Message) -> Type[Lock]:
+        for option in CALLBACKS:
+            value = options.get(option)
+            if value is not None and (not callable(value) or _is_lazy(value)):
+                raise TypeError(f"Invalid {option}={value!r}: expected a synchronous function.")
+        return Lock
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the client, ending all its locks and pending requests. Idempotent."""
+        for session in run(close_clients([self])):
+            session.join()
+
+    def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+        """
+        Holds a lock for the duration of a `with` block. Several names are acquired atomically.
+
+            with client.lock("invoice/42", wait=30) as lock:
+                rebill(lock.token)
+
+        Raises the same errors as `acquire`. Raises LockLostError at the end of the block if the lock was
+        lost, unless the block raised its own exception.
+
+        With `reentrant`, reuses the lock of an enclosing block in this thread, including its options, if
+        that lock has all the names in the same or a stronger mode. The outer block releases it.
+
+        Also works as a decorator. Raises TypeError for a function that returns an awaitable or a generator,
+        because its work would run after the release.
+        """
+        return _Block(self._hold, (names, reentrant), options)
+
+    def _hold(self, names: Names, reentrant: bool, **options: Any) -> Generator[Lock, None, None]:
+        taken: List[Lock] = []
+        try:
+            lock = run(self._enter(names, taken, reentrant, **options))
+            yield lock
+            if not (taken and lock.release()):
+                lock.check()
+        except BaseException:
+            run(release_quietly(taken))
+            raise
+        finally:
+            exit_block(taken)
+
+    def once(self, name: str, work: Callable[[Lock], object], **options: Unpack[AcquireOptions]) -> bool:
+        """
+        Calls `work(lock)` under a lock, unless any client has completed it within the last `every`.
+
+            client.once("nightly", lambda lock: backup(), every="1d")
+
+        Returns whether `work` ran. If `work` raises, the exception propagates and the job remains due. Other
+        errors are the same as for `lock`.
+        """
+        if options.get("every") is None:
+            raise TypeError("once() requires every=<duration>.")
+        with contextlib.ExitStack() as stack:
+            try:
+                # Bypass `self.lock`: `is_interrupt` would misclassify errors that pass through a subclass
+                # override.
+                lock = stack.enter_context(_Block(self._hold, (name, False), options))
+            except JobDoneError as error:
+                if is_interrupt(error):
+                    raise
+                return False
+            _require_sync("once", work(lock))
+            lock.set_done()
+        return True
+
+    def acquire(self, names: Names, **options: Unpack[AcquireOptions]) -> Lock:
+        """
+        Acquires and returns a lock, for cases where a `with` block does not fit.
+
+            lock = client.acquire("invoice/42", wait=30)
+            lock.release()
+
+        Raises LockBusyError if someone else still has the lock after `wait`, ConnectionError if the server or
+        its store is unavailable, InvalidRequestError for an invalid name or option, and a LockError with the
+        code DEADLOCK if the request would wait for an enclosing `lock` block.
+        """
+        taken: List[Lock] = []
+        try:
+            return run(self._acquire(names, taken, **options))
+        except BaseException:
+            run(release_quietly(taken))
+            raise
+
+    def who(self, name: str) -> Message:
+        """
+        Returns a dict with the lists `held` and `waiting` for a name. For locks held through another daemon
+        on the same directory, `outside` gives the mode (or None) and `outsideHolder` the holder.
+        """
+        return self.ask("who", name=name)
+
+    def ask(self, op: str, **fields: Any) -> Message:
+        """
+        Sends a raw protocol request and returns the response. Durations here are in milliseconds.
+
+            client.ask("break", name="a", token=7, reason="host is down")
+
+        Raises LockError if the request is rejected, and InvalidRequestError for operations that would change this
+        client's locks without updating their Lock objects.
+        """
+        return run(self._ask(op, fields))
+
+    def lead(
+        self, name: str, work: Callable[[Lock], object], *, value: Optional[str] = None,
+        **options: Unpack[HoldOptions],
+    ) -> None:
+        """
+        Joins a leader election, and calls `work(lock)` for each term. `work` must stop once the lock is lost.
+
+            def work(lock):
+                while not lock.lost.wait(1):
+                    schedule_jobs(lock.token)
+
+            client.lead("scheduler", work, value="http://app1:8080")
+
+        Campaigns again after each term and through outages, and returns when the client is closed. An
+        exception from `work` propagates, unless leadership was already lost. `leader` reports `value`.
+        """
+        while True:
+            taken: List[Lock] = []
+            try:
+                lock = run(self._campaign(name, taken, reason=value, **options))
+                if lock is None:
+                    return
+                next_term = clock.now() + TERM_SECONDS_MIN
+                enter_block(self._scope, lock)
+                try:
+                    _require_sync("lead", work(lock))
+                except Exception:
+                    if not lock._is_lost():
+                        raise
+            finally:
+                exit_block(taken)
+                run(release_quietly(taken))
+            if not self._is_closed:
+                run(sleep(next_term - clock.now()))
+
+    def leader(self, name: str) -> Optional[Message]:
+        """Returns the current leader's `value`, `token`, `since` (Unix ms) and `client`, or None."""
+        return run(self._leader(name))
+
+    @contextlib.contextmanager
+    def watch(self, prefix: str = "") -> Iterator[Watch]:
+        """
+        Streams the events of all names that start with `prefix`, from the start of the block.
+
+            with client.watch("invoice/") as events:
+                for event in events:
+                    print(event["event"], event.get("name"))
+
+        Each event has `event` (waiting, granted, converted, released, lost, broken or gave-up), `name` and
+        `party`. `{"event": "resync"}` means that events were missed, for example during a disconnect. The
+        iteration continues through outages, and ends when the watch or the client is closed.
+        """
+        with contextlib.closing(Watch(self, prefix)) as events:
+            run(events._subscribe())
+            yield events
+
+
+connect = Client
+
+
+def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+    """
+    Like `Client.lock`, but uses a temporary connection. `wait` starts once connected.
+
+        with distrilock.lock("backup", wait=0):
+            backup()
+    """
+
+    def hold() -> Generator[Lock, None, None]:
+        with connect() as client:
+            client._scope = DEFAULT_SCOPE
+            with client.lock(names, reentrant=reentrant, **options) as held:
+                yield held
+
+    return _Block(hold, (), {})
+
+
+class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
+    """Like the result of `contextlib.contextmanager`, but refuses to decorate coroutines and generators."""
+
+    def __enter__(self) -> Lock:
+        if not hasattr(self, "args"):
+            raise RuntimeError("This context manager is single-use. Call lock() for each with block.")
+        return cast(Lock, super().__enter__())
+
+    if not TYPE_CHECKING:  # Type checkers should still reject `async with`.
+
+        def __aenter__(self, *_):
+            raise TypeError("This client is synchronous. For async with, use distrilock.aio.connect().")
+
+        __aexit__ = __aenter__
+
+    def __call__(self, work: Function) -> Function:
+        if _is_lazy(work):
+            raise TypeError("lock() requires a synchronous function, not a coroutine or generator.")
+
+        # Also check the result, because another decorator may hide a coroutine or generator function.
+        @functools.wraps(work)
+        def checked(*args: Any, **keywords: Any) -> Any:
+            return _require_sync("lock", work(*args, **keywords))
+
+        return cast(Function, super().__call__(checked))
+
+
+def _is_lazy(function: object) -> bool:
+    """Returns whether this is a coroutine or generator function, whose body does not run when called."""
+    tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    try:
+        return any(test(each) for test in tests for each in (function, type(function).__call__))
+    except TypeError:  # raised for mocks that imitate a function
+        return False
+
+
+def _require_sync(caller: str, result: Any) -> Any:
+    """Returns `result`, or raises TypeError if it is deferred work such as a coroutine or generator."""
+    if inspect.iscoroutine(result):
+        result.close()
+    is_block = isinstance(result, contextlib._GeneratorContextManagerBase)
+    if is_block or inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"{caller}() requires a synchronous function, not a coroutine or generator.")
+    return result

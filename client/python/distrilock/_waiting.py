@@ -1,0 +1,116 @@
+"""
+How callers wait for the I/O thread.
+
+An operation that waits is a generator (`Steps`), which yields a latch and a timeout instead of blocking.
+`run` drives it in a thread, and `aio._run` in a task. After an interrupt or cancellation the driver closes
+the generator, so its cleanup code must not yield.
+"""
+from __future__ import annotations
+
+import _thread
+import contextlib
+import sys
+import threading
+import time
+from typing import Callable, Generator, Set, Tuple, TypeVar, cast
+
+from ._errors import NoResponseError
+
+T = TypeVar("T")
+Steps = Generator[Tuple["Latch", float], None, T]  # a timeout of -1 means no limit
+
+_is_exiting = False
+# Thread or greenlet ids. Not a thread-local, because gevent may patch `threading` after this import.
+io_threads: Set[int] = set()
+
+
+class Latch:
+    """
+    A one-shot event that is safe with signal handlers. threading.Event can deadlock: if a handler interrupts
+    a waiter and then awaits a response, the I/O thread blocks on the Event's internal lock.
+    """
+
+    def __init__(self) -> None:
+        self.is_open = False
+        self.wakers: Set[Callable[[], object]] = set()  # one per waiter, so an interrupt affects no others
+
+    def open(self) -> None:
+        self.is_open = True
+        for wake in list(self.wakers):
+            with contextlib.suppress(RuntimeError):  # already woken, or the event loop is closed
+                wake()
+
+    def wait(self, timeout: float = -1) -> Steps[bool]:
+        yield self, timeout
+        return self.is_open
+
+    def block(self, timeout: float = -1) -> None:
+        if not self.is_open and not may_wait():
+            raise NoResponseError("Cannot wait for a response in the client's I/O thread.", "UNREACHABLE")
+        waiting = threading.Lock()
+        waiting.acquire()
+        self.wakers.add(waiting.release)
+        try:
+            if not self.is_open:
+                waiting.acquire(timeout=timeout)
+        finally:
+            self.wakers.discard(waiting.release)
+        exit_daemon_thread()
+
+
+def run(steps: Steps[T]) -> T:
+    """Runs an operation to completion, blocking the calling thread."""
+    try:
+        while True:
+            latch, timeout = next(steps)
+            latch.block(timeout)
+    except StopIteration as stop:
+        return cast(T, stop.value)
+    finally:
+        steps.close()
+
+
+def sleep(seconds: float) -> Steps[None]:
+    yield Latch(), max(seconds, 0)
+
+
+def begin_exit() -> None:
+    global _is_exiting
+    _is_exiting = True
+
+
+def may_wait() -> bool:
+    """
+    Returns False in an I/O thread, where waiting for a response would deadlock. Application code can run
+    there if garbage collection finalizes an object that releases a lock.
+    """
+    return threading.get_ident() not in io_threads
+
+
+def exit_daemon_thread() -> None:
+    """
+    Exits a daemon thread during interpreter shutdown, where it would otherwise print an error or report a
+    spurious loss. Skips greenlets, because SystemExit would propagate to the main greenlet.
+    """
+    if _is_exiting:
+        thread = threading.current_thread()
+        is_greenlet = not isinstance(thread, threading.Thread) or isinstance(thread, threading._DummyThread)
+        if thread.daemon and not is_greenlet:
+            sys.exit()
+
+
+def start_threads(*threads: threading.Thread) -> None:
+    """
+    Starts threads without blocking the caller. `Thread.start` waits for the new thread, which deadlocks if
+    garbage collection there first runs a finalizer that waits for the caller.
+    """
+
+    def start() -> None:
+        for thread in threads:
+            while thread.ident is None:
+                try:
+                    thread.start()
+                except RuntimeError:  # The process has too many threads.
+                    time.sleep(0.1)
+
+    _thread.start_new_thread(start, ())

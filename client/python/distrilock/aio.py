@@ -1,0 +1,331 @@
+"""
+The asyncio interface. It has the same options and errors as `distrilock.Client` and `distrilock.Lock`.
+
+    async with distrilock.aio.connect() as client:
+        async with client.lock("invoice/42", wait="30s") as lock:
+            await rebill(lock.token)
+
+You can cancel any call: a pending request is withdrawn, a concurrent grant is released, and a release that
+has started completes in the background. One thread per session renews locks, even while the loop is blocked.
+"""
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+from typing import (
+    TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, Generator, List, Optional, Set, TypeVar, cast,
+)
+
+from . import _clock as clock
+from ._client import BaseClient, DEFAULT_SCOPE, TERM_SECONDS_MIN, close_clients
+from ._errors import JobDoneError, Message
+from ._lock import BaseLock, release_quietly
+from ._nesting import enter_block, exit_block
+from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names
+from ._waiting import Latch, Steps, T
+from ._watch import BaseWatch
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["Client", "Lock", "Watch", "connect", "lock"]
+
+Function = TypeVar("Function", bound=Callable[..., Awaitable[Any]])
+
+_callback_tasks: Set[asyncio.Future[Any]] = set()  # The event loop keeps only weak references to tasks.
+
+
+async def _run(steps: Steps[T]) -> T:
+    """Runs an operation to completion, suspending the calling task."""
+    try:
+        while True:
+            latch, timeout = next(steps)
+            if not latch.is_open:
+                await _wait(latch, timeout)
+    except StopIteration as stop:
+        return cast(T, stop.value)
+    finally:
+        steps.close()
+
+
+async def _wait(latch: Latch, timeout: float) -> None:
+    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    wake = functools.partial(loop.call_soon_threadsafe, woken.set)
+    timer = None if timeout < 0 else loop.call_later(timeout, woken.set)
+    latch.wakers.add(wake)
+    try:
+        if not latch.is_open:
+            await woken.wait()
+    finally:
+        latch.wakers.discard(wake)
+        if timer is not None:
+            timer.cancel()
+
+
+class Lock(BaseLock):
+    """A granted lock. See `distrilock.Lock`. Losing the lock does not cancel your task."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, *grant: Any) -> None:
+        self._loop = loop
+        super().__init__(*grant)
+
+    async def __aenter__(self) -> Lock:
+        return self
+
+    async def __aexit__(self, failure: object, *_: object) -> None:
+        if failure is not None:
+            await _run(release_quietly([self]))
+        elif not await self.release():
+            self.check()
+
+    @property
+    def lost(self) -> _Lost:
+        """Like an asyncio.Event: use `lock.lost.is_set()` or `await lock.lost.wait()`."""
+        return _Lost(self)
+
+    async def release(self) -> bool:
+        """Releases the lock. Returns False if it had already been lost."""
+        return await _run(self._release())
+
+    async def convert(self, mode: str, wait: Optional[Duration] = None) -> None:
+        """
+        Changes the mode without releasing the lock. A cancelled conversion may still complete, updating
+        `mode` and `token`, so assume the weaker of the two modes.
+        """
+        await _run(self._convert(mode, wait))
+
+    async def renew(self, ttl: Optional[Duration] = None) -> None:
+        """Extends the lock by `ttl` from now. Renewal is automatic, so you need this only to change the TTL."""
+        await _run(self._renew(ttl))
+
+    async def set_value(self, text: str) -> None:
+        """Stores up to 1,024 UTF-8 bytes, which later holders read from `values`."""
+        await _run(self._set_value(text))
+
+    async def set_done(self) -> None:
+        """Records that the job has completed, for a lock acquired with `every`."""
+        await _run(self._set_done())
+
+    def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
+        async def call() -> None:
+            result = function(self)
+            if inspect.isawaitable(result):
+                await result
+
+        def start() -> None:
+            task = asyncio.create_task(call(), name=callback)
+            _callback_tasks.add(task)
+            task.add_done_callback(_callback_tasks.discard)
+
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(start)
+
+
+class _Lost:
+    def __init__(self, lock: Lock) -> None:
+        self._lock = lock
+
+    def is_set(self) -> bool:
+        return self._lock._is_lost()
+
+    async def wait(self) -> bool:
+        return await _run(self._lock._lost.wait())
+
+
+class Watch(BaseWatch):
+    """An asynchronous iterator of lock events. Cancelling a read loses no event."""
+
+    def __aiter__(self) -> Watch:
+        return self
+
+    async def __anext__(self) -> Message:
+        event = await _run(self._next())
+        if event is None:
+            raise StopAsyncIteration
+        return event
+
+
+class Client(BaseClient[Lock]):
+    """
+    Takes the same arguments as `distrilock.Client`. Connects on `await`, `async with` or the first request.
+
+        client = await distrilock.aio.connect()
+        await client.close()
+
+    Callbacks such as `on_lost` run on the event loop that acquired the lock, and may be coroutine functions.
+    """
+
+    def _lock_factory(self, options: Message) -> Callable[..., Lock]:
+        for option in CALLBACKS:
+            value = options.get(option)
+            if value is not None and not callable(value):
+                raise TypeError(f"Invalid {option}={value!r}: expected a function.")
+        return functools.partial(Lock, asyncio.get_running_loop())
+
+    def __await__(self) -> Generator[Any, None, Client]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Client:
+        try:
+            await _run(self._open(stacklevel=4))
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the client, ending all its locks and pending requests. Idempotent."""
+        await _run(close_clients([self]))
+
+    def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+        """
+        Holds a lock for the duration of an `async with` block or a decorated coroutine function. With
+        `reentrant`, reuses the lock of an enclosing block in the same task. Child tasks wait for the lock.
+        """
+
+        async def hold() -> AsyncIterator[Lock]:
+            taken: List[Lock] = []
+            try:
+                lock = await _run(self._enter(names, taken, reentrant, **options))
+                yield lock
+                if not (taken and await lock.release()):
+                    lock.check()
+            except BaseException:
+                await _run(release_quietly(taken))
+                raise
+            finally:
+                exit_block(taken)
+
+        return _Block(hold)
+
+    async def acquire(self, names: Names, **options: Unpack[AcquireOptions]) -> Lock:
+        """Acquires and returns a lock, for cases where an `async with` block does not fit."""
+        taken: List[Lock] = []
+        try:
+            return await _run(self._acquire(names, taken, **options))
+        except BaseException:
+            await _run(release_quietly(taken))
+            raise
+
+    async def once(
+        self, name: str, work: Callable[[Lock], Awaitable[object]], **options: Unpack[AcquireOptions]
+    ) -> bool:
+        """
+        Awaits `work(lock)` under a lock, unless any client has completed it within the last `every`. Returns
+        whether `work` ran. If `work` raises or is cancelled, the job remains due.
+        """
+        if options.get("every") is None:
+            raise TypeError("once() requires every=<duration>.")
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                lock = await stack.enter_async_context(self.lock(name, reentrant=False, **options))
+            except JobDoneError:
+                return False
+            await work(lock)
+            await lock.set_done()
+        return True
+
+    async def who(self, name: str) -> Message:
+        """Returns a dict with the lists `held` and `waiting` for a name."""
+        return await self.ask("who", name=name)
+
+    async def ask(self, op: str, **fields: Any) -> Message:
+        """Sends a raw protocol request and returns the response. Durations here are in milliseconds."""
+        return await _run(self._ask(op, fields))
+
+    async def lead(
+        self, name: str, work: Callable[[Lock], Awaitable[object]], *, value: Optional[str] = None,
+        **options: Unpack[HoldOptions],
+    ) -> None:
+        """
+        Like `distrilock.Client.lead`, but runs `work(lock)` in a task that is cancelled when leadership is
+        lost. Cancel `lead` to leave the election: the lock is released once `work` has stopped.
+        """
+        while True:
+            taken: List[Lock] = []
+            try:
+                lock = await _run(self._campaign(name, taken, reason=value, **options))
+                if lock is None:
+                    return
+                next_term = clock.now() + TERM_SECONDS_MIN
+                await self._run_term(lock, work)
+            finally:
+                exit_block(taken)
+                await _run(release_quietly(taken))
+            if not self._is_closed:
+                await asyncio.sleep(next_term - clock.now())
+
+    async def _run_term(self, lock: Lock, work: Callable[[Lock], Awaitable[object]]) -> None:
+        async def call() -> None:
+            enter_block(self._scope, lock)
+            await work(lock)
+
+        async def cancel_on_loss() -> None:
+            await lock.lost.wait()
+            term.cancel()
+
+        term, monitor = asyncio.create_task(call()), asyncio.create_task(cancel_on_loss())
+        try:
+            # `gather` forwards our own cancellation, and raises it only after `term` has finished.
+            await asyncio.gather(term, return_exceptions=True)
+        finally:
+            monitor.cancel()
+        if not lock._is_lost():
+            term.result()
+
+    async def leader(self, name: str) -> Optional[Message]:
+        """Returns the current leader's `value`, `token`, `since` (Unix ms) and `client`, or None."""
+        return await _run(self._leader(name))
+
+    @contextlib.asynccontextmanager
+    async def watch(self, prefix: str = "") -> AsyncIterator[Watch]:
+        """Like `distrilock.Client.watch`, with `async with` and `async for`."""
+        with contextlib.closing(Watch(self, prefix)) as events:
+            await _run(events._subscribe())
+            yield events
+
+
+connect = Client
+
+
+def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+    """Like `Client.lock`, but uses a temporary connection. `wait` starts once connected."""
+
+    async def hold() -> AsyncIterator[Lock]:
+        async with connect() as client:
+            client._scope = DEFAULT_SCOPE
+            async with client.lock(names, reentrant=reentrant, **options) as held:
+                yield held
+
+    return _Block(hold)
+
+
+class _Block:
+    """A single-use context manager that is also a decorator, which contextlib's is not in Python 3.9."""
+
+    def __init__(self, hold: Callable[[], AsyncIterator[Lock]]) -> None:
+        self._create = contextlib.asynccontextmanager(hold)
+        self._entered: Optional[contextlib.AbstractAsyncContextManager[Lock]] = None
+
+    async def __aenter__(self) -> Lock:
+        if self._entered is not None:
+            raise RuntimeError("This context manager is single-use. Call lock() for each with block.")
+        self._entered = self._create()
+        return await self._entered.__aenter__()
+
+    async def __aexit__(self, *failure: Any) -> None:
+        assert self._entered is not None
+        await self._entered.__aexit__(*failure)
+
+    def __call__(self, work: Function) -> Function:
+        @functools.wraps(work)
+        async def locked(*args: Any, **keywords: Any) -> Any:
+            async with self._create():
+                return await work(*args, **keywords)
+
+        return cast(Function, locked)
