@@ -1,5 +1,5 @@
-// Runs client/python/test_distrilock.py against real daemons, and kills daemons and drops connections on its
-// behalf.
+// Runs client/python/tests against real daemons, and kills daemons and drops connections on their behalf.
+// Arguments after `--` go to unittest, for example `-- -k watch`.
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -37,9 +37,9 @@ async function runPython(): Promise<void> {
   await using guarded = await startDaemonProcess(`${locks.path}/guarded`, flags, {}, [mayRead]);
   using relay = await Relay.open(first.tcpPort);
   const daemons = [first, second, third, fourth, besidesFirst];
-  const [program = "", ...before] = [...DIE_WITH_PARENT, "python3"];
+  const [program = "", ...before] = [...DIE_WITH_PARENT, Deno.env.get("TEST_PYTHON") ?? "python3"];
   const child = new Deno.Command(program, {
-    args: [...before, "-W", "error", "test_distrilock.py", "-v"],
+    args: [...before, "-W", "error", "tests", ...Deno.args],
     cwd: CLIENT,
     env: {
       TEST_SERVERS: daemons.map(({ url }) => url).join(","),
@@ -49,6 +49,7 @@ async function runPython(): Promise<void> {
       TEST_ACCESS_KEY: testAccessKey("alice"),
       TEST_DIRECTORY: directory.path,
       TEST_VERSION: SOFTWARE_VERSION,
+      PYTHONPATH: CLIENT,
       PYTHONDONTWRITEBYTECODE: "1",
     },
     stdin: "piped",
@@ -63,7 +64,7 @@ async function runPython(): Promise<void> {
       if (line === "!cut") relay.cut();
       else if (line === "!freeze") relay.freeze();
       else if (line.startsWith("!kill ")) daemons[Number(line.slice(6))]?.kill("SIGKILL");
-      else throw new Error(`test_distrilock.py said ${line}`);
+      else throw new Error(`Unknown command from the Python tests: ${line}`);
       await responses.write(new TextEncoder().encode("done\n"));
     }
   }

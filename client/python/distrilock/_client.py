@@ -110,7 +110,8 @@ class BaseClient(Generic[LockT]):
         report = yield from self._ask("who", {"name": name})
         for party in (*report["held"], report.get("outsideHolder")):
             if party and party["mode"] == "EX":
-                return {"value": party.get("reason"), **{key: party.get(key) for key in ("token", "since", "client")}}
+                leader = {key: party.get(key) for key in ("token", "since", "client")}
+                return {**leader, "value": party.get("reason")}
         return None
 
     def _enter(self, names: Names, taken: List[LockT], reentrant: bool, **options: Any) -> Steps[LockT]:
@@ -141,9 +142,9 @@ class BaseClient(Generic[LockT]):
         until = math.inf if wait is None else clock.now() + wait
         names = to_names(names)
         is_single = len(names) == 1 and options.get("any") is None
-        fields = to_fields(**options, **({"name": names[0]} if is_single else {"names": names}))
+        fields = to_fields(**options, name=names[0]) if is_single else to_fields(**options, names=names)
         create_lock = self._lock_factory(options)
-        options.update({name: to_seconds(name, options[name]) for name in ("ttl", "max_hold") if options.get(name)})
+        options.update({key: to_seconds(key, options[key]) for key in ("ttl", "max_hold") if options.get(key)})
         if wait != 0:
             check_self_deadlock(self._scope, names, options)
         due = clock.now()
@@ -184,7 +185,8 @@ class BaseClient(Generic[LockT]):
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
                 if is_over and not has_failed_over and clock.now() > until + clock.RESPONSE_SECONDS:
-                    deadline = clock.now() + clock.RESPONSE_SECONDS  # The process stalled, so allow one final attempt.
+                    # The process stalled, so allow one final attempt.
+                    deadline = clock.now() + clock.RESPONSE_SECONDS
                 if clock.now() >= deadline:
                     raise ConnectionError(str(error), "UNREACHABLE") from error
                 if is_over:

@@ -45,7 +45,7 @@ class AcquireOptions(HoldOptions, total=False):
 
 _SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
 CALLBACKS = ("on_lost", "on_expiring", "on_yield")
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)(ms|s|m|h|d)?")
+_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)?")
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 

@@ -44,6 +44,7 @@ MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as d
 Done = Callable[[Message, float], None]
 
 _BLOCKED = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_NETWORK_ERRORS = (builtins.ConnectionError, TimeoutError, socket.timeout)
 # Connection errors for which retrying cannot help.
 _PERMANENT_ERRORS = {
     "UNSUPPORTED", "UNAUTHENTICATED", "DENIED", "BAD_REQUEST",
@@ -452,7 +453,8 @@ class Session:
     def _extend_leases(self, response: Message, sent: float) -> None:
         """Extends the session's leases after a successful ping or hello that was sent at `sent`."""
         self.alive_until = max(self.alive_until, clock.deadline_of(sent, self._life))
-        self.valid_until = max(self.valid_until, clock.deadline_of(sent, response.get("validFor", self._valid) / 1000))
+        valid_for = response.get("validFor", self._valid) / 1000
+        self.valid_until = max(self.valid_until, clock.deadline_of(sent, valid_for))
         if response.get("validFor"):  # Shrinks while the server's store is unavailable.
             self._ping_at = min(self._ping_at, sent + max(response["validFor"] / 3000, 0.1))
         self.due = 0
@@ -494,11 +496,13 @@ class Session:
                         attempt.abandon()
                         # Other daemons may not know the session until its first request is written to etcd.
                         # Giving up before then could leave a lock granted to an abandoned session.
-                        is_recorded = bool(self._locks) or not is_pending or clock.now() >= began + clock.RECORD_SECONDS
+                        is_overdue = clock.now() >= began + clock.RECORD_SECONDS
+                        is_recorded = bool(self._locks) or not is_pending or is_overdue
                         if self._is_final(attempt.address, error, is_recorded):
                             # Not an expiry: a kick, for example.
                             self.finish(session_ended(str(error)), is_expiry=False)
-                        next_at = clock.now() + (0 if count % len(addresses) else clock.backoff(count // len(addresses) - 1))
+                        rounds, position = divmod(count, len(addresses))
+                        next_at = clock.now() + (0 if position else clock.backoff(rounds - 1))
                 elif clock.now() < next_at:
                     self._idle_until(min(next_at, until), attempts)
                 else:
@@ -529,7 +533,7 @@ class Session:
         """
         failures = list(self.failures.items())
         informative = [one for one in failures if isinstance(one[1], LockError)] or [
-            one for one in failures if not isinstance(one[1], (builtins.ConnectionError, TimeoutError, socket.timeout))
+            one for one in failures if not isinstance(one[1], _NETWORK_ERRORS)
         ]
         return next((f"{server.geturl()}: {error}" for server, error in reversed(informative)), None)
 
@@ -572,7 +576,8 @@ class Session:
         """Performs the hello handshake on a new connection."""
         # The handshake blocks other attempts. A resume still gets the full timeout, because only the daemon
         # that owns the session can give a definite response.
-        connection, until = attempt.connection, clock.now() + (attempt.timeout if self.hello else attempt.head_start)
+        connection = attempt.connection
+        until = clock.now() + (attempt.timeout if self.hello else attempt.head_start)
         if connection is None:
             raise attempt.error or OSError("no connection")
         self._last_id += 1

@@ -191,7 +191,7 @@ class Client(BaseClient[Lock]):
         Also works as a decorator. Raises TypeError for a function that returns an awaitable or a generator,
         because its work would run after the release.
         """
-        return _Block(self._hold, (names, reentrant), options)
+        return _Block(self._hold, (names, reentrant), dict(options))
 
     def _hold(self, names: Names, reentrant: bool, **options: Any) -> Generator[Lock, None, None]:
         taken: List[Lock] = []
@@ -221,7 +221,7 @@ class Client(BaseClient[Lock]):
             try:
                 # Bypass `self.lock`: `is_interrupt` would misclassify errors that pass through a subclass
                 # override.
-                lock = stack.enter_context(_Block(self._hold, (name, False), options))
+                lock = stack.enter_context(_Block(self._hold, (name, False), dict(options)))
             except JobDoneError as error:
                 if is_interrupt(error):
                     raise

@@ -42,8 +42,7 @@ async def _run(steps: Steps[T]) -> T:
     try:
         while True:
             latch, timeout = next(steps)
-            if not latch.is_open:
-                await _wait(latch, timeout)
+            await _wait(latch, timeout)
     except StopIteration as stop:
         return cast(T, stop.value)
     finally:
@@ -51,6 +50,8 @@ async def _run(steps: Steps[T]) -> T:
 
 
 async def _wait(latch: Latch, timeout: float) -> None:
+    if latch.is_open:
+        return
     loop, woken = asyncio.get_running_loop(), asyncio.Event()
     wake = functools.partial(loop.call_soon_threadsafe, woken.set)
     timer = None if timeout < 0 else loop.call_later(timeout, woken.set)

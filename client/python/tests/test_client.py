@@ -9,7 +9,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import decimal
-import faulthandler
 import functools
 import gc
 import itertools
@@ -79,8 +78,7 @@ def refuse_a_thread(name: str) -> Any:
 def run(program: str, *words: str) -> Tuple[int, str]:
     """Runs a program, and returns its exit code and what it wrote to standard error."""
     command = [sys.executable, "-c", program, *words]
-    folder = os.path.dirname(os.path.abspath(__file__))
-    ended = subprocess.run(command, cwd=folder, stderr=subprocess.PIPE, text=True)
+    ended = subprocess.run(command, stderr=subprocess.PIPE, text=True)
     return ended.returncode, ended.stderr
 
 
@@ -177,9 +175,8 @@ class ClientTest(unittest.TestCase):
         with open(path, "w") as file:
             file.write("0 0")
         environment = {**os.environ, "DISTRILOCK_SERVER": SERVERS[0]}
-        folder = os.path.dirname(os.path.abspath(__file__))
         words = [sys.executable, "-c", program, path]
-        children = [subprocess.Popen(words, env=environment, cwd=folder) for _ in range(2)]
+        children = [subprocess.Popen(words, env=environment) for _ in range(2)]
         self.assertEqual([child.wait() for child in children], [0, 0])
         with open(path) as file:
             self.assertEqual(file.read().split()[0], "100")
@@ -187,7 +184,8 @@ class ClientTest(unittest.TestCase):
     def test_client_name_defaults_to_program_and_host(self) -> None:
         host = socket.gethostname()
         # The server would reject the last name.
-        for path, shown in (("/srv/bill.py", {"name": "bill.py"}), ("app/__main__.py", {"name": "app"}), ("two\nlines", {})):
+        paths = {"/srv/bill.py": {"name": "bill.py"}, "app/__main__.py": {"name": "app"}, "two\nlines": {}}
+        for path, shown in paths.items():
             with mock.patch("sys.argv", [path]), distrilock.connect(SERVERS[0]) as client:
                 with client.lock("a"):
                     [held] = self.other.who("a")["held"]
@@ -1684,8 +1682,3 @@ class SeveralDaemonsTest(unittest.TestCase):
             holder.release()
             thread.join()
             self.assertEqual(len(tokens), 1)
-
-
-if __name__ == "__main__":
-    faulthandler.dump_traceback_later(100, exit=True)
-    unittest.main(verbosity=2)

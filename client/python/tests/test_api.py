@@ -1,0 +1,187 @@
+"""Tests names, defaults, errors, nesting, elections and watches through the synchronous interface."""
+from __future__ import annotations
+
+import contextvars
+import datetime
+import os
+import queue
+import threading
+import unittest
+from typing import Any, Iterator
+from unittest import mock
+
+import distrilock
+from test_client import RELAY, SERVERS, TIMEOUT, FakeServer, command, is_free, run, until_waiting
+
+
+class ApiTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.client, self.other = self.connect(), self.connect()
+
+    def connect(self, server: str = SERVERS[0], **options: Any) -> distrilock.Client:
+        client = distrilock.connect(server, **options)
+        self.addCleanup(client.close)
+        return client
+
+    def assert_deadlock(self, names: Any, **options: Any) -> None:
+        with self.assertRaises(distrilock.LockError) as caught, self.client.lock(names, wait=1, **options):
+            pass
+        self.assertEqual(caught.exception.code, "DEADLOCK")
+
+    def test_any_string_is_a_name(self) -> None:
+        for name in ("city/München", "Q3 report.pdf", "{user:1}:cart", "pr#12", "/srv/data", "50%", "🔒" * 256):
+            with self.client.lock(name) as lock:
+                self.assertEqual((lock.name, self.other.who(name)["name"]), (name, name))
+                self.assertFalse(is_free(self.other, name))
+
+    def test_invalid_requests_have_their_own_class(self) -> None:
+        with self.client.lock("a") as lock:
+            for name in ("", "a\nb", "\ud800", "x" * 1_025, []):
+                self.assertRaises(distrilock.InvalidRequestError, self.client.acquire, name)
+            self.assertRaises(distrilock.InvalidRequestError, self.client.acquire, "a", mode="wrong")
+            lock.check()
+        self.assertRaises(distrilock.InvalidRequestError, distrilock.connect, "distrilock://host:port")
+
+    def test_duplicates_are_ignored_and_256_names_fit(self) -> None:
+        for count in (1, 256):
+            with self.client.lock([f"acc/{n}" for n in range(count)] * 2) as lock:
+                self.assertEqual(len(lock.tokens), count)
+
+    def test_semaphore_grows_to_1000_slots_while_in_use(self) -> None:
+        with self.client.lock("pool", slots=3, take=3), self.other.lock("pool", slots=1_000, wait=0) as lock:
+            self.assertEqual(lock.slot, 3)
+
+    def test_prefix_is_added_and_removed(self) -> None:
+        client = self.connect(prefix="app/", name="app/1")
+        with client.watch() as events, self.other.lock("a"), client.lock(["a", "app/b"]) as lock:
+            self.assertEqual((lock.name, list(lock.tokens)), ("a", ["a", "app/b"]))
+            self.assertFalse(is_free(self.other, "app/app/b"))
+            self.assertEqual([next(events)["name"] for _ in range(2)], ["a", "app/b"])
+            report = client.who("a")
+            self.assertEqual((report["name"], report["held"][0]["client"]["name"]), ("a", "app/1"))
+            page = client.ask("list", after=client.ask("list", limit=1)["next"])
+            self.assertEqual([one["name"] for one in page["names"]], ["app/b"])
+            self.assertTrue(client.ask("status")["ok"])
+        self.assertRaises(distrilock.InvalidRequestError, client.acquire, "")
+
+    def test_durations_can_be_strings_or_timedeltas(self) -> None:
+        with FakeServer({"grace": 90_000}) as server, distrilock.connect(server.url, grace="1.5m") as client:
+            self.assertEqual(server.request["grace"], 90_000)
+            lock = client.acquire("a", wait="1s", ttl="2h", max_hold="1d", at_least="500ms", every="30")
+            sent = [server.request[field] for field in ("ttl", "maxHold", "atLeast", "every")]
+            self.assertEqual(sent, [7_200_000, 86_400_000, 500, 30_000])
+            lock.renew(datetime.timedelta(minutes=1))
+            self.assertEqual(server.request["ttl"], 60_000)
+
+    def test_lock_survives_a_disconnect_by_default(self) -> None:
+        client = self.connect(RELAY)
+        with client.lock("a") as lock:
+            command("cut")
+            self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
+
+    def test_exit_releases_locks_immediately(self) -> None:
+        start = "import asyncio, distrilock, signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit())\n"
+        for program in (
+            "distrilock.connect().acquire('a'); signal.raise_signal(signal.SIGTERM)",
+            "asyncio.run(distrilock.aio.connect().acquire('a', on_lost=print))",
+        ):
+            with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]):
+                self.assertEqual(run(start + program), (0, ""))
+            self.assertTrue(is_free(self.other, "a"))
+
+    def test_outage_is_also_a_builtin_connection_error(self) -> None:
+        with FakeServer({}) as server, distrilock.connect(server.url) as client:
+            lock = client.acquire("a")
+            server.before["release"] = lambda: "STORE_UNAVAILABLE"
+            self.assertRaises(ConnectionError, lock.release)
+
+    def test_self_deadlock_fails_immediately(self) -> None:
+        with self.client.lock("a", mode="shared"), self.client.lock("a", mode="shared"):
+            self.assert_deadlock("a")
+            self.assert_deadlock("a", reentrant=True)
+            self.assert_deadlock(["a", "b"])
+            with self.client.lock(["a", "b"], any=1):
+                self.assert_deadlock(["b", "c"], reentrant=True)
+        with self.client.lock("api", slots=2), self.client.lock("api", slots=2):
+            self.assert_deadlock("api", slots=2)
+
+    def test_reentrant_block_reuses_the_outer_lock(self) -> None:
+        with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]):
+            for lock in (self.client.lock, distrilock.lock):
+                with lock(["a", "b"]) as outer:
+                    with lock("b", mode="shared", reentrant=True, wait=0) as inner:
+                        self.assertIs(inner, outer)
+                    self.assertRaises(ZeroDivisionError, lock("a", reentrant=True)(lambda: 1 / 0))
+                    self.assertFalse(is_free(self.other, "b"))
+                self.assertTrue(is_free(self.other, "b"))
+
+    def test_lost_lock_cannot_be_reentered(self) -> None:
+        with self.assertRaises(distrilock.LockLostError), self.client.lock("a") as lock:
+            self.other.ask("break", name="a", token=lock.token, reason="test")
+            lock.lost.wait(TIMEOUT)
+            with self.client.lock("a", reentrant=True):
+                self.fail("entered")
+        self.assertTrue(is_free(self.client, "a", reentrant=True))
+
+    def test_other_threads_and_requests_do_not_reenter(self) -> None:
+        def dependency() -> Iterator[None]:  # Web frameworks suspend these, and reuse the thread.
+            with self.client.lock("a", reentrant=True):
+                yield
+
+        context, steps, entered = contextvars.copy_context(), dependency(), []
+        context.run(next, steps)
+        self.assertFalse(is_free(self.client, "a", reentrant=True))
+        thread = threading.Thread(
+            target=context.run, args=[lambda: entered.append(is_free(self.client, "a", reentrant=True))]
+        )
+        thread.start()
+        thread.join()
+        self.assertEqual(entered, [False])
+        next(steps, None)
+
+    def test_leader_campaigns_again_after_a_loss_until_the_client_closes(self) -> None:
+        terms: queue.Queue[distrilock.Lock] = queue.Queue()
+
+        def work(lock: distrilock.Lock) -> None:
+            terms.put(lock)
+            lock.lost.wait()
+            lock.check()
+
+        client = self.connect(RELAY, grace=0)
+        thread = threading.Thread(target=lambda: client.lead("boss", work, value="app1"))
+        with self.other.lock("boss"):
+            thread.start()
+            until_waiting(self.other, "boss")
+        first = terms.get(timeout=TIMEOUT)
+        self.assertEqual(self.other.leader("boss")["value"], "app1")
+        command("cut")
+        self.assertGreater(terms.get(timeout=TIMEOUT).token, first.token)
+        client.close()
+        thread.join()
+        self.assertRaises(ZeroDivisionError, self.client.lead, "boss", lambda _: 1 / 0)
+        self.assertIsNone(self.other.leader("boss"))
+
+    def test_watch_continues_after_a_disconnect(self) -> None:
+        for grace in (0, 30):
+            client = self.connect(RELAY, grace=grace)
+            client.acquire("mine")
+            with client.watch("w/") as events:
+                # The server adds its own resync after a resume [P-62].
+                changes = (event for event in events if event["event"] != "resync")
+                for _ in range(2):
+                    self.other.acquire(["unwatched", "w/1"]).release()
+                    self.assertEqual([next(changes)["event"] for _ in range(2)], ["granted", "released"])
+                    command("cut")
+                    self.assertEqual(next(events), {"event": "resync"})
+                closer = threading.Timer(0.05, client.close if grace else events.close)
+                closer.start()
+                self.assertEqual(list(changes), [])
+                closer.join()
+
+    def test_watch_buffer_is_bounded(self) -> None:
+        with mock.patch("distrilock._watch.EVENTS_MAX", 1), self.client.watch() as events:
+            self.client.acquire(["a", "b"]).release()
+            self.client.who("a")
+            self.assertEqual([next(events)["event"] for _ in range(2)], ["granted", "resync"])
+            self.client.acquire("c")
+            self.assertEqual(next(events)["name"], "c")

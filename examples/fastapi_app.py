@@ -1,0 +1,32 @@
+"""A FastAPI service that rebills each invoice in one request at a time, across all workers and hosts."""
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI, HTTPException
+
+import distrilock.aio
+
+locks: distrilock.aio.Client
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    global locks
+    async with distrilock.aio.connect(prefix="billing/") as locks:  # reads DISTRILOCK_SERVER
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.post("/invoices/{invoice}/rebill")
+async def rebill(invoice: int) -> dict[str, int]:
+    try:
+        async with locks.lock(f"invoice/{invoice}", wait="1s") as lock:
+            await asyncio.sleep(0.1)  # Your work goes here. Send lock.token with each write.
+            return {"token": lock.token}
+    except distrilock.LockBusyError:
+        raise HTTPException(409, "This invoice is already being rebilled.")
+    except (distrilock.ConnectionError, distrilock.LockLostError):
+        raise HTTPException(503, "The lock service is unavailable.")
