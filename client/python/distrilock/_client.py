@@ -19,7 +19,7 @@ from ._connection import (
 )
 from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
-    ignoring, invalid, is_interrupt, sentence, session_ended,
+    invalid, is_interrupt, sentence, session_ended,
 )
 from ._lock import BaseLock, release_quietly
 from ._nesting import check_self_deadlock, enter_block, find_reusable
@@ -30,6 +30,7 @@ from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sl
 GRACE_SECONDS = 10.0
 TERM_SECONDS_MIN = 1.0  # prevents a busy loop if a leader's work returns immediately
 DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functions, so that their blocks nest
+_PERMANENT_CODES = {"BAD_REQUEST", "DENIED", "UNAUTHENTICATED", "UNSUPPORTED", "DEADLOCK"}  # end a campaign
 
 LockT = TypeVar("LockT", bound=BaseLock)
 
@@ -127,8 +128,11 @@ class BaseClient(Generic[LockT]):
         """Waits for leadership, retrying through outages. Returns None once the client is closed."""
         failures = 0
         while not self._is_closed:
-            with ignoring(ConnectionError, LockBusyError, LockLostError):
+            try:
                 return (yield from self._acquire(name, taken, **options))
+            except LockError as error:
+                if error.code in _PERMANENT_CODES or is_interrupt(error):
+                    raise
             yield from release_quietly(taken)
             taken.clear()
             yield from sleep(clock.backoff(failures))

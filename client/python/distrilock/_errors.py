@@ -57,7 +57,6 @@ class NoResponseError(ConnectionError):
 ERROR_CLASSES: Dict[str, Type[LockError]] = {
     "BUSY": LockBusyError,
     "TIMEOUT": LockBusyError,
-    "QUEUE_FULL": LockBusyError,
     "DRAINING": ConnectionError,
     "STORE_UNAVAILABLE": ConnectionError,
     "SESSION_GONE": NoSessionError,

@@ -4,5 +4,17 @@ import os
 import sys
 import unittest
 
-faulthandler.dump_traceback_later(150, exit=True)
-unittest.main(None, argv=["tests", "discover", "-v", "-s", os.path.dirname(__file__), *sys.argv[1:]])
+
+class Watchdog(unittest.TextTestResult):
+    """Prints all stacks and exits if a test hangs."""
+
+    def startTest(self, test: unittest.TestCase) -> None:
+        faulthandler.dump_traceback_later(100, exit=True)
+        super().startTest(test)
+
+
+unittest.main(
+    None,
+    argv=["tests", "discover", "-s", os.path.dirname(__file__), *sys.argv[1:]],
+    testRunner=unittest.TextTestRunner(verbosity=2, resultclass=Watchdog),
+)
