@@ -38,7 +38,7 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   match((await runCommand(daemon.url, ["explain", "site/other"])).output, /held {2}EX on site\/assets /);
   equal((await runCommand(daemon.url, ["explain", "site/assets/img"])).errors, "");
   for (
-    const words of [["explain"], ["explain", "a", "b"], ["explain", "../a"], ["explain", "a", "-o", "yaml"]]
+    const words of [["explain"], ["explain", "a", "b"], ["explain", "a\tb"], ["explain", "a", "-o", "yaml"]]
   ) {
     equal((await runCommand(daemon.url, words)).code, 64, words.join(" "));
   }
@@ -48,7 +48,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
-  await using client = await connect(daemon.url, { grace: 0, name: "a" });
+  await using client = await connect(daemon.url, { grace: 0, name: "a", host: "app1" });
   await using table = startCommand(daemon.url, ["watch", "in/"]);
   await using lines = startCommand(daemon.url, ["watch", "-o", "jsonl"]);
   // Generate events until both watchers print one, which shows that they have started.
@@ -60,7 +60,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   await eventually("the last event", () => lines.output.includes("out/1"));
   match(
     table.output,
-    /^TIME +EVENT +NAME +MODE +CLIENT\n\d\d:\d\d:\d\d {2}(granted|released) +in\/1 +EX +a@127\.0\.0\.1\[\d+\] {2}why\n/,
+    /^TIME +EVENT +NAME +MODE +CLIENT\n\d\d:\d\d:\d\d {2}(granted|released) +in\/1 +EX +a@app1\[\d+\] {2}why\n/,
   );
   equal(table.output.includes("out/1"), false);
   const [first = ""] = lines.output.split("\n");
@@ -78,7 +78,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   match(lines.output, /"event":"resync"/);
   lines.kill("SIGTERM");
   equal((await lines.status).signal, "SIGTERM");
-  for (const words of [["watch", "a", "b"], ["watch", "a b"], ["watch", "-o", "json"]]) {
+  for (const words of [["watch", "a", "b"], ["watch", "a\tb"], ["watch", "-o", "json"]]) {
     equal((await runCommand(daemon.url, words)).code, 64, words.join(" "));
   }
 });
