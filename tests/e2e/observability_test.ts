@@ -185,7 +185,7 @@ Deno.test("a directory failure is logged with its path, which is hidden from cli
   equal(line.error, `Cannot open ${directory}/a.lck: ${why}`);
 });
 
-Deno.test("errors for a wrong port or a duration with a unit state what is expected", async () => {
+Deno.test("errors for a wrong port or a duration without a unit state what is expected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const wrong = `distrilock://127.0.0.1:${daemon.httpPort}`;
@@ -195,7 +195,7 @@ Deno.test("errors for a wrong port or a duration with a unit state what is expec
   });
   await using client = await connect(daemon.url);
   for (const field of ["wait", "ttl", "maxHold", "atLeast"]) {
-    await rejects(client.acquire("a", { [field]: "5s" }), /"5s" is not an integer .* \(milliseconds\)$/);
+    await rejects(client.acquire("a", { [field]: "5" }), /expected milliseconds or a duration such as "30s"/);
   }
 });
 

@@ -90,7 +90,7 @@ test("[smoke:web] the empty state suggests a command, whose lock appears and dis
 });
 
 test("shows a wait chain's root blocker at the top, with its age, reason and host", async ({ daemon, client, visit }) => {
-  await using deploy = await connect(daemon.url, { name: "deploy" });
+  await using deploy = await connect(daemon.url, { name: "deploy", host: "ci1" });
   await using report = await connect(daemon.url, { name: "report-7" });
   const a = await client.acquire("database", { reason: "new index", labels: { contact: "anna" } });
   await deploy.acquire("web", { mode: "PR" });
@@ -107,7 +107,7 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   );
   await seen.shows(
     "#trouble-list ol",
-    /^\d+ s deploy at 127.0.0.1 waits for database \d+ s report-7 at 127.0.0.1 behind deploy at 127.0.0.1 waits for web$/,
+    /^\d+ s deploy at ci1 waits for database \d+ s report-7 at 127.0.0.1 behind deploy at ci1 waits for web$/,
   );
   equal(await seen.page.title(), `2 stuck · ${await seen.text("#daemon")}`);
   // Names with waiters sort first.
@@ -115,7 +115,7 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   await seen.shows(`${ROWS}:nth-child(2)`, /^web deploy shared .* 1 for \d+ s$/);
   await a.release();
   await wait;
-  await seen.shows("#trouble-list h2", /^deploy at 127.0.0.1 blocks 1 request$/);
+  await seen.shows("#trouble-list h2", /^deploy at ci1 blocks 1 request$/);
   await seen.check();
 });
 
@@ -193,7 +193,7 @@ test("shows that a semaphore has too few free slots", async ({ daemon, client, v
 
 test("names the blocker of a path lock or conversion", async ({ daemon, directory, client, visit }) => {
   await using other = await startDaemon(directory);
-  await using far = await connect(other.url, { name: "far-away" });
+  await using far = await connect(other.url, { name: "far-away", host: "db2" });
   await using near = await connect(daemon.url, { name: "near" });
   await far.acquire("docs", { tree: true });
   await near.acquire("site/a", { tree: true });
@@ -230,11 +230,11 @@ test("a wait for any of several names is not a deadlock while one holder can pro
 
 test("names a holder at another daemon", async ({ client, directory, visit }) => {
   await using other = await startDaemon(directory);
-  await using far = await connect(other.url, { name: "far-away" });
+  await using far = await connect(other.url, { name: "far-away", host: "db2" });
   await far.acquire("a", { reason: "elsewhere" });
   client.acquire(["a", "free"]).catch(ignoreOutcome);
   const seen = await visit();
-  await seen.shows("#trouble-list", /^far-away at 127.0.0.1 blocks 1 request .*elsewhere/);
+  await seen.shows("#trouble-list", /^far-away at db2 blocks 1 request .*elsewhere/);
   await eventually("nobody else is blamed", async () => await seen.count("#trouble-list h2") === 1);
 });
 
