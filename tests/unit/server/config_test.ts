@@ -42,7 +42,7 @@ const DEFAULTS: Config = {
   allowOrigin: [],
   insecure: false,
   keepFiles: false,
-  sole: false,
+  standalone: false,
   force: false,
   etcd: null,
   etcdManaged: null,
@@ -113,7 +113,7 @@ const OPTION_CASES: readonly [
     7,
     limits({ connectionsPerAddressMax: 7 }),
   ],
-  ["--sole", "true", "SOLE", "sole", true, { sole: true }],
+  ["--standalone", "true", "STANDALONE", "standalone", true, { standalone: true }],
   ["--keep-files", "true", "KEEP_FILES", "keepFiles", true, { keepFiles: true }],
   [
     "--connections-max",
@@ -336,7 +336,7 @@ const REFUSED: readonly Refused[] = [
   ...refused("--etcd-prefix", ["a", "", "a b/", "ä/", `${"a".repeat(100)}/`], WRONG_PREFIX),
   ["certificate without key", { argv: ["--etcd-cert", "c", "--etcd", "https://h"] }, WANTS_KEY],
   ["user without password", { argv: ["--etcd-user", "u", "--etcd", "http://h"] }, WANTS_PASSWORD],
-  ...[["--sole"], ["--directory", "d"], ["--keep-files"], ["--force"]].map((option) =>
+  ...[["--standalone"], ["--directory", "d"], ["--keep-files"], ["--force"]].map((option) =>
     [
       `${option[0]} with etcd`,
       { argv: [...option, "--etcd", "http://h"] },

@@ -1,0 +1,58 @@
+/**
+ * `distrilock raise-tokens`: raises the token floor of a directory of either kind, typically after a restore.
+ *
+ * @module
+ */
+import { ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { Libc } from "../../ffi/libc.ts";
+import { configOf, type ReadVariable } from "../config/config.ts";
+import { configOptions } from "../config/options.ts";
+import { SYSTEM_CLOCK } from "../runtime/clock.ts";
+import { isLedgerInUse, LedgerError } from "../store/directory/ledger.ts";
+import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
+import { ifExists, openFile, syncDirectory } from "../store/standalone/files.ts";
+import { inUse, ownDirectory, pathOf } from "../store/standalone/owner.ts";
+import { readFloor, writeLimit } from "../store/standalone/token_counter.ts";
+
+/** Half of all tokens, so that a typing error cannot exhaust them. */
+const FLOOR_MAX = 2 ** 52;
+
+/** Runs the command, and returns the text to print. Throws a UsageError, a LedgerError or an OS error. */
+export function runRaiseTokens(argv: readonly string[], env: ReadVariable): string {
+  const args = new ParsedArgs(argv, { name: "raise-tokens", operands: "TOKEN", options: configOptions() });
+  const text = args.operands.join(" ");
+  if (!/^\d+$/.test(text) || Number(text) > FLOOR_MAX) {
+    throw new UsageError(
+      `Invalid token ${JSON.stringify(text)}: expected an integer from 0 to ${FLOOR_MAX}.`,
+    );
+  }
+  const { directory, etcd, libc: libcPath } = configOf(args, env, Deno.readTextFileSync);
+  if (etcd) {
+    throw new UsageError('Cannot raise tokens in etcd. Use "etcdutl snapshot restore --bump-revision".');
+  }
+  if (!ifExists(() => Deno.statSync(directory))) {
+    throw new LedgerError(
+      `Cannot raise tokens: ${directory} does not exist. Check --directory, or create it.`,
+    );
+  }
+  using libc = Libc.openIfAvailable(libcPath);
+  const [own, path] = [`${directory}/${PRIVATE_DIRECTORY}`, pathOf(directory, "ledger")];
+  if (libc) {
+    // Files created through libc inherit the directory's owner, so the command is safe to run as root.
+    libc.makeDirectory(own);
+    for (const each of [path, pathOf(directory, "owner")]) {
+      const fd = libc.open(each, "open-or-create");
+      if (fd < 0) throw new LedgerError(`Cannot open ${each}. Run "distrilock doctor" to find out why.`);
+      // Daemons on NFS do not lock the owner file.
+      const isUsed = isLedgerInUse(libc, fd);
+      libc.close(fd);
+      if (isUsed) throw inUse(directory);
+    }
+  } else Deno.mkdirSync(own, { recursive: true, mode: 0o700 });
+  using _owner = ownDirectory(directory);
+  using ledger = openFile(path);
+  const floor = Math.max(Number(text), readFloor(ledger, path, SYSTEM_CLOCK.wallMs()));
+  writeLimit(ledger, floor);
+  for (const each of [own, directory]) syncDirectory(each);
+  return `Fencing tokens in ${directory} now start above ${floor}.\n`;
+}

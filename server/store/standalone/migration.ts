@@ -1,0 +1,167 @@
+/**
+ * Converts a directory between the two kinds of daemon. Values move, and names that are still within a grace
+ * period stay reserved through grace marks, but sessions cannot be resumed. The new copy is synced before the
+ * old one is deleted and before any client is served, so an interrupted conversion is simply repeated.
+ *
+ * @module
+ */
+import { VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
+import type { Mode } from "../../../client/protocol/modes.ts";
+import type { FileCalls } from "../../../ffi/file_calls.ts";
+import { MODE_BIT, union } from "../../lock/mode.ts";
+import { Timers } from "../../runtime/deadlines.ts";
+import type { Log } from "../../runtime/log.ts";
+import { graceOf, markNumber, readMark, runOf } from "../directory/grace_marks.ts";
+import { Journals, TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
+import { SharingError } from "../directory/ledger.ts";
+import { lockFileName, PRIVATE_DIRECTORY, SUFFIX } from "../directory/lock_files.ts";
+import { formatValueBlock, parseValueBlock, VALUE_AT } from "../directory/notes.ts";
+import {
+  hasValue,
+  HEAD_BYTES,
+  LINE_BYTES,
+  MARK_SLOTS,
+  type Origin,
+  readNumber,
+  readOrigin,
+  slotAt,
+  writeLine,
+} from "../directory/record.ts";
+import { ifExists, openFile, readAt, RecordFile, syncDirectory, writeAt } from "./files.ts";
+import { Journal, type JournalOptions, type JournalRecord } from "./journal.ts";
+import { pathOf } from "./owner.ts";
+import type { StoredValue } from "./standalone_store.ts";
+import { ValueFile, type ValueRecord } from "./value_file.ts";
+
+/** The combined mode and longest grace period of the locks that the other kind of daemon left on a name. */
+export interface Reservation {
+  readonly mode: Mode;
+  readonly graceMs: number;
+}
+
+function reserve(reserved: Map<string, Reservation>, fileName: string, { mode, graceMs }: Reservation): void {
+  const known = reserved.get(fileName) ?? { mode, graceMs: 0 };
+  reserved.set(fileName, {
+    mode: union(MODE_BIT[mode] | MODE_BIT[known.mode]),
+    graceMs: Math.max(graceMs, known.graceMs),
+  });
+}
+
+/**
+ * Moves the values of all lock files into `values`, and removes the files. Returns the files with grace
+ * marks, which stay until the caller has waited for them and calls {@link removeLockFile}.
+ */
+export function importLockFiles(directory: string, values: ValueFile): Map<string, Reservation> {
+  const own = `${directory}/${PRIVATE_DIRECTORY}`;
+  const namesIn = (path: string) =>
+    [...Deno.readDirSync(path)].filter(({ isFile }) => isFile).map(({ name }) => name);
+  const finished = new Set(ifExists(() => namesIn(`${own}/${TOMBSTONE_DIRECTORY}`)));
+  const reserved = new Map<string, Reservation>();
+  const imported: string[] = [];
+  for (const fileName of namesIn(directory).filter((name) => name.endsWith(SUFFIX))) {
+    using file = Deno.openSync(`${directory}/${fileName}`);
+    const bytes = readAt(file, 0, VALUE_AT + LINE_BYTES + VALUE_BYTES_MAX);
+    if (readNumber(bytes, 0, "T") < 0) continue;
+    const value = hasValue(readOrigin(bytes, 0)) && parseValueBlock(bytes.subarray(VALUE_AT));
+    if (value) values.import(fileName, { text: value.text, isReleased: value.state === "V" });
+    for (let slot = 0; slot < MARK_SLOTS; slot++) {
+      const mark = readMark(bytes, slot);
+      if (!mark || finished.has(`${slot}-${runOf(mark)}`)) continue;
+      reserve(reserved, fileName, { mode: mark.mode, graceMs: graceOf(mark) });
+    }
+    imported.push(fileName);
+  }
+  values.sync();
+  for (const name of namesIn(own)) if (name.startsWith("journal-")) Deno.removeSync(`${own}/${name}`);
+  syncDirectory(own);
+  for (const fileName of imported) {
+    if (reserved.has(fileName)) truncate(`${directory}/${fileName}`, HEAD_BYTES);
+    else removeLockFile(`${directory}/${fileName}`);
+  }
+  syncDirectory(directory);
+  return reserved;
+}
+
+/** Removes a lock file. A file that another program created is only emptied. */
+export function removeLockFile(path: string): void {
+  if (readOrigin(Deno.readFileSync(path), 0).toLowerCase() === "d") Deno.removeSync(path);
+  else truncate(path, 0);
+}
+
+function truncate(path: string, length: number): void {
+  using file = openFile(path);
+  file.truncateSync(length);
+  file.syncDataSync();
+}
+
+/**
+ * Turns the values and locks that a standalone daemon has left, if any, into lock files. The caller must
+ * share the owner file. Throws a SharingError if the locks are unknown.
+ */
+export function exportLockFiles(
+  calls: FileCalls,
+  directory: string,
+  options: Omit<JournalOptions, "file" | "timers"> & { readonly log: Log },
+): void {
+  const [valuesPath, sessionsPath] = [pathOf(directory, "values"), pathOf(directory, "sessions")];
+  using mutex = ifExists(() => Deno.openSync(valuesPath, { write: true }));
+  // Daemons that start together wait here for the first one, which deletes the file.
+  mutex?.lockSync(true);
+  if (!mutex || !ifExists(() => Deno.statSync(valuesPath))) return;
+  using file = new RecordFile<JournalRecord>(sessionsPath);
+  const { abandoned, pauseMs } = new Journal({ ...options, file, timers: new Timers() });
+  if (pauseMs > 0) {
+    throw new SharingError(
+      `Cannot use ${directory}: its standalone server has not recovered from a power failure or disk error. ` +
+        `Run the server with --standalone for ${Math.ceil(pauseMs / 1_000)} s first.`,
+    );
+  }
+  using valueRecords = new RecordFile<ValueRecord>(valuesPath);
+  const values = new Map(new ValueFile(valueRecords, options.log).export());
+  const reserved = new Map<string, Reservation>();
+  for (const lock of abandoned.reservations()) reserve(reserved, lockFileName(lock.name), lock);
+  for (const fileName of new Set([...values.keys(), ...reserved.keys()])) {
+    writeLockFile(calls, directory, fileName, {
+      value: values.get(fileName),
+      reservation: reserved.get(fileName),
+    });
+  }
+  syncDirectory(directory);
+  truncate(pathOf(directory, "owner"), 0);
+  for (const path of [sessionsPath, valuesPath]) Deno.removeSync(path);
+  syncDirectory(`${directory}/${PRIVATE_DIRECTORY}`);
+}
+
+function writeLockFile(
+  calls: FileCalls,
+  directory: string,
+  fileName: string,
+  { value, reservation }: {
+    readonly value: StoredValue | undefined;
+    readonly reservation: Reservation | undefined;
+  },
+): void {
+  const path = `${directory}/${fileName}`;
+  // Created through libc, the file inherits the directory's owner and permissions.
+  const fd = calls.open(path, "create-new");
+  if (fd >= 0) calls.close(fd);
+  else if (ifExists(() => Deno.lstatSync(path))?.isSymlink) {
+    throw new SharingError(`Cannot write ${path}: it is a symbolic link. Remove it.`);
+  }
+  using file = openFile(path);
+  const head = new Uint8Array(HEAD_BYTES);
+  head.set(readAt(file, 0, HEAD_BYTES));
+  const creator = fd >= 0 ? "d" : readOrigin(head, 0);
+  const origin = (value ? creator.toUpperCase() : creator.toLowerCase()) as Origin;
+  // The number is below the ledger's floor, so the first grant replaces it.
+  writeLine(head, 0, { letter: "T", number: 0, mode: "NL", origin });
+  if (reservation) {
+    let slot = 0;
+    while (slot < MARK_SLOTS - 1 && readMark(head, slot)) slot++;
+    const number = markNumber(reservation.graceMs, Journals.newRun(calls, directory, slot), 0);
+    writeLine(head, slotAt(slot), { letter: "G", number, mode: reservation.mode, origin: "d" });
+  }
+  writeAt(file, 0, head);
+  if (value) writeAt(file, VALUE_AT, formatValueBlock(value.text, value.isReleased ? "V" : "I"));
+  file.syncDataSync();
+}
