@@ -164,11 +164,11 @@ export const OPTIONS = {
   /** Absolute, or relative to the working directory. */
   directory: { form: PATH, initial: "./locks", help: "Directory for lock files, created if missing" },
   keepFiles: { form: SWITCH, initial: "false", help: "Never delete unused lock files" },
-  sole: {
+  standalone: {
     form: SWITCH,
     initial: "false",
     help:
-      "Run as the directory's only server; faster, but locks do not exclude other programs that use the lock files",
+      "Run as the directory's only server, with locks in memory instead of lock files; automatic on macOS and Windows, and without FFI",
   },
   force: { form: SWITCH, initial: "false", help: 'Start even if the directory fails "distrilock doctor"' },
   /** Null with the directory store. With managed etcd, the daemon's own member comes first. */

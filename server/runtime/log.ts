@@ -124,6 +124,9 @@ export interface OutputCalls {
   writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number;
 }
 
+/** The fallback without libc. A write then blocks while the pipe is full. */
+export const BLOCKING_OUTPUT: OutputCalls = { isWritable: () => true, writeToTerminal: () => -1 };
+
 /**
  * Writes lines to stdout or stderr without blocking, so that a stalled log collector cannot stall the daemon.
  * If the pipe is full, lines are buffered and retried, with a last attempt at exit. If the buffer fills up,

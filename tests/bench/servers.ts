@@ -35,7 +35,10 @@ const NO_POSTGRES = POSTGRES ? undefined : "PostgreSQL is not installed (Debian:
 
 const KINDS = {
   directory: { title: "directory", start: (root) => startDaemons(root, { count: 1 }) },
-  sole: { title: "`--sole`", start: (root) => startDaemons(root, { count: 1, flags: ["--sole"] }) },
+  standalone: {
+    title: "`--standalone`",
+    start: (root) => startDaemons(root, { count: 1, flags: ["--standalone"] }),
+  },
   "two daemons": { title: "two daemons", start: (root) => startDaemons(root, { count: 2 }) },
   etcd: { title: "daemon on etcd", missing: NO_ETCD, start: (root) => startOnEtcd(root) },
   "bare etcd": { title: "etcd, put + delete", wire: "etcd", missing: NO_ETCD, start: () => startOnEtcd() },

@@ -359,9 +359,9 @@ for (
   });
 }
 
-Deno.test("doctor leaves the ledger unchanged and passes while a sole daemon runs", async () => {
+Deno.test("doctor leaves the ledger unchanged and passes while a standalone daemon runs", async () => {
   using directory = temporaryDirectory();
-  await using _daemon = await startDaemonProcess(directory.path, ["--sole"]);
+  await using _daemon = await startDaemonProcess(directory.path, ["--standalone"]);
   const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/ledger`);
   const before = read();
   equal((await run(["-A"], ["doctor", "--directory", directory.path])).code, 0);

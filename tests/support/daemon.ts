@@ -136,6 +136,9 @@ export interface DaemonProcess extends DaemonAddress, AsyncDisposable {
   kill(signal: Deno.Signal): void;
 }
 
+/** Permissions under which a daemon behaves as on macOS and Windows: no libc, and no access to /proc. */
+export const WITHOUT_FFI = ["-A", "--deny-ffi"];
+
 /** The documented minimal Deno permissions for a daemon. */
 export function daemonPermissions(directory: string, hasWorkers = false): string[] {
   using libc = Libc.open();
@@ -168,7 +171,7 @@ export async function startDaemonProcess(
       "run",
       "--no-prompt",
       "--quiet",
-      ...daemonPermissions(directory, through.length > 0),
+      ...morePermissions.includes("-A") ? [] : daemonPermissions(directory, through.length > 0),
       ...morePermissions,
       flags.some(isOverride) ? MAIN_WITH_OVERRIDES : MAIN,
       ...ports,

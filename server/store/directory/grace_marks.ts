@@ -445,9 +445,7 @@ export class GraceMarks {
   #write(file: MarkedFile, mode: Mode): number {
     const { marks } = file;
     const serial = this.#serial = (this.#serial + 1) % SERIALS;
-    const number = mode === "NL"
-      ? 0
-      : encodeGrace(marks.graceMs) * GRACE_MULTIPLIER + this.runs.run * SERIALS + serial;
+    const number = mode === "NL" ? 0 : markNumber(marks.graceMs, this.runs.run, serial);
     if (mode === "NL") this.#line.fill(0);
     else writeLine(this.#line, 0, { letter: LETTER, number, mode, origin: "d" });
     const written = this.#calls.write(file.fd, this.#line, slotAt(marks.slot));
@@ -532,7 +530,13 @@ function encodeGrace(ms: number): number {
   return exponent * MANTISSAS + Math.ceil(ms / 2 ** exponent);
 }
 
-function runOf({ number }: Mark): number {
+/** Encodes the number of a mark. */
+export function markNumber(graceMs: number, run: number, serial: number): number {
+  return encodeGrace(graceMs) * GRACE_MULTIPLIER + run * SERIALS + serial;
+}
+
+/** Returns the run that wrote a mark. */
+export function runOf({ number }: Mark): number {
   return Math.floor(number / SERIALS) % RUNS;
 }
 
@@ -581,14 +585,6 @@ export class FileMarks {
   /** Whether our existing mark covers a grant. */
   suffices({ mode, graceMs }: { readonly mode: Mode; readonly graceMs: number }): boolean {
     return this.number > 0 && covers(this.mode, mode) && this.graceMs >= graceMs;
-  }
-
-  /** Whether the file has any mark other than ours. */
-  hasForeignMarks(head: Uint8Array): boolean {
-    for (let slot = 0; slot < MARK_SLOTS; slot++) {
-      if (head[slotAt(slot)] !== 0 && !this.isOwn(slot)) return true;
-    }
-    return false;
   }
 
   /** Whether marks of dead daemons were found. */

@@ -19,6 +19,7 @@ import type { Clock } from "../../runtime/clock.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { lockedByOthers, type LockFile } from "./lock_files.ts";
 import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
+import type { HolderNote } from "../arbiter.ts";
 
 /** Offset of the value block, in bytes. */
 export const VALUE_AT = HEAD_BYTES;
@@ -79,24 +80,15 @@ export class ValueBlocks {
   }
 
   /** Reads the raw value block, which needs no lock. Returns a negative errno on failure. */
-  peek(fd: number): Readonly<{ text: string; state: State; number: number }> | undefined | number {
+  peek(fd: number): ReturnType<typeof parseValueBlock> | number {
     const count = this.#calls.read(fd, this.#block.fill(0), VALUE_AT);
     if (count < 0) return count;
-    const state = STATES.find((letter) => readNumber(this.#block, 0, letter) >= 0);
-    if (!state) return undefined;
-    const number = readNumber(this.#block, 0, state);
-    const bytes = this.#block.subarray(LINE_BYTES, LINE_BYTES + Math.floor(number / HASHES));
-    if (fnv1a(bytes, 0, bytes.length) !== number % HASHES) return undefined;
-    return { text: new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes), state, number };
+    return parseValueBlock(this.#block);
   }
 
   /** Writes a value for a holder that has not released the lock yet. Throws a LockFileError. */
   write(file: LockFile, text: string): void {
-    const bytes = new TextEncoder().encode(text);
-    const block = new Uint8Array(LINE_BYTES + bytes.length);
-    const number = bytes.length * HASHES + fnv1a(bytes, 0, bytes.length);
-    writeLine(block, 0, { letter: "U", number, mode: "NL", origin: "d" });
-    block.set(bytes, LINE_BYTES);
+    const block = formatValueBlock(text, "U");
     const written = this.#calls.write(file.fd, block, VALUE_AT);
     if (written === block.length) return void this.#open.add(file);
     throw new LockFileError(
@@ -133,6 +125,28 @@ export class ValueBlocks {
     // A failed write is safe: the state stays `U`, so the next reader treats the value as invalid.
     this.#calls.write(file.fd, line, VALUE_AT);
   }
+}
+
+/** Parses a value block. Returns undefined if it is missing or corrupt. */
+export function parseValueBlock(
+  block: Uint8Array,
+): Readonly<{ text: string; state: State; number: number }> | undefined {
+  const state = STATES.find((letter) => readNumber(block, 0, letter) >= 0);
+  if (!state) return undefined;
+  const number = readNumber(block, 0, state);
+  const bytes = block.subarray(LINE_BYTES, LINE_BYTES + Math.floor(number / HASHES));
+  if (fnv1a(bytes, 0, bytes.length) !== number % HASHES) return undefined;
+  return { text: new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes), state, number };
+}
+
+/** Encodes a value block. */
+export function formatValueBlock(text: string, letter: State): Uint8Array<ArrayBuffer> {
+  const bytes = new TextEncoder().encode(text);
+  const block = new Uint8Array(LINE_BYTES + bytes.length);
+  const number = bytes.length * HASHES + fnv1a(bytes, 0, bytes.length);
+  writeLine(block, 0, { letter, number, mode: "NL", origin: "d" });
+  block.set(bytes, LINE_BYTES);
+  return block;
 }
 
 /** Offset of the holder note, in bytes. It comes last, so that only a long note needs a second disk block. */
@@ -181,12 +195,6 @@ export function readHolderNote(calls: FileCalls, fd: number, reader?: string): P
   // An EX grant stores its token plus one. Concurrent grants may move the record past a CR holder's token.
   const newest = readMode(bytes, 0) === "EX" ? number - 1 : number;
   return fileToken === newest ? party : undefined;
-}
-
-/** A holder as shown to other daemons. */
-export interface HolderNote extends Party {
-  /** The lock's token in this file, if it differs from `token`. */
-  readonly fileToken?: number;
 }
 
 /** A note as it is stored. */

@@ -132,35 +132,31 @@ Deno.test("the sweep reads a large directory in batches", () => {
 });
 
 Deno.test("the sweep removes the files of overlong names", () => {
-  for (const sole of [false, true]) {
-    using bench = new StoreBench();
-    const killed = bench.daemon({ sole });
-    const long = (what: string) => "@".repeat(190) + what;
-    killed.grant(1, "EX", { name: long("idle") });
-    killed.grant(2, "EX", { name: long("valued") });
-    killed.setValue(2, "kept");
-    killed.grant(3, "EX", { name: long("graced"), session: "g", graceMs: 60_000 });
-    killed.grant(4, "EX", { name: long("held") });
-    killed.kill();
-    const next = bench.daemon({ sole });
-    next.grant(1, "EX", { name: long("held") });
-    bench.pass(2 * CLEANUP_INTERVAL_MS);
-    deepEqual(bench.lockFiles(), ["valued", "graced", "held"].map((what) => lockFileName(long(what))).sort());
-    equal(next.refusal(2, "EX", { name: long("graced") }), "BUSY");
-  }
+  using bench = new StoreBench();
+  const killed = bench.daemon();
+  const long = (what: string) => "@".repeat(190) + what;
+  killed.grant(1, "EX", { name: long("idle") });
+  killed.grant(2, "EX", { name: long("valued") });
+  killed.setValue(2, "kept");
+  killed.grant(3, "EX", { name: long("graced"), session: "g", graceMs: 60_000 });
+  killed.grant(4, "EX", { name: long("held") });
+  killed.kill();
+  const next = bench.daemon();
+  next.grant(1, "EX", { name: long("held") });
+  bench.pass(2 * CLEANUP_INTERVAL_MS);
+  deepEqual(bench.lockFiles(), ["valued", "graced", "held"].map((what) => lockFileName(long(what))).sort());
+  equal(next.refusal(2, "EX", { name: long("graced") }), "BUSY");
 });
 
 Deno.test("[P-59] a lock file can be removed again after its value is cleared", () => {
-  for (const sole of [false, true]) {
-    using bench = new StoreBench();
-    const daemon = bench.daemon({ sole });
-    for (const [lock, value] of [[1, "kept"], [3, ""]] as const) {
-      daemon.grant(lock, "EX");
-      daemon.setValue(lock, value);
-      daemon.release(lock);
-      bench.pass(LONG_MS);
-      deepEqual(bench.lockFiles(), value === "" ? [] : ["x.lck"]);
-    }
+  using bench = new StoreBench();
+  const daemon = bench.daemon();
+  for (const [lock, value] of [[1, "kept"], [3, ""]] as const) {
+    daemon.grant(lock, "EX");
+    daemon.setValue(lock, value);
+    daemon.release(lock);
+    bench.pass(LONG_MS);
+    deepEqual(bench.lockFiles(), value === "" ? [] : ["x.lck"]);
   }
 });
 
@@ -185,17 +181,15 @@ Deno.test("idle files are evicted when inodes run out", () => {
 });
 
 Deno.test("idle files are evicted when disk space runs out", () => {
-  for (const sole of [false, true]) {
-    using bench = new StoreBench();
-    const daemon = bench.daemon({ sole });
-    for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
-    daemon.release(1);
-    daemon.release(2);
-    // The first call is for the ledger.
-    daemon.calls.fail({ kind: "write", from: 2, errno: ERRNO.ENOSPC });
-    daemon.grant(4, "EX", { name: "d" });
-    deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
-  }
+  using bench = new StoreBench();
+  const daemon = bench.daemon();
+  for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
+  daemon.release(1);
+  daemon.release(2);
+  // The first call is for the ledger.
+  daemon.calls.fail({ kind: "write", from: 2, errno: ERRNO.ENOSPC });
+  daemon.grant(4, "EX", { name: "d" });
+  deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
 });
 
 for (const options of [{}, { keepFiles: true }, { over: "nfs" }] as const) {
@@ -562,24 +556,11 @@ Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of 
   deepEqual([old.store.available, old.holds(1)], [false, true]);
 });
 
-Deno.test("a --sole daemon keeps its locks when the ledger path check runs out of descriptors", () => {
-  for (const kind of ["open", "status"] as const) {
-    using bench = new StoreBench();
-    const sole = bench.daemon({ sole: true });
-    sole.grant(1, "EX");
-    sole.calls.fail({ kind, errno: ERRNO.EMFILE, times: Infinity });
-    bench.pass(2 * CLEANUP_INTERVAL_MS);
-    sole.calls.heal();
-    deepEqual([sole.holds(1), sole.calls.openDescriptors.length], [true, 2]);
-    sole.grant(2, "EX", { name: "y" });
-  }
-});
-
-for (const kind of ["local", "sole", "left by a dead daemon"]) {
+for (const kind of ["local", "left by a dead daemon"]) {
   Deno.test(`[I-6] on a slow disk, holder notes, releases and removals run in short batches (${kind})`, () => {
     using bench = new StoreBench();
     const isLeft = kind.startsWith("left");
-    let daemon = bench.daemon({ sole: kind === "sole" });
+    let daemon = bench.daemon();
     for (let lock = 1; lock <= 300; lock++) {
       daemon.grant(lock, "EX", { name: `${lock}`, graceMs: isLeft ? 0 : 5_000 });
     }
