@@ -13,6 +13,7 @@ import { Libc } from "../../ffi/libc.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Acquire, Effect, Fenced, Granted, SessionId } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
+import { openStandaloneStore } from "../../server/store/standalone/open_store.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
 import type { Adopted } from "../../server/store/store.ts";
@@ -24,6 +25,7 @@ import { IS_SHORT } from "./short_run.ts";
 
 /** Overrides for a daemon's defaults. */
 export interface BenchOptions {
+  readonly standalone?: boolean;
   readonly keepFiles?: boolean;
   readonly lockFilesMax?: number;
   readonly locksMax?: number;
@@ -149,6 +151,7 @@ export class BenchDaemon {
   readonly reports: string[] = [];
   readonly #bench: StoreBench;
   readonly #sessions = new Set<string>();
+  readonly #isStandalone: boolean;
   #alive = true;
 
   constructor(bench: StoreBench, options: BenchOptions) {
@@ -174,6 +177,13 @@ export class BenchDaemon {
     const { calls } = this;
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const saving = options.saves ? { log, boot: bench.boot, bootMs: () => bench.nowMs } : undefined;
+    this.#isStandalone = options.standalone ?? false;
+    if (options.standalone) {
+      const boot = { id: bench.boot, uptimeMs: () => bench.nowMs };
+      const onBroken = () => void this.reports.push("broken");
+      this.store = openStandaloneStore({ ...common, log, boot, onBroken });
+      return;
+    }
     if (options.over !== "nfs") {
       const { keepFiles = false, onBroken } = options;
       const onUnmarked = () => void this.reports.push("unmarked");
@@ -355,6 +365,13 @@ export class BenchDaemon {
 
   /** Simulates SIGKILL by closing the descriptors without cleanup. */
   kill(): void {
+    if (this.#isStandalone && this.#alive) {
+      // Its descriptors are private, so close the store and undo what that wrote.
+      const paths = ["owner", "sessions"].map((name) => this.#bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+      const files = paths.filter(existsSync).map((path) => [path, Deno.readFileSync(path)] as const);
+      this.close();
+      for (const [path, bytes] of files) Deno.writeFileSync(path, bytes);
+    }
     this.#alive = false;
     this.calls.heal();
     for (const fd of this.calls.openDescriptors) this.calls.close(fd);

@@ -12,6 +12,7 @@ import {
   startDaemonProcess,
   startOnEtcd,
   temporaryDirectory,
+  WITHOUT_FFI,
 } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
@@ -156,4 +157,16 @@ Deno.test("a command that exits while its daemon is unresponsive releases at ano
   await command.feed("");
   equal((await within("the command ends", command.status, 30_000)).code, 0);
   equal((await client.who("job")).heldCount, 0, command.errors);
+});
+
+Deno.test({
+  name: "--etcd works without FFI",
+  ignore: NO_ETCD !== undefined,
+  async fn() {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    await using daemon = await startDaemonProcess("", ["--etcd", cluster.urls], {}, WITHOUT_FFI);
+    await using client = await connect(daemon.url);
+    await using lock = await client.acquire("a");
+    deepEqual([await lock.verify(), await client.tryAcquire("a")], [true, null]);
+  },
 });

@@ -23,7 +23,7 @@ import { type Host, openHost } from "./host.ts";
 import { checkOutcomes } from "./outcomes.ts";
 import { installedProject, type Project } from "./project.ts";
 import type { TransportName } from "./suite/fixture.ts";
-import { EMBEDDED_CASE_NAMES, type Outcome, runEmbeddedCases } from "./suite/suite.ts";
+import { EMBEDDED_CASE_NAMES, type Outcome, runEmbeddedCases, STANDALONE_CASE_NAMES } from "./suite/suite.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
 /** An executable and the arguments that precede the suite's own. */
@@ -64,6 +64,14 @@ for (const transport of ["tcp", "websocket"] as const) {
   Deno.test(`client: the suite passes from the sources on Deno (${transport})`, async () => {
     await using host = await openHost();
     checkOutcomes(await play([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport));
+  });
+
+  Deno.test(`client: the suite passes against a standalone daemon without FFI (${transport})`, async () => {
+    await using host = await openHost(undefined, { standalone: true });
+    checkOutcomes(
+      await play([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport),
+      STANDALONE_CASE_NAMES,
+    );
   });
 }
 

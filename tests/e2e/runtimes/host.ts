@@ -21,6 +21,7 @@ import {
   startDaemon,
   startDaemonProcess,
   temporaryDirectory,
+  WITHOUT_FFI,
 } from "../../support/daemon.ts";
 import { Relay } from "../../support/relay.ts";
 import type { Setting, TransportName } from "./suite/fixture.ts";
@@ -42,7 +43,10 @@ export interface Scripts {
 }
 
 /** Starts the test environment. */
-export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Promise<Host> {
+export async function openHost(
+  scripts: Scripts = { page: "", pilot: "" },
+  { standalone = false } = {},
+): Promise<Host> {
   await using stack = new AsyncDisposableStack();
   const directory = stack.use(temporaryDirectory());
   const mute = stack.use(await openMutePort());
@@ -51,8 +55,10 @@ export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Prom
   const origin = `http://127.0.0.1:${http.addr.port}`;
   const hostUrl = `${origin}/`;
   // The page is of another origin than the daemons.
-  props.flags = ["--allow-origin", origin];
-  const daemon = props.daemon = stack.use(await startDaemonProcess(directory.path, props.flags));
+  props.flags = ["--allow-origin", origin, ...standalone ? ["--standalone"] : []];
+  const daemon = props.daemon = stack.use(
+    await startDaemonProcess(directory.path, props.flags, {}, standalone ? WITHOUT_FFI : []),
+  );
   const parts = stack.move();
   return {
     pageUrl: hostUrl,
@@ -61,6 +67,7 @@ export async function openHost(scripts: Scripts = { page: "", pilot: "" }): Prom
       url: urlOf(daemon, transport),
       muteUrl: `${transport === "tcp" ? "distrilock" : "ws"}://127.0.0.1:${mute.port}`,
       hostUrl,
+      standalone,
       ...(scripts.pilot === "" ? {} : { worker: `${hostUrl}pilot.js` }),
     }),
     [Symbol.asyncDispose]: () => parts.disposeAsync(),

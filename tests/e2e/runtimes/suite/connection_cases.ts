@@ -113,6 +113,28 @@ export const CONNECTION_CASES: Cases<ConnectionFixture> = {
     ok(reason instanceof LockLostError && reason.reason === "broken", `${reason}`);
   },
 
+  "a client fails over when the first server does not respond": async (stage) => {
+    const { muteUrl, url } = stage.setting;
+    const client = await within(
+      "the other server",
+      stage.openAt([muteUrl, url], { connectTimeoutMs: 8_000 }),
+    );
+    ok(await client.tryAcquire(stage.name()), "it works there");
+  },
+};
+
+/** Collects the client's future status events. */
+function listenTo(client: Client): readonly StatusEvent[] {
+  const heard: StatusEvent[] = [];
+  const status = client.status();
+  void (async () => {
+    for await (const event of status) heard.push(event);
+  })();
+  return heard;
+}
+
+/** Cases that need two servers on one store. */
+export const TWO_SERVER_CASES: typeof CONNECTION_CASES = {
   "a client fails over when the first server exits": async (stage) => {
     const first = await stage.prop("daemons");
     const client = await stage.openAt([first.url, stage.setting.url]);
@@ -122,15 +144,6 @@ export const CONNECTION_CASES: Cases<ConnectionFixture> = {
     const again = await within("a lock at the other server", client.acquire(stage.name()));
     ok(again.token > lock.token, "tokens grow across servers");
     await again.release();
-  },
-
-  "a client fails over when the first server does not respond": async (stage) => {
-    const { muteUrl, url } = stage.setting;
-    const client = await within(
-      "the other server",
-      stage.openAt([muteUrl, url], { connectTimeoutMs: 8_000 }),
-    );
-    ok(await client.tryAcquire(stage.name()), "it works there");
   },
 
   "a draining server keeps existing locks, and the next server grants new ones": async (
@@ -153,13 +166,3 @@ export const CONNECTION_CASES: Cases<ConnectionFixture> = {
     await next.release();
   },
 };
-
-/** Collects the client's future status events. */
-function listenTo(client: Client): readonly StatusEvent[] {
-  const heard: StatusEvent[] = [];
-  const status = client.status();
-  void (async () => {
-    for await (const event of status) heard.push(event);
-  })();
-  return heard;
-}

@@ -12,7 +12,7 @@ import { SESSION_CASES } from "./session_cases.ts";
 import { type Cases, ConnectionFixture, Fixture, type Open, type Setting } from "./fixture.ts";
 import { STALL_CASES } from "./stall_cases.ts";
 import { WEB_LOCK_CASES } from "./web_lock_cases.ts";
-import { CONNECTION_CASES } from "./connection_cases.ts";
+import { CONNECTION_CASES, TWO_SERVER_CASES } from "./connection_cases.ts";
 
 const CASES: Cases = {
   ...SESSION_CASES,
@@ -29,8 +29,14 @@ export const EMBEDDED_CASE_NAMES: readonly string[] = Object.keys(CASES);
 export const CASE_NAMES: readonly string[] = Object.keys({
   ...CASES,
   ...CONNECTION_CASES,
+  ...TWO_SERVER_CASES,
   ...STALL_CASES,
 });
+
+/** Titles of the cases that apply to a standalone daemon. */
+export const STANDALONE_CASE_NAMES: readonly string[] = CASE_NAMES.filter((name) =>
+  !(name in TWO_SERVER_CASES)
+);
 
 /** The result of a test case. */
 export interface Outcome {
@@ -49,9 +55,10 @@ export async function runSuite(
   order: "at once" | "one by one",
 ): Promise<readonly Outcome[]> {
   const newStage = () => new ConnectionFixture(setting, nextPrefix(run));
+  const connection = { ...CONNECTION_CASES, ...setting.standalone ? {} : TWO_SERVER_CASES };
   const [together, alone] = order === "at once"
-    ? [{ ...CASES, ...CONNECTION_CASES }, STALL_CASES]
-    : [CASES, { ...CONNECTION_CASES, ...STALL_CASES }];
+    ? [{ ...CASES, ...connection }, STALL_CASES]
+    : [CASES, { ...connection, ...STALL_CASES }];
   const outcomes = await runConcurrently(together, newStage);
   for (const [name, play] of Object.entries(alone)) outcomes.push(await outcomeOf(name, play, newStage()));
   return outcomes;

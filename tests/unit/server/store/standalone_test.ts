@@ -1,0 +1,224 @@
+// The standalone store's persistence, with a simulated clock.
+import { deepEqual, equal, ok, throws } from "node:assert/strict";
+import { MODES } from "../../../../client/protocol/modes.ts";
+import { compatible } from "../../../../server/lock/mode.ts";
+import { SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { LIMIT_STEP } from "../../../../server/store/directory/ledger.ts";
+import { openFile, RecordFile } from "../../../../server/store/standalone/files.ts";
+import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/standalone/journal.ts";
+import { exportLockFiles } from "../../../../server/store/standalone/migration.ts";
+import { pathOf, shareDirectory } from "../../../../server/store/standalone/owner.ts";
+import { readFloor, TokenCounter } from "../../../../server/store/standalone/token_counter.ts";
+import type { SessionId } from "../../../../server/store/store.ts";
+import { type BenchDaemon, LIBC, StoreBench } from "../../../support/store_bench.ts";
+
+const STANDALONE = { standalone: true };
+const GRACE_MS = 2_000;
+const GRACED = { session: "g", graceMs: GRACE_MS };
+
+function restart(bench: StoreBench): BenchDaemon {
+  bench.daemons.at(-1)?.kill();
+  return bench.daemon(STANDALONE);
+}
+
+function restartShared(bench: StoreBench): BenchDaemon {
+  bench.daemons.at(-1)?.kill();
+  using owner = shareDirectory(LIBC, bench.directory);
+  const clock = { now: () => bench.nowMs, wallMs: () => bench.wallOffsetMs + bench.nowMs };
+  const boot = { id: bench.boot, uptimeMs: clock.now };
+  exportLockFiles(LIBC, bench.directory, { owner, clock, boot, log: SILENT_LOG, onBroken: reportError });
+  return bench.daemon({ saves: true });
+}
+
+/** Returns how long an EX request has to wait. */
+function waitedMs(bench: StoreBench, daemon: BenchDaemon, name = "x"): number {
+  daemon.acquire(900, "EX", { name, waitMs: Infinity });
+  return bench.until(() => daemon.holds(900), 2 * GRACE_MS);
+}
+
+function valueOf(daemon: BenchDaemon, request: number, name = "x") {
+  daemon.grant(request, "NL", { name });
+  return daemon.store.valueBlockOf("s" as SessionId, request);
+}
+
+/** Replaces a method of all record files until the result is disposed. */
+function intercept(method: "append" | "sync", replacement: () => void): Disposable {
+  const original = RecordFile.prototype[method];
+  RecordFile.prototype[method] = replacement;
+  return { [Symbol.dispose]: () => void Object.assign(RecordFile.prototype, { [method]: original }) };
+}
+
+Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting modes, and can be resumed", () => {
+  using bench = new StoreBench();
+  const first = restart(bench);
+  const tokens = MODES.map((mode, index) => first.grant(index + 1, mode, { ...GRACED, name: mode }));
+  restart(bench);
+  const daemon = restart(bench);
+  let id = 0;
+  for (const [name, mode] of MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const))) {
+    if (!compatible(name, mode)) equal(daemon.refusal(++id, mode, { name }), "BUSY");
+    else {
+      ok(daemon.grant(++id, mode, { name }) > Math.max(...tokens));
+      daemon.release(id);
+    }
+  }
+  deepEqual(daemon.adopt("g")?.lost, []);
+  deepEqual(MODES.map((_, index) => daemon.verified(index + 1, "g")), tokens);
+  daemon.end("g");
+  equal(waitedMs(bench, restart(bench), "EX"), 0);
+});
+
+Deno.test("[I-12] a lock is reserved for one grace period despite restarts and clock steps, and then stays lost", () => {
+  using bench = new StoreBench();
+  restart(bench).grant(1, "EX", GRACED);
+  restart(bench);
+  bench.pass(500);
+  bench.wallOffsetMs += 3_600_000;
+  equal(waitedMs(bench, restart(bench)), GRACE_MS - 500);
+  bench.daemons.at(-1)?.close();
+  bench.boot = "second";
+  bench.wallOffsetMs -= 7_200_000;
+  deepEqual(restart(bench).adopt("g")?.lost.map(({ reason }) => reason), ["expired"]);
+});
+
+Deno.test("[P-59] values survive a kill, and an unreleased value is valid only while its writer can resume", () => {
+  using bench = new StoreBench();
+  const first = restart(bench);
+  first.grant(1, "EX", GRACED);
+  first.setValue(1, "open", "g");
+  for (const [id, name] of [[1, "done"], [2, "dead"]] as const) {
+    first.grant(id, "EX", { name });
+    first.setValue(id, name);
+  }
+  first.release(1);
+  first.kill();
+  for (const file of ["values", "sessions"] as const) {
+    Deno.writeTextFileSync(pathOf(bench.directory, file), '["torn', { append: true });
+  }
+  const daemon = restart(bench);
+  deepEqual(valueOf(daemon, 1, "done"), { text: "done", valid: true });
+  deepEqual(valueOf(daemon, 2, "dead"), { text: "dead", valid: false });
+  deepEqual(valueOf(daemon, 3), { text: "open", valid: true });
+  bench.pass(GRACE_MS);
+  deepEqual(valueOf(daemon, 4), { text: "open", valid: false });
+});
+
+Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", () => {
+  using bench = new StoreBench();
+  const first = restart(bench);
+  const path = pathOf(bench.directory, "sessions");
+  const synced = Deno.readFileSync(path);
+  first.grant(1, "EX", GRACED);
+  first.kill();
+  Deno.writeFileSync(path, synced);
+  bench.boot = "second";
+  bench.nowMs = 500;
+  equal(restart(bench).refusal(1, "EX"), "STORE_UNAVAILABLE");
+  throws(() => restartShared(bench), /Run the server with --standalone for 2 s first/);
+  equal(waitedMs(bench, restart(bench)), GRACE_MS - 500);
+  equal(waitedMs(bench, restart(bench)), 0);
+});
+
+Deno.test("[I-12] only locks that could outlast the recovery pause are synced", () => {
+  using bench = new StoreBench();
+  const daemon = restart(bench);
+  let syncs = 0;
+  using _counting = intercept("sync", () => syncs++);
+  daemon.grant(1, "PR", { graceMs: UNSYNCED_GRACE_MS_MAX });
+  equal(syncs, 0);
+  daemon.grant(1, "PR", { session: "long", graceMs: UNSYNCED_GRACE_MS_MAX + 1 });
+  equal(syncs, 1);
+});
+
+Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and resumable once there is space", () => {
+  for (const isRepaired of [false, true]) {
+    using bench = new StoreBench();
+    const first = restart(bench);
+    first.grant(1, "EX", { ...GRACED, name: "released" });
+    {
+      using _full = intercept("append", () => {
+        throw new Error("ENOSPC");
+      });
+      first.grant(2, "EX", GRACED);
+      first.release(1, "g");
+    }
+    if (isRepaired) bench.pass(1_000);
+    const daemon = restart(bench);
+    if (!isRepaired) equal(waitedMs(bench, daemon), GRACE_MS);
+    daemon.adopt("g");
+    deepEqual([daemon.holds(1, "g"), daemon.holds(2, "g")], [false, isRepaired]);
+  }
+});
+
+for (const name of ["order/1", "@".repeat(190)]) {
+  Deno.test(`[I-2] [I-12] switching kinds keeps values, token order and grace periods (${name.slice(0, 7)})`, () => {
+    using bench = new StoreBench();
+    let token = 0;
+    for (const [round, start] of [restartShared, restart, restartShared, restart].entries()) {
+      const daemon = start(bench);
+      if (round > 0) {
+        ok(waitedMs(bench, daemon, name) >= GRACE_MS);
+        daemon.release(900);
+        deepEqual(valueOf(daemon, 901, name), { text: `${round - 1}`, valid: true });
+      }
+      ok(daemon.grant(902, "EX", { name }) > token);
+      daemon.setValue(902, `${round}`);
+      daemon.release(902);
+      token = daemon.grant(1, "EX", { ...GRACED, name });
+    }
+    deepEqual(bench.lockFiles(), []);
+  });
+}
+
+Deno.test("compaction keeps values, held locks and abandoned locks", () => {
+  using bench = new StoreBench();
+  restart(bench).grant(1, "EX", GRACED);
+  const daemon = restart(bench);
+  daemon.grant(1, "EX", { name: "held", graceMs: GRACE_MS });
+  daemon.setValue(1, "kept");
+  const text = "x".repeat(1_500_000);
+  for (let id = 2; id < 16; id++) {
+    daemon.grant(id, "EX", { name: "big", terms: { reason: text } });
+    daemon.setValue(id, text);
+    daemon.release(id);
+    bench.pass(2);
+  }
+  for (const file of ["values", "sessions"] as const) {
+    ok(Deno.statSync(pathOf(bench.directory, file)).size < 20e6);
+  }
+  const next = restart(bench);
+  for (const session of ["g", "s"]) ok(next.adopt(session) && next.holds(1, session));
+  deepEqual(valueOf(next, 99, "held"), { text: "kept", valid: true });
+});
+
+Deno.test("[I-2] the ledger stays ahead of the tokens when a block runs out", () => {
+  using bench = new StoreBench();
+  using ledger = openFile(pathOf(bench.directory, "ledger"));
+  const tokens = new TokenCounter(ledger, 0);
+  for (let count = 0; count < LIMIT_STEP; count++) tokens.next();
+  ok(tokens.next() <= readFloor(ledger, "ledger", 0));
+});
+
+Deno.test("[I-11] the number of values is limited", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ ...STANDALONE, locksMax: 4 });
+  for (let id = 1; id <= 5; id++) {
+    daemon.grant(id, "EX", { name: `${id}` });
+    daemon.store.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });
+    daemon.release(id);
+  }
+  deepEqual(daemon.effects.flatMap((one) => one.type === "refused" ? [one.request, one.code] : []), [
+    105,
+    "LIMIT",
+  ]);
+});
+
+Deno.test("[I-1] a daemon stops when its owner file is deleted", () => {
+  using bench = new StoreBench();
+  const daemon = restart(bench);
+  bench.pass(1_000);
+  deepEqual(daemon.reports, []);
+  Deno.removeSync(pathOf(bench.directory, "owner"));
+  bench.pass(1_000);
+  deepEqual(daemon.reports, ["broken"]);
+});
