@@ -193,7 +193,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     throw new LibcUnavailableError(tried);
   }
 
-  /** Like {@link open}, but returns undefined if FFI is unavailable and no particular library was requested. */
+  /** Like {@link open}, but returns undefined if FFI is unavailable and no `path` is given. */
   static openIfAvailable(path: string | null): Libc | undefined {
     try {
       return Libc.open(path ?? undefined);

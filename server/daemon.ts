@@ -90,7 +90,7 @@ const SECRET_BYTES = 16;
 /** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
 const STREAM_ID_BYTES = 12;
 const KEY_SECRET_BYTES = 32;
-/** The open file limit where it cannot be read. Deno raises the limit at startup, on macOS at least to this. */
+/** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */

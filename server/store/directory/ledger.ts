@@ -345,8 +345,8 @@ export class Ledger {
 }
 
 /**
- * Returns the floor for a cold start. `highest` is the greatest valid number in the ledger, or -1, and `ahead`
- * is a margin above the clock. Throws a LedgerError.
+ * Returns the floor for a cold start. `highest` is the greatest valid number in the ledger, or -1, and
+ * `ahead` is a margin above the clock. Throws a LedgerError.
  */
 export function floorOf(
   path: string,

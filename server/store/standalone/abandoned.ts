@@ -32,7 +32,7 @@ const RETENTION_MS_MIN = 60_000;
 
 /** A session's record, with the fields that are added once it has been abandoned. */
 interface SessionRecord extends SavedSession {
-  /** How long after `sinceMs` the session was first found abandoned. Later restarts do not extend its locks. */
+  /** How long after `sinceMs` the session was first found abandoned, which starts its grace period. */
   readonly abandonedAfterMs?: number;
   /** See {@link TakenSession.generations}. */
   readonly generations?: number;
@@ -200,7 +200,7 @@ export class AbandonedSessions implements AbandonedNames {
     }
   }
 
-  /** Yields each locked name with its mode, and how much longer its holder may rely on it without a server. */
+  /** Yields each locked name with its mode, and how long its holder may rely on it without a server. */
   *reservations(): Generator<{ readonly name: string; readonly mode: Mode; readonly graceMs: number }> {
     for (const locks of this.#names.values()) {
       for (const [{ name, mode }, { dueMs, session, saved }] of locks) {

@@ -127,7 +127,7 @@ class StandaloneArbiter implements Arbiter {
     return this.#persistence.blocks(resource.name, mode) ? "outside" : this.#persistence.nextToken();
   }
 
-  /** Always succeeds, because the journal only returns locks that have been protected without interruption. */
+  /** Always succeeds, because the journal only returns locks that were protected throughout. */
   reclaim({ resource, valueOpen }: QueueEntry): boolean {
     if (valueOpen) this.#writing.add(resource.name);
     return true;
