@@ -29,7 +29,7 @@ const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
   [LOCKS, {}, /field "name"/],
   [LOCKS, { body: { name: "a\tb" } }, /field "name"/],
   [LOCKS, { body: { name: "a", names: ["b"] } }, /field "names"/],
-  [LOCKS, { body: { names: ["a", "a"] } }, /field "names"/],
+  [LOCKS, { body: { names: [] } }, /field "names"/],
   [LOCKS, { body: { name: "a", mode: "ex" } }, /field "mode"/],
   [LOCKS, { body: { name: "a", wait: -1 } }, /field "wait"/],
   [LOCKS, { body: { name: "a", wait: "1" } }, /field "wait"/],

@@ -288,7 +288,7 @@ Deno.test("[P-32] Client.acquire returns one lock with a token per name", async 
     8,
   ]]]);
   await rejects(client.acquire([]), { code: "BAD_REQUEST" });
-  await rejects(client.acquire(["a", "a"]), { code: "BAD_REQUEST" });
+  await rejects(client.acquire(["a", ""]), { code: "BAD_REQUEST" });
 });
 
 Deno.test("Client.acquire sends owner, labels, durations and yield", async () => {
