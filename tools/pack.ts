@@ -41,6 +41,11 @@ const FIELDS = {
       module: "./mod.js",
       require: { types: "./commonjs/mod.d.ts", default: "./commonjs/mod.js" },
     },
+    "./testing": {
+      import: { types: "./testing.d.ts", default: "./testing.js" },
+      module: "./testing.js",
+      require: { types: "./commonjs/testing.d.ts", default: "./commonjs/testing.js" },
+    },
     "./worker": {
       browser: "./worker/browser/distrilock_worker.js",
       default: "./worker/distrilock_worker.js",
@@ -50,7 +55,9 @@ const FIELDS = {
   // Fallbacks for tools that ignore `exports`: older bundlers, and `moduleResolution: node10`.
   main: "./commonjs/mod.js",
   types: "./commonjs/mod.d.ts",
-  typesVersions: { "*": { worker: ["./worker/distrilock_worker.d.ts"] } },
+  typesVersions: {
+    "*": { testing: ["./commonjs/testing.d.ts"], worker: ["./worker/distrilock_worker.d.ts"] },
+  },
   module: "./mod.js",
   // The name `distrilock` belongs to the server package, which can be installed beside this one.
   bin: { "distrilock-client": "cli/distrilock.js" },
@@ -89,6 +96,8 @@ export async function packClient(directory: string): Promise<string> {
     await Deno.writeTextFile(manifest, `${JSON.stringify({ ...packed, ...FIELDS }, null, 2)}\n`);
     await finish(built);
     await addCommonJs(built);
+    await addTestServer(built, "esm");
+    await addTestServer(`${built}/commonjs`, "cjs");
     await Deno.copyFile(`${ROOT}LICENSE`, `${built}/LICENSE`);
     await run("npm", ["pack", "--ignore-scripts", "--pack-destination", output], built);
     return `${output}/distrilock-client-${packed.version}.tgz`;
@@ -161,6 +170,24 @@ async function addCommonJs(built: string): Promise<void> {
       }
     }
   }
+}
+
+/** Bundles the test server into `directory`. It imports the `mod.js` beside it, so `instanceof` works. */
+async function addTestServer(directory: string, format: "esm" | "cjs"): Promise<void> {
+  const link = (text: string) => text.replaceAll(`"@distrilock/client"`, `"./mod.js"`);
+  const { outputFiles: [bundle] } = buildSync({
+    absWorkingDir: ROOT,
+    entryPoints: ["server/testing/mod.ts"],
+    bundle: true,
+    packages: "external",
+    format,
+    platform: "node",
+    target: "node20",
+    write: false,
+  });
+  const types = await Deno.readTextFile(`${ROOT}server/testing/types.d.ts`);
+  await Deno.writeTextFile(`${directory}/testing.js`, link(bundle!.text));
+  await Deno.writeTextFile(`${directory}/testing.d.ts`, addLibReferences(link(types)));
 }
 
 /** Runs a program and returns its output. On failure, throws an error that includes the output. */

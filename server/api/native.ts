@@ -26,6 +26,7 @@ import type {
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
+import { type Deferred, deferred } from "../runtime/portable.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
 import type { Session, SessionListener } from "../session/session.ts";
@@ -58,7 +59,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   readonly #channel: Channel;
   #session: Session | undefined;
   /** Set in the RESUMING state, and resolved on leaving it. */
-  #resuming: PromiseWithResolvers<void> | undefined;
+  #resuming: Deferred | undefined;
   #isClosed = false;
   #byeResponded: Promise<void> | undefined;
 
@@ -177,7 +178,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   #resume(id: number, resume: Resume, access: Access): void {
     const { transport } = this.#channel;
     const options = { attempt: id, access, transport };
-    this.#resuming = Promise.withResolvers();
+    this.#resuming = deferred();
     this.#options.sessions.confirm(resume, options, (fault) => {
       this.#endResuming();
       if (this.#isClosed) return;
@@ -194,7 +195,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (session && "code" in session) return this.#sendResumeFault(id, session);
     if (session) return this.#onResumed(id, this.#session = session);
     const isConnected = () => !this.#isClosed;
-    this.#resuming = Promise.withResolvers();
+    this.#resuming = deferred();
     const isLookupStarted = adoptSession(
       sessions,
       resume,

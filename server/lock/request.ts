@@ -28,6 +28,7 @@ import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
+import { find, getOrCreate } from "../runtime/portable.ts";
 import type { Acquire, SessionId } from "./commands.ts";
 import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
@@ -310,7 +311,7 @@ export class SessionLocks {
 
 /** Adds a value to a multimap. Does nothing if the key is undefined. */
 export function addTo<K, T>(sets: Map<K, Set<T>>, key: K | undefined, added: T): void {
-  if (key !== undefined) sets.getOrInsertComputed(key, () => new Set()).add(added);
+  if (key !== undefined) getOrCreate(sets, key, () => new Set()).add(added);
 }
 
 /** Removes a value from a multimap, and deletes the key once its set is empty. */
@@ -419,7 +420,7 @@ export class Resource {
     // There may be thousands, so check only the oldest of each mode: whatever blocks it also blocks the rest.
     // The exception is the sole holder of a mode, which does not block its own conversion.
     const found = setsIn(this.#converting.byMode, this.convertingModes)
-      .map((sameMode) => sameMode.values().find(({ state }) => state === "waiting"));
+      .map((sameMode) => find(sameMode, ({ state }) => state === "waiting"));
     for (const mode of MODES) {
       if (this.#counts[mode] === 1) {
         found.push(this.holdersIn(MODE_BIT[mode]).next().value!.request.conversion!);
@@ -582,7 +583,7 @@ export class Resources extends Map<string, Resource> {
   create(name: string, account?: string): Resource {
     const resource = new Resource(name, account, this);
     this.set(name, resource);
-    if (resource.slot > 0) this.#slots.getOrInsert(withoutSlot(name), [])[resource.slot] = resource;
+    if (resource.slot > 0) getOrCreate(this.#slots, withoutSlot(name), () => [])[resource.slot] = resource;
     return resource;
   }
 

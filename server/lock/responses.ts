@@ -28,6 +28,7 @@ import type {
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText, textFault } from "../../client/protocol/text.ts";
 import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
+import { getOrCreate, take } from "../runtime/portable.ts";
 import type { Claims } from "./claims.ts";
 import type {
   Acquire,
@@ -395,7 +396,7 @@ export function stateOf(
  * because callers use the list to determine whether the name is free and who holds it.
  */
 function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
-  const shown = heldEntries(found).take(limit).toArray();
+  const shown = take(heldEntries(found), limit);
   let newest: QueueEntry | undefined;
   // Plain loops, because a generator is too slow for a name with 100,000 holders.
   for (const { held } of found) {
@@ -665,7 +666,7 @@ export function* locksToYield(
     for (const holder of places) {
       const { name } = holder.resource;
       const key = `${holder.mode} ${name}\0${pathAt(wanted, name)}`;
-      const waiters = firstTwo.getOrInsertComputed(key, () => waitersFor(holder).take(2).toArray());
+      const waiters = getOrCreate(firstTwo, key, () => take(waitersFor(holder), 2));
       const waiter = waiters.find((place) => place !== holder);
       if (!waiter) continue;
       yield [holder, waiter];

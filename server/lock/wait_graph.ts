@@ -14,6 +14,7 @@
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
+import { drop, getOrCreate } from "../runtime/portable.ts";
 import { anyConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
 import {
   Conversion,
@@ -189,7 +190,7 @@ export function* blockersOf(waiter: Waiter): Generator<QueueEntry> {
     let holders = 0;
     for (const blocker of blockersAt(place)) {
       if (blocker.request.state !== "held") {
-        others.push(blockersAt(place).drop(holders));
+        others.push(drop(blockersAt(place), holders));
         break;
       }
       holders++;
@@ -262,9 +263,9 @@ class BlockerWalk {
   }
 
   *#ofPlace({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
-    const walks = this.#requests.getOrInsertComputed(resource, () => new Map());
+    const walks = getOrCreate(this.#requests, resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = walks.getOrInsertComputed(mode, () => begin(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
+    const walk = getOrCreate(walks, mode, () => begin(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
     this.count++;
     if (isFirst) {
       this.count += resource.countIn(CONFLICTS[mode]);
@@ -275,9 +276,9 @@ class BlockerWalk {
   }
 
   *#ofConversion({ resource, mode, place, arrival }: Conversion): Generator<QueueEntry> {
-    const walks = this.#conversions.getOrInsertComputed(resource, () => new Map());
+    const walks = getOrCreate(this.#conversions, resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = walks.getOrInsertComputed(mode, () => begin(resource.conversionsIn(CONFLICTS[mode])));
+    const walk = getOrCreate(walks, mode, () => begin(resource.conversionsIn(CONFLICTS[mode])));
     if (isFirst) {
       walk.own = place;
       this.count += resource.countIn(CONFLICTS[mode]);

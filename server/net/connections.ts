@@ -14,6 +14,7 @@ import type { Timers } from "../runtime/deadlines.ts";
 import type { Limits } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
 import type { Scheduler } from "../runtime/scheduler.ts";
+import { type Deferred, deferred } from "../runtime/portable.ts";
 import { Admission, type Evictable } from "./admission.ts";
 import { type Liveness, LivenessMonitor } from "./liveness.ts";
 
@@ -58,7 +59,7 @@ export class Connections {
   /** A closing connection has no protocol handler any more, but still has its socket. */
   readonly #states = new Map<Connection, "open" | "closing">();
   #unflushed: Connection[] = [];
-  #shutdown: PromiseWithResolvers<void> | undefined;
+  #shutdown: Deferred | undefined;
 
   constructor(options: ConnectionsOptions) {
     this.#options = options;
@@ -125,7 +126,7 @@ export class Connections {
 
   /** Refuses new connections, and resolves when the existing ones have closed. */
   close(): Promise<void> {
-    this.#shutdown ??= Promise.withResolvers();
+    this.#shutdown ??= deferred();
     if (this.#states.size === 0) this.#shutdown.resolve();
     return this.#shutdown.promise;
   }

@@ -10,7 +10,8 @@
  * - CLOSED: the connection is unregistered and the client has been notified.
  *
  * Delivery is asynchronous, so neither side is ever called from inside the other. Frames have no size limit,
- * because the client shares this process's memory anyway.
+ * because the client shares this process's memory anyway. Promises stand in for `queueMicrotask`, which
+ * Jest's fake timers replace.
  *
  * @module
  */
@@ -24,13 +25,17 @@ import { Liveness } from "./liveness.ts";
 /** How long to serve the client before yielding to the event loop. */
 const BUSY_MS_MAX = 25;
 
-/** Connects a client in this process; `events` receives the daemon's frames. */
+/**
+ * Connects a client in this process; `events` receives the daemon's frames. `pause` is awaited before each
+ * batch of requests. By default it yields to the event loop every {@link BUSY_MS_MAX}.
+ */
 export function connectInProcess(
   connections: Connections,
   createHandler: HandlerFactory,
   events: TransportEvents,
+  pause?: () => Promise<void>,
 ): Transport {
-  const connection = new InProcessConnection(connections, createHandler, events);
+  const connection = new InProcessConnection(connections, createHandler, events, pause);
   return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
@@ -41,15 +46,22 @@ class InProcessConnection implements Connection, Channel {
   readonly peer = "this process";
   readonly #connections: Connections;
   readonly #events: TransportEvents;
+  readonly #pause: () => Promise<void>;
   #inbox: string[] = [];
   #outbox: string[] = [];
   #yieldedAtMs = SYSTEM_CLOCK.now();
   #isClosing = false;
   #isEnding = false;
 
-  constructor(connections: Connections, createHandler: HandlerFactory, events: TransportEvents) {
+  constructor(
+    connections: Connections,
+    createHandler: HandlerFactory,
+    events: TransportEvents,
+    pause?: () => Promise<void>,
+  ) {
     this.#connections = connections;
     this.#events = events;
+    this.#pause = pause ?? (() => this.#yieldIfBusy());
     this.handler = createHandler(this);
     connections.batch(() => connections.add(this));
   }
@@ -63,14 +75,14 @@ class InProcessConnection implements Connection, Channel {
   enqueue(frame: string): void {
     if (this.#isClosing) return;
     if (this.#inbox.length === 0) {
-      void this.#yieldIfBusy().then(() => this.#connections.batch(() => this.#receive()));
+      void this.#pause().then(() => this.#connections.batch(() => this.#receive()));
     }
     this.#inbox.push(frame);
   }
 
   /** Closes the connection from the client's side. */
   disconnect(): void {
-    queueMicrotask(() => this.#connections.batch(() => this.destroy()));
+    void Promise.resolve().then(() => this.#connections.batch(() => this.destroy()));
   }
 
   send(frame: string): void {
@@ -106,7 +118,7 @@ class InProcessConnection implements Connection, Channel {
     const written = this.#outbox;
     this.#outbox = [];
     if (written.length > 0) {
-      queueMicrotask(() => {
+      void Promise.resolve().then(() => {
         for (const frame of written) this.#events.onMessage(frame);
       });
     }
@@ -157,7 +169,7 @@ class InProcessConnection implements Connection, Channel {
     if (this.#isEnding) return;
     this.#isEnding = true;
     this.#connections.beginClose(this);
-    queueMicrotask(() => {
+    void Promise.resolve().then(() => {
       this.#connections.batch(() => this.#connections.remove(this));
       this.#events.onClose(undefined);
     });

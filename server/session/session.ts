@@ -22,6 +22,7 @@ import type { Clock } from "../runtime/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
+import { deferred, getOrCreate } from "../runtime/portable.ts";
 import { parseCompletionRecord } from "../lock/responses.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
@@ -391,7 +392,7 @@ export class Session implements Timed {
    * `Store.deferEnd`). A session with a grace period does not end at EOF, so it never needs to wait.
    */
   finalResponses(): Promise<void> | undefined {
-    const { promise, resolve } = Promise.withResolvers<void>();
+    const { promise, resolve } = deferred();
     return this.graceMs === 0 && this.#sessions.store.deferEnd?.(this.id, resolve) ? promise : undefined;
   }
 
@@ -462,7 +463,7 @@ export class ReleaseAllBarrier {
   /** By lock id, the buffered grant and all later effects for that lock. */
   readonly #buffered = new Map<number, Effect[]>();
   #count = 0;
-  readonly #ended = Promise.withResolvers<void>();
+  readonly #ended = deferred();
 
   get isComplete(): boolean {
     return this.#requests.size === 0;
@@ -474,8 +475,8 @@ export class ReleaseAllBarrier {
   }
 
   add(request: number, { isCopy: isRetry = false } = {}): void {
-    if (isRetry) return void this.#requests.getOrInsert(request, []);
-    const locks = [...this.#buffered.keys().filter((lock) => lock < request)];
+    if (isRetry) return void getOrCreate(this.#requests, request, () => []);
+    const locks = [...this.#buffered.keys()].filter((lock) => lock < request);
     this.#requests.set(request, locks);
     this.#count += locks.length;
   }

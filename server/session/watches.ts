@@ -22,6 +22,7 @@
  */
 import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
+import { getOrCreate } from "../runtime/portable.ts";
 import type { YieldNotice } from "../lock/commands.ts";
 import { addTo, removeFrom } from "../lock/request.ts";
 import type { Happening, Refused, SessionId, Store } from "../store/store.ts";
@@ -193,8 +194,8 @@ export class Watches {
     assert(indexed === this.size, "an ended watch is in no index");
   }
 
-  #all(): Iterable<Watch> {
-    return this.#bySession.values().flatMap((watches) => watches.values());
+  *#all(): Iterable<Watch> {
+    for (const watches of this.#bySession.values()) yield* watches.values();
   }
 
   #indexFor({ prefix }: Watch): Map<string, Set<Watch>> {
@@ -204,7 +205,7 @@ export class Watches {
   #add(session: SessionId, id: number, prefix: string): Watch {
     if (this.#bySession.size === 0) this.#options.listen(true);
     const watch: Watch = { session, id, prefix, seq: 0 };
-    this.#bySession.getOrInsertComputed(session, () => new Map()).set(id, watch);
+    getOrCreate(this.#bySession, session, () => new Map()).set(id, watch);
     addTo(this.#indexFor(watch), prefix, watch);
     return watch;
   }

@@ -17,6 +17,7 @@ import type {
 import { MODES } from "../../client/protocol/modes.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
+import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
 import {
   distinct,
   explain,
@@ -63,7 +64,7 @@ const STALLED_READS_MAX = 1_024;
 interface Reads {
   count: number;
   /** Set while the session is paused; resolves when no read is pending. */
-  backlog?: PromiseWithResolvers<void>;
+  backlog?: Deferred;
 }
 
 /** Options of {@link TableStore}. */
@@ -496,7 +497,7 @@ export class TableStore extends LockTable implements Store {
   #trackRead<T>(id: SessionId, respond: (found: T) => void): (found: T) => void {
     const session = this.sessions.get(id);
     if (this.guarantee !== "nfs" || !session) return respond;
-    const reads = this.#reads.getOrInsert(session, { count: 0 });
+    const reads = getOrCreate(this.#reads, session, () => ({ count: 0 }));
     reads.count++;
     const finish = (found: T): void => {
       if (this.isCongested?.(id)) {
@@ -516,7 +517,7 @@ export class TableStore extends LockTable implements Store {
     if (!session) return undefined;
     const reads = this.#reads.get(session);
     if (reads && reads.count >= (this.available ? READS_MAX : STALLED_READS_MAX)) {
-      return (reads.backlog ??= Promise.withResolvers<void>()).promise;
+      return (reads.backlog ??= deferred()).promise;
     }
     return this.#arbiter.backlogOf?.(id);
   }

@@ -73,6 +73,10 @@ export const LAYERS: readonly Layer[] = [
     ],
   },
   { place: "server/*", may: ["server/", "client/", "ffi/"] },
+  {
+    place: "server/testing/",
+    may: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
+  },
   { place: "server/cli/", may: ["server/", "client/", "ffi/"] },
   { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
   // Uses the test helpers to set up screenshots.
@@ -89,8 +93,8 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "@bufbuild/protobuf": ["server/store/etcd/"],
   "@connectrpc/connect": ["server/store/etcd/"],
   "@connectrpc/connect-node": ["server/store/etcd/"],
-  // The runtime tests import our own client by its published name.
-  "@distrilock/client": ["tests/e2e/runtimes/"],
+  // The runtime tests and the test server import our own client by its published name.
+  "@distrilock/client": ["tests/e2e/runtimes/", "server/testing/"],
   "@redis/client": ["tests/"],
   "@seriousme/openapi-schema-validator": ["tests/"],
   "ajv": ["tests/"],

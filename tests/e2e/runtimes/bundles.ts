@@ -18,11 +18,11 @@ export function bundle(options: BuildOptions): string {
 /**
  * Bundles the suite for Node, Bun and Deno. The client is resolved from the project's packages at run time.
  */
-export function suiteForProcesses(): string {
+export function suiteForProcesses(main = "process_main.ts"): string {
   const target = "node20";
   const packages = "external";
   return bundle({
-    entryPoints: [`${SUITE}process_main.ts`],
+    entryPoints: [SUITE + main],
     format: "esm",
     platform: "node",
     target,

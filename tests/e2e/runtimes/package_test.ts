@@ -69,7 +69,8 @@ Deno.test("the package contains only its modules, types, README and licence", as
   const [documents, modules] = [files.filter((path) => !isModule(path)), files.filter(isModule)];
   deepEqual(documents.toSorted(), ["LICENSE", "README.md", "commonjs/package.json", "package.json"]);
   for (const path of modules) {
-    const source = path.replace(/^commonjs\//, "").replace(/(\.d\.ts|\.js)$/, ".ts");
+    const source = path.replace(/^commonjs\//, "").replace(/(\.d\.ts|\.js)$/, ".ts")
+      .replace(/^testing\.ts$/, "../server/testing/mod.ts");
     ok(Deno.statSync(new URL(source, CLIENT)).isFile, `${path} comes from a source of the client`);
     ok(!/_test\.|\/tests?\//.test(path), `${path} is no test`);
   }
@@ -90,7 +91,7 @@ Deno.test("package.json has the fields that npm and bundlers need", async () => 
   deepEqual(manifest.bin, { "distrilock-client": "cli/distrilock.js" });
   ok(manifest.description.length > 20 && manifest.keywords.includes("lock"));
   deepEqual(Object.keys(manifest).filter((field) => /dependencies|scripts/i.test(field)), []);
-  deepEqual(Object.keys(manifest.exports).toSorted(), [".", "./package.json", "./worker"]);
+  deepEqual(Object.keys(manifest.exports).toSorted(), [".", "./package.json", "./testing", "./worker"]);
 });
 
 Deno.test("no packaged file contains the build path", async () => {
@@ -333,6 +334,7 @@ console.log(JSON.stringify([...found, ...problems.filter((problem) => !isMeant(p
 
 const OLD = `
 export { connect } from "@distrilock/client";
+export * from "@distrilock/client/testing";
 export * from "@distrilock/client/worker";
 `;
 

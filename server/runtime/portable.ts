@@ -1,0 +1,49 @@
+/**
+ * Substitutes for built-ins that Node 20 lacks. The modules that `server/testing/` imports run inside the
+ * user's process, where we must not install polyfills.
+ *
+ * @module
+ */
+
+/** A promise and the function that resolves it. */
+export interface Deferred {
+  readonly promise: Promise<void>;
+  readonly resolve: () => void;
+}
+
+/** Like `Promise.withResolvers`. */
+export function deferred(): Deferred {
+  let resolve!: () => void;
+  const promise = new Promise<void>((settle) => resolve = settle);
+  return { promise, resolve };
+}
+
+/** Like `Map.prototype.getOrInsertComputed`. */
+export function getOrCreate<K, V extends object>(
+  map: { get(key: K): V | undefined; set(key: K, value: V): unknown },
+  key: K,
+  create: () => NoInfer<V>,
+): V {
+  let value = map.get(key);
+  if (value === undefined) map.set(key, value = create());
+  return value;
+}
+
+/** Like `Iterator.prototype.take`, but returns an array. */
+export function take<T>(items: Iterable<T>, count: number): T[] {
+  const taken: T[] = [];
+  if (count === 0) return taken;
+  for (const item of items) if (taken.push(item) >= count) break;
+  return taken;
+}
+
+/** Like `Iterator.prototype.drop`. */
+export function* drop<T>(items: Iterable<T>, count: number): Generator<T> {
+  for (const item of items) if (count-- <= 0) yield item;
+}
+
+/** Like `Iterator.prototype.find`. */
+export function find<T>(items: Iterable<T>, matches: (item: T) => boolean): T | undefined {
+  for (const item of items) if (matches(item)) return item;
+  return undefined;
+}

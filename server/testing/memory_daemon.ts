@@ -1,0 +1,126 @@
+/**
+ * The parts of a daemon that need no I/O: the standalone store, sessions and the native protocol.
+ *
+ * @module
+ */
+import { randomUUID } from "node:crypto";
+import { setImmediate } from "node:timers/promises";
+import { suspendAwareClock } from "../../client/clock.ts";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import { NativeHandler } from "../api/native.ts";
+import type { HandlerFactory } from "../api/protocol_handler.ts";
+import { Connections } from "../net/connections.ts";
+import { connectInProcess } from "../net/in_process.ts";
+import { BatchClock, SYSTEM_CLOCK } from "../runtime/clock.ts";
+import { Timers } from "../runtime/deadlines.ts";
+import { DEFAULT_LIMITS as limits } from "../runtime/limits.ts";
+import { SILENT_LOG } from "../runtime/log.ts";
+import { Scheduler } from "../runtime/scheduler.ts";
+import { OPEN_GATE } from "../session/access.ts";
+import { Administration } from "../session/administration.ts";
+import { Sessions } from "../session/sessions.ts";
+import { StandaloneStore } from "../store/standalone/standalone_store.ts";
+
+export const SERVER_NAME = "test-server";
+/** The longest delay that `setTimeout` supports. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+/** Connections yield to the event loop by count, because fake time does not show how busy they are. */
+const BATCHES_PER_YIELD = 500;
+/** Captured before a test can replace it with a fake timer. */
+const nextTurn = setImmediate;
+
+export class MemoryDaemon {
+  /** Works like the client's clock, so both agree under fake timers that replace only `Date`. */
+  readonly #clock = new BatchClock({
+    ...SYSTEM_CLOCK,
+    now: suspendAwareClock(SYSTEM_CLOCK.now, SYSTEM_CLOCK.wallMs),
+  });
+  readonly #timers = new Timers();
+  readonly #sessions: Sessions;
+  readonly #connections: Connections;
+  readonly #createHandler: HandlerFactory;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  /** -Infinity once stopped, so that no deadline arms the timer again. */
+  #timerDueMs = Infinity;
+
+  constructor() {
+    const parts = { clock: this.#clock, timers: this.#timers, limits };
+    const store = new StandaloneStore({ ...parts, effects: (effect) => this.#sessions.deliver(effect) });
+    const ids = { newId: randomUUID, newSecret: randomUUID };
+    this.#sessions = new Sessions({ ...parts, ...ids, store, gate: OPEN_GATE, audit() {} });
+    this.#connections = new Connections({
+      ...parts,
+      log: SILENT_LOG,
+      scheduler: new Scheduler(this.#clock, () => Promise.resolve()),
+      afterBatch: () => this.#armTimer(),
+      commit: () => store.commit(),
+      // Test runners report the uncaught error.
+      onBroken: (error) => {
+        throw error;
+      },
+    });
+    const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, heartbeatMs } = limits;
+    const options = {
+      sessions: this.#sessions,
+      administration: this.#administration(),
+      server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
+      limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
+      heartbeatMs,
+    };
+    this.#createHandler = (channel) => new NativeHandler(options, channel);
+  }
+
+  /** Connects a client. `events` receives the daemon's frames. */
+  join(events: TransportEvents): Transport {
+    let batches = 0;
+    const pause = () => ++batches % BATCHES_PER_YIELD === 0 ? nextTurn() : Promise.resolve();
+    return connectInProcess(this.#connections, this.#createHandler, events, pause);
+  }
+
+  /** Drops every connection. The clients are notified in the next microtask. */
+  disconnectAll(): void {
+    this.#connections.batch(() => this.#connections.destroyAll());
+  }
+
+  stop(): void {
+    clearTimeout(this.#timer);
+    this.#timerDueMs = -Infinity;
+    this.disconnectAll();
+  }
+
+  #administration(): Administration {
+    const sessions = this.#sessions;
+    const drain = () => this.#connections.batch(() => sessions.drain(limits.drainTimeoutMs, true));
+    return new Administration({
+      sessions,
+      clock: this.#clock,
+      daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "standalone", limits },
+      connectionCount: () => this.#connections.size,
+      drain: () => {
+        // Draining runs its own batch, so it must start after the request's batch.
+        void Promise.resolve().then(drain);
+        return sessions.drainsInMs ?? limits.drainTimeoutMs;
+      },
+    });
+  }
+
+  #armTimer(): void {
+    const dueMs = Math.min(this.#timers.nextMs(), this.#sessions.store.nextDueMs);
+    if (dueMs >= this.#timerDueMs) return;
+    clearTimeout(this.#timer);
+    this.#timerDueMs = dueMs;
+    const delayMs = Math.min(Math.max(0, Math.ceil(dueMs - this.#clock.now())), TIMER_MS_MAX);
+    this.#timer = setTimeout(() => this.#connections.batch(() => this.#tick()), delayMs);
+    // Only clients keep the process alive.
+    (this.#timer as { unref?(): void }).unref?.();
+  }
+
+  #tick(): void {
+    this.#timerDueMs = Infinity;
+    const now = this.#clock.now();
+    this.#timers.run(now);
+    this.#sessions.store.tick(now);
+    this.#sessions.endCommand();
+  }
+}
