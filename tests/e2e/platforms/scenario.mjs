@@ -47,9 +47,10 @@ for (const cli of clis) {
   }
 }
 await survivesRestart(clis[0]);
-await kill(daemon);
+equal((await run(clis[0], "drain")).code, 0);
+equal((await resultOf(daemon)).code, 0);
 rmSync(directory, { recursive: true, maxRetries: 10 });
-console.log(`${daemon.errors}passed`);
+console.log("passed");
 
 async function runsCommand(cli) {
   const script = "console.log(process.env.DISTRILOCK_NAME); process.exitCode = 7";
