@@ -171,8 +171,8 @@ function start([program, ...prefix], args, env = { DISTRILOCK_SERVER: `distriloc
   return started;
 }
 
-function run(cli, ...args) {
-  return resultOf(start(cli, args));
+function run(cli, command, ...args) {
+  return resultOf(start(cli, [command, "--connect-timeout", "1m", ...args]));
 }
 
 function kill(started) {
