@@ -27,11 +27,11 @@ import type { Libc } from "../../../ffi/libc.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
-import type { Admission, Candidate, Claims } from "../../lock/claims.ts";
+import type { Admission, Candidate, Claims, Prospect } from "../../lock/claims.ts";
 import type { Break, SetValue } from "../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
 import { displayName, isSubtreeName } from "../../lock/paths.ts";
-import { OTHER_SLOTS, slotNames } from "../../lock/slots.ts";
+import { isCompound, OTHER_SLOTS, SLOT_PROBES_MAX, slotName } from "../../lock/slots.ts";
 import { GraceMarks, hasMarks, type Runs, type Slots } from "./grace_marks.ts";
 import { Journals } from "./journal.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "./ledger.ts";
@@ -496,10 +496,12 @@ export class LocalClaims implements Claims {
     if (file) file.notifiedMode = "NL";
   }
 
-  isBlockedExternally({ resource: { name }, mode, request }: Candidate): boolean {
+  isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
     // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
-    // thousands of them would each take and release many claims.
-    if (!request?.hasWaited || request.wanted.names.length === 1) return false;
+    // thousands of them would each take and release many claims. So do new semaphore requests that can wait,
+    // which would each try hundreds of slots.
+    if (!request || !isCompound(request.wanted)) return false;
+    if (!request.hasWaited && !(request.wanted.slots && request.wanted.waitMs > 0)) return false;
     const file = this.#files.get(name);
     return file !== undefined && file.heapIndex !== -1 && coversAny(mode, file.refusedModes);
   }
@@ -690,11 +692,13 @@ export class LocalClaims implements Claims {
 
   /** Returns the first semaphore slot after slot 0 that another process holds. */
   #externalLocksInSlots(name: string): ExternalLocks {
-    for (const slot of slotNames(name, SLOTS_MAX).slice(1)) {
+    for (let number = 1, missing = 0; number < SLOTS_MAX && missing < SLOT_PROBES_MAX; number++) {
+      const slot = slotName(name, number);
       const seen = this.#files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
       if (typeof seen === "number") {
         return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);
       }
+      if (!seen) missing++;
       if (seen?.mode) return seen;
       // Slots are tried in order and NFS lock files are never removed, so the first missing file is the end.
       if (!seen && this.#isOnNfs) break;
