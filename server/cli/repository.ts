@@ -274,6 +274,12 @@ export async function openClaims(
   // Ignore DISTRILOCK_SERVER: all agents must use the same store, and `distrilock lock` sets the variable for
   // its children.
   if (args.text("server") !== undefined) return await connectTo(readServers(args), options);
+  // Other systems have only the standalone store, where the first agent would shut out all others.
+  if (Deno.build.os !== "linux") {
+    throw new UsageError(
+      'Claims without a server require Linux. Run "distrilock serve", and pass --server distrilock://127.0.0.1.',
+    );
+  }
   try {
     if (
       args.text("directory") === undefined && basename(directory) === FALLBACK_DIRECTORY && !exists(directory)

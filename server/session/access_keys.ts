@@ -154,7 +154,10 @@ export function openAccessKeyGate(path: string, options: AccessKeyGateOptions): 
 function readAccessKeysFile(path: string, log: Log): AccessKeyEntry[] {
   try {
     const { mode } = Deno.statSync(path);
-    if (mode !== null && (mode & (OTHERS_READ_OR_WRITE | GROUP_WRITES)) !== 0) {
+    // Windows uses access control lists, and reports every writable file as 0666.
+    if (
+      Deno.build.os !== "windows" && mode !== null && (mode & (OTHERS_READ_OR_WRITE | GROUP_WRITES)) !== 0
+    ) {
       log.warn("access_keys.exposed", {
         path,
         mode: (mode & 0o777).toString(8),
