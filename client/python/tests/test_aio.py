@@ -163,9 +163,10 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                 pass
 
         for _ in range(101):
-            task = asyncio.create_task(watch())
-            await asyncio.sleep(0)
-            task.cancel()
+            # The first wait is for the session, and the second for the response.
+            with mock.patch.object(aio, "_wait", side_effect=[None, asyncio.CancelledError]):
+                with self.assertRaises(asyncio.CancelledError):
+                    await watch()
             await watch()
 
     async def test_synchronous_client_points_to_aio(self) -> None:
