@@ -91,7 +91,7 @@ test("[smoke:web] the empty state suggests a command, whose lock appears and dis
 
 test("shows a wait chain's root blocker at the top, with its age, reason and host", async ({ daemon, client, visit }) => {
   await using deploy = await connect(daemon.url, { name: "deploy", host: "ci1" });
-  await using report = await connect(daemon.url, { name: "report-7" });
+  await using report = await connect(daemon.url, { name: "report-7", host: "app1" });
   const a = await client.acquire("database", { reason: "new index", labels: { contact: "anna" } });
   await deploy.acquire("web", { mode: "PR" });
   await client.acquire("calm");
@@ -107,7 +107,7 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   );
   await seen.shows(
     "#trouble-list ol",
-    /^\d+ s deploy at ci1 waits for database \d+ s report-7 at 127.0.0.1 behind deploy at ci1 waits for web$/,
+    /^\d+ s deploy at ci1 waits for database \d+ s report-7 at app1 behind deploy at ci1 waits for web$/,
   );
   equal(await seen.page.title(), `2 stuck · ${await seen.text("#daemon")}`);
   // Names with waiters sort first.
@@ -135,8 +135,8 @@ test("labels cannot override a blocker's details", async ({ daemon, client, visi
 });
 
 test("shows a waiter for a free name as blocked by a multi-name request", async ({ daemon, client, visit }) => {
-  await using both = await connect(daemon.url, { name: "both" });
-  await using last = await connect(daemon.url, { name: "last" });
+  await using both = await connect(daemon.url, { name: "both", host: "app1" });
+  await using last = await connect(daemon.url, { name: "last", host: "app1" });
   await client.acquire("nightly");
   both.acquire(["nightly", "report"]).catch(ignoreOutcome);
   await eventually("the first waits", async () => (await client.who("report")).waiting.length === 1);
@@ -146,7 +146,7 @@ test("shows a waiter for a free name as blocked by a multi-name request", async 
   await seen.shows("#trouble-list dl", /^holds nightly since/);
   await seen.shows(
     "#trouble-list ol",
-    /^\d+ s both at 127.0.0.1 waits for nightly \d+ s last at 127.0.0.1 behind both at 127.0.0.1 waits for report$/,
+    /^\d+ s both at app1 waits for nightly \d+ s last at app1 behind both at app1 waits for report$/,
   );
   equal(await seen.count("#trouble-list h2"), 1);
 });
@@ -168,14 +168,14 @@ test("shows when a disconnected holder's lock expires", async ({ daemon, client,
 });
 
 test("shows mutual waits as a cycle", async ({ daemon, client, visit }) => {
-  await using other = await connect(daemon.url, { name: "report-7" });
+  await using other = await connect(daemon.url, { name: "report-7", host: "app1" });
   await client.acquire("a");
   await other.acquire("b");
   for (const wait of [client.acquire("b"), other.acquire("a")]) wait.catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(
     "#trouble-list",
-    /^(billing-1 at app3 and report-7 at 127.0.0.1|report-7 at 127.0.0.1 and billing-1 at app3) are deadlocked Each holds/,
+    /^(billing-1 at app3 and report-7 at app1|report-7 at app1 and billing-1 at app3) are deadlocked Each holds/,
   );
 });
 
@@ -521,7 +521,7 @@ test("lock details follow renewals, and ages use the daemon's clock", async ({ c
 
 for (const colorScheme of ["light", "dark"] as const) {
   test(`passes accessibility checks, ${colorScheme}`, async ({ daemon, client, visit }) => {
-    await using other = await connect(daemon.url, { name: "report-7" });
+    await using other = await connect(daemon.url, { name: "report-7", host: "app1" });
     await client.acquire("invoice/42", { reason: "rebill", ttl: 300_000 });
     other.acquire("invoice/42", { mode: "PR" }).catch(ignoreOutcome);
     const seen = await visit({ colorScheme });
@@ -539,7 +539,7 @@ for (const colorScheme of ["light", "dark"] as const) {
 }
 
 test("fits a phone screen", async ({ daemon, client, visit }) => {
-  await using other = await connect(daemon.url, { name: "report-7" });
+  await using other = await connect(daemon.url, { name: "report-7", host: "app1" });
   await client.acquire("a".repeat(200), { reason: "w".repeat(250), ttl: 300_000 });
   other.acquire("a".repeat(200)).catch(ignoreOutcome);
   const seen = await visit({ width: 360, height: 640 });
