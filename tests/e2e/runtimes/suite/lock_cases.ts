@@ -19,7 +19,7 @@ export const LOCK_CASES: Cases = {
       await client.request(stage.name(), { wait: 0 }, () => {});
     }
     const error = await failure(nestedRequest(), LockError);
-    ok(error.stack?.startsWith(`LockError: ${error.message}\n`), `${error.stack}`);
+    ok(error.stack?.startsWith(`LockBusyError: ${error.message}\n`), `${error.stack}`);
     ok(error.stack?.includes("nestedRequest"), `${error.stack}`);
     ok(error.message.endsWith("held in EX by this client itself."), error.message);
     await lock.release();
