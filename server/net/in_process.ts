@@ -15,6 +15,7 @@
  *
  * @module
  */
+import { setImmediate } from "node:timers/promises";
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -24,18 +25,20 @@ import { Liveness } from "./liveness.ts";
 
 /** How long to serve the client before yielding to the event loop. */
 const BUSY_MS_MAX = 25;
+/** Captured before the host program's tests can replace it with a fake timer. */
+const yieldToEventLoop = setImmediate;
 
 /**
- * Connects a client in this process; `events` receives the daemon's frames. `pause` is awaited before each
- * batch of requests. By default it yields to the event loop every {@link BUSY_MS_MAX}.
+ * Connects a client in this process; `events` receives the daemon's frames. `shouldYield` is called before
+ * each batch of requests, with the time since the connection last yielded to the event loop.
  */
 export function connectInProcess(
   connections: Connections,
   createHandler: HandlerFactory,
   events: TransportEvents,
-  pause?: () => Promise<void>,
+  shouldYield = (busyMs: number) => busyMs > BUSY_MS_MAX,
 ): Transport {
-  const connection = new InProcessConnection(connections, createHandler, events, pause);
+  const connection = new InProcessConnection(connections, createHandler, events, shouldYield);
   return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
@@ -46,7 +49,7 @@ class InProcessConnection implements Connection, Channel {
   readonly peer = "this process";
   readonly #connections: Connections;
   readonly #events: TransportEvents;
-  readonly #pause: () => Promise<void>;
+  readonly #shouldYield: (busyMs: number) => boolean;
   #inbox: string[] = [];
   #outbox: string[] = [];
   #yieldedAtMs = SYSTEM_CLOCK.now();
@@ -57,11 +60,11 @@ class InProcessConnection implements Connection, Channel {
     connections: Connections,
     createHandler: HandlerFactory,
     events: TransportEvents,
-    pause?: () => Promise<void>,
+    shouldYield: (busyMs: number) => boolean,
   ) {
     this.#connections = connections;
     this.#events = events;
-    this.#pause = pause ?? (() => this.#yieldIfBusy());
+    this.#shouldYield = shouldYield;
     this.handler = createHandler(this);
     connections.batch(() => connections.add(this));
   }
@@ -75,7 +78,7 @@ class InProcessConnection implements Connection, Channel {
   enqueue(frame: string): void {
     if (this.#isClosing) return;
     if (this.#inbox.length === 0) {
-      void this.#pause().then(() => this.#connections.batch(() => this.#receive()));
+      void this.#yieldIfBusy().then(() => this.#connections.batch(() => this.#receive()));
     }
     this.#inbox.push(frame);
   }
@@ -135,19 +138,10 @@ class InProcessConnection implements Connection, Channel {
    * Yields to the event loop periodically. Otherwise a client in a tight loop would run on microtasks alone
    * and starve all timers, including those that renew its locks.
    */
-  #yieldIfBusy(): Promise<void> {
-    if (SYSTEM_CLOCK.now() - this.#yieldedAtMs <= BUSY_MS_MAX) return Promise.resolve();
-    return new Promise((resolve) => {
-      // Avoid setTimeout, because the host program's tests may use fake timers.
-      const { port1, port2 } = new MessageChannel();
-      port1.onmessage = () => {
-        port1.close();
-        port2.close();
-        this.#yieldedAtMs = SYSTEM_CLOCK.now();
-        resolve();
-      };
-      port2.postMessage(0);
-    });
+  async #yieldIfBusy(): Promise<void> {
+    if (!this.#shouldYield(SYSTEM_CLOCK.now() - this.#yieldedAtMs)) return;
+    await yieldToEventLoop();
+    this.#yieldedAtMs = SYSTEM_CLOCK.now();
   }
 
   #receive(): void {

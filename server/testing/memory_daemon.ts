@@ -4,7 +4,6 @@
  * @module
  */
 import { randomUUID } from "node:crypto";
-import { setImmediate } from "node:timers/promises";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
@@ -27,8 +26,6 @@ export const SERVER_NAME = "test-server";
 const TIMER_MS_MAX = 2 ** 31 - 1;
 /** Connections yield to the event loop by count, because fake time does not show how busy they are. */
 const BATCHES_PER_YIELD = 500;
-/** Captured before a test can replace it with a fake timer. */
-const nextTurn = setImmediate;
 
 export class MemoryDaemon {
   /** Works like the client's clock, so both agree under fake timers that replace only `Date`. */
@@ -74,8 +71,8 @@ export class MemoryDaemon {
   /** Connects a client. `events` receives the daemon's frames. */
   join(events: TransportEvents): Transport {
     let batches = 0;
-    const pause = () => ++batches % BATCHES_PER_YIELD === 0 ? nextTurn() : Promise.resolve();
-    return connectInProcess(this.#connections, this.#createHandler, events, pause);
+    const shouldYield = () => ++batches % BATCHES_PER_YIELD === 0;
+    return connectInProcess(this.#connections, this.#createHandler, events, shouldYield);
   }
 
   /** Drops every connection. The clients are notified in the next microtask. */

@@ -31,7 +31,7 @@ Deno.test.beforeAll(async () => {
   }
 });
 
-Deno.test.afterAll(() => project[Symbol.asyncDispose]());
+Deno.test.afterAll(async () => await project[Symbol.asyncDispose]());
 
 function append(name: string, text: string): void {
   Deno.writeTextFileSync(`${project.path}/${name}`, `${text}\n`, { append: true });
