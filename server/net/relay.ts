@@ -10,8 +10,6 @@ import type { Connections } from "./connections.ts";
 import { isDisconnect, LINGER_MS, READ_BYTES, type Socket, writeAll } from "./socket.ts";
 import { DETECTION_BYTES } from "./wrong_port.ts";
 
-/** While a response is pending, `Deno.serve` buffers pipelined requests without a limit of its own [H-20]. */
-const PIPELINED_BYTES_MAX = 524_288;
 /** How long the server gets to work off pipelined requests before their client is disconnected. */
 const PIPELINE_PAUSE_MS = 1_000;
 
@@ -109,10 +107,12 @@ export class Relay implements Evictable {
     this.#hangUp();
   }
 
+  /** While a response is pending, `Deno.serve` buffers pipelined requests without any limit [H-20]. */
   async #limitPipelining(bytes: number): Promise<void> {
-    if ((this.#pipelinedBytes += bytes) <= PIPELINED_BYTES_MAX) return;
+    const bytesMax = 2 * this.#connections.limits.frameBytesMax;
+    if ((this.#pipelinedBytes += bytes) <= bytesMax) return;
     await new Promise((resolve) => setTimeout(resolve, PIPELINE_PAUSE_MS));
-    if (this.#pipelinedBytes > PIPELINED_BYTES_MAX) this.destroy();
+    if (this.#pipelinedBytes > bytesMax) this.destroy();
   }
 
   /** Reads from the client. The first read returns enough bytes to recognise the protocol. */

@@ -112,7 +112,10 @@ Deno.test("a second agent learns who has claimed a file and claims another", asy
 
   const waits = other.ask("claim", { paths: ["src/db/user.ts"], reason: "typo", wait_seconds: 50 });
   // The holder learns of the waiter in its next tool result.
-  while (!/^somebody waits for src\/db: release it/m.test(await one.ask("claims")));
+  await eventually(
+    "the notice",
+    async () => /^\w+ is waiting for src\/db\. Release it/m.test(await one.ask("claims")),
+  );
   match(await one.ask("release", { paths: ["README.md"] }), /no claim on these paths/);
   match(await one.ask("release", { files: ["src/db"] }), /nrecognized/);
   match(await one.ask("release", { paths: ["src/db"] }), /Released src\/db/);

@@ -718,3 +718,10 @@ Deno.test("[H-20] a POST that offers h2c, as Java's default client does, acquire
   equal(status, 201);
   match(text, /^connection: close\r$/m);
 });
+
+Deno.test("[H-1] a body close to the size limit is not mistaken for pipelined requests", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  equal((await rawHttp(daemon.httpPort, head, '{"name":"a"}'.padEnd(1_000_000))).status, 201);
+});

@@ -152,14 +152,15 @@ export async function readBody(request: Request, { frameBytesMax, helloTimeoutMs
 }
 
 async function readChunks({ body }: Request, bytesMax: number): Promise<Body> {
-  const bytes = new Uint8Array(bytesMax);
+  let bytes = Buffer.alloc(0);
   let length = 0;
   for await (const chunk of body ?? []) {
     if (length + chunk.length > bytesMax) return tooLarge(bytesMax);
+    if (length + chunk.length > bytes.length) bytes = Buffer.concat([bytes], 2 * (length + chunk.length));
     bytes.set(chunk, length);
     length += chunk.length;
   }
-  return bytes.slice(0, length);
+  return bytes.subarray(0, length);
 }
 
 function tooLarge(bytesMax: number): Refusal {
