@@ -129,8 +129,7 @@ export class LockRequest implements Timed {
 
   /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
   get graceMs(): number {
-    const { graceMs, countsTtl } = this.session;
-    return Math.max(countsTtl ? Math.min(graceMs, this.ttlMs) : graceMs, this.wanted.atLeastMs ?? 0);
+    return graceMsOf(this.session, this.ttlMs, this.wanted.atLeastMs);
   }
 
   /** The owner for deadlock detection. A kept lock has none: it expires whatever its owner is waiting for. */
@@ -201,6 +200,15 @@ export class Conversion implements Timed {
   get isTry(): boolean {
     return this.waitMs === 0;
   }
+}
+
+/** Computes {@link LockRequest.graceMs} from a lock's session, TTL and minimum hold. */
+export function graceMsOf(
+  { graceMs, countsTtl }: { readonly graceMs: number; readonly countsTtl?: boolean | undefined },
+  ttlMs: number,
+  atLeastMs = 0,
+): number {
+  return Math.max(countsTtl ? Math.min(graceMs, ttlMs) : graceMs, atLeastMs);
 }
 
 /** A request or a conversion: both can wait. */

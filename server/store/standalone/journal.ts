@@ -12,6 +12,7 @@
  * @module
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
+import { graceMsOf } from "../../lock/request.ts";
 import { type Clock, epochMsOf, zeroMsOf } from "../../runtime/clock.ts";
 import type { Timers } from "../../runtime/deadlines.ts";
 import {
@@ -80,7 +81,7 @@ export class Journal implements SessionJournals {
   #written: Status | undefined;
   #pauseMs: number;
   #isVoid: boolean;
-  /** An upper bound on the grace periods of all locks of this run. */
+  /** An upper bound on the grace periods of all locks since the last {@link replace}. */
   #graceMs = 0;
   #needsSync = false;
 
@@ -103,7 +104,6 @@ export class Journal implements SessionJournals {
       // A broken lock must not reappear after a power failure.
       if (entry[2] && "brokenWhy" in entry[2]) this.#needsSync = true;
     };
-    for (const { graceMs } of this.abandoned.reservations()) this.protect(graceMs);
     this.#pauseMs = Math.ceil(Math.max(pauseMs, isSameBoot ? 0 : unsyncedMs - boot.uptimeMs()));
     this.#isVoid = isVoid;
   }
@@ -159,8 +159,21 @@ export class Journal implements SessionJournals {
 
   replace(entries: readonly Entry[]): void {
     this.#pending.length = 0;
+    this.#protectOnly(entries);
     this.beginCompaction(entries);
     this.finishCompaction();
+  }
+
+  /** Forgets the grace periods of ended locks, so that they do not prolong the pause after a full disk. */
+  #protectOnly(snapshot: readonly Entry[]): void {
+    this.#graceMs = 0;
+    for (const { graceMs } of this.abandoned.reservations()) this.protect(graceMs);
+    const sessions = new Map<string, SavedSession>();
+    for (const [id, , saved] of snapshot) {
+      if (!saved) continue;
+      if (!("wanted" in saved)) sessions.set(id, saved);
+      else this.protect(graceMsOf(sessions.get(id)!, saved.ttlMs ?? Infinity, saved.wanted.atLeastMs));
+    }
   }
 
   beginCompaction(entries: readonly Entry[]): void {

@@ -42,7 +42,7 @@ function valueOf(daemon: BenchDaemon, request: number, name = "x") {
 }
 
 /** Replaces a method of all record files until the result is disposed. */
-function intercept(method: "append" | "sync", replacement: () => void): Disposable {
+function intercept(method: "append" | "sync" | "beginCompaction", replacement: () => void): Disposable {
   const original = RecordFile.prototype[method];
   RecordFile.prototype[method] = replacement;
   return { [Symbol.dispose]: () => void Object.assign(RecordFile.prototype, { [method]: original }) };
@@ -147,6 +147,27 @@ Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and 
     if (!isRepaired) equal(waitedMs(bench, daemon), GRACE_MS);
     daemon.adopt("g");
     deepEqual([daemon.holds(1, "g"), daemon.holds(2, "g")], [false, isRepaired]);
+  }
+});
+
+Deno.test("[I-12] the pause after a full disk covers the held and abandoned locks, but not released ones", () => {
+  const fail = () => {
+    throw new Error("ENOSPC");
+  };
+  for (const isAbandoned of [false, true]) {
+    using bench = new StoreBench();
+    let daemon = restart(bench);
+    daemon.grant(1, "EX", GRACED);
+    if (isAbandoned) daemon = restart(bench);
+    daemon.grant(1, "EX", { name: "released", graceMs: 86_400_000 });
+    {
+      using _append = intercept("append", fail);
+      using _rewrite = intercept("beginCompaction", fail);
+      daemon.release(1);
+      bench.pass(1_000);
+      daemon.kill();
+    }
+    equal(waitedMs(bench, restart(bench)), isAbandoned ? GRACE_MS - 1_000 : GRACE_MS);
   }
 });
 
