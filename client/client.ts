@@ -138,6 +138,7 @@ export class Requester {
    * within `wait` or `connectTimeoutMs` (2 s with `wait: 0`). A waiting request first allows the session its
    * grace period to resume.
    * @throws {InvalidRequestError} for an invalid name or option.
+   * @throws {AccessDeniedError} if the access key was revoked, or lacks the permission.
    * @throws {LockError} for other rejections, such as `DEADLOCK` or `QUEUE_FULL`.
    * @throws {LockLostError} if the lock expired or was broken before it could be returned.
    * @throws {TypeError} if `options` is not a plain object.

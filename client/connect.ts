@@ -135,7 +135,8 @@ export function connect(options?: ConnectOptions): Promise<Client>;
  * @throws {TypeError} for an invalid address, or an unknown option.
  * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
  * @throws {ConnectionError} after `connectTimeoutMs`, with `UNREACHABLE` or the code that a server returned.
- * Thrown immediately if every server fails with `UNAUTHENTICATED`, `DENIED`, `UNSUPPORTED` or `BAD_REQUEST`.
+ * Thrown immediately if every server fails with `UNSUPPORTED` or `BAD_REQUEST`.
+ * @throws {AccessDeniedError} if the access key is rejected: immediately, if every server rejects it.
  * @throws `signal.reason` if `signal` aborts.
  */
 export function connect(urls: Addresses | undefined, options?: ConnectOptions): Promise<Client>;

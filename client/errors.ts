@@ -2,10 +2,11 @@
  * The client's error classes. Check the class or `code`; message text may change between versions.
  *
  * ```text
- * LockError                 any other rejection, such as DENIED or DEADLOCK: see code
+ * LockError                 any other rejection, such as DEADLOCK or LIMIT: see code
  * ├─ LockBusyError          someone else has the lock, with or without waiting
  * ├─ ConnectionError        the server or its store is unavailable
  * ├─ LockLostError          a lock ended before its holder released it
+ * ├─ AccessDeniedError      the access key was rejected, or lacks a permission
  * └─ InvalidRequestError    the request is invalid, so retrying cannot help
  * ```
  *
@@ -76,6 +77,11 @@ export class InvalidRequestError extends LockError {
   override readonly name: string = "InvalidRequestError";
 }
 
+/** The access key is missing or invalid (`UNAUTHENTICATED`), or lacks a permission (`DENIED`). */
+export class AccessDeniedError extends LockError {
+  override readonly name: string = "AccessDeniedError";
+}
+
 export function invalidRequest(message: string): InvalidRequestError {
   return new InvalidRequestError({ code: "BAD_REQUEST", message });
 }
@@ -117,7 +123,7 @@ export class LockLostError extends LockError {
 /**
  * The server or its store is unavailable, so the lock may well be free. `code` is `UNREACHABLE` (no server
  * responds), `SESSION_GONE` (the session ended), `STORE_UNAVAILABLE`, `DRAINING`, or the code with which the
- * server rejected the connection, such as `UNAUTHENTICATED`.
+ * server rejected the connection, such as `UNSUPPORTED`.
  */
 export class ConnectionError extends LockError {
   override readonly name: string = "ConnectionError";
@@ -147,7 +153,15 @@ export function rejection(body: ErrorBody & { readonly cause?: unknown }): LockE
   const { code, message } = body;
   if (code === "BUSY" || code === "TIMEOUT") return new LockBusyError(body);
   if (code === "STORE_UNAVAILABLE" || code === "DRAINING") return new ReportedOutage(message, body);
+  if (code === "UNAUTHENTICATED" || code === "DENIED") return new AccessDeniedError(body);
   return code === "BAD_REQUEST" ? new InvalidRequestError(body) : new LockError(body);
+}
+
+/** Creates the error for a call that found no connection. A rejected access key is not an outage. */
+export function notConnected(message: string, { code, cause }: Pick<LockError, "code" | "cause">): LockError {
+  return code === "UNAUTHENTICATED"
+    ? new AccessDeniedError({ code, message, cause })
+    : new ConnectionError(message, { code, cause });
 }
 
 const LOSS_DESCRIPTIONS: { readonly [R in LossReason]: string } = {

@@ -24,7 +24,7 @@ import { childController, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { CONNECTION_LOST } from "./connection.ts";
-import { ConnectionError, LockError, sentence } from "./errors.ts";
+import { AccessDeniedError, ConnectionError, LockError, notConnected, sentence } from "./errors.ts";
 import { STOP_MS_MAX } from "./lease.ts";
 import type { Lock } from "./lock.ts";
 import { type ErrorCode, isErrorCode } from "./protocol/codes.ts";
@@ -183,9 +183,9 @@ export class Failover implements SessionEvents {
     } catch (error) {
       search.abort();
       await failover.close();
-      if (error === signal.reason) throw error;
+      if (error === signal.reason || !(error instanceof ConnectionError)) throw error;
       // Recreate the error so that its stack trace includes the caller.
-      throw error instanceof ConnectionError ? new ConnectionError(error.message, error) : error;
+      throw error.code === "DENIED" ? new AccessDeniedError(error) : notConnected(error.message, error);
     }
   }
 
@@ -250,10 +250,11 @@ export class Failover implements SessionEvents {
    * Checks `session` every `connectTimeoutMs` and calls `giveUp` if it is disconnected. Returns a cancel
    * function.
    */
-  onDisconnectTimeout(session: Session, giveUp: (error: ConnectionError) => void): () => void {
+  onDisconnectTimeout(session: Session, giveUp: (error: LockError) => void): () => void {
     const ms = this.#options.connectTimeoutMs;
     let cancel = this.clock.after(ms, () => {
       if (session.isConnected) cancel = this.onDisconnectTimeout(session, giveUp);
+      else if (session.refusal?.code === "UNAUTHENTICATED") giveUp(new AccessDeniedError(session.refusal));
       else giveUp(this.#unreachable(ms));
     });
     return () => cancel();
@@ -680,12 +681,12 @@ export class Failover implements SessionEvents {
   }
 
   /** Creates the "no session" error. Call it on the request path so the stack trace includes the caller. */
-  #unreachable(ms: number): ConnectionError {
+  #unreachable(ms: number): LockError {
     if (this.#end !== undefined) return new ConnectionError(this.#end.message, this.#end);
     const { code = "UNREACHABLE", message } = this.#failure ?? {};
     const why = message === undefined ? "" : ` ${message}`;
     const text = `No server was available within ${Math.round(ms)} ms.${why}`;
-    return new ConnectionError(text, { code, cause: this.#failure });
+    return notConnected(text, { code, cause: this.#failure });
   }
 }
 

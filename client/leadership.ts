@@ -262,6 +262,8 @@ async function fetchLeader(client: ElectionClient, name: string): Promise<Leader
   } catch (error) {
     // If the client has closed, the watch reports that error.
     if (error instanceof ConnectionError) return undefined;
+    // The access key may be mid-rotation, so the client keeps reconnecting.
+    if (error instanceof LockError && error.code === "UNAUTHENTICATED") return undefined;
     throw error;
   }
   const { held, outsideHolder } = report;

@@ -17,12 +17,13 @@ import { checkWhenRead } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { isSettledFirst, type Requests, type SentRequest } from "./connection.ts";
 import {
-  ConnectionError,
+  type ConnectionError,
   invalidRequest,
   isDisconnect,
   LockError,
   LockLostError,
   type LossDetails,
+  notConnected,
   rejection,
   sentence,
   withCallerStack,
@@ -920,7 +921,7 @@ async function waitOrCancel<T>(
     ? session.refusal
     : { code: "UNREACHABLE", message: "the server is not responding" } as const;
   const message = sentence(`Lock not acquired within ${wait} ms: ${why}`);
-  return { reason: new ConnectionError(message, { code }) };
+  return { reason: notConnected(message, { code }) };
 }
 
 /**

@@ -45,7 +45,14 @@ export type {
   WatchedEvent,
   WatchOptions,
 } from "./watch.ts";
-export { ConnectionError, InvalidRequestError, LockBusyError, LockError, LockLostError } from "./errors.ts";
+export {
+  AccessDeniedError,
+  ConnectionError,
+  InvalidRequestError,
+  LockBusyError,
+  LockError,
+  LockLostError,
+} from "./errors.ts";
 export type { Duration } from "./protocol/duration.ts";
 export type { ErrorCode } from "./protocol/codes.ts";
 export type {

@@ -4,7 +4,8 @@
  *
  * @module
  */
-import { invalidRequest, LockError } from "./errors.ts";
+import { invalidRequest, LockBusyError, LockError } from "./errors.ts";
+import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import { compatible, covers, type Mode, parseMode } from "./protocol/modes.ts";
@@ -60,12 +61,17 @@ export type Body<T> = (lock: Lock) => T | PromiseLike<T>;
 
 /** The lock of one reentrant `request`. */
 interface Scope {
-  readonly client: object;
+  readonly client: Failover;
   readonly lock: Lock;
   readonly tree: boolean | undefined;
   /** The running bodies that share the lock. Empty once the lock is about to be released. */
   readonly bodies: Set<Promise<unknown>>;
 }
+
+/** How long a reentrant request waits before it warns about a missing flag on the outer call. */
+const WARN_AFTER_MS = 3_000;
+const reentrantLocks = new WeakSet<Lock>();
+const warnedClients = new WeakSet<Failover>();
 
 /** Created on first use, because tracking async context slows down every promise in Node 20 and 22. */
 let context: AsyncContext<readonly Scope[]> | undefined;
@@ -75,7 +81,7 @@ let context: AsyncContext<readonly Scope[]> | undefined;
  * `request` to run the body under a new lock.
  */
 export async function requestReentrant<T>(
-  client: object,
+  client: Failover,
   inner: InnerRequest,
   body: Body<T>,
   request: (body: Body<T>) => Promise<Awaited<T>>,
@@ -97,7 +103,17 @@ export async function requestReentrant<T>(
     const message = `Deadlock: an enclosing request holds "${blocking.name}". ${WIDEN_ADVICE}`;
     throw new LockError({ code: "DEADLOCK", message });
   }
+  const cancelWarning = client.clock.after(WARN_AFTER_MS, () => {
+    const hint = !warnedClients.has(client) && missingFlagHint(client, inner);
+    if (!hint) return;
+    warnedClients.add(client);
+    console.warn(`distrilock: A reentrant request is still waiting. ${hint}`);
+  });
+  let isGranted = false;
   return await request(async (lock) => {
+    isGranted = true;
+    cancelWarning();
+    reentrantLocks.add(lock);
     const scope: Scope = { client, lock, tree: inner.tree, bodies: new Set() };
     try {
       return await storage.run([...scopes, scope], () => runIn(scope, body));
@@ -105,7 +121,24 @@ export async function requestReentrant<T>(
       // Nested requests that the body did not await still need the lock.
       while (scope.bodies.size > 0) await Promise.allSettled(scope.bodies);
     }
+  }).catch((error) => {
+    cancelWarning();
+    const isBusy = !isGranted && error instanceof LockBusyError;
+    const hint = isBusy && missingFlagHint(client, inner);
+    throw hint ? new LockBusyError({ ...error, message: `${error.message} ${hint}` }) : error;
   });
+}
+
+/**
+ * Returns advice if one of the client's own non-reentrant locks blocks `inner`. Such a lock has no async
+ * context and may belong to an unrelated task, so the request cannot be rejected as a deadlock.
+ */
+function missingFlagHint({ sessions }: Failover, inner: InnerRequest): string | undefined {
+  const locks: Lock[] = [];
+  for (const session of sessions) session.locks.forEach((lock) => locks.push(lock));
+  const own = locks.find((lock) => !reentrantLocks.has(lock) && isBlocked(outerLock(lock), inner));
+  return own && `This client holds "${own.name}" without "reentrant". ` +
+      "If the calls are nested, pass reentrant: true to the outer request too.";
 }
 
 async function runIn<T>({ lock, bodies }: Scope, body: Body<T>): Promise<Awaited<T>> {

@@ -324,21 +324,23 @@ async function atAnyDaemon<T>(
 ): Promise<T> {
   const servers = readServers(args);
   const refusals: LockError[] = [];
+  const isConnectFailure = (error: LockError) =>
+    error instanceof ConnectionError || error.code === "UNAUTHENTICATED";
   for (const address of servers.addresses) {
     try {
       return await withClientOf({ ...servers, addresses: [address] }, QUERY_DEFAULTS, work);
     } catch (error) {
       if (
-        !(error instanceof ConnectionError || (error instanceof LockError && missing.includes(error.code)))
+        !(error instanceof LockError && (isConnectFailure(error) || missing.includes(error.code)))
       ) {
         throw error;
       }
       refusals.push(error);
     }
   }
-  const last = refusals.find((error) => !(error instanceof ConnectionError)) ?? refusals.at(-1);
+  const last = refusals.find((error) => !isConnectFailure(error)) ?? refusals.at(-1);
   for (const error of refusals) {
-    if (error instanceof ConnectionError && error !== last) printMessage(error.message);
+    if (isConnectFailure(error) && error !== last) printMessage(error.message);
   }
   throw last;
 }

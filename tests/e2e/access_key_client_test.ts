@@ -1,6 +1,6 @@
 // The client with an access key: authentication, denied requests and revocation.
 import { equal, match, ok, rejects } from "node:assert/strict";
-import { connect, ConnectionError, LockError } from "../../client/mod.ts";
+import { AccessDeniedError, connect, ConnectionError, LockError } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -20,7 +20,7 @@ Deno.test("[P-80] [P-84] a client locks with its access key, and reports denial 
   for (const url of [daemon.url, daemon.webSocketUrl]) {
     for (const accessKey of [undefined, testAccessKey("eve")]) {
       await rejects(connect(url, { accessKey }), (error) => {
-        ok(error instanceof ConnectionError);
+        ok(error instanceof AccessDeniedError && !(error instanceof ConnectionError));
         equal(error.code, "UNAUTHENTICATED");
         ok(!error.message.includes(testAccessKey("eve")));
         return true;
@@ -39,6 +39,30 @@ Deno.test("[P-80] [P-84] a client locks with its access key, and reports denial 
     writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:*" });
     await daemon.daemon.reloads.get("access-keys")?.();
   }
+});
+
+Deno.test("a wrong, insufficient or revoked access key does not look like an outage", async () => {
+  using directory = temporaryDirectory();
+  const path = `${directory.path}/access-keys`;
+  writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:a/*" });
+  const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1)];
+  await using daemon = await startDaemon(`${directory.path}/locks`, flags);
+  const open = (name: string) =>
+    connect(daemon.url, { accessKey: testAccessKey(name), connectTimeoutMs: "2s" });
+  const denied = { name: "AccessDeniedError" };
+  await rejects(open("eve"), denied);
+  await using idle = await open("alice");
+  await using holder = await open("bob");
+  await holder.acquire("a/1");
+  await rejects(idle.acquire("b"), denied);
+  // Bob's subject gets another key, so his session stays resumable.
+  writeAccessKeys(path, { rotated: "read,acquire:a/*" });
+  Deno.writeTextFileSync(path, Deno.readTextFileSync(path).replace("rotated", "bob"));
+  await daemon.daemon.reloads.get("access-keys")?.();
+  const calls = [idle, holder].flatMap((
+    client,
+  ) => [client.acquire("a/2", { wait: "1s" }), client.who("a/2")]);
+  await Promise.all(calls.map((call) => rejects(call, denied)));
 });
 
 Deno.test("commands report a rejected access key even if another daemon is down", async () => {

@@ -175,6 +175,20 @@ Deno.test("a reentrant lock lasts until its last body ends, and is not shared af
   await rejects(broken, LockLostError);
 });
 
+Deno.test("a reentrant request points out a missing flag on the outer call", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(`${directory.path}/locks`);
+  const text = `const client = await connect();
+    console.warn = (text) => { console.log(text); process.exit(0); };
+    const inner = (wait) => client.request("a", { reentrant: true, wait }, () => {});
+    await client.request("a", async () => {
+      await inner(0).catch((error) => console.log(error.code, String(error)));
+      await inner("10s");
+    });`;
+  const output = await runScript(directory.path, text, { DISTRILOCK_SERVER: daemon.url });
+  match(output, /^BUSY LockBusyError: .* outer request too\.\n.* still waiting.* outer request too\.$/);
+});
+
 Deno.test("a nested distrilock lock fails at once, or shares the lock with --reentrant", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

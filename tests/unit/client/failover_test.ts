@@ -444,7 +444,10 @@ Deno.test("connect retries only transient errors, until its timeout", async () =
     await settle();
     answer(network.server);
     if (["UNAUTHENTICATED", "DENIED", "UNSUPPORTED"].includes(code)) {
-      await rejects(opening, { name: "ConnectionError", code });
+      await rejects(opening, {
+        name: code === "UNSUPPORTED" ? "ConnectionError" : "AccessDeniedError",
+        code,
+      });
       equal(network.tried.length, 1);
     } else {
       await settle();

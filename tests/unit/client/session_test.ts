@@ -1745,6 +1745,6 @@ Deno.test("[P-56] Watch fails if it is rejected after a resume", async () => {
   const { server } = opened.network;
   const { id } = server.take("watch");
   server.refuse(id, "DENIED");
-  await rejects(watch.next(), { name: "LockError", code: "DENIED" });
+  await rejects(watch.next(), { name: "AccessDeniedError", code: "DENIED" });
   equal(server.take("cancel").request, id);
 });
