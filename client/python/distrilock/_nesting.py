@@ -43,6 +43,8 @@ def find_reusable(scope: object, names: List[str], options: Message) -> Optional
     """Returns the lock of an enclosing block that covers the request. Raises LockLostError if it was lost."""
     conflicts = _conflicts(options)
     for lock in _enclosing(scope):
+        if options.get("tree") and not lock._options.get("tree"):
+            continue
         has_names = sum(name in lock.tokens for name in names) >= (options.get("any") or len(names) or 1)
         has_slots = len(lock.slots) >= (options.get("take") or 1) if options.get("slots") else not lock.slots
         if has_names and has_slots and conflicts is not None and conflicts <= _CONFLICTS[lock.mode]:

@@ -115,6 +115,10 @@ class ApiTest(unittest.TestCase):
                     self.assertFalse(is_free(self.other, "b"))
                 self.assertTrue(is_free(self.other, "b"))
 
+    def test_plain_lock_is_not_reused_as_a_path_lock(self) -> None:
+        with self.other.lock("a/x", tree=True), self.client.lock("a"):
+            self.assertFalse(is_free(self.client, "a", tree=True, reentrant=True))
+
     def test_lost_lock_cannot_be_reentered(self) -> None:
         with self.assertRaises(distrilock.LockLostError), self.client.lock("a") as lock:
             self.other.ask("break", name="a", token=lock.token, reason="test")
