@@ -721,11 +721,10 @@ export class LockTable {
     chosen: QueueEntry[] = [],
   ): "granted" | "later" | Fault | undefined {
     const { session, wanted, wanted: { mode }, requiredCount } = request;
-    const free = freeSlots(this.resources, wanted, range)
-      .filter((name) => !this.#claims.isBlockedExternally({ resource: { name }, mode, request }));
     const candidates: string[] = [];
     let fault: Fault | undefined;
-    for (const name of free) {
+    for (const name of freeSlots(this.resources, wanted, range)) {
+      if (this.#claims.isBlockedExternally({ resource: { name }, mode, request })) continue;
       // Claim nothing until there are enough candidates.
       if (chosen.length + candidates.push(name) < requiredCount) continue;
       fault = this.#refuseNames(session, candidates);

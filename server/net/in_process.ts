@@ -10,10 +10,12 @@
  * - CLOSED: the connection is unregistered and the client has been notified.
  *
  * Delivery is asynchronous, so neither side is ever called from inside the other. Frames have no size limit,
- * because the client shares this process's memory anyway.
+ * because the client shares this process's memory anyway. Promises stand in for `queueMicrotask`, which
+ * Jest's fake timers replace.
  *
  * @module
  */
+import { setImmediate } from "node:timers/promises";
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -23,14 +25,20 @@ import { Liveness } from "./liveness.ts";
 
 /** How long to serve the client before yielding to the event loop. */
 const BUSY_MS_MAX = 25;
+/** Captured before the host program's tests can replace it with a fake timer. */
+const yieldToEventLoop = setImmediate;
 
-/** Connects a client in this process; `events` receives the daemon's frames. */
+/**
+ * Connects a client in this process; `events` receives the daemon's frames. `shouldYield` is called before
+ * each batch of requests, with the time since the connection last yielded to the event loop.
+ */
 export function connectInProcess(
   connections: Connections,
   createHandler: HandlerFactory,
   events: TransportEvents,
+  shouldYield = (busyMs: number) => busyMs > BUSY_MS_MAX,
 ): Transport {
-  const connection = new InProcessConnection(connections, createHandler, events);
+  const connection = new InProcessConnection(connections, createHandler, events, shouldYield);
   return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
@@ -41,15 +49,22 @@ class InProcessConnection implements Connection, Channel {
   readonly peer = "this process";
   readonly #connections: Connections;
   readonly #events: TransportEvents;
+  readonly #shouldYield: (busyMs: number) => boolean;
   #inbox: string[] = [];
   #outbox: string[] = [];
   #yieldedAtMs = SYSTEM_CLOCK.now();
   #isClosing = false;
   #isEnding = false;
 
-  constructor(connections: Connections, createHandler: HandlerFactory, events: TransportEvents) {
+  constructor(
+    connections: Connections,
+    createHandler: HandlerFactory,
+    events: TransportEvents,
+    shouldYield: (busyMs: number) => boolean,
+  ) {
     this.#connections = connections;
     this.#events = events;
+    this.#shouldYield = shouldYield;
     this.handler = createHandler(this);
     connections.batch(() => connections.add(this));
   }
@@ -70,7 +85,7 @@ class InProcessConnection implements Connection, Channel {
 
   /** Closes the connection from the client's side. */
   disconnect(): void {
-    queueMicrotask(() => this.#connections.batch(() => this.destroy()));
+    void Promise.resolve().then(() => this.#connections.batch(() => this.destroy()));
   }
 
   send(frame: string): void {
@@ -106,7 +121,7 @@ class InProcessConnection implements Connection, Channel {
     const written = this.#outbox;
     this.#outbox = [];
     if (written.length > 0) {
-      queueMicrotask(() => {
+      void Promise.resolve().then(() => {
         for (const frame of written) this.#events.onMessage(frame);
       });
     }
@@ -123,19 +138,10 @@ class InProcessConnection implements Connection, Channel {
    * Yields to the event loop periodically. Otherwise a client in a tight loop would run on microtasks alone
    * and starve all timers, including those that renew its locks.
    */
-  #yieldIfBusy(): Promise<void> {
-    if (SYSTEM_CLOCK.now() - this.#yieldedAtMs <= BUSY_MS_MAX) return Promise.resolve();
-    return new Promise((resolve) => {
-      // Avoid setTimeout, because the host program's tests may use fake timers.
-      const { port1, port2 } = new MessageChannel();
-      port1.onmessage = () => {
-        port1.close();
-        port2.close();
-        this.#yieldedAtMs = SYSTEM_CLOCK.now();
-        resolve();
-      };
-      port2.postMessage(0);
-    });
+  async #yieldIfBusy(): Promise<void> {
+    if (!this.#shouldYield(SYSTEM_CLOCK.now() - this.#yieldedAtMs)) return;
+    await yieldToEventLoop();
+    this.#yieldedAtMs = SYSTEM_CLOCK.now();
   }
 
   #receive(): void {
@@ -157,7 +163,7 @@ class InProcessConnection implements Connection, Channel {
     if (this.#isEnding) return;
     this.#isEnding = true;
     this.#connections.beginClose(this);
-    queueMicrotask(() => {
+    void Promise.resolve().then(() => {
       this.#connections.batch(() => this.#connections.remove(this));
       this.#events.onClose(undefined);
     });
