@@ -4,6 +4,7 @@
  * @module
  */
 import {
+  AccessDeniedError,
   type AcquireOptions,
   type Administrator,
   type BreakOptions,
@@ -150,7 +151,7 @@ export async function workOnTheWeb(client: Client): Promise<number> {
 export function explain(error: unknown): ErrorCode | LossReason | undefined {
   if (error instanceof LockLostError) return error.reason;
   if (error instanceof LockBusyError || error instanceof ConnectionError) return error.code;
-  if (error instanceof InvalidRequestError) return error.code;
+  if (error instanceof InvalidRequestError || error instanceof AccessDeniedError) return error.code;
   if (error instanceof LockError) return error.blockedBy.length > 0 ? error.code : undefined;
   return undefined;
 }
