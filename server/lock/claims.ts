@@ -73,6 +73,9 @@ export interface Claims {
    */
   readonly available: boolean;
 
+  /** A sentence that tells clients why the store is not {@link available}, if it does respond. */
+  readonly outage?: string | undefined;
+
   /**
    * Whether another process is known to block `candidate` until the next retry. The table then skips
    * admission, which prevents two livelocks with asynchronous claims:

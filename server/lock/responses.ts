@@ -80,7 +80,7 @@ export class Responder {
   /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onEvent: ((event: LockEvent) => void) | undefined = undefined;
 
-  readonly #claims: Pick<Claims, "available" | "outsideHolder">;
+  readonly #claims: Pick<Claims, "available" | "outage" | "outsideHolder">;
 
   /**
    * `epochMs` returns the Unix time in milliseconds at monotonic zero. `claims` reports holders at other
@@ -88,7 +88,10 @@ export class Responder {
    */
   constructor(
     emit: EffectSink,
-    { epochMs, claims }: { epochMs: () => number; claims: Pick<Claims, "available" | "outsideHolder"> },
+    { epochMs, claims }: {
+      epochMs: () => number;
+      claims: Pick<Claims, "available" | "outage" | "outsideHolder">;
+    },
   ) {
     this.#emit = emit;
     this.#epochMs = epochMs;
@@ -130,7 +133,10 @@ export class Responder {
     }
     const session = requestOf(waiter).session.id;
     if (!isHeld && !this.#claims.available) {
-      const message = `${errorPrefix(waiter)}: the store is not responding. Retry later.`;
+      const { outage } = this.#claims;
+      const message = outage === undefined
+        ? `${errorPrefix(waiter)}: the store is not responding. Retry later.`
+        : `${errorPrefix(waiter)}. ${outage}`;
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
     }
     if (!isHeld) {

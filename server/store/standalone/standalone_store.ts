@@ -119,6 +119,10 @@ class StandaloneArbiter implements Arbiter {
   }
 
   get trouble(): string | undefined {
+    return this.outage;
+  }
+
+  get outage(): string | undefined {
     return this.#persistence?.outage;
   }
 

@@ -1,5 +1,5 @@
 // The standalone store's persistence, with a simulated clock.
-import { deepEqual, equal, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { MODES } from "../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../server/lock/mode.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
@@ -113,7 +113,9 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   Deno.writeFileSync(path, synced);
   bench.boot = "second";
   bench.nowMs = 500;
-  equal(restart(bench).refusal(1, "EX"), "STORE_UNAVAILABLE");
+  const paused = restart(bench);
+  equal(paused.refusal(1, "EX"), "STORE_UNAVAILABLE");
+  match(JSON.stringify(paused.answer(1)), /grants no locks for 2 s after starting/);
   throws(() => restartShared(bench), /Run the server with --standalone for 2 s first/);
   equal(waitedMs(bench, restart(bench)), GRACE_MS - 500);
   equal(waitedMs(bench, restart(bench)), 0);
