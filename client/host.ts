@@ -11,6 +11,7 @@ import { unsupported } from "./transport/transport.ts";
 
 interface Builtins {
   os: { hostname(): string };
+  process: { emitWarning(message: string): void };
   fs: { readFileSync(path: string, encoding: "utf8"): string };
   async_hooks: { AsyncLocalStorage: new <T>() => AsyncContext<T> };
 }

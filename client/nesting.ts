@@ -107,7 +107,7 @@ export async function requestReentrant<T>(
     const hint = !warnedClients.has(client) && missingFlagHint(client, inner);
     if (!hint) return;
     warnedClients.add(client);
-    console.warn(`distrilock: A reentrant request is still waiting. ${hint}`);
+    builtin("process")?.emitWarning(`distrilock: A reentrant request is still waiting. ${hint}`);
   });
   let isGranted = false;
   return await request(async (lock) => {

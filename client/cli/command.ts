@@ -298,8 +298,8 @@ const LETTERS_PER_EDIT = 2;
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(nearest("--reson", ["--reason", "--server"]), "--reason");
- * equal(nearest("--steal", ["--reason", "--server"]), undefined);
+ * equal(closestMatch("--reson", ["--reason", "--server"]), "--reason");
+ * equal(closestMatch("--steal", ["--reason", "--server"]), undefined);
  * ```
  */
 export function closestMatch(word: string, words: readonly string[]): string | undefined {

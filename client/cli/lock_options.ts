@@ -207,9 +207,9 @@ export type GivenTimes =
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(fitTimes({ isGentle: true, graceMs: 6_000 }).killAfterMs, 1_500);
- * equal(fitTimes({ isGentle: true, killAfterMs: 30_000 }).graceMs, 120_000);
- * equal(fitTimes({ isGentle: true, everyMs: 72_000_000 }).graceMs, 600_000);
+ * equal(fitTimes({ isGraceful: true, graceMs: 6_000 }).killAfterMs, 1_500);
+ * equal(fitTimes({ isGraceful: true, killAfterMs: 30_000 }).graceMs, 120_000);
+ * equal(fitTimes({ isGraceful: true, everyMs: 72_000_000 }).graceMs, 600_000);
  * ```
  *
  * @throws {UsageError} if a specified duration is too short or conflicts with another.

@@ -157,7 +157,10 @@ Deno.test("an impossible claim is refused immediately, with advice", async () =>
   stack.use(agent);
   const claim = (paths: string[]) => agent.ask("claim", { paths, reason: "typo", wait_seconds: 3_600 });
   match(await claim(["src/*.ts"]), /patterns are not expanded/);
-  match(await claim(Array.from({ length: 20 }, (_, index) => `src/${index}.ts`)), /Claim a parent directory/);
+  match(
+    await claim(Array.from({ length: 200 }, (_, index) => `src/${index}.ts`)),
+    /Claim a parent directory/,
+  );
   match(await claim([""]), /paths/);
   match(await claim(["src/db"]), /is yours: src\/db\./);
   match(await claim(["src"]), /src\/db: you, .*\nYou already hold part of this/);

@@ -179,7 +179,7 @@ Deno.test("a reentrant request points out a missing flag on the outer call", asy
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(`${directory.path}/locks`);
   const text = `const client = await connect();
-    console.warn = (text) => { console.log(text); process.exit(0); };
+    process.removeAllListeners("warning").on("warning", ({ message }) => { console.log(message); process.exit(0); });
     const inner = (wait) => client.request("a", { reentrant: true, wait }, () => {});
     await client.request("a", async () => {
       await inner(0).catch((error) => console.log(error.code, String(error)));

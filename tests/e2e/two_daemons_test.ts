@@ -117,13 +117,13 @@ testWithFixture(
     a.kill("SIGKILL");
     await visit(clientOfB);
     const c = await start();
-    const clientOfC = await connect(c.url, { grace: 0 });
+    const clientOfC = await connect(c.url);
     for (const client of [clientOfC, clientOfB, clientOfC]) await visit(client);
     for (const daemon of [b, c]) daemon.kill("SIGKILL");
     await Promise.all([b.status, c.status]);
     // All daemons are dead, so the next token must come from the disk.
     const d = await start();
-    const clientOfD = await connect(d.url, { grace: 0 });
+    const clientOfD = await connect(d.url);
     await visit(clientOfD);
     deepEqual(tokens, [...new Set(tokens)].sort((one, other) => one - other));
 
@@ -178,7 +178,7 @@ testWithFixture(
   "[P-51] the drain timeout disconnects remaining holders, and another daemon grants the lock",
   async ({ start, connect, clientOfB }) => {
     const daemon = await start(["--drain-timeout", "100ms"]);
-    const client = await connect(daemon.url, { grace: 0 });
+    const client = await connect(daemon.url);
     const lock = await client.acquire("job");
     const waiter = clientOfB.acquire("job");
     await waiting(clientOfB, "job");

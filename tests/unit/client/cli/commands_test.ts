@@ -28,7 +28,16 @@ function describedOptions(text: string): string[] {
 
 Deno.test("docs/reference/cli.md has the expected sections in order", () => {
   const headings = [...MANUAL.matchAll(/^## (.*)$/gm)].map(([, heading]) => heading);
-  deepEqual(headings, ["Commands", "Options", "Exit status", "Environment", "Signals", "Loss", "Examples"]);
+  deepEqual(headings, [
+    "Commands",
+    "Options",
+    "Exit status",
+    "Environment",
+    "Signals",
+    "Loss",
+    "Windows and macOS",
+    "Examples",
+  ]);
 });
 
 Deno.test("docs/reference/cli.md documents exactly the existing commands, with their usage and options", () => {

@@ -25,7 +25,7 @@ import {
   lockNameOf,
   PRIVATE_DIRECTORY,
 } from "../../../../../server/store/directory/lock_files.ts";
-import { HEAD_BYTES } from "../../../../../server/store/directory/record.ts";
+import { NOTE_TEXT_AT } from "../../../../../server/store/directory/notes.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 import { ANY_NAME } from "../../../../support/any_text.ts";
@@ -420,7 +420,7 @@ Deno.test("no holder note is written through the descriptor of a file that was c
   daemon.release(2);
   daemon.grant(4, "EX");
   bench.pass(100);
-  match(Deno.readTextFileSync(bench.path("z.lck")).slice(HEAD_BYTES), new RegExp(`^{.*"token":${token},`));
+  match(Deno.readTextFileSync(bench.path("z.lck")).slice(NOTE_TEXT_AT), new RegExp(`^{.*"token":${token},`));
 });
 
 /** Mapping lock names to file names. */
