@@ -75,7 +75,7 @@ testWithFixture(
       ["lock free", 64],
       ["lock free -m X -- echo no", 64],
       ["lock free -w soon -- echo no", 64],
-      ["lock ../free -- echo no", 64],
+      ["lock 'a\tb' -- echo no", 64],
       ["lock free echo no", 64],
       ["lock free --steal -- echo no", 64],
       ["dance", 64],
@@ -302,7 +302,7 @@ for (const whom of ["lock alone", "all processes"]) {
       else signalUnit(command, "SIGTERM");
       await eventually(
         "it says why it waits",
-        () => /Waiting for its subprocesses \d+:/.test(command.errors),
+        () => /Waiting for its subprocesses \d+,/.test(command.errors),
       );
       equal((await stage.client.who("job")).heldCount, 1);
       await command.feed("\n");

@@ -167,10 +167,13 @@ Deno.test("a daemon that cannot open a lock file suggests chown at startup and i
   const ready = () => fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
   await eventually(
     "both are found unasked",
-    async () => /lock files \(2\)/.test(await (await ready()).text()),
+    async () => /denied for 2 lock file/.test(await (await ready()).text()),
   );
   await using client = await connect(daemon.url);
-  await rejects(client.acquire("job"), { code: "STORE_UNAVAILABLE", message: /doctor says what to chown/ });
+  await rejects(client.acquire("job"), {
+    code: "STORE_UNAVAILABLE",
+    message: /doctor" on the server to see what to chown/,
+  });
   await client.acquire("other");
   const response = await ready();
   match(await response.text(), /store ok, but .*chown/);
