@@ -130,12 +130,12 @@ rule("[P-30] release frees one lock, once, before later requests are processed",
 rule("[P-40] who lists holders and waiters in order, with totals", async ({ connect }) => {
   const [first, second] = [await connect({ name: "one" }), await connect({ name: "two" })];
   const { token } = await first.request({ id: 2, op: "acquire", name: "a", mode: "CR", reason: "look" });
-  for (let id = 3; id < 603; id++) await first.send({ id, op: "acquire", name: "a", mode: "CR" });
-  equal((await first.request({ id: 603, op: "list", prefix: "b" })).ok, true);
-  for (let id = 2; id < 503; id++) await second.send({ id, op: "acquire", name: "a", mode: "EX" });
-  await second.request({ id: 1_000, op: "who", name: "b" });
-  const { held, waiting, ...rest } = await first.request({ id: 1_000, op: "who", name: "a" });
-  deepEqual(rest, { id: 1_000, ok: true, name: "a", heldCount: 601, waitingCount: 501, outside: null });
+  for (let id = 3; id < 1_103; id++) await first.send({ id, op: "acquire", name: "a", mode: "CR" });
+  equal((await first.request({ id: 1_103, op: "list", prefix: "b" })).ok, true);
+  for (let id = 2; id < 1_003; id++) await second.send({ id, op: "acquire", name: "a", mode: "EX" });
+  await second.request({ id: 2_000, op: "who", name: "b" });
+  const { held, waiting, ...rest } = await first.request({ id: 2_000, op: "who", name: "a" });
+  deepEqual(rest, { id: 2_000, ok: true, name: "a", heldCount: 1_101, waitingCount: 1_001, outside: null });
   const { since, session, ...holder } = held[0];
   deepEqual(holder, {
     request: 2,
@@ -146,8 +146,8 @@ rule("[P-40] who lists holders and waiters in order, with totals", async ({ conn
   });
   ok(Math.abs(Date.now() - since) < 60_000 && session.length > 0);
   const requests = (parties: { request: number }[]) => parties.map(({ request }) => request);
-  deepEqual(requests(held), Array.from({ length: 500 }, (_, index) => index + 2));
-  deepEqual(requests(waiting), Array.from({ length: 500 }, (_, index) => index + 2));
+  deepEqual(requests(held), Array.from({ length: 1_000 }, (_, index) => index + 2));
+  deepEqual(requests(waiting), Array.from({ length: 1_000 }, (_, index) => index + 2));
   equal(waiting[0].token, undefined);
   equal(waiting[0].client.name, "two");
 });
@@ -173,7 +173,7 @@ rule("[P-70] every error has a documented code and a readable message", async ({
   const refusals: readonly (readonly [object, ErrorCode])[] = [
     [{ op: "acquire", name: "a", wait: 0 }, "BUSY"],
     [{ op: "acquire", name: "a", wait: 1 }, "TIMEOUT"],
-    [{ op: "acquire", name: "/a" }, "BAD_REQUEST"],
+    [{ op: "acquire", name: "a\n" }, "BAD_REQUEST"],
     [{ op: "release", lock: 77 }, "NOT_HELD"],
     [{ op: "steal", name: "a" }, "UNSUPPORTED"],
     [{ op: "hello", version: 1 }, "BAD_REQUEST"],

@@ -446,7 +446,7 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
   }
   using text = await Deno.connect({ port: daemon.tcpPort });
   await text.write(new TextEncoder().encode(`AUTH ${testAccessKey("eve")} 1\nTRY b 1000 2\n`));
-  match(await readToEnd(text), new RegExp(`^ERR 2 .*${excess}$`, "m"));
+  match(await readToEnd(text), new RegExp(`^ERR 2 .*${RegExp.escape(excess)}$`, "m"));
   const old = new WebSocket(`ws://127.0.0.1:${daemon.httpPort}/distrilock`, [
     "distrilock",
     `bearer.${testAccessKey("eve")}`,
@@ -455,7 +455,7 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
   // The connection counts toward the quota before its first request.
   old.onmessage = ({ data }) => heard.push(data);
   await within("the end of the WebSocket", new Promise((resolve) => old.onclose = resolve));
-  match(heard.join(), new RegExp(excess));
+  match(heard.join(), new RegExp(RegExp.escape(excess)));
 
   // An HTTP wait is accepted, but can be evicted.
   using waits = await Deno.connect({ port: daemon.httpPort });

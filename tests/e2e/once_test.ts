@@ -1,7 +1,7 @@
 // A short cron job runs once across hosts with skewed clocks, on both stores, even if the daemon restarts
 // meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { connect } from "../../client/mod.ts";
+import { connect, InvalidRequestError } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
@@ -160,5 +160,5 @@ Deno.test("[P-101] once skips a completed job and waits for a running one", asyn
   deepEqual(second, { ran: true, result: 1 });
   ok(third?.ran === false && third.done.by.startsWith("app2"));
   deepEqual(order, ["first", "second"]);
-  await rejects(other.once("nightly", { every: "soon" }, () => {}), TypeError);
+  await rejects(other.once("nightly", { every: "soon" }, () => {}), InvalidRequestError);
 });

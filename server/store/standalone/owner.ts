@@ -18,10 +18,10 @@ export function pathOf(
   return `${directory}/${PRIVATE_DIRECTORY}/${file}`;
 }
 
-/** Excludes all other daemons until the returned file is closed. Throws a SharingError if one is running. */
+/** Excludes all other daemons until the returned file is disposed. Throws a SharingError if one is running. */
 export function ownDirectory(directory: string): Deno.FsFile {
   const file = openFile(pathOf(directory, "owner"));
-  if (file.tryLockSync(true)) return file;
+  if (file.tryLockSync(true)) return unlockOnDispose(file);
   file.close();
   throw inUse(directory);
 }
@@ -33,16 +33,26 @@ export function inUse(directory: string): SharingError {
   );
 }
 
-/** Excludes standalone daemons until the returned file is closed. Throws a SharingError if one is running. */
+/** Excludes standalone daemons until the returned file is disposed. Throws a SharingError if one is running. */
 export function shareDirectory(calls: FileCalls, directory: string): Deno.FsFile {
   const path = pathOf(directory, "owner");
   // Created through libc, the file inherits the directory's owner and permissions.
   const fd = calls.open(path, "open-or-create");
   if (fd >= 0) calls.close(fd);
-  const file = Deno.openSync(path);
-  if (file.tryLockSync(false)) return file;
+  // On NFS a read-only open would get a delegation, whose recall can block other hosts during a partition.
+  const file = Deno.openSync(path, { read: true, write: true });
+  if (file.tryLockSync(false)) return unlockOnDispose(file);
   file.close();
   throw new SharingError(
     `Cannot use ${directory}: a standalone server is using it. Stop that server, or use a different directory.`,
   );
+}
+
+/** Closing alone keeps the lock while a child process that is being spawned has a copy of the descriptor. */
+function unlockOnDispose(file: Deno.FsFile): Deno.FsFile {
+  file[Symbol.dispose] = () => {
+    file.unlockSync();
+    file.close();
+  };
+  return file;
 }
