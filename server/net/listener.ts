@@ -45,7 +45,11 @@ export class Listener {
   async serve(connections: Connections, handle: (socket: Socket) => Promise<void>): Promise<void> {
     const handlers = new Set<Promise<unknown>>();
     for (let accepts = 1; this.#isOpen; accepts++) {
-      if (accepts % ACCEPTS_PER_POLL === 0) await connections.scheduler.nextPoll();
+      if (accepts % ACCEPTS_PER_POLL === 0) {
+        await connections.scheduler.nextPoll();
+        // Backpressure: otherwise new connections could fill the fair queue faster than it drains.
+        await connections.scheduler.run(() => {});
+      }
       try {
         const socket = this.#prepare(await this.#listener.accept(), connections);
         const handler: Promise<unknown> = handle(socket).then(() => handlers.delete(handler));

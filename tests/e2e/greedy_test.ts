@@ -74,15 +74,20 @@ for (const kind of Object.keys(RESPONSES_BETWEEN) as (keyof typeof RESPONSES_BET
   });
 }
 
-Deno.test("[P-86] a holder keeps its lock during a reconnect storm", async () => {
+Deno.test("[P-86] a connection flood does not starve connected clients", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
-  const lock = await client.acquire("polite", { ttl: 4_000 });
+  const lock = await client.acquire("polite", { ttl: 60_000 });
   using greedy = startGreedy(daemon, "connects");
-  await eventually("the storm has started", () => greedy.answers > 1_000);
-  await pause(5_000);
-  ok(await lock.verify());
+  let most = 0;
+  for (let before = 0; before < 20_000; before = greedy.answers) {
+    await lock.renew();
+    // Pause, because a continuously active connection would be polled more often.
+    await pause(50);
+    most = Math.max(most, greedy.answers - before);
+  }
+  ok(most < 5_000, `${most} connections before the answer to a renewal`);
 });
 
 Deno.test({
