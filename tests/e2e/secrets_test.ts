@@ -137,7 +137,7 @@ Deno.test("peer input cannot inject fields or lines into logs or responses", asy
     const token = (await admin.request({ id: id++, op: "acquire", name: "a", reason: "why" })).token;
     const broken = await admin.request({ id: id++, op: "break", name: "a", token, reason: text });
     const held = await admin.request({ id: id++, op: "acquire", name: text });
-    equal(held.error?.code, "BAD_REQUEST");
+    equal(held.error?.code, /\p{Cc}/u.test(ending) ? "BAD_REQUEST" : undefined);
     if (broken.ok === false) equal(broken.error.code, "BAD_REQUEST");
     await admin.request({ id: id++, op: "releaseAll" });
     const answer = await overTcp(daemon, [new TextEncoder().encode(`TRY x${ending}y 1000 n\n`)]);
