@@ -18,7 +18,9 @@ export function pathOf(
   return `${directory}/${PRIVATE_DIRECTORY}/${file}`;
 }
 
-/** Excludes all other daemons until the returned file is disposed. Throws a SharingError if one is running. */
+/**
+ * Excludes all other daemons until the returned file is disposed. Throws a SharingError if one is running.
+ */
 export function ownDirectory(directory: string): Deno.FsFile {
   const file = openFile(pathOf(directory, "owner"));
   if (file.tryLockSync(true)) return unlockOnDispose(file);
@@ -33,7 +35,9 @@ export function inUse(directory: string): SharingError {
   );
 }
 
-/** Excludes standalone daemons until the returned file is disposed. Throws a SharingError if one is running. */
+/**
+ * Excludes standalone daemons until the returned file is disposed. Throws a SharingError if one is running.
+ */
 export function shareDirectory(calls: FileCalls, directory: string): Deno.FsFile {
   const path = pathOf(directory, "owner");
   // Created through libc, the file inherits the directory's owner and permissions.
