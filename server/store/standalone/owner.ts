@@ -54,6 +54,8 @@ export function shareDirectory(calls: FileCalls, directory: string): Deno.FsFile
 
 /** Closing alone keeps the lock while a child process that is being spawned has a copy of the descriptor. */
 function unlockOnDispose(file: Deno.FsFile): Deno.FsFile {
+  // Windows does not fork, and under Wine the explicit unlock fails.
+  if (Deno.build.os === "windows") return file;
   file[Symbol.dispose] = () => {
     file.unlockSync();
     file.close();
