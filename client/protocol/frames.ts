@@ -92,7 +92,7 @@ export class LineFrames {
     }
     // Exclude the final LF, so that a block with no LF in it is exactly one line.
     if (start <= last && this.#fault === undefined) this.#read(bytes.subarray(start, last), lines);
-    if (this.#fault === undefined) this.#appendTail(bytes.subarray(last + 1));
+    if (last + 1 < bytes.length && this.#fault === undefined) this.#appendTail(bytes.subarray(last + 1));
     return lines;
   }
 

@@ -384,8 +384,8 @@ export function messageOf(
   switch (effect.type) {
     case "granted": {
       const { request: id, mode, fenced, expires } = effect;
-      const [{ name, token, slot, value }] = fenced;
-      const all = publicGrants(fenced);
+      const { name, token, slot, value } = fenced[0];
+      const all = fenced.length > 1 ? publicGrants(fenced) : undefined;
       return { id, ok: true, lock: id, name, mode, token, guarantee, slot, value, all, expires };
     }
     case "refused": {

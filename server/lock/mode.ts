@@ -19,11 +19,8 @@ const { CW, PR, PW, EX } = MODE_BIT;
  */
 export function union(set: number): Mode {
   if ((set & (CW | PR | PW | EX)) === (CW | PR)) return "PW";
-  for (let index = MODES.length - 1; index > 0; index--) {
-    const mode = MODES[index] as Mode;
-    if (set & MODE_BIT[mode]) return mode;
-  }
-  return "NL";
+  // MODES is ordered by strength, like the bits.
+  return MODES[31 - Math.clz32(set | MODE_BIT.NL)]!;
 }
 
 /** Whether `mode` covers a mode of the set. */

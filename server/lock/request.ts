@@ -244,8 +244,7 @@ export class SessionLocks {
   readonly conversions = new Map<number, Conversion>();
   /** Waiting requests and conversions, by owner. Empty sets are removed. */
   readonly waitsOfOwner = new Map<string, Set<Waiter>>();
-  /** Requests, by owner. Empty sets are removed. */
-  readonly requestsOfOwner = new Map<string, Set<LockRequest>>();
+  #requestsOfOwner: Map<string, Set<LockRequest>> | undefined;
   /** The name of the daemon that serves the session, if that is another member of the cluster. */
   daemon: string | undefined = undefined;
   /** The total number of names in WAITING requests and conversions. */
@@ -270,6 +269,14 @@ export class SessionLocks {
     readonly used?: Quotas,
   ) {}
 
+  /** Requests, by owner, without empty sets. Only deadlock detection needs it, so it is built on demand. */
+  get requestsOfOwner(): ReadonlyMap<string, ReadonlySet<LockRequest>> {
+    if (this.#requestsOfOwner) return this.#requestsOfOwner;
+    const index = this.#requestsOfOwner = new Map();
+    for (const request of this.requests.values()) addTo(index, request.wanted.owner, request);
+    return index;
+  }
+
   restoredRequests(): RestoredRequest[] {
     const waiters = [...this.requests.values()].flatMap((request) =>
       [request, request.conversion ?? []].flat()
@@ -291,7 +298,7 @@ export class SessionLocks {
     this.names += request.wanted.names.length;
     // New requests were already checked, so only requests restored after a restart can exceed the quota.
     this.used?.forceAdd(this.account, request.wanted.names.length);
-    addTo(this.requestsOfOwner, request.wanted.owner, request);
+    if (this.#requestsOfOwner) addTo(this.#requestsOfOwner, request.wanted.owner, request);
   }
 
   /** Removes a request that has ended. */
@@ -299,7 +306,7 @@ export class SessionLocks {
     this.requests.delete(request.id);
     this.names -= request.wanted.names.length;
     this.used?.add(this.account, -request.wanted.names.length);
-    removeFrom(this.requestsOfOwner, request.wanted.owner, request);
+    if (this.#requestsOfOwner) removeFrom(this.#requestsOfOwner, request.wanted.owner, request);
   }
 
   /** Records that a request or conversion begins to wait. */
@@ -586,6 +593,11 @@ const NO_SLOTS: readonly Resource[] = [];
 /** A store's resources by internal name, with an index of each semaphore's slots. */
 export class Resources extends Map<string, Resource> {
   readonly #slots = new Map<string, (Resource | undefined)[]>();
+
+  /** Whether nobody holds or waits for the name or any of its slots. */
+  isUnused(name: string): boolean {
+    return !this.has(name) && (this.#slots.size === 0 || !this.#slots.has(name));
+  }
 
   /** Adds the resource for a name that is not in use. */
   create(name: string, account?: string): Resource {

@@ -35,6 +35,7 @@ import type {
   Convert,
   EffectSink,
   Fenced,
+  Granted,
   LockCommand,
   LockEvent,
   Renewed,
@@ -101,14 +102,14 @@ export class Responder {
   /** Emits a grant. `isNew` is false when the client has retried an acquire that was already granted. */
   granted(request: LockRequest, isNew: boolean): void {
     const { session, id, place, places, wanted } = request;
-    const expires = wallTime(request.endsMs, this.#epochMs());
     const fenced: [Fenced, ...Fenced[]] = [toFenced(place)];
     for (let index = 1; index < places.length; index++) fenced.push(toFenced(places[index] as QueueEntry));
-    const grant = { type: "granted", session: session.id, request: id, mode: place.mode, fenced } as const;
+    const grant: { -readonly [F in keyof Granted]: Granted[F] } = { type: "granted", session: session.id, request: id, mode: place.mode, fenced };
+    if (request.endsMs !== Infinity) grant.expires = Math.round(this.#epochMs() + request.endsMs);
     if (wanted.atLeastMs !== undefined || wanted.everyMs !== undefined) {
-      const terms = termsOf(wanted, this.#epochMs() + request.sinceMs);
-      this.#emit({ ...grant, ...terms, ...(expires === undefined ? {} : { expires }) });
-    } else this.#emit(expires === undefined ? grant : { ...grant, expires });
+      Object.assign(grant, termsOf(wanted, this.#epochMs() + request.sinceMs));
+    }
+    this.#emit(grant);
     if (isNew) this.publish("granted", request);
   }
 

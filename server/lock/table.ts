@@ -329,13 +329,33 @@ export class LockTable {
     }
     if (id <= session.highestId || session.conversions.has(id)) return this.#handleRetry(session, wanted);
     session.highestId = id;
+    const isPlain = names.length === 1 && wanted.take === undefined && wanted.slots === undefined;
+    if (isPlain && this.resources.isUnused(names[0]!)) return this.#acquireUnused(session, wanted, now);
     const refusal = refuseLock(session, wanted, this.#limits, this.#lockQuotas, this.reserved) ??
       this.#refuseNames(session, names) ??
       refuseSlots(this.resources, wanted);
     if (refusal) return this.#responder.refused(sessionId, id, refusal);
     const request = new LockRequest(session, wanted, ++this.#arrivals, now);
-    request.places = this.#entriesFor(request);
-    this.#decide(request, now);
+    const places = request.places = this.#entriesFor(request);
+    const outcome = wanted.slots !== undefined
+      ? this.#reserveSlots(request, { from: firstUncontestedSlot(request.place.resource) }, now)
+      : isBlockedLocally(request)
+      ? undefined
+      : this.#reserve(request, now);
+    this.#decide(request, places, outcome, now);
+  }
+
+  /** The common case of {@link acquire}: one name that no session is using, so only its claim can fail. */
+  #acquireUnused(session: SessionLocks, wanted: Acquire, now: number): void {
+    const refusal = refuseLock(session, wanted, this.#limits, this.#lockQuotas, this.reserved) ??
+      this.#refuseNames(session, wanted.names);
+    if (refusal) return this.#responder.refused(session.id, wanted.request, refusal);
+    const request = new LockRequest(session, wanted, ++this.#arrivals, now);
+    const resource = this.#createResource(wanted.names[0]!, session.account);
+    const places = request.places = [new QueueEntry(request, resource, wanted.mode)];
+    const outcome = this.#reserve(request, now);
+    if (outcome === "granted") this.#grant(request, now);
+    else this.#decide(request, places, outcome, now);
   }
 
   /** Releases a lock, if the session holds it. */
@@ -353,7 +373,10 @@ export class LockTable {
     this.#end(held, how);
     this.#emit({ type: "released", session, request, lock });
     this.#responder.publish("released", held);
-    for (const { resource } of held.places) this.#reevaluate(resource, now);
+    const { resource } = held.place;
+    // Usually there is nobody to promote.
+    if (held.places.length === 1 && resource.empty && resource.slot === 0) this.#settle(resource, now);
+    else for (const { resource } of held.places) this.#reevaluate(resource, now);
   }
 
   /**
@@ -588,6 +611,7 @@ export class LockTable {
 
   /** Returns an error if the names that are not yet in use would exceed the account's lock file quota. */
   #refuseNames({ account }: SessionLocks, names: readonly string[]): Fault | undefined {
+    if (this.#fileQuotas.refusal(account, names.length) === undefined) return undefined;
     let wanted = 0;
     for (const name of names) if (!this.resources.has(name)) wanted++;
     const refusal = wanted > 0 ? this.#fileQuotas.refusal(account, wanted) : undefined;
@@ -599,13 +623,13 @@ export class LockTable {
   }
 
   #resource(name: string, account: string): Resource {
-    let resource = this.resources.get(name);
-    if (!resource) {
-      resource = this.resources.create(name, account);
-      // New requests were already checked, so only requests restored after a restart can exceed the quota.
-      this.#fileQuotas.forceAdd(account);
-    }
-    return resource;
+    return this.resources.get(name) ?? this.#createResource(name, account);
+  }
+
+  #createResource(name: string, account: string): Resource {
+    // New requests were already checked, so only requests restored after a restart can exceed the quota.
+    this.#fileQuotas.forceAdd(account);
+    return this.resources.create(name, account);
   }
 
   #entriesFor(request: LockRequest): QueueEntry[] {
@@ -619,14 +643,17 @@ export class LockTable {
     if (this.resources.removeIfEmpty(resource)) this.#fileQuotas.add(resource.account, -1);
   }
 
-  /** Grants, queues or refuses a new request. */
-  #decide(request: LockRequest, now: number): void {
-    const { session, places, id } = request;
-    const outcome = request.wanted.slots !== undefined
-      ? this.#reserveSlots(request, { from: firstUncontestedSlot(request.place.resource) }, now)
-      : isBlockedLocally(request)
-      ? undefined
-      : this.#reserve(request, now);
+  /**
+   * Grants, queues or refuses a new request that has tried to reserve `places`. Without an outcome, it is
+   * blocked by this daemon's sessions.
+   */
+  #decide(
+    request: LockRequest,
+    places: readonly QueueEntry[],
+    outcome: "granted" | "later" | Fault | QueueEntry | undefined,
+    now: number,
+  ): void {
+    const { session, id } = request;
     if (outcome === "granted") {
       this.#grant(request, now);
       // The grant may mean that an external holder has just left, which could unblock other waiters too.
@@ -971,9 +998,14 @@ export class LockTable {
         touched.add(each);
         continue;
       }
-      this.#claims.settle(each.name, union(each.claimedModes), now, isBulk);
-      this.#dropIfEmpty(each);
+      this.#settle(each, now, isBulk);
     }
+  }
+
+  /** Downgrades a name's claim to the modes still held, and forgets the name if it is unused. */
+  #settle(resource: Resource, now: number, isBulk = false): void {
+    this.#claims.settle(resource.name, union(resource.claimedModes), now, isBulk);
+    this.#dropIfEmpty(resource);
   }
 
   /** Grants the next waiters of a name. Names that must be processed again are added to `touched`. */

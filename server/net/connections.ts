@@ -51,7 +51,6 @@ export class Connections {
   readonly clock: Clock;
   readonly scheduler: Scheduler;
   readonly admission: Admission;
-  readonly commit: () => void;
   /** Counters for metrics. */
   readonly counts = { taken: 0, refused: 0, slowReaders: 0, longFrames: 0, failedAccepts: 0 };
   readonly #options: ConnectionsOptions;
@@ -59,6 +58,10 @@ export class Connections {
   /** A closing connection has no protocol handler any more, but still has its socket. */
   readonly #states = new Map<Connection, "open" | "closing">();
   #unflushed: Connection[] = [];
+  /** Whether no batch has run since the last commit. */
+  #isCommitted = false;
+  /** The number of running batches, which can be nested. */
+  #depth = 0;
   #shutdown: Deferred | undefined;
 
   constructor(options: ConnectionsOptions) {
@@ -67,7 +70,6 @@ export class Connections {
     this.log = options.log;
     this.clock = options.clock;
     this.scheduler = options.scheduler;
-    this.commit = options.commit;
     this.admission = new Admission(options.limits, options.log);
     this.#monitor = new LivenessMonitor(options.timers, options.limits.helloTimeoutMs);
   }
@@ -140,6 +142,13 @@ export class Connections {
     this.#unflushed.push(connection);
   }
 
+  /** Journals the changes of all batches so far. Transports call it before they write. */
+  readonly commit = (): void => {
+    if (this.#isCommitted) return;
+    this.#isCommitted = this.#depth === 0;
+    this.#options.commit();
+  };
+
   /** Runs a batch through the fair queue. See {@link Scheduler.run}. */
   schedule(work: () => void): Promise<void> | undefined {
     return this.scheduler.run(() => this.batch(work));
@@ -147,6 +156,8 @@ export class Connections {
 
   /** Runs a batch immediately. */
   batch(work: () => void): void {
+    this.#isCommitted = false;
+    this.#depth++;
     try {
       work();
       // Transports commit before they write. A batch without output, such as a new wait, commits here.
@@ -157,6 +168,8 @@ export class Connections {
       } while (this.#unflushed.length > 0);
     } catch (error) {
       this.#options.onBroken(error);
+    } finally {
+      this.#depth--;
     }
   }
 

@@ -24,6 +24,8 @@ import { CLOSE_TIMEOUT_MS, isDisconnect, LINGER_MS } from "./socket.ts";
  * paused long before that; the headroom is for the responses to waits that are already queued.
  */
 const SLOW_READER_FACTOR = 16;
+/** Reading the clock costs a tenth of a simple request, so the work budget is checked at intervals. */
+const FRAMES_PER_BUDGET_CHECK = 8;
 
 export abstract class FramedConnection implements Connection, Channel {
   abstract readonly handler: ProtocolHandler;
@@ -155,7 +157,7 @@ export abstract class FramedConnection implements Connection, Channel {
     const { connections, handler, inputFault } = this;
     let next = first;
     while (next < frames.length && this.isOpen && !this.#isOutboxFull && !handler.backlog) {
-      if (next > first && !connections.scheduler.hasTime) break;
+      if (next > first && next % FRAMES_PER_BUDGET_CHECK === 0 && !connections.scheduler.hasTime) break;
       handler.receive(frames[next++]!);
     }
     if (next > first) connections.received(this);

@@ -15,7 +15,6 @@ import { READ_BYTES, type Socket, writeAll } from "./socket.ts";
 import { detectProtocol, wrongPortResponse } from "./wrong_port.ts";
 
 const OPENING_BRACE = 0x7b;
-const ENCODER = new TextEncoder();
 
 export interface TcpOptions {
   readonly connections: Connections;
@@ -44,25 +43,35 @@ export class TcpConnection extends FramedConnection {
     this.handler = options.protocols.native(this);
   }
 
-  protected async read(): Promise<readonly string[] | undefined> {
-    const count = await this.#socket.read(this.#buffer);
+  protected read(): Promise<readonly string[] | undefined> {
+    return this.#socket.read(this.#buffer).then(this.#decode);
+  }
+
+  readonly #decode = (count: number | null): readonly string[] | undefined | Promise<[]> => {
     if (count === null) return undefined;
-    const bytes = this.#buffer.subarray(0, count);
-    if (this.#prefix?.length === 0 && this.isOpen) await this.#rejectWrongPort(bytes);
     if (!this.isOpen) return [];
-    if (this.#prefix) this.#selectProtocol(this.#prefix, bytes);
+    const bytes = this.#buffer.subarray(0, count);
+    if (this.#prefix) {
+      const speaks = this.#prefix.length === 0 ? detectProtocol(bytes) : undefined;
+      if (speaks === "TLS" || speaks === "HTTP" || speaks === "HTTP/2") return this.#reject(bytes, speaks);
+      this.#selectProtocol(this.#prefix, bytes);
+    }
     const frames = this.#decoder.push(bytes);
     const { fault } = this.#decoder;
     if (fault) this.inputFault = { ...fault, close: CLOSE.protocol };
     return frames;
-  }
+  };
 
   protected write(frames: readonly string[]): Promise<void> {
     const gob = this.#gob;
+    // Buffer.from allocates from a pool, which takes half the time of TextEncoder.encode.
     const bytes = gob
       ? Buffer.concat(frames.map((frame) => gob.encode(frame)))
-      : ENCODER.encode(frames.join("\n") + "\n");
-    return writeAll(this.#socket, bytes);
+      : Buffer.from(frames.join("\n") + "\n");
+    const socket = this.#socket;
+    return socket.write(bytes).then((sent) =>
+      sent < bytes.length ? writeAll(socket, bytes.subarray(sent)) : undefined
+    );
   }
 
   protected closeWrite(): Promise<void> {
@@ -73,14 +82,14 @@ export class TcpConnection extends FramedConnection {
     this.#socket.close();
   }
 
-  async #rejectWrongPort(first: Uint8Array): Promise<void> {
-    const speaks = detectProtocol(first);
-    if (speaks !== "TLS" && speaks !== "HTTP" && speaks !== "HTTP/2") return;
+  /** Rejects a client that has connected to the wrong port. */
+  async #reject(first: Uint8Array, speaks: string): Promise<[]> {
     const { connections, httpPort } = this.#options;
     connections.log.warn("tcp.wrong_port", { peer: this.peer, speaks });
     const advice = httpPort === undefined ? "HTTP is off" : `HTTP is on port ${httpPort}`;
     await writeAll(this.#socket, wrongPortResponse(first, `This is the port for TCP clients. ${advice}.`));
     connections.batch(() => this.close(CLOSE.protocol));
+    return [];
   }
 
   #selectProtocol(prefix: readonly number[], bytes: Uint8Array): void {

@@ -34,6 +34,10 @@ const epochs = new WeakMap<Clock, number>();
  * ```
  */
 export function epochMsOf(clock: Clock): number {
+  return clock instanceof BatchClock ? clock.epochMs : measureEpochMs(clock);
+}
+
+function measureEpochMs(clock: Clock): number {
   const known = epochs.get(clock) ?? Infinity;
   if (Math.abs(clock.wallMs() - clock.now() - known) < CLOCK_STEP_MS) return known;
   // A stall during a batch, or between the two readings, also looks like a step, so measure again.
@@ -63,6 +67,7 @@ export class BatchClock implements Clock {
   /** The underlying clock, which is never frozen. */
   readonly running: Clock;
   #frozenMs: number | undefined;
+  #frozenEpochMs: number | undefined;
 
   constructor(running: Clock) {
     this.running = running;
@@ -76,9 +81,15 @@ export class BatchClock implements Clock {
     return this.running.wallMs();
   }
 
+  /** See {@link epochMsOf}. A batch checks only once whether the wall clock was stepped. */
+  get epochMs(): number {
+    return this.#frozenMs === undefined ? measureEpochMs(this) : this.#frozenEpochMs ??= measureEpochMs(this);
+  }
+
   /** Freezes the clock at `nowMs`. Pass undefined to unfreeze it. */
   freeze(nowMs: number | undefined): void {
     this.#frozenMs = nowMs;
+    this.#frozenEpochMs = undefined;
   }
 }
 

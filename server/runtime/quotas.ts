@@ -22,19 +22,18 @@ export function isWithinQuota(own: number, free: number): boolean {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const shares = new Shares("streamsMax", 8);
- * while (!shares.refusal("eve")) shares.add("eve", 1);
- * equal(shares.refusal("eve"), "eve has reached its quota (7 of 8, limit: streamsMax)");
- * equal(shares.refusal("ana"), undefined);
+ * const quotas = new Quotas("streamsMax", 8);
+ * while (!quotas.refusal("eve")) quotas.add("eve", 1);
+ * equal(quotas.refusal("eve"), "eve has reached its quota (7 of 8, limit: streamsMax)");
+ * equal(quotas.refusal("ana"), undefined);
  * ```
  */
 export class Quotas {
   /** The limit's name in error messages. Use its flag, if it has one. */
   readonly limit: string;
   readonly #capacity: number;
-  readonly #counts = new Map<string, number>();
-  /** Each account's units beyond its quota. See {@link forceAdd}. */
-  readonly #overage = new Map<string, number>();
+  /** Each account's units, and how many of them are beyond its quota. See {@link forceAdd}. */
+  readonly #usage = new Map<string, { count: number; overage: number }>();
   /** The units in use, excluding overage. */
   #total = 0;
 
@@ -50,7 +49,8 @@ export class Quotas {
 
   /** Returns a clause for an error message if the account may not take `requested` more units. */
   refusal(account: string, requested = 1): string | undefined {
-    const own = this.#counts.get(account) ?? 0;
+    if (this.#capacity === Infinity) return undefined;
+    const own = this.#usage.get(account)?.count ?? 0;
     const free = this.#capacity - this.#total - requested + 1;
     if (free < 1) {
       return `the server is at capacity (${this.#total} of ${this.#capacity}, limit: ${this.limit})`;
@@ -61,13 +61,14 @@ export class Quotas {
 
   /** Adjusts an account's usage. A negative change reduces its overage first. */
   add(account: string, change: number): void {
-    const count = (this.#counts.get(account) ?? 0) + change;
-    const overage = change < 0 ? Math.min(-change, this.#overage.get(account) ?? 0) : 0;
-    if (overage > 0) this.#overage.set(account, this.#overage.get(account)! - overage);
+    if (this.#capacity === Infinity) return;
+    let usage = this.#usage.get(account);
+    if (!usage) this.#usage.set(account, usage = { count: 0, overage: 0 });
+    const overage = change < 0 ? Math.min(-change, usage.overage) : 0;
+    usage.count += change;
+    usage.overage -= overage;
     this.#total += change + overage;
-    if (count > 0) return void this.#counts.set(account, count);
-    this.#counts.delete(account);
-    this.#overage.delete(account);
+    if (usage.count <= 0) this.#usage.delete(account);
   }
 
   /**
@@ -79,6 +80,6 @@ export class Quotas {
     this.add(account, count);
     if (!isOverage) return;
     this.#total -= count;
-    this.#overage.set(account, (this.#overage.get(account) ?? 0) + count);
+    this.#usage.get(account)!.overage += count;
   }
 }

@@ -27,7 +27,7 @@ import { parseCompletionRecord } from "../lock/responses.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
 import type { Acquire, Convert, Effect, Refused, SessionId, Store } from "../store/store.ts";
-import { type Access, checkPermission, type Denial } from "./access.ts";
+import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
 /** A validated protocol request that a session executes, from any API. */
@@ -123,6 +123,8 @@ export class Session implements Timed {
   /** The request id of the last successful resume, or 0. */
   lastAttempt: number;
   #lastReleaseAll = 0;
+  /** The request being executed, until its response. Most never need to enter {@link pendingResponses}. */
+  #unanswered: number | undefined;
   readonly #sessions: SessionHost;
 
   constructor(known: SessionInit, sessions: SessionHost) {
@@ -142,21 +144,30 @@ export class Session implements Timed {
   /** Executes a command. If {@link access} does not permit it, fails with DENIED and changes nothing. */
   execute(command: Command): void {
     const sessions = this.#sessions;
-    if (!UNTRACKED_OPS.has(command.op)) this.trackResponse(command.id);
+    const { op, id } = command;
+    // A drain refuses waits itself, and a watch never completes.
+    this.#unanswered = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
     const now = sessions.beginCommand();
     const acquire = command.op === "acquire" ? this.#toAcquire(command) : undefined;
     if (acquire) sessions.observer?.onAcquire(acquire, now);
-    // A retry of an active acquire skips the checks. Refusing it would leave a lock that the client does not
-    // know it holds [P-25].
-    const isRetry = acquire && sessions.store.hasRequest(this.id, command.id) &&
-      !sessions.kept.has(this.id, command.id);
-    const refusal = isRetry
-      ? undefined
-      : this.#checkPermission(command) ?? this.#validate(command) ?? (acquire && this.#notDue(acquire));
-    if (refusal) this.#refuse(command.id, refusal);
+    const refusal = this.#checkPermission(command) ?? this.#validate(command) ??
+      (acquire && this.#notDue(acquire));
+    if (refusal && !(acquire && this.#isRetry(id))) this.#refuse(id, refusal);
     else if (acquire) sessions.store.acquire(acquire, now);
     else this.#dispatch(command as Exclude<Command, Checked<"acquire">>, now);
+    if (this.#unanswered !== undefined) this.trackResponse(id);
     sessions.endCommand();
+  }
+
+  /** Refusing the retry of an active acquire would leave a lock that the client is unaware of [P-25]. */
+  #isRetry(id: number): boolean {
+    return this.#sessions.store.hasRequest(this.id, id) && !this.#sessions.kept.has(this.id, id);
+  }
+
+  /** Records the response to a request. */
+  responded(request: number): void {
+    if (request === this.#unanswered) this.#unanswered = undefined;
+    if (this.pendingResponses.size > 0) this.pendingResponses.delete(request);
   }
 
   /** Returns the permissions of a pending request. Over HTTP, each request has its own access key. */
@@ -172,6 +183,7 @@ export class Session implements Timed {
   /** Checks the permission that `OPERATIONS` requires for the command, and audits every break attempt. */
   #checkPermission(command: Command): Denial | undefined {
     const access = this.accessOf(command.id);
+    if (access.allows === OPEN_ACCESS.allows && command.op !== "break") return undefined;
     const { right }: OperationSchema = OPERATIONS[command.op];
     if (right === undefined) return undefined;
     const cannot = `Cannot ${VERBS[command.op] ?? command.op}`;
@@ -283,9 +295,8 @@ export class Session implements Timed {
     }
   }
 
-  #toAcquire(
-    { id, names, tree, wait, ttl, maxHold, atLeast, every, ...request }: Checked<"acquire">,
-  ): Acquire {
+  #toAcquire(request: Checked<"acquire">): Acquire {
+    const { id, names, tree, wait, ttl, maxHold, atLeast, every } = request;
     const { overdue = 0 } = request;
     const { slots, any, take = slots === undefined ? any : 1 } = request;
     const { mode, owner, reason, labels, yield: yieldNotice } = request;
@@ -370,7 +381,7 @@ export class Session implements Timed {
     if (isKept) store.release({ session: this.id, request: INTERNAL_REQUEST_ID, lock: target, isKept }, now);
     const wasWatching = watches.end(this.id, target);
     if (!wasWatching || store.hasRequest(this.id, target)) return store.cancel(this.id, request, target, now);
-    this.pendingResponses.delete(request);
+    this.responded(request);
     this.listener?.onEffect({ type: "cancelled", session: this.id, request, target, was: "watching" });
   }
 
@@ -428,6 +439,7 @@ export class Session implements Timed {
 
   /** Keeps a released lock and returns true if its minimum hold has not elapsed. */
   #keep(lock: number, now: number): boolean {
+    if (this.terms.size === 0) return false;
     const { store, kept } = this.#sessions;
     const { keptUntilMs = now } = this.terms.get(lock) ?? {};
     this.terms.delete(lock);
@@ -444,11 +456,6 @@ export class Session implements Timed {
     this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
   }
 }
-
-/**
- * Not tracked in {@link Session.pendingResponses}: a drain refuses waits itself, and a watch never completes.
- */
-const UNTRACKED_OPS: ReadonlySet<Command["op"]> = new Set(["acquire", "convert", "watch"]);
 
 /** Reading from the client pauses once this many effects are buffered, not counting the grants. */
 export const BUFFERED_EFFECTS_MAX = 100;
@@ -560,7 +567,7 @@ export class KeptLocks {
   }
 
   has(session: SessionId, lock: number): boolean {
-    return this.#bySession.get(session)?.has(lock) ?? false;
+    return this.#bySession.size > 0 && (this.#bySession.get(session)?.has(lock) ?? false);
   }
 
   countOf(session: SessionId): number {

@@ -359,7 +359,7 @@ export class Sessions {
   readonly deliver = (effect: StoreEffect): void => {
     if (effect.type === "session-gone") return this.#lose(effect);
     const session = this.#sessions.get(effect.session);
-    const wouldWait = "request" in effect && session?.triedConverts?.delete(effect.request);
+    const wouldWait = session?.triedConverts && "request" in effect && session.triedConverts.delete(effect.request);
     if (wouldWait && effect.type === "refused" && effect.code === "BUSY") {
       const message = "Cannot wait for the conversion: the server is shutting down. Retry later.";
       effect = {
@@ -395,7 +395,9 @@ export class Sessions {
   };
 
   #send(session: Session, effect: Effect): void {
-    if ("request" in effect) session.pendingResponses.delete(effect.request);
+    if ("request" in effect) session.responded(effect.request);
+    // The most frequent responses reveal nothing about other clients.
+    if (effect.type === "granted" || effect.type === "released") return session.listener?.onEffect(effect);
     const access = "request" in effect ? session.accessOf(effect.request) : session.access;
     const told = redact(mapParties(effect, this.#withGrace), access);
     if (told.type === "yield") return this.watches.notifyYield(told, this.clock.now());

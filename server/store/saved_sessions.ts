@@ -171,10 +171,10 @@ export class SavedSessions {
     const { dueMs } = this.#repair;
     const isWritten = dueMs === Infinity && !hasClockStepped;
     if (this.#changed.size === 0 && this.#ended.length === 0 && isWritten) return;
+    this.#epochMs = epochMs;
     const entries: Entry[] = this.#ended.splice(0).map((id) => [id, null]);
     for (const request of this.#changed) this.#serialize(request, entries);
     this.#changed.clear();
-    this.#epochMs = epochMs;
     if (dueMs !== Infinity) {
       // Keep the old journal's records accurate until it can be replaced.
       this.#write(() => journals.append(entries), dueMs);
@@ -312,7 +312,7 @@ export class SavedSessions {
     }
     if (!session.isSaved) entries.push(...openingEntries(id, session));
     session.isSaved = request.isSaved = true;
-    entries.push([id, request.id, savedRequest(request, epochMsOf(this.#options.clock))]);
+    entries.push([id, request.id, savedRequest(request, this.#epochMs)]);
   }
 
   /** Journals a lock retained for its minimum hold, under a synthetic session that cannot be resumed. */
@@ -323,7 +323,7 @@ export class SavedSessions {
     entries.push([id, null, { client, account, graceMs: 0, sinceMs: 0 }]);
     const { wanted: { owner: _former, ...wanted }, ...saved } = savedRequest(
       request,
-      epochMsOf(this.#options.clock),
+      this.#epochMs,
     );
     entries.push([id, request.id, { wanted, ...saved }]);
   }
@@ -338,7 +338,9 @@ export class SavedSessions {
 }
 
 function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
-  const { wanted: { session: _session, request: _request, ...wanted }, state, places } = request;
+  const { state, places } = request;
+  // The entry has both ids already. Overwriting them is many times faster than a rest pattern.
+  const wanted = { ...request.wanted, session: undefined, request: undefined };
   // Line padding assumes integers, so that a renewal fits over the old line.
   const wallMs = (ms: number) => ms === Infinity ? null : Math.round(epochMs + ms);
   const isHeld = state === "held";

@@ -398,6 +398,7 @@ export class TableStore extends LockTable implements Store {
   }
 
   validForMs(session: SessionId, now: number): number {
+    if (this.guarantee !== "nfs") return Infinity;
     const names = new Set<string>();
     for (const { state, places } of this.sessions.get(session)?.requests.values() ?? []) {
       if (state === "held") { for (const { resource } of places) names.add(resource.name); }

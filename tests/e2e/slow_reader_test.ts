@@ -502,7 +502,12 @@ for (const transport of TRANSPORTS) {
     const ids = Array.from({ length: 300 }, (_, index) => index + 2);
     // The responses total 36 MB, and a 1 MB backlog would close the connection.
     await Promise.all(ids.map((id) => peer.send({ id, op: "who", name: "busy" })));
-    for (const id of ids) equal((await within("the next answer", peer.receive()))?.id, id);
+    for (const id of ids) {
+      let message;
+      // The daemon pings a client that has been silent for half of the etcd lease.
+      do message = await within("the next response", peer.receive()); while (message?.push === "ping");
+      equal(message?.id, id, JSON.stringify(message)?.slice(0, 200));
+    }
   });
 }
 

@@ -18,6 +18,7 @@ import {
   ACCESS_KEY_BYTES_MAX,
   LIFE_MS_MAX,
   LIFE_MS_MIN,
+  LOCK_NAME_BYTES_MAX,
   WORD_BYTES_MAX,
 } from "../../../client/protocol/limits.ts";
 import { lockNameFault } from "../../../client/protocol/names.ts";
@@ -25,7 +26,7 @@ import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
-import type { Session, SessionListener } from "../../session/session.ts";
+import type { Command, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../store/store.ts";
 import {
@@ -64,19 +65,16 @@ interface Held {
   readonly fence: number;
 }
 
-interface PendingCommand {
-  readonly verb: Verb;
-  readonly nonce: string;
-  readonly lock: string;
-  /** The fence to echo when a renewal succeeds. */
-  readonly fence: number;
-}
+/** For a renewal, `fence` is the fence to echo. */
+type PendingCommand = Pick<TextCommand, "verb" | "nonce" | "lock" | "fence">;
 
 export class TextHandler implements ProtocolHandler, SessionListener {
   readonly idleTimeoutMs: number;
   readonly #sessions: Sessions;
   readonly #channel: Channel;
-  /** Commands awaiting a response, by request id. */
+  /** The command with the id `#lastId`, while the session is executing it and has not responded. */
+  #executing: PendingCommand | undefined;
+  /** The other commands that await a response, by request id. */
   readonly #pending = new Map<number, PendingCommand>();
   readonly #held = new Map<string, Held>();
   /** The request id of each pending acquire, by name. */
@@ -161,11 +159,27 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   }
 
   onEffect(effect: Effect): void {
-    this.#trackLocks(effect);
-    const pending = "request" in effect ? this.#pending.get(effect.request) : undefined;
-    const line = pending && lineFor(effect, pending);
-    if (!pending || line === undefined || !("request" in effect)) return;
+    if (effect.type === "lost") return this.#onLost(effect);
+    if (!("request" in effect)) return;
     const { request } = effect;
+    const executing = request === this.#lastId ? this.#executing : undefined;
+    const pending = executing ?? this.#pending.get(request);
+    const line = pending && lineFor(effect, pending);
+    if (!pending || line === undefined) return;
+    if (effect.type === "granted") {
+      this.#held.set(pending.lock, { lock: request, fence: effect.fenced[0].token });
+    } else if (effect.type === "cancelled" && this.#held.get(pending.lock)?.lock === effect.target) {
+      // The lock was granted before the cancel arrived.
+      this.#held.delete(pending.lock);
+    }
+    if (!executing) return this.#completePending(effect, pending, line);
+    this.#executing = undefined;
+    this.#channel.send(line);
+  }
+
+  #completePending(effect: Effect & { readonly request: number }, pending: PendingCommand, line: string): void {
+    const { request } = effect;
+    if (this.#waits.get(pending.lock) === request) this.#waits.delete(pending.lock);
     if (this.#pendingChecks.get(pending.lock) === request) this.#pendingChecks.delete(pending.lock);
     const isReacquire = this.#reacquires.get(pending.lock)?.request === request;
     const needsNewAcquire = isReacquire && effect.type === "refused" && effect.code === "NOT_HELD";
@@ -214,7 +228,8 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #execute(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
-    const request = this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
+    const request = this.#pending.size === 0
+ ? undefined : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
     if (request !== undefined) {
       this.#blocked = { ...Promise.withResolvers<void>(), request, command };
       return;
@@ -234,37 +249,17 @@ export class TextHandler implements ProtocolHandler, SessionListener {
           ? this.#renew(session, command, held)
           : this.#channel.send(`NO ${nonce}`);
       case "IS":
-        return session.execute({ id: this.#register(command), op: "who", name: lock });
+        return this.#submit(session, command, { id: ++this.#lastId, op: "who", name: lock });
       case "STATS":
         return this.#sendStats(session, nonce);
     }
   }
 
-  #trackLocks(effect: Effect): void {
-    switch (effect.type) {
-      case "granted": {
-        const { request, fenced: [{ name, token }] } = effect;
-        if (this.#waits.get(name) === request) this.#waits.delete(name);
-        this.#held.set(name, { lock: request, fence: token });
-        return;
-      }
-      case "refused": {
-        const { lock = "" } = this.#pending.get(effect.request) ?? {};
-        if (this.#waits.get(lock) === effect.request) this.#waits.delete(lock);
-        return;
-      }
-      case "cancelled": {
-        // The lock may have been granted before the cancel arrived.
-        const { lock = "" } = this.#pending.get(effect.request) ?? {};
-        if (this.#held.get(lock)?.lock === effect.target) this.#held.delete(lock);
-        return;
-      }
-      case "lost":
-        if (this.#held.get(effect.name)?.lock === effect.lock) this.#held.delete(effect.name);
-        // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
-        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
-        this.#hasLost = true;
-    }
+  #onLost({ name, lock }: Effect & { readonly type: "lost" }): void {
+    if (this.#held.get(name)?.lock === lock) this.#held.delete(name);
+    // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
+    if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
+    this.#hasLost = true;
   }
 
   #acquire(session: Session, command: TextCommand): void {
@@ -275,14 +270,14 @@ export class TextHandler implements ProtocolHandler, SessionListener {
         verb === "TRY" ? `NO ${nonce}` : errorLine(nonce, { code: "DEADLOCK", message }),
       );
     }
-    const id = this.#register(command);
-    this.#waits.set(lock, id);
+    const id = ++this.#lastId;
     const wait = verb === "TRY" ? 0 : undefined;
-    session.execute({ id, op: "acquire", names: [lock], mode: "EX", wait, ttl, owner: OWNER });
+    this.#submit(session, command, { id, op: "acquire", names: [lock], mode: "EX", wait, ttl, owner: OWNER });
   }
 
   #renew(session: Session, command: TextCommand, { lock, fence }: Held): void {
-    const id = this.#register(command, fence);
+    const id = ++this.#lastId;
+    this.#register(id, { ...command, fence });
     if (command.verb !== "REFRESH") this.#reacquires.set(command.lock, { request: id, command });
     session.execute({ id, op: "renew", lock, ttl: command.timeoutMs });
   }
@@ -292,10 +287,10 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     const wait = this.#waits.get(lock);
     // Forget the lock now, so that the next ON or TRY is a new acquire even while the release is pending.
     this.#held.delete(lock);
-    this.#waits.delete(lock);
-    if (held) session.execute({ id: this.#register(command), op: "release", lock: held.lock });
+    if (wait !== undefined) this.#waits.delete(lock);
+    if (held) this.#submit(session, command, { id: ++this.#lastId, op: "release", lock: held.lock });
     else if (wait !== undefined) {
-      session.execute({ id: this.#register(command), op: "cancel", request: wait });
+      this.#submit(session, command, { id: ++this.#lastId, op: "cancel", request: wait });
     } else this.#channel.send(`NO ${nonce}`);
   }
 
@@ -314,11 +309,19 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     this.#channel.send(`STATSEND ${nonce}`);
   }
 
-  /** Registers a command as pending and returns its request id. */
-  #register({ verb, nonce, lock }: TextCommand, fence: number = UNKNOWN_FENCE): number {
-    this.#pending.set(++this.#lastId, { verb, nonce, lock, fence });
-    if (verb === "TRY" || verb === "IS") this.#pendingChecks.set(lock, this.#lastId);
-    return this.#lastId;
+  /** Executes a request. Most get their response immediately, and so never become pending. */
+  #submit(session: Session, command: TextCommand, request: Command): void {
+    this.#executing = command;
+    session.execute(request);
+    if (this.#executing === undefined) return;
+    this.#executing = undefined;
+    this.#register(request.id, command);
+    if (request.op === "acquire") this.#waits.set(command.lock, request.id);
+  }
+
+  #register(id: number, command: PendingCommand): void {
+    this.#pending.set(id, command);
+    if (command.verb === "TRY" || command.verb === "IS") this.#pendingChecks.set(command.lock, id);
   }
 
   #rejectUnauthenticated(nonce: string, error: Unauthenticated): void {
@@ -402,6 +405,10 @@ export interface TextFault {
   readonly message: string;
 }
 
+/** The two commands that dominate on a busy server, if they are valid and ASCII. */
+const [NAME, NONCE] = [`([!-~]{1,${LOCK_NAME_BYTES_MAX}})`, `([!-~]{1,${WORD_BYTES_MAX}})`];
+const ACQUIRE_OR_RELEASE = new RegExp(`^(?:(?:ON|TRY) ${NAME} (\\d+)|OFF ${NAME}) ${NONCE}$`);
+
 const SYNOPSES = Object.keys(FIELDS_OF).map((verb) => synopsisOf(verb as Verb));
 
 /**
@@ -419,7 +426,31 @@ const SYNOPSES = Object.keys(FIELDS_OF).map((verb) => synopsisOf(verb as Verb));
  * ```
  */
 export function parseTextLine(line: string): TextCommand | TextFault {
-  const [verb = "", ...values] = line.split(" ");
+  const match = ACQUIRE_OR_RELEASE.exec(line);
+  if (!match) return parseFields(line);
+  const timeout = match[2];
+  return {
+    verb: timeout === undefined ? "OFF" : line[0] === "T" ? "TRY" : "ON",
+    nonce: detach(match[4]!),
+    accessKey: "",
+    lock: detach(match[1] ?? match[3]!),
+    timeoutMs: timeout === undefined ? 0 : clampTimeout(timeout),
+    fence: UNKNOWN_FENCE,
+  };
+}
+
+/** Copies a substring. From 13 characters on, V8 would retain the whole input for the lifetime of a lock. */
+function detach(text: string): string {
+  return text.length < 13 ? text : ` ${text}`.slice(1);
+}
+
+function clampTimeout(digits: string): number {
+  return Math.min(Math.max(Number(digits), LIFE_MS_MIN), LIFE_MS_MAX);
+}
+
+/** Parses any command, and explains what is wrong with an invalid one. */
+function parseFields(line: string): TextCommand | TextFault {
+  const [verb = "", ...values] = line.split(" ").map(detach);
   if (!isVerb(verb)) return { fault: true, nonce: NO_NONCE, message: helpFor(line) };
   const fields = FIELDS_OF[verb];
   const nonce = values[fields.length];
@@ -440,11 +471,10 @@ export function parseTextLine(line: string): TextCommand | TextFault {
     if (fault !== undefined) return invalidField(field, value, nonce, fault);
     if (field === "access-key") accessKey = value;
     else if (field === "lock") lock = value;
-    else if (field === "timeout") timeoutMs = Math.min(Math.max(Number(value), LIFE_MS_MIN), LIFE_MS_MAX);
+    else if (field === "timeout") timeoutMs = clampTimeout(value);
     else if (field === "fence" && Number.isSafeInteger(Number(value))) fence = Number(value);
   }
-  // Copy the strings: V8 substrings would retain the whole input buffer for the lifetime of the lock.
-  return JSON.parse(JSON.stringify({ verb, nonce, accessKey, lock, timeoutMs, fence }));
+  return { verb, nonce, accessKey, lock, timeoutMs, fence };
 }
 
 /** Validates a field. Returns the problem as a sentence fragment, or undefined if the value is valid. */

@@ -3,12 +3,12 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import { dirname } from "node:path";
 
 const CHUNK_BYTES = 2 ** 20;
 /** A file is compacted once it exceeds this size and has doubled since the last compaction. */
 const COMPACTION_BYTES_MIN = 16 * 2 ** 20;
-const ENCODER = new TextEncoder();
 
 /** Opens a private file for reading and writing, and creates it if it is missing. */
 export function openFile(path: string): Deno.FsFile {
@@ -25,7 +25,11 @@ export function readAt(file: Deno.FsFile, offset: number, length: number): Uint8
 /** Writes all of `bytes`, and returns their number. */
 export function writeAt(file: Deno.FsFile, offset: number, bytes: Uint8Array): number {
   file.seekSync(offset, Deno.SeekMode.Start);
-  for (let at = 0; at < bytes.length;) at += file.writeSync(bytes.subarray(at));
+  return write(file, bytes);
+}
+
+function write(file: Deno.FsFile, bytes: Uint8Array): number {
+  for (let at = file.writeSync(bytes); at < bytes.length;) at += file.writeSync(bytes.subarray(at));
   return bytes.length;
 }
 
@@ -61,6 +65,8 @@ export class RecordFile<T> implements Disposable {
   readonly #path: string;
   #file: Deno.FsFile | undefined;
   #bytes = 0;
+  /** The file, if its position is known to be `#bytes`, which saves a seek per append. */
+  #positioned: Deno.FsFile | undefined;
   #bytesMax = COMPACTION_BYTES_MIN;
   /** The file that a running compaction writes. */
   #next: { readonly file: Deno.FsFile; bytes: number } | undefined;
@@ -97,8 +103,12 @@ export class RecordFile<T> implements Disposable {
 
   /** Appends a record. The remains of a failed write lack a newline, and the next record overwrites them. */
   append(record: T): void {
-    const line = ENCODER.encode(`${JSON.stringify(record)}\n`);
-    this.#bytes += writeAt(this.#current, this.#bytes, line);
+    const line = Buffer.from(`${JSON.stringify(record)}\n`);
+    const file = this.#current;
+    if (file !== this.#positioned) file.seekSync(this.#bytes, Deno.SeekMode.Start);
+    this.#positioned = undefined;
+    this.#bytes += write(file, line);
+    this.#positioned = file;
     if (this.#next) this.#next.bytes += writeAt(this.#next.file, this.#next.bytes, line);
   }
 
@@ -117,10 +127,10 @@ export class RecordFile<T> implements Disposable {
     for (const record of records) {
       text += `${JSON.stringify(record)}\n`;
       if (text.length < CHUNK_BYTES) continue;
-      next.bytes += writeAt(next.file, next.bytes, ENCODER.encode(text));
+      next.bytes += writeAt(next.file, next.bytes, Buffer.from(text));
       text = "";
     }
-    next.bytes += writeAt(next.file, next.bytes, ENCODER.encode(text));
+    next.bytes += writeAt(next.file, next.bytes, Buffer.from(text));
   }
 
   /** Replaces the file, durably. */
