@@ -151,14 +151,14 @@ export class Requester {
     // The remaining options become request fields, and validation rejects unknown fields.
     const { wait, signal, onYield, onExpiring, renew: _renews, ...requestFields } = terms;
     checkCallbacks({ onYield, onExpiring }, arguments[2]);
-    const fields = {
-      ...requestFields,
-      ...(typeof names === "object" ? { names: Array.isArray(names) ? [...names] : names } : { name: names }),
-      reason: requestFields.reason ?? this.#defaults.reason,
-      labels: requestFields.labels ?? this.#defaults.labels,
-      owner: requestFields.owner ?? this.#defaults.owner,
-      yield: onYield ? true : undefined,
-    };
+    // Assign the fields one by one, because spreading into a larger object is slow in V8.
+    const fields: Record<string, unknown> = requestFields;
+    if (typeof names !== "object") fields.name = names;
+    else fields.names = Array.isArray(names) ? [...names] : names;
+    fields.reason ??= this.#defaults.reason;
+    fields.labels ??= this.#defaults.labels;
+    fields.owner ??= this.#defaults.owner;
+    fields.yield = onYield ? true : undefined;
     const { clock } = this.#failover;
     const startMs = clock.now();
     const sequence = this.#failover.nextSequence();
@@ -176,12 +176,12 @@ export class Requester {
         leftMs = left();
       }
       // Time spent reconnecting must not shift the schedule of a periodic job.
-      const overdue = requestFields.every === undefined
-        ? requestFields.overdue
-        : Math.round((requestFields.overdue ?? 0) + clock.now() - startMs);
-      const timed = { ...fields, overdue, wait: leftMs };
+      if (terms.every !== undefined) {
+        fields.overdue = Math.round((terms.overdue ?? 0) + clock.now() - startMs);
+      }
+      fields.wait = leftMs;
       try {
-        return await session.locks.acquire(timed, terms);
+        return await session.locks.acquire(fields, terms);
       } catch (error) {
         if (!isRequestError(error, terms)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
@@ -315,10 +315,10 @@ function isRequestError(error: unknown, options: Pick<AcquireOptions, "signal">)
 }
 
 /** Throws a TypeError if a listener is not a function, or if a body was passed, which only `request` runs. */
-function checkCallbacks(listeners: object, body: unknown): void {
+function checkCallbacks(listeners: Record<string, unknown>, body: unknown): void {
   if (typeof body === "function") checkedOptions(body);
-  for (const [name, listener] of Object.entries(listeners)) {
-    if (listener && typeof listener !== "function") {
+  for (const name in listeners) {
+    if (listeners[name] && typeof listeners[name] !== "function") {
       throw new TypeError(`Option "${name}" must be a function.`);
     }
   }
@@ -344,7 +344,7 @@ export async function runHolding<T>(
     throw isAborted ? withCallerStack(lock.signal.reason) : error;
   }
   try {
-    await finish?.();
+    if (finish) await finish();
     await lock.release();
   } catch (error) {
     await lock[Symbol.asyncDispose]();

@@ -20,13 +20,8 @@ export interface Clock {
 }
 
 /** Awaits a promise and keeps the process alive until it settles. */
-export async function keepingAlive<T>(clock: Clock, promise: Promise<T>): Promise<T> {
-  const releaseHold = clock.hold?.();
-  try {
-    return await promise;
-  } finally {
-    releaseHold?.();
-  }
+export function keepingAlive<T>(clock: Clock, promise: Promise<T>): Promise<T> {
+  return clock.hold ? promise.finally(clock.hold()) : promise;
 }
 
 /**

@@ -87,6 +87,11 @@ export class Connection implements TransportEvents {
     return true;
   }
 
+  /** Writes batched frames now. */
+  flush(): void {
+    this.#transport?.flush?.();
+  }
+
   /**
    * Monitors the server: pings after one silent interval, and fails the connection after three ([P-17]).
    * Counting intervals instead of elapsed time lets a client that was suspended read its buffered input
@@ -185,7 +190,7 @@ interface Pending {
   /** Position in the send order, or undefined while the request is queued. */
   position: number | undefined;
   /** Whether the request was ever written to a connection, so that a server may have received it. */
-  wasWritten?: boolean;
+  wasWritten: boolean;
   isWithdrawn?: boolean;
   /** Whether this is an acquire that the server did not know about at the last resume. */
   isNew?: boolean;
@@ -198,8 +203,11 @@ interface Pending {
   readonly conflictKey: string | undefined;
   /** Creation time on the monotonic clock. */
   readonly createdMs: number;
-  /** Captures the caller's stack trace. */
-  readonly call: Error;
+  /**
+   * The caller's stack trace. Capturing it costs more than the rest of a request, so acquire and release omit
+   * it, and use `withCallerStack` if they fail.
+   */
+  readonly call: Error | undefined;
   /** Resolves the request. Returns false if the response is malformed. */
   accept(answer: ServerResponse): boolean;
   reject(error: unknown): void;
@@ -249,7 +257,7 @@ export class Requests {
     connection?: Connection,
   ): SentRequest<T> {
     const id = ++this.#lastId;
-    const call = new Error();
+    const call = op === "acquire" || op === "release" ? undefined : new Error();
     if (this.#end !== undefined) return { id, answer: Promise.reject(errorFrom(this.#end, call)) };
     let request = checkRequest(inWholeMs({ id, op, ...fields }));
     // Validate both forms: the prefix would hide an empty name, and can make a name too long.
@@ -263,6 +271,7 @@ export class Requests {
       this.#pending.set(id, {
         op,
         position: undefined,
+        wasWritten: false,
         frame: connection === undefined ? frame : undefined,
         conflictKey: conflictKeyOf(op, fields),
         createdMs: this.#clock.now(),
@@ -288,12 +297,18 @@ export class Requests {
   /** Sends a request, or queues it. */
   #enqueue(id: number): void {
     const { op } = this.#pending.get(id)!;
-    if (op === "ping" || op === "bye") return this.#sendNow(id);
+    const hasRoom = !this.#hasQueued && this.#sentCount - this.#readCount < UNREAD_MAX;
+    if (hasRoom || op === "ping" || op === "bye") return this.#sendNow(id);
     (op === "renew" ? this.#renewals : this.#others).add(id);
     this.#sendQueued();
   }
 
+  get #hasQueued(): boolean {
+    return this.#renewals.size + this.#others.size > 0;
+  }
+
   #sendQueued(): void {
+    if (!this.#hasQueued) return;
     for (const queue of [this.#renewals, this.#others]) {
       for (const id of queue) {
         if (this.#sentCount - this.#readCount >= UNREAD_MAX) return this.#probeProgress();
@@ -434,9 +449,9 @@ export class Requests {
 
 /** Rounds durations up, because callers may compute fractions and the protocol requires integers. */
 function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
-  for (const field of DURATION_FIELDS) {
+  for (const field in request) {
     const ms = request[field];
-    if (typeof ms === "number") request[field] = Math.ceil(ms);
+    if (typeof ms === "number" && ms % 1 && DURATION_FIELDS.includes(field)) request[field] = Math.ceil(ms);
   }
   return request;
 }

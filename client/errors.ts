@@ -177,17 +177,18 @@ export function sentence(message: string): string {
   return /[.?!]$/.test(message) ? message : `${message}.`;
 }
 
-/** Creates the error for a failed request. The second argument supplies the caller's stack trace. */
-export function errorFrom(body: ErrorBody, { stack = "" }: Error): LockError {
+/** Creates the error for a failed request. `call`, if given, supplies the caller's stack trace. */
+export function errorFrom(body: ErrorBody, call: Error | undefined): LockError {
+  const stack = call?.stack;
   const error = isDisconnect(body) ? new ConnectionError(body.message, body) : rejection(body);
   // The first line of a stack trace holds the name and message, so replace it with the new error's.
-  error.stack = `${error}${stack.slice(stack.indexOf("\n"))}`;
+  if (stack) error.stack = `${error}${stack.slice(stack.indexOf("\n"))}`;
   return error;
 }
 
 /**
- * Recaptures the stack trace at the call site. A loss is detected in a timer or socket callback, whose stack
- * does not help the user.
+ * Recaptures the stack trace, which then includes the async functions that await the current one. Losses and
+ * rejections are detected in a timer or socket callback, whose stack does not help the user.
  */
 export function withCallerStack(error: Error): Error {
   (Error as { captureStackTrace?(error: Error): void }).captureStackTrace?.(error);

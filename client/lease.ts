@@ -84,8 +84,9 @@ export class Lease {
     // renewals.
     const nowMs = this.#options.clock.now();
     this.syncRenewals();
-    const leftMs = Math.min(...this.#deadlines().map(endOf)) - nowMs;
-    if (leftMs > 0) return leftMs;
+    let endMs = Math.min(endOf(this.#maxHold), endOf(this.#ttl));
+    for (const pendingTtl of this.#pendingTtls) endMs = Math.min(endMs, endOf(pendingTtl));
+    if (endMs > nowMs) return endMs - nowMs;
     // The expiry timer may not have fired yet if the event loop is busy.
     this.#wake();
     return 0;
@@ -263,8 +264,8 @@ function deadline(sinceMs: number, lifeMs: number, reason: LossReason): Deadline
   return { sinceMs, lifeMs, reason, isWarned: false };
 }
 
-function endOf({ sinceMs, lifeMs }: Deadline): number {
-  return sinceMs + withoutMargin(lifeMs);
+function endOf(deadline: Deadline | undefined): number {
+  return deadline ? deadline.sinceMs + withoutMargin(deadline.lifeMs) : Infinity;
 }
 
 /** Returns the usable part of a lease in milliseconds, after subtracting the safety margin. */

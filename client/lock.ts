@@ -13,9 +13,9 @@
  *
  * @module
  */
-import { checkWhenRead } from "./abort.ts";
+import { checkWhenRead, onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
-import { isSettledFirst, type Requests, type SentRequest } from "./connection.ts";
+import type { Requests, SentRequest } from "./connection.ts";
 import {
   type ConnectionError,
   invalidRequest,
@@ -330,9 +330,12 @@ class SessionLock implements Lock {
   #expires: number | undefined;
   readonly #locks: Locks;
   readonly #session: LockSession;
-  readonly #listeners: LockListeners;
-  readonly #lease: Lease;
-  readonly #controller = new AbortController();
+  readonly #options: InMs<AcquireOptions>;
+  /** Undefined for a lock that lasts as long as its session. */
+  #lease: Lease | undefined;
+  /** Created when {@link signal} is first read, because signals are expensive. */
+  #controller: AbortController | undefined;
+  #loss: LockLostError | undefined;
   #held = true;
   /** True if the lock expired on the client's clock, in which case the server may still consider it held. */
   #isExpiredLocally = false;
@@ -362,20 +365,23 @@ class SessionLock implements Lock {
     this.#expires = grant.expires;
     this.#locks = locks;
     this.#session = locks.session;
-    this.#listeners = options;
-    this.#lease = new Lease({
+    this.#options = options;
+    if ((options.ttl ?? options.maxHold) !== undefined) this.#lease = this.#newLease(times);
+  }
+
+  #newLease({ sinceMs, requestedMs = sinceMs }: Pick<LeaseOptions, "sinceMs" | "requestedMs">): Lease {
+    return new Lease({
       clock: this.#session.clock,
-      ...times,
-      ttlMs: options.ttl,
-      maxHoldMs: options.maxHold,
-      renews: options.renew ?? true,
+      sinceMs,
+      requestedMs,
+      ttlMs: this.#options.ttl,
+      maxHoldMs: this.#options.maxHold,
+      renews: this.#options.renew ?? true,
       renew: () => this.#renew(),
       warn: () => this.warn(),
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,
       lose: (reason, cause) => this.#expire(reason, cause),
     });
-    // Check for expiry whenever the signal is read, in case timers are delayed.
-    checkWhenRead(this.signal, () => void this.held);
   }
 
   /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
@@ -404,22 +410,28 @@ class SessionLock implements Lock {
   }
 
   get held(): boolean {
-    if (this.#held) this.#lease.remainingMs();
+    if (this.#held) this.#lease?.remainingMs();
     if (this.#held && this.#sessionMs() === 0) this.lapse();
     return this.#held;
   }
 
   get signal(): AbortSignal {
+    if (this.#controller === undefined) {
+      this.#controller = new AbortController();
+      if (this.#loss) this.#controller.abort(this.#loss);
+      // Check for expiry whenever the signal is read, in case timers are delayed.
+      checkWhenRead(this.#controller.signal, () => void this.held);
+    }
     return this.#controller.signal;
   }
 
   remaining(): number {
-    return this.held ? Math.min(this.#lease.remainingMs(), this.#sessionMs()) : 0;
+    return this.held ? Math.min(this.#lease?.remainingMs() ?? Infinity, this.#sessionMs()) : 0;
   }
 
   assertHeld(): void {
     if (this.held) return;
-    throw this.signal.aborted ? withCallerStack(this.signal.reason) : new LockError({
+    throw this.#loss ? withCallerStack(this.#loss) : new LockError({
       code: "NOT_HELD",
       message: `Lock "${this.name}" was already released.`,
     });
@@ -490,9 +502,9 @@ class SessionLock implements Lock {
   }
 
   release(): Promise<void> {
-    const isLost = this.signal.aborted;
-    if (isLost) withCallerStack(this.signal.reason);
-    if (this.#released === undefined) this.markReleasing(isLost ? this.#releaseLost() : this.#sendRelease());
+    const loss = this.held ? undefined : this.#loss;
+    if (loss) withCallerStack(loss);
+    if (this.#released === undefined) this.markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
     return this.#released!;
   }
 
@@ -526,6 +538,7 @@ class SessionLock implements Lock {
    * stops the renewals that the worker started when it saw the grant.
    */
   delegateRenewal(): void {
+    if (this.#lease === undefined) return;
     const { renewer } = this.#session;
     const lifeMs = this.#held ? this.#lease.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
@@ -554,7 +567,8 @@ class SessionLock implements Lock {
     this.#isExpiredLocally = false;
     if (!this.#held && !this.lossesBeforeRelease.has(reason)) return;
     this.#end();
-    this.#controller.abort(new LockLostError(this, reason, details));
+    this.#loss ??= new LockLostError(this, reason, details);
+    this.#controller?.abort(this.#loss);
   }
 
   /**
@@ -575,15 +589,20 @@ class SessionLock implements Lock {
     const hasValidityLease = this.#session.validMs() < Infinity;
     this.lossesBeforeRelease.add("broken").add("session");
     if (!hasValidityLease) this.lossesBeforeRelease.add("store");
-    this.#released = answer.then(() => {}, (error) => {
+    const finish = (error: Error | undefined) => {
+      if (error === undefined) return;
+      // Avoid an unhandled rejection if the caller does not await the release. Adding this handler earlier
+      // would hide the caller from the stack trace, because V8 stops at a promise with two handlers.
+      released.catch(() => {});
+      throw error;
+    };
+    const released: Promise<void> = this.#released = answer.then(() => finish(this.#loss), (error) => {
       // The session has ended, which also releases the lock.
-      if (isDisconnect(error)) return;
+      if (isDisconnect(error)) return finish(this.#loss);
       this.#released = undefined;
       this.lossesBeforeRelease.clear();
-      throw error;
-    }).then(() => this.signal.throwIfAborted());
-    // Avoid an unhandled rejection if the caller does not await the release.
-    this.#released.catch(() => {});
+      finish(error);
+    });
     ON_RELEASE.get(this)?.();
   }
 
@@ -597,23 +616,23 @@ class SessionLock implements Lock {
 
   /** Updates the lease with the worker thread's renewals. Call before dropping the connection. */
   syncRenewals(): void {
-    this.#lease.syncRenewals();
+    this.#lease?.syncRenewals();
   }
 
   /** Handles an `expiring` push from the server. */
   expiring(): void {
-    if (this.#held) this.#lease.expiring();
+    if (this.#held) this.#lease?.expiring();
   }
 
   /** Warns the holder that the lock, or its session, will end soon. */
   warn(): void {
-    const { onExpiring } = this.#listeners;
+    const { onExpiring } = this.#options;
     if (this.#held && onExpiring) queueMicrotask(() => onExpiring(this));
   }
 
   /** Delivers a yield notice: `by` is waiting for this lock. */
   yieldTo(by: Party): void {
-    const { onYield } = this.#listeners;
+    const { onYield } = this.#options;
     if (this.#earlyYields !== undefined) this.#earlyYields.push(by);
     else if (this.#held && onYield) queueMicrotask(() => onYield(this, by));
   }
@@ -634,8 +653,8 @@ class SessionLock implements Lock {
 
   #end(): void {
     this.#held = false;
-    this.#lease.stop();
-    this.#session.renewer?.drop(this.id);
+    this.#lease?.stop();
+    this.delegateRenewal();
   }
 
   /** Marks the lock as lost because it expired on the client's clock. */
@@ -668,19 +687,20 @@ class SessionLock implements Lock {
 
   async #renew(ttl?: number): Promise<void> {
     const sentMs = this.#session.clock.now();
-    const { renewedLifeMs } = this.#lease;
-    const pending = this.#lease.renewing(ttl);
+    const lease = this.#lease ??= this.#newLease({ sinceMs: sentMs });
+    const { renewedLifeMs } = lease;
+    const pending = lease.renewing(ttl);
     // Give the worker the shorter TTL now, because the event loop may be blocked when the response arrives.
-    if (this.#lease.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
+    if (lease.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
     try {
       await this.#request("renew", { ttl }, ({ expires, expiresIn }) => {
         if (!this.#held) return;
         this.#expires = expires;
-        this.#lease.renewed(sentMs, pending, expiresIn);
+        lease.renewed(sentMs, pending, expiresIn);
         if (pending !== undefined) this.delegateRenewal();
       });
     } catch (error) {
-      this.#lease.renewalFailed(error, pending);
+      lease.renewalFailed(error, pending);
       if (pending !== undefined) this.delegateRenewal();
       throw error;
     }
@@ -693,7 +713,7 @@ class SessionLock implements Lock {
         if (!(error instanceof LockError)) throw error;
       });
     }
-    throw this.signal.reason;
+    throw this.#loss;
   }
 
   async #sendRelease(): Promise<void> {
@@ -706,7 +726,7 @@ class SessionLock implements Lock {
       await this.#session.requests.send("release", { lock: this.id }, end).answer;
     } catch (error) {
       // `NOT_HELD` counts as success. If the lock had been lost, a `lost` push would already have arrived.
-      if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw error;
+      if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw withCallerStack(error as Error);
       end();
     }
   }
@@ -781,11 +801,18 @@ export class Locks {
     // time from a known starting point.
     const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
     confirmed.catch(() => this.session.abandon(id));
-    const pending = { id, answer: confirmed };
-    const withdraw = () => this.#withdraw(pending);
-    const end = await waitOrCancel(this.session, pending, { wait: fields.wait, signal, withdraw });
-    if (end === undefined) return (await keepingAlive(clock, confirmed)).handOver();
-    throw end.reason;
+    const wasSent = requests.has(id);
+    if (fields.wait !== undefined || signal) {
+      const pending = { id, answer: confirmed };
+      const withdraw = () => this.#withdraw(pending);
+      const end = await waitOrCancel(this.session, pending, { wait: fields.wait, signal, withdraw });
+      if (end) throw end.reason;
+    }
+    try {
+      return (await keepingAlive(clock, confirmed)).handOver();
+    } catch (error) {
+      throw wasSent ? withCallerStack(error as Error) : error;
+    }
   }
 
   /** Releases all locks with one request. Resolves to the number that the server released. */
@@ -892,7 +919,15 @@ async function waitOrCancel<T>(
   { wait, signal, withdraw }: InMs<ConvertOptions> & { readonly withdraw?: () => Promise<T> },
 ): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
   const { clock, requests } = session;
-  const overdue = new AbortController();
+  let isOverdue = false;
+  let onOverdue!: () => void;
+  let unlisten!: () => void;
+  const woken = new Promise<void>((resolve) => {
+    const wake = onOverdue = () => resolve();
+    answer.then(wake, wake);
+    unlisten = onAbort(signal, wake);
+    if (signal?.aborted) wake();
+  });
   let stop = () => {};
   // Extend the deadline while the server is making progress on a backlog. This applies to `wait: 0`, and to a
   // request held back by flow control until the server has read it. An abort stops the extensions.
@@ -900,21 +935,26 @@ async function waitOrCancel<T>(
   const poll = (readBefore: number) => {
     const readCount = canExtend ? requests.readCount(wait === 0 ? undefined : id) : 0;
     // Never time out on the first poll: the event loop may have been blocked with the response still unread.
-    if (readCount === readBefore || (readBefore >= 0 && signal?.aborted)) overdue.abort();
+    isOverdue = readCount === readBefore || (readBefore >= 0 && !!signal?.aborted);
+    if (isOverdue) onOverdue();
     else stop = clock.after(RESPONSE_MS / 2, () => poll(readCount));
   };
   if (typeof wait === "number" && wait >= 0) stop = clock.after(wait + RESPONSE_MS / 2, () => poll(-1));
   try {
-    if (await keepingAlive(clock, isSettledFirst(answer, signal, overdue.signal))) return undefined;
+    await keepingAlive(clock, woken);
+    if (!isOverdue && !signal?.aborted) return undefined;
     const withdrawn = withdraw?.();
     if (signal?.aborted) {
       // Await the cancel like a `wait: 0` request, but not beyond the original deadline.
-      const isConfirmed = withdrawn && session.isConnected &&
+      const overdue = new AbortController();
+      onOverdue = () => overdue.abort();
+      const isConfirmed = withdrawn && !isOverdue && session.isConnected &&
         !await waitOrCancel(session, { answer: withdrawn }, { wait: 0, signal: overdue.signal });
       return { reason: signal.reason, withdrawn: isConfirmed ? await withdrawn : undefined };
     }
   } finally {
     stop();
+    unlisten();
   }
   // Create the error here rather than in the timer, so that its stack trace includes the caller.
   const { code, message: why } = session.refusal?.code === "UNAUTHENTICATED"

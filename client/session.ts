@@ -241,6 +241,8 @@ export class Session implements ConnectionListener, LockSession {
     this.#endLocally(error);
     if (connection !== undefined) {
       connection.send(JSON.stringify({ id: this.#helloId, op: "bye" }));
+      // The process may be exiting, in which case no more microtasks run.
+      connection.flush();
       // Let the server close the connection, which signals that the session has ended. If the client closed
       // first, a proxy could complete the close before the locks are free.
       const stop = this.clock.after(BYE_MS_MAX, () => connection.close());

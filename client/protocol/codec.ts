@@ -136,8 +136,14 @@ export type Fields = { readonly [name: string]: unknown };
 /** Encodes an already validated request as one frame. */
 export function encodeRequest(request: CheckedRequest): string {
   if (request.op !== "acquire" || request.names.length > 1) return JSON.stringify(request);
-  const { id, op, names: [name], ...rest } = request;
-  return JSON.stringify({ id, op, name, ...rest });
+  const { id, op, names } = request;
+  const fields: Draft = { id, op, name: names[0] };
+  // Most fields are undefined, and `JSON.stringify` is slow to skip them.
+  for (const field in request) {
+    const value = request[field as keyof typeof request];
+    if (value !== undefined && field !== "names") fields[field] = value;
+  }
+  return JSON.stringify(fields);
 }
 
 /** The compiled schema of a request or of a nested object. */

@@ -18,6 +18,13 @@ const CLOSE_MS_MAX = 1_000;
 const KEEP_ALIVE_MS = 15_000;
 /** Maximum response size. Large enough for a list of 1,000 names, while still bounding memory use. */
 const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
+/** A batch of this many frames is written early, so that the server can work while the client continues. */
+const BATCH_FRAMES_MAX = 32;
+/**
+ * How many rounds of microtasks a batch stays open, so that the tasks woken by one read share one write.
+ * `process.nextTick` would hang applications that are tested with fake timers.
+ */
+const BATCH_MICROTASKS = 8;
 
 const SOCKET_OPTIONS = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS } as const;
 
@@ -124,9 +131,11 @@ function describeError({ code = "", message }: Error & { readonly code?: string 
   return isPlain ? "TLS is disabled or incompatible on the server; use distrilock:// for plain TCP" : message;
 }
 
-class TcpTransport implements Transport {
+/** A connected socket. Batches its writes, because a system call costs more than a request. */
+export class TcpTransport implements Transport {
   readonly #socket: Duplex;
   readonly #frames = new LineFrames(RESPONSE_BYTES_MAX);
+  #batch: string[] = [];
   #closing: ReturnType<typeof setTimeout> | undefined;
 
   constructor(socket: Duplex, events: TransportEvents) {
@@ -146,11 +155,24 @@ class TcpTransport implements Transport {
   }
 
   send(text: string): void {
-    if (this.#socket.writable) this.#socket.write(`${text}\n`);
+    const count = this.#batch.push(text);
+    if (count === 1) void this.#flushSoon();
+    else if (count === BATCH_FRAMES_MAX) this.flush();
+  }
+
+  async #flushSoon(): Promise<void> {
+    for (let round = 0; round < BATCH_MICROTASKS; round++) await undefined;
+    this.flush();
+  }
+
+  flush(): void {
+    if (this.#batch.length > 0 && this.#socket.writable) this.#socket.write(`${this.#batch.join("\n")}\n`);
+    this.#batch = [];
   }
 
   close(): void {
     if (this.#closing !== undefined || this.#socket.destroyed) return;
+    this.flush();
     this.#socket.end();
     this.#closing = setTimeout(() => this.#socket.destroy(), CLOSE_MS_MAX);
   }

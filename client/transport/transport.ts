@@ -16,6 +16,8 @@ export interface TransportEvents {
 export interface Transport {
   /** Sends a frame, given without a line terminator. Never blocks or throws, and is a no-op once closed. */
   send(text: string): void;
+  /** Writes batched frames now. Absent if the transport does not batch. */
+  flush?(): void;
   /** Flushes queued frames and closes. `onClose` follows even if the peer is unresponsive. Idempotent. */
   close(): void;
   /** The renewal worker. Defined only with `liveness: "process"`. */

@@ -513,3 +513,31 @@ for (const code of ["BUSY", "DONE", "NOT_HELD"] as const) {
     deepEqual(server.received, []);
   });
 }
+
+for (const options of [{}, { wait: 5_000 }]) {
+  for (const op of ["acquire", "release"] as const) {
+    Deno.test(`a rejected ${op} has the caller's stack (options ${JSON.stringify(options)})`, async () => {
+      const { client, server } = await openClient();
+      for (const isScoped of [true, false]) {
+        const caller = async () => {
+          if (isScoped) await client.request("a", options, () => {});
+          else await (await client.acquire("a", options)).release();
+        };
+        const outcome = rejects(caller(), { stack: /^AccessDeniedError: [^]* caller / });
+        if (op === "release") server.grant(server.take("acquire"));
+        // `request` retries a failed release once.
+        for (let count = isScoped && op === "release" ? 2 : 1; count > 0; count--) {
+          await settle();
+          server.refuse(server.take(op).id, "DENIED");
+        }
+        await outcome;
+      }
+    });
+  }
+}
+
+Deno.test("Lock.signal is aborted even if it is first read after the loss", async () => {
+  const { server, lock } = await openLock();
+  server.lose(lock, "broken");
+  await rejects(lock.release(), (error) => lock.signal.aborted && error === lock.signal.reason);
+});
