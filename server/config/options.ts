@@ -170,6 +170,11 @@ export const OPTIONS = {
     help:
       "Run as the directory's only server, with locks in memory instead of lock files; automatic on macOS and Windows, and without FFI",
   },
+  /** Null to derive the limit from the available memory. */
+  locksMax: {
+    form: count(1, 10_000_000),
+    help: "Maximum locks and waiting requests; one account can use three quarters (default: based on memory)",
+  },
   force: { form: SWITCH, initial: "false", help: 'Start even if the directory fails "distrilock doctor"' },
   /** Null with the directory store. With managed etcd, the daemon's own member comes first. */
   etcd: { form: URLS, help: "Store locks in the etcd cluster at these endpoints" },
@@ -241,7 +246,7 @@ export function configOptions(): readonly OptionSpec[] {
     ),
     ...Object.entries(options).filter(([key]) => !listed.has(key)).map(([key, option]): OptionSpec => ({
       ...optionSpec(key, option),
-      group: key in LIMIT_OPTIONS ? "Limits and timeouts" : "Advanced",
+      group: key in LIMIT_OPTIONS || key === "locksMax" ? "Limits and timeouts" : "Advanced",
       isAdvanced: true,
     })),
   ];

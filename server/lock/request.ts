@@ -26,11 +26,12 @@
 import type { ClientProfile, ValueBlock } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../runtime/assert.ts";
+import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
 import { find, getOrCreate } from "../runtime/portable.ts";
 import type { Acquire, SessionId } from "./commands.ts";
-import { CONFLICTS, MODE_BIT } from "./mode.ts";
+import { CONFLICTS, MODE_BIT, union } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 
@@ -79,17 +80,21 @@ export class QueueEntry {
   }
 }
 
+const NO_ENTRIES: readonly QueueEntry[] = [];
+
 /** One acquire. Only code in `server/lock` may modify its fields. */
 export class LockRequest implements Timed {
   state: RequestState = "waiting";
   /** Whether the request has been written to the journal. */
   isSaved = false;
+  /** Whether the request has changed since the journal's last commit. */
+  isDirty = false;
   /** Whether the client has released the lock, which is now only kept for its minimum hold. */
   isKept = false;
   /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
   /** One entry per name, sorted. A semaphore request has one while it waits, and then one per slot taken. */
-  places: readonly QueueEntry[] = [];
+  places: readonly QueueEntry[] = NO_ENTRIES;
   /** When the wait began or, once held, when the lock was granted: monotonic milliseconds. */
   sinceMs: number;
   /** The next monotonic deadline, or Infinity: the wait timeout or, once held, the warning or the expiry. */
@@ -239,7 +244,7 @@ export interface RestoredRequest {
 /** The locks and waits of one session. */
 export class SessionLocks {
   /** WAITING, ADMITTING and HELD requests by their ids. */
-  readonly requests = new Map<number, LockRequest>();
+  readonly requests = new ChurnMap<number, LockRequest>();
   /** Pending conversions, by id. */
   readonly conversions = new Map<number, Conversion>();
   /** Waiting requests and conversions, by owner. Empty sets are removed. */
@@ -367,7 +372,8 @@ export class Resource {
   yielding: Set<QueueEntry> | undefined = undefined;
   /** Created lazily, because most names are never contended. */
   queue: WaitQueue<QueueEntry> | undefined = undefined;
-  readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
+  /** The holders per mode. Created for the second holder; until then, `heldModes` says it all. */
+  #counts: Record<Mode, number> | undefined;
   /** Built on the first search of a long holder list. */
   #heldByMode: ByMode<QueueEntry> | undefined;
   /** The pending conversions, with an index by target mode. Created lazily. */
@@ -437,7 +443,7 @@ export class Resource {
     const found = setsIn(this.#converting.byMode, this.convertingModes)
       .map((sameMode) => find(sameMode, ({ state }) => state === "waiting"));
     for (const mode of MODES) {
-      if (this.#counts[mode] === 1) {
+      if (this.countOf(mode) === 1) {
         found.push(this.holdersIn(MODE_BIT[mode]).next().value!.request.conversion!);
       }
     }
@@ -450,17 +456,17 @@ export class Resource {
 
   /** Returns the modes of all holders other than the given entry. */
   heldModesWithout({ mode }: QueueEntry): number {
-    return this.#counts[mode] > 1 ? this.heldModes : this.heldModes & ~MODE_BIT[mode];
+    return this.countOf(mode) > 1 ? this.heldModes : this.heldModes & ~MODE_BIT[mode];
   }
 
   /** The number of holders in `mode`. */
   countOf(mode: Mode): number {
-    return this.#counts[mode];
+    return this.#counts?.[mode] ?? Number(this.heldModes === MODE_BIT[mode]);
   }
 
   /** The number of holders in any of `modes`. */
   countIn(modes: number): number {
-    return MODES.reduce((sum, mode) => MODE_BIT[mode] & modes ? sum + this.#counts[mode] : sum, 0);
+    return MODES.reduce((sum, mode) => MODE_BIT[mode] & modes ? sum + this.countOf(mode) : sum, 0);
   }
 
   /**
@@ -577,21 +583,25 @@ export class Resource {
 
   #count(place: QueueEntry): void {
     this.#heldByMode?.[place.mode].add(place);
-    this.#counts[place.mode]++;
+    if (this.heldModes !== 0 && !this.#counts) {
+      this.#counts = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
+      this.#counts[union(this.heldModes)] = 1;
+    }
+    if (this.#counts) this.#counts[place.mode]++;
     this.heldModes |= MODE_BIT[place.mode];
   }
 
   #uncount(place: QueueEntry): void {
     this.#heldByMode?.[place.mode].delete(place);
     this.queue?.blockerRemoved(place.mode);
-    if (--this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
+    if (!this.#counts || --this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
   }
 }
 
 const NO_SLOTS: readonly Resource[] = [];
 
 /** A store's resources by internal name, with an index of each semaphore's slots. */
-export class Resources extends Map<string, Resource> {
+export class Resources extends ChurnMap<string, Resource> {
   readonly #slots = new Map<string, (Resource | undefined)[]>();
 
   /** Whether nobody holds or waits for the name or any of its slots. */

@@ -16,6 +16,7 @@ import type {
   OpenMode,
 } from "../../ffi/file_calls.ts";
 import { assert } from "../runtime/assert.ts";
+import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { RestoredRequest } from "../lock/request.ts";
 import type { Observer } from "../session/sessions.ts";
@@ -115,7 +116,7 @@ export class LockCounters implements Observer {
   readonly #held: Int32Array;
   readonly #waiting: Int32Array;
   readonly #results: Readonly<Record<Result, Float64Array>>;
-  readonly #requests = new Map<SessionId, Map<number, TrackedRequest>>();
+  readonly #requests = new Map<SessionId, ChurnMap<number, TrackedRequest>>();
 
   constructor(classes: NameClasses = new NameClasses([])) {
     this.#classes = classes;
@@ -250,10 +251,10 @@ export class LockCounters implements Observer {
 
   /** Adds a request, unless it is a retry. */
   #begin(session: SessionId, request: number, tracked: TrackedRequest): void {
-    const requests = this.#requests.get(session);
-    if (requests?.has(request)) return;
-    if (requests) requests.set(request, tracked);
-    else this.#requests.set(session, new Map([[request, tracked]]));
+    let requests = this.#requests.get(session);
+    if (!requests) this.#requests.set(session, requests = new ChurnMap());
+    if (requests.has(request)) return;
+    requests.set(request, tracked);
     (this.#countsOf(tracked.isHeld)[tracked.cell] as number)++;
   }
 

@@ -65,7 +65,7 @@ function openingEntries(id: SessionId, { saved, endedId }: OwnSession): Entry[] 
 export class SavedSessions {
   readonly #options: SavedSessionsOptions;
   readonly #sessions = new Map<SessionId, OwnSession>();
-  readonly #changed = new Set<LockRequest>();
+  #changed: LockRequest[] = [];
   readonly #ended: SessionId[] = [];
   /**
    * Requests temporarily omitted from the journal, with their number of pending {@link beforeResponding}
@@ -127,7 +127,9 @@ export class SavedSessions {
 
   /** Marks a request for the next commit. */
   change(request: LockRequest): void {
-    if (request.graceMs > 0) this.#changed.add(request);
+    if (request.isDirty || request.graceMs === 0) return;
+    request.isDirty = true;
+    this.#changed.push(request);
   }
 
   /**
@@ -170,11 +172,14 @@ export class SavedSessions {
     }
     const { dueMs } = this.#repair;
     const isWritten = dueMs === Infinity && !hasClockStepped;
-    if (this.#changed.size === 0 && this.#ended.length === 0 && isWritten) return;
+    if (this.#changed.length === 0 && this.#ended.length === 0 && isWritten) return;
     this.#epochMs = epochMs;
     const entries: Entry[] = this.#ended.splice(0).map((id) => [id, null]);
-    for (const request of this.#changed) this.#serialize(request, entries);
-    this.#changed.clear();
+    for (const request of this.#changed) {
+ request.isDirty = false;
+ this.#serialize(request, entries);
+}
+    this.#changed = [];
     if (dueMs !== Infinity) {
       // Keep the old journal's records accurate until it can be replaced.
       this.#write(() => journals.append(entries), dueMs);

@@ -15,6 +15,7 @@ import type {
   ValueBlock,
 } from "../../client/protocol/messages.ts";
 import { MODES } from "../../client/protocol/modes.ts";
+import { ChurnMap } from "../runtime/churn_map.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
@@ -601,7 +602,7 @@ function inRestoreOrder(requests: ReadonlyMap<number, SavedRequest>): [number, S
 }
 
 const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {
-  requests: new Map(),
+  requests: new ChurnMap(),
   conversions: new Map(),
 };
 

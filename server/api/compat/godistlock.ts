@@ -25,6 +25,7 @@ import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
+import { ChurnMap } from "../../runtime/churn_map.ts";
 import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
 import type { Command, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
@@ -76,7 +77,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #executing: PendingCommand | undefined;
   /** The other commands that await a response, by request id. */
   readonly #pending = new Map<number, PendingCommand>();
-  readonly #held = new Map<string, Held>();
+  readonly #held = new ChurnMap<string, Held>();
   /** The request id of each pending acquire, by name. */
   readonly #waits = new Map<string, number>();
   /** The request id of each pending TRY or IS, by name. */

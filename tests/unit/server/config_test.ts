@@ -42,6 +42,7 @@ const DEFAULTS: Config = {
   allowOrigin: [],
   insecure: false,
   keepFiles: false,
+  locksMax: null,
   standalone: false,
   force: false,
   etcd: null,
