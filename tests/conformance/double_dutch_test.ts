@@ -1,6 +1,6 @@
 // The rules of docs/internals/compatibility.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, steppingClock, temporaryDirectory } from "../support/daemon.ts";
 import { withLimit } from "../support/limits.ts";
 import { eventually } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
@@ -20,7 +20,8 @@ function testDutch(
 ): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
+    using clock = steppingClock();
+    await using daemon = await startDaemon(directory.path, flags, { clock });
     await run(new RestPeer(daemon), daemon);
   });
 }

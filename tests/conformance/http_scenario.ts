@@ -11,7 +11,7 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, steppingClock, temporaryDirectory } from "../support/daemon.ts";
 import { withLimits } from "../support/limits.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { readVectors } from "./vectors.ts";
@@ -34,7 +34,9 @@ export function testHttpScenarios(file: string): void {
 
 async function runScenario({ flags = [], limits, steps }: HttpVector): Promise<void> {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [...flags, withLimits(limits)]);
+  // Responses contain the remaining seconds, which a stalled process must not change.
+  using clock = steppingClock();
+  await using daemon = await startDaemon(directory.path, [...flags, withLimits(limits)], { clock });
   const peer = new RestPeer(daemon);
   const known = new Map<string, string>();
   for (const step of steps) {
@@ -42,7 +44,7 @@ async function runScenario({ flags = [], limits, steps }: HttpVector): Promise<v
     const response = await peer.request(
       request.replaceAll(/\{(\w+)\}/g, (hole, name) => known.get(name) ?? hole),
     );
-    const shown = `${step}, heard ${response.status} ${JSON.stringify(response.body)}`;
+    const shown = `${step}, received ${response.status} ${JSON.stringify(response.body)}`;
     equal(response.status, Number(status), shown);
     const isJson = wanted.startsWith('{"');
     compare(response.body ?? "", isJson ? JSON.parse(wanted) : wanted, { known, shown });
