@@ -8,7 +8,7 @@ import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
 import { EtcdCluster } from "./etcd_cluster.ts";
 import type { Random } from "./random.ts";
 import { StormWorkload } from "./storm_workload.ts";
-import { PartitionProxy } from "./partition_proxy.ts";
+import { Relay } from "./relay.ts";
 import { withLimit } from "./limits.ts";
 
 /** The daemons' etcd lease duration. */
@@ -23,10 +23,10 @@ const FLAGS = [
 /** A daemon that restarts on the same port and reaches etcd through partitionable proxies. */
 export class RestartableDaemon {
   daemon: DaemonProcess;
-  readonly wires: readonly PartitionProxy[];
+  readonly wires: readonly Relay[];
   readonly #directory: string;
 
-  private constructor(daemon: DaemonProcess, wires: readonly PartitionProxy[], directory: string) {
+  private constructor(daemon: DaemonProcess, wires: readonly Relay[], directory: string) {
     this.daemon = daemon;
     this.wires = wires;
     this.#directory = directory;
@@ -34,7 +34,7 @@ export class RestartableDaemon {
 
   static async open(cluster: EtcdCluster, directory: string): Promise<RestartableDaemon> {
     const ports = cluster.members.map(({ url }) => Number(new URL(url).port));
-    const wires = await Promise.all(ports.map((port) => PartitionProxy.open(port)));
+    const wires = await Promise.all(ports.map((port) => Relay.open(port)));
     const daemon = await startDaemonProcess(directory, flagsFor(wires));
     return new RestartableDaemon(daemon, wires, directory);
   }
@@ -51,7 +51,7 @@ export class RestartableDaemon {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.daemon[Symbol.asyncDispose]();
-    for (const wire of this.wires) await wire[Symbol.asyncDispose]();
+    for (const wire of this.wires) wire[Symbol.dispose]();
   }
 }
 
@@ -98,6 +98,6 @@ export class ClusterStorm implements AsyncDisposable {
   }
 }
 
-function flagsFor(wires: readonly PartitionProxy[]): string[] {
+function flagsFor(wires: readonly Relay[]): string[] {
   return ["--etcd", wires.map(({ port }) => `http://127.0.0.1:${port}`).join(","), ...FLAGS];
 }

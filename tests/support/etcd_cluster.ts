@@ -1,5 +1,5 @@
 /**
- * Runs real etcd members on loopback. Tests can kill, pause and restart them.
+ * Runs real etcd members on loopback or in network namespaces. Tests can kill, pause and restart them.
  *
  * @module
  */
@@ -7,6 +7,7 @@ import { EtcdFault } from "../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../server/store/etcd/grpc_calls.ts";
 import { eventually } from "./eventually.ts";
 import { DIE_WITH_PARENT } from "./tools.ts";
+import type { NetNamespace } from "./net_namespaces.ts";
 import { freePorts } from "./ports.ts";
 
 /** Timeout for a leader election. */
@@ -34,6 +35,8 @@ export interface ClusterSpec {
   readonly flags?: readonly string[];
   /** The client URL scheme. */
   readonly scheme?: "http" | "https";
+  /** The network namespace of each member. Default: all members on loopback. */
+  readonly spaces?: readonly NetNamespace[];
 }
 
 /** A running etcd cluster. */
@@ -48,17 +51,17 @@ export class EtcdCluster implements AsyncDisposable {
 
   /** Starts members, and waits until they have a leader. */
   static async start(
-    { members: count = 3, flags = [], scheme = "http" }: ClusterSpec = {},
+    { members: count = 3, flags = [], scheme = "http", spaces = [] }: ClusterSpec = {},
   ): Promise<EtcdCluster> {
     const directory = Deno.makeTempDirSync({ prefix: "distrilock-etcd-" });
     const ports = freePorts(2 * count);
-    const names = Array.from({ length: count }, (_, index) => `m${index}`);
-    const peers = names.map((name, index) => `${name}=http://127.0.0.1:${ports[2 * index + 1]}`).join(",");
-    const members = names.map((name, index) => {
-      const client = `${scheme}://127.0.0.1:${ports[2 * index]}`;
-      const peer = `http://127.0.0.1:${ports[2 * index + 1]}`;
-      return new EtcdMember({ name, directory, client, peer, cluster: peers, flags });
+    const plans = Array.from({ length: count }, (_, index) => {
+      const { host, through } = spaces[index] ?? { host: "127.0.0.1", through: [] };
+      const client = `${scheme}://${host}:${ports[2 * index]}`;
+      return { name: `m${index}`, client, peer: `http://${host}:${ports[2 * index + 1]}`, through };
     });
+    const peers = plans.map(({ name, peer }) => `${name}=${peer}`).join(",");
+    const members = plans.map((plan) => new EtcdMember({ ...plan, directory, cluster: peers, flags }));
     const cluster = new EtcdCluster(directory, members);
     for (const member of members) member.start();
     if (scheme === "http") await cluster.ready();

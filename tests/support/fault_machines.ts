@@ -7,7 +7,7 @@ import { connect } from "../../client/mod.ts";
 import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
 import type { EtcdMember } from "./etcd_cluster.ts";
 import { type NetNamespace, NO_NAMESPACES } from "./net_namespaces.ts";
-import { Victim } from "./victim.ts";
+import { type HolderProcess, startHolderProcess } from "./holder_process.ts";
 
 /** The faults that can be injected. */
 export const FAULT_KINDS = ["kill -9", "SIGSTOP", "cut"] as const;
@@ -117,7 +117,7 @@ export class VictimMachine implements Machine, AsyncDisposable {
   readonly name: string;
   readonly #servers: readonly string[];
   readonly #graceMs: number;
-  #victim: Victim | undefined;
+  #victim: HolderProcess | undefined;
 
   constructor(space: NetNamespace, name: string, { servers, graceMs }: {
     readonly servers: readonly string[];
@@ -130,7 +130,7 @@ export class VictimMachine implements Machine, AsyncDisposable {
   }
 
   /** The current or most recent holder process. */
-  get victim(): Victim {
+  get victim(): HolderProcess {
     if (!this.#victim) throw new Error("the victim was not started");
     return this.#victim;
   }
@@ -139,16 +139,16 @@ export class VictimMachine implements Machine, AsyncDisposable {
   async start(): Promise<void> {
     const { name } = this;
     const { through } = this.space;
-    this.#victim = await Victim.start({ servers: this.#servers, name, graceMs: this.#graceMs, through });
+    this.#victim = await startHolderProcess(this.#servers.join(), { name, graceMs: this.#graceMs, through });
   }
 
   kill(): Promise<void> {
-    this.victim.signal("SIGKILL");
+    this.victim.kill();
     return Promise.resolve();
   }
 
   signal(signal: "SIGSTOP" | "SIGCONT"): void {
-    this.victim.signal(signal);
+    this.victim.kill(signal);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

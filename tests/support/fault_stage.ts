@@ -8,7 +8,7 @@
  * @module
  */
 import { type Client, connect, type Lock, LockError } from "../../client/mod.ts";
-import { EtcdMember, untilReady } from "./etcd_cluster.ts";
+import { EtcdCluster } from "./etcd_cluster.ts";
 import { eventually, within } from "./eventually.ts";
 import {
   DaemonMachine,
@@ -20,7 +20,7 @@ import {
 } from "./fault_machines.ts";
 import type { Fault, PairMeasure } from "./faults.ts";
 import type { Hold } from "./history.ts";
-import { NetNamespaces, NO_NAMESPACES } from "./net_namespaces.ts";
+import { type NetNamespace, NetNamespaces } from "./net_namespaces.ts";
 import type { Random } from "./random.ts";
 import { pause, StormWorkload } from "./storm_workload.ts";
 import { freePorts } from "./ports.ts";
@@ -63,26 +63,19 @@ export class FaultStage implements AsyncDisposable {
   #successors: readonly Client[] = [];
   #playing: Promise<unknown> = Promise.resolve();
 
-  private constructor(directory: string, random: Random) {
+  private constructor(
+    directory: string,
+    random: Random,
+    spaces: readonly NetNamespace[],
+    cluster: EtcdCluster,
+  ) {
     this.players = new StormWorkload(random);
-    const spaces = this.#stack.use(new NetNamespaces(8)).all;
-    const members = spaces.slice(0, 3);
-    const ports = NO_NAMESPACES === undefined ? [2379, 2380, 2379, 2380, 2379, 2380] : freePorts(6);
-    const cluster = members.map(({ host }, index) => `m${index}=http://${host}:${ports[2 * index + 1]}`).join(
-      ",",
-    );
-    this.#members = members.map((space, index) => {
-      const client = `http://${space.host}:${ports[2 * index]}`;
-      const peer = `http://${space.host}:${ports[2 * index + 1]}`;
-      const plan = { name: `m${index}`, directory, client, peer, cluster, through: space.through };
-      return new MemberMachine(new EtcdMember(plan), space);
-    });
-    const etcd = this.#members.map(({ member }) => member.url).join(",");
-    const hosts = members.map(({ host }) => host);
+    this.#members = cluster.members.map((member, index) => new MemberMachine(member, spaces[index]!));
+    const hosts = this.#members.map(({ space }) => space.host);
     const daemonPorts = freePorts(3);
     this.#daemons = spaces.slice(3, 6).map((space, index) => {
       const port = daemonPorts[index] ?? 0;
-      return new DaemonMachine(space, { directory, port, hosts, flags: ["--etcd", etcd, ...FLAGS] });
+      return new DaemonMachine(space, { directory, port, hosts, flags: ["--etcd", cluster.urls, ...FLAGS] });
     });
     this.#victims = spaces.slice(6).map((space, index) => {
       const servers = this.#servers(0);
@@ -91,7 +84,10 @@ export class FaultStage implements AsyncDisposable {
   }
 
   static async open(directory: string, random: Random): Promise<FaultStage> {
-    const stage = new FaultStage(directory, random);
+    await using stack = new AsyncDisposableStack();
+    const spaces = stack.use(new NetNamespaces(8)).all;
+    const stage = new FaultStage(directory, random, spaces, stack.use(await EtcdCluster.start({ spaces })));
+    stage.#stack.use(stack.move());
     try {
       await stage.#start();
       return stage;
@@ -146,13 +142,10 @@ export class FaultStage implements AsyncDisposable {
     this.#watching.abort();
     for (const victim of this.#victims) await victim[Symbol.asyncDispose]();
     for (const daemon of this.#daemons) await daemon[Symbol.asyncDispose]();
-    await Promise.all(this.#members.map((member) => member.kill()));
     await this.#stack[Symbol.asyncDispose]();
   }
 
   async #start(): Promise<void> {
-    for (const member of this.#members) member.start();
-    await untilReady(this.#members.map(({ member }) => member.url).join(","));
     await Promise.all(this.#daemons.map((daemon) => daemon.start()));
     const open = async (name: string, index: number) => {
       return this.#stack.use(

@@ -1,9 +1,11 @@
 /**
- * Runs a lock holder as a subprocess that tests can kill.
+ * Runs a lock holder as a subprocess that tests can kill, pause or partition.
  *
  * @module
  */
 import { fileURLToPath } from "node:url";
+import { Libc } from "../../ffi/libc.ts";
+import { eventually } from "./eventually.ts";
 import { DIE_WITH_PARENT } from "./tools.ts";
 
 const PROGRAM = fileURLToPath(new URL("./holder_program.ts", import.meta.url));
@@ -12,29 +14,38 @@ const PROGRAM = fileURLToPath(new URL("./holder_program.ts", import.meta.url));
 export interface HolderProcess extends AsyncDisposable {
   readonly token: number;
   readonly pid: number;
-  /** Simulates a crash. */
-  kill(): void;
+  /** When the process reported losing the lock, on this process's `performance.now()` clock. */
+  readonly lostMs: number | undefined;
+  /** Sends a signal. Default: SIGKILL. */
+  kill(signal?: Deno.Signal): void;
 }
 
 /** Starts a process that takes a lock, at a daemon or in a directory, and waits until it has it. */
 export async function startHolderProcess(
   place: string,
-  { name, mode = "EX" }: { readonly name: string; readonly mode?: string },
+  { name, mode = "EX", graceMs = 0, through = [] }: {
+    readonly name: string;
+    readonly mode?: string;
+    readonly graceMs?: number;
+    /** A wrapper command that execs the process. */
+    readonly through?: readonly string[];
+  },
 ): Promise<HolderProcess> {
-  const [program = "", ...before] = DIE_WITH_PARENT;
+  const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
   const child = new Deno.Command(program, {
-    args: [...before, Deno.execPath(), "run", "--no-prompt", "--quiet", "-A", PROGRAM, place, name, mode],
+    args: [...before, "run", "--no-prompt", "--quiet", "-A", PROGRAM, place, name, mode, `${graceMs}`],
     stdin: "null",
     stdout: "piped",
     stderr: "inherit",
   }).spawn();
-  const reader = child.stdout.getReader();
-  const { value } = await reader.read();
-  const token = Number(new TextDecoder().decode(value));
-  if (!Number.isSafeInteger(token) || token === 0) throw new Error("the holder process got no lock");
-  const kill = () => {
+  let output = "";
+  const reading = child.stdout.pipeThrough(new TextDecoderStream())
+    .pipeTo(new WritableStream({ write: (text) => void (output += text) }));
+  const printed = () => output.split("\n").slice(0, -1).map(Number);
+  const token = await eventually("the holder process has its lock", () => printed()[0], 30_000);
+  const kill = (signal: Deno.Signal = "SIGKILL") => {
     try {
-      child.kill("SIGKILL");
+      child.kill(signal);
     } catch (error) {
       // The process has already exited.
       if (!(error instanceof TypeError)) throw error;
@@ -43,11 +54,16 @@ export async function startHolderProcess(
   return {
     token,
     pid: child.pid,
+    get lostMs() {
+      const [, bootMs] = printed();
+      using libc = Libc.open();
+      return bootMs && bootMs - libc.bootMs() + performance.now();
+    },
     kill,
     [Symbol.asyncDispose]: async () => {
       kill();
       await child.status;
-      await reader.cancel();
+      await reading;
     },
   };
 }

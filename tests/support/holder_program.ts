@@ -1,17 +1,25 @@
 /**
- * Acquires a lock, prints the token, and holds the lock until killed: `holder_program.ts TARGET NAME MODE`.
- * TARGET is a daemon URL or a lock directory.
+ * Holds a lock until killed: `holder_program.ts TARGET NAME MODE GRACE_MS`. TARGET is a lock directory or a
+ * comma-separated list of daemon URLs. Prints the token, and the time since boot if the lock is lost.
  *
  * @module
  */
+import { Libc } from "../../ffi/libc.ts";
 import { connect, type ModeName, openDirectory } from "../../mod.ts";
 
-const [place = "", name = "", mode] = Deno.args;
+const [place = "", name = "", mode, graceMs] = Deno.args;
+const grace = Number(graceMs);
+const libc = Libc.open();
 const client = place.includes("://")
-  ? await connect(place, { grace: 0, name: "holder", pid: Deno.pid, reconnect: false })
+  ? await connect(place.split(","), {
+    grace,
+    name: "holder",
+    pid: Deno.pid,
+    ...grace === 0 && { reconnect: false },
+  })
   : await openDirectory(place, { name: "holder" });
 const lock = await client.acquire(name, { mode: mode as ModeName });
-console.log(lock.token);
+console.log(`${lock.token}`);
+lock.signal.addEventListener("abort", () => console.log(`${libc.bootMs()}`));
 // Keep the process alive even without an open connection.
 setInterval(() => {}, 60_000);
-await client.closed;

@@ -5,30 +5,15 @@
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
-
-/** The compatibility matrix [P-22]. */
-export const COMPATIBILITY: Readonly<Record<Mode, string>> = {
-  NL: "NL CR CW PR PW EX",
-  CR: "NL CR CW PR PW",
-  CW: "NL CR CW",
-  PR: "NL CR PR",
-  PW: "NL CR",
-  EX: "NL",
-};
-
-const PAIRS = new Set(
-  Object.entries(COMPATIBILITY).flatMap(([one, others]) =>
-    others.split(" ").map((other) => `${one} ${other}`)
-  ),
-);
+import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 
 export function areCompatible(one: Mode, other: Mode): boolean {
-  return PAIRS.has(`${one} ${other}`);
+  return COMPATIBLE_MODES[one].includes(other);
 }
 
 /** Whether `mode` conflicts only with modes that `than` also conflicts with [P-38]. */
 export function isNoStronger(mode: Mode, than: Mode): boolean {
-  return COMPATIBILITY[than].split(" ").every((friend) => areCompatible(mode, friend as Mode));
+  return COMPATIBLE_MODES[than].every((other) => areCompatible(mode, other));
 }
 
 /** Acquire parameters. Times are in ms; Infinity means no limit. */

@@ -31,8 +31,8 @@ function ip(...args: string[]): boolean {
 }
 
 /** Runs `ip` with space-separated arguments, and throws on failure. */
-export function mustIp(line: string): void {
-  if (!ip(...line.split(" "))) throw new Error(`Cannot do: ip ${line}`);
+function mustIp(line: string): void {
+  if (!ip(...line.split(" "))) throw new Error(`Command failed: ip ${line}`);
 }
 
 /** A network namespace. */
@@ -98,6 +98,22 @@ export class NetNamespaces implements Disposable {
         heal: () => mustIp(`link set ${link} up`),
       };
     });
+  }
+
+  /**
+   * Silently drops traffic between each of `isolated` and all other namespaces, replacing any earlier
+   * partition. The test process can still reach every namespace.
+   */
+  partition(isolated: readonly NetNamespace[]): void {
+    for (const [index, from] of this.all.entries()) {
+      const neighbours = `-n dls-${this.#mark}-${index} neigh`;
+      mustIp(`${neighbours} flush dev net nud permanent`);
+      for (const to of this.all) {
+        if (to === from || !(isolated.includes(from) || isolated.includes(to))) continue;
+        // No interface has this address.
+        mustIp(`${neighbours} replace ${to.host} lladdr 02:00:00:00:00:01 dev net nud permanent`);
+      }
+    }
   }
 
   [Symbol.dispose](): void {

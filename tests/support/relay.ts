@@ -1,11 +1,11 @@
 /**
- * A TCP proxy for injecting network faults between a client and a daemon.
+ * A TCP proxy for injecting network faults between a client and a daemon, or a daemon and etcd.
  *
  * @module
  */
 import { connect, createServer, type Server, type Socket } from "node:net";
 
-/** Forwards a local port to the daemon's port. */
+/** Forwards a local port to the server's port. */
 export class Relay implements Disposable {
   readonly #server: Server;
   readonly #sockets = new Set<Socket>();
@@ -41,7 +41,7 @@ export class Relay implements Disposable {
     return address !== null && typeof address === "object" ? address.port : 0;
   }
 
-  /** Silently stops forwarding in both directions, like a network partition. */
+  /** Silently stops forwarding on existing connections, in both directions. */
   freeze(): void {
     for (const socket of this.#sockets) {
       socket.unpipe();
@@ -54,15 +54,26 @@ export class Relay implements Disposable {
     this.#muted = connections;
   }
 
+  /** Silently drops all traffic, including on new connections. */
+  partition(): void {
+    this.mute();
+    this.freeze();
+  }
+
+  /** Ends a partition. Existing connections are closed, and new ones are forwarded. */
+  heal(): void {
+    this.mute(0);
+    this.cut();
+  }
+
   /** Drops a connection's responses once the client has sent `word`. */
   dropResponsesAfter(word: string): void {
     this.#dropTrigger = word;
   }
 
-  /** Closes only the daemon's side, leaving the client with a half-open connection. */
+  /** Closes only the server's side, leaving the client with a half-open connection. */
   closeServerSide(): void {
-    this.mute();
-    this.freeze();
+    this.partition();
     for (const far of this.#serverSockets) {
       far.removeAllListeners("close");
       far.destroy();

@@ -4,16 +4,15 @@
  * @module
  */
 import { Timers } from "../../server/runtime/deadlines.ts";
-import { Libc } from "../../ffi/libc.ts";
 import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
 import { type Observer, observers, Sessions, type SessionsOptions } from "../../server/session/sessions.ts";
 import type { Session, SessionListener } from "../../server/session/session.ts";
 import { LockCounters } from "../../server/observe/counters.ts";
 import { NameClasses } from "../../server/observe/name_classes.ts";
-import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
-import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
+import type { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import type { Effect } from "../../server/store/store.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
+import { BENCH_START_MS, StoreBench } from "./store_bench.ts";
 
 /** Limits that no test reaches by accident. */
 const HIGH_LIMITS = {
@@ -37,23 +36,18 @@ export class SessionBench implements Disposable {
   readonly tally = new LockCounters(new NameClasses([{ prefix: "job/", className: "jobs" }]));
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
-  epochMs = 1_780_272_000_000;
-  readonly #libc = Libc.open();
-  readonly #directory = Deno.makeTempDirSync({ prefix: "distrilock-session-" });
+  epochMs = BENCH_START_MS;
+  readonly #directory = new StoreBench();
   #ids = 0;
 
   constructor(
     limits: Partial<SessionsOptions["limits"]> = {},
     readonly gate: Gate = OPEN_GATE,
-    onlookers: readonly Observer[] = [],
+    extraObservers: readonly Observer[] = [],
   ) {
-    Deno.mkdirSync(`${this.#directory}/${PRIVATE_DIRECTORY}`);
     const clock = { now: () => this.nowMs, wallMs: () => this.epochMs + this.nowMs };
-    this.store = DirectoryStore.local({
-      calls: this.#libc,
-      libc: this.#libc,
-      directory: this.#directory,
-      effects: (effect) => this.sessions.deliver(effect),
+    const wiring = {
+      effects: (effect: Effect) => this.sessions.deliver(effect),
       clock,
       timers: this.#storeTimers,
       limits: {
@@ -64,8 +58,8 @@ export class SessionBench implements Disposable {
         idleFilesMax: 10,
       },
       daemon: "bench",
-      keepFiles: false,
-    });
+    };
+    this.store = this.#directory.daemon({ wiring }).store;
     this.sessions = new Sessions({
       store: this.store,
       clock,
@@ -75,7 +69,7 @@ export class SessionBench implements Disposable {
       newSecret: () => `secret of s${this.#ids + 1}`,
       limits: { ...HIGH_LIMITS, ...limits },
       audit: (event, fields) => this.audited.push([event, fields]),
-      observer: observers(this.tally, ...onlookers),
+      observer: observers(this.tally, ...extraObservers),
     });
   }
 
@@ -113,8 +107,7 @@ export class SessionBench implements Disposable {
 
   [Symbol.dispose](): void {
     this.store.close();
-    this.#libc[Symbol.dispose]();
-    Deno.removeSync(this.#directory, { recursive: true });
+    this.#directory[Symbol.dispose]();
   }
 }
 

@@ -14,7 +14,7 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { Acquire, Effect, Fenced, Granted, SessionId } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 import { openStandaloneStore } from "../../server/store/standalone/open_store.ts";
-import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
+import { DirectoryStore, type LocalStoreOptions } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
 import type { Adopted } from "../../server/store/store.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
@@ -40,6 +40,8 @@ export interface BenchOptions {
   readonly lanes?: number;
   /** Intercepts the daemon's file calls. */
   readonly wrap?: (calls: FileCalls) => FileCalls;
+  /** Connects the store to an enclosing fixture, which then drives it. */
+  readonly wiring?: Pick<LocalStoreOptions, "effects" | "clock" | "timers" | "limits" | "daemon">;
 }
 
 /** Overrides for the default acquire: name `x`, no waiting, session `s`. */
@@ -173,7 +175,15 @@ export class BenchDaemon {
     };
     const effects = (effect: Effect) => this.effects.push(effect);
     const { timers } = this;
-    const common = { directory, effects, clock, timers, limits, daemon: `daemon-${index}` };
+    const common = {
+      directory,
+      effects,
+      clock,
+      timers,
+      limits,
+      daemon: `daemon-${index}`,
+      ...options.wiring,
+    };
     const { calls } = this;
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const saving = options.saves ? { log, boot: bench.boot, bootMs: () => bench.nowMs } : undefined;

@@ -8,16 +8,13 @@ import { Timers } from "../../server/runtime/deadlines.ts";
 import { type Log, SILENT_LOG } from "../../server/runtime/log.ts";
 import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
-import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
-import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
+import type { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import { StandaloneStore } from "../../server/store/standalone/standalone_store.ts";
 import type { LockEvent } from "../../server/lock/commands.ts";
 import type { SessionId, Store, StoreEffect } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
-import { type InlineWorkerPool, openedDirect } from "./inline_worker_pool.ts";
-import { inlineNfsStore } from "./inline_nfs_store.ts";
 import { yieldEventLoop } from "./event_loop.ts";
-import { LIBC, UNSYNCED_LIBC } from "./store_bench.ts";
+import { BENCH_START_MS, StoreBench } from "./store_bench.ts";
 
 const LIMITS = {
   locksPerSessionMax: 1_000,
@@ -25,12 +22,8 @@ const LIMITS = {
   queueLengthMax: 1_000,
   locksMax: 2_000,
 };
-/** The simulated NFS server's lease time. */
-const LEASE_MS = 10_000;
 /** Wall clock skew between daemons on etcd. */
 export const CLOCK_SKEW_MS = 120_000;
-/** 2026-06-01T00:00:00Z. */
-const EPOCH_MS = 1_780_272_000_000;
 
 /** Stores with a manual clock and recorded effects. */
 export abstract class StoreStage implements AsyncDisposable {
@@ -38,7 +31,7 @@ export abstract class StoreStage implements AsyncDisposable {
   nowMs = 0;
   effects: StoreEffect[] = [];
   happenings: LockEvent[] = [];
-  readonly clock = { now: () => this.nowMs, wallMs: () => EPOCH_MS + this.nowMs };
+  readonly clock = { now: () => this.nowMs, wallMs: () => BENCH_START_MS + this.nowMs };
   readonly timers = new Timers();
   readonly #homes = new Map<string, Store>();
 
@@ -95,35 +88,24 @@ const POLL_INTERVAL_MS = 25;
 /** One store on a directory, or several. */
 export class DirectoryStage extends StoreStage {
   readonly stores: readonly [DirectoryStore, ...DirectoryStore[]];
-  readonly #pool: InlineWorkerPool | undefined;
-  readonly #directory: string;
+  readonly #bench: StoreBench;
 
   constructor({ mount, over = "local", daemons = 1, limits }: DirectoryStageOptions = {}) {
     super();
-    const prefix = "distrilock-stage-";
-    this.#directory = Deno.makeTempDirSync(mount ? { prefix, dir: mount } : { prefix });
-    Deno.mkdirSync(`${this.#directory}/${PRIVATE_DIRECTORY}`);
-    const common = {
-      directory: this.#directory,
+    this.#bench = new StoreBench(mount ? [mount] : undefined);
+    const wiring = {
       effects: (effect: StoreEffect) => this.effects.push(effect),
       clock: this.clock,
       timers: this.timers,
       limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10, ...limits },
       daemon: "daemon-0",
     };
-    const calls = mount ? openedDirect(LIBC) : UNSYNCED_LIBC;
-    if (over === "local") {
-      const open = () => DirectoryStore.local({ ...common, calls, libc: LIBC, keepFiles: false });
-      this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
-      return;
-    }
-    const { store, courier } = inlineNfsStore({ ...common, calls, leaseMs: LEASE_MS });
-    this.stores = [store];
-    this.#pool = courier;
+    const open = () => this.#bench.daemon({ over, wiring }).store;
+    this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
   }
 
   settle(): Promise<void> {
-    while (this.#pool?.work()) this.tick();
+    while (this.#bench.daemons.some(({ pool }) => pool?.work())) this.tick();
     const endMs = this.nowMs + (this.stores.length > 1 ? HAND_OVER_MS : 0);
     while (this.nowMs < endMs) {
       this.nowMs += POLL_INTERVAL_MS;
@@ -134,7 +116,7 @@ export class DirectoryStage extends StoreStage {
 
   async [Symbol.asyncDispose](): Promise<void> {
     for (const store of this.stores) await store.close();
-    Deno.removeSync(this.#directory, { recursive: true });
+    this.#bench[Symbol.dispose]();
   }
 }
 

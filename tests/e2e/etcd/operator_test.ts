@@ -21,7 +21,7 @@ import {
 import { eventually, within } from "../../support/eventually.ts";
 import { randomFrom } from "../../support/random.ts";
 import { pause } from "../../support/storm_workload.ts";
-import { PartitionProxy } from "../../support/partition_proxy.ts";
+import { Relay } from "../../support/relay.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
@@ -114,7 +114,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [member] = cluster.members;
     using directory = temporaryDirectory();
-    await using wire = await PartitionProxy.open(Number(new URL(cluster.urls).port));
+    using wire = await Relay.open(Number(new URL(cluster.urls).port));
     const start = (url: string) => startDaemonProcess(directory.path, ["--etcd", url, ...FLAGS]);
     await using cutOff = await start(`http://127.0.0.1:${wire.port}`);
     await using daemon = await start(cluster.urls);
@@ -125,7 +125,7 @@ Deno.test({
     for (const name of ["first", "second"]) {
       await eventually("it waits", async () => (await holder.who(name)).waiting.length === 1);
     }
-    wire.cut();
+    wire.partition();
     // While the daemon's watch is down, one lock is handed over and another is freed without a handover.
     await first.release();
     await second.release();

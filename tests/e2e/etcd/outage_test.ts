@@ -92,7 +92,7 @@ Deno.test({
     next.catch(() => {});
     await pause(300);
     const fromMs = performance.now();
-    for (const wire of storm.places[0]!.wires) wire.cut();
+    for (const wire of storm.places[0]!.wires) wire.partition();
     const lostMs = await within("the holder is told", reported, LONG_MS);
     const { lock, ms } = await within("the next one gets it", next, LONG_MS);
     ok(ms > lostMs, "nobody has it before its holder was told");
@@ -125,7 +125,7 @@ Deno.test({
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
-    for (const wire of storm.places[0]!.wires) wire.cut();
+    for (const wire of storm.places[0]!.wires) wire.partition();
     const health = `http://127.0.0.1:${storm.places[0]!.daemon.httpPort}/readyz`;
     await eventually("it knows", async () => (await fetch(health, { method: "HEAD" })).status === 503);
     await using fresh = await connect(servers);

@@ -6,7 +6,8 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { type Client, connect, LockError } from "../../../client/mod.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
-import { EtcdNetwork, NO_NETWORK } from "../../support/etcd_network.ts";
+import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
+import { NetNamespaces, NO_NAMESPACES } from "../../support/net_namespaces.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { checkHistory, type History, type Hold } from "../../support/history.ts";
 import { pause } from "../../support/storm_workload.ts";
@@ -43,14 +44,14 @@ async function play(client: Client, history: History, isOver: () => boolean): Pr
 }
 
 /** Temporarily isolates the leader while the other members continue without it. */
-async function isolateLeader(network: EtcdNetwork, history: History): Promise<void> {
-  const leader = await network.leader();
+async function isolateLeader(cluster: EtcdCluster, network: NetNamespaces, history: History): Promise<void> {
+  const leader = cluster.members.indexOf(await cluster.leader());
   const fromMs = performance.now();
-  leader.peers("cut");
+  network.partition([network.all[leader]!]);
   // A grant after this time cannot have come from the old leader.
   const isServed = () => history.holds.some((hold) => hold.fromMs > fromMs + 1_000);
   await Promise.all([pause(3_000), eventually("the others grant locks meanwhile", isServed)]);
-  leader.peers("mend");
+  network.partition([]);
   await pause(1_500);
   const times = history.holds.map((hold) => hold.fromMs).filter((ms) => ms > fromMs);
   const gapMs = Math.max(...times.map((ms, index) => ms - (times[index - 1] ?? fromMs)));
@@ -62,13 +63,14 @@ async function isolateLeader(network: EtcdNetwork, history: History): Promise<vo
 Deno.test({
   name:
     "[I-1] [I-2] [I-6] an isolated leader grants nothing and loses no lock; a fully partitioned cluster grants nothing and recovers",
-  ignore: NO_NETWORK !== undefined,
+  ignore: (NO_ETCD ?? NO_NAMESPACES) !== undefined,
   async fn() {
-    await using network = await EtcdNetwork.start();
+    using network = new NetNamespaces(3);
+    await using cluster = await EtcdCluster.start({ spaces: network.all });
     using directory = temporaryDirectory();
     const flags = [
       "--etcd",
-      network.urls,
+      cluster.urls,
       "--etcd-lease",
       `${LEASE_MS}ms`,
       withLimit("etcdCallMs", 1_000),
@@ -85,27 +87,27 @@ Deno.test({
     const playing = Promise.all(clients.map((client) => play(client, history, () => isOver)));
     await pause(500);
 
-    await isolateLeader(network, history);
+    await isolateLeader(cluster, network, history);
     equal(kept.signal.aborted, false);
 
-    for (const member of network.members) member.peers("cut");
+    network.partition(network.all);
     await pause(1_500);
     const cutMs = performance.now();
     await pause(2_500);
     const granted = history.holds.filter((hold) => hold.fromMs > cutMs);
     deepEqual(granted, [], "nothing is granted without a majority");
-    for (const member of network.members) member.peers("mend");
-    const mendMs = performance.now();
+    network.partition([]);
+    const healedMs = performance.now();
     const again = await within(
       "locks are granted again",
       (async () => {
-        while (!history.holds.some((hold) => hold.fromMs > mendMs)) await pause(20);
-        return performance.now() - mendMs;
+        while (!history.holds.some((hold) => hold.fromMs > healedMs)) await pause(20);
+        return performance.now() - healedMs;
       })(),
       LONG_MS,
     );
     console.log(`all members cut off from each other for 4 s: in service ${Math.round(again)} ms after`);
-    equal(kept.signal.aborted, false, "a session with a grace has kept its lock");
+    equal(kept.signal.aborted, false, "a session with a grace period has kept its lock");
     isOver = true;
     await within("the players end", playing, LONG_MS);
     deepEqual(

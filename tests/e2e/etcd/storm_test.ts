@@ -55,7 +55,7 @@ const SURVIVED: Readonly<Record<string, Fault>> = {
   },
   "network cut between a daemon and one member": async ({ places }) => {
     const [wire] = places[0]!.wires;
-    wire!.cut();
+    wire!.partition();
     await pause(FAULT_MS);
     wire!.heal();
   },
