@@ -151,7 +151,7 @@ export class Daemon {
     // Throttled so that clients cannot flood the log with connection errors.
     const throttled = throttledLog(log, resources.use(new Throttle()));
     const afterBatch = () => this.#afterBatch();
-    const commit = () => store.commit?.();
+    const commit = () => store.commit();
     this.#connections = new Connections({
       clock,
       timers,
@@ -280,8 +280,8 @@ export class Daemon {
     this.#connections.batch(() => sessions.disconnect("connected"));
     let timer: ReturnType<typeof setTimeout> | undefined;
     const timedOut = new Promise<void>((resolve) => timer = setTimeout(resolve, STOP_TIMEOUT_MS));
-    let isSettled = !store.settled;
-    const settled = store.settled?.().then(() => isSettled = true);
+    let isSettled = !store.cluster;
+    const settled = store.cluster?.settled().then(() => isSettled = true);
     await Promise.race([Promise.all([empty, this.#ports.settled(), settled]), timedOut]);
     clearTimeout(timer);
     if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });

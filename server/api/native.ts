@@ -287,7 +287,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
           // Another connection may have resumed the session while the bye was deferred.
           if (listener !== this) listener?.disconnect("the session was ended by a bye on another connection");
         };
-        return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
+        return this.#options.sessions.store.cluster?.deferEnd(session.id, end) ? undefined : end();
       }
       case "sessions":
       case "kick":

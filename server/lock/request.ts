@@ -34,9 +34,6 @@ import { CONFLICTS, MODE_BIT } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 
-/** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
-export const WARNING_FRACTION = 1 / 3;
-
 /** See the diagram above. */
 export type RequestState = "waiting" | "admitting" | "held" | "ended";
 
@@ -117,14 +114,6 @@ export class LockRequest implements Timed {
     this.dueMs = now + wanted.waitMs;
     this.ttlMs = wanted.ttlMs ?? Infinity;
     this.id = wanted.request;
-  }
-
-  /** Computes the expiry and warning times after a grant or renewal. The request must not be in a heap. */
-  resetExpiry(now: number): void {
-    const { ttlMs, sinceMs, wanted: { maxHoldMs = Infinity } } = this;
-    this.endsMs = Math.min(now + ttlMs, sinceMs + maxHoldMs);
-    if (this.endsMs === Infinity) return;
-    this.dueMs = Math.max(now, this.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION);
   }
 
   /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
@@ -232,6 +221,8 @@ export interface RestoredRequest {
   readonly mode: Mode;
   readonly isHeld: boolean;
   readonly isConvert: boolean;
+  /** For a lock from a journal: the value read at its grant, or the value that its holder has set since. */
+  readonly value?: ValueBlock | undefined;
   /** When the lock was granted, or the wait began: monotonic milliseconds. */
   readonly sinceMs: number;
 }

@@ -28,7 +28,7 @@ import type {
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText, textFault } from "../../client/protocol/text.ts";
 import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
-import { getOrCreate, take } from "../runtime/portable.ts";
+import { take } from "../runtime/portable.ts";
 import type { Claims } from "./claims.ts";
 import type {
   Acquire,
@@ -41,7 +41,7 @@ import type {
   Renewed,
   SessionId,
 } from "./commands.ts";
-import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { compatible } from "./mode.ts";
 import {
   displayName,
   enclosingSubtrees,
@@ -104,7 +104,13 @@ export class Responder {
     const { session, id, place, places, wanted } = request;
     const fenced: [Fenced, ...Fenced[]] = [toFenced(place)];
     for (let index = 1; index < places.length; index++) fenced.push(toFenced(places[index] as QueueEntry));
-    const grant: { -readonly [F in keyof Granted]: Granted[F] } = { type: "granted", session: session.id, request: id, mode: place.mode, fenced };
+    const grant: { -readonly [F in keyof Granted]: Granted[F] } = {
+      type: "granted",
+      session: session.id,
+      request: id,
+      mode: place.mode,
+      fenced,
+    };
     if (request.endsMs !== Infinity) grant.expires = Math.round(this.#epochMs() + request.endsMs);
     if (wanted.atLeastMs !== undefined || wanted.everyMs !== undefined) {
       Object.assign(grant, termsOf(wanted, this.#epochMs() + request.sinceMs));
@@ -211,23 +217,6 @@ export class Responder {
   /** Emits the success response to a convert request. */
   converted(request: number, { request: { session, id }, mode, token, value }: QueueEntry): void {
     this.#emit({ type: "converted", session: session.id, request, lock: id, mode, token, value });
-  }
-
-  /** Sends `holder` a yield notice on behalf of `waiter`. */
-  notifyYield(holder: QueueEntry, waiter: QueueEntry): void {
-    this.#yield(holder, partyOf(waiter, this.#epochMs()));
-  }
-
-  /** Sends `holder` a yield notice for a waiter at another daemon, whose identity is unknown. */
-  notifyExternalYield(holder: QueueEntry, mode: Mode, now: number): void {
-    const client = { name: "a client of another daemon" };
-    const since = Math.round(this.#epochMs() + now);
-    this.#yield(holder, { session: "unknown", request: 0, mode, since, client });
-  }
-
-  #yield({ request: { session, id, wanted }, resource }: QueueEntry, by: Party): void {
-    const name = pathAt(wanted, resource.name) ?? withoutSlot(resource.name);
-    this.#emit({ type: "yield", session: session.id, lock: id, name, by });
   }
 
   /** Notifies the holder that its lock was lost. `entry` identifies the name that caused the loss. */
@@ -635,64 +624,6 @@ function nameOf({ wanted: { names, paths = names } }: LockShape): string {
 function describeKind({ places, wanted: { paths, slots } }: LockShape): string {
   if (slots !== undefined) return "a semaphore";
   return paths ? "a path lock" : `a lock on ${places.length} names`;
-}
-
-/** Whether `holder` has opted in to yield notices and blocks `waiter`, which requests `mode`. */
-function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry | undefined, mode: Mode): boolean {
-  const { state, wanted } = holder.request;
-  if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
-  if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
-  // Two locks on the same path conflict on both the path and its subtree, so skip the subtree to avoid a
-  // duplicate notice. CR and PW are the exception: they conflict only on the subtree.
-  const { name } = holder.resource;
-  if (!isSubtreeName(name) || !waiter) return true;
-  const other = waiter.request.wanted;
-  return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
-}
-
-/** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
-export function holdersToYield(resource: Resource, mode: Mode, waiter?: QueueEntry): QueueEntry[] {
-  const slots = waiter?.request.wanted.slots;
-  const holders: QueueEntry[] = [];
-  for (const { yielding, heldModes } of slots ? resource.all.withSlots(resource.name, slots) : [resource]) {
-    if (!yielding || (CONFLICTS[mode] & heldModes) === 0) continue;
-    for (const holder of yielding) if (needsYieldNotice(holder, waiter, mode)) holders.push(holder);
-  }
-  return holders;
-}
-
-/** Yields each lock that is due a yield notice, together with its first waiter. */
-export function* locksToYield(
-  locks: Iterable<LockRequest> = [],
-): Generator<readonly [holder: QueueEntry, waiter: QueueEntry]> {
-  // A search may scan thousands of waiters, so equivalent locks share the result. Two waiters are cached
-  // because the first may be the holder's own conversion.
-  const firstTwo = new Map<string, QueueEntry[]>();
-  for (const { wanted, places, state } of locks) {
-    if (!wanted.yieldNotice || state !== "held") continue;
-    for (const holder of places) {
-      const { name } = holder.resource;
-      const key = `${holder.mode} ${name}\0${pathAt(wanted, name)}`;
-      const waiters = getOrCreate(firstTwo, key, () => take(waitersFor(holder), 2));
-      const waiter = waiters.find((place) => place !== holder);
-      if (!waiter) continue;
-      yield [holder, waiter];
-      break;
-    }
-  }
-}
-
-/** Yields the waiters that conflict with `holder`, starting with conversions (including its own). */
-function* waitersFor(holder: QueueEntry): Generator<QueueEntry> {
-  const { conversions, convertingModes, all, name, slot } = holder.resource;
-  const queue = slot === 0 ? holder.resource.queue : all.get(withoutSlot(name))?.queue;
-  const conflicting = CONFLICTS[holder.mode];
-  if (conflicting & convertingModes) {
-    for (const { place, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield place;
-  }
-  for (const place of queue?.inOrder(conflicting) ?? []) {
-    if (slot < (place.request.wanted.slots ?? 1) && needsYieldNotice(holder, place, place.mode)) yield place;
-  }
 }
 
 /** The input of {@link explain}. */

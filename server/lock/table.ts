@@ -18,8 +18,6 @@ import { assert } from "../runtime/assert.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import {
-  holdersToYield,
-  locksToYield,
   type LockTableLimits,
   partyOf,
   refuseConversion,
@@ -37,7 +35,6 @@ import {
   type Break,
   type Convert,
   type EffectSink,
-  INTERNAL_REQUEST_ID,
   type LockCommand,
   type LockEvent,
   type Release,
@@ -47,6 +44,7 @@ import {
   type SessionParams,
   type SetValue,
 } from "./commands.ts";
+import { Expiry } from "./expiry.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import {
@@ -57,7 +55,6 @@ import {
   Resources,
   SessionLocks,
   type Waiter,
-  WARNING_FRACTION,
 } from "./request.ts";
 import {
   describeBreak,
@@ -71,6 +68,7 @@ import {
   withoutSlot,
 } from "./slots.ts";
 import { findCycle, findCycleThrough } from "./wait_graph.ts";
+import { YieldNotices } from "./yield_notices.ts";
 
 /** Options of a lock table. */
 export interface LockTableOptions {
@@ -131,6 +129,8 @@ export class LockTable {
   readonly #claims: Claims;
   readonly #emit: EffectSink;
   readonly #responder: Responder;
+  readonly #yields: YieldNotices;
+  protected readonly expiry: Expiry<LockRequest>;
   readonly #limits: LockTableLimits;
   readonly #epochMs: () => number;
   readonly #deadlines: Deadlines<Waiter>;
@@ -152,6 +152,13 @@ export class LockTable {
     this.#claims = claims;
     this.#emit = effects;
     this.#responder = new Responder(effects, { epochMs, claims: claims });
+    this.#yields = new YieldNotices(effects, epochMs);
+    this.expiry = new Expiry<LockRequest>({
+      deadlines: this.#deadlines,
+      emit: effects,
+      release: (command, now) => this.release(command, now),
+      lose: ({ place }, reason, now) => this.#lose([place], now, reason),
+    });
     this.#limits = limits;
     this.#epochMs = epochMs;
     this.#fileQuotas = new Quotas("lockFilesMax", limits.lockFilesMax ?? Infinity);
@@ -262,15 +269,9 @@ export class LockTable {
       return isHeld;
     }
     request.state = "held";
-    // Both times were rounded when saved, so treat an expiry within 1 ms of the maximum hold as equal to it.
-    const { maxHoldMs = Infinity } = wanted;
-    const lastMs = sinceMs + maxHoldMs;
-    request.endsMs = endsMs > lastMs - 1 ? lastMs : endsMs;
-    const warnedMs = request.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION;
-    request.dueMs = endsMs === Infinity ? Infinity : Math.max(now, warnedMs);
     session.add(request);
     this.lockCount++;
-    if (endsMs !== Infinity) this.#deadlines.add(request);
+    this.expiry.restore(request, endsMs, now);
     this.changed(request);
     return true;
   }
@@ -310,11 +311,7 @@ export class LockTable {
 
   /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
   resendYieldNotices(id: SessionId): void {
-    this.#sendYieldNotices(this.sessions.get(id)?.requests.values());
-  }
-
-  #sendYieldNotices(locks: Iterable<LockRequest> | undefined): void {
-    for (const [holder, waiter] of locksToYield(locks)) this.#responder.notifyYield(holder, waiter);
+    this.#yields.onHold(this.sessions.get(id)?.requests.values());
   }
 
   // Commands
@@ -450,7 +447,7 @@ export class LockTable {
       held.ttlMs = ttlMs;
       return this.#responder.refused(command.session, command.request, refusal);
     }
-    this.resetExpiry(held, now);
+    this.expiry.restart(held, now);
     this.changed(held);
     this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
   }
@@ -606,7 +603,7 @@ export class LockTable {
     if (existing?.state !== "held") return;
     this.#responder.granted(existing, false);
     // Resend yield notices, which the client could not act on before it knew about the grant.
-    this.#sendYieldNotices([existing]);
+    this.#yields.onHold([existing]);
   }
 
   /** Returns an error if the names that are not yet in use would exceed the account's lock file quota. */
@@ -825,10 +822,10 @@ export class LockTable {
     }
     request.session.add(request);
     this.lockCount++;
-    this.resetExpiry(request, now);
+    this.expiry.restart(request, now);
     this.changed(request);
     this.#responder.granted(request, true);
-    if (request.wanted.yieldNotice) this.#sendYieldNotices([request]);
+    if (request.wanted.yieldNotice) this.#yields.onHold([request]);
   }
 
   /** → ADMITTING: the request keeps its reservations while its claims are pending. */
@@ -852,23 +849,13 @@ export class LockTable {
     if (request.hasWaited) return;
     request.hasWaited = true;
     this.#responder.publish("waiting", request);
-    for (const place of request.places) this.#notifyBlockers(place, place.mode);
-  }
-
-  /** Sends yield notices to the holders that block `waiter` from getting `mode`. */
-  #notifyBlockers(waiter: QueueEntry, mode: Mode): void {
-    for (const holder of holdersToYield(waiter.resource, mode, waiter)) {
-      this.#responder.notifyYield(holder, waiter);
-    }
+    this.#yields.onWait(request);
   }
 
   /** Sends yield notices because another daemon is waiting for `name` in `mode`. NL means no waiter. */
   notifyExternalWait(name: string, mode: Mode, now: number): void {
     const resource = this.resources.get(name);
-    if (!resource) return;
-    for (const holder of holdersToYield(resource, mode)) {
-      this.#responder.notifyExternalYield(holder, mode, now);
-    }
+    if (resource) this.#yields.onExternalWait(resource, mode, now);
   }
 
   /**
@@ -916,43 +903,19 @@ export class LockTable {
     this.#claims.closeValue(place.resource.name, how);
   }
 
-  /** Restarts a held lock's expiry timer from `now`. */
-  protected resetExpiry(request: LockRequest, now: number): void {
-    this.#deadlines.remove(request);
-    request.resetExpiry(now);
-    if (request.endsMs !== Infinity) this.#deadlines.add(request);
-  }
-
   /** Handles the deadline of a wait or of a lock. */
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
       this.#responder.timedOut(due, due.waitMs);
       this.#abortConversion(due);
       this.#reevaluate(due.resource, now);
-    } else if (due.state === "held") this.#expireLock(due, now);
+    } else if (due.state === "held") this.expiry.onDue(due, now);
     else {
       this.#responder.timedOut(due, due.wanted.waitMs);
       this.#responder.gaveUp(due);
       this.#end(due, "died");
       for (const { resource } of due.places) this.#reevaluate(resource, now);
     }
-  }
-
-  #expireLock(request: LockRequest, now: number): void {
-    const { endsMs, sinceMs, session, id, wanted: { maxHoldMs = Infinity } } = request;
-    if (request.dueMs < endsMs) {
-      // This was the warning deadline. Reschedule even if the lock is already overdue, so that deadlines are
-      // handled in order.
-      request.dueMs = endsMs;
-      this.#deadlines.add(request);
-      if (now >= endsMs) return;
-      const expiresInMs = Math.max(0, Math.round(endsMs - now));
-      return this.#emit({ type: "expiring", session: session.id, lock: id, expiresInMs });
-    }
-    if (request.isKept) {
-      return this.release({ session: session.id, request: INTERNAL_REQUEST_ID, lock: id }, now);
-    }
-    this.#lose([request.place], now, endsMs === sinceMs + maxHoldMs ? "max-hold" : "expired");
   }
 
   /** Revokes the locks that own these entries, including their other names. */
@@ -1198,7 +1161,7 @@ export class LockTable {
     if (!isFree) {
       if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
       this.#conversionWaits(conversion);
-      return this.#notifyBlockers(conversion.place, conversion.mode);
+      return this.#yields.onWait(conversion);
     }
     const admission = this.#admit(conversion, now);
     const mayWait = admission !== "outside" || waitMs === 0 || !refusal;
@@ -1237,7 +1200,7 @@ export class LockTable {
     this.changed(request);
     this.#responder.converted(id, place);
     this.#responder.publish("converted", request);
-    if (request.wanted.yieldNotice) this.#sendYieldNotices([request]);
+    if (request.wanted.yieldNotice) this.#yields.onHold([request]);
   }
 
   /** Grants the conversions that are no longer blocked, skipping those to the `blocked` modes. */

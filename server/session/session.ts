@@ -395,21 +395,23 @@ export class Session implements Timed {
 
   /** Checks that the store still guarantees the session, and notifies or disconnects the client if not. */
   check(): void {
-    this.#sessions.store.checkSession?.(this.id, this.#sessions.clock.now());
+    this.#sessions.store.cluster?.checkSession(this.id, this.#sessions.clock.now());
   }
 
   /**
    * After EOF, returns a promise to await before ending the session, if commands are pending (see
-   * `Store.deferEnd`). A session with a grace period does not end at EOF, so it never needs to wait.
+   * `Cluster.deferEnd`). A session with a grace period does not end at EOF, so it never needs to wait.
    */
   finalResponses(): Promise<void> | undefined {
     const { promise, resolve } = deferred();
-    return this.graceMs === 0 && this.#sessions.store.deferEnd?.(this.id, resolve) ? promise : undefined;
+    return this.graceMs === 0 && this.#sessions.store.cluster?.deferEnd(this.id, resolve)
+      ? promise
+      : undefined;
   }
 
   /** Backpressure: a promise to await before reading more commands. See `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
-    return this.#sessions.store.backlogOf?.(this.id) ?? this.releasing?.backlog;
+    return this.#sessions.store.backlogOf(this.id) ?? this.releasing?.backlog;
   }
 
   /**
@@ -604,7 +606,7 @@ export class KeptLocks {
     }
     if (this.countOf(session) === 0) return this.#store.endSession(session, now);
     this.#ended.add(session);
-    const revoked = this.#store.revokeSecret?.(session);
+    const revoked = this.#store.revokeSecret(session);
     const { locks, waiting } = this.#store.holdingsOf(session);
     // Cancel from the back of each queue, conversions last, so that no cancellation grants another wait.
     const conversions = new Set(locks.flatMap(({ lock }) => this.#store.conversionsOf(session, lock)));

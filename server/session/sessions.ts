@@ -171,7 +171,7 @@ export class Sessions {
 
   /** Whether shutdown has reached the point where a session unknown here may be resumable elsewhere. */
   get isShuttingDown(): boolean {
-    return this.#hasDisconnected || (this.draining && this.store.isShared === true);
+    return this.#hasDisconnected || (this.draining && this.store.cluster !== undefined);
   }
 
   /** Begins a command, and returns its time. */
@@ -310,8 +310,8 @@ export class Sessions {
    */
   confirm(resume: Resume, options: ResumeOptions, done: (fault?: Fault) => void): void {
     const session = this.resumable(resume, options);
-    if (!session || !this.store.resumed) return done();
-    this.store.resumed(session.id, options.attempt, done);
+    if (!session || !this.store.cluster) return done();
+    this.store.cluster.resumed(session.id, options.attempt, done);
   }
 
   /** A dry run of {@link resume}. */
@@ -359,7 +359,8 @@ export class Sessions {
   readonly deliver = (effect: StoreEffect): void => {
     if (effect.type === "session-gone") return this.#lose(effect);
     const session = this.#sessions.get(effect.session);
-    const wouldWait = session?.triedConverts && "request" in effect && session.triedConverts.delete(effect.request);
+    const wouldWait = session?.triedConverts && "request" in effect &&
+      session.triedConverts.delete(effect.request);
     if (wouldWait && effect.type === "refused" && effect.code === "BUSY") {
       const message = "Cannot wait for the conversion: the server is shutting down. Retry later.";
       effect = {
@@ -497,9 +498,9 @@ export class Sessions {
    * requests, and deadlocks between the two sessions would go undetected.
    */
   survivesDrain(session: Session): boolean {
-    const { isShared, savesSessions } = this.store;
+    const { cluster, savesSessions } = this.store;
     const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
-    return session.graceMs > 0 && (isShared === true || (savesSessions === true && hasNext));
+    return session.graceMs > 0 && (cluster !== undefined || (savesSessions && hasNext));
   }
 
   /** Whether the session may lock and wait now. HTTP waits, unlike HTTP locks, cannot survive a shutdown. */
@@ -529,7 +530,7 @@ export class Sessions {
   disconnect(scope: "idle" | "connected" | "all"): number {
     const isUnconnected = (session?: Session) => session?.transport === "http" && session.graceMs > 0;
     // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
-    const stays = (id: SessionId) => !this.store.isShared && !isUnconnected(this.#sessions.get(id));
+    const stays = (id: SessionId) => !this.store.cluster && !isUnconnected(this.#sessions.get(id));
     if (scope !== "idle") this.store.drain(this.clock.now(), stays);
     this.#hasDisconnected ||= scope !== "idle";
     let remaining = 0;
@@ -607,7 +608,7 @@ export class Sessions {
     const { listener, id, pendingResponses } = session;
     // While responses are pending, count kept locks too: the client may not have seen its release succeed.
     const used = pendingResponses.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
-    if (used > 0 && this.store.leaveSession?.(id)) this.#forget(session, true);
+    if (used > 0 && this.store.leaveSession(id)) this.#forget(session, true);
     else session.end();
     listener?.disconnect();
   }
@@ -924,7 +925,7 @@ export function adoptSession(
 ): boolean {
   const { store } = sessions;
   const id = session as SessionId;
-  if ((sessions.isShuttingDown && store.isShared) || !store.adoptSession || sessions.find(id)) return false;
+  if ((sessions.isShuttingDown && store.cluster) || sessions.find(id)) return false;
   const isAuthentic = (digest: string, subject: string) =>
     (isKnown || isDigestOf(digest, text)) && subject === access.subject;
   store.adoptSession(

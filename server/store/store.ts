@@ -97,17 +97,42 @@ export interface Holdings {
   readonly waiting: readonly number[];
 }
 
+/** The operations of a store whose sessions can move between running daemons. */
+export interface Cluster {
+  /** Returns the name of the other daemon that serves a session. */
+  daemonOf(session: SessionId): string | undefined;
+  /**
+   * Records the resume of a local session, so that other daemons reject earlier attempts. Then calls `done`,
+   * with an error if the store is unavailable. If another daemon has adopted the session, `session-gone` is
+   * emitted first.
+   */
+  resumed(session: SessionId, attempt: number, done: (fault: Fault | undefined) => void): void;
+  /**
+   * Emits `lost` or `session-gone` if the session's locks are no longer guaranteed.
+   */
+  checkSession(session: SessionId, now: number): void;
+  /**
+   * Calls `end` once the session's pending commands have completed, so that a `set` or `release` sent just
+   * before `bye` or EOF is not dropped. Returns false if no command is pending.
+   */
+  deferEnd(session: SessionId, end: () => void): boolean;
+  /** Resolves when no command is in progress. */
+  settled(): Promise<void>;
+}
+
 /** Stores locks and sessions. Times are monotonic milliseconds. */
 export interface Store {
   /** The mechanism that enforces mutual exclusion. */
   readonly guarantee: Guarantee;
+  /** Present if other daemons can adopt sessions that have a grace period while this daemon is running. */
+  readonly cluster?: Cluster;
   /** Whether the store can currently process requests. */
   readonly available: boolean;
   /**
    * A human-readable description of a current problem, which may be set even while the store is available.
    * Never contains lock names. Too slow for the hot path.
    */
-  readonly trouble?: string | undefined;
+  readonly trouble: string | undefined;
   /** When {@link tick} has something to do, or Infinity. */
   readonly nextDueMs: number;
   /** The number of locks held by this daemon's sessions. */
@@ -132,27 +157,15 @@ export interface Store {
   holdingsOf(session: SessionId): Holdings;
   /** Looks up one lock of {@link holdingsOf} without building the whole list. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
-  /** Returns a session's locks and waits with their start times, for metrics. */
+  /** Returns a session's locks and waits with their start times, after {@link adoptSession}. */
   restoredRequestsOf(session: SessionId): readonly RestoredRequest[];
   /** Returns the request ids of a lock's pending conversions. */
   conversionsOf(session: SessionId, lock: number): readonly number[];
   /**
-   * Returns the value block of a restored lock: the value read at its grant, or the value that its holder has
-   * set since. Only present with {@link savesSessions}.
-   */
-  valueBlockOf?(session: SessionId, lock: number): ValueBlock | undefined;
-  /**
    * Applies backpressure. If the session has too many pending commands, returns a promise to await before
-   * reading more. Callers check after every command. Absent in a mostly synchronous store.
+   * reading more. Callers check after every command.
    */
-  backlogOf?(session: SessionId): Promise<void> | undefined;
-  /**
-   * Calls `end` once the session's pending commands have completed, so that a `set` or `release` sent just
-   * before `bye` or EOF is not dropped. Returns false if no command is pending.
-   */
-  deferEnd?(session: SessionId, end: () => void): boolean;
-  /** Returns the name of the other daemon that serves a session. Absent if the store cannot know. */
-  daemonOf?(session: SessionId): string | undefined;
+  backlogOf(session: SessionId): Promise<void> | undefined;
   /** Returns a name's value if it can be read synchronously and without locking. */
   knownValue(name: string): ValueBlock | undefined;
   /** Counts a session's locks and waits separately. */
@@ -168,17 +181,14 @@ export interface Store {
     now: number,
     terms?: SessionParams,
   ): void;
-  /** Whether other daemons can adopt sessions that have a grace period while this daemon is running. */
-  readonly isShared?: boolean;
-  /** Whether sessions that have a grace period survive a restart of this daemon. */
-  readonly savesSessions?: boolean;
+  /** Whether sessions that have a grace period are journaled, to survive a restart of this daemon. */
+  readonly savesSessions: boolean;
   /**
    * Takes over a session from another daemon and charges it to `account`. Requires that `isAuthentic` accepts
    * the stored digest and subject, that the client `isConnected`, and that there has been no later `attempt`.
-   * Calls `done` asynchronously, with undefined if the session is unknown or authentication fails. Absent if
-   * sessions do not survive their daemon.
+   * Calls `done` asynchronously, with undefined if the session is unknown or authentication fails.
    */
-  adoptSession?(
+  adoptSession(
     session: SessionId,
     caller: {
       readonly attempt: number;
@@ -189,34 +199,22 @@ export interface Store {
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void;
   /**
-   * Records the resume of a local session, so that other daemons reject earlier attempts. Then calls `done`,
-   * with an error if the store is unavailable. If another daemon has adopted the session, `session-gone` is
-   * emitted first. Absent if sessions cannot move between running daemons.
-   */
-  resumed?(session: SessionId, attempt: number, done: (fault: Fault | undefined) => void): void;
-  /**
    * Returns the remaining lease validity: how long the session's current and future locks stay safe if the
    * store's server never responds again. Until then, none is granted elsewhere unless this session is
    * notified of the loss. Infinity if the local kernel enforces the locks.
    */
   validForMs(session: SessionId, now: number): number;
   /**
-   * Emits `lost` or `session-gone` if the session's locks are no longer guaranteed. Absent if they always
-   * are.
-   */
-  checkSession?(session: SessionId, now: number): void;
-  /**
    * Leaves a session in the store at shutdown, so that its client can resume it elsewhere, or at least rely
    * on its locks for the grace period. Returns false if neither is possible, in which case the caller must
-   * end the session. The caller then calls {@link close} or, if the store supports {@link adoptSession},
-   * makes no further calls for the session.
+   * end the session. After true, the caller makes no further calls for the session.
    */
-  leaveSession?(session: SessionId): boolean;
+  leaveSession(session: SessionId): boolean;
   /**
    * Prevents any daemon from resuming an ended session that only remains for its minimum holds. {@link
-   * endSession} is called later. Absent if sessions do not survive their daemon.
+   * endSession} is called later.
    */
-  revokeSecret?(session: SessionId): ReturnType<Store["endSession"]>;
+  revokeSecret(session: SessionId): ReturnType<Store["endSession"]>;
   /**
    * Removes a session with its locks and waits, and emits no response. An asynchronous store returns a
    * promise that resolves once the locks are free, or to an error after a few seconds.
@@ -260,10 +258,8 @@ export interface Store {
   drain(now: number, isExempt?: (session: SessionId) => boolean): void;
   /** Does all work that is due. */
   tick(now: number): void;
-  /** Resolves when no command is in progress. Absent in a synchronous store. */
-  settled?(): Promise<void>;
-  /** Persists the state that must survive a restart. Call before sending responses. Absent for etcd. */
-  commit?(): void;
+  /** Persists the state that must survive a restart. Call before sending responses. */
+  commit(): void;
   /** Closes the store and its locks. No effects follow. Resolves once closing has completed or failed. */
   close(): Promise<void>;
 }

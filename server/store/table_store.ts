@@ -181,7 +181,7 @@ export class TableStore extends LockTable implements Store {
     const isBehind = (this.#renewing.get(held)?.heapIndex ?? -1) !== -1;
     if (ttlMs <= held.ttlMs && !isBehind) return super.renew(command, now);
     // Restart the current TTL so that the lock does not expire during the write.
-    this.resetExpiry(held, now);
+    this.expiry.restart(held, now);
     const message = `Cannot change the TTL of lock ${lock}: the NFS server is not responding. Retry later.`;
     const run = () => this.#emit({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
     const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
@@ -373,17 +373,16 @@ export class TableStore extends LockTable implements Store {
   }
 
   restoredRequestsOf(session: SessionId): RestoredRequest[] {
-    return this.sessions.get(session)?.restoredRequests() ?? [];
+    const restored = this.sessions.get(session)?.restoredRequests() ?? [];
+    return restored.map((each) => {
+      const place = this.lockOf({ session, lock: each.request })?.place;
+      return { ...each, value: place?.valueOpen ? this.#arbiter.value(place.resource.name) : place?.value };
+    });
   }
 
   conversionsOf(session: SessionId, lock: number): number[] {
     const conversion = this.lockOf({ session, lock })?.conversion;
     return conversion ? [conversion.id] : [];
-  }
-
-  valueBlockOf(session: SessionId, lock: number): ValueBlock | undefined {
-    const place = this.lockOf({ session, lock })?.place;
-    return place?.valueOpen ? this.#arbiter.value(place.resource.name) : place?.value;
   }
 
   knownValue(name: string): ValueBlock | undefined {

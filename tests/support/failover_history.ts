@@ -194,7 +194,7 @@ function act(player: SimulatedClient, random: Random, now: number): void {
 
 /** Abandons a session as if its lease renewal had timed out, and sometimes expires the lease. */
 function abandonSession({ etcd }: FakeEtcdStage, player: SimulatedClient, random: Random): void {
-  player.store.checkSession?.(player.id, Infinity);
+  player.store.cluster?.checkSession(player.id, Infinity);
   const lease = etcd.entries.get(`t/s/${player.id}`)?.lease;
   if (player.isGone && lease !== undefined && random(3) === 0) etcd.endLease(lease);
 }
@@ -205,7 +205,7 @@ async function move(stage: FakeEtcdStage, player: SimulatedClient, random: Rando
   player.isMoving = true;
   player.isGone = false;
   const there = stage.stores[random(3)] as Store;
-  if (there === player.store || random(2) === 0) player.store.leaveSession?.(player.id);
+  if (there === player.store || random(2) === 0) player.store.leaveSession(player.id);
   player.beliefs.clear();
   player.converts.clear();
   player.store = there;

@@ -27,7 +27,7 @@ export function adopt(
   session = "a",
 ): Promise<Adopted | undefined | Fault> {
   const asker = { attempt, isAuthentic: (known: string) => known === digest, isConnected: () => true };
-  return new Promise((resolve) => store.adoptSession?.(session as SessionId, asker, resolve));
+  return new Promise((resolve) => store.adoptSession(session as SessionId, asker, resolve));
 }
 
 /** Yields to other tasks `count` times. */

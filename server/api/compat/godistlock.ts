@@ -177,7 +177,11 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     this.#channel.send(line);
   }
 
-  #completePending(effect: Effect & { readonly request: number }, pending: PendingCommand, line: string): void {
+  #completePending(
+    effect: Effect & { readonly request: number },
+    pending: PendingCommand,
+    line: string,
+  ): void {
     const { request } = effect;
     if (this.#waits.get(pending.lock) === request) this.#waits.delete(pending.lock);
     if (this.#pendingChecks.get(pending.lock) === request) this.#pendingChecks.delete(pending.lock);
@@ -229,7 +233,8 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
     const request = this.#pending.size === 0
- ? undefined : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
+      ? undefined
+      : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
     if (request !== undefined) {
       this.#blocked = { ...Promise.withResolvers<void>(), request, command };
       return;
@@ -258,7 +263,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #onLost({ name, lock }: Effect & { readonly type: "lost" }): void {
     if (this.#held.get(name)?.lock === lock) this.#held.delete(name);
     // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
-    if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
+    if (this.#sessions.store.cluster && this.#session?.validForMs === 0) this.disconnect();
     this.#hasLost = true;
   }
 

@@ -237,7 +237,7 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
       case "lost":
         if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
         // An etcd outage loses all locks, and disconnecting is the only way to signal that here [L-10].
-        if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
+        if (this.#sessions.store.cluster && this.#session?.validForMs === 0) this.disconnect();
         return;
       default:
         // This protocol has no representation for the remaining effects.

@@ -260,8 +260,8 @@ export class HttpLocks {
     }
     const [session = ""] = id.split(".", 1);
     const { store } = this.#context.sessions;
-    const daemon = store.daemonOf?.(session as SessionId);
-    if (daemon === undefined) return notHeld(id, { isAlone: store.daemonOf !== undefined });
+    const daemon = store.cluster?.daemonOf(session as SessionId);
+    if (daemon === undefined) return notHeld(id, { isAlone: store.cluster !== undefined });
     return badRequest(`Lock ${JSON.stringify(id)} is held on server ${daemon}. Send the request there.`);
   }
 
@@ -387,15 +387,15 @@ export class HttpLocks {
     const session = this.#newSession({ caller, profile: undefined }, { before });
     // Rely on the recovery result, not on the holdings: a closed session can still have minimum holds.
     if (!await session.recovered) return;
-    const { locks } = store.holdingsOf(session.id as SessionId);
+    const locks = store.restoredRequestsOf(session.id as SessionId).filter(({ isHeld }) => isHeld);
     if (locks.length === 0) return session.end();
-    for (const { lock: request } of locks) {
+    for (const { request, value } of locks) {
       const granted = Promise.reject(new Error("The lock was granted by another daemon."));
       granted.catch(() => {});
       const { account } = caller;
       const unknownFields = { ttlMs: undefined, replay: undefined, onEnd: undefined };
       const entry = this.#add({ session, request, granted, account, ...unknownFields });
-      entry.value = store.valueBlockOf?.(session.id as SessionId, request);
+      entry.value = value;
     }
   }
 

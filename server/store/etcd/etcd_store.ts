@@ -34,8 +34,6 @@ import { Quotas } from "../../runtime/quotas.ts";
 import {
   describeRequest,
   explain,
-  holdersToYield,
-  locksToYield,
   type LockTableLimits,
   nameState,
   parseCompletionRecord,
@@ -64,6 +62,8 @@ import {
   type SessionId,
   type SetValue,
 } from "../../lock/commands.ts";
+import { Expiry } from "../../lock/expiry.ts";
+import { YieldNotices } from "../../lock/yield_notices.ts";
 import { covers } from "../../lock/mode.ts";
 import { modeAt } from "../../lock/paths.ts";
 import {
@@ -93,6 +93,7 @@ import {
 import { type Cycle, findCycle } from "../../lock/wait_graph.ts";
 import {
   type Adopted,
+  type Cluster,
   CONGESTION_POLL_MS,
   type Holdings,
   listNames,
@@ -210,9 +211,16 @@ const QUEUED_MS_MAX = 60_000;
 type BreakAttempts = Map<string, { readonly party: Party; isDone: boolean }>;
 
 /** The store on an etcd cluster. */
-export class EtcdStore implements Store {
+export class EtcdStore implements Store, Cluster {
   readonly guarantee: Guarantee = "quorum";
-  readonly isShared = true;
+  readonly cluster: Cluster = this;
+  readonly savesSessions = false;
+  readonly #expiry: Expiry<LocalRequest>;
+  readonly #yields = new YieldNotices(
+    (effect) => this.#emit(effect),
+    () => this.#epochMs,
+    (lock) => !!this.#localOf(lock),
+  );
   isCongested?: (session: SessionId) => boolean;
   readonly #options: EtcdStoreOptions;
   readonly #work: BackgroundWork;
@@ -268,6 +276,12 @@ export class EtcdStore implements Store {
     this.#used = new Quotas("locksMax", options.limits.locksMax ?? Infinity);
     // etcd responses arrive outside batches, so a new deadline must wake the daemon.
     this.#deadlines = new Heap(wake);
+    this.#expiry = new Expiry<LocalRequest>({
+      deadlines: this.#deadlines,
+      emit: (effect) => this.#emit(effect),
+      release: (command) => this.release(command),
+      lose: (lock, reason) => this.#expire(lock, reason),
+    });
     this.#clocks.set(host.clock, host.zeroMs);
     const work = this.#work = new BackgroundWork(runningOf(options.clock), times.backoffMs, onBroken);
     const layout = this.#layout = new Layout(prefix);
@@ -532,7 +546,7 @@ export class EtcdStore implements Store {
   #grant(request: LocalRequest): void {
     request.state = "held";
     this.#lockCount++;
-    request.grantedMs = this.#now;
+    request.sinceMs = this.#now;
     this.#resetExpiry(request);
     this.#respondToAcquire(request, granted(request, this.#epochMs));
     this.#notifyNewHolder(request);
@@ -1259,11 +1273,11 @@ export class EtcdStore implements Store {
 
   /** Builds the value of a lock's key. Pass `token` only if it differs from the key's create revision. */
   #valueOf(lock: LocalRequest, token: number | undefined): RequestValue {
-    const { wanted, ttlMs, grantedMs, endsMs, isKept } = lock;
+    const { wanted, ttlMs, sinceMs, endsMs, isKept } = lock;
     return requestValue({ ...wanted, ttlMs: ttlMs === Infinity ? undefined : ttlMs }, {
-      ...this.#momentAt(grantedMs),
-      lifeMs: endsMs === Infinity ? undefined : endsMs - grantedMs,
-      heldMs: wanted.maxHoldMs === undefined ? undefined : Math.floor(this.#now - grantedMs),
+      ...this.#momentAt(sinceMs),
+      lifeMs: endsMs === Infinity ? undefined : endsMs - sinceMs,
+      heldMs: wanted.maxHoldMs === undefined ? undefined : Math.floor(this.#now - sinceMs),
       token,
       isKept: isKept || undefined,
     });
@@ -1520,7 +1534,7 @@ export class EtcdStore implements Store {
     }
     const { terms: { graceMs, sinceMs } } = session;
     const kept = [...session.requests.values()].filter(({ isKept }) => isKept)
-      .map(({ id, grantedMs, wanted: { atLeastMs = 0 } }) => [id, grantedMs + atLeastMs] as const);
+      .map(({ id, sinceMs, wanted: { atLeastMs = 0 } }) => [id, sinceMs + atLeastMs] as const);
     return { client: session.client, graceMs, sinceWallMs: sinceMs, lost, kept: new Map(kept) };
   }
 
@@ -1549,7 +1563,7 @@ export class EtcdStore implements Store {
     request.isKept = value.isKept ?? false;
     request.isAnswered = true;
     this.#lockCount++;
-    request.grantedMs = now - ageMs;
+    request.sinceMs = now - ageMs;
     // The client may have missed the grant, so restore the value blocks too.
     this.#copyGrant(request, known);
     // Restart the TTL, because the client could not renew during the failover.
@@ -1921,7 +1935,7 @@ export class EtcdStore implements Store {
     else if (begun) this.#observedMs.delete(begun);
     switch (event.what) {
       case "waiting":
-        for (const place of event.request.places) this.#notifyHolders(place, place.mode);
+        this.#yields.onWait(event.request);
         this.#scheduleOverdueCleanup(event.request);
         return this.#responses.publish("waiting", event.request);
       case "granted": {
@@ -1942,7 +1956,7 @@ export class EtcdStore implements Store {
       case "ended":
         return this.#onLockEnded(event);
       case "converting":
-        this.#notifyHolders(event.conversion.place, event.conversion.mode);
+        this.#yields.onWait(event.conversion);
         this.#responses.publish("waiting", event.conversion.request);
         return this.#scheduleOverdueCleanup(event.conversion);
       case "converted": {
@@ -2108,14 +2122,9 @@ export class EtcdStore implements Store {
     } else if (state !== "held") this.#withdraw(request, refusal, { acceptsGrant: true });
   }
 
-  /** Sends yield notices to the local holders that block `waiter` and have opted in. */
-  #notifyHolders(waiter: QueueEntry, mode: QueueEntry["mode"]): void {
-    for (const holder of holdersToYield(waiter.resource, mode, waiter)) this.#notifyHolder(holder, waiter);
-  }
-
   resendYieldNotices(id: SessionId): void {
     const locks = this.#mirror.sessions.get(id)?.locks.requests.values();
-    for (const pair of locksToYield(locks)) this.#notifyHolder(...pair);
+    this.#yields.onHold(locks);
   }
 
   /**
@@ -2128,13 +2137,7 @@ export class EtcdStore implements Store {
     const known = this.#mirror.requests.get(key);
     // A token that differs from the create revision indicates a downgrade, which blocks no new waiters.
     if (known?.place.token !== token || known.place.mode !== mode || token !== created) return;
-    for (const pair of locksToYield([known])) this.#notifyHolder(...pair);
-  }
-
-  #notifyHolder(holder: QueueEntry, waiter: QueueEntry): void {
-    if (!this.#localOf(holder.request)) return;
-    this.#responses.notifyYield(holder, waiter);
-    this.#emit(this.#lastEffect as Effect);
+    this.#yields.onHold([known]);
   }
 
   /** Returns the local counterpart of a mirrored request, or undefined if another daemon serves it. */
@@ -2369,15 +2372,7 @@ export class EtcdStore implements Store {
   #lockDue(lock: LocalRequest, now: number): void {
     // A release is already in progress.
     if (lock.isLeaving) return;
-    const { dueMs, endsMs, grantedMs, session, id, wanted: { maxHoldMs = Infinity } } = lock;
-    if (dueMs >= endsMs && lock.isKept) {
-      return this.release({ session: session.id, request: INTERNAL_REQUEST_ID, lock: id });
-    }
-    if (dueMs >= endsMs) return this.#expire(lock, endsMs === grantedMs + maxHoldMs ? "max-hold" : "expired");
-    this.#setDue(lock, endsMs);
-    if (now >= endsMs) return;
-    const expiresInMs = Math.max(0, Math.round(endsMs - now));
-    this.#emit({ type: "expiring", session: session.id, lock: id, expiresInMs });
+    this.#expiry.onDue(lock, now);
   }
 
   /**
@@ -2401,6 +2396,9 @@ export class EtcdStore implements Store {
       }
     }
   }
+
+  /** Does nothing, because etcd has persisted every change before its effect is emitted. */
+  commit(): void {}
 
   settled(): Promise<void> {
     return this.#work.settled();
@@ -2555,8 +2553,7 @@ export class EtcdStore implements Store {
 
   #resetExpiry(lock: LocalRequest, now = this.#now): void {
     this.#setDue(lock, Infinity);
-    lock.resetExpiry(now);
-    if (lock.dueMs !== Infinity) this.#deadlines.add(lock);
+    this.#expiry.restart(lock, now);
   }
 
   get #now(): number {

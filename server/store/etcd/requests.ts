@@ -23,7 +23,6 @@ import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } fr
 import type { Acquire, Command, Effect, Granted, Refused, SessionId } from "../../lock/commands.ts";
 import { compatible, covers } from "../../lock/mode.ts";
 import { modeAt, publicGrants, sortNames } from "../../lock/paths.ts";
-import { WARNING_FRACTION } from "../../lock/request.ts";
 import { publicName } from "../../lock/slots.ts";
 import type { SessionTerms } from "../store.ts";
 import { CallLimiter, OrderedMap, SESSION_CALLS_MAX } from "./background.ts";
@@ -163,7 +162,7 @@ export class LocalRequest implements Timed {
   dueMs = Infinity;
   heapIndex = -1;
   readonly arrivedMs: number;
-  grantedMs = 0;
+  sinceMs = 0;
   /** Monotonic time at which the lock expires. */
   endsMs = Infinity;
   ttlMs: number;
@@ -273,18 +272,6 @@ export class LocalRequest implements Timed {
   get waitEndsMs(): number {
     return this.arrivedMs + this.wanted.waitMs;
   }
-
-  /**
-   * Sets the expiry and warning times after a grant or renewal. The request must not be in a heap, because
-   * `dueMs` changes.
-   */
-  resetExpiry(now: number): void {
-    const { ttlMs, grantedMs, wanted: { maxHoldMs = Infinity } } = this;
-    this.endsMs = Math.min(now + ttlMs, grantedMs + maxHoldMs);
-    this.dueMs = this.endsMs === Infinity
-      ? Infinity
-      : Math.max(now, this.endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION);
-  }
 }
 
 /** Tracks a command until its response is sent. */
@@ -359,7 +346,7 @@ export function storeBusy(command: Command, what: string): Refused {
 
 /** Builds the response to a granted acquire. `epochMs` is the wall clock at monotonic zero. */
 export function granted(request: LocalRequest, epochMs: number): Granted {
-  const { session, id, reportedMode: mode, places, endsMs, wanted, grantedMs } = request;
+  const { session, id, reportedMode: mode, places, endsMs, wanted, sinceMs } = request;
   const expires = wallTime(endsMs, epochMs);
   const fenced = places.map(({ name, token, value }) => {
     return { ...publicName(name, wanted), token, ...(value ? { value } : {}) };
@@ -371,13 +358,13 @@ export function granted(request: LocalRequest, epochMs: number): Granted {
     mode,
     fenced: fenced as unknown as readonly [Fenced, ...Fenced[]],
     ...(expires === undefined ? {} : { expires }),
-    ...termsOf(wanted, epochMs + grantedMs),
+    ...termsOf(wanted, epochMs + sinceMs),
   };
 }
 
 /** Describes a lock for its own client. */
 export function heldLock(request: LocalRequest, epochMs: number): HeldLock {
-  const { id, reportedMode: mode, place, places, endsMs, wanted, grantedMs } = request;
+  const { id, reportedMode: mode, place, places, endsMs, wanted, sinceMs } = request;
   const expires = wallTime(endsMs, epochMs);
   const all = publicGrants(places.map(({ name, token }) => ({ ...publicName(name, wanted), token })));
   return {
@@ -387,7 +374,7 @@ export function heldLock(request: LocalRequest, epochMs: number): HeldLock {
     token: place.token,
     ...(expires === undefined ? {} : { expires }),
     ...(all ? { all } : {}),
-    ...termsOf(wanted, epochMs + grantedMs),
+    ...termsOf(wanted, epochMs + sinceMs),
   };
 }
 

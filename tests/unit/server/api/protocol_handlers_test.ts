@@ -10,7 +10,7 @@ import { NativeHandler, type NativeOptions } from "../../../../server/api/native
 import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
-import type { Store } from "../../../../server/store/store.ts";
+import type { Cluster } from "../../../../server/store/store.ts";
 import { startOnEtcd } from "../../../support/daemon.ts";
 import { within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";
@@ -114,7 +114,7 @@ Deno.test("[T-14] [L-10] a legacy client stays connected when it loses a lock on
   text.conversation.receive("ON a 500 n1");
   legacy.ask(COMMAND.acquire, "a");
   for (const { script } of [text, legacy]) {
-    script.store.isShared = true;
+    script.store.cluster = true;
     script.grant(1, "a", 8);
     equal(script.heard().length, 1);
     script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
@@ -377,12 +377,11 @@ Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping res
 
 Deno.test("[P-15] NativeHandler resumes a session once the store confirms that no other daemon owns it", () => {
   using bench = new SessionBench();
-  const store: Store = bench.store;
   const { secret, session } = nativeClient(bench)({ op: "hello", version: 1, grace: 1_000 });
   const resume = { session, secret };
   const ask = nativeClient(bench);
   let answer = (_fault?: Fault) => {};
-  store.resumed = (_session, _attempt, done) => answer = done;
+  joinCluster(bench, { resumed: (_session, _attempt, done) => answer = done });
   equal(ask({ op: "hello", version: 1, resume }), null);
   answer({ code: "STORE_UNAVAILABLE", message: "Cannot resume the session" });
   const { id, error } = ask({ op: "ping", id: 2 }) as unknown as ErrorResponse;
@@ -396,11 +395,10 @@ Deno.test("[P-15] NativeHandler resumes a session once the store confirms that n
 
 Deno.test("[P-15] NativeHandler closes a connection that resumed a session with a deferred bye", () => {
   using bench = new SessionBench();
-  const store: Store = bench.store;
   const [first, second] = [nativeClient(bench), nativeClient(bench)];
   const { secret, session } = first({ op: "hello", version: 1, grace: 1_000 });
   let end = () => {};
-  store.deferEnd = (_session, given) => Boolean(end = given);
+  joinCluster(bench, { deferEnd: (_session, given) => Boolean(end = given) });
   first({ op: "bye", id: 2 });
   equal(second({ op: "hello", version: 1, resume: { session, secret }, id: 3 }).id, 3);
   end();
@@ -438,3 +436,16 @@ Deno.test("[P-18] NativeHandler omits the lease validity on a store without leas
   equal("validFor" in ask({ op: "hello", version: 1 }), false);
   equal("validFor" in ask({ op: "ping" }), false);
 });
+
+/** Makes the bench's store appear to be part of a cluster. */
+function joinCluster({ store }: SessionBench, overrides: Partial<Cluster>): void {
+  const cluster: Cluster = {
+    daemonOf: () => undefined,
+    resumed: (_session, _attempt, done) => done(undefined),
+    checkSession: () => {},
+    deferEnd: () => false,
+    settled: () => Promise.resolve(),
+    ...overrides,
+  };
+  Object.assign(store, { cluster });
+}

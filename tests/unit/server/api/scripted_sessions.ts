@@ -23,7 +23,7 @@ export class ScriptedSessions {
   /** Authenticates clients. */
   gate: Gate = OPEN_GATE;
   /** Behaves like a directory store by default. */
-  readonly store = { isShared: false };
+  readonly store = { cluster: false };
   #listener: SessionListener | undefined;
 
   /** Implements only the subset that protocol handlers use. */

@@ -71,7 +71,7 @@ const ETCD_ENDS: Readonly<Record<string, End<FakeEtcdStage>>> = {
     async end(stage, store) {
       stage.etcd.renews = false;
       stage.nowMs += 60_000;
-      store.checkSession?.(A, stage.nowMs);
+      store.cluster?.checkSession(A, stage.nowMs);
       stage.etcd.renews = true;
       stage.tick();
       await turnsPass(3);
@@ -89,7 +89,7 @@ const ETCD_ENDS: Readonly<Record<string, End<FakeEtcdStage>>> = {
   "its session is left, and taken over, and ended": {
     isMoved: true,
     async end(stage, store) {
-      store.leaveSession?.(A);
+      store.leaveSession(A);
       await moveSession(stage, (there) => there.endSession(A, stage.nowMs));
     },
   },

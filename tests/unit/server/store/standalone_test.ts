@@ -38,7 +38,7 @@ function waitedMs(bench: StoreBench, daemon: BenchDaemon, name = "x"): number {
 
 function valueOf(daemon: BenchDaemon, request: number, name = "x") {
   daemon.grant(request, "NL", { name });
-  return daemon.store.valueBlockOf("s" as SessionId, request);
+  return daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === request)?.value;
 }
 
 /** Replaces a method of all record files until the result is disposed. */

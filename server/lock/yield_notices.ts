@@ -1,0 +1,122 @@
+/**
+ * Yield notices for every store. A holder that has opted in is notified when its lock blocks a waiter.
+ *
+ * @module
+ */
+import type { Party } from "../../client/protocol/messages.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
+import { getOrCreate, take } from "../runtime/portable.ts";
+import type { EffectSink } from "./commands.ts";
+import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { isSubtreeName, pathAt } from "./paths.ts";
+import {
+  Conversion,
+  type LockRequest,
+  type QueueEntry,
+  type Resource,
+  waitEntriesOf,
+  type Waiter,
+} from "./request.ts";
+import { partyOf } from "./responses.ts";
+import { withoutSlot } from "./slots.ts";
+
+/** Sends the yield notices of one store. */
+export class YieldNotices {
+  readonly #emit: EffectSink;
+  readonly #epochMs: () => number;
+  readonly #isLocal: (lock: LockRequest) => boolean;
+
+  /** `epochMs` returns the Unix time at monotonic zero. `isLocal` selects the locks that this daemon serves. */
+  constructor(emit: EffectSink, epochMs: () => number, isLocal: (lock: LockRequest) => boolean = () => true) {
+    this.#emit = emit;
+    this.#epochMs = epochMs;
+    this.#isLocal = isLocal;
+  }
+
+  /** Notifies the holders that block a new waiter. */
+  onWait(waiter: Waiter): void {
+    for (const place of waitEntriesOf(waiter)) {
+      const { mode } = waiter instanceof Conversion ? waiter : place;
+      for (const holder of holdersToYield(place.resource, mode, place)) this.#notify(holder, place);
+    }
+  }
+
+  /** Notifies the holders that block a waiter at another daemon, whose identity is unknown. */
+  onExternalWait(resource: Resource, mode: Mode, now: number): void {
+    const client = { name: "a client of another daemon" };
+    const by = { session: "unknown", request: 0, mode, since: Math.round(this.#epochMs() + now), client };
+    for (const holder of holdersToYield(resource, mode)) this.#send(holder, by);
+  }
+
+  /** Notifies each of `locks` that blocks an existing waiter, after a grant, an upgrade or a resume. */
+  onHold(locks: Iterable<LockRequest> | undefined): void {
+    for (const [holder, waiter] of locksToYield(locks)) this.#notify(holder, waiter);
+  }
+
+  #notify(holder: QueueEntry, waiter: QueueEntry): void {
+    if (this.#isLocal(holder.request)) this.#send(holder, partyOf(waiter, this.#epochMs()));
+  }
+
+  #send({ request: { session, id, wanted }, resource }: QueueEntry, by: Party): void {
+    const name = pathAt(wanted, resource.name) ?? withoutSlot(resource.name);
+    this.#emit({ type: "yield", session: session.id, lock: id, name, by });
+  }
+}
+
+/** Whether `holder` has opted in to yield notices and blocks `waiter`, which requests `mode`. */
+function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry | undefined, mode: Mode): boolean {
+  const { state, wanted } = holder.request;
+  if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
+  if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
+  // Two locks on the same path conflict on both the path and its subtree, so skip the subtree to avoid a
+  // duplicate notice. CR and PW are the exception: they conflict only on the subtree.
+  const { name } = holder.resource;
+  if (!isSubtreeName(name) || !waiter) return true;
+  const other = waiter.request.wanted;
+  return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
+}
+
+/** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
+function holdersToYield(resource: Resource, mode: Mode, waiter?: QueueEntry): QueueEntry[] {
+  const slots = waiter?.request.wanted.slots;
+  const holders: QueueEntry[] = [];
+  for (const { yielding, heldModes } of slots ? resource.all.withSlots(resource.name, slots) : [resource]) {
+    if (!yielding || (CONFLICTS[mode] & heldModes) === 0) continue;
+    for (const holder of yielding) if (needsYieldNotice(holder, waiter, mode)) holders.push(holder);
+  }
+  return holders;
+}
+
+/** Yields each lock that is due a yield notice, together with its first waiter. */
+function* locksToYield(
+  locks: Iterable<LockRequest> = [],
+): Generator<readonly [holder: QueueEntry, waiter: QueueEntry]> {
+  // A search may scan thousands of waiters, so equivalent locks share the result. Two waiters are cached
+  // because the first may be the holder's own conversion.
+  const firstTwo = new Map<string, QueueEntry[]>();
+  for (const { wanted, places, state } of locks) {
+    if (!wanted.yieldNotice || state !== "held") continue;
+    for (const holder of places) {
+      const { name } = holder.resource;
+      const key = `${holder.mode} ${name}\0${pathAt(wanted, name)}`;
+      const waiters = getOrCreate(firstTwo, key, () => take(waitersFor(holder), 2));
+      const waiter = waiters.find((place) => place !== holder);
+      if (!waiter) continue;
+      yield [holder, waiter];
+      break;
+    }
+  }
+}
+
+/** Yields the waiters that conflict with `holder`, starting with conversions (including its own). */
+function* waitersFor(holder: QueueEntry): Generator<QueueEntry> {
+  const { conversions, convertingModes, all, name, slot } = holder.resource;
+  const queue = slot === 0 ? holder.resource.queue : all.get(withoutSlot(name))?.queue;
+  const conflicting = CONFLICTS[holder.mode];
+  if (conflicting & convertingModes) {
+    for (const { place, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield place;
+  }
+  for (const place of queue?.inOrder(conflicting) ?? []) {
+    if (slot < (place.request.wanted.slots ?? 1) && needsYieldNotice(holder, place, place.mode)) yield place;
+  }
+}
