@@ -287,7 +287,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
           // Another connection may have resumed the session while the bye was deferred.
           if (listener !== this) listener?.disconnect("the session was ended by a bye on another connection");
         };
-        return this.#options.sessions.store.deferEnd?.(session.id, end) ? undefined : end();
+        return this.#options.sessions.store.cluster?.deferEnd(session.id, end) ? undefined : end();
       }
       case "sessions":
       case "kick":
@@ -384,8 +384,8 @@ export function messageOf(
   switch (effect.type) {
     case "granted": {
       const { request: id, mode, fenced, expires } = effect;
-      const [{ name, token, slot, value }] = fenced;
-      const all = publicGrants(fenced);
+      const { name, token, slot, value } = fenced[0];
+      const all = fenced.length > 1 ? publicGrants(fenced) : undefined;
       return { id, ok: true, lock: id, name, mode, token, guarantee, slot, value, all, expires };
     }
     case "refused": {
