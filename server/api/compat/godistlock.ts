@@ -25,6 +25,7 @@ import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
+import { ChurnMap } from "../../runtime/churn_map.ts";
 import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
 import type { Command, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
@@ -76,7 +77,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #executing: PendingCommand | undefined;
   /** The other commands that await a response, by request id. */
   readonly #pending = new Map<number, PendingCommand>();
-  readonly #held = new Map<string, Held>();
+  readonly #held = new ChurnMap<string, Held>();
   /** The request id of each pending acquire, by name. */
   readonly #waits = new Map<string, number>();
   /** The request id of each pending TRY or IS, by name. */
@@ -177,7 +178,11 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     this.#channel.send(line);
   }
 
-  #completePending(effect: Effect & { readonly request: number }, pending: PendingCommand, line: string): void {
+  #completePending(
+    effect: Effect & { readonly request: number },
+    pending: PendingCommand,
+    line: string,
+  ): void {
     const { request } = effect;
     if (this.#waits.get(pending.lock) === request) this.#waits.delete(pending.lock);
     if (this.#pendingChecks.get(pending.lock) === request) this.#pendingChecks.delete(pending.lock);
@@ -229,7 +234,8 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
     const request = this.#pending.size === 0
- ? undefined : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
+      ? undefined
+      : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
     if (request !== undefined) {
       this.#blocked = { ...Promise.withResolvers<void>(), request, command };
       return;
@@ -258,7 +264,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #onLost({ name, lock }: Effect & { readonly type: "lost" }): void {
     if (this.#held.get(name)?.lock === lock) this.#held.delete(name);
     // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
-    if (this.#sessions.store.isShared && this.#session?.validForMs === 0) this.disconnect();
+    if (this.#sessions.store.cluster && this.#session?.validForMs === 0) this.disconnect();
     this.#hasLost = true;
   }
 
