@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { keepingAlive } from "./clock.ts";
+import { keepingAlive, STEADY_CLOCK } from "./clock.ts";
 import {
   ConnectionError,
   invalidRequest,
@@ -14,6 +14,7 @@ import {
   withCallerStack,
 } from "./errors.ts";
 import { backoffMs, type Failover, pause } from "./failover.ts";
+import { finishJob, startJob } from "./job.ts";
 import { lead, LEAD_OPTIONS, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
 import { type AcquireOptions, checkedOptions, type Lock, rejectGenerators, RESPONSE_MS } from "./lock.ts";
 import { type Body, requestReentrant } from "./nesting.ts";
@@ -21,9 +22,10 @@ import { type Duration, inMs } from "./protocol/duration.ts";
 import { BREAK_LOCKS_MAX } from "./protocol/limits.ts";
 import type {
   DaemonStatus,
-  Done,
   ExplainedName,
   Guarantee,
+  Job,
+  JobRun,
   Labels,
   ListResponse,
   NameReport,
@@ -51,19 +53,23 @@ export interface RequestOptions extends AcquireOptions {
 }
 
 /** Options for {@link Requester.once}. */
-export interface OnceOptions extends Omit<AcquireOptions, "mode" | "every"> {
-  /**
-   * Interval between runs, in milliseconds or as a string such as `"30m"`, `"24h"` or `"7d"`. A run is
-   * allowed up to 5% early.
-   */
-  readonly every: Duration;
+export interface OnceOptions
+  extends Omit<AcquireOptions, "mode" | "tree" | "any" | "slots" | "take" | "atLeast"> {
+  /** A cron expression, such as `"0 3 * * *"`. Either this or `every` is required. */
+  readonly schedule?: string | undefined;
+  /** A fixed period below 28 days. `"1h"` starts on the hour, `"1d"` at midnight, and `"7d"` on Monday. */
+  readonly every?: Duration | undefined;
+  /** The time zone of the schedule, such as `"Europe/Berlin"`. Default: this host's. */
+  readonly tz?: string | undefined;
+  /** Runs the job even if it has already succeeded in this period. */
+  readonly force?: boolean | undefined;
 }
 
 /** The result of {@link Requester.once}. */
 export type OnceResult<T> =
   | { readonly ran: true; readonly result: T }
-  /** The job was skipped. `done` says when it last completed and which client ran it. */
-  | { readonly ran: false; readonly done: Done };
+  /** The job was skipped. `nextDue` is the start of the next period, in Unix milliseconds. */
+  | { readonly ran: false; readonly lastSuccess: JobRun; readonly nextDue: number };
 
 /** Options for {@link Client.break}. */
 export interface BreakOptions {
@@ -274,38 +280,55 @@ export class Requester {
   }
 
   /**
-   * Runs `body` unless any client has completed it within the last `every`. If another client is running the
-   * job, waits and takes over only if that client fails. The completion time survives server restarts.
+   * Runs `body` unless it has already succeeded on any client in the current period, which lasts from one
+   * scheduled time to the next. If another client is running the job, waits and takes over if that run fails.
+   * The server records each run (see `Client.jobs`). Your own timer or scheduler has to call this method.
    *
-   * Use a dedicated name. If the server is down for longer than the grace period during `body`, the lock is
-   * lost and the next caller runs the job again.
+   * Make `body` idempotent: a run that dies halfway is repeated. If clients disagree about the schedule, a
+   * process warning is emitted.
    *
    * ```ts ignore
-   * await client.once("nightly", { every: "24h" }, async (lock) => await backup(lock.signal));
+   * await client.once("nightly", { schedule: "0 3 * * *" }, async (lock) => await backup(lock.signal));
    * ```
    *
-   * @returns `{ ran: true, result }`, or `{ ran: false, done }` if the job was skipped.
-   * @throws any error from `body`. The job then remains due.
+   * @returns `{ ran: true, result }`, or `{ ran: false, lastSuccess, nextDue }` if the job was skipped.
+   * @throws any error from `body`. The run is recorded as failed, or as interrupted for an `AbortError`.
+   * @throws {InvalidRequestError} for an invalid schedule, or a clock over 5 minutes off the server's.
    * @throws {LockLostError} if `body` succeeded but the lock was lost while it ran.
    * @throws {TypeError} if `body` is a generator.
-   * @throws the same errors as {@link acquire}, including `BUSY` with `wait: 0` while the job runs elsewhere.
+   * @throws the same errors as {@link acquire}, including `BUSY` with `wait: 0` if the lock is taken.
    */
   async once<T>(
     name: string,
     options: OnceOptions,
     body: Body<T>,
   ): Promise<OnceResult<Awaited<T>>> {
-    if (!checkedOptions(options).every) {
-      throw invalidRequest('Option "every" is required: expected a duration such as "24h".');
+    const { schedule, every, tz, force, ...terms } = inMs(checkedOptions(options), invalidRequest);
+    if ((schedule === undefined) === (every === undefined)) {
+      throw invalidRequest('Expected either "schedule", such as "0 3 * * *", or "every", such as "1h".');
     }
-    let lock: Lock;
-    try {
-      lock = await this.acquire(name, options);
-    } catch (error) {
-      if (isRequestError(error, options) && error.done) return { ran: false, done: error.done };
-      throw error;
-    }
-    return { ran: true, result: await runHolding(lock, rejectGenerators(body), () => lock.markDone()) };
+    const invokedMs = STEADY_CLOCK.now();
+    const lock = await this.acquire(name, terms);
+    const { run, lastSuccess, next, warning } = await startJob(
+      lock,
+      { schedule, every, tz, force },
+      invokedMs,
+    );
+    if (warning) globalThis.process?.emitWarning?.(warning, "DistrilockWarning");
+    if (!run) return { ran: false, lastSuccess: lastSuccess!, nextDue: next };
+    const recordingFailure = async () => {
+      try {
+        return await rejectGenerators(body)(lock);
+      } catch (error) {
+        // The error from `body` takes precedence. An unrecorded run still shows up as a failure.
+        await finishJob(lock, Object(error).name === "AbortError" ? "interrupted" : "failed").catch(() => {});
+        throw error;
+      }
+    };
+    return {
+      ran: true,
+      result: await runHolding(lock, recordingFailure, () => finishJob(lock, "succeeded")),
+    };
   }
 }
 
@@ -530,6 +553,36 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
+   * Returns the jobs that {@link once} has recorded, sorted by name.
+   *
+   * ```ts ignore
+   * for (const { name, status } of await client.jobs()) console.log(name, status);
+   * ```
+   *
+   * @throws the same errors as {@link who}.
+   */
+  async jobs(options: ListOptions = {}): Promise<Job[]> {
+    const { prefix } = checkedOptions(options, ["prefix"]);
+    const jobs: Job[] = [];
+    let after: string | null | undefined;
+    do {
+      const page: ResponseByOperation["jobs"] = await sendRequest(this.#failover, "jobs", { prefix, after });
+      jobs.push(...page.jobs);
+      after = page.next;
+    } while (after !== null);
+    return jobs;
+  }
+
+  /**
+   * Deletes a retired job's record, and resolves to whether it existed.
+   *
+   * @throws {LockError} `BUSY` while the job is running, or `DENIED` without the `break` permission.
+   */
+  async removeJob(name: string): Promise<boolean> {
+    return (await sendRequest(this.#failover, "removeJob", { name })).removed;
+  }
+
+  /**
    * Returns the wait chain for a name: first the name itself, then the names that its holders are waiting
    * for, and so on, up to 20 names. Like {@link who}, it covers only one daemon's sessions.
    *
@@ -706,7 +759,7 @@ export class Administrator {
 }
 
 /** Read-only operations, which are safe to retry in another session. */
-const READS: ReadonlySet<Operation> = new Set(["who", "explain", "list", "sessions", "status"]);
+const READS: ReadonlySet<Operation> = new Set(["who", "explain", "list", "jobs", "sessions", "status"]);
 
 /**
  * Sends a request on any available session. Reads are retried in a new session if theirs ends. A request that

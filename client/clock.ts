@@ -82,3 +82,9 @@ export const IDLE_CLOCK: Clock = {
   after: (ms, run) => after(ms, run, true),
   hold: () => after(Infinity, () => {}),
 };
+
+/** Returns this host's wall clock and time zone, which select the period of a scheduled job. */
+export function localTime(): { readonly now: number; readonly tz: string | undefined } {
+  const { timeZone } = new Intl.DateTimeFormat().resolvedOptions();
+  return { now: Date.now(), tz: timeZone === "Etc/Unknown" ? undefined : timeZone };
+}

@@ -464,12 +464,15 @@ function conflictKeyOf(
   return lock !== undefined && (op === "convert" || (ttl ?? value) !== undefined) ? op + lock : undefined;
 }
 
-/** Adjusts `wait` and `overdue` for a request that is sent `lateMs` after the call. */
+/** Adjusts the times in a request that is sent `lateMs` after the call. */
 function adjustForDelay(frame: string, lateMs: number): string {
   const request = JSON.parse(frame);
   // Keep `wait` above 0, so that the request fails with `TIMEOUT` rather than `BUSY`.
   if (request.wait > 0) request.wait = Math.max(1, request.wait - lateMs);
-  if (request.every !== undefined) request.overdue = (request.overdue ?? 0) + lateMs;
+  if (request.op === "startJob") {
+    request.now += lateMs;
+    request.waited += lateMs;
+  }
   return JSON.stringify(request);
 }
 

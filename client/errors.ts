@@ -15,7 +15,7 @@
  * @module
  */
 import type { ErrorCode } from "./protocol/codes.ts";
-import type { CycleParty, Done, ErrorBody, LossReason, Party } from "./protocol/messages.ts";
+import type { CycleParty, ErrorBody, LossReason, Party } from "./protocol/messages.ts";
 
 /**
  * A request was rejected. This is the base class of all distrilock errors.
@@ -39,8 +39,6 @@ export class LockError extends Error {
    * entries. Empty for other codes.
    */
   readonly cycle: readonly CycleParty[];
-  /** For `DONE`: when the job last completed, and which client ran it. */
-  declare readonly done?: Done;
   /**
    * The return value of the `request` callback, if the callback succeeded but the lock was lost or could not
    * be released.
@@ -53,12 +51,11 @@ export class LockError extends Error {
 
   /** @internal */
   constructor(body: ErrorBody & { readonly cause?: unknown }) {
-    const { code, message, blockedBy = [], cycle = [], done, sessionUnknown, lastResumeId, cause } = body;
+    const { code, message, blockedBy = [], cycle = [], sessionUnknown, lastResumeId, cause } = body;
     super(message, cause === undefined ? undefined : { cause });
     this.code = code;
     this.blockedBy = blockedBy;
     this.cycle = cycle;
-    if (done) this.done = done;
     if (sessionUnknown) this.sessionUnknown = sessionUnknown;
     if (lastResumeId !== undefined) this.lastResumeId = lastResumeId;
   }

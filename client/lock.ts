@@ -106,16 +106,6 @@ export interface AcquireOptions extends LockListeners {
    * behind. Limited by the server's `--grace-max` (24 hours by default).
    */
   readonly atLeast?: Duration | undefined;
-  /**
-   * Rejects the request with `DONE` if `lock.markDone()` was called within this time. Requires a
-   * single name in exclusive mode. See `Client.once`.
-   */
-  readonly every?: Duration | undefined;
-  /**
-   * With `every`: how long ago the job became due. The period is measured from that time, so
-   * connection delays do not shift the schedule. Default: 0.
-   */
-  readonly overdue?: Duration | undefined;
   /** Cancels the wait. Has no effect once the lock is granted. */
   readonly signal?: AbortSignal | undefined;
 }
@@ -249,16 +239,9 @@ export interface Lock extends AsyncDisposable {
    * ```
    *
    * @throws {LockError} `BAD_REQUEST` if the string is too long or the lock does not support values. That
-   * includes locks with `tree`, `slots` or `every`, and therefore `once`.
+   * includes locks with `tree` or `slots`.
    */
   setValue(text: string): Promise<void>;
-  /**
-   * Records that the job has completed, for a lock acquired with `every`. `Client.once` calls this for you.
-   * Retries for 30 s while the server's store is unavailable.
-   *
-   * @throws {LockLostError} if the lock was lost.
-   */
-  markDone(): Promise<void>;
   /**
    * Releases the lock. Idempotent: repeated calls share the first call's result. While disconnected, waits
    * until the session is resumed or its grace period expires.
@@ -275,6 +258,15 @@ export interface Lock extends AsyncDisposable {
    * the block. Use {@link signal} or {@link assertHeld} to detect a loss.
    */
   [Symbol.asyncDispose](): Promise<void>;
+}
+
+/** Sends a request about a held lock, and retries for 30 s while the store is unavailable. */
+export function sendForLock<O extends Operation>(
+  lock: Lock,
+  op: O,
+  fields: () => object,
+): Promise<ResponseByOperation[O]> {
+  return (lock as SessionLock).send(op, fields);
 }
 
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */
@@ -475,12 +467,17 @@ class SessionLock implements Lock {
     await this.#request("set", { value: text });
   }
 
-  async markDone(): Promise<void> {
+  /** See {@link sendForLock}. */
+  async send<O extends Operation>(op: O, fields: () => object): Promise<ResponseByOperation[O]> {
     this.assertHeld();
-    await this.retryOnOutage(() => this.#request("set", { done: true })).catch((error) => {
-      this.assertHeld();
-      throw error;
-    });
+    let response: ResponseByOperation[O] | undefined;
+    await this.retryOnOutage(() => this.#request(op, fields(), (answer) => response = answer)).catch(
+      (error) => {
+        this.assertHeld();
+        throw error;
+      },
+    );
+    return response!;
   }
 
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */

@@ -13,7 +13,9 @@ export function addPrefix(prefix: string, request: CheckedRequest): Fields {
   if (request.op === "acquire") fields.names = request.names.map((name) => prefix + name);
   else if ("name" in request) fields.name = prefix + request.name;
   if ("prefix" in request) fields.prefix = prefix + request.prefix;
-  if (request.op === "list" && request.after !== undefined) fields.after = prefix + request.after;
+  if ("prefix" in request && "after" in request && request.after !== undefined) {
+    fields.after = prefix + request.after;
+  }
   return fields;
 }
 
@@ -28,7 +30,8 @@ export function removePrefix(prefix: string, message: unknown): void {
   if (Array.isArray(message)) return message.forEach((each) => removePrefix(prefix, each));
   if (!isFields(message)) return;
   for (const [field, value] of Object.entries(message)) {
-    const isName = field === "name" || field === "path" || (field === "next" && "names" in message);
+    const isName = field === "name" || field === "path" ||
+      (field === "next" && ("names" in message || "jobs" in message));
     if (isName && typeof value === "string" && value.startsWith(prefix)) {
       Object.assign(message, { [field]: value.slice(prefix.length) });
     } else if (!WITHOUT_LOCK_NAMES.includes(field)) removePrefix(prefix, value);

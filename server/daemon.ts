@@ -48,6 +48,7 @@ import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
 import type { RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
+import { Jobs } from "./jobs/jobs.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, History } from "./observe/history.ts";
@@ -71,6 +72,8 @@ import { openStandaloneStore, standaloneSecret } from "./store/standalone/open_s
 import { shareDirectory } from "./store/standalone/owner.ts";
 import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
 import type { openEtcdStore } from "./store/etcd/open_store.ts";
+import { JobFiles } from "./store/job_files.ts";
+import type { JobStore } from "./store/job_store.ts";
 import type { Store, StoreEffect } from "./store/store.ts";
 import { connectInProcess } from "./net/in_process.ts";
 import { Connections } from "./net/connections.ts";
@@ -121,6 +124,7 @@ export class Daemon {
   readonly #clock: Clock;
   readonly #resources: DisposableStack;
   readonly #connections: Connections;
+  readonly #jobs: Jobs;
   readonly #ports: Ports;
   readonly #protocols: Protocols;
   readonly #poll = new IoPoll();
@@ -163,7 +167,10 @@ export class Daemon {
       onBroken,
     });
     const administration = this.#administration(config);
-    this.#protocols = createProtocols(opened, administration);
+    const batch = (work: () => void) => this.#connections.batch(work);
+    const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
+    const jobs = this.#jobs = new Jobs({ ...opened, records: opened.jobRecords, log: jobLog, batch });
+    this.#protocols = createProtocols(opened, administration, jobs);
     const app = options.createApp?.({
       sessions,
       administration,
@@ -173,7 +180,8 @@ export class Daemon {
       serverName,
       limits,
       log: throttled,
-      batch: (work) => this.#connections.batch(work),
+      batch,
+      jobs,
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
@@ -282,7 +290,10 @@ export class Daemon {
     const timedOut = new Promise<void>((resolve) => timer = setTimeout(resolve, STOP_TIMEOUT_MS));
     let isSettled = !store.cluster;
     const settled = store.cluster?.settled().then(() => isSettled = true);
-    await Promise.race([Promise.all([empty, this.#ports.settled(), settled]), timedOut]);
+    await Promise.race([
+      Promise.all([empty, this.#ports.settled(), this.#jobs.settled(), settled]),
+      timedOut,
+    ]);
     clearTimeout(timer);
     if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
     // Keep the ports bound until now. A replacement daemon that started earlier would tell resuming clients
@@ -373,7 +384,8 @@ export class Daemon {
     const readiness = () => {
       return readinessChecks({ store, sessions, refusal: () => this.#connections.refusal });
     };
-    const sources: MetricSources = {
+    const sources: Omit<MetricSources, "jobs"> = {
+      jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
       limits,
       locks,
@@ -386,7 +398,10 @@ export class Daemon {
       ready: () => isHealthy(readiness()),
       process: () => processStats(epochMsOf(this.#clock) / 1_000),
     };
-    return { readiness, metrics: () => renderMetrics(sources) };
+    return {
+      readiness,
+      metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
+    };
   }
 
   #administration({ directory }: Config): Administration {
@@ -446,6 +461,7 @@ interface OpenedStore {
   readonly plan: DescriptorPlan;
   readonly timers: Timers;
   readonly store: Store;
+  readonly jobRecords: JobStore;
   readonly storeKind: "directory" | "standalone" | "etcd";
   readonly sessions: Sessions;
   readonly audit: NonNullable<DaemonOptions["audit"]>;
@@ -480,7 +496,7 @@ function openStoreFor(
   const operations = new StoreCounters();
   const effects = (effect: StoreEffect) => sessions.deliver(effect);
   const parts = { ...options, effects, clock, timers, limits, daemon: `${serverName}[${Deno.pid}]`, libc };
-  const open = (): Store => {
+  const open = (): Store & { readonly jobRecords?: JobStore } => {
     if (etcd) {
       assert(options.openEtcdStore, "openEtcdStore is provided when etcd is configured");
       return options.openEtcdStore(config, parts, resources);
@@ -524,10 +540,10 @@ function openStoreFor(
     audit: throttledAudit(audit, resources.use(new Throttle())),
     observer: observers(locks, ...extraObservers),
   });
-  const reloadAccessKeys = keys && (() => keys.reload());
+  const jobRecords = store.jobRecords ?? new JobFiles(`${directory}/${PRIVATE_DIRECTORY}/jobs`);
   const storeKind = etcd ? "etcd" : isShared ? "directory" : "standalone";
-  const components = { timers, store, sessions, audit, reloadAccessKeys, locks, operations };
-  return { libc, clock, serverName, limits, plan, storeKind, ...components };
+  const components = { timers, store, sessions, audit, jobRecords, locks, operations };
+  return { libc, clock, serverName, limits, plan, storeKind, reloadAccessKeys: keys?.reload, ...components };
 }
 
 /** Returns the host name. Prefers libc, because `Deno.hostname()` requires an additional permission. */
@@ -573,7 +589,8 @@ function fitLimits(config: Config, libc: Libc | undefined) {
     : config.limits.connectionsMax;
   const plan = planDescriptors(libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS, { connectionsMax });
   const heapBytes = getHeapStatistics().heap_size_limit;
-  const locksMax = config.locksMax ?? planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
+  const locksMax = config.locksMax ??
+    planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
 }
@@ -631,11 +648,13 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 function createProtocols(
   { serverName, limits, sessions }: OpenedStore,
   administration: Administration,
+  jobs: Jobs,
 ): Protocols {
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;
   const options = {
     sessions,
     administration,
+    jobs,
     server: { name: serverName, version: SOFTWARE_VERSION },
     limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
     heartbeatMs,

@@ -175,11 +175,16 @@ async function addCommonJs(built: string): Promise<void> {
 /** Bundles the test server into `directory`. It imports the `mod.js` beside it, so `instanceof` works. */
 async function addTestServer(directory: string, format: "esm" | "cjs"): Promise<void> {
   const link = (text: string) => text.replaceAll(`"@distrilock/client"`, `"./mod.js"`);
+  // The package has no dependencies, so the cron parser is bundled. Importing it fills Deno's cache.
+  await import("croner");
+  const croner = import.meta.resolve("croner");
   const { outputFiles: [bundle] } = buildSync({
     absWorkingDir: ROOT,
     entryPoints: ["server/testing/mod.ts"],
     bundle: true,
-    packages: "external",
+    external: ["@distrilock/client"],
+    alias: { croner: fileURLToPath(croner) },
+    footer: { js: `/*! Includes croner.\n\n${await Deno.readTextFile(new URL("../LICENSE", croner))}*/` },
     format,
     platform: "node",
     target: "node20",

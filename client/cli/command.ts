@@ -68,7 +68,7 @@ export function optionsOf({ options }: ArgsSpec): readonly OptionSpec[] {
 /** The CLI's own exit codes, as opposed to those passed through from a child process. */
 export const EXIT_CODES = {
   ok: 0,
-  /** The requested value does not exist. */
+  /** The requested value or job does not exist, or `jobs --check` found a problem. */
   nothing: 1,
   /** The command line is invalid. */
   usage: 64,
@@ -91,7 +91,6 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   BUSY: EXIT_CODES.notAcquired,
   CANCELLED: EXIT_CODES.notAcquired,
   DEADLOCK: EXIT_CODES.notAcquired,
-  DONE: EXIT_CODES.ok,
   // Limits are not lock contention, so `-E 0` must not hide them: the job might not be running on any host.
   QUEUE_FULL: EXIT_CODES.unreachable,
   LIMIT: EXIT_CODES.unreachable,

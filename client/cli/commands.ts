@@ -7,6 +7,7 @@
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
+import { jobs } from "./jobs.ts";
 import { lead, lock, once } from "./lock.ts";
 import { OUTPUT_OPTION } from "./output.ts";
 import {
@@ -206,27 +207,56 @@ If the lock is lost or about to expire, CMD and its subprocesses are terminated 
   },
   {
     name: "once",
-    operands: "NAME --every TIME [OPTION…] -- CMD [ARG…]",
-    summary: "Run a command once per interval across all hosts",
+    operands: "NAME [OPTION…] -- CMD [ARG…]",
+    summary: "Run a scheduled job once per period across all hosts",
     description:
-      `Runs CMD under a lock unless it has already succeeded (exited with 0) on any host within the --every interval. A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run and takes over if it fails.
+      `Runs CMD under a lock unless it has already succeeded (exited with 0) on any host in the current period, which lasts from one scheduled time to the next. Requires --schedule or --every. Cron or a timer still has to start this command.
 
-The server keeps the completion record across restarts. Do not use NAME for anything else.`,
+A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run and takes over if it fails. A run that dies halfway is repeated, so make CMD idempotent. Use "jobs" to see the recorded runs.`,
     options: [
+      {
+        name: "schedule",
+        value: "CRON",
+        help: 'When the job is due, as in a crontab: "0 3 * * *" or @daily',
+      },
       {
         name: "every",
         value: "TIME",
-        help: "Interval between runs, such as 24h for a daily job",
+        help: "Use fixed periods instead: 1h starts on the hour, 1d at midnight, 7d on Monday",
       },
-      ...RUN_OPTIONS,
+      {
+        name: "tz",
+        value: "ZONE",
+        help: "Time zone of the periods, such as Europe/Berlin (default: this host's)",
+      },
+      { name: "force", help: "Run CMD even if it has already succeeded in this period" },
+      ...RUN_OPTIONS.filter(({ name }) => name !== "at-least"),
     ],
     examples: [
       [
-        "17 3 * * *  /usr/local/bin/distrilock once nightly --every 24h -- /usr/local/bin/backup",
+        '0 3 * * *  /usr/local/bin/distrilock once nightly --schedule "0 3 * * *" -- /usr/local/bin/backup',
         "Add to every host's crontab for one backup per night",
       ],
+      ["distrilock once sync --every 1h --force -- ./sync.sh", "Run an hourly job again by hand"],
     ],
     run: once,
+  },
+  {
+    name: "jobs",
+    operands: "[NAME]",
+    summary: "Show the status and recent runs of scheduled jobs",
+    description:
+      'Lists the jobs that "once" has run as ok, running, failed or overdue. With NAME, also shows the last ten runs, or exits with 1 if there is no such job.',
+    options: [
+      { name: "check", help: "Show only failed and overdue jobs, and exit with 1 if there are any" },
+      { name: "remove", help: "Delete the record of the retired job NAME" },
+      ...QUERY_OPTIONS,
+    ],
+    examples: [
+      ["distrilock jobs nightly", "Show where and when the job ran"],
+      ["distrilock jobs --check", "In cron or a monitor: stay silent unless a job needs attention"],
+    ],
+    run: jobs,
   },
   {
     name: "lead",

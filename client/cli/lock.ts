@@ -19,8 +19,10 @@ import { RUNTIME_CLOCK, STEADY_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
 import { LockError, LockLostError } from "../errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../failover.ts";
+import { finishJob, startJob } from "../job.ts";
 import { withoutMargin } from "../lease.ts";
 import type { Lock } from "../lock.ts";
+import type { JobOutcome } from "../protocol/messages.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
 import {
@@ -34,7 +36,15 @@ import {
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLockPlan } from "./lock_options.ts";
 import { checkNesting, withEnclosing } from "./nesting.ts";
-import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
+import {
+  age,
+  describe,
+  durationText,
+  flushMessages,
+  holderText,
+  printMessage,
+  quoteNames,
+} from "./output.ts";
 import {
   LOCK_CONNECT_TIMEOUT_MS,
   readServers,
@@ -51,12 +61,44 @@ const STORE_RETRY_MS = 2_000;
 /** A daemon whose store is unavailable rejects new requests within this time. */
 const REFUSAL_MS_MAX = 10_000;
 
-/** Runs a command unless it has already succeeded within the interval. */
+/** Runs a command unless it has already succeeded in the current period. */
 export async function once(args: ParsedArgs): Promise<number> {
-  if (args.text("every") !== undefined) return await lock(args);
-  throw new UsageError(
-    "Missing --every TIME, the interval between runs.",
+  if ((args.text("schedule") === undefined) !== (args.text("every") === undefined)) return await lock(args);
+  throw new UsageError('Specify either --schedule, such as "0 3 * * *", or --every, such as 1h.');
+}
+
+/** Runs the command of `once` if the job is due, and reports a failure so that cron sends mail. */
+async function runJob(run: HeldRun, args: ParsedArgs, startMs: number): Promise<number> {
+  const { lock, plan, signals } = run;
+  const schedule = args.text("schedule");
+  const every = schedule === undefined ? plan.everyMs : undefined;
+  const starting = startJob(
+    lock,
+    { schedule, every, tz: args.text("tz"), force: args.has("force") },
+    startMs,
   );
+  // After a signal, nothing awaits this promise, and it rejects when the client closes.
+  starting.catch(() => {});
+  await isSettledFirst(starting, signals.waiting);
+  signals.waiting.throwIfAborted();
+  const { run: isDue, next, lastSuccess, warning } = await starting;
+  if (warning) printMessage(warning);
+  if (!isDue) {
+    const state = `already succeeded on ${lastSuccess?.host} and is next due in ${age(next - Date.now())}`;
+    if (isatty(2) && !plan.isQuiet) printMessage(`Job "${lock.name}" ${state}. Use --force to run it again.`);
+    return EXIT_CODES.ok;
+  }
+  const code = await runHolding(run) ?? EXIT_CODES.unreachable;
+  const outcome = outcomeOf(run, code);
+  if (outcome === "failed") printMessage(`Job "${lock.name}" failed with exit code ${code}.`);
+  if (outcome !== "interrupted") return code;
+  printMessage(`Job "${lock.name}" was interrupted by ${signals.interruption}.`);
+  return code || exitCodeOfSignal(signals.interruption!);
+}
+
+/** A command that handles a termination signal may exit with 0 without having finished its work. */
+function outcomeOf({ signals }: HeldRun, code: number): JobOutcome {
+  return signals.interruption ? "interrupted" : code === 0 ? "succeeded" : "failed";
 }
 
 /** Runs a command while holding a lock. */
@@ -83,8 +125,10 @@ export async function lock(args: ParsedArgs): Promise<number> {
           signals.forwardTo(child);
           return await child.exited;
         }
-        const lock = await acquireLock(client, plan, { startMs, servers, signal: signals.waiting });
-        return await runHolding({ client, lock, plan, command, servers, signals }) ?? EXIT_CODES.unreachable;
+        const lock = await acquireLock(client, plan, { servers, signal: signals.waiting });
+        const run = { client, lock, plan, command, servers, signals };
+        if (plan.everyMs !== undefined) return await runJob(run, args, startMs);
+        return await runHolding(run) ?? EXIT_CODES.unreachable;
       }),
   );
 }
@@ -181,6 +225,8 @@ function connectOptions(
   return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs, isQuiet };
 }
 
+const EXIT_SIGNALS: readonly NodeJS.Signals[] = ["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"];
+
 /** Forwards signals to the running command. If no command is running, a signal aborts `waiting`. */
 export class CommandSignals {
   readonly #waiting = new AbortController();
@@ -191,6 +237,8 @@ export class CommandSignals {
   readonly waiting = this.#waiting.signal;
   /** Signals that the command should inherit as ignored. */
   readonly ignored = this.#watch.ignored;
+  /** The first termination signal that arrived while a command was running. */
+  interruption: NodeJS.Signals | undefined;
 
   /** Forwards signals to `child` until it exits. */
   forwardTo(child: Child): void {
@@ -203,9 +251,7 @@ export class CommandSignals {
    * died of the signal, because many programs reload on SIGHUP.
    */
   requestedExit(code: number): boolean {
-    return (["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"] as const).some((signal) =>
-      this.#received.has(signal)
-    ) ||
+    return EXIT_SIGNALS.some((signal) => this.#received.has(signal)) ||
       (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
   }
 
@@ -216,6 +262,7 @@ export class CommandSignals {
 
   #receive(signal: NodeJS.Signals): void {
     this.#received.add(signal);
+    if (this.#child && (EXIT_SIGNALS.includes(signal) || signal === "SIGHUP")) this.interruption ??= signal;
     if (this.#child === undefined) this.#waiting.abort(new SignalDuringWait(signal));
     else void this.#child.forward(signal);
   }
@@ -324,15 +371,11 @@ function defaultConnectTimeout(everyMs: number | undefined): number {
   return everyMs === undefined ? LOCK_CONNECT_TIMEOUT_MS : Math.min(everyMs, ONCE_CONNECT_TIMEOUT_MS);
 }
 
-/**
- * Waits for the lock, retrying while the store is unavailable, until `signal` aborts. `startMs` is when a
- * `once` job became due. It uses the monotonic clock because a booting host may step its wall clock.
- */
+/** Waits for the lock, retrying while the store is unavailable, until `signal` aborts. */
 export async function acquireLock(
   client: Client,
   plan: LockPlan,
-  { startMs = STEADY_CLOCK.now(), servers, signal }: {
-    readonly startMs?: number;
+  { servers, signal }: {
     readonly servers: Servers;
     readonly signal: AbortSignal;
   },
@@ -353,8 +396,7 @@ export async function acquireLock(
       const [nowMs, requestSession] = [RUNTIME_CLOCK.now(), client.session];
       const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(requestedMs + waitMs - nowMs));
       try {
-        const overdue = everyMs === undefined ? undefined : Math.round(STEADY_CLOCK.now() - startMs);
-        return await requestLock(client, { ...plan, wait }, { signal, overdue });
+        return await requestLock(client, { ...plan, wait }, signal);
       } catch (error) {
         if (!(error instanceof LockError)) throw error;
         // Being blocked by our own earlier attempt, granted late and kept for `--at-least`, is not contention
@@ -398,12 +440,12 @@ export async function acquireLock(
 async function requestLock(
   client: Client,
   plan: LockPlan,
-  { signal, overdue }: { readonly signal: AbortSignal; readonly overdue: number | undefined },
+  signal: AbortSignal,
 ): Promise<Lock> {
-  const { names, mode, tree, any, slots, take, wait, reason, labels, everyMs: every, times } = plan;
+  const { names, mode, tree, any, slots, take, wait, reason, labels, times } = plan;
   const { ttlMs: ttl, maxHoldMs: maxHold, atLeastMs: atLeast } = times;
   const choice = { mode, tree, any, slots, take };
-  const terms = { ttl, maxHold, atLeast, every, overdue };
+  const terms = { ttl, maxHold, atLeast };
   const acquired = client.owner("command").acquire(names, { ...choice, wait, reason, labels, ...terms });
   // After a signal, nothing awaits this promise, and it rejects when the client closes.
   acquired.catch(() => {});
@@ -437,7 +479,7 @@ function reportNotAcquired(error: LockError, { notAcquiredCode, isQuiet }: LockP
   const known = EXIT_CODE_BY_ERROR[error.code];
   const isRefused = known === EXIT_CODES.notAcquired;
   const code = isRefused ? notAcquiredCode : known;
-  // A skipped run (`-E 0` or `once`) is a success. Print nothing, or cron would send mail from every host.
+  // A skipped run (`-E 0`) is a success. Print nothing, or cron would send mail from every host.
   const isExpected = code === EXIT_CODES.ok && !isatty(2);
   if (!isExpected && !(isQuiet && isRefused)) printMessage(describe(error));
   return code;
@@ -558,6 +600,10 @@ async function runSupervised(
     if (supervisor.hasTerminated) await supervisor.terminated;
     // Wait for the watchdog: only it can still track processes whose parents it killed.
     await watchdog.stop();
+    // If the lock is already lost, the server shows the run's holder as dead instead.
+    if (run.plan.everyMs !== undefined) {
+      await withCloseTimeout(finishJob(lock, "interrupted", code).catch(() => {}));
+    }
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
     await withCloseTimeout(lock[Symbol.asyncDispose]());
     return EXIT_CODES.lost;
@@ -605,19 +651,18 @@ async function followConnection(
 }
 
 /**
- * Releases the lock after the command exited with `code`, first recording a successful `once` run. Resolves
+ * Releases the lock after the command exited with `code`, first recording the outcome for `once`. Resolves
  * to false if the lock was already lost and so may not have covered the whole run.
  */
-async function release({ client, lock, plan, signals }: HeldRun, code: number): Promise<boolean> {
-  const doneForMs = code === 0 ? plan.everyMs : undefined;
+async function release(run: HeldRun, code: number): Promise<boolean> {
+  const { client, lock, plan, signals } = run;
   const failoverMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), FAILOVER_MS_MAX) : 0;
   const names = quoteNames(lock.names);
-  const isDone = doneForMs !== undefined;
-  let isRecorded = !isDone;
+  let isRecorded = plan.everyMs === undefined;
   const timeout = new AbortController();
   const released = (async () => {
     // An unrecorded run would be repeated, so keep trying for as long as the lock is held.
-    if (isDone) await lock.markDone();
+    if (!isRecorded) await finishJob(lock, outcomeOf(run, code), code);
     isRecorded = true;
     onAbort(AbortSignal.timeout(failoverMs + RELEASE_MS), () => timeout.abort());
     await lock.release();
@@ -629,14 +674,6 @@ async function release({ client, lock, plan, signals }: HeldRun, code: number): 
     const isQuick = await isSettledFirst(released, AbortSignal.timeout(RESPONSE_MS));
     if (isQuick || await isSettledFirst(released, signals.waiting, timeout.signal)) {
       await released;
-      // Someone running the job by hand should know that the next scheduled run may be skipped.
-      if (isDone && isatty(2)) {
-        printMessage(
-          `Job ${names} is done and will be skipped for ${
-            durationText(doneForMs)
-          }. Use "distrilock lock" to run it anyway.`,
-        );
-      }
     } else {printMessage(
         `Cannot release ${names}: no server is responding. The lock will expire after the grace period.`,
       );}
@@ -651,7 +688,7 @@ async function release({ client, lock, plan, signals }: HeldRun, code: number): 
     return !isLost;
   } finally {
     if (!isRecorded) {
-      printMessage(`Could not confirm that job ${names} was recorded as done. It may run again.`);
+      printMessage(`Could not confirm that the run of job ${names} was recorded. The job may run again.`);
     }
   }
 }

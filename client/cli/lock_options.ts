@@ -47,7 +47,7 @@ export interface LockPlan {
   /** What happens to the command when its lock is lost. */
   readonly onLost: "term" | "kill" | "ignore";
   readonly times: LockTimes;
-  /** The interval of `once`. Undefined for other commands. */
+  /** The approximate period of `once`, for default timeouts. Undefined for other commands. */
   readonly everyMs: number | undefined;
   /** The command and its arguments. */
   readonly command: readonly [string, ...string[]];
@@ -75,7 +75,7 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
       `Invalid --${option} ${args.text(option)}: expected at least ${durationText(minMs)}.`,
     );
   };
-  const everyMs = time("every", LIFE_MS_MIN);
+  const everyMs = time("every", LIFE_MS_MIN) ?? shortestPeriodMs(args.text("schedule"));
   return {
     names,
     mode: parseMode(args.text("mode") ?? "EX")!,
@@ -111,6 +111,12 @@ export function readWait(args: ParsedArgs): number | undefined {
   if (!args.has("no-wait")) return wait;
   if (wait !== undefined) throw new UsageError("Cannot combine --no-wait (-n) with --wait (-w).");
   return 0;
+}
+
+/** Only the server parses schedules, but a schedule with a fixed minute is due at most hourly. */
+function shortestPeriodMs(schedule: string | undefined): number | undefined {
+  if (schedule === undefined) return undefined;
+  return /^\s*(@|\d+\s)/.test(schedule) ? 3_600_000 : 60_000;
 }
 
 function readCount(args: ParsedArgs, option: string): [string, number][] {

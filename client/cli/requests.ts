@@ -59,13 +59,10 @@ export async function explain(args: ParsedArgs): Promise<void> {
   });
 }
 
-/** If the lock is free, reports that along with the last completed `once` run. */
-function reportIfFree({ name, heldCount, waitingCount, outside, paths, done }: NameReport): void {
+/** If the lock is free, reports that. */
+function reportIfFree({ name, heldCount, waitingCount, outside, paths }: NameReport): void {
   if (heldCount + waitingCount > 0 || outside !== null || paths) return;
-  const time = (ms: number) => new Date(ms).toISOString();
-  const due = done?.due === undefined ? "" : `due ${time(done.due)}, `;
-  const work = done ? ` Its last run was ${due}completed ${time(done.at)} by ${done.by}.` : "";
-  printMessage(`Lock "${name}" has no holders or waiters.${work}`);
+  printMessage(`Lock "${name}" has no holders or waiters.`);
 }
 
 /** Reads a lock's value in NL mode, which does not conflict with any holder. */

@@ -28,7 +28,6 @@ import type {
   CheckedRequest,
   ClientProfile,
   CycleParty,
-  Done,
   ErrorResponse,
   Labels,
   Operation,
@@ -185,9 +184,10 @@ function readRequest(reader: Reader, fields: Draft): object {
       }
       return readFields(reader, fields);
     }
-    case "set":
-      if (fields.done === undefined) readValue(fields.value);
-      else if (fields.value !== undefined) readTrue(fields.value, "done");
+    case "startJob":
+      if ((fields.schedule === undefined) === (fields.every === undefined)) {
+        throw new FieldFault("schedule", 'expected either "schedule" or "every"');
+      }
       return readFields(reader, fields);
     default:
       readFields(reader, fields);
@@ -225,18 +225,12 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
   }
   const read = readFields(reader, fields) as unknown as Checked<"acquire">;
   const { id, op, name, tree, any, slots, take, wait, owner, reason, labels } = read;
-  const { ttl, maxHold, atLeast, every, overdue } = read;
+  const { ttl, maxHold, atLeast } = read;
   const { names = [name ?? readName(name, "name")], mode = OPERATIONS.acquire.defaults.mode } = read;
   if (atLeast !== undefined && atLeast > Math.min(ttl ?? Infinity, maxHold ?? Infinity)) {
     throw new FieldFault("atLeast", 'must not exceed "ttl" or "maxHold"');
   }
   const isPlain = names.length === 1 && mode === "EX" && !tree;
-  if (every !== undefined && (!isPlain || slots !== undefined)) {
-    throw new FieldFault("every", 'requires a single name in mode EX, without "tree" or "slots"');
-  }
-  if (overdue !== undefined && every === undefined) {
-    throw new FieldFault("overdue", 'requires "every"');
-  }
   if (slots !== undefined && !isPlain) {
     throw new FieldFault("slots", 'requires a single name in mode EX, without "tree"');
   }
@@ -259,8 +253,6 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
     maxHold,
     yield: read.yield,
     atLeast,
-    every,
-    overdue,
   };
 }
 
@@ -361,7 +353,12 @@ const VALIDATORS = {
     throw new FieldFault(field, `${formatValue(value)} is not a boolean`);
   },
   value: readValue,
-  true: readTrue,
+  time: integer(0, Number.MAX_SAFE_INTEGER, " (Unix milliseconds)"),
+  count: integer(0, Number.MAX_SAFE_INTEGER),
+  outcome(value, field) {
+    if (value === "succeeded" || value === "failed" || value === "interrupted") return value;
+    throw new FieldFault(field, `expected succeeded, failed or interrupted, got ${formatValue(value)}`);
+  },
 } satisfies { readonly [W in keyof Values]?: Validator<Values[W]> };
 
 const readWord = text(WORD_BYTES_MAX);
@@ -380,11 +377,6 @@ function readValue(value: unknown): string {
   const { length } = new TextEncoder().encode(value);
   if (length <= VALUE_BYTES_MAX) return value;
   throw new FieldFault("value", `${length} bytes exceeds the maximum of ${VALUE_BYTES_MAX}`);
-}
-
-function readTrue(value: unknown, field: string): true {
-  if (value === true) return value;
-  throw new FieldFault(field, "must be true or omitted");
 }
 
 function readObject<T>(reader: Reader, value: unknown, field: string): T {
@@ -497,7 +489,7 @@ export function decodeServerMessage(text: string): ServerMessage | "ignored" | u
 
 function readError({ id, error }: Fields): ErrorResponse | undefined {
   if ((id !== null && !Number.isSafeInteger(id)) || !isFields(error)) return undefined;
-  const { code, message, blockedBy, cycle, done, sessionUnknown, lastResumeId } = error;
+  const { code, message, blockedBy, cycle, sessionUnknown, lastResumeId } = error;
   if (typeof code !== "string" || typeof message !== "string") return undefined;
   return {
     id: id as number | null,
@@ -507,7 +499,6 @@ function readError({ id, error }: Fields): ErrorResponse | undefined {
       message,
       ...(isParties(blockedBy) ? { blockedBy } : {}),
       ...(isParties(cycle) ? { cycle: cycle as readonly CycleParty[] } : {}),
-      ...(isDone(done) ? { done } : {}),
       ...(sessionUnknown === true ? { sessionUnknown } : {}),
       ...(isWithin(lastResumeId, 0, REQUEST_ID_MAX) ? { lastResumeId } : {}),
     },
@@ -576,5 +567,3 @@ const PUSH_SHAPES: ReadonlyMap<unknown, Shape> = new Map(
 );
 
 export const isParties = shapeOf("party[]") as (value: unknown) => value is readonly Party[];
-
-const isDone = shapeOf("done") as (value: unknown) => value is Done;

@@ -34,7 +34,7 @@ export function parseDuration(text: string, msMax: number = WAIT_MS_MAX): number
 export type Duration = number | string;
 
 /** The request fields that hold durations. */
-export const DURATION_FIELDS = ["wait", "ttl", "maxHold", "atLeast", "every", "overdue"] as const;
+export const DURATION_FIELDS = ["wait", "ttl", "maxHold", "atLeast", "every", "waited"] as const;
 
 /** `T` with its durations in milliseconds. */
 export type InMs<T> = {

@@ -24,6 +24,9 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   lossReason: LossReason;
   eventName: EventName;
   cancelledState: CancelledState;
+  outcome: JobOutcome;
+  runState: JobRun["outcome"];
+  jobStatus: Job["status"];
 }
 type NumberType =
   | "id"
@@ -64,7 +67,8 @@ export interface Records {
   nameState: NameState;
   valueBlock: ValueBlock;
   fenced: Fenced;
-  done: Done;
+  job: Job;
+  jobRun: JobRun;
   heldLock: HeldLock;
   lostLock: LostLock;
   partyRef: PartyRef;
@@ -173,8 +177,6 @@ export interface NameReport extends NameState {
   readonly outsideHolder?: Party;
   /** Holders of tree locks on ancestors or descendants of the name, if any. */
   readonly paths?: readonly Party[];
-  /** The last completion of the `once` job with this name, if any. */
-  readonly done?: Done;
 }
 
 /** A holder, with the requests that block its pending conversion, if any. */
@@ -191,7 +193,7 @@ export interface ExplainedWaiter extends Party {
 }
 
 /** A name with up to {@link EXPLAIN_PARTIES_MAX} holders and waiters each, and what blocks them. */
-export interface ExplainedName extends Omit<NameReport, "done"> {
+export interface ExplainedName extends NameReport {
   /** Set if this entry describes the path locks on `name` and its descendants, not the name itself. */
   readonly subtree?: true;
   readonly held: readonly ExplainedHolder[];
@@ -208,13 +210,54 @@ export interface ValueBlock {
   readonly valid: boolean;
 }
 
-/** The last completion of a periodic job. Timestamps are Unix milliseconds on the server's clock. */
-export interface Done {
-  readonly at: number;
-  /** When the lock was requested, which is the start of the period. Absent if the lock had no `every`. */
-  readonly due?: number;
-  /** Display name and host of the client that ran the job. */
+/** How a run ended, as reported by its client. */
+export type JobOutcome = "succeeded" | "failed" | "interrupted";
+
+/** When a job is due. Has either `schedule` or `every`. */
+export interface JobSchedule {
+  /** A cron expression, such as `0 3 * * *`. */
+  readonly schedule?: string;
+  /** The length of a fixed period, in milliseconds. */
+  readonly every?: number;
+  /** An IANA time zone, such as `Europe/Berlin`. */
+  readonly tz: string;
+}
+
+/** One run of a job. Timestamps are Unix milliseconds. */
+export interface JobRun {
+  /** `died` means that the lock ended before its holder reported an outcome. */
+  readonly outcome: JobOutcome | "running" | "died";
+  /** The start of the period to which the run belongs. */
+  readonly due: number;
+  readonly start: number;
+  /** In milliseconds. Absent while running, and if the holder died. */
+  readonly duration?: number | undefined;
+  readonly exitCode?: number | undefined;
+  /** The client's name, host and process id. */
   readonly by: string;
+  readonly host?: string | undefined;
+}
+
+/** A scheduled job with its recent runs. */
+export interface Job extends JobSchedule {
+  readonly name: string;
+  /** `failed` if the latest run ended without success, and `overdue` if the next has not started in time. */
+  readonly status: "ok" | "running" | "failed" | "overdue";
+  /** The scheduled time that follows the latest run, in Unix milliseconds. */
+  readonly nextDue: number;
+  readonly lastSuccess?: JobRun | undefined;
+  /** The last ten runs, newest first. */
+  readonly runs: readonly JobRun[];
+}
+
+/** The server's decision whether to run a job in the period from `due` to `next`. */
+export interface JobStart {
+  readonly run: boolean;
+  readonly due: number;
+  readonly next: number;
+  readonly lastSuccess?: JobRun | undefined;
+  /** Set if the previous caller used another schedule or time zone. */
+  readonly warning?: string | undefined;
 }
 
 /** One name of a lock, with its fencing token. */
@@ -242,10 +285,6 @@ export interface HeldLock {
   readonly all?: readonly Fenced[];
   /** As in a {@link Party}. */
   readonly keptUntil?: number;
-  /** The `every` period of the acquire request, in milliseconds. */
-  readonly every?: number;
-  /** With `every`: when the lock was requested. */
-  readonly asked?: number;
 }
 
 /** A lock that ended although its holder did not release it, as in a `lost` push. */
@@ -319,8 +358,6 @@ export interface ErrorBody {
   readonly blockedBy?: readonly Party[] | undefined;
   /** With `DEADLOCK`: the wait cycle, starting with the rejected request. At most 100 entries. */
   readonly cycle?: readonly CycleParty[] | undefined;
-  /** With `DONE`: when the work was done, and by whom. */
-  readonly done?: Done | undefined;
   /** With `SESSION_GONE` on a resume: this daemon does not know the session, but another might ([P-15]). */
   readonly sessionUnknown?: true | undefined;
   /** With `BAD_REQUEST` on a resume: the id of the latest resume. Retry with a greater id ([P-16]). */

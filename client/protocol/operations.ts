@@ -140,12 +140,6 @@ export const OPERATIONS = {
       yield: "flag?",
       /** Minimum hold in ms. The name stays locked even if the holder releases it or dies. */
       atLeast: "life?",
-      /**
-       * Rejects the acquire with `DONE` if the job completed within this many ms. Requires one name in EX.
-       */
-      every: "life?",
-      /** With `every`: how many ms ago the job became due, to compensate for connection delays. */
-      overdue: "wait?",
     },
     defaults: { names: [], mode: "EX" },
     right: "acquire",
@@ -216,18 +210,48 @@ export const OPERATIONS = {
     fields: { lock: "id" },
     answer: { lock: "id", token: "token" },
   },
-  /** Stores a value for later holders, or marks a periodic job as completed. */
+  /** Stores a value for later holders. */
   set: {
     fields: {
       /** A lock of one name, held in PW or EX. */
       lock: "id",
-      /** Either this or `done`. */
-      value: "value?",
-      /** Marks the job as completed. Requires a lock acquired with `every`. */
-      done: "true?",
+      value: "value",
     },
     answer: { lock: "id" },
   },
+  /** Starts a run of the job with the lock's name, unless the job has already succeeded in this period. */
+  startJob: {
+    fields: {
+      /** A lock of one name, held in EX. */
+      lock: "id",
+      /** A cron expression. Either this or `every`. */
+      schedule: "text?",
+      every: "life?",
+      /** An IANA time zone. Absent: UTC. */
+      tz: "text?",
+      /** Runs the job even if it has already succeeded. */
+      force: "flag?",
+      /** The client's clock. Absent: the server's. */
+      now: "time?",
+      /** How many ms ago the client was invoked. */
+      waited: "wait?",
+    },
+    answer: { run: "flag", due: "time", next: "time", lastSuccess: "jobRun?", warning: "text?" },
+  },
+  /** Durably records the outcome of the run that the lock started. */
+  finishJob: {
+    fields: { lock: "id", outcome: "outcome", exitCode: "count?" },
+    answer: { lock: "id" },
+  },
+  /** Lists jobs by name. Paginated like `list`. */
+  jobs: {
+    fields: { prefix: "prefix", after: "prefix?" },
+    defaults: { prefix: "" },
+    right: "read",
+    answer: { jobs: "job[]", next: "text|null" },
+  },
+  /** Deletes a job's record. */
+  removeJob: { fields: { name: "name" }, right: "break", answer: { removed: "flag" } },
   /** Cancels an acquire, convert or watch. An acquire that was already granted is released. */
   cancel: { fields: { request: "id" }, answer: { request: "id", was: "cancelledState" } },
   /** Breaks the locks of a name that have this token, in all sessions. */
@@ -250,7 +274,7 @@ export const OPERATIONS = {
   who: {
     fields: { name: "name" },
     right: "read",
-    answer: { ...NAME_REPORT, done: "done?" },
+    answer: NAME_REPORT,
   },
   /** Returns the wait chain that starts at a name. */
   explain: {
@@ -394,7 +418,25 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   nameState: NAME_STATE,
   valueBlock: { text: "text", valid: "flag" },
   fenced: { name: "text", token: "token", slot: "count?", value: "valueBlock?" },
-  done: { at: "time", due: "time?", by: "text" },
+  jobRun: {
+    outcome: "runState",
+    due: "time",
+    start: "time",
+    duration: "ms?",
+    exitCode: "count?",
+    by: "text",
+    host: "text?",
+  },
+  job: {
+    name: "text",
+    status: "jobStatus",
+    schedule: "text?",
+    every: "ms?",
+    tz: "text",
+    nextDue: "time",
+    lastSuccess: "jobRun?",
+    runs: "jobRun[]",
+  },
   heldLock: {
     lock: "id",
     name: "text",
@@ -404,8 +446,6 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     expires: "time?",
     all: "fenced[]?",
     keptUntil: "time?",
-    every: "ms?",
-    asked: "time?",
   },
   lostLock: PUSHES.lost,
   partyRef: { session: "text", request: "id" },

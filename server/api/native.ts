@@ -24,6 +24,7 @@ import type {
   ServerMessage,
 } from "../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
+import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
@@ -46,6 +47,7 @@ import {
 export interface NativeOptions {
   readonly sessions: Sessions;
   readonly administration: Administration;
+  readonly jobs: Jobs;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
   /** Each side pings the other after this much silence. 0 disables heartbeats. */
@@ -297,6 +299,19 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
         if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
         return this.#executeAdmin(administrator, request);
       }
+      case "startJob":
+      case "finishJob":
+      case "jobs":
+      case "removeJob":
+        session.trackResponse(id);
+        return void this.#options.jobs.execute(session, request).then((result) => {
+          this.#channel.defer(() => {
+            session.pendingResponses.delete(id);
+            if (this.#isClosed) return;
+            if ("code" in result) this.#refuse(id, result.code, result.message);
+            else this.#send({ id, ok: true, ...result });
+          });
+        });
       default:
         session.execute(request);
     }
@@ -389,8 +404,8 @@ export function messageOf(
       return { id, ok: true, lock: id, name, mode, token, guarantee, slot, value, all, expires };
     }
     case "refused": {
-      const { request: id, code, message, blockedBy, cycle, done } = effect;
-      return { id, ok: false, error: { code, message, blockedBy, cycle, done } };
+      const { request: id, code, message, blockedBy, cycle } = effect;
+      return { id, ok: false, error: { code, message, blockedBy, cycle } };
     }
     case "converted": {
       const { request: id, lock, mode, token, value } = effect;
@@ -422,8 +437,8 @@ export function messageOf(
       return { push: "lost", lock, name, token, reason, why };
     }
     case "described": {
-      const { request: id, state, outside, outsideHolder, paths, done } = effect;
-      return { id, ok: true, ...state, outside, outsideHolder, paths, done };
+      const { request: id, state, outside, outsideHolder, paths } = effect;
+      return { id, ok: true, ...state, outside, outsideHolder, paths };
     }
     case "explained":
       return { id: effect.request, ok: true, names: effect.names.map(publicExplanation) };

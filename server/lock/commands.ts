@@ -8,7 +8,6 @@ import type { ErrorCode } from "../../client/protocol/codes.ts";
 import type {
   CancelledState,
   CycleParty,
-  Done,
   EventName,
   ExplainedName,
   Fenced,
@@ -67,10 +66,6 @@ export interface Acquire {
    * or dies. Enforced by the session layer, and by the store if the daemon dies.
    */
   readonly atLeastMs?: number | undefined;
-  /** For a periodic job, the period. The session layer checks whether the job is due. */
-  readonly everyMs?: number | undefined;
-  /** With {@link everyMs}, when the lock was first requested, in Unix milliseconds. */
-  readonly askedWallMs?: number | undefined;
 }
 
 /** The fields that identify a command and its response. */
@@ -154,8 +149,6 @@ export interface Granted extends Command {
   readonly expires?: number;
   /** See `HeldLock`. */
   readonly keptUntil?: number;
-  readonly every?: number;
-  readonly asked?: number;
 }
 
 /** A request was refused and changed nothing, or a wait ended without a grant. */
@@ -168,8 +161,6 @@ export interface Refused extends Command {
   readonly blockedAt?: readonly string[];
   /** For DEADLOCK, up to 100 waiters of the cycle, starting with the refused request. */
   readonly cycle?: readonly CycleParty[];
-  /** For DONE, when and by whom the periodic job was completed. */
-  readonly done?: Done;
 }
 
 /** A conversion succeeded. Emitted again if the request is retried. */
@@ -270,7 +261,6 @@ export interface Described extends Command {
   readonly outsideHolder?: Party;
   /** See `NameReport`. */
   readonly paths?: readonly Party[];
-  readonly done?: Done;
 }
 
 /** The response to `explain`. */

@@ -14,7 +14,6 @@ import {
 } from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
-  Done,
   ExplainedHolder,
   ExplainedName,
   ExplainedWaiter,
@@ -112,7 +111,7 @@ export class Responder {
       fenced,
     };
     if (request.endsMs !== Infinity) grant.expires = Math.round(this.#epochMs() + request.endsMs);
-    if (wanted.atLeastMs !== undefined || wanted.everyMs !== undefined) {
+    if (wanted.atLeastMs !== undefined) {
       Object.assign(grant, termsOf(wanted, this.#epochMs() + request.sinceMs));
     }
     this.#emit(grant);
@@ -318,12 +317,11 @@ export function partyOf(
 
 /** Returns a lock's minimum hold and period as clients see them. `sinceWallMs` is the time of the grant. */
 export function termsOf(
-  { atLeastMs, everyMs, askedWallMs }: Pick<Acquire, "atLeastMs" | "everyMs" | "askedWallMs">,
+  { atLeastMs }: Pick<Acquire, "atLeastMs">,
   sinceWallMs: number,
-): Pick<HeldLock, "keptUntil" | "every" | "asked"> {
+): Pick<HeldLock, "keptUntil"> {
   return {
     ...(atLeastMs === undefined ? {} : { keptUntil: Math.round(sinceWallMs + atLeastMs) }),
-    ...(everyMs === undefined ? {} : { every: everyMs, asked: askedWallMs ?? Math.round(sinceWallMs) }),
   };
 }
 
@@ -347,15 +345,6 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
 }
 
 const COMPLETION_RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
-
-/** Parses the completion record of a periodic job [P-102]. Returns undefined for any other value. */
-export function parseCompletionRecord(value: ValueBlock | undefined): Done | undefined {
-  const [, dueTime, time = "", by = ""] = COMPLETION_RECORD.exec(value?.text ?? "") ?? [];
-  const [at, due] = [Date.parse(time), Date.parse(dueTime ?? time)];
-  // Any holder can write this value, and `by` is displayed to users, so validate it.
-  if (!(at >= 0 && due >= 0) || textFault(by, Infinity)) return undefined;
-  return { at, by, ...(dueTime === undefined ? {} : { due }) };
-}
 
 /** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
 export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {

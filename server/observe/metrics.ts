@@ -7,7 +7,7 @@
  *
  * @module
  */
-import type { Guarantee } from "../../client/protocol/messages.ts";
+import type { Guarantee, Job } from "../../client/protocol/messages.ts";
 import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { type Histogram, type LockCounters, RESULTS, type StoreCounters } from "./counters.ts";
@@ -30,6 +30,9 @@ export interface MetricSources {
       Record<"taken" | "refused" | "slowReaders" | "longFrames" | "failedAccepts", number>
     >;
   };
+  /** The jobs that the scraper may read. */
+  readonly jobs: readonly Job[];
+  readonly jobRuns: Readonly<Record<string, number>>;
   readonly limits: Limits;
   readonly audit: { readonly written: number; readonly failed: number };
   readonly reloads: { readonly done: number; readonly failed: number };
@@ -106,7 +109,7 @@ function durations(name: string, help: string, read: (locks: LockCounters) => Hi
 
 /**
  * All metrics, in output order. A test compares this table with `docs/reference/metrics.md`. Label values
- * must never contain lock names or other client input.
+ * must never contain lock names or other client input, except for job names, which `jobsMax` bounds.
  */
 export const METRICS: readonly Metric[] = [
   {
@@ -247,6 +250,27 @@ export const METRICS: readonly Metric[] = [
     help: "Event loop lag, sampled twice per second.",
     read: ({ lags }) => [{ distribution: lags, cell: 0 }],
   },
+  {
+    name: "job_status",
+    type: "gauge",
+    labels: ["name", "status"],
+    help: "Always 1. The status of each job: ok, running, failed or overdue.",
+    read: ({ jobs }) => jobs.map(({ name, status }) => ({ labels: { name, status }, value: 1 })),
+  },
+  {
+    name: "job_last_success_timestamp_seconds",
+    type: "gauge",
+    labels: ["name"],
+    help: "When each job's last successful run started, or 0.",
+    read: ({ jobs }) =>
+      jobs.map(({ name, lastSuccess }) => ({ labels: { name }, value: (lastSuccess?.start ?? 0) / 1_000 })),
+  },
+  counters(
+    "job_runs_total",
+    "outcome",
+    "Runs recorded by this daemon: succeeded, failed, interrupted or died.",
+    ({ jobRuns }) => jobRuns,
+  ),
   counters(
     "audit_records_total",
     "result",

@@ -41,6 +41,8 @@ export const LIMIT_RULES = {
   graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
   /** Counted across all HTTP sessions. Excess acquires fail with `LIMIT` [H-20]. */
   httpLocksMax: [10_000, 0, COUNT_MAX, "Maximum locks and waiting requests across all HTTP clients"],
+  /** Starting a further job fails with `LIMIT` [P-101]. */
+  jobsMax: [1_000, 0, COUNT_MAX, "Maximum scheduled jobs in the store"],
   /** With 0, a drain does not wait for holders [P-51]. */
   drainTimeoutMs: [30_000, 0, WAIT_MS_MAX, "How long shutdown waits for locks to be released"],
   etcdLeaseMs: [

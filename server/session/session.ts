@@ -1,39 +1,31 @@
 /**
  * A session validates its client's commands and executes them against the store. This file also implements
- * minimum holds, periodic jobs and resume secrets. See `sessions.ts` for the session lifecycle.
+ * minimum holds and resume secrets. See `sessions.ts` for the session lifecycle.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
 import { createHash, timingSafeEqual } from "node:crypto";
 import type { Fault } from "../../client/protocol/codes.ts";
-import type {
-  Checked,
-  CheckedRequest,
-  ClientProfile,
-  Done,
-  LostLock,
-  ValueBlock,
-} from "../../client/protocol/messages.ts";
+import type { Checked, CheckedRequest, ClientProfile, LostLock } from "../../client/protocol/messages.ts";
 import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
-import { clientText } from "../../client/protocol/text.ts";
 import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { deferred, getOrCreate } from "../runtime/portable.ts";
-import { parseCompletionRecord } from "../lock/responses.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
-import type { Acquire, Convert, Effect, Refused, SessionId, Store } from "../store/store.ts";
+import type { Acquire, Convert, Effect, SessionId, Store } from "../store/store.ts";
 import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
 /** A validated protocol request that a session executes, from any API. */
 export type Command = Exclude<
   CheckedRequest,
-  { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
+  | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
+  | { readonly op: "startJob" | "finishJob" | "jobs" | "removeJob" }
 >;
 
 /** What a session needs from its owner. `Sessions` implements and documents these members. */
@@ -59,14 +51,10 @@ export interface SessionHost {
 /** Verbs for error messages, where the operation's name does not read well after "Cannot". */
 const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "inspect" };
 
-/** A lock's minimum hold and periodic job state. */
+/** A lock's minimum hold. */
 export interface LockTerms {
   /** The monotonic time at which the minimum hold ends. */
   readonly keptUntilMs: number;
-  /** For a periodic job, when the lock was requested, in Unix milliseconds. */
-  readonly requestedWallMs: number | undefined;
-  /** Whether the job has already been confirmed as due. */
-  readonly isDueChecked: boolean;
 }
 
 /** See the state table in `sessions.ts`. */
@@ -93,7 +81,7 @@ export class Session implements Timed {
   readonly sinceMs: number;
   /** The account for quotas. It does not change if the session is resumed from another address. */
   readonly account: string;
-  /** By lock id, for the locks that have a minimum hold or a period. */
+  /** By lock id, for the locks that have a minimum hold. */
   readonly terms = new Map<number, LockTerms>();
   /** Recent losses, replayed on resume in case the client missed them. Empty without a grace period. */
   readonly lost: LostLock[] = [];
@@ -215,13 +203,6 @@ export class Session implements Timed {
     if (lock !== undefined && kept.has(this.id, lock)) {
       return { code: "NOT_HELD", message: `Cannot use lock ${lock}: this session does not hold it.` };
     }
-    if (
-      op === "set" && command.value !== undefined &&
-      this.terms.get(command.lock)?.requestedWallMs !== undefined
-    ) {
-      const message = "Cannot set a value on a lock acquired with `every`: the value records the last run.";
-      return { code: "BAD_REQUEST", message };
-    }
     if (op === "convert" && command.mode === "NL") {
       const remainingMs = Math.ceil(
         (this.terms.get(command.lock)?.keptUntilMs ?? 0) - this.#sessions.clock.now(),
@@ -239,16 +220,6 @@ export class Session implements Timed {
       : this.#sessions.checkMinimumHold(command.atLeast, this.access);
     if (refusal || this.#sessions.mayWait(this)) return refusal;
     return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
-  }
-
-  /**
-   * Refuses a try-lock early if the store already knows that the periodic job is not due. Locking the name
-   * just to find out would make concurrent attempts fail with BUSY.
-   */
-  #notDue({ names: [name = ""], waitMs, everyMs, askedWallMs: asked = 0 }: Acquire) {
-    const { store, clock } = this.#sessions;
-    if (everyMs === undefined || waitMs > 0) return undefined;
-    return refuseIfNotDue(name, store.knownValue(name), { everyMs, wallMs: clock.wallMs(), asked });
   }
 
   #dispatch(command: Exclude<Command, Checked<"acquire">>, now: number): void {
@@ -271,7 +242,7 @@ export class Session implements Timed {
           session,
           request,
           lock: command.lock,
-          value: command.value ?? this.#completionRecord(command.lock),
+          value: command.value,
         }, now);
       case "cancel":
         return this.#cancel(request, command.request, now);
@@ -297,7 +268,6 @@ export class Session implements Timed {
 
   #toAcquire(request: Checked<"acquire">): Acquire {
     const { id, names, tree, wait, ttl, maxHold, atLeast, every } = request;
-    const { overdue = 0 } = request;
     const { slots, any, take = slots === undefined ? any : 1 } = request;
     const { mode, owner, reason, labels, yield: yieldNotice } = request;
     return {
@@ -316,8 +286,6 @@ export class Session implements Timed {
       maxHoldMs: maxHold,
       yieldNotice,
       atLeastMs: atLeast,
-      everyMs: every,
-      askedWallMs: every === undefined ? undefined : this.#sessions.clock.wallMs() - overdue,
     };
   }
 
@@ -385,14 +353,6 @@ export class Session implements Timed {
     this.listener?.onEffect({ type: "cancelled", session: this.id, request, target, was: "watching" });
   }
 
-  /** Builds the record that marks the lock's periodic job as completed now. */
-  #completionRecord(lock: number): string {
-    const by = clientText(this.client, `session ${this.id}`);
-    const [at, asked] = [this.#sessions.clock.wallMs(), this.terms.get(lock)?.requestedWallMs];
-    // Clamp the due time in case the clock was stepped back, because a record from the future is ignored.
-    return formatCompletionRecord({ at, by, ...(asked === undefined ? {} : { due: Math.min(asked, at) }) });
-  }
-
   /** Checks that the store still guarantees the session, and notifies or disconnects the client if not. */
   check(): void {
     this.#sessions.store.cluster?.checkSession(this.id, this.#sessions.clock.now());
@@ -454,7 +414,7 @@ export class Session implements Timed {
     return true;
   }
 
-  #refuse(request: number, refusal: Pick<Refused, "code" | "message" | "done">): void {
+  #refuse(request: number, refusal: Fault): void {
     this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
   }
 }
@@ -651,59 +611,6 @@ export class KeptLocks {
     locks?.delete(lock);
     if (locks?.size === 0) this.#bySession.delete(session);
   }
-}
-
-/** The tolerated clock skew between daemons. */
-const CLOCK_SKEW_MS_MAX = 600_000;
-
-/**
- * Formats the completion record of a periodic job, which is stored as the name's value. The format is
- * human-readable because `distrilock value` prints it as is.
- */
-export function formatCompletionRecord({ at, by, due }: Done): string {
-  const when = due === undefined ? "" : `due ${new Date(due).toISOString()}, `;
-  return `${when}done ${new Date(at).toISOString()} by ${by}`;
-}
-
-/** The fraction of its period by which a job may run early, allowing for cron jitter and 23-hour DST days. */
-const EARLY_FRACTION = 0.05;
-
-/**
- * Returns a DONE error if a periodic job is not due. That is the case if its last run was due less than
- * `everyMs` ago (minus {@link EARLY_FRACTION}), or completed after this request was made. The record is only
- * written on completion, so it counts even if its writer died afterwards. Times are Unix milliseconds.
- *
- * ```ts
- * import { equal } from "node:assert/strict";
- *
- * const value = { text: recordOf({ due: 1_000, at: 1_800, by: "backup on app3" }), valid: true };
- * equal(refuseIfNotDue("nightly", value, { everyMs: 500, wallMs: 1_900, asked: 1_700 })?.code, "DONE");
- * equal(refuseIfNotDue("nightly", value, { everyMs: 500, wallMs: 1_900, asked: 1_850 }), undefined);
- * ```
- */
-export function refuseIfNotDue(
-  name: string,
-  value: ValueBlock | undefined,
-  { everyMs, wallMs, asked }: { readonly everyMs: number; readonly wallMs: number; readonly asked: number },
-): Pick<Refused, "code" | "message" | "done"> | undefined {
-  if (value === undefined || value.text === "") return undefined;
-  const done = parseCompletionRecord(value);
-  if (!done) {
-    const message = `Cannot check whether "${name}" is due: its value is not a record of the last run. ` +
-      "Clear the value, or use another name.";
-    return { code: "BAD_REQUEST", message };
-  }
-  const { at, due, by } = done;
-  // Clock skew can put a record slightly in the future. A record far in the future comes from a faulty clock,
-  // and must not suppress the job until that time.
-  const isRecent = (time: number) =>
-    wallMs - time < (1 - EARLY_FRACTION) * everyMs && time - wallMs < CLOCK_SKEW_MS_MAX;
-  if (!isRecent(due ?? at) && !(isRecent(at) && at >= asked)) return undefined;
-  return {
-    code: "DONE",
-    message: `Job "${name}" is not due: it was completed at ${new Date(at).toISOString()} by ${by}.`,
-    done,
-  };
 }
 
 /**

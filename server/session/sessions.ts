@@ -39,7 +39,7 @@ import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
-import { type Granted, INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
 import type { RestoredRequest } from "../lock/request.ts";
 import {
@@ -56,7 +56,7 @@ import {
   type StoreEffect,
 } from "../store/store.ts";
 import { type Access, type Gate, OPEN_ACCESS } from "./access.ts";
-import { isDigestOf, KeptLocks, refuseIfNotDue, Secret, Session, type SessionListener } from "./session.ts";
+import { isDigestOf, KeptLocks, Secret, Session, type SessionListener } from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
 /** The maximum interval between checks for expired access keys. */
@@ -179,7 +179,7 @@ export class Sessions {
     return this.#commandMs = this.clock.now();
   }
 
-  /** Finishes a command or a batch of timers by releasing the locks of periodic jobs that were not due. */
+  /** Finishes a command or a batch of timers by releasing the kept locks that are due. */
   endCommand(): void {
     this.kept.releaseDue(this.#commandMs ?? this.clock.now());
     this.#commandMs = undefined;
@@ -336,10 +336,8 @@ export class Sessions {
     this.#checkSoon(session.access);
     this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
-    // A periodic job's lock may have been granted while no daemon served the session, so the due check runs
-    // when the grant is delivered.
     for (const held of this.store.holdingsOf(session.id).locks) {
-      this.#recordTerms(session, held.lock, held, false);
+      this.#recordTerms(session, held.lock, held);
     }
     for (const [lock, untilMs] of kept ?? []) {
       session.terms.delete(lock);
@@ -386,10 +384,10 @@ export class Sessions {
       session.terms.delete(effect.lock);
       if (session.graceMs > 0) this.#remember(session, effect);
     }
-    const checked = effect.type === "granted" ? this.#checkDue(session, effect) : effect;
+    if (effect.type === "granted") this.#recordTerms(session, effect.request, effect);
     const { releasing } = session;
-    if (!releasing) return this.#send(session, checked);
-    for (const each of releasing.pass(checked)) this.#send(session, each);
+    if (!releasing) return this.#send(session, effect);
+    for (const each of releasing.pass(effect)) this.#send(session, each);
     if (!releasing.isComplete) return;
     session.releasing = undefined;
     releasing.end();
@@ -618,33 +616,9 @@ export class Sessions {
     return this.store.locksOf(id) - this.kept.countOf(id);
   }
 
-  /** Records a held lock's minimum hold and periodic job state. */
-  #recordTerms(
-    session: Session,
-    lock: number,
-    { keptUntil, asked }: Pick<HeldLock, "keptUntil" | "asked">,
-    isDueChecked = true,
-  ): void {
-    if (keptUntil === undefined && asked === undefined) return;
-    const keptUntilMs = keptUntil === undefined ? -Infinity : keptUntil - epochMsOf(this.clock);
-    session.terms.set(lock, { keptUntilMs, requestedWallMs: asked, isDueChecked });
-  }
-
-  /** Passes a grant through, unless its periodic job is not due. In that case, refuses and releases it. */
-  #checkDue(session: Session, grant: Granted): Granted | Refused {
-    const { request, every, asked = 0, fenced: [{ name, value }] } = grant;
-    // A repeated grant was checked before.
-    const refusal = every === undefined || session.terms.get(request)?.isDueChecked
-      ? undefined
-      : refuseIfNotDue(name, value, { everyMs: every, wallMs: this.clock.wallMs(), asked });
-    if (!refusal) {
-      this.#recordTerms(session, request, grant);
-      return grant;
-    }
-    session.terms.delete(request);
-    // An effect handler must not re-enter the store, so defer the release to the end of the command.
-    this.kept.keep(session, request, this.#commandMs ?? this.clock.now());
-    return { type: "refused", session: session.id, request, ...refusal };
+  /** Records a held lock's minimum hold. */
+  #recordTerms(session: Session, lock: number, { keptUntil }: Pick<HeldLock, "keptUntil">): void {
+    if (keptUntil !== undefined) session.terms.set(lock, { keptUntilMs: keptUntil - epochMsOf(this.clock) });
   }
 
   /** Adds `detachedUntil` to a holder or waiter. The store does not know which sessions are detached. */

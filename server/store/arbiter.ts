@@ -87,8 +87,6 @@ export interface Arbiter extends Claims {
   break(command: Break, now: number, done: OnBroken): void;
   /** See {@link LocalClaims.resendYieldNotice}. Absent if yield notices do not work across daemons. */
   resendYieldNotice?(name: string): void;
-  /** See {@link Store.knownValue}. Absent on NFS, where reads are asynchronous. */
-  knownValue?(name: string): ValueBlock | undefined;
   /** Reads other processes' locks on the names, and calls `done` within one second. */
   inspect(
     names: readonly string[],

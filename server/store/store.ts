@@ -166,8 +166,6 @@ export interface Store {
    * reading more. Callers check after every command.
    */
   backlogOf(session: SessionId): Promise<void> | undefined;
-  /** Returns a name's value if it can be read synchronously and without locking. */
-  knownValue(name: string): ValueBlock | undefined;
   /** Counts a session's locks and waits separately. */
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number };
 

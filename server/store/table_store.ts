@@ -24,7 +24,6 @@ import {
   explain,
   type LockTableLimits,
   nameState,
-  parseCompletionRecord,
   partyOf,
   pathHolders,
   termsOf,
@@ -386,10 +385,6 @@ export class TableStore extends LockTable implements Store {
     return conversion ? [conversion.id] : [];
   }
 
-  knownValue(name: string): ValueBlock | undefined {
-    return this.#arbiter.knownValue?.(name);
-  }
-
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number } {
     const { requests, conversions } = this.sessions.get(session) ?? NO_LOCKS;
     let locks = 0;
@@ -446,7 +441,6 @@ export class TableStore extends LockTable implements Store {
         ...pathHolders(this.resources, name, { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
         ...outsidePaths,
       ]);
-      const done = parseCompletionRecord(own.value ?? this.knownValue(name));
       this.#emit({
         type: "described",
         session,
@@ -455,7 +449,6 @@ export class TableStore extends LockTable implements Store {
         outside,
         ...(holder ? { outsideHolder: holder } : {}),
         ...(paths.length > 0 ? { paths } : {}),
-        ...(done ? { done } : {}),
       });
     });
     this.#inspect(name, meetings, { session, now }, answer);

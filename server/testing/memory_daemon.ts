@@ -9,6 +9,7 @@ import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { NativeHandler } from "../api/native.ts";
 import type { HandlerFactory } from "../api/protocol_handler.ts";
+import { Jobs } from "../jobs/jobs.ts";
 import { Connections } from "../net/connections.ts";
 import { connectInProcess } from "../net/in_process.ts";
 import { BatchClock, SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -19,6 +20,7 @@ import { Scheduler } from "../runtime/scheduler.ts";
 import { OPEN_GATE } from "../session/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Sessions } from "../session/sessions.ts";
+import { memoryJobStore } from "../store/job_store.ts";
 import { StandaloneStore } from "../store/standalone/standalone_store.ts";
 
 export const SERVER_NAME = "test-server";
@@ -61,6 +63,13 @@ export class MemoryDaemon {
     const options = {
       sessions: this.#sessions,
       administration: this.#administration(),
+      jobs: new Jobs({
+        ...parts,
+        records: memoryJobStore(),
+        sessions: this.#sessions,
+        log: SILENT_LOG,
+        batch: (work) => this.#connections.batch(work),
+      }),
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
       heartbeatMs,

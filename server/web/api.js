@@ -3,7 +3,7 @@
  *
  * @module
  */
-/** @import { DaemonStatus, ErrorBody, Party } from "../../client/protocol/messages.ts" */
+/** @import { DaemonStatus, ErrorBody, Job, Party } from "../../client/protocol/messages.ts" */
 /** @import { SessionState, NameReport } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
 
@@ -92,6 +92,17 @@ export class Api {
    */
   async sessions(query) {
     return await this.#request("v1/sessions", { query });
+  }
+
+  /** @returns {Promise<Job[]>} */
+  async jobs() {
+    const jobs = [];
+    for (let after = ""; after !== null;) {
+      const page = await this.#request("v1/jobs", { query: { after } });
+      jobs.push(...page.jobs);
+      after = page.next;
+    }
+    return jobs;
   }
 
   /** @returns {Promise<DaemonStatus>} */

@@ -12,11 +12,12 @@ import { AccessKeyDialog, BreakDialog } from "./dialogs.js";
 import { byId, setText } from "./element.js";
 import { Feed } from "./feed.js";
 import { Follower } from "./follower.js";
+import { JobPanel } from "./jobs.js";
 import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
 import { Numbers } from "./numbers.js";
 import { BlockerSummary } from "./trouble.js";
-import { clockTime, duration, sentence } from "./words.js";
+import { clockTime, duration, plural, sentence } from "./words.js";
 
 const POLL_INTERVAL_MS = 2_000;
 /** The minimum and maximum interval between renders. */
@@ -44,6 +45,7 @@ class Page {
   #panel;
   #breakDialog;
   #accessKeys;
+  #jobs = new JobPanel(this.#api);
   #numbers = new Numbers();
   #search = byId("search", HTMLInputElement);
   /** @type {DaemonStatus | undefined} */
@@ -160,6 +162,7 @@ class Page {
         this.#pollStatus(),
         this.#pollStore(),
         this.#sessions.poll(),
+        this.#jobs.poll(),
         this.#panel.poll(),
       ]);
     } finally {
@@ -220,6 +223,7 @@ class Page {
     this.#refusedWhy = "";
     // Discard data that was loaded with the previous access key.
     this.#sessions.reset();
+    this.#jobs.reset();
     this.#feed.reset();
     this.#panel.reset();
     this.#follower.restart();
@@ -261,9 +265,11 @@ class Page {
     const now = isOld ? this.#api.clock.at(lastResponseMs) : this.#now();
     const search = this.#search.value;
     const isLoaded = phase !== "connecting" && phase !== "refused";
+    const jobCount = this.#jobs.show(now);
     const stuckCount = this.#summary.show({
       now,
       isLoaded: isLoaded && prefix === "",
+      hasJobTrouble: jobCount > 0,
       isStoreAway: this.#isStoreDown,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
@@ -272,7 +278,7 @@ class Page {
     this.#sessions.show(now, isLoaded);
     const { heldCount: held, waitingCount: waiting } = this.#board;
     this.#numbers.show(isLoaded && !isTruncated ? { held, waiting } : undefined, this.#history);
-    this.#drawDaemon(stuckCount);
+    this.#drawDaemon(stuckCount, jobCount);
   }
 
   #drawState() {
@@ -305,11 +311,15 @@ class Page {
     this.#accessKeys.open(why);
   }
 
-  /** @param {number} stuckCount */
-  #drawDaemon(stuckCount) {
+  /**
+   * @param {number} stuckCount
+   * @param {number} jobCount
+   */
+  #drawDaemon(stuckCount, jobCount) {
     const status = this.#status;
     const name = status?.server ?? "distrilock";
-    const title = stuckCount > 0 ? `${stuckCount} stuck · ${name}` : name;
+    const counts = [stuckCount > 0 && `${stuckCount} stuck`, jobCount > 0 && plural(jobCount, "job alert")];
+    const title = [...counts.filter(Boolean), name].join(" · ");
     if (document.title !== title) document.title = title;
     const daemon = byId("daemon", HTMLElement);
     setText(daemon, status?.server ?? "");

@@ -64,10 +64,10 @@ export class BlockerSummary {
   }
 
   /**
-   * @param {{ readonly now: number, readonly isLoaded: boolean, readonly isStoreAway: boolean }} state
+   * @param {Readonly<{ now: number, isLoaded: boolean, isStoreAway: boolean, hasJobTrouble: boolean }>} state
    * @returns {number} how many requests are stuck
    */
-  show({ now, isLoaded, isStoreAway }) {
+  show({ now, isLoaded, isStoreAway, hasJobTrouble }) {
     const { size, heldCount, waitingCount } = this.#board;
     this.#blockers = isLoaded ? findBlockers(this.#board, now) : [];
     this.#section.hidden = !isLoaded || (isStoreAway && this.#blockers.length === 0);
@@ -78,8 +78,8 @@ export class BlockerSummary {
       setText(time, shortDuration(until === undefined ? now - Number(since) : Number(until) - now));
     }
     this.#list.hidden = this.#blockers.length === 0;
-    this.#healthy.hidden = this.#blockers.length > 0;
-    this.#first.hidden = size > 0;
+    this.#healthy.hidden = this.#blockers.length > 0 || hasJobTrouble;
+    this.#first.hidden = size > 0 || hasJobTrouble;
     setText(this.#title, size === 0 ? "Nothing is locked" : "No stuck requests");
     const waits = waitingCount === 0 ? "no waiters" : `no wait longer than ${duration(STUCK_MS)}`;
     setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);

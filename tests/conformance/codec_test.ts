@@ -81,8 +81,8 @@ const GOOD_TESTS = new Map([
   ["P-57", "[P-57] decodeRequest accepts an explain"],
   ["P-80", "[P-80] decodeRequest accepts an access key of 1 to 512 characters"],
   ["P-100", "[P-100] decodeRequest accepts an atLeast that fits into ttl and maxHold"],
-  ["P-101", "[P-101] decodeRequest accepts the `every` option"],
-  ["P-102", "[P-102] decodeRequest accepts a set that marks a job done"],
+  ["P-101", "[P-101] decodeRequest accepts startJob"],
+  ["P-102", "[P-102] decodeRequest accepts finishJob"],
 ]);
 
 const BAD_TESTS = new Map([
@@ -127,9 +127,9 @@ const BAD_TESTS = new Map([
   ["P-100", "[P-100] decodeRequest rejects an atLeast out of range, or beyond ttl or maxHold"],
   [
     "P-101",
-    "[P-101] decodeRequest rejects `every` when out of range, with several names, or in a mode other than EX",
+    "[P-101] decodeRequest rejects startJob without exactly one valid period",
   ],
-  ["P-102", "[P-102] decodeRequest rejects `done` when it is not true or comes with a value"],
+  ["P-102", "[P-102] decodeRequest rejects an invalid outcome or exit code"],
 ]);
 
 deepEqual(new Set(GOOD.flatMap(({ rules }) => rules)), new Set(GOOD_TESTS.keys()));

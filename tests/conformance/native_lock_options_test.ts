@@ -1,4 +1,4 @@
-// Lock options other than the mode: minimum hold (`atLeast`), periodic jobs (`every`) and semaphores. Tests
+// Lock options other than the mode: minimum hold (`atLeast`) and semaphores. Tests
 // run against real daemons, over both transports or on both stores.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
@@ -177,31 +177,6 @@ onBothStores(
   },
 );
 
-Deno.test("[P-101] [P-45] a grant refused as already done during a session move is not counted as a release", async () => {
-  const etcd = new FakeEtcd();
-  await using second = await startOnEtcd({ etcd, run: "second" });
-  await using worker = await connectRaw(second, "tcp");
-  const job = { id: 2, op: "acquire", name: "a", every: 600_000 };
-  const hello = { id: 1, op: "hello", version: 1 };
-  await worker.request(job);
-  let resume;
-  {
-    await using first = await startOnEtcd({ etcd });
-    await using late = await connectRaw(first, "tcp", { hello: false });
-    const { session, secret } = await late.request({ ...hello, grace: 60_000 });
-    resume = { session, secret };
-    await late.send({ ...job, atLeast: 600_000 });
-    await pollWho(worker, "a", ({ waitingCount }) => waitingCount === 1);
-  }
-  await worker.request({ id: 3, op: "set", lock: 2, done: true });
-  await worker.request({ id: 4, op: "release", lock: 2 });
-  await pollWho(worker, "a", ({ heldCount, waitingCount }) => heldCount === 1 && waitingCount === 0);
-  await using late = await connectRaw(second, "tcp", { hello: false });
-  equal((await late.request({ ...hello, resume })).error, undefined);
-  equal((await late.request({ ...job, atLeast: 600_000 })).error.code, "DONE");
-  equal((await late.request({ id: 3, op: "releaseAll" })).released, 0);
-});
-
 onBothStores("[P-40] many NL locks do not hide a holder", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX + 1 }, (_, index) => index + 2);
   await Promise.all(ids.map((id) => one.request({ id, op: "acquire", name: "a", mode: "NL" })));
@@ -256,22 +231,6 @@ for (const fate of ["full", "fills"] as const) {
     deepEqual(etcd.keys(), keys);
   });
 }
-
-Deno.test("[P-55] [P-101] an HTTP job that is not due is not counted as a lost lock on etcd", async () => {
-  await using daemon = await startOnEtcd({});
-  await using peer = await connectRaw(daemon, "tcp");
-  const job = { name: "a", every: 600_000 };
-  await peer.request({ id: 2, op: "acquire", ...job });
-  await peer.request({ id: 3, op: "set", lock: 2, done: true });
-  await peer.request({ id: 4, op: "release", lock: 2 });
-  await pollWho(peer, "a", ({ heldCount }) => heldCount === 0);
-  await peer.request({ id: 5, op: "watch", prefix: "a" });
-  equal(
-    (await new RestPeer(daemon).request("POST /v1/locks", { body: { ...job, wait: 60_000 } })).body.code,
-    "DONE",
-  );
-  deepEqual([(await peer.receive()).event, (await peer.receive()).event], ["granted", "released"]);
-});
 
 onBothStores("[P-103] many NL locks do not hide the holder of a path", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX }, (_, index) => index + 2);
@@ -407,52 +366,5 @@ rule(
     }
     const { name } = await peer.request({ id: 20, op: "acquire", names: ["b", "a"], any: 1 });
     equal(name, "b");
-  },
-);
-
-rule("[P-101] [P-102] a completed job is refused with when and by whom it was done", async ({ connect }) => {
-  const [worker, other] = [await connect({ name: "app1" }), await connect()];
-  const every = 3_600_000;
-  await worker.request({ id: 2, op: "acquire", name: "a", every });
-  await worker.request({ id: 3, op: "release", lock: 2 });
-  ok((await other.request({ id: 2, op: "acquire", name: "a", every })).ok, "it was not done");
-  equal((await other.request({ id: 3, op: "set", lock: 2, value: "x" })).error.code, "BAD_REQUEST");
-  const waits = worker.request({ id: 4, op: "acquire", name: "a", every });
-  deepEqual(await other.request({ id: 4, op: "set", lock: 2, done: true }), { id: 4, ok: true, lock: 2 });
-  other.end();
-  const { error } = await waits;
-  equal(error.code, "DONE");
-  deepEqual(Object.keys(error.done).sort(), ["at", "by", "due"]);
-  ok((await worker.request({ id: 5, op: "acquire", name: "a" })).ok, "a lock without every is one as ever");
-});
-
-rule(
-  "[P-101] a completed job does not hold its name, so all concurrent tries see it as done",
-  async ({ connect }) => {
-    const peers = [await connect(), await connect(), await connect()];
-    const [worker] = peers;
-    await worker!.request({ id: 2, op: "acquire", name: "a", every: 3_600_000 });
-    await worker!.request({ id: 3, op: "set", lock: 2, done: true });
-    await worker!.request({ id: 4, op: "release", lock: 2 });
-    for (const id of [5, 6, 7]) {
-      const tries = peers.map((peer) =>
-        peer.request({ id, op: "acquire", name: "a", every: 3_600_000, wait: 0 })
-      );
-      deepEqual((await Promise.all(tries)).map(({ error }) => error.code), ["DONE", "DONE", "DONE"]);
-    }
-  },
-);
-
-rule(
-  "[P-101] an application's value is neither read as a job record nor overwritten",
-  async ({ connect }) => {
-    const peer = await connect();
-    await peer.request({ id: 2, op: "acquire", name: "a" });
-    await peer.request({ id: 3, op: "set", lock: 2, value: "page 7" });
-    await peer.request({ id: 4, op: "release", lock: 2 });
-    const { error } = await peer.request({ id: 5, op: "acquire", name: "a", every: 1_000 });
-    deepEqual([error.code, error.done], ["BAD_REQUEST", undefined]);
-    match(error.message, /value/);
-    equal((await peer.request({ id: 6, op: "acquire", name: "a" })).value.text, "page 7");
   },
 );

@@ -141,10 +141,6 @@ rule(
 
 /** Requests pipelined with a bye, and the state that the next client should find. */
 const FINAL_REQUESTS = {
-  "a completed job": [{ every: 3_600_000 }, [{ op: "set", lock: 2, done: true }, {
-    op: "release",
-    lock: 2,
-  }], "DONE"],
   "a value committed by a conversion": [{}, [{ op: "set", lock: 2, value: "v" }, {
     op: "convert",
     lock: 2,

@@ -130,7 +130,6 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
     DEADLOCK: 409,
     NOT_HELD: 404,
     STALE_TOKEN: 412,
-    DONE: 409,
     SESSION_GONE: 410,
     QUEUE_FULL: 429,
     LIMIT: 429,

@@ -291,16 +291,22 @@ testRest(
   },
 );
 
-testRest("[H-40] `atLeast` keeps a name locked, and `every` runs a job once per period", async (peer) => {
+testRest("[H-40] `atLeast` keeps a name locked", async (peer) => {
   const least = await peer.acquire({ name: "a", atLeast: 600_000 });
   ok(least.expiresIn > 30_000, "it lives as long at least");
   await peer.release(least);
   deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
-  const work = { name: "b", every: 600_000 };
-  await peer.release(await peer.acquire(work));
-  const { lock, key } = await peer.acquire(work);
-  deepEqual((await peer.request(`POST /v1/locks/${lock}/done`, { key })).body, { lock });
-  const refused = await peer.request("POST /v1/locks", { body: work });
-  deepEqual(codeOf(refused), [409, "DONE"]);
-  equal(refused.body.done.by, "http@127.0.0.1");
+});
+
+testRest("[H-47] a job is started, finished, listed and removed", async (peer) => {
+  const { lock, key } = await peer.acquire({ name: "a/b" });
+  const post = (step: string, body: object) => peer.request(`POST /v1/locks/${lock}/${step}`, { key, body });
+  deepEqual(codeOf(await post("finish", { outcome: "failed" })), [400, "BAD_REQUEST"]);
+  equal((await post("start", { schedule: "@yearly" })).body.run, true);
+  deepEqual(codeOf(await peer.request("DELETE /v1/jobs?name=a/b")), [423, "BUSY"]);
+  deepEqual((await post("finish", { outcome: "succeeded" })).body, { lock });
+  const { run, lastSuccess } = (await post("start", { schedule: "@yearly" })).body;
+  deepEqual([run, lastSuccess.by], [false, "http@127.0.0.1"]);
+  equal((await peer.request("GET /v1/jobs?prefix=a/")).body.jobs[0].status, "ok");
+  deepEqual((await peer.request("DELETE /v1/jobs?name=a/b")).body, { removed: true });
 });

@@ -174,13 +174,19 @@ async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
   await answers.ask("setLockValue", `PUT ${path}/value`, { key, body: { value: "v" } });
   await answers.ask("getLock", `GET ${path}`, { key });
   const { body: work } = await answers.ask("acquireLock", "POST /v1/locks", {
-    body: { name: "w", every: 1_000_000 },
+    body: { name: "w" },
   });
-  await answers.ask("markDone", `POST /v1/locks/${work.lock}/done`, { key: work.key });
-  equal(
-    (await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "w", every: 1_000_000 } })).status,
-    409,
-  );
+  const workPath = `/v1/locks/${work.lock}`;
+  await answers.ask("startJob", `POST ${workPath}/start`, { key: work.key, body: { every: "1h" } });
+  await answers.ask("removeJob", "DELETE /v1/jobs?name=w");
+  await answers.ask("finishJob", `POST ${workPath}/finish`, {
+    key: work.key,
+    body: { outcome: "succeeded" },
+  });
+  await answers.ask("listJobs", "GET /v1/jobs");
+  await answers.ask("listJobs", "GET /v1/jobs?color=red");
+  await answers.ask("removeJob", "DELETE /v1/jobs?name=w");
+  await answers.ask("releaseLock", `DELETE ${workPath}`, { key: work.key });
   for (const [id, line] of exerciseLock(lock)) {
     const body = id === "convertLock" ? { mode: "PR" } : id === "setLockValue" ? { value: "v" } : undefined;
     await answers.ask(id, line, { key: "x", body });
@@ -196,7 +202,8 @@ function exerciseLock(lock: string): readonly [id: string, line: string][] {
     ["renewLock", `POST /v1/locks/${lock}/renew`],
     ["convertLock", `POST /v1/locks/${lock}/convert`],
     ["verifyLock", `POST /v1/locks/${lock}/verify`],
-    ["markDone", `POST /v1/locks/${lock}/done`],
+    ["startJob", `POST /v1/locks/${lock}/start`],
+    ["finishJob", `POST /v1/locks/${lock}/finish`],
     ["setLockValue", `PUT /v1/locks/${lock}/value`],
   ];
 }

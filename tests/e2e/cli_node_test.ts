@@ -157,16 +157,17 @@ testWithFixture(
   "[P-101] a clock step while connecting does not make a job due early",
   async (stage) => {
     const step = `const { now } = Date, { prototype } = require("node:net").Socket, { connect } = prototype;
+    Date.now = () => now() - 1_000_000;
     prototype.connect = function (...all) {
-      this.once("connect", () => Date.now = () => now() + 1_000_000);
+      this.once("connect", () => Date.now = now);
       return connect.apply(this, all);
     };`;
     Deno.writeTextFileSync(`${stage.directory}/clock.cjs`, step);
     const beforeMs = Date.now();
-    const { code, errors } = await stage.run("once", "job", "--every", "24h", "--", "true");
+    const { code, errors } = await stage.run("once", "job", "--every", "1s", "--", "true");
     equal(code, 0, errors);
     await using client = await connect(stage.daemon.url);
-    const found = await client.once("job", { every: "24h" }, () => {});
-    ok(!found.ran && found.done.due! >= beforeMs, JSON.stringify(found));
+    const [job] = await client.jobs();
+    ok(job!.nextDue > beforeMs, JSON.stringify(job));
   },
 );

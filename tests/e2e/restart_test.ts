@@ -1,5 +1,6 @@
 // Sessions with a grace period keep their locks and waits when a directory daemon is restarted or killed.
 import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:assert/strict";
+import { finishJob, startJob } from "../../client/job.ts";
 import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
@@ -351,7 +352,8 @@ for (const flags of [[], ["--standalone"]]) {
     const renewed = await one.acquire("renewed", { ttl: 8_000 });
     // This lock may expire at any time, so it uses a mode that is not counted.
     const short = await one.acquire("short", { mode: "CR", maxHold: 12_000 });
-    const job = await one.acquire("job", { every: 60_000 });
+    const job = await one.acquire("job");
+    await startJob(job, { schedule: "@yearly" }, performance.now());
     const kept = await other.acquire("kept", { atLeast: 60_000 });
     const asked: string[] = [];
     const yielding = await one.acquire("yielding", { onYield: ({ name }) => void asked.push(name) });
@@ -388,7 +390,7 @@ for (const flags of [[], ["--standalone"]]) {
     await converted;
     equal(reader.mode, "EX");
     ok(reader.token > tokens[1]!);
-    await job.markDone();
+    await finishJob(job, "succeeded");
     await job.release();
     await valued.setValue("whole");
     await valued.release();
@@ -397,7 +399,7 @@ for (const flags of [[], ["--standalone"]]) {
     await using third = await connect(daemon.url);
     deepEqual((await third.acquire("valued")).value, { text: "whole", valid: true });
     deepEqual((await third.acquire("reworked")).value, { text: "draft", valid: true });
-    await rejects(third.acquire("job", { every: 60_000 }), { code: "DONE" });
+    equal((await third.once("job", { schedule: "@yearly" }, () => {})).ran, false);
     const next = third.acquire("yielding");
     await eventually("the holder is asked", () => asked.length > 0);
     await yielding.release();

@@ -43,10 +43,11 @@ export const LAYERS: readonly Layer[] = [
     place: "server/store/",
     may: ["server/store/", "server/lock/", "ffi/", "server/runtime/", "client/protocol/"],
   },
+  { place: "server/jobs/", may: ["server/jobs/", ...UNDER_SESSION] },
   { place: "server/session/", may: UNDER_SESSION },
   {
     place: "server/api/",
-    may: ["server/api/", "server/web/", "server/observe/", ...UNDER_SESSION],
+    may: ["server/api/", "server/jobs/", "server/web/", "server/observe/", ...UNDER_SESSION],
   },
   // Runs in browsers, and refers to the daemon's response types only in JSDoc.
   { place: "server/web/", may: ["server/web/"] },
@@ -101,6 +102,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   // The entry point for JSON Schema 2020-12.
   "ajv/dist/2020.js": ["tests/"],
   "axe-core": ["tests/"],
+  "croner": ["server/jobs/schedule.ts", "tools/pack.ts"],
   "esbuild": ["tests/e2e/runtimes/", "tools/"],
   "fast-check": ["tests/"],
   "kubernetes-types": [],

@@ -11,17 +11,16 @@ import importlib
 from typing import TYPE_CHECKING
 
 from ._errors import (
-    AccessDeniedError, ConnectionError, InvalidRequestError, JobDoneError, LockBusyError, LockError,
-    LockLostError,
+    AccessDeniedError, ConnectionError, InvalidRequestError, LockBusyError, LockError, LockLostError,
 )
-from ._options import AcquireOptions, Duration, HoldOptions
+from ._options import AcquireOptions, Duration, HoldOptions, OnceOptions
 from ._sync import Client, Lock, Watch, connect, lock
 
 __version__ = "0.1.0"
 
 __all__ = [
     "AccessDeniedError", "AcquireOptions", "Client", "ConnectionError", "Duration", "HoldOptions",
-    "InvalidRequestError", "JobDoneError", "Lock", "LockBusyError", "LockError", "LockLostError", "Watch",
+    "InvalidRequestError", "Lock", "LockBusyError", "LockError", "LockLostError", "OnceOptions", "Watch",
     "connect", "lock",
 ]
 

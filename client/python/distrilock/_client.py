@@ -107,6 +107,14 @@ class BaseClient(Generic[LockT]):
         session = holding if holding is not None and self._current() is None else (yield from self._session())
         return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
 
+    def _jobs(self, prefix: str) -> Steps[List[Message]]:
+        jobs: List[Message] = []
+        page: Message = {"next": ""}
+        while page["next"] is not None:
+            page = yield from self._ask("jobs", {"prefix": prefix, "after": page["next"]})
+            jobs += page["jobs"]
+        return jobs
+
     def _leader(self, name: str) -> Steps[Optional[Message]]:
         report = yield from self._ask("who", {"name": name})
         for party in (*report["held"], report.get("outsideHolder")):
@@ -160,8 +168,6 @@ class BaseClient(Generic[LockT]):
             session = yield from self._session(deadline)
             left = None if wait is None else max(until - clock.now(), 0)
             granted = functools.partial(create_lock, session, options)
-            if "every" in fields:
-                fields["overdue"] = round((clock.now() - due) * 1000)
             try:
                 yield from session.ask("acquire", fields, left, lambda *grant: taken.append(granted(*grant)))
                 yield from taken[-1]._confirm(until)

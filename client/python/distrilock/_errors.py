@@ -17,7 +17,6 @@ class LockError(Exception):
         self.code = code
         self.blocked_by: List[Message] = details.get("blockedBy", [])  # conflicting holders, then waiters
         self.cycle: List[Message] = details.get("cycle", [])  # for DEADLOCK: the wait cycle
-        self.done: Message = details.get("done", {})  # for DONE: `at` (Unix ms) and `by` (the client)
         self._session_unknown: bool = details.get("sessionUnknown", False)  # see [P-15]
         self._detail: str = details.get("detail", message)  # the cause alone, for use in other messages
 
@@ -32,10 +31,6 @@ class ConnectionError(LockError, builtins.ConnectionError):
 
 class InvalidRequestError(LockError, ValueError):
     """A name, option or setting is invalid. Retrying cannot help."""
-
-
-class JobDoneError(LockError):
-    """The job already completed within the last `every` seconds. See `done`."""
 
 
 class AccessDeniedError(LockError, PermissionError):
@@ -63,7 +58,6 @@ ERROR_CLASSES: Dict[str, Type[LockError]] = {
     "UNREACHABLE": NoSessionError,
     "NOT_HELD": LockLostError,
     "BAD_REQUEST": InvalidRequestError,
-    "DONE": JobDoneError,
     "DENIED": AccessDeniedError,
     "UNAUTHENTICATED": AccessDeniedError,
 }

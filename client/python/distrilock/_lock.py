@@ -113,14 +113,6 @@ class BaseLock:
         self.check()
         yield from self._request("set", {"lock": self._id, "value": text})
 
-    def _set_done(self) -> Steps[None]:
-        self.check()
-        try:
-            yield from self._retry_on_outage(lambda: self._request("set", {"lock": self._id, "done": True}))
-        except LockError:
-            self.check()
-            raise
-
     def _retry_on_outage(self, ask: Callable[[], Steps[None]], until: float = math.inf) -> Steps[None]:
         """Retries on STORE_UNAVAILABLE while the lock is held. Raises the last error."""
         until = min(until, clock.now() + clock.STORE_RETRY_SECONDS)

@@ -25,7 +25,14 @@ class HoldOptions(TypedDict, total=False):
     on_yield: Optional[Callable[[Any], object]]  # another request started waiting for the lock
 
 
-class AcquireOptions(HoldOptions, total=False):
+class OnceOptions(HoldOptions, total=False):
+    """Options for waiting for a lock, which `once` also accepts."""
+
+    wait: Optional[Duration]  # maximum wait; 0 fails immediately if busy, None (default) has no limit
+    reason: Optional[str]  # why you need the lock, shown to other clients and operators
+
+
+class AcquireOptions(OnceOptions, total=False):
     """
     Options for acquiring a lock.
 
@@ -33,14 +40,11 @@ class AcquireOptions(HoldOptions, total=False):
     an entry here only for type checkers, and an entry in `_SECONDS` if it is a duration.
     """
 
-    wait: Optional[Duration]  # maximum wait; 0 fails immediately if busy, None (default) has no limit
     slots: int  # makes the name a semaphore with this many slots; see `lock.slot`
     take: int  # number of slots to acquire atomically (default 1)
     any: int  # acquire only this many of the names, whichever are free first
     mode: str  # "exclusive" (default), "shared", "update", or one of NL CR CW PR PW EX
-    reason: Optional[str]  # why you need the lock, shown to other clients and operators
     at_least: Optional[Duration]  # minimum hold time: the name stays locked even after a release
-    every: Optional[Duration]  # raise JobDoneError if the job completed within this period
 
 
 _SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
@@ -101,7 +105,7 @@ def add_prefix(prefix: str, op: str, fields: Message) -> Message:
         fields["name"] = prefix + fields["name"]
     if "names" in fields:
         fields["names"] = [name and prefix + name for name in fields["names"]]
-    if op in ("list", "watch"):
+    if op in ("list", "watch", "jobs"):
         fields["prefix"] = prefix + fields.get("prefix", "")
         if fields.get("after"):
             fields["after"] = prefix + fields["after"]
@@ -110,8 +114,9 @@ def add_prefix(prefix: str, op: str, fields: Message) -> Message:
 
 def remove_prefix(prefix: str, message: Message) -> None:
     """Removes the prefix from the lock names in a response or push."""
-    for key in ("name", "next") if "names" in message else ("name",):
+    for key in ("name", "next") if "names" in message or "jobs" in message else ("name",):
         if message.get(key):
             message[key] = message[key].removeprefix(prefix)
-    for part in (*message.get("all", ()), *message.get("names", ()), *message.get("error", {}).get("cycle", ())):
+    parts = (*message.get("all", ()), *message.get("names", ()), *message.get("jobs", ()))
+    for part in (*parts, *message.get("error", {}).get("cycle", ())):
         remove_prefix(prefix, part)

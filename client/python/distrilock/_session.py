@@ -73,12 +73,12 @@ class Request:
         return f'{{"id": {self.id}, {self._body[1:]}\n'.encode(errors="backslashreplace")
 
     def resend_frame(self) -> bytes:
-        """Returns the frame to resend, with `wait` and `overdue` adjusted for the elapsed time."""
+        """Returns the frame to resend, with its times adjusted for the elapsed time."""
         fields, late = {"id": self.id, **json.loads(self._body)}, int((clock.now() - self.sent) * 1000)
         if fields.get("wait"):  # Keep it above 0, so the request fails with TIMEOUT rather than BUSY.
             fields["wait"] = max(1, fields["wait"] - late)
-        if "every" in fields:
-            fields["overdue"] = fields.get("overdue", 0) + late
+        if "now" in fields:
+            fields.update(now=fields["now"] + late, waited=fields.get("waited", 0) + late)
         return f"{json.dumps(fields, ensure_ascii=False)}\n".encode(errors="backslashreplace")
 
     def settle(self, response: Message, error: Optional[Exception] = None) -> None:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, Callable, Generator, Iterator, List, Opti
 
 from . import _clock as clock
 from ._client import BaseClient, DEFAULT_SCOPE, TERM_SECONDS_MIN, close_clients
-from ._errors import JobDoneError, Message, is_interrupt
+from ._errors import Message
+from ._jobs import JobRun
 from ._lock import BaseLock, release_quietly
 from ._nesting import enter_block, exit_block
-from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names
+from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names, OnceOptions
 from ._waiting import run, sleep
 from ._watch import BaseWatch
 
@@ -79,14 +80,6 @@ class Lock(BaseLock):
         PW or EX. Raises LockLostError if the lock is not held.
         """
         run(self._set_value(text))
-
-    def set_done(self) -> None:
-        """
-        Records that the job has completed, for a lock acquired with `every`. Retries for 30 s while the
-        server's store is unavailable, since the job would otherwise run again. Raises LockLostError if the lock is
-        not held.
-        """
-        run(self._set_done())
 
     def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
         thread = threading.Thread(
@@ -206,29 +199,43 @@ class Client(BaseClient[Lock]):
         finally:
             exit_block(taken)
 
-    def once(self, name: str, work: Callable[[Lock], object], **options: Unpack[AcquireOptions]) -> bool:
+    def once(
+        self, name: str, work: Callable[[Lock], object], *, schedule: Optional[str] = None,
+        every: Optional[Duration] = None, tz: Optional[str] = None, force: bool = False,
+        **options: Unpack[OnceOptions],
+    ) -> bool:
         """
-        Calls `work(lock)` under a lock, unless any client has completed it within the last `every`.
+        Calls `work(lock)` under a lock, unless it has already succeeded on any client in the current period.
 
-            client.once("nightly", lambda lock: backup(), every="1d")
+            client.once("nightly", lambda lock: backup(), schedule="0 3 * * *")
 
-        Returns whether `work` ran. If `work` raises, the exception propagates and the job remains due. Other
-        errors are the same as for `lock`.
+        Pass a cron expression as `schedule`, or a fixed period such as `every="1h"`. `tz` defaults to this
+        host's time zone, and `force` repeats a successful run. Make `work` idempotent, because a run that dies
+        halfway is repeated.
+
+        Returns whether `work` ran. If `work` raises, the failure is recorded, the exception propagates and the
+        job remains due. Raises InvalidRequestError for an invalid schedule, and the same errors as `lock`.
         """
-        if options.get("every") is None:
-            raise TypeError("once() requires every=<duration>.")
-        with contextlib.ExitStack() as stack:
-            try:
-                # Bypass `self.lock`: `is_interrupt` would misclassify errors that pass through a subclass
-                # override.
-                lock = stack.enter_context(_Block(self._hold, (name, False), dict(options)))
-            except JobDoneError as error:
-                if is_interrupt(error):
-                    raise
+        job = JobRun(schedule, every, tz, force)
+        with self.lock(name, reentrant=False, **options) as lock:
+            if not run(job.start(lock)):
                 return False
-            _require_sync("once", work(lock))
-            lock.set_done()
+            try:
+                _require_sync("once", work(lock))
+            except BaseException as error:
+                run(job.fail(lock, error))
+                raise
+            run(job.succeed(lock))
         return True
+
+    def jobs(self, prefix: str = "") -> List[Message]:
+        """Returns the jobs that `once` has recorded, as dicts with `name`, `status`, `nextDue` and `runs`."""
+        return run(self._jobs(prefix))
+
+    def remove_job(self, name: str) -> bool:
+        """Deletes a retired job's record, and returns whether it existed."""
+        response = run(self._ask("removeJob", {"name": name}))
+        return bool(response["removed"])
 
     def acquire(self, names: Names, **options: Unpack[AcquireOptions]) -> Lock:
         """

@@ -20,10 +20,11 @@ from typing import (
 
 from . import _clock as clock
 from ._client import BaseClient, DEFAULT_SCOPE, TERM_SECONDS_MIN, close_clients
-from ._errors import JobDoneError, Message
+from ._errors import Message
+from ._jobs import JobRun
 from ._lock import BaseLock, release_quietly
 from ._nesting import enter_block, exit_block
-from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names
+from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names, OnceOptions
 from ._waiting import Latch, Steps, T
 from ._watch import BaseWatch
 
@@ -104,10 +105,6 @@ class Lock(BaseLock):
     async def set_value(self, text: str) -> None:
         """Stores up to 1,024 UTF-8 bytes, which later holders read from `values`."""
         await _run(self._set_value(text))
-
-    async def set_done(self) -> None:
-        """Records that the job has completed, for a lock acquired with `every`."""
-        await _run(self._set_done())
 
     def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
         async def call() -> None:
@@ -214,22 +211,31 @@ class Client(BaseClient[Lock]):
             raise
 
     async def once(
-        self, name: str, work: Callable[[Lock], Awaitable[object]], **options: Unpack[AcquireOptions]
+        self, name: str, work: Callable[[Lock], Awaitable[object]], *, schedule: Optional[str] = None,
+        every: Optional[Duration] = None, tz: Optional[str] = None, force: bool = False,
+        **options: Unpack[OnceOptions],
     ) -> bool:
-        """
-        Awaits `work(lock)` under a lock, unless any client has completed it within the last `every`. Returns
-        whether `work` ran. If `work` raises or is cancelled, the job remains due.
-        """
-        if options.get("every") is None:
-            raise TypeError("once() requires every=<duration>.")
-        async with contextlib.AsyncExitStack() as stack:
-            try:
-                lock = await stack.enter_async_context(self.lock(name, reentrant=False, **options))
-            except JobDoneError:
+        """Like `distrilock.Client.once`, but awaits `work(lock)`. A cancelled run is recorded as interrupted."""
+        job = JobRun(schedule, every, tz, force)
+        async with self.lock(name, reentrant=False, **options) as lock:
+            if not await _run(job.start(lock)):
                 return False
-            await work(lock)
-            await lock.set_done()
+            try:
+                await work(lock)
+            except BaseException as error:
+                await _run(job.fail(lock, error))
+                raise
+            await _run(job.succeed(lock))
         return True
+
+    async def jobs(self, prefix: str = "") -> List[Message]:
+        """Returns the jobs that `once` has recorded, as dicts with `name`, `status`, `nextDue` and `runs`."""
+        return await _run(self._jobs(prefix))
+
+    async def remove_job(self, name: str) -> bool:
+        """Deletes a retired job's record, and returns whether it existed."""
+        response = await _run(self._ask("removeJob", {"name": name}))
+        return bool(response["removed"])
 
     async def who(self, name: str) -> Message:
         """Returns a dict with the lists `held` and `waiting` for a name."""

@@ -67,8 +67,8 @@ class ApiTest(unittest.TestCase):
     def test_durations_can_be_strings_or_timedeltas(self) -> None:
         with FakeServer({"grace": 90_000}) as server, distrilock.connect(server.url, grace="1.5m") as client:
             self.assertEqual(server.request["grace"], 90_000)
-            lock = client.acquire("a", wait="1s", ttl="2h", max_hold="1d", at_least="500ms", every="30")
-            sent = [server.request[field] for field in ("ttl", "maxHold", "atLeast", "every")]
+            lock = client.acquire("a", wait="1s", ttl="2h", max_hold="1d", at_least="500ms")
+            sent = [server.request[field] for field in ("ttl", "maxHold", "atLeast")]
             self.assertEqual(sent, [7_200_000, 86_400_000, 500, 30_000])
             lock.renew(datetime.timedelta(minutes=1))
             self.assertEqual(server.request["ttl"], 60_000)

@@ -143,16 +143,16 @@ class ClientTest(unittest.TestCase):
             yield
 
         for work in (later, steps, later_steps):
-            self.assertRaises(TypeError, self.client.once, "undone", work, every=60)
+            self.assertRaises(TypeError, self.client.once, "undone", work, schedule="@yearly")
             for lock in (self.client.lock, distrilock.lock):
                 self.assertRaises(TypeError, lambda: lock("a")(work))
         blocks = (contextlib.contextmanager(steps), contextlib.asynccontextmanager(later_steps))
         for hidden in (lambda _: later(), lambda _: steps(), lambda _: later_steps(), *blocks):
-            self.assertRaisesRegex(TypeError, "once.. requires", self.client.once, "undone", hidden, every=60)
+            self.assertRaisesRegex(TypeError, "once.. requires", self.client.once, "undone", hidden, schedule="@yearly")
             decorated = self.client.lock("a")(hidden)
             self.assertRaisesRegex(TypeError, "lock.. requires", decorated, None)
         self.assertEqual(self.client.lock("a")(abs)(-1), 1)
-        self.assertTrue(self.client.once("undone", lambda _: None, every=60))
+        self.assertTrue(self.client.once("undone", lambda _: None, schedule="@yearly"))
 
     def test_semaphore_admits_several_holders(self) -> None:
         with self.client.lock("api", slots=3, take=2) as first, self.other.lock("api", slots=3) as other:
@@ -433,27 +433,34 @@ class ClientTest(unittest.TestCase):
     def test_once_runs_once(self) -> None:
         async def later(_: distrilock.Lock) -> None: ...
 
-        self.assertRaises(TypeError, self.client.once, "nightly", later, every=3_600)
+        self.assertRaises(TypeError, self.client.once, "nightly", later, schedule="@yearly")
         self.assertRaises(TypeError, self.client.once, "nightly", self.fail)
         work = mock.Mock(side_effect=[ZeroDivisionError, None])
-        self.assertRaises(ZeroDivisionError, self.client.once, "nightly", work, every=3_600)
-        ran = [client.once("nightly", work, every=3_600) for client in (self.client, self.other)]
+        self.assertRaises(ZeroDivisionError, self.client.once, "nightly", work, schedule="@yearly")
+        ran = [client.once("nightly", work, schedule="@yearly") for client in (self.client, self.other)]
         self.assertEqual((ran, work.call_count), ([True, False], 2))
-        with self.assertRaises(distrilock.JobDoneError) as caught:
-            self.client.acquire("nightly", every=3_600)
-        self.assertIn("one", (caught.exception.done or {})["by"])
+        self.assertRaises(distrilock.InvalidRequestError, self.client.once, "nightly", self.fail, schedule="daily")
+        with mock.patch.dict(os.environ, TZ="Asia/Tokyo"), self.assertWarnsRegex(RuntimeWarning, "same schedule"):
+            self.assertTrue(self.client.once("nightly", id, every="1h", force=True))
+        [job] = self.client.jobs("nightly")
+        self.assertEqual((job["status"], job["every"], job["tz"]), ("ok", 3_600_000, "Asia/Tokyo"))
+        self.assertEqual([run["outcome"] for run in job["runs"]], ["succeeded", "succeeded", "failed", "failed"])
+        self.assertEqual([self.client.remove_job("nightly") for _ in range(2)], [True, False])
 
-    def test_set_done_retries_while_the_store_is_unavailable(self) -> None:
+    def test_once_retries_while_the_store_is_unavailable(self) -> None:
         faults = [distrilock.LockError("etcd does not answer", "STORE_UNAVAILABLE")]
-        with self.client.lock("weekly", every=3_600) as lock:
+
+        def work(lock: distrilock.Lock) -> None:
             really = lock._session.send
 
             def send(request: Any) -> Any:
                 return request.settle({}, faults.pop()) if faults else really(request)
 
-            with mock.patch.object(lock._session, "send", send):
-                lock.set_done()
-        self.assertFalse(self.other.once("weekly", self.fail, every=3_600))
+            setattr(lock._session, "send", send)
+
+        self.assertTrue(self.client.once("weekly", work, schedule="@yearly"))
+        self.assertEqual(faults, [])
+        self.assertFalse(self.other.once("weekly", self.fail, schedule="@yearly"))
 
     def test_environment_configures_server_and_access_key(self) -> None:
         path = os.path.join(os.environ["TEST_DIRECTORY"], "key")
@@ -568,14 +575,14 @@ class ClientTest(unittest.TestCase):
     def test_request_that_ended_while_disconnected_is_retried(self) -> None:
         done: List[bool] = []
         with distrilock.connect(RELAY, grace=30) as client:
-            thread = threading.Thread(target=lambda: done.append(client.once("away", self.fail, every=60)))
+            thread = threading.Thread(target=lambda: done.append(client.once("away", self.fail, schedule="@yearly")))
 
             def work(_: distrilock.Lock) -> None:
                 thread.start()
                 until_waiting(self.other, "away")
                 command("freeze")
 
-            self.other.once("away", work, every=60)
+            self.other.once("away", work, schedule="@yearly")
             until_waiting(self.other, "away", 0)
             command("cut")
             thread.join()
@@ -735,7 +742,8 @@ class ClientTest(unittest.TestCase):
         calls: List[Tuple[Callable[..., object], str]] = [
             (distrilock.connect, "grace"), (distrilock.connect, "connect_timeout"), (lock.renew, "ttl"),
             (functools.partial(lock.convert, "EX"), "wait"),
-            *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least", "every")),
+            *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least")),
+            (functools.partial(self.client.once, "b", id), "every"),
         ]
         for (call, option), odd in itertools.product(calls, ("soon", "-1s", math.inf, [10], -1, True, 1e10)):
             with self.subTest(option=option, odd=odd), self.assertRaises(distrilock.InvalidRequestError) as caught:
@@ -764,7 +772,7 @@ class ClientTest(unittest.TestCase):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
         for op in ("releaseAll", "release", "cancel", "convert", "renew"):
             self.assertRaisesRegex(ValueError, f"does not support {op}[.] ", self.client.ask, op)
-        self.assertRaisesRegex(TypeError, "requires every", self.client.once, "a", print, every=None)
+        self.assertRaisesRegex(TypeError, "requires either", self.client.once, "a", print, every=None)
         block = self.client.lock("a")
         with block:
             self.assertRaisesRegex(RuntimeError, r"Call lock\(\) for each", block.__enter__)
@@ -1045,12 +1053,12 @@ class ClockTest(unittest.TestCase):
 
     def test_signal_handler_error_is_not_mistaken_for_the_response(self) -> None:
         calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [
-            ("acquire", lambda client: client.once("a", id, every=60, wait=TIMEOUT)),
-            ("set", lambda client: client.acquire("a", every=60).set_done()),
+            ("acquire", lambda client: client.once("a", id, schedule="@yearly", wait=TIMEOUT)),
+            ("startJob", lambda client: client.once("a", id, schedule="@yearly")),
             ("release", lambda client: client.acquire("a").release()),
             ("bye", lambda client: client.close()),
         ]
-        codes = ("NOT_HELD", "BUSY", "DONE", "DRAINING", "STORE_UNAVAILABLE", "SESSION_GONE")
+        codes = ("NOT_HELD", "BUSY", "DRAINING", "STORE_UNAVAILABLE", "SESSION_GONE")
 
         def handle(*_: object) -> None:
             if pending:
@@ -1197,7 +1205,7 @@ class ClockTest(unittest.TestCase):
     def test_lock_operations_raise_lock_lost_on_disconnect(self) -> None:
         asks: List[Tuple[str, Callable[[distrilock.Lock], None]]] = [
             ("convert", lambda lock: lock.convert("PR")), ("renew", lambda lock: lock.renew()),
-            ("set", lambda lock: lock.set_value("x")), ("set", lambda lock: lock.set_done()),
+            ("set", lambda lock: lock.set_value("x")),
         ]
         for op, ask in asks:
             with self.subTest(op), FakeServer({}) as server, distrilock.connect(server.url) as client:

@@ -3,10 +3,12 @@
  *
  * @module
  */
+import type { Jobs } from "../../jobs/jobs.ts";
 import type { Check } from "../../observe/health.ts";
 import type { History } from "../../observe/history.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
+import type { Access } from "../../session/access.ts";
 import type { Administration } from "../../session/administration.ts";
 import type { HttpLocksContext } from "./locks.ts";
 import type { HttpRequest } from "./request.ts";
@@ -14,6 +16,7 @@ import type { HttpResponse } from "./response.ts";
 
 export interface HttpContext extends HttpLocksContext {
   readonly administration: Administration;
+  readonly jobs: Jobs;
   readonly history: History;
   readonly serverName: string;
   readonly limits: Limits;
@@ -30,7 +33,7 @@ export interface Monitoring {
   /** Runs the readiness checks. */
   readonly readiness: () => readonly Check[];
   /** Renders all metrics in the Prometheus text format. */
-  readonly metrics: () => string;
+  readonly metrics: (scraper: Access) => Promise<string>;
 }
 
 /** Handles a request for one route. Reports errors by throwing a `Refusal`. */

@@ -94,7 +94,7 @@ interface Entry extends HttpLock {
   wasGranted: boolean;
   /**
    * Whether to keep the grant for a retry when the client disconnects. True once a response was sent, or if
-   * cancelling would leave the names reserved anyway (`atLeast`, `every`).
+   * cancelling would leave the names reserved anyway (`atLeast`).
    */
   keepForRetry: boolean;
   /** The number of pending releases. Another client may get the lock before they complete. */
@@ -480,7 +480,7 @@ export class HttpLocks {
     locks?.delete(id);
     if (locks?.size !== 0) return;
     this.#locks.delete(session.id);
-    queueMicrotask(() => entry.keepForRetry && !wasGranted ? session.endAfterReleases() : session.end());
+    queueMicrotask(() => session.end());
   }
 }
 
@@ -702,18 +702,6 @@ export class HttpSession implements SessionListener {
     this.#context.batch(() => session.end());
     if (this.#pending.size === 0) return;
     this.#refuseAll(lockEnded());
-  }
-
-  /**
-   * Closes the session after its pending releases. An acquire rejected with DONE briefly holds the lock, and
-   * closing earlier would report that lock as lost.
-   */
-  endAfterReleases(): void {
-    const { sessions, batch } = this.#context;
-    batch(() => sessions.kept.releaseDue(sessions.clock.now()));
-    const released = this.#session?.finalResponses();
-    if (released) void released.then(() => this.end());
-    else this.end();
   }
 
   onEffect(effect: Effect | WatchEffect): void {

@@ -86,7 +86,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     body: "AcquireRequest",
     status: 201,
     response: "Grant",
-    refusals: [...WAITING, "DONE", ...OWN_LOCK],
+    refusals: [...WAITING, ...OWN_LOCK],
   }),
   operation("getLock", "GET /v1/locks/{lock}", {
     summary: "Get a lock",
@@ -100,12 +100,34 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "LockReference",
     refusals: OWN_LOCK,
   }),
-  operation("markDone", "POST /v1/locks/{lock}/done", {
-    summary: "Mark the work as done and release the lock",
-    description: "Later acquires that use `every` fail with DONE until the work is due again.",
-    body: "EmptyRequest",
+  operation("startJob", "POST /v1/locks/{lock}/start", {
+    summary: "Start a run of a scheduled job",
+    description:
+      "The job has the name of the lock. `run` is false if it has already succeeded in this period.",
+    body: "StartJobRequest",
+    response: "StartJobResponse",
+    refusals: OWN_LOCK,
+  }),
+  operation("finishJob", "POST /v1/locks/{lock}/finish", {
+    summary: "Record the outcome of a run",
+    description: "Responds once the outcome is durable. Release the lock afterwards.",
+    body: "FinishJobRequest",
     response: "LockReference",
     refusals: OWN_LOCK,
+  }),
+  operation("listJobs", "GET /v1/jobs", {
+    summary: "List scheduled jobs",
+    description: "Returns one page of jobs, each with its status and its last ten runs.",
+    parameters: ["prefix", "after"],
+    response: "JobList",
+    refusals: STORE,
+  }),
+  operation("removeJob", "DELETE /v1/jobs", {
+    summary: "Remove a retired job",
+    description: "Deletes the record of a job that is not running. Requires the break permission.",
+    parameters: ["nameInQuery"],
+    response: "RemoveJobResponse",
+    refusals: ["BUSY", ...STORE],
   }),
   operation("renewLock", "POST /v1/locks/{lock}/renew", {
     summary: "Renew a lock",
@@ -365,6 +387,10 @@ const REQUEST_TYPES: Schemas = {
   slots: { type: "integer", minimum: 1, maximum: SLOTS_MAX },
   slot: { type: "integer", minimum: 0, maximum: SLOTS_MAX - 1 },
   id: { ...TOKEN, minimum: 1 },
+  flag: BOOLEAN,
+  time: COUNT,
+  count: COUNT,
+  outcome: { enum: ["succeeded", "failed", "interrupted"] },
   session: TEXT,
 };
 
@@ -385,6 +411,8 @@ const RESPONSE_TYPES: Schemas = {
   },
   "text|null": { type: ["string", "null"] },
   guarantee: { enum: ["local", "nfs", "quorum"] },
+  runState: { enum: ["running", "succeeded", "failed", "interrupted", "died"] },
+  jobStatus: { enum: ["ok", "running", "failed", "overdue"] },
   connection: { enum: ["connected", "detached"] },
   labels: { type: "object", additionalProperties: TEXT },
   numbers: { type: "object", additionalProperties: { type: "number" } },
@@ -432,6 +460,8 @@ const NAMES: Readonly<Record<string, string>> = {
   nameState: "NameState",
   fenced: "GrantedName",
   valueBlock: "Value",
+  job: "Job",
+  jobRun: "JobRun",
 };
 
 function ref(name: string): Schema {
@@ -493,7 +523,6 @@ const HELD = {
 const HELD_OPTIONAL = {
   slot: COUNT,
   keptUntil: TIME,
-  every: DURATION,
   value: ref("Value"),
   all: responseType("fenced[]"),
 };
@@ -504,8 +533,6 @@ const { properties: ACQUIRE } = body("acquire", {
   slots: "Use the name as a semaphore with this many slots",
   take: "The number of semaphore slots to acquire. Default: 1.",
   atLeast: "Minimum hold in milliseconds, even after a release. At most the server's graceMsMax.",
-  every: "Fail with DONE if the work was marked as done within this many milliseconds",
-  overdue: "With `every`: how many milliseconds ago the work became due",
 });
 
 const SCHEMAS: Schemas = {
@@ -533,7 +560,22 @@ const SCHEMAS: Schemas = {
   },
   RenewRequest: body("renew"),
   ConvertRequest: body("convert"),
-  ValueRequest: { ...body("set"), required: ["value"] },
+  ValueRequest: body("set"),
+  StartJobRequest: {
+    ...body("startJob", {
+      schedule: "A cron expression with five fields, such as `0 3 * * *`",
+      every: "Instead of `schedule`: a fixed period below 28 days, aligned to the clock",
+      tz: "An IANA time zone. Default: UTC.",
+      force: "Run even if the job has already succeeded in this period",
+      now: "The caller's clock in Unix milliseconds, which selects the period. Default: the server's.",
+      waited: "Milliseconds since the caller was invoked. Default: 0.",
+    }),
+    oneOf: [{ required: ["schedule"] }, { required: ["every"] }],
+  },
+  StartJobResponse: response(OPERATIONS.startJob.answer),
+  FinishJobRequest: body("finishJob"),
+  JobList: response(OPERATIONS.jobs.answer),
+  RemoveJobResponse: response(OPERATIONS.removeJob.answer),
   BreakRequest: body("break"),
   KickRequest: body("kick"),
   EmptyRequest: closed({}),
@@ -575,7 +617,6 @@ const SCHEMAS: Schemas = {
     code: { enum: Object.keys(ERROR_CODES) },
     blockedBy: responseType("party[]"),
     cycle: responseType("cycleParty[]"),
-    done: responseType("done"),
   }, ["type", "title", "status", "detail", "code"]),
   EventData: open({ event: TEXT, name: TEXT, party: ref("Party"), reason: TEXT }, ["event"]),
 };

@@ -17,7 +17,6 @@ export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   DEADLOCK: 409,
   NOT_HELD: 404,
   STALE_TOKEN: 412,
-  DONE: 409,
   SESSION_GONE: 410,
   QUEUE_FULL: 429,
   LIMIT: 429,
@@ -68,7 +67,7 @@ export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
  * ```
  */
 export function problemResponse(
-  { code, message: detail, blockedBy, cycle, done }: ErrorBody,
+  { code, message: detail, blockedBy, cycle }: ErrorBody,
   { status: own, headers }: {
     readonly status?: HttpStatus | undefined;
     readonly headers?: HttpResponse["headers"];
@@ -85,7 +84,7 @@ export function problemResponse(
       ...(status === 401 ? { "www-authenticate": "Bearer" } : {}),
       ...headers,
     },
-    body: JSON.stringify({ type, title: TITLE_OF[status], status, detail, code, blockedBy, cycle, done }),
+    body: JSON.stringify({ type, title: TITLE_OF[status], status, detail, code, blockedBy, cycle }),
   };
 }
 

@@ -7,6 +7,7 @@
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fields } from "../../../client/protocol/codec.ts";
 import type { Fault } from "../../../client/protocol/codes.ts";
+import type { JobRequest } from "../../jobs/jobs.ts";
 import { covers } from "../../lock/mode.ts";
 import { publicExplanation, publicGrants } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
@@ -45,6 +46,7 @@ export function createApp(context: HttpContext): HttpApp {
   const all: Routes = {
     ...lockRoutes(context, locks),
     ...nameRoutes(context),
+    ...jobRoutes(context, locks),
     ...daemonRoutes(context),
     "GET /v1/events": (request) => streams.handle(request),
     ...staticRoutes(),
@@ -96,7 +98,7 @@ function decodeParams(indexes: ParamIndexes, values: readonly string[]): Record<
 }
 
 /** The paths that accept query parameters. Their handlers validate them. */
-const WITH_QUERY = ["/v1/events", "/v1/explain", "/v1/names", "/v1/sessions", "/v1/who"];
+const WITH_QUERY = ["/v1/events", "/v1/explain", "/v1/jobs", "/v1/names", "/v1/sessions", "/v1/who"];
 
 /** Validates and authenticates a `/v1/` request before routing. Throws a {@link Refusal}. */
 function admit(request: HttpRequest, { gate }: Sessions): void {
@@ -160,13 +162,6 @@ function lockRoutes(context: HttpContext, locks: HttpLocks): Routes {
       await locks.release(lock);
       return json({ lock: lock.id });
     },
-    "POST /v1/locks/:lock/done": async (request) => {
-      const lock = await find(request);
-      readRest("verify", request.bodyFields(), { lock: lock.request });
-      const marked = lock.session.execute("value-set", { op: "set", lock: lock.request, done: true });
-      await marked.then(() => locks.release(lock));
-      return json({ lock: lock.id });
-    },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lock = await find(request);
       const command = readRest("renew", request.bodyFields(), { lock: lock.request });
@@ -200,10 +195,7 @@ function findLock(request: HttpRequest, locks: HttpLocks, waitMs?: number): Prom
 /** Returns a lock's current state. Throws a {@link Refusal} if it is no longer held. */
 function describe({ id, session, request, value }: HttpLock) {
   const held = session.holding(request);
-  if (held) {
-    // The request timestamp is not part of the HTTP API.
-    return { ...held, asked: undefined, lock: id, session: session.id, value };
-  }
+  if (held) return { ...held, lock: id, session: session.id, value };
   const message = `Lock ${JSON.stringify(id)} is no longer held.`;
   throw new Refusal({ code: "NOT_HELD", message });
 }
@@ -275,9 +267,9 @@ async function convert(
 function nameRoutes(context: HttpContext): Routes {
   const who = ({ client }: HttpRequest, fields: Fields) =>
     executeOnce(context, client, "described", readRest("who", fields), (described) => {
-      const { state, outside, outsideHolder, paths, done } = described;
+      const { state, outside, outsideHolder, paths } = described;
       const free = outside === null && state.held.every(({ mode }) => mode === "NL");
-      return json({ ...state, free, outside, outsideHolder, paths, done });
+      return json({ ...state, free, outside, outsideHolder, paths });
     });
   const explain = ({ client }: HttpRequest, fields: Fields) =>
     executeOnce(context, client, "explained", readRest("explain", fields), ({ names }) => {
@@ -304,6 +296,31 @@ function nameRoutes(context: HttpContext): Routes {
       const { parties } = await executeOnce(context, request.client, "broken", command);
       return json({ broken: parties });
     },
+  };
+}
+
+/** Routes for scheduled jobs [H-47]. */
+function jobRoutes({ jobs }: HttpContext, locks: HttpLocks): Routes {
+  const execute = async ({ client }: HttpRequest, command: JobRequest, lock?: HttpLock) => {
+    const caller = { access: client.caller, client: client.profile, ...lock && { id: lock.session.id } };
+    const result = await jobs.execute(caller, command);
+    if ("code" in result) throw new Refusal(result);
+    return result;
+  };
+  return {
+    "POST /v1/locks/:lock/start": async (request) => {
+      const lock = await findLock(request, locks);
+      const command = readRest("startJob", request.bodyFields(), { lock: lock.request });
+      return json(await execute(request, command, lock));
+    },
+    "POST /v1/locks/:lock/finish": async (request) => {
+      const lock = await findLock(request, locks);
+      await execute(request, readRest("finishJob", request.bodyFields(), { lock: lock.request }), lock);
+      return json({ lock: lock.id });
+    },
+    "GET /v1/jobs": async (request) => json(await execute(request, readRest("jobs", request.queryFields()))),
+    "DELETE /v1/jobs": async (request) =>
+      json(await execute(request, readRest("removeJob", request.queryFields()))),
   };
 }
 
@@ -346,22 +363,22 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpContext)
 
 /**
  * Routes for health checks and metrics. `/livez` and `/readyz` are unauthenticated, because probes send no
- * credentials and learn no more than a connection attempt would. `/metrics` contains no lock names but
- * reveals load, so it requires read permission on at least one name.
+ * credentials and learn no more than a connection attempt would. `/metrics` reveals load, so it requires
+ * read permission on at least one name, and it includes only the jobs that the caller may read.
  */
 function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
   return {
     // Liveness ignores the store, because restarting the daemon would not fix a store outage.
     "GET /livez": (request) => healthResponse(request, [{ name: "ping", fault: undefined }]),
     "GET /readyz": (request) => healthResponse(request, monitoring.readiness()),
-    "GET /metrics": (request) => {
+    "GET /metrics": async (request) => {
       const caller = authenticate(request, sessions.gate);
       if (!caller.allowsUnderPrefix("read", "")) {
         const state = caller.ended ?? `${caller.subject} needs read permission on at least one name`;
         throw new Refusal({ code: "DENIED", message: `Cannot read metrics: ${state}.` });
       }
       const headers = { "content-type": EXPOSITION_TYPE, "cache-control": "no-store" };
-      return { status: 200, headers, body: monitoring.metrics() };
+      return { status: 200, headers, body: await monitoring.metrics(caller) };
     },
   };
 }

@@ -357,8 +357,6 @@ export const parseRequest = parserOf<RequestValue>({
   maxHoldMs: optional(isNumber),
   yieldNotice: optional(isBoolean),
   atLeastMs: optional(isNumber),
-  everyMs: optional(isNumber),
-  askedWallMs: optional(isNumber),
   lifeMs: optional(isNumber),
   heldMs: optional(isNumber),
   waitMs: optional(isNumber),
@@ -393,8 +391,8 @@ export function requestValue(
   extra: Timestamp & Pick<RequestValue, "lifeMs" | "heldMs" | "waitMs" | "token" | "isKept">,
 ): RequestValue {
   const { paths, take, slots, owner, reason, labels } = request;
-  const { ttlMs, maxHoldMs, yieldNotice, atLeastMs, everyMs, askedWallMs } = request;
-  const terms = { ttlMs, maxHoldMs, yieldNotice, atLeastMs, everyMs, askedWallMs };
+  const { ttlMs, maxHoldMs, yieldNotice, atLeastMs } = request;
+  const terms = { ttlMs, maxHoldMs, yieldNotice, atLeastMs };
   return { names: sortNames(request), paths, take, slots, owner, reason, labels, ...terms, ...extra };
 }
 

@@ -36,7 +36,6 @@ import {
   explain,
   type LockTableLimits,
   nameState,
-  parseCompletionRecord,
   partyOf,
   pathHolders,
   refuseConversion,
@@ -120,6 +119,7 @@ import {
   splitId,
   type Timestamp,
 } from "./entries.ts";
+import { JobKeys } from "./job_keys.ts";
 import {
   type ClusterEvent,
   Follower,
@@ -215,6 +215,7 @@ export class EtcdStore implements Store, Cluster {
   readonly guarantee: Guarantee = "quorum";
   readonly cluster: Cluster = this;
   readonly savesSessions = false;
+  readonly jobRecords: JobKeys;
   readonly #expiry: Expiry<LocalRequest>;
   readonly #yields = new YieldNotices(
     (effect) => this.#emit(effect),
@@ -273,6 +274,7 @@ export class EtcdStore implements Store, Cluster {
   constructor(options: EtcdStoreOptions) {
     const { calls, prefix, times, host, run, log, wake, onBroken } = options;
     this.#options = options;
+    this.jobRecords = new JobKeys(options);
     this.#used = new Quotas("locksMax", options.limits.locksMax ?? Infinity);
     // etcd responses arrive outside batches, so a new deadline must wake the daemon.
     this.#deadlines = new Heap(wake);
@@ -1307,7 +1309,7 @@ export class EtcdStore implements Store, Cluster {
     const what = lock ? `${verb} lock "${withoutSlot(lock.place.name)}"` : `${verb} lock ${command.lock}`;
     // The session layer learns of a minimum hold from the grant, so a command sent before the grant would
     // bypass the hold [P-30].
-    const isEarly = lock?.state !== "held" && (lock?.wanted.atLeastMs ?? lock?.wanted.everyMs) !== undefined;
+    const isEarly = lock?.state !== "held" && lock?.wanted.atLeastMs !== undefined;
     if (!lock || isEarly) return this.#emit(notHeld(command, what));
     const reply = this.#trackCommand(command, what, { waitMs, lock: command.lock, isConvert });
     const task = this.#queue(lock, async () => {
@@ -1776,10 +1778,6 @@ export class EtcdStore implements Store, Cluster {
     return this.#mirror.sessions.get(session)?.locks.daemon;
   }
 
-  knownValue(name: string): ValueBlock | undefined {
-    return this.available ? this.#mirror.blockOf(name) : undefined;
-  }
-
   countsOf(id: SessionId): { readonly locks: number; readonly waits: number } {
     let [locks, waits] = [0, 0];
     for (const request of this.#sessions.all.get(id)?.requests.values() ?? []) {
@@ -1805,8 +1803,7 @@ export class EtcdStore implements Store, Cluster {
       const about = { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;
-      const done = parseCompletionRecord(this.knownValue(name));
-      return { ...described, ...(paths.length > 0 ? { paths } : {}), ...(done ? { done } : {}) };
+      return { ...described, ...(paths.length > 0 ? { paths } : {}) };
     });
   }
 

@@ -4,6 +4,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { finishJob, startJob } from "../../../client/job.ts";
 import { connect } from "../../../client/mod.ts";
 import { COMMAND, REASON, RESULT } from "../../../server/api/compat/original.ts";
 import {
@@ -34,18 +35,19 @@ Deno.test({
     const held = await mover.acquire("held");
     const blocker = await other.acquire("wanted");
     const expected = mover.acquire("wanted");
-    const work = await other.acquire("work", { every: 60_000 });
+    const work = await other.acquire("work");
+    await startJob(work, { schedule: "@yearly" }, performance.now());
     // This request is granted while no daemon serves the session, when the job is no longer due.
-    const workAgain = rejects(mover.acquire("work", { every: 60_000 }), { code: "DONE" });
+    const workAgain = mover.once("work", { schedule: "@yearly" }, () => {});
     await eventually("it waits", async () => (await other.who("work")).waitingCount === 1);
     let lost = false;
     held.signal.addEventListener("abort", () => lost = true);
     one.kill("SIGKILL");
-    await work.markDone();
+    await finishJob(work, "succeeded");
     await work.release();
     await blocker.release();
     const got = await within("the wait is granted at the other daemon", expected);
-    await within("the work is not due", workAgain);
+    equal((await within("the work is not due", workAgain)).ran, false);
     equal(lost, false);
     equal(await other.tryAcquire("held"), null, "nobody else got it meanwhile");
     await held.release();

@@ -19,7 +19,6 @@ import {
   type CycleParty,
   type DaemonStatus,
   type DisconnectedEvent,
-  type Done,
   type DrainingEvent,
   type Duration,
   type ErrorCode,
@@ -29,6 +28,10 @@ import {
   type ExplainedWaiter,
   type Guarantee,
   InvalidRequestError,
+  type Job,
+  type JobOutcome,
+  type JobRun,
+  type JobSchedule,
   type Labels,
   type Leader,
   type LeadOptions,
@@ -83,7 +86,8 @@ export interface Everything {
   readonly connecting: ConnectOptions & LockListeners & ClientProfile;
   readonly things: readonly [Administrator, Client, Lock, Requester, Watch, WebSocketMaker, WebSocketLike];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
-  readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus, Done];
+  readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
+  readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule];
   readonly events: readonly [MissedEvents, NameEvent, WatchedEvent, Snapshot, NamedParty];
   readonly status: readonly [
     ConnectedEvent,

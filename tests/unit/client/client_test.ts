@@ -489,10 +489,10 @@ for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]
 }
 
 // An abort reason can be a LockError: NOT_HELD from a leadership term, or the first error in a task group.
-for (const code of ["BUSY", "DONE", "NOT_HELD"] as const) {
+for (const code of ["BUSY", "NOT_HELD"] as const) {
   Deno.test(`Client does not mistake an abort reason with code ${code} for a response`, async () => {
     const { client, server } = await openClient();
-    const reason = new LockError({ code, message: "another's", done: { at: 1, by: "another" } });
+    const reason = new LockError({ code, message: "another's" });
     const controller = new AbortController();
     const { signal } = controller;
     const ask = () =>

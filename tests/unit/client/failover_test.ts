@@ -249,11 +249,13 @@ Deno.test("Client with unref keeps the process alive while the program waits for
   await clock.advance(1_000);
   network.server.grant(network.server.take("acquire"));
   await settle();
-  network.server.refuse(network.server.take("set").id, "STORE_UNAVAILABLE");
+  network.server.say({ id: network.server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+  await settle();
+  network.server.refuse(network.server.take("finishJob").id, "STORE_UNAVAILABLE");
   await settle();
   ok(clock.isHeld, "its work is to be recorded");
   await clock.advance(1_000);
-  for (const op of ["set", "release"] as const) {
+  for (const op of ["finishJob", "release"] as const) {
     const { id, lock } = network.server.take(op);
     network.server.say({ id, ok: true, lock });
     await settle();

@@ -254,7 +254,7 @@ Deno.test("Lock.convert reports a lost lock", async () => {
 
 Deno.test("Pending lock operations reject with LockLostError on a disconnect", async () => {
   const { server, lock } = await openLock();
-  const asked = [lock.renew(), lock.setValue("x"), lock.markDone(), lock.convert("PR")];
+  const asked = [lock.renew(), lock.setValue("x"), lock.convert("PR")];
   const verified = lock.verify();
   server.cut();
   for (const answer of await Promise.allSettled(asked)) {
@@ -410,12 +410,14 @@ Deno.test("[P-101] Client.once retries recording completion while the store is u
   const working = client.once("nightly", { every: "20h" }, () => "report");
   server.grant(server.take("acquire"), 9);
   await settle();
-  server.refuse(server.take("set").id, "STORE_UNAVAILABLE");
+  server.say({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+  await settle();
+  server.refuse(server.take("finishJob").id, "STORE_UNAVAILABLE");
   await settle();
   equal(await stateOf(working), "pending");
   await clock.advance(1_000);
-  const { id, lock, done } = server.take("set");
-  equal(done, true);
+  const { id, lock, outcome } = server.take("finishJob");
+  equal(outcome, "succeeded");
   server.say({ id, ok: true, lock });
   await settle();
   server.say({ id: server.take("release").id, ok: true, lock });

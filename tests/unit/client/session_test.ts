@@ -196,18 +196,17 @@ Deno.test("[P-15] Client resends pending requests in order with their original i
   await Promise.all([waiting, renewing, later]);
 });
 
-Deno.test("[I-17] [P-101] Client measures request durations from the call, even if sending is delayed", async () => {
+Deno.test("[I-17] Client measures request durations from the call, even if sending is delayed", async () => {
   const opened = await openGraceful();
   await grantedLock(opened, "a");
   opened.server.cut();
   const { client, network } = opened;
-  const asked = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, { every: 60_000 }].map((options, index) => {
+  const asked = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, {}].map((options, index) => {
     return client.acquire(`n${index}`, options);
   });
   await resumeWith(opened);
   const sent = asked.map(() => network.server.take("acquire"));
   deepEqual(sent.map(({ wait }) => wait), [7_900, 1, 0, undefined]);
-  equal(sent[3]?.overdue, 100);
   for (const request of sent) network.server.grant(request);
   await Promise.all(asked);
 });
@@ -1014,7 +1013,6 @@ for (
     { options: {}, leftMs: undefined, code: undefined, outcome: "granted" },
     { options: { wait: 800 }, leftMs: 200, code: "TIMEOUT", outcome: "TIMEOUT" },
     { options: { wait: 0 }, leftMs: 0, code: "BUSY", outcome: "BUSY" },
-    { options: { every: 60_000 }, leftMs: undefined, code: "DONE", outcome: "DONE" },
   ] as const
 ) {
   Deno.test(`[P-25] Client retries an acquire that ended while disconnected: ${outcome}`, async () => {

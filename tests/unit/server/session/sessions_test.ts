@@ -773,93 +773,6 @@ Deno.test("[P-90] [P-100] locks kept beyond their quota do not starve other clie
 /** When an hourly job is due again, allowing for cron jitter. */
 const DUE_MS = 0.95 * HOUR_MS;
 
-Deno.test("[P-101] a job that a second client completes late keeps its original schedule", () => {
-  using bench = new SessionBench();
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const [session, next] = [bench.open(ear), bench.open(other)];
-  acquire(session, 1, { every: HOUR_MS });
-  acquire(next, 1, { every: HOUR_MS });
-  bench.pass(HOUR_MS / 2);
-  session.execute({ id: 2, op: "release", lock: 1 });
-  bench.pass(0);
-  equal(last(other), "granted");
-  next.execute({ id: 2, op: "set", lock: 1, done: true });
-  next.execute({ id: 3, op: "release", lock: 1 });
-  bench.pass(DUE_MS - HOUR_MS / 2 - 1);
-  acquire(session, 3, { every: HOUR_MS });
-  equal(last(ear), "DONE");
-  bench.pass(1);
-  acquire(session, 4, { every: HOUR_MS });
-  equal(last(ear), "granted");
-});
-
-Deno.test("[P-101] a job requested as overdue is next due correspondingly sooner", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
-  acquire(session, 1, { every: HOUR_MS, overdue: HOUR_MS / 2 });
-  session.execute({ id: 2, op: "set", lock: 1, done: true });
-  session.execute({ id: 3, op: "release", lock: 1 });
-  bench.pass(DUE_MS - HOUR_MS / 2 - 1);
-  acquire(session, 4, { every: HOUR_MS });
-  equal(last(ear), "DONE");
-  bench.pass(1);
-  acquire(session, 5, { every: HOUR_MS });
-  equal(last(ear), "granted");
-});
-
-Deno.test("[P-101] a job is due again one period after it was requested", () => {
-  using bench = new SessionBench();
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const [session, next] = [bench.open(ear), bench.open(other)];
-  acquire(session, 1, { every: HOUR_MS });
-  acquire(next, 1, { every: HOUR_MS });
-  bench.pass(1_000);
-  session.execute({ id: 2, op: "set", lock: 1, done: true });
-  session.execute({ id: 3, op: "release", lock: 1 });
-  bench.pass(0);
-  equal(last(other), "DONE");
-  bench.pass(DUE_MS - 1_001);
-  acquire(next, 2, { every: HOUR_MS });
-  equal(last(other), "DONE");
-  bench.pass(1);
-  acquire(next, 3, { every: HOUR_MS });
-  equal(last(other), "granted");
-});
-
-for (const [how, stepMs] of [["back", -2 * HOUR_MS], ["forward", 2 * HOUR_MS]] as const) {
-  Deno.test(`[P-101] waiters see a job as done even if the clock is set ${how} meanwhile`, () => {
-    using bench = new SessionBench();
-    const other = new RecordingListener();
-    const [session, next] = [bench.open(new RecordingListener()), bench.open(other)];
-    acquire(session, 1, { every: HOUR_MS });
-    acquire(next, 1, { every: HOUR_MS });
-    bench.epochMs += stepMs;
-    session.execute({ id: 2, op: "set", lock: 1, done: true });
-    session.execute({ id: 3, op: "release", lock: 1 });
-    bench.pass(0);
-    equal(last(other), "DONE");
-  });
-}
-
-Deno.test("[P-101] a completion record far in the future is ignored", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
-  bench.nowMs += 2 * HOUR_MS;
-  acquire(session, 1);
-  session.execute({ id: 2, op: "set", lock: 1, done: true });
-  session.execute({ id: 3, op: "release", lock: 1 });
-  // Up to ten minutes of clock skew is tolerated.
-  bench.nowMs -= 599_999;
-  acquire(session, 4, { every: HOUR_MS });
-  equal(last(ear), "DONE");
-  bench.pass(0);
-  bench.nowMs--;
-  acquire(session, 5, { every: HOUR_MS });
-  equal(last(ear), "granted");
-});
-
 const HANDOVER_GRACE_MS = 10_000;
 const LIMITS = {
   graceMsMax: 60_000,
@@ -1021,23 +934,21 @@ Deno.test("[P-100] the minimum hold applies even if the holder gives up before e
   deepEqual(ears[1]?.effectTypes, ["granted"]);
 });
 
-for (const term of ["atLeast", "every"]) {
-  Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with ${term} do not block other commands`, async () => {
-    await using bench = new Bench();
-    const ear = new RecordingListener();
-    const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
-    acquire(session, 1, { [term]: 5_000 });
-    session.execute({ id: 2, op: "verify", lock: 1 });
-    session.execute({ id: 3, op: "renew", lock: 1, ttl: 100 });
-    session.execute({ id: 4, op: "set", lock: 1, value: "v" });
-    session.execute({ id: 5, op: "convert", lock: 1, mode: "NL" });
-    session.execute({ id: 6, op: "release", lock: 1 });
-    equal(session.backlog, undefined);
-    deepEqual(ear.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
-    await bench.settle();
-    equal(last(ear), "granted");
-  });
-}
+Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast do not block other commands`, async () => {
+  await using bench = new Bench();
+  const ear = new RecordingListener();
+  const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
+  acquire(session, 1, { atLeast: 5_000 });
+  session.execute({ id: 2, op: "verify", lock: 1 });
+  session.execute({ id: 3, op: "renew", lock: 1, ttl: 100 });
+  session.execute({ id: 4, op: "set", lock: 1, value: "v" });
+  session.execute({ id: 5, op: "convert", lock: 1, mode: "NL" });
+  session.execute({ id: 6, op: "release", lock: 1 });
+  equal(session.backlog, undefined);
+  deepEqual(ear.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
+  await bench.settle();
+  equal(last(ear), "granted");
+});
 
 for (const isQueryOnly of [false, true]) {
   Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
@@ -1158,23 +1069,6 @@ Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer 
   await bench.settle();
   const values = ear.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
-});
-
-Deno.test("[P-101] a completed job does not keep its name locked at other daemons", async () => {
-  await using bench = new Bench();
-  const ears = [new RecordingListener(), new RecordingListener()];
-  const sessions = bench.daemons.map((daemon, index) => {
-    return daemon.open(ears[index]!, undefined, { access: OPEN_ACCESS })!;
-  });
-  const [worker] = sessions;
-  acquire(worker!, 1, { every: HOUR_MS });
-  await bench.settle();
-  worker?.execute({ id: 2, op: "set", lock: 1, done: true });
-  worker?.execute({ id: 3, op: "release", lock: 1 });
-  await bench.settle();
-  for (const session of sessions) acquire(session, 4, { every: HOUR_MS, wait: 0 });
-  await bench.settle();
-  deepEqual(ears.map(last), ["DONE", "DONE"]);
 });
 
 Deno.test("[P-15] [P-100] a session resumed elsewhere while ending here keeps its locks when it returns", async () => {

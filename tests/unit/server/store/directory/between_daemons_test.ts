@@ -50,20 +50,6 @@ function grantableModes(daemon: BenchDaemon, firstId: number): Mode[] {
   });
 }
 
-Deno.test("[P-101] checking whether work is due takes no lock and blocks nobody", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  equal(other.store.knownValue("x"), undefined);
-  one.grant(1, "EX");
-  one.setValue(1, "done");
-  deepEqual(other.store.knownValue("x"), { text: "done", valid: false });
-  one.release(1);
-  for (const { store } of [one, other]) deepEqual(store.knownValue("x"), { text: "done", valid: true });
-  // Deleting the file makes the work due again.
-  Deno.removeSync(bench.path("x.lck"));
-  for (const { store } of [one, other]) equal(store.knownValue("x"), undefined);
-});
-
 Deno.test("[P-22] two daemons follow the compatibility matrix for all 36 mode pairs", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];

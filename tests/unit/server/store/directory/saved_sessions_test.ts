@@ -2407,26 +2407,6 @@ testLocalAndNfs(
   },
 );
 
-testLocalAndNfs("[P-40] [P-102] who reports when a name's work was last completed", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-  const time = "1970-01-01T00:00:01.000Z";
-  const values = [
-    [`done ${time} by ana`, { at: 1_000, by: "ana" }],
-    [`due Z1Z, done ${time} by ana`, undefined],
-    [`done ${time} by ana\n\x1b[31m`, undefined],
-  ] as const;
-  for (const [index, [text, done]] of values.entries()) {
-    one.grant(index + 1, "EX");
-    one.setValue(index + 1, text);
-    one.release(index + 1);
-    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
-    other.work();
-    const answer = other.effects.pop();
-    deepEqual(answer?.type === "described" && answer.done, done);
-  }
-});
-
 Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's name", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });

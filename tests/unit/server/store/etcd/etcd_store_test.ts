@@ -168,7 +168,7 @@ Deno.test("[I-15] EtcdStore ends a multi-name lock or wait when any of its keys 
 Deno.test("EtcdStore ignores a stored value with a wrongly typed field", async () => {
   const client = { name: "n", host: "h", pid: 1 };
   const moment = { clock: "c", atMs: 1, sinceMs: 1 };
-  const terms = { ttlMs: 9, maxHoldMs: 9, atLeastMs: 9, everyMs: 9, lifeMs: 9, waitMs: 9, token: 1 };
+  const terms = { ttlMs: 9, maxHoldMs: 9, atLeastMs: 9, lifeMs: 9, waitMs: 9, token: 1 };
   const labels = { one: "1" };
   const texts = { owner: "o", reason: "r" };
   const wanted = { names: ["x"], paths: ["x"], take: 1, slots: 1, labels, yieldNotice: true, ...texts };
