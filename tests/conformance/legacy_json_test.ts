@@ -50,9 +50,9 @@ Deno.test("[L-1] a peer may stay idle indefinitely, even before its first reques
     withLimit("textSilenceMs", 50),
   ]);
   using peer = await connectTo(daemon);
-  using stranger = await RawWebSocket.connect(daemon);
+  using unauthenticated = await RawWebSocket.connect(daemon);
   // Once a native peer that connected later is dropped, the timeout has passed for both.
-  equal((await stranger.receiveAll()).status, 1008);
+  equal((await unauthenticated.receiveAll()).status, 1008);
   deepEqual(await ask(peer, COMMAND.acquire, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 

@@ -141,7 +141,7 @@ rule(
     await peer.request({ id: 2, op: "acquire", name: "a" });
     const plain = await connect({ hello: false });
     const { session } = await plain.request({ id: 1, op: "hello", version: 1 });
-    const stranger = await connect({ hello: false });
+    const intruder = await connect({ hello: false });
     const errors = [];
     let id = 1;
     for (
@@ -152,15 +152,15 @@ rule(
         { session, secret: hello.secret },
         { session, secret: "" },
       ]
-    ) errors.push((await stranger.request({ id: id++, op: "hello", version: 1, resume: wrong })).error);
+    ) errors.push((await intruder.request({ id: id++, op: "hello", version: 1, resume: wrong })).error);
     for (const error of errors) deepEqual(error, errors[0]);
     equal(errors[0].code, "SESSION_GONE");
     equal(
-      (await stranger.request({ id: id++, op: "hello", version: 1, resume, grace: 5 })).error.code,
+      (await intruder.request({ id: id++, op: "hello", version: 1, resume, grace: 5 })).error.code,
       "BAD_REQUEST",
     );
     // The peer can still open a new session, and the original session is unaffected.
-    equal((await stranger.request({ id, op: "hello", version: 1 })).ok, true);
+    equal((await intruder.request({ id, op: "hello", version: 1 })).ok, true);
     equal((await peer.request({ id: 3, op: "release", lock: 2 })).ok, true);
   },
 );
@@ -222,10 +222,10 @@ rule(
         new RegExp(`^Cannot resume the session: request id ${id} must be greater than 9, the last resume id`),
       );
       // A peer without the secret still learns nothing.
-      const stranger = await resumed(connect, { ...resume, secret: "guessed" }, id);
-      equal(stranger.hello.error.code, "SESSION_GONE");
-      equal(stranger.hello.error.sessionUnknown, true);
-      equal(stranger.hello.error.lastResumeId, undefined);
+      const intruder = await resumed(connect, { ...resume, secret: "guessed" }, id);
+      equal(intruder.hello.error.code, "SESSION_GONE");
+      equal(intruder.hello.error.sessionUnknown, true);
+      equal(intruder.hello.error.lastResumeId, undefined);
     }
     equal((await again.peer.request({ id: 10, op: "release", lock: 2 })).ok, true);
     equal((await resumed(connect, resume, 10)).hello.resumed, true);

@@ -214,7 +214,7 @@ export class LockPair {
       this.#ended.add(key);
     }
     if (code !== "DEADLOCK") return;
-    ok(cycle && cycle.length > 0, "[P-33] a circle is told");
+    ok(cycle && cycle.length > 0, "[P-33] the cycle is reported");
     const actors = cycle.map(({ session, request, owner }) =>
       owner === undefined ? `${session}#${request}` : `${session} ${owner}`
     );
@@ -223,7 +223,7 @@ export class LockPair {
       const next = actors[(index + 1) % actors.length] ?? "";
       ok(graph?.get(actor)?.has(next), `[P-33] ${actor} waits for ${next}`);
     });
-    equal(new Set(actors).size, actors.length, "[P-33] nobody is in a circle twice");
+    equal(new Set(actors).size, actors.length, "[P-33] no owner is in a cycle twice");
   }
 
   #checkToken(key: string, { name, token, mode }: { name: string; token: number; mode: Mode }): void {

@@ -174,7 +174,7 @@ for (const token of [undefined, "another"]) {
       await eventually("it says what is wrong", isFound, LONG_MS);
       // The outage may have outlasted the session's lease.
       await rejects(refused(client), /STORE_UNAVAILABLE|SESSION_GONE/);
-      await within("holders are told", reported, LONG_MS);
+      await within("holders are notified", reported, LONG_MS);
       await using again = await start();
       await using other = await connect(again.url);
       const { token: lower } = await other.acquire("x");

@@ -51,13 +51,13 @@ Deno.test({
     await rejects(within("a try is answered", other.tryAcquire("new"), 3_000), (error) => {
       return error instanceof LockError && error.code === "STORE_UNAVAILABLE";
     });
-    const lostMs = await within("the holder is told", reported, LONG_MS);
+    const lostMs = await within("the holder is notified", reported, LONG_MS);
     await pause(1_000);
     one!.start();
     two!.start();
     const backMs = performance.now();
     const { lock, ms } = await within("the wait has kept its place", next, LONG_MS);
-    ok(ms > lostMs, "nobody has it before its holder was told");
+    ok(ms > lostMs, "nobody has it before its holder was notified");
     ok(lock.token > lost.token);
     await within("locks are granted again", eventuallyAcquire(() => lasting.acquire("new")), LONG_MS);
     const gapMs = Math.round(performance.now() - backMs);
@@ -93,9 +93,9 @@ Deno.test({
     await pause(300);
     const fromMs = performance.now();
     for (const wire of storm.places[0]!.wires) wire.partition();
-    const lostMs = await within("the holder is told", reported, LONG_MS);
+    const lostMs = await within("the holder is notified", reported, LONG_MS);
     const { lock, ms } = await within("the next one gets it", next, LONG_MS);
-    ok(ms > lostMs, "nobody has it before its holder was told");
+    ok(ms > lostMs, "nobody has it before its holder was notified");
     ok(lock.token > lost.token);
     // The session has moved to another daemon, or is about to.
     await within("the other session goes on elsewhere", kept.release(), LONG_MS);

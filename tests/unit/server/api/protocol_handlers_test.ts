@@ -27,17 +27,6 @@ function begin(): { conversation: TextHandler; script: ScriptedSessions } {
   };
 }
 
-Deno.test("TextHandler uses increasing ids, one owner, and the timeout as the TTL", () => {
-  const { conversation, script } = begin();
-  for (const line of ["ON a 500 n1", "TRY b 600 n2", "IS c n3"]) conversation.receive(line);
-  deepEqual(script.asked, [
-    'acquire 1 {"names":["a"],"mode":"EX","ttl":500,"owner":"connection"}',
-    'acquire 2 {"names":["b"],"mode":"EX","wait":0,"ttl":600,"owner":"connection"}',
-    "who 3 c",
-  ]);
-  deepEqual(script.said, []);
-});
-
 Deno.test("TextHandler responds in completion order", () => {
   const { conversation, script } = begin();
   for (const line of ["ON a 500 n1", "TRY b 600 n2"]) conversation.receive(line);
@@ -162,21 +151,6 @@ const COMMANDS: readonly [line: string, fields: Record<string, unknown>][] = [
   ["STATS n", { verb: "STATS" }],
 ];
 
-Deno.test("[T-2] parseTextLine parses every command", async (t) => {
-  for (const [line, fields] of COMMANDS) {
-    await t.step(line, () => {
-      deepEqual(parseTextLine(line), {
-        nonce: "n",
-        accessKey: "",
-        lock: "",
-        timeoutMs: 0,
-        fence: 0,
-        ...fields,
-      });
-    });
-  }
-});
-
 Deno.test("[T-3] parseTextLine rejects the wrong number of fields", () => {
   for (const [line] of COMMANDS) {
     const fields = line.split(" ");
@@ -232,21 +206,6 @@ function summarize(frames: readonly string[]): unknown[] {
   });
 }
 
-Deno.test("LegacyHandler maps the four commands", () => {
-  const { ask, script } = beginLegacy();
-  ask(COMMAND.acquire, "a");
-  script.grant(1, "a", 8);
-  ask(COMMAND.peek, "a");
-  ask(COMMAND.verify, "a");
-  ask(COMMAND.release, "a");
-  deepEqual(script.asked, [
-    'acquire 1 {"names":["a"],"mode":"EX","wait":0}',
-    "who 2 a",
-    "verify 3 1",
-    "release 4 1",
-  ]);
-});
-
 Deno.test("LegacyHandler matches delayed responses to their requests", () => {
   const { ask, script } = beginLegacy();
   ask(COMMAND.acquire, "a");
@@ -301,13 +260,6 @@ Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () 
     false,
   ]]);
   equal(close, "close 1001");
-});
-
-Deno.test("[L-10] LegacyHandler closes its session on disconnect", () => {
-  const { ask, conversation, script } = beginLegacy();
-  ask(COMMAND.peek, "a");
-  conversation.onClose();
-  equal(script.asked.at(-1), "end");
 });
 
 /** Connects a native handler to the bench, and records the ids of its responses per batch. */

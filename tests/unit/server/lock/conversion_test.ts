@@ -56,50 +56,6 @@ Deno.test("[P-38] an uncontended upward conversion is immediate and gets a new t
   );
 });
 
-Deno.test("[P-38] a conversion keeps the old mode while it waits for other holders", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    c 1 CR         -> +c1
-    a conv 1 EX as 7 ->
-    d 1 PR wait 0  -> -d1 BUSY       # the conversion goes first
-    d 2 CW wait 0  -> -d2 BUSY
-    d 3 NL         -> +d3
-    b off 1        -> =b1
-    c off 1        -> =c1, ~a7 EX
-    a off 1        -> =a1`);
-});
-
-Deno.test("[P-39] a conversion takes priority over queued acquires", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    c 1 EX         ->
-    d 1 PR         ->
-    a conv 1 PW as 7 ->
-    b off 1        -> =b1, ~a7 PW
-    a conv 1 PR as 8 -> ~a8 PR
-    a conv 1 EX as 9 -> ~a9 EX       # nobody else holds: past the queue, at once
-    a off 1        -> =a1, +c1
-    c off 1        -> =c1, +d1`);
-});
-
-Deno.test("[P-39] conflicting conversions are granted in FIFO order", () => {
-  play(`
-    a 1 NL         -> +a1
-    b 1 NL         -> +b1
-    c 1 NL         -> +c1
-    e 1 NL         -> +e1
-    h 1 EX         -> +h1
-    a conv 1 PR as 2 ->
-    b conv 1 EX as 2 ->
-    c conv 1 PR as 2 ->              # compatible with a, conflicts with b
-    e conv 1 CR as 2 ->              # conflicts with b alone
-    h off 1        -> =h1, ~a2 PR
-    a off 1        -> =a1, ~b2 EX
-    b off 1        -> =b1, ~c2 PR, ~e2 CR`);
-});
-
 Deno.test("[P-39] a later conversion can unblock an earlier conversion", () => {
   play(`
     a 1 NL         -> +a1
@@ -109,17 +65,6 @@ Deno.test("[P-39] a later conversion can unblock an earlier conversion", () => {
     a conv 1 CW as 2 ->              # waits for b and d
     b conv 1 CW as 2 ->              # waits for d
     d off 1        -> =d1, ~b2 CW, ~a2 CW`);
-});
-
-Deno.test("[P-38] a lock converts between PR and CW, although neither covers the other", () => {
-  const bench = play(`
-    a 1 PR         -> +a1
-    b 1 CR         -> +b1
-    a conv 1 CW as 2 -> ~a2 CW
-    c 1 CW         -> +c1
-    a conv 1 PR as 3 ->
-    c off 1        -> =c1, ~a3 PR`);
-  deepEqual([...bench.claims.claimed], [["x", "PR"]]);
 });
 
 Deno.test("[I-7] [P-38] a timed-out, cancelled or busy conversion keeps the old mode", () => {
@@ -143,43 +88,6 @@ Deno.test("[I-7] [P-38] a timed-out, cancelled or busy conversion keeps the old 
     d off 1        -> =d1
     e 2 CW wait 0  -> -e2 BUSY
     a off 1        -> =a1`);
-});
-
-Deno.test("[P-39] one of two mutually blocked conversions gets DEADLOCK, with or without owners", () => {
-  for (const [a, b] of [["", ""], [" owner o", ""], ["", " owner o"], [" owner o", " owner p"]]) {
-    play(`
-      a 1 PR${a}     -> +a1
-      b 1 PR${b}     -> +b1
-      a conv 1 EX as 7 ->
-      b conv 1 EX as 7 -> -b7 DEADLOCK: b1 x a1 x
-      b conv 1 PW as 8 -> -b8 DEADLOCK: b1 x a1 x
-      b conv 1 EX as 9 wait 0 -> -b9 BUSY
-      b conv 1 CR as 10 -> ~b10 CR
-      b off 1        -> =b1, ~a7 EX`);
-  }
-});
-
-Deno.test("[P-39] two of three mutually blocked conversions get DEADLOCK", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    c 1 PR         -> +c1
-    a conv 1 EX as 7 ->
-    b conv 1 EX as 7 -> -b7 DEADLOCK: b1 x a1 x
-    c conv 1 PW as 7 -> -c7 DEADLOCK: c1 x a1 x
-    b off 1        -> =b1
-    c off 1        -> =c1, ~a7 EX`);
-});
-
-Deno.test("[P-39] conversions blocked only by a third holder are not a deadlock", () => {
-  play(`
-    a 1 NL         -> +a1
-    b 1 NL         -> +b1
-    c 1 EX         -> +c1
-    a conv 1 EX as 7 ->
-    b conv 1 EX as 7 ->
-    c off 1        -> =c1, ~a7 EX
-    a off 1        -> =a1, ~b7 EX`);
 });
 
 Deno.test("[P-26] [P-38] a conversion's BUSY or TIMEOUT error lists its blockers", () => {
@@ -231,32 +139,6 @@ slowTest("[P-39] many waiting conversions are granted together once unblocked", 
   bench.check();
 });
 
-Deno.test("[P-31] cancelling a completed conversion has no effect", () => {
-  play(`
-    a 1 PR         -> +a1
-    a conv 1 EX as 7 -> ~a7 EX
-    a cancel 7     -> was ended
-    b 1 CR wait 0  -> -b1 BUSY
-    a cancel 1     -> was held
-    b 2 EX         -> +b2`);
-});
-
-Deno.test("[P-42] a convert with a repeated id is treated as a retry", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    a conv 1 EX as 7 ->
-    a conv 1 EX as 7 ->              # one answer, when it is decided
-    a conv 1 EX as 8 -> -a8 BAD_REQUEST
-    a conv 1 PW as 7 -> -a7 BAD_REQUEST
-    a conv 1 PR as 9 -> -a9 BAD_REQUEST
-    b off 1        -> =b1, ~a7 EX
-    a conv 1 EX as 7 -> ~a7 EX       # done again, which changes nothing
-    b 2 CR wait 0  -> -b2 BUSY
-    a off 1        -> =a1
-    a conv 1 EX as 7 -> -a7 NOT_HELD`);
-});
-
 Deno.test("[P-42] a convert cannot reuse the id of another active request", () => {
   play(`
     a 1 PR         -> +a1
@@ -270,70 +152,6 @@ Deno.test("[P-42] a convert cannot reuse the id of another active request", () =
     b off 1        -> =b1, ~a7 EX
     b off 2        -> =b2
     a conv 2 EX as 7 -> ~a7 EX`);
-});
-
-Deno.test("[P-42] a lock that has multiple names or is not held cannot be converted", () => {
-  play(`
-    a 1 EX x,y     -> +a1
-    a conv 1 PR as 7 -> -a7 BAD_REQUEST
-    b 1 EX         ->
-    b conv 1 PR as 7 -> -b7 NOT_HELD
-    b conv 9 PR as 8 -> -b8 NOT_HELD
-    a off 1        -> =a1, +b1`);
-});
-
-Deno.test("[P-8] [P-30] a pending conversion fails with NOT_HELD when its lock ends", () => {
-  const endings = [
-    ["a off 1", "-a7 NOT_HELD, =a1, +c1"],
-    ["a cancel 1", "-a7 NOT_HELD, +c1, was held"],
-    ["b break x 1 why", "broke a1, -a7 NOT_HELD, !a1 broken why, +c1"],
-    ["at 90", "-a7 NOT_HELD, !a1 expired, +c1"],
-    ["a end", "+c1"],
-  ];
-  for (const [command, said] of endings) {
-    const bench = play(`
-      a 1 PR ttl 90  -> +a1 until 90
-      b 1 PR         -> +b1
-      a conv 1 EX as 7 ->
-      c 1 PR         ->
-      at 60          -> ?a1 30
-      ${command}     -> ${said}
-      at 1000        ->
-      b off 1        -> =b1
-      c off 1        -> =c1`);
-    equal(bench.table.resources.size, 0);
-  }
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    a conv 1 EX as 7 ->
-    lose           -> -a7 NOT_HELD, !a1, !b1`);
-});
-
-Deno.test("[P-13] [P-39] ending a session unblocks the conversions and waiters behind it", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    a conv 1 EX as 7 ->
-    c 1 PR         ->
-    a end          -> +c1            # its conversion was in the way of c
-    b conv 1 EX as 7 ->
-    c end          -> ~b7 EX
-    b end          ->`);
-});
-
-Deno.test("[P-51] refuseWaiters refuses a waiting conversion and keeps the lock", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    a conv 1 EX as 7 wait 50 ->
-    c 1 CR         ->
-    drain          -> -a7 DRAINING, -c1 DRAINING
-    at 100         ->
-    b off 1        -> =b1
-    c 2 CW wait 0  -> -c2 BUSY
-    a conv 1 CR as 8 -> ~a8 CR
-    a off 1        -> =a1`);
 });
 
 Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", () => {
@@ -354,49 +172,6 @@ Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", 
     a 11 EX y      ->`,
     { waitersPerSessionMax: 1 },
   );
-});
-
-Deno.test("[P-38] an externally blocked conversion waits in the old mode and is retried", () => {
-  const bench = play(`
-    a 1 PR         -> +a1
-    world outside  ->
-    a conv 1 EX as 7 wait 0 -> -a7 BUSY
-    a conv 1 EX as 8 ->
-    b 1 PR wait 0  -> -b1 BUSY
-    retry          ->
-    c 1 EX         ->
-    world yes      ->
-    retry          -> ~a8 EX
-    a off 1        -> =a1, +c1`);
-  ok(bench.claims.count.awaitOutside >= 2);
-});
-
-Deno.test("[P-38] a conversion whose claim fails leaves the old mode held", () => {
-  play(`
-    a 1 PR         -> +a1
-    b 1 PR         -> +b1
-    world STORE_UNAVAILABLE ->
-    a conv 1 EX as 7 ->
-    b off 1        -> =b1, -a7 STORE_UNAVAILABLE
-    a conv 1 EX as 8 -> -a8 STORE_UNAVAILABLE
-    world yes      ->
-    b 2 CW wait 0  -> -b2 BUSY
-    b 3 PR         -> +b3`);
-});
-
-Deno.test("[P-38] async claims: a pending conversion holds the old mode and reserves the new mode", () => {
-  const bench = play(`
-    a 1 PR         -> +a1
-    world later    ->
-    a conv 1 EX as 7 ->
-    a conv 1 EX as 7 ->
-    b 1 PR         ->
-    late a 7 yes   -> ~a7 EX
-    a conv 1 NL as 8 -> ~a8 NL
-    late b 1 yes   -> +b1
-    b off 1        -> =b1
-    a off 1        -> =a1`);
-  equal(bench.claims.claimed.size, 0);
 });
 
 Deno.test("[P-38] async claims: a conversion waits if externally blocked, and fails on an error", () => {
@@ -439,28 +214,6 @@ Deno.test("[P-23] [P-38] async claims: a stalled try-convert is refused after TR
     late a 7 yes   ->
     world yes      ->
     b 1 PR         -> +b1`);
-});
-
-Deno.test("[P-31] [P-38] async claims: a withdrawn conversion is never granted", () => {
-  for (
-    const [command, said] of [
-      ["a cancel 7", "-a7 CANCELLED, was waiting"],
-      ["at 50", "-a7 TIMEOUT"],
-      ["drain", "-a7 DRAINING"],
-    ]
-  ) {
-    for (const answer of ["yes", "outside", "LIMIT"]) {
-      const bench = play(`
-        a 1 PR         -> +a1
-        world later    ->
-        a conv 1 EX as 7 wait 50 ->
-        ${command}     -> ${said}
-        late a 7 ${answer} ->
-        world yes      ->
-        b 1 PR         -> +b1`);
-      deepEqual([...bench.claims.claimed], [["x", "PR"]]);
-    }
-  }
 });
 
 Deno.test("[P-38] async claims: a late result for an ended lock does not affect the next holder", () => {

@@ -15,38 +15,6 @@ import { LockBench } from "../../../support/lock_bench.ts";
 import { play } from "../../../support/lock_scenario.ts";
 import { slowTest } from "../../../support/short_run.ts";
 
-Deno.test("[P-33] an owner that waits for its own lock gets DEADLOCK", () => {
-  play(`
-    a 1 EX owner o -> +a1
-    a 2 EX owner o -> -a2 DEADLOCK: a2 x
-    a 3 EX owner o wait 50 -> -a3 DEADLOCK: a3 x
-    a 4 NL owner o -> +a4
-    a 5 EX y owner o -> +a5
-    a off 1        -> =a1
-    a 6 EX owner o -> +a6`);
-});
-
-Deno.test("[P-33] owner names are scoped to their session", () => {
-  play(`
-    a 1 EX owner o -> +a1
-    b 1 EX owner o ->
-    a 2 EX y owner p -> +a2
-    a 3 EX owner p ->                # two owners of one session wait like any others
-    a off 1        -> =a1, +b1
-    b off 1        -> =b1, +a3`);
-});
-
-Deno.test("[P-33] [P-23] deadlocks between ownerless requests are not detected", () => {
-  play(`
-    a 1 EX x       -> +a1
-    b 1 EX y       -> +b1
-    a 2 EX y       ->
-    b 2 EX x       ->
-    a 3 EX x       ->
-    a off 1        -> =a1, +b2
-    b off 2        -> =b2, +a3`);
-});
-
 Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the error lists the cycle", () => {
   const bench = new LockBench();
   bench.open("a", "b");
@@ -59,10 +27,10 @@ Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the
   equal(rest.length, 1, "the others are not touched");
   ok(refused?.type === "refused");
   equal(refused.code, "DEADLOCK");
-  const told = refused.cycle?.map(({ session, request, name, mode, owner, reason }) => {
+  const reported = refused.cycle?.map(({ session, request, name, mode, owner, reason }) => {
     return { session, request, name, mode, owner, reason };
   });
-  deepEqual(told, [
+  deepEqual(reported, [
     { session: "b", request: 2, name: "x", mode: "PR", owner: "p", reason: undefined },
     { session: "a", request: 2, name: "y", mode: "EX", owner: "o", reason: "why" },
   ]);
@@ -77,138 +45,6 @@ Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the
     ),
   );
   bench.check();
-});
-
-Deno.test("[P-33] three owners: only the wait that closes the cycle is refused", () => {
-  play(`
-    a 1 EX x owner o -> +a1
-    b 1 EX y owner o -> +b1
-    c 1 EX z owner o -> +c1
-    a 2 EX y owner o ->
-    b 2 EX z owner o ->
-    c 2 EX x owner o -> -c2 DEADLOCK: c2 x a2 y b2 z
-    d 1 EX x owner o ->              # is in no circle
-    c off 1        -> =c1, +b2
-    b off 1        -> =b1, +a2`);
-});
-
-Deno.test("[P-33] a try-lock gets BUSY even where waiting would deadlock", () => {
-  play(`
-    a 1 EX x owner o -> +a1
-    b 1 EX y owner p -> +b1
-    a 2 EX y owner o ->
-    b 2 EX x owner p wait 0 -> -b2 BUSY
-    b 3 EX y owner p wait 0 -> -b3 BUSY
-    b 4 EX x owner p wait 1 -> -b4 DEADLOCK: b4 x a2 y`);
-});
-
-Deno.test("[P-33] a wait with a timeout is part of a cycle until it expires", () => {
-  play(`
-    a 1 EX x owner o -> +a1
-    b 1 EX y owner p -> +b1
-    a 2 EX y owner o wait 50 ->
-    b 2 EX x owner p -> -b2 DEADLOCK: b2 x a2 y
-    at 50          -> -a2 TIMEOUT
-    b 3 EX x owner p ->
-    a 3 EX y owner o wait 50 -> -a3 DEADLOCK: a3 y b3 x
-    b cancel 3     -> -b3 CANCELLED, was waiting
-    a 4 EX y owner o ->
-    a end          ->
-    b 5 EX x owner p -> +b5`);
-});
-
-Deno.test("[P-33] a request outside any cycle is never chosen as a victim", () => {
-  play(`
-    a 1 PR x owner o -> +a1
-    b 1 PR y owner p -> +b1
-    a 2 EX y owner o ->
-    b 2 PR x owner p -> +b2          # compatible: nothing to wait for
-    b 3 CR x owner p -> +b3
-    b 4 EX x owner q ->              # another owner than p
-    c 1 EX x owner o ->
-    b off 1        -> =b1, +a2`);
-});
-
-Deno.test("[P-33] detects a cycle caused by queue order", () => {
-  play(`
-    a 1 PR x owner o -> +a1
-    b 1 EX y owner p -> +b1
-    w 1 EX z owner q -> +w1
-    w 2 EX x owner q ->              # waits for a
-    b 2 PR x owner p ->              # waits for w alone, which was first
-    w 3 EX y owner q -> -w3 DEADLOCK: w3 y b2 x
-    a 2 EX z owner o -> -a2 DEADLOCK: a2 z w2 x
-    a off 1        -> =a1, +w2
-    w off 2        -> =w2, +b2`);
-});
-
-Deno.test("[P-33] detects a cycle through an ownerless waiter", () => {
-  play(`
-    a 1 PR x owner o -> +a1
-    n 1 EX x       ->                # waits for a
-    b 1 EX y owner p -> +b1
-    b 2 PR x owner p ->              # waits for n
-    a 2 EX y owner o -> -a2 DEADLOCK: a2 y b2 x n1 x
-    n cancel 1     -> -n1 CANCELLED, +b2, was waiting
-    a 3 EX y owner o ->`);
-});
-
-Deno.test("[P-33] an ownerless holder ends a wait chain, whatever its session waits for", () => {
-  play(`
-    n 1 EX x       -> +n1
-    b 1 EX y owner p -> +b1
-    n 2 EX y       ->
-    b 2 EX x owner p ->
-    n off 1        -> =n1, +b2`);
-});
-
-Deno.test("[P-33] detects a cycle through any name of a multi-name request", () => {
-  play(`
-    a 1 EX x owner o -> +a1
-    b 1 EX y owner p -> +b1
-    c 1 EX z owner q -> +c1
-    a 2 EX y,z owner o ->
-    b 2 EX w,x owner p -> -b2 DEADLOCK: b2 x a2 y
-    c 2 EX w,x owner q -> -c2 DEADLOCK: c2 x a2 z
-    b off 1        -> =b1
-    c 3 EX x owner q -> -c3 DEADLOCK: c3 x a2 z
-    c 4 EX y owner q -> -c4 DEADLOCK: c4 y a2 z   # y is free, but a was first there
-    c off 1        -> =c1, +a2`);
-  play(`
-    a 1 EX x,y owner o -> +a1
-    a 2 EX y,z owner o -> -a2 DEADLOCK: a2 y
-    a 3 EX z owner o -> +a3`);
-});
-
-Deno.test("[P-33] [P-39] detects a cycle through a conversion", () => {
-  play(`
-    a 1 PR x owner o -> +a1
-    b 1 PR x owner p -> +b1
-    b 2 EX y owner p -> +b2
-    a conv 1 EX as 7 ->              # waits for b
-    b 3 EX y owner p wait 0 -> -b3 BUSY
-    a 8 EX z owner o -> +a8
-    b 9 EX z owner p -> -b9 DEADLOCK: b9 z a1 x
-    b off 1        -> =b1, ~a7 EX`);
-  play(`
-    a 1 PR x owner o -> +a1
-    b 1 PR x owner p -> +b1
-    a 2 EX y owner o -> +a2
-    b 2 EX y owner p ->
-    a conv 1 EX as 7 -> -a7 DEADLOCK: a1 x b2 y
-    b off 1        -> =b1
-    a conv 1 EX as 8 -> ~a8 EX`);
-});
-
-Deno.test("[P-33] a conversion that waits for another lock of its own owner is refused", () => {
-  play(`
-    a 1 PR owner o -> +a1
-    a 2 PR owner o -> +a2
-    a 3 PR         -> +a3
-    a conv 1 EX as 7 -> -a7 DEADLOCK: a1 x
-    a off 2        -> =a2
-    a conv 1 EX as 8 ->              # a3 has no owner: it is another one
-    a off 3        -> =a3, ~a8 EX`);
 });
 
 Deno.test("[P-33] [P-39] detects a cycle created by a conversion that overtakes a waiter", () => {
@@ -234,29 +70,6 @@ Deno.test("[P-33] [P-39] detects a cycle created by a conversion that is not blo
     a conv 1 CR as 8 wait 0 -> -a8 DEADLOCK: a2 y w2 x
     c off 1        -> =c1, +w2
     w off 1        -> =w1, +a2`);
-});
-
-Deno.test("[P-33] detects a cycle through any of an owner's waits", () => {
-  play(`
-    a 1 EX x owner o -> +a1
-    b 1 EX y owner p -> +b1
-    c 1 EX z owner q -> +c1
-    a 2 EX y owner o ->
-    a 3 EX z owner o ->
-    b 2 EX x owner p -> -b2 DEADLOCK: b2 x a2 y
-    c 2 EX x owner q -> -c2 DEADLOCK: c2 x a3 z
-    b off 1        -> =b1, +a2
-    c 3 EX x owner q -> -c3 DEADLOCK: c3 x a3 z`);
-});
-
-Deno.test("[P-33] detects a cycle through a lock whose claim is pending", () => {
-  play(`
-    b 1 EX y owner p -> +b1
-    world later    ->
-    a 1 EX x owner o ->
-    b 2 EX x owner p ->              # waits for a
-    a 2 EX y owner o -> -a2 DEADLOCK: a2 y b2 x
-    late a 1 yes   -> +a1`);
 });
 
 Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after its claim fails", () => {

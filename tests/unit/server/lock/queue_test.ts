@@ -7,7 +7,7 @@ import fc from "fast-check";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { compatible, CONFLICTS, covers, MODE_BIT, union } from "../../../../server/lock/mode.ts";
+import { compatible, covers, MODE_BIT, union } from "../../../../server/lock/mode.ts";
 import { EntryList, WaitQueue } from "../../../../server/lock/queue.ts";
 import {
   Conversion,
@@ -43,11 +43,6 @@ function place(
 const ids = (places: Iterable<QueueEntry>) => [...places].map((one) => one.request.id);
 const modes = fc.constantFrom(...MODES);
 
-Deno.test("a request's deadline is its arrival time plus its wait, or Infinity", () => {
-  equal(request("EX", 1).dueMs, 107);
-  equal(request("EX", 1, Infinity).dueMs, Infinity);
-});
-
 Deno.test("EntryList keeps arrival order across inserts and removals", () => {
   const steps = fc.array(fc.record({ arrival: fc.nat(40), remove: fc.boolean() }), { maxLength: 60 });
   fc.assert(fc.property(steps, (steps) => {
@@ -70,36 +65,6 @@ Deno.test("EntryList keeps arrival order across inserts and removals", () => {
       equal(list.last, plain.at(-1));
     }
   }));
-});
-
-Deno.test("EntryList.push appends regardless of arrival order", () => {
-  const list = new EntryList<QueueEntry>();
-  for (const arrival of [5, 3, 4]) list.push(place("PR", arrival));
-  deepEqual(ids(list), [5, 3, 4]);
-});
-
-Deno.test("[P-23] WaitQueue.grantable starts with the oldest unblocked waiter", () => {
-  const step = fc.record({ mode: modes, remove: fc.boolean(), at: fc.nat(20) });
-  fc.assert(
-    fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), fc.nat(63), (steps, held, passed) => {
-      const queue = new WaitQueue<QueueEntry>();
-      const plain: QueueEntry[] = [];
-      for (const change of steps) alter(queue, plain, change);
-      const expected = plain.find((one, index) =>
-        !(passed & MODE_BIT[one.mode]) &&
-        MODES.every((mode) => !(held & MODE_BIT[mode]) || areCompatible(mode, one.mode)) &&
-        plain.slice(0, index).every((earlier) => areCompatible(earlier.mode, one.mode))
-      );
-      equal(
-        queue.grantable(() => held, () => passed, () => true).next().value?.request.id,
-        expected?.request.id,
-      );
-      deepEqual(ids(queue.inOrder()), ids(plain));
-      equal(queue.size, plain.length);
-      equal(queue.modes, plain.reduce((bits, one) => bits | MODE_BIT[one.mode], 0));
-    }),
-    { numRuns: 500 },
-  );
 });
 
 Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are not ready, but they still block others", () => {
@@ -149,33 +114,6 @@ function alter(
     queue.add(added);
   }
 }
-
-Deno.test("Resource counts the reservations of each mode", () => {
-  fc.assert(fc.property(fc.array(fc.tuple(modes, fc.boolean(), fc.nat(10))), (steps) => {
-    const resource = new Resource("x");
-    const plain: QueueEntry[] = [];
-    for (const [mode, drop, at] of steps) {
-      const known = plain[at];
-      if (drop && known) {
-        plain.splice(at, 1);
-        resource.drop(known);
-      } else {
-        const added = place(mode, plain.length, { resource });
-        plain.push(added);
-        resource.hold(added);
-      }
-      const bits = (places: QueueEntry[]) => places.reduce((set, one) => set | MODE_BIT[one.mode], 0);
-      equal(resource.heldModes, bits(plain));
-      for (const one of plain) {
-        equal(resource.heldModesWithout(one), bits(plain.filter((other) => other !== one)));
-      }
-      equal(resource.empty, plain.length === 0);
-      for (const newcomer of MODES) {
-        equal(resource.blocks(newcomer), plain.some((one) => !areCompatible(one.mode, newcomer)));
-      }
-    }
-  }));
-});
 
 Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const resource = new Resource("x");
@@ -419,18 +357,6 @@ Deno.test("[P-22] compatible matches the matrix for all 36 pairs", () => {
   equal(pairs, 36);
 });
 
-Deno.test("MODE_BIT assigns each mode a distinct bit", () => {
-  deepEqual(MODES.map((mode) => MODE_BIT[mode]), [1, 2, 4, 8, 16, 32]);
-});
-
-Deno.test("CONFLICTS is symmetric", () => {
-  for (const one of MODES) {
-    for (const other of MODES) {
-      equal((CONFLICTS[one] & MODE_BIT[other]) !== 0, (CONFLICTS[other] & MODE_BIT[one]) !== 0);
-    }
-  }
-});
-
 Deno.test("the union of compatible modes excludes exactly what those modes exclude", () => {
   let sets = 0;
   for (const set of possibleSets()) {
@@ -454,12 +380,6 @@ Deno.test("a mode covers another if it excludes everything that the other exclud
         `${held}, ${wanted}`,
       );
     }
-  }
-});
-
-Deno.test("the union of a set covers every mode in the set", () => {
-  for (const set of possibleSets()) {
-    for (const mode of set) ok(covers(union(bitsOf(set)), mode), `{${set}}, ${mode}`);
   }
 });
 

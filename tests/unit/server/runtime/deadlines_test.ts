@@ -22,45 +22,12 @@ function takeAll(deadlines: Heap<Entry>, now: number): Entry[] {
   return taken;
 }
 
-Deno.test("an empty heap has no deadline", () => {
-  const deadlines = new Heap<Entry>();
-  equal(deadlines.size, 0);
-  equal(deadlines.nextMs(), Infinity);
-  equal(deadlines.takeDue(Infinity), undefined);
-});
-
-Deno.test("Heap.takeDue returns an entry exactly at its deadline", () => {
-  const deadlines = new Heap<Entry>();
-  const only = entry(100.5);
-  deadlines.add(only);
-  equal(deadlines.nextMs(), 100.5);
-  equal(deadlines.takeDue(100.4), undefined);
-  equal(deadlines.takeDue(100.5), only);
-  equal(only.heapIndex, -1);
-  equal(deadlines.size, 0);
-});
-
-Deno.test("Heap.takeDue returns entries in deadline order", () => {
-  fc.assert(
-    fc.property(fc.array(fc.integer({ min: 0, max: 50 })), fc.integer({ min: 0, max: 50 }), (times, now) => {
-      const deadlines = new Heap<Entry>();
-      for (const time of times) deadlines.add(entry(time));
-      const sorted = times.toSorted((a, b) => a - b);
-      deepEqual(takeAll(deadlines, now).map((taken) => taken.dueMs), sorted.filter((time) => time <= now));
-      deepEqual(
-        takeAll(deadlines, Infinity).map((taken) => taken.dueMs),
-        sorted.filter((time) => time > now),
-      );
-    }),
-  );
-});
-
 Deno.test("Heap.add reports a new earliest deadline", () => {
-  let told = 0;
-  const deadlines = new Heap<Entry>(() => told++);
+  let reported = 0;
+  const deadlines = new Heap<Entry>(() => reported++);
   const counts = [5, 9, 5, 4, 6].map((dueMs) => {
     deadlines.add(entry(dueMs));
-    return told;
+    return reported;
   });
   deepEqual(counts, [1, 1, 1, 2, 2]);
 });

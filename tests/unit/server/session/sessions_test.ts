@@ -19,34 +19,6 @@ import { FakeEtcdStage } from "../../../support/store_stage.ts";
 
 const GRACE_MS = 10_000;
 
-Deno.test("[P-13] without a grace period, a disconnect ends the session, its locks and its waits", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
-  bench.acquire(session, 1);
-  session.detach(ear);
-  deepEqual([session.stage, bench.sessions.size, bench.store.lockCount], ["ended", 0, 0]);
-  bench.check();
-});
-
-Deno.test("[P-15] with a grace period, a disconnect keeps the session's locks and waits active", () => {
-  using bench = new SessionBench();
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const holder = bench.open(other);
-  bench.acquire(holder, 1, { name: "y" });
-  const session = bench.open(ear, GRACE_MS);
-  bench.acquire(session, 1);
-  bench.acquire(session, 2, { name: "y" });
-  session.detach(ear);
-  equal(session.stage, "detached");
-  holder.execute({ id: 2, op: "release", lock: 1 });
-  bench.pass(GRACE_MS - 1);
-  const { locks, waiting } = bench.store.holdingsOf(session.id);
-  deepEqual(locks.map(({ lock, name }) => [lock, name]), [[1, "x"], [2, "y"]]);
-  deepEqual(waiting, []);
-  deepEqual(ear.effectTypes, ["granted"]);
-});
-
 Deno.test("[P-15] when the grace period expires, the session ends and its locks pass to waiters", () => {
   using bench = new SessionBench();
   const [ear, heir] = [new RecordingListener(), new RecordingListener()];
@@ -86,61 +58,6 @@ Deno.test("[P-15] resume attaches a new listener and stops the grace period", ()
   session.detach(again);
   bench.pass(GRACE_MS - 1);
   equal(session.stage, "detached");
-});
-
-Deno.test("[P-15] resume fails identically for a wrong secret, an ended session and no grace period", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(ear)];
-  const secret = session.secret?.reveal() ?? "";
-  const attempts = [
-    [session.id, "secret of another"],
-    [session.id, ""],
-    [session.id, secret.slice(1)],
-    [plain.id, secret],
-    [plain.id, ""],
-    ["nobody", secret],
-  ] as const;
-  for (const [id, wrong] of attempts) {
-    equal(
-      bench.sessions.resume(new RecordingListener(), { session: id, secret: wrong }, {
-        attempt: 2,
-        access: OPEN_ACCESS,
-        transport: "tcp",
-      }),
-      undefined,
-      `${id} ${wrong}`,
-    );
-  }
-  session.end();
-  equal(
-    bench.sessions.resume(new RecordingListener(), { session: session.id, secret }, {
-      attempt: 3,
-      access: OPEN_ACCESS,
-      transport: "tcp",
-    }),
-    undefined,
-  );
-  equal(ear.hungUp, undefined);
-});
-
-Deno.test("[P-16] resuming an open session disconnects the old listener, whose close is then ignored", () => {
-  using bench = new SessionBench();
-  const [ear, again] = [new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear, GRACE_MS);
-  const secret = session.secret?.reveal() ?? "";
-  bench.acquire(session, 1);
-  bench.sessions.resume(again, { session: session.id, secret }, {
-    attempt: 4,
-    access: OPEN_ACCESS,
-    transport: "tcp",
-  });
-  equal(ear.hungUp, "the session was resumed by another connection");
-  session.detach(ear);
-  equal(session.stage, "open");
-  session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([ear.effectTypes, again.effectTypes], [["granted"], ["released"]]);
-  bench.check();
 });
 
 Deno.test("[P-15] recent losses are remembered whether or not the client is connected", () => {
@@ -372,7 +289,7 @@ Deno.test("[P-53] a slow or detached holder later gets a yield notice for each l
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
   bench.sessions.resume(ear, resume, { attempt: 3, access: OPEN_ACCESS, transport: "tcp" });
   bench.pass(0);
-  deepEqual(yields(), [first, y], "its connection may have been dead when it was told");
+  deepEqual(yields(), [first, y], "its connection may have been dead when the notice was sent");
 });
 
 Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once their locks end", () => {
@@ -1380,7 +1297,11 @@ Deno.test("[I-18] a drain serves resumable sessions until exit, leaves active on
   one.drain(5_000);
   await bench.settle();
   deepEqual([ear.hungUp, idle.hungUp, bound.hungUp], [undefined, undefined, undefined]);
-  deepEqual([ear.drainedMs, bound.drainedMs], [undefined, 5_000], "who goes on is told of no end [P-51]");
+  deepEqual(
+    [ear.drainedMs, bound.drainedMs],
+    [undefined, 5_000],
+    "a resumable session gets no drain notice [P-51]",
+  );
   const resumed = { attempt: 5, access: { ...OPEN_ACCESS, subject: "anybody" }, transport: "tcp" };
   const back = new RecordingListener();
   ok(

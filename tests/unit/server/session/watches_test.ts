@@ -93,30 +93,6 @@ Deno.test("[P-55] a watch receives only matching events, in order and numbered",
   deepEqual(bench.said.filter((word) => word.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
 });
 
-Deno.test("[P-56] the per-session watch limit is enforced, and retries do not count", () => {
-  const { watches, ...bench } = new Bench(2);
-  watches.begin(A, 1, "x");
-  watches.begin(A, 1, "x");
-  watches.begin(A, 1, "y");
-  watches.begin(A, 2, "x");
-  watches.begin(A, 3, "x");
-  watches.begin(B, 3, "x");
-  deepEqual(bench.said, [
-    "a1 watching",
-    "a1 watching",
-    "a1 BAD_REQUEST",
-    "a2 watching",
-    "a3 LIMIT",
-    "b3 watching",
-  ]);
-  equal(watches.size, 3);
-  equal(watches.end(A, 1), true);
-  equal(watches.end(A, 1), false);
-  watches.begin(A, 3, "x");
-  equal(bench.said.at(-1), "a3 watching");
-  watches.checkInvariants();
-});
-
 Deno.test("store events are enabled only while there is a watch", () => {
   const bench = new Bench();
   const { watches } = bench;

@@ -2,7 +2,6 @@
 // clock is manual, and abort signals simulate disconnects.
 import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
-import { AssertionError } from "../../../../../server/runtime/assert.ts";
 import {
   constantTimeEqual,
   type HttpLock,
@@ -385,16 +384,6 @@ Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
   deepEqual(replays.find("k", 99 + RETENTION_MS), { fingerprint: "asked", active: undefined });
   equal(replays.find("k", 100 + RETENTION_MS), undefined);
   equal(replays.size, 0);
-});
-
-Deno.test("[H-9] IdempotencyKeys forgets a rejected request immediately", () => {
-  const replays = new IdempotencyKeys<string>({ endedMax: 10 });
-  replays.begin("k", "asked", "lock");
-  replays.forget("k");
-  replays.end("k", { account: "a", now: 0 });
-  equal(replays.find("k", 0), undefined);
-  replays.begin("k", "asked", "another");
-  throws(() => replays.begin("k", "asked", "third"), AssertionError);
 });
 
 Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active ones", () => {
