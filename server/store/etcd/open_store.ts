@@ -13,6 +13,7 @@ import { TlsFilesError, withErrorContext } from "../../runtime/system_error.ts";
 import type { Config } from "../../config/config.ts";
 import { checkCluster } from "../doctor/etcd.ts";
 import { formatFinding } from "../doctor/finding.ts";
+import type { EtcdCalls } from "./calls.ts";
 import { EtcdStore, type EtcdStoreOptions } from "./etcd_store.ts";
 import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "./grpc_calls.ts";
 
@@ -40,11 +41,12 @@ export function openEtcdStore(
   config: Config,
   { libc, limits, clock, log, daemon, effects: emit, wake, onBroken }: EtcdOpenOptions,
   resources: DisposableStack,
+  connect: (...args: Parameters<typeof openCluster>) => EtcdCalls = openCluster,
 ): EtcdStore {
   const { etcdLeaseMs: leaseMs, etcdCallMs: callMs } = limits;
   const prefix = config.etcdPrefix;
   const run = randomString(RUN_BYTES);
-  const calls = openCluster(config, callMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
+  const calls = connect(config, callMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
   let isClosed = false;
   const runChecks = async () => {
     const findings = await checkCluster(calls, prefix);
