@@ -181,10 +181,6 @@ export class Requester {
         session = await this.#failover.session({ signal, sequence, limitMs });
         leftMs = left();
       }
-      // Time spent reconnecting must not shift the schedule of a periodic job.
-      if (terms.every !== undefined) {
-        fields.overdue = Math.round((terms.overdue ?? 0) + clock.now() - startMs);
-      }
       fields.wait = leftMs;
       try {
         return await session.locks.acquire(fields, terms);

@@ -84,6 +84,16 @@ groups:
         labels: { severity: ticket }
         annotations: { summary: "{{ $labels.instance }} disconnected slow readers" }
 
+      - alert: DistrilockJobFailed
+        expr: max by (name) (distrilock_job_status{status="failed"}) == 1
+        labels: { severity: ticket }
+        annotations: { summary: "Job {{ $labels.name }} failed" }
+
+      - alert: DistrilockJobOverdue
+        expr: max by (name) (distrilock_job_status{status="overdue"}) == 1
+        labels: { severity: ticket }
+        annotations: { summary: "Job {{ $labels.name }} is overdue" }
+
       - alert: DistrilockAuditFailing
         expr: sum by (instance) (increase(distrilock_audit_records_total{result="failed"}[5m])) > 0
         labels: { severity: page }

@@ -138,8 +138,7 @@ export class Session implements Timed {
     const now = sessions.beginCommand();
     const acquire = command.op === "acquire" ? this.#toAcquire(command) : undefined;
     if (acquire) sessions.observer?.onAcquire(acquire, now);
-    const refusal = this.#checkPermission(command) ?? this.#validate(command) ??
-      (acquire && this.#notDue(acquire));
+    const refusal = this.#checkPermission(command) ?? this.#validate(command);
     if (refusal && !(acquire && this.#isRetry(id))) this.#refuse(id, refusal);
     else if (acquire) sessions.store.acquire(acquire, now);
     else this.#dispatch(command as Exclude<Command, Checked<"acquire">>, now);

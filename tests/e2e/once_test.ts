@@ -9,7 +9,7 @@ import { eventually, within } from "../support/eventually.ts";
 
 /** CLI arguments for each way to run a job once. The job records its runs in a file. */
 const WAYS: Readonly<Record<string, readonly string[]>> = {
-  once: ["once", "nightly", "--every", "20h"],
+  once: ["once", "nightly", "--schedule", "@yearly"],
   least: ["lock", "rotate", "-n", "-E", "0", "--at-least", "10m"],
 };
 
@@ -51,41 +51,12 @@ for (const store of ["directory", "etcd"]) {
   }
 }
 
-for (const store of ["directory", "etcd"]) {
-  Deno.test({
-    name: `[P-101] a long job runs exactly once per period, ${store}`,
-    ignore: store === "etcd" && NO_ETCD !== undefined,
-    async fn() {
-      using directory = temporaryDirectory();
-      await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
-      await using daemon = await startDaemon(directory.path, cluster ? ["--etcd", cluster.urls] : []);
-      await using client = await connect(daemon.url);
-      const once = () => client.once("nightly", { every: "20h" }, () => {});
-      const hoursAgo = (hours: number) => new Date(Date.now() - hours * 3_600_000).toISOString();
-      const record = `due ${hoursAgo(24)}, done ${hoursAgo(18)} by app1`;
-      await client.request("nightly", (lock) => lock.setValue(record));
-      equal((await once()).ran, true);
-      const found = await once();
-      ok(!found.ran && found.done.due! <= found.done.at, "due and done just now");
-      deepEqual((await client.who("nightly")).done, found.done);
-      await client.request("nightly", async (lock) => {
-        const waiting = once();
-        await eventually("the wait", async () => (await client.who("nightly")).waitingCount === 1);
-        // Add a second of margin, because the daemon's clock differs from the test's by milliseconds.
-        await lock.setValue(`due ${hoursAgo(24)}, done ${hoursAgo(-1 / 3_600)} by app1`);
-        await lock.release();
-        equal((await waiting).ran, false, "what was done while it waited need not be done again");
-      });
-    },
-  });
-}
-
 Deno.test("[P-101] a job is due at its command's start time, even if no daemon was running then", async () => {
   using directory = temporaryDirectory();
   const nobody = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = nobody.addr;
   await using command = startCommand(`distrilock://127.0.0.1:${port}`, [
-    ...["once", "nightly", "--every", "20h"],
+    ...["once", "nightly", "--every", "100ms"],
     ...["--", "true"],
   ]);
   (await nobody.accept()).close();
@@ -94,8 +65,8 @@ Deno.test("[P-101] a job is due at its command's start time, even if no daemon w
   await using daemon = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${port}`]);
   equal((await command.status).code, 0, command.errors);
   await using client = await connect(daemon.url);
-  const found = await client.once("nightly", { every: "20h" }, () => {});
-  ok(!found.ran && found.done.due! <= askedMs, "not when it reached the daemon");
+  const [job] = await client.jobs();
+  ok(job!.lastSuccess!.due <= askedMs, "not when it reached the daemon");
 });
 
 Deno.test("[P-101] a job retries an unavailable store for the configured time", async () => {
@@ -106,7 +77,7 @@ Deno.test("[P-101] a job retries an unavailable store for the configured time", 
   Deno.renameSync(ledger, `${ledger}.away`);
   let count = 0;
   const once = (...options: readonly string[]) =>
-    startCommand(daemon.url, ["once", `job${++count}`, "--every", "20h", ...options, "--", "true"]);
+    startCommand(daemon.url, ["once", `job${++count}`, "--schedule", "@yearly", ...options, "--", "true"]);
   await within(
     "the refusal",
     eventually("the store refuses", async () => {
@@ -120,16 +91,46 @@ Deno.test("[P-101] a job retries an unavailable store for the configured time", 
   equal((await within("its turn", patient.status, 30_000)).code, 0);
 });
 
-Deno.test("[P-101] a failed job is left to the next host, and a completed job is skipped silently", async () => {
+Deno.test("[P-102] [P-108] a failure shows on stderr, in the log, in metrics and in jobs", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
+  const run = (...words: string[]) => runCommand(daemon.url, words);
+  const once = (...words: string[]) => run("once", "nightly", "--schedule", "@yearly", ...words);
+  const errors = 'distrilock: Job "nightly" failed with exit code 3.\n';
+  deepEqual(await once("--", "sh", "-c", "exit 3"), { code: 3, output: "", errors });
+  await eventually(
+    "the log",
+    () => daemon.log.some(({ event, exitCode }) => event === "job.failed" && exitCode === 3),
+  );
+  const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
+  match(metrics, /job_status\{name="nightly",status="failed"\} 1[^]*job_runs_total\{outcome="failed"\} 1/);
+  equal((await run("jobs", "--check")).code, 1);
+  deepEqual(await once("--", "echo", "ran"), { code: 0, output: "ran\n", errors: "" });
+  deepEqual(await once("--", "echo", "ran"), { code: 0, output: "", errors: "" });
+  deepEqual(await run("jobs", "--check"), { code: 0, output: "", errors: "" });
+  match((await run("jobs", "nightly")).output, /nightly +ok[^]*succeeded.*\n.*failed with exit code 3/);
+  match((await once("--force", "--tz=Asia/Tokyo", "--", "true")).errors, /same schedule and time zone/);
+  equal(JSON.parse((await run("jobs", "-o", "json")).output)[0].runs.length, 3);
+  equal((await run("jobs", "nightly", "--remove")).code, 0);
+  for (const flags of [[], ["--schedule=61 * * * *"]]) {
+    const { code, output } = await run("once", "nightly", ...flags, "--", "echo", "ran");
+    deepEqual([code, output], [64, ""]);
+  }
+  equal((await run("jobs", "nightly")).code, 1);
+});
+
+Deno.test("[P-102] a job that traps SIGTERM and exits with 0 is interrupted, and runs elsewhere", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
-  const once = (...command: readonly string[]) =>
-    runCommand(daemon.url, ["once", "nightly", "--every", "1d", "--", ...command]);
-  equal((await once("sh", "-c", "exit 3")).code, 3);
-  deepEqual(await once("echo", "ran"), { code: 0, output: "ran\n", errors: "" });
-  deepEqual(await once("echo", "ran"), { code: 0, output: "", errors: "" });
-  equal((await runCommand(daemon.url, ["once", "nightly", "--", "true"])).code, 64);
-  match((await runCommand(daemon.url, ["value", "nightly"])).output, /^due \S+Z, done \S+Z by \S/);
+  const script = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done";
+  await using command = startCommand(daemon.url, [...WAYS.once!, "--", "sh", "-c", script]);
+  await eventually("the job runs", () => command.output === "ready\n", 60_000);
+  command.kill("SIGTERM");
+  equal((await command.status).code, 143);
+  match(command.errors, /Job "nightly" was interrupted by SIGTERM/);
+  await using client = await connect(daemon.url);
+  ok((await client.once("nightly", { schedule: "@yearly" }, () => {})).ran);
+  deepEqual((await client.jobs())[0]?.runs.map(({ outcome }) => outcome), ["succeeded", "interrupted"]);
 });
 
 Deno.test("[P-101] once skips a completed job and waits for a running one", async () => {
@@ -140,16 +141,16 @@ Deno.test("[P-101] once skips a completed job and waits for a running one", asyn
   const order: string[] = [];
   const begun = Promise.withResolvers<void>();
   const end = Promise.withResolvers<void>();
-  const first = client.once("nightly", { every: "20h" }, async () => {
+  const first = client.once("nightly", { schedule: "@yearly" }, async () => {
     begun.resolve();
     await end.promise;
     order.push("first");
     throw new Error("disk full");
   });
   await begun.promise;
-  await rejects(other.once("nightly", { every: "20h", wait: 0 }, () => {}), { code: "BUSY" });
+  await rejects(other.once("nightly", { schedule: "@yearly", wait: 0 }, () => {}), { code: "BUSY" });
   const others = [1, 2].map((result) =>
-    other.once("nightly", { every: 72_000_000 }, () => {
+    other.once("nightly", { schedule: "@yearly" }, () => {
       order.push("second");
       return result;
     })
@@ -158,7 +159,7 @@ Deno.test("[P-101] once skips a completed job and waits for a running one", asyn
   await rejects(first, /disk full/);
   const [second, third] = await Promise.all(others);
   deepEqual(second, { ran: true, result: 1 });
-  ok(third?.ran === false && third.done.by.startsWith("app2"));
+  ok(third?.ran === false && third.lastSuccess.by.startsWith("app2"));
   deepEqual(order, ["first", "second"]);
   await rejects(other.once("nightly", { every: "soon" }, () => {}), InvalidRequestError);
 });

@@ -119,10 +119,18 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                         await asyncio.create_task(enter(reentrant=True))
 
     async def test_cancelled_job_remains_due(self) -> None:
-        with self.assertRaises(asyncio.TimeoutError):
-            await asyncio.wait_for(self.client.once("aio-job", lambda _: asyncio.Future(), every="1h"), 0.1)
-        ran = [await self.other.once("aio-job", mock.AsyncMock(), every="1h") for _ in range(2)]
+        async def work(_: aio.Lock) -> None:
+            task.cancel()
+            await asyncio.Future()
+
+        task = asyncio.create_task(self.client.once("aio-job", work, schedule="@yearly"))
+        with self.assertRaises(asyncio.CancelledError):
+            await task
+        ran = [await self.other.once("aio-job", mock.AsyncMock(), schedule="@yearly") for _ in range(2)]
         self.assertEqual(ran, [True, False])
+        [job] = await self.client.jobs("aio-job")
+        self.assertEqual([run["outcome"] for run in job["runs"]], ["succeeded", "interrupted"])
+        self.assertTrue(await self.client.remove_job("aio-job"))
 
     async def test_leader_is_cancelled_on_loss_and_stops_before_it_resigns(self) -> None:
         terms: asyncio.Queue[aio.Lock] = asyncio.Queue()

@@ -69,7 +69,7 @@ class ApiTest(unittest.TestCase):
             self.assertEqual(server.request["grace"], 90_000)
             lock = client.acquire("a", wait="1s", ttl="2h", max_hold="1d", at_least="500ms")
             sent = [server.request[field] for field in ("ttl", "maxHold", "atLeast")]
-            self.assertEqual(sent, [7_200_000, 86_400_000, 500, 30_000])
+            self.assertEqual(sent, [7_200_000, 86_400_000, 500])
             lock.renew(datetime.timedelta(minutes=1))
             self.assertEqual(server.request["ttl"], 60_000)
 

@@ -153,11 +153,6 @@ class StandaloneArbiter implements Arbiter {
     return { text: value.text, valid };
   }
 
-  knownValue(name: string): ValueBlock | undefined {
-    const value = this.#values.get(name);
-    return value && { text: value.text, valid: value.isReleased };
-  }
-
   setValue({ value: text }: SetValue, name: string): Fault | undefined {
     if (this.#values.size >= this.#valuesMax && !this.#values.get(name)) {
       const message =

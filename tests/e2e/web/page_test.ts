@@ -592,3 +592,18 @@ Deno.test("on load, the web UI shows earlier grants and session states, and no e
   await seen.shows("#lock-rows", "rebill");
   equal(await seen.page.locator("th.reason").isVisible(), true);
 });
+
+test("a failed job replaces the green headline until it succeeds", async ({ client, visit }) => {
+  await client.once(HOSTILE, { schedule: "@yearly" }, () => fail()).catch(() => {});
+  const tab = await visit({ width: 375, colorScheme: "dark" });
+  await tab.shows("#trouble", `Job ${HOSTILE} failed`);
+  ok(await tab.page.locator("#well").isHidden());
+  await tab.page.locator("#job-rows button").click();
+  await tab.shows("#job-rows .details", "failed on app3");
+  equal(await tab.page.evaluate("document.documentElement.scrollWidth"), 375);
+  await tab.checkAccessibility();
+  await client.once(HOSTILE, { schedule: "@yearly" }, () => {});
+  await tab.shows("#job-rows .runs", "×✓");
+  await tab.shows("#trouble", "Nothing is locked");
+  await tab.check();
+});

@@ -119,6 +119,14 @@ Deno.test("Client rejects a generator body and does not mark the job as done", a
       const refused = rejects(call(), { name: "TypeError", message: /^Cannot run a generator / });
       server.grant(server.take("acquire"), 1);
       await settle();
+      if (server.received[0]?.op === "startJob") {
+        server.say({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+        await settle();
+        const { id, lock, outcome } = server.take("finishJob");
+        equal(outcome, "failed");
+        server.say({ id, ok: true, lock });
+        await settle();
+      }
       const release = server.take("release");
       server.say({ id: release.id, ok: true, lock: release.lock });
       await refused;

@@ -5,6 +5,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { startJob } from "../../../client/job.ts";
 import type { Clock } from "../../../client/clock.ts";
 import { connectWith } from "../../../client/connect.ts";
 import { Connection } from "../../../client/connection.ts";
@@ -1745,4 +1746,17 @@ Deno.test("[P-56] Watch fails if it is rejected after a resume", async () => {
   server.refuse(id, "DENIED");
   await rejects(watch.next(), { name: "AccessDeniedError", code: "DENIED" });
   equal(server.take("cancel").request, id);
+});
+
+Deno.test("[P-107] A delayed startJob reports the current time and keeps its invocation time", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a");
+  const starting = startJob(lock, { every: 60_000 }, performance.now());
+  const first = opened.server.take("startJob");
+  opened.server.cut();
+  await resumeWith(opened, { locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] });
+  const { id, now, waited } = opened.network.server.take("startJob");
+  deepEqual([now, waited], [first.now! + 100, first.waited! + 100]);
+  opened.network.server.say({ id, ok: true, run: true, due: 0, next: 1 });
+  await starting;
 });
