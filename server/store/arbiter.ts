@@ -85,7 +85,7 @@ export interface Arbiter extends Claims {
    * resume.
    */
   break(command: Break, now: number, done: OnBroken): void;
-  /** See {@link LocalClaims.resendYieldNotice}. Absent if yield notices do not work across daemons. */
+  /** See {@link LocalArbiter.resendYieldNotice}. Absent if yield notices do not work across daemons. */
   resendYieldNotice?(name: string): void;
   /** See {@link Store.knownValue}. Absent on NFS, where reads are asynchronous. */
   knownValue?(name: string): ValueBlock | undefined;
@@ -116,7 +116,7 @@ export interface Arbiter extends Claims {
    * directory.
    */
   prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
-  /** See {@link LocalClaims.clearPredecessorMarks}. Absent where {@link prepare} does that. */
+  /** See {@link LocalArbiter.clearPredecessorMarks}. Absent where {@link prepare} does that. */
   clearPredecessorMarks?(name: string): void;
   /**
    * Releases all claims ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS, where a

@@ -92,8 +92,7 @@ export interface SessionJournals {
    */
   onFailed?: (error: Error, how: { readonly isFirst: boolean }) => void;
   /**
-   * Appends changes, and throws if the journal cannot grow. Existing records then stay accurate, but new
-   * locks may be missing until the journal is replaced.
+   * Appends changes, and throws if the journal cannot grow. The journal is then void until it is replaced.
    */
   append(entries: readonly Entry[]): void;
   /** Creates the journal or replaces its content. Throws like {@link append}. */

@@ -95,7 +95,7 @@ export class SavedSessions {
   /** A health warning while the journal cannot be written. */
   get trouble(): string | undefined {
     if (this.#repair.dueMs === Infinity) return undefined;
-    return "The journal cannot be written, so new locks would not survive a restart. See store.journal_write_failed in the log.";
+    return "The journal cannot be written, so locks would not survive a restart. See store.journal_write_failed in the log.";
   }
 
   /** Tracks a session if it has a grace period. */
@@ -156,7 +156,7 @@ export class SavedSessions {
   }
 
   /**
-   * Writes all pending changes. A failure is logged, and means that new locks will not survive this daemon.
+   * Writes all pending changes. A failure is logged, and means that locks will not survive this daemon.
    */
   commit(): void {
     const { clock, journals, timers } = this.#options;
@@ -176,12 +176,12 @@ export class SavedSessions {
     this.#epochMs = epochMs;
     const entries: Entry[] = this.#ended.splice(0).map((id) => [id, null]);
     for (const request of this.#changed) {
- request.isDirty = false;
- this.#serialize(request, entries);
-}
+      request.isDirty = false;
+      this.#serialize(request, entries);
+    }
     this.#changed = [];
     if (dueMs !== Infinity) {
-      // Keep the old journal's records accurate until it can be replaced.
+      // A void journal still tracks the changes that it misses, until it can be replaced.
       this.#write(() => journals.append(entries), dueMs);
       if (now < dueMs && !hasClockStepped) return;
     }

@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { MODES } from "../../client/protocol/modes.ts";
-import { CLEANUP_INTERVAL_MS, IDLE_FILE_MS } from "../../server/store/directory/claims.ts";
+import { CLEANUP_INTERVAL_MS, IDLE_FILE_MS } from "../../server/store/directory/local_arbiter.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { GRACED } from "../support/mark_scenario.ts";
 import { type BenchDaemon, StoreBench } from "../support/store_bench.ts";

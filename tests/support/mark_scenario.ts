@@ -7,7 +7,7 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { SessionId } from "../../server/lock/commands.ts";
 import { graceOf, type Mark, readMark } from "../../server/store/directory/grace_marks.ts";
 import { HEAD_BYTES, MARK_SLOTS } from "../../server/store/directory/record.ts";
-import { RETRY_MS_MAX } from "../../server/store/directory/claims.ts";
+import { RETRY_MS_MAX } from "../../server/store/directory/local_arbiter.ts";
 import type { BenchDaemon, StoreBench } from "./store_bench.ts";
 
 export const GRACE_MS = 5_000;

@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/claims.ts";
+import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/local_arbiter.ts";
 import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
 import { areCompatible } from "./lock_model_state.ts";
 import { BENCH_LEASE_MS, type BenchDaemon, type BenchOptions, StoreBench } from "./store_bench.ts";

@@ -9,7 +9,7 @@ import { Timers } from "../../server/runtime/deadlines.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Effect, SessionId } from "../../server/lock/commands.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
-import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/claims.ts";
+import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/local_arbiter.ts";
 
 const [directory = "", racer = "", rounds = "0"] = Deno.args;
 const NAMES = ["a", "b"];

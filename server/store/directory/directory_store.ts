@@ -6,10 +6,11 @@
  */
 import { epochMsOf, runningOf } from "../../runtime/clock.ts";
 import type { LockTableLimits } from "../../lock/responses.ts";
-import { Journals, slotsOfJournals } from "./journal.ts";
+import { JournalWriter, slotsOfJournals } from "./journal.ts";
+import { Recovery } from "./recovery.ts";
 import type { SessionJournals } from "../journal_records.ts";
 import type { SavedSessionsOptions } from "../saved_sessions.ts";
-import { LocalArbiter, type LocalArbiterOptions } from "./claims.ts";
+import { LocalArbiter, type LocalArbiterOptions } from "./local_arbiter.ts";
 import type { Arbiter, ArbiterHost } from "../arbiter.ts";
 import { TableStore, type TableStoreOptions } from "../table_store.ts";
 
@@ -17,7 +18,7 @@ import { TableStore, type TableStoreOptions } from "../table_store.ts";
 export interface LocalStoreOptions
   extends Omit<TableStoreOptions, "arbiter" | "limits">, LocalArbiterOptions {
   readonly limits: LocalArbiterOptions["limits"] & LockTableLimits;
-  /** Must terminate the daemon synchronously. See {@link Journals.onOutdated}. */
+  /** Must terminate the daemon synchronously. See `JournalWriterOptions.onOutdated`. */
   readonly onBroken?: ((error: Error) => void) | undefined;
   /** Enables the session journal. Without it, sessions do not survive this daemon. */
   readonly saving?:
@@ -43,25 +44,31 @@ export class DirectoryStore extends TableStore {
     });
     const [arbiter] = arbiters;
     if (!saving || !arbiter || arbiter.slot < 0) return store;
-    const run = Journals.newRun(calls, directory, arbiter.slot);
+    const run = Recovery.newRun(calls, directory, arbiter.slot);
     const now = () => runningOf(clock).now();
     // Derive wall time from the daemon's epoch, so that writer and reader agree on whether the clock stepped.
     const wallMs = () => epochMsOf(clock) + now();
-    const common = { now: saving.bootMs ?? now, wallMs };
-    const journals = new Journals(calls, directory, common, { run, slot: arbiter.slot, boot: saving.boot });
-    journals.mayHaveMark = (name, run) => arbiter.mayHaveMark(name, run);
-    journals.onDropped = onDropped;
-    journals.onOutdated = options.onBroken;
+    const common = { calls, directory, clock: { now: saving.bootMs ?? now, wallMs } };
+    const header = { run, slot: arbiter.slot, boot: saving.boot };
+    const recovery = new Recovery({
+      ...common,
+      ownRun: () => header,
+      mayHaveMark: (name, run) => arbiter.mayHaveMark(name, run),
+      onDropped,
+    });
+    recovery.pruneTombstones();
+    const generation = () => recovery.generation();
+    const writer = new JournalWriter({ ...common, run: header, generation, onOutdated: options.onBroken });
     arbiter.runs = {
       run,
       commit: () => store.commit(),
-      abandonedOn: (slot, run, name) => journals.abandonedOn({ slot, run }, name),
-      isFinished: (slot, run) => journals.isFinished({ slot, run }),
+      abandonedOn: (slot, run, name) => recovery.abandonedOn({ slot, run }, name),
+      isFinished: (slot, run) => recovery.isFinished({ slot, run }),
       slotsOfJournals: () => slotsOfJournals(directory),
-      holderOf: (name, run) => journals.holderOf(name, run),
-      break: (breaking, free) => journals.break(breaking, free),
+      holderOf: (name, run) => recovery.holderOf(name, run),
+      break: (breaking, free) => recovery.break(breaking, free),
     };
-    store.enableJournal({ ...saving, journals });
+    store.enableJournal({ ...saving, journals: localJournals(writer, recovery) });
     return store;
   }
 
@@ -76,4 +83,23 @@ export class DirectoryStore extends TableStore {
     if (options.saving && journals) store.enableJournal({ ...options.saving, journals });
     return store;
   }
+}
+
+function localJournals(writer: JournalWriter, recovery: Recovery): SessionJournals {
+  return {
+    get needsCompaction() {
+      return writer.needsCompaction;
+    },
+    append: (entries) => writer.append(entries),
+    replace: (entries) => writer.replace(entries),
+    beginCompaction: (entries) => writer.beginCompaction(entries),
+    finishCompaction: () => writer.finishCompaction(),
+    take: (session, isAuthentic, proceed) => recovery.take(session, isAuthentic, proceed),
+    listAbandoned: (done) => recovery.listAbandoned(done),
+    tidy: (done) => recovery.tidy(done),
+    close(isEmpty) {
+      writer.close(isEmpty);
+      recovery.close();
+    },
+  };
 }

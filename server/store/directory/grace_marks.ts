@@ -126,7 +126,7 @@ export interface Runs {
   slotsOfJournals?(): ReadonlySet<number>;
   /** Returns a holder of `name` in a dead run. */
   holderOf?(name: string, run: number): Party | undefined;
-  /** Breaks dead daemons' locks and returns their holders. See `Journals.break`. */
+  /** Breaks dead daemons' locks and returns their holders. See `Recovery.break`. */
   break?(
     breaking: BreakRequest,
     free: (place: { readonly name: string }) => boolean | Fault,

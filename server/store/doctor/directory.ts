@@ -479,7 +479,7 @@ export function assessWriting(
   const { ok, warn, fail } = findings("writing");
   if (!failure) return ok("files can be created, written, synced and removed");
   const { verb, errno } = failure;
-  // A full disk is only a warning: existing lock files still work, and locks still survive a restart.
+  // A full disk is only a warning: existing lock files still work.
   const judge = errnoClass(errno) === "space" ? warn : fail;
   return judge(`cannot ${verb} a file: ${errnoName(errno)}`, adviceOn(errno));
 }

@@ -12,7 +12,8 @@ import { MODE_BIT, union } from "../../lock/mode.ts";
 import { Timers } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
 import { graceOf, markNumber, readMark, runOf } from "../directory/grace_marks.ts";
-import { Journals, TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
+import { Recovery } from "../directory/recovery.ts";
+import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
 import { SharingError } from "../directory/ledger.ts";
 import { lockFileName, PRIVATE_DIRECTORY, SUFFIX } from "../directory/lock_files.ts";
 import { formatValueBlock, parseValueBlock, VALUE_AT } from "../directory/notes.ts";
@@ -158,7 +159,7 @@ function writeLockFile(
   if (reservation) {
     let slot = 0;
     while (slot < MARK_SLOTS - 1 && readMark(head, slot)) slot++;
-    const number = markNumber(reservation.graceMs, Journals.newRun(calls, directory, slot), 0);
+    const number = markNumber(reservation.graceMs, Recovery.newRun(calls, directory, slot), 0);
     writeLine(head, slotAt(slot), { letter: "G", number, mode: reservation.mode, origin: "d" });
   }
   writeAt(file, 0, head);

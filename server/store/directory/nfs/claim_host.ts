@@ -1,6 +1,6 @@
 /**
  * The worker side of NFS claims. Operations run sequentially with blocking system calls, so an unresponsive
- * server blocks only this thread. It reuses `LocalClaims` with direct I/O, and adds detection of lost claims.
+ * server blocks only this thread. It uses `WorkerClaims` with direct I/O, and adds detection of lost claims.
  *
  * @module
  */
@@ -11,8 +11,8 @@ import type { FileCalls } from "../../../../ffi/file_calls.ts";
 import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
 import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
 import type { AbandonedName } from "../../store.ts";
-import { LocalClaims, NFS_FAIRNESS } from "../claims.ts";
-import { Journals, slotsOfJournals } from "../journal.ts";
+import { Recovery } from "../recovery.ts";
+import { JournalWriter, slotsOfJournals } from "../journal.ts";
 import { entriesOf, type Entry, type TakenSession } from "../../journal_records.ts";
 import { type BreakRequest, slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
@@ -23,6 +23,7 @@ import type { TokenSource } from "../tokens.ts";
 import type { CallSample, Operation, OperationResult, WorkerSetup } from "./worker_pool.ts";
 import { type DirectCalls, DirectFiles } from "./direct_files.ts";
 import { Roster, RosterError } from "./roster.ts";
+import { WorkerClaims } from "./worker_claims.ts";
 
 const DONE: OperationResult = { type: "done" };
 const LOST: OperationResult = { type: "lost" };
@@ -43,15 +44,16 @@ export class ClaimHost {
   readonly #calls: DirectFiles;
   readonly #bootMs: () => number;
   readonly #files: LockFiles;
-  readonly #claims: LocalClaims;
+  readonly #claims: WorkerClaims;
   readonly #ledger: ReopeningLedger;
   readonly #roster: Roster;
-  readonly #journals: Journals;
+  readonly #journal: JournalWriter;
+  readonly #recovery: Recovery;
   /**
    * Empty journals that reserve additional grace mark slots. They are needed when a daemon that started
    * concurrently took the slot named by our main journal.
    */
-  readonly #slotReservations: Journals[] = [];
+  readonly #slotReservations: JournalWriter[] = [];
   /** Sessions taken over but not yet in the lock table. They must be added to every journal snapshot. */
   readonly #taken = new Map<string, readonly Entry[]>();
   readonly #line = new Uint8Array(LINE_BYTES);
@@ -79,17 +81,23 @@ export class ClaimHost {
         }
       },
       onOtherSlot: (taken) => {
-        const journal = new Journals(direct, directory, clock, { run, slot: taken, isLate: true });
-        journal.onDropped = this.#journals.onDropped;
+        const journal = journalIn(taken, () => 0);
         journal.replace([]);
         this.#slotReservations.push(journal);
       },
     });
     const clock = { now: bootMs, wallMs };
-    this.#claims = new LocalClaims({ calls: direct, files, ledger, clock, fairness: NFS_FAIRNESS });
+    this.#claims = new WorkerClaims({ calls: direct, files, ledger, clock });
     this.#claims.runs = { run, slotsOfJournals: () => slotsOfJournals(directory) };
-    this.#journals = new Journals(direct, directory, clock, { run, slot, isLate: true });
-    this.#journals.onDropped = (locks) => this.#dropped += locks;
+    const common = { calls: direct, directory, clock };
+    const journalIn = (slot: number, generation: () => number) =>
+      new JournalWriter({ ...common, run: { run, slot, isOnNfs: true }, generation });
+    this.#journal = journalIn(slot, () => this.#recovery.generation());
+    this.#recovery = new Recovery({
+      ...common,
+      ownRun: () => this.#journal.run,
+      onDropped: (locks) => this.#dropped += locks,
+    });
     this.#roster = new Roster(direct, `${path}/roster`);
   }
 
@@ -138,11 +146,12 @@ export class ClaimHost {
         return this.#listAbandoned();
       case "tidy": {
         let answer = DONE;
-        this.#journals.tidy((weights) => answer = { type: "tidied", weights });
+        this.#recovery.tidy((weights) => answer = { type: "tidied", weights });
         return answer;
       }
       case "leave":
-        this.#journals.close(operation.isEmpty);
+        this.#journal.close(operation.isEmpty);
+        this.#recovery.close();
         return DONE;
       case "close":
         this.#files.close();
@@ -167,7 +176,7 @@ export class ClaimHost {
     }
   }
 
-  /** Whether an already claimed file has been unlinked. `LocalClaims` checks this only for new claims. */
+  /** Whether an already claimed file has been unlinked. `WorkerClaims` checks this only for new claims. */
   #isDeleted({ op, name }: ClaimOperation, now: number): boolean | Fault {
     const file = this.#files.get(name);
     if (!file || file.claim === "NL") return false;
@@ -187,7 +196,7 @@ export class ClaimHost {
     const file = this.#files.get(name);
     switch (operation.op) {
       case "admit": {
-        const admission = this.#claims.admit({ ...operation, resource: { name } }, operation.union, now);
+        const admission = this.#claims.admit(name, operation, operation.union, now);
         return this.#admitted(name, admission, operation);
       }
       case "reclaim":
@@ -199,7 +208,7 @@ export class ClaimHost {
         // Unlocking resets the kernel's lost-lock flag, so check the flag with a read before a partial
         // unlock.
         if (union !== "NL" && this.#calls.read(file.fd, this.#line, 0) < 0) return DONE;
-        this.#claims.settle(name, union, now);
+        this.#claims.downgrade(file, union, now);
         return DONE;
       }
       case "check":
@@ -263,7 +272,7 @@ export class ClaimHost {
     const claim = unionOf(MODE_BIT[file.claim] | MODE_BIT[lock.mode]);
     try {
       for (const run of runs) {
-        const isHeld = this.#claims.reclaim({ ...lock, resource: { name } }, run, claim, now);
+        const isHeld = this.#claims.reclaimFile(file, lock, run, claim, now);
         if (isHeld) return isHeld === true ? lock.token : isHeld;
       }
     } catch (error) {
@@ -275,7 +284,7 @@ export class ClaimHost {
 
   #break(breaking: BreakRequest, now: number): readonly Party[] | Fault {
     const { name, token, slot = 0 } = breaking;
-    const broken = this.#journals.break(breaking, (target, { places }, run) => {
+    const broken = this.#recovery.break(breaking, (target, { places }, run) => {
       if (target.mode !== "EX") return false;
       let isFreed = false;
       for (const place of places) {
@@ -296,20 +305,21 @@ export class ClaimHost {
   #save({ entries, isSnapshot, continued = [] }: Extract<Operation, { op: "save" }>): OperationResult {
     for (const id of continued) this.#taken.delete(id);
     try {
-      if (isSnapshot) this.#journals.replace(entries.concat(...this.#taken.values()));
-      else if (entries.length > 0 || !this.#journals.isLost()) this.#journals.append(entries);
-      else throw new Error("Cannot write the journal: the NFS server has lost the file or its lock.");
-      return { type: "saved", needsCompaction: this.#journals.needsCompaction };
+      // A non-empty append detects a lost lock by itself.
+      if (isSnapshot || entries.length === 0) this.#journal.discardIfLost();
+      if (isSnapshot) this.#journal.replace(entries.concat(...this.#taken.values()));
+      else this.#journal.append(entries);
+      return { type: "saved", needsCompaction: this.#journal.needsCompaction };
     } catch (error) {
       const message = error instanceof Error ? error.message : `${error}`;
-      const { isOutdated } = this.#journals;
+      const { isOutdated } = this.#journal;
       return { type: "refused", refusal: { code: "STORE_UNAVAILABLE", message }, isOutdated };
     }
   }
 
   #find({ sessions, isTakeover }: Extract<Operation, { op: "find" }>): OperationResult {
     const found = new Map<string, TakenSession | Fault>();
-    const faults = this.#journals.takeAll(sessions, (saved, id) => {
+    const faults = this.#recovery.takeAll(sessions, (saved, id) => {
       if (!isTakeover) found.set(id, { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 });
       return isTakeover;
     }, (taken) => {
@@ -334,7 +344,7 @@ export class ClaimHost {
 
   #listAbandoned(): OperationResult {
     const left = new Map<string, AbandonedName>();
-    this.#journals.listAbandoned((found) => {
+    this.#recovery.listAbandoned((found) => {
       for (const name of found.keys()) {
         const locks = found.get(name);
         if (locks) left.set(name, locks);
@@ -348,7 +358,7 @@ export class ClaimHost {
       const [peers, dropped] = [this.#roster.register(text), this.#dropped];
       this.#dropped = 0;
       const serverMs = this.#calls.changedMs(this.#roster.fd);
-      if (serverMs >= 0) this.#journals.recordServerClock(serverMs, now);
+      if (serverMs >= 0) this.#journal.recordServerClock(serverMs, now);
       return { type: "signed", peers, dropped };
     } catch (error) {
       if (!(error instanceof RosterError)) throw error;

@@ -31,7 +31,7 @@ import { isCompound, withoutSlot } from "../../../lock/slots.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, QueueEntry } from "../../../lock/request.ts";
-import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "../claims.ts";
+import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "./worker_claims.ts";
 import {
   type Arbiter,
   type ArbiterHost,

@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { LockBusyError, type Party } from "../../../../client/mod.ts";
-import { NFS_RETRY_MS_MAX } from "../../../../server/store/directory/claims.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../server/store/directory/nfs/worker_claims.ts";
 import { storeSuite } from "../../../conformance/store_suite.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { checkHistory, type History } from "../../../support/history.ts";

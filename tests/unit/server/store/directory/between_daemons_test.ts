@@ -9,12 +9,12 @@ import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
 import { Libc } from "../../../../../ffi/libc.ts";
 import {
-  NFS_RETRY_MS_MAX,
   NOTE_FRESH_MS,
   RETRY_MS_MAX,
   TIME_SLICE_MS,
   YIELD_BACKOFF_MS,
-} from "../../../../../server/store/directory/claims.ts";
+} from "../../../../../server/store/directory/local_arbiter.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_claims.ts";
 import {
   NOTE_TEXT_AT,
   readHolderNote,

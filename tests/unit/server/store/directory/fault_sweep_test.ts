@@ -15,7 +15,7 @@ import {
   IDLE_FILE_MS,
   RETRY_MS_MAX,
   YIELD_BACKOFF_MS,
-} from "../../../../../server/store/directory/claims.ts";
+} from "../../../../../server/store/directory/local_arbiter.ts";
 import { HEAD_BYTES, MARK_SLOTS } from "../../../../../server/store/directory/record.ts";
 import { graceOf, type Mark, readMark } from "../../../../../server/store/directory/grace_marks.ts";
 import { covers, MODE_BIT } from "../../../../../server/lock/mode.ts";

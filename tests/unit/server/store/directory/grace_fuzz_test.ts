@@ -5,7 +5,7 @@ import { ERRNO } from "../../../../../ffi/errno.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
 import { MARK_RETRY_MS } from "../../../../../server/store/directory/grace_marks.ts";
-import { RETRY_MS_MAX, YIELD_BACKOFF_MS } from "../../../../../server/store/directory/claims.ts";
+import { RETRY_MS_MAX, YIELD_BACKOFF_MS } from "../../../../../server/store/directory/local_arbiter.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { markSummaries } from "../../../../support/mark_scenario.ts";
 import { oneOf, type Random, randomFrom } from "../../../../support/random.ts";

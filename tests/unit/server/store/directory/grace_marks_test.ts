@@ -7,9 +7,9 @@ import type { SessionId } from "../../../../../server/lock/commands.ts";
 import {
   CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,
-  NFS_RETRY_MS_MAX,
   RETRY_MS_MAX,
-} from "../../../../../server/store/directory/claims.ts";
+} from "../../../../../server/store/directory/local_arbiter.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_claims.ts";
 import {
   GraceMarks,
   hasMarks,

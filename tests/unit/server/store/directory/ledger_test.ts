@@ -1,7 +1,10 @@
 // Ledger behaviour when its file is moved or the disk is not writable.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../ffi/errno.ts";
-import { CLEANUP_INTERVAL_MS, YIELD_BACKOFF_MS } from "../../../../../server/store/directory/claims.ts";
+import {
+  CLEANUP_INTERVAL_MS,
+  YIELD_BACKOFF_MS,
+} from "../../../../../server/store/directory/local_arbiter.ts";
 import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
 import { StoreBench } from "../../../../support/store_bench.ts";
 

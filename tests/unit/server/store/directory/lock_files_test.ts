@@ -13,7 +13,7 @@ import {
   CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,
   SWEEP_INTERVAL_MS,
-} from "../../../../../server/store/directory/claims.ts";
+} from "../../../../../server/store/directory/local_arbiter.ts";
 import {
   type ByteRange,
   claimRange,

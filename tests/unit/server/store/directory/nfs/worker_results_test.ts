@@ -11,7 +11,7 @@ import { MODES } from "../../../../../../client/protocol/modes.ts";
 import type { Command, SessionId } from "../../../../../../server/lock/commands.ts";
 import type { DirectoryStore } from "../../../../../../server/store/directory/directory_store.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
-import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/claims.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/nfs/worker_claims.ts";
 import { idleTimeoutMs } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
 
 Deno.test("a late grant under a lost claim is ignored", () => {
