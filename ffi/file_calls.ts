@@ -110,6 +110,9 @@ export interface FileCalls {
   /** Reads the properties of an open file. */
   status(fd: number, into: FileStatus): number;
 
+  /** Reads the properties of the file at a path, without following a symlink in its last component. */
+  statusAt(path: string, into: FileStatus): number;
+
   /**
    * Returns an open file's hard link count, which is 0 once it is unlinked. Cheaper than {@link
    * FileCalls.status}.

@@ -108,6 +108,7 @@ const F_OFD_SETLK = 37;
 const FLOCK_WORDS = 8;
 
 const AT_FDCWD = -100;
+const AT_SYMLINK_NOFOLLOW = 0x100;
 /** The empty path means the open descriptor itself. */
 const AT_EMPTY_PATH = 0x1000;
 /** Bypasses the attribute cache and queries the NFS server. */
@@ -153,6 +154,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   readonly #errno = new Int32Array(1);
   readonly #time = new Uint32Array(4);
   #clockOffsets: ReturnType<typeof readClockOffsets> | undefined;
+  #user: number | undefined;
   readonly #flock = new Int32Array(FLOCK_WORDS);
   readonly #unlockAll = new Int32Array(FLOCK_WORDS);
   readonly #statx = new Uint32Array(STATX_WORDS);
@@ -251,8 +253,14 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   status(fd: number, into: FileStatus): number {
-    const failure = this.#statFile(fd, STATX_STATUS);
-    if (failure < 0) return failure;
+    return this.#statFile(fd, STATX_STATUS) || this.#copyStatus(into);
+  }
+
+  statusAt(path: string, into: FileStatus): number {
+    return this.#statPath(path, STATX_STATUS, AT_SYMLINK_NOFOLLOW) || this.#copyStatus(into);
+  }
+
+  #copyStatus(into: FileStatus): 0 {
     const words = this.#statx;
     into.links = words[4] as number;
     into.regular = ((words[7] as number) & S_IFMT) === S_IFREG;
@@ -521,7 +529,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   #create(path: string, flags: number): number {
     const directory = path.slice(0, path.lastIndexOf("/") + 1);
     const owner = this.#ownerOf(directory);
-    const changesOwner = owner && (owner.isForGroup || owner.user !== this.#call.geteuid());
+    const changesOwner = owner && (owner.isForGroup || owner.user !== (this.#user ??= this.#call.geteuid()));
     if (!changesOwner) return this.#open(path, flags);
     const tempPath = `${directory}.new-${Math.random().toString(36).slice(2)}`;
     const fd = this.#open(tempPath, flags);
@@ -545,7 +553,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   #ownerOf(directory: string): Owner | undefined {
     if (this.#statPath(directory, STATX_OWNER) < 0) return undefined;
-    const [user = 0, group = 0, mode = 0] = this.#statx.subarray(5, 8);
+    const { 5: user = 0, 6: group = 0, 7: mode = 0 } = this.#statx;
     // A public directory such as /tmp is group-writable, but not meant to be shared with its group.
     const isPublic = (mode & (S_ISGID | S_ISVTX | S_IWOTH)) === (S_ISVTX | S_IWOTH);
     return { user, group, isForGroup: (mode & S_IWGRP) !== 0 && !isPublic, inherited: mode & S_ISGID };

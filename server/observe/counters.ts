@@ -455,6 +455,12 @@ export class CountedCalls implements FileCalls {
     return this.#timed(this.#counts.sync, startMs, result, result);
   }
 
+  statusAt(path: string, into: FileStatus): number {
+    const result = this.#calls.statusAt(path, into);
+    count(this.#counts.status, result === -ERRNO.ENOENT ? 0 : result);
+    return result;
+  }
+
   status(fd: number, into: FileStatus): number {
     return count(this.#counts.status, this.#calls.status(fd, into));
   }

@@ -120,6 +120,10 @@ export class FaultyFiles implements FileCalls {
     return this.#run("sync", () => this.#files.sync(fd));
   }
 
+  statusAt(path: string, into: FileStatus): number {
+    return this.#run("statusAt", () => this.#files.statusAt(path, into));
+  }
+
   status(fd: number, into: FileStatus): number {
     return this.#run("status", () => this.#files.status(fd, into));
   }

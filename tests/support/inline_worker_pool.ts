@@ -46,6 +46,7 @@ export function forwarded(calls: FileCalls): FileCalls {
     write: (fd, from, offset) => calls.write(fd, from, offset),
     sync: (fd) => calls.sync(fd),
     status: (fd, into) => calls.status(fd, into),
+    statusAt: (path, into) => calls.statusAt(path, into),
     links: (fd) => calls.links(fd),
     unlink: (path) => calls.unlink(path),
   };

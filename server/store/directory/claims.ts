@@ -72,6 +72,11 @@ export abstract class FileClaims {
   readonly #values: ValueBlocks;
   /** The number of missing slot files after which a search for a semaphore's holders stops. */
   protected abstract readonly missingSlotsMax: number;
+  /**
+   * Whether a token and a grace mark may share one write. That write erases a wait note that has arrived
+   * since the file was read, until its daemon renews it.
+   */
+  protected abstract readonly combinesWrites: boolean;
 
   constructor({ calls, files, ledger, clock }: FileClaimsOptions, fairness: FairnessTiming) {
     this.calls = calls;
@@ -116,17 +121,20 @@ export abstract class FileClaims {
         if (!covered) file.convert(before);
         return "outside";
       }
-      const token = this.#tokens.next(file, mode, this.head);
+      const canStage = this.combinesWrites && graceMs > 0 && mode === "EX" && before === "NL";
+      const staged = canStage ? this.marks.stage(file, this.head, graceMs) : undefined;
+      const token = this.#tokens.next(file, mode, this.head, staged);
       if (!covered) this.notes.clear(file);
       file.value = this.#valueFor(file, { mode });
       if (claimRequest.isOnly && file.marks.graceMs > graceMs) this.marks.weaken(file, "NL");
-      if (graceMs > 0) this.marks.ensureMark(file, this.head, { mode, graceMs });
+      if (graceMs > 0 && !staged) this.marks.ensureMark(file, this.head, { mode, graceMs });
       if (file.isNew) this.files.creationFailure = undefined;
       file.isNew = false;
       return token;
     } catch (error) {
       if (error instanceof LedgerBusyError) {
         // Another daemon is in a ledger transaction. Retry as if that daemon held the lock.
+        if (before === "NL") this.marks.weaken(file, "NL");
         if (!covered) file.convert(before);
         return claimRequest.isTry && error.isStalled
           ? { code: "STORE_UNAVAILABLE", message: error.message }

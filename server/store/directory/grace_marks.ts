@@ -53,6 +53,7 @@ interface MarkedFile {
 export const MARK_RETRY_MS = 250;
 
 const LETTER = "G";
+const NO_MARK = new Uint8Array(LINE_BYTES);
 const ALL_SLOTS = Array.from({ length: MARK_SLOTS }, (_, slot) => slot);
 /** The number of distinct run numbers. Daemons that run concurrently also differ in their slots. */
 export const RUNS = 2 ** 14;
@@ -149,6 +150,7 @@ export class GraceMarks {
   readonly #clock: Clock;
   readonly #ledger: Slots;
   readonly #line = new Uint8Array(LINE_BYTES);
+  #staged = new Uint8Array(0);
   #serial = 0;
   runs: Runs = { run: newRun() };
 
@@ -211,6 +213,27 @@ export class GraceMarks {
     marks.graceMs = Math.max(marks.graceMs, graceMs);
     const written = this.#write(file, marks.mode);
     if (written !== LINE_BYTES) throw writeError(file.path, written);
+  }
+
+  /**
+   * Prepares the mark of an EX grant in a file without marks or a wait note. Returns the file's new content
+   * up to our slot, so that one write can store both the token record and the mark. If that write does not
+   * happen, the caller must {@link weaken} the mark.
+   */
+  stage(
+    { marks, claim }: MarkedFile,
+    head: Uint8Array,
+    graceMs: number,
+  ): Uint8Array<ArrayBuffer> | undefined {
+    assert(claim === "EX", "no other daemon can write a mark into the slots that are overwritten");
+    const { slot } = this.#ledger;
+    if (slot < 0 || marks.number !== 0 || hasLines(head, LINE_BYTES)) return undefined;
+    if (this.#staged.length !== slotAt(slot + 1)) this.#staged = new Uint8Array(slotAt(slot + 1));
+    marks.slot = slot;
+    marks.mode = "EX";
+    marks.graceMs = graceMs;
+    marks.number = this.#format(this.#staged, slotAt(slot), "EX", graceMs);
+    return this.#staged;
   }
 
   /** Before a claim is released, clears dead daemons' marks that have expired or whose locks we took over. */
@@ -442,13 +465,18 @@ export class GraceMarks {
       { mode: mark.mode, forMs: Infinity, deadForMs: 0 };
   }
 
+  /** Formats a new mark, and returns its number. */
+  #format(into: Uint8Array, offset: number, mode: Mode, graceMs: number): number {
+    this.#serial = (this.#serial + 1) % SERIALS;
+    const number = markNumber(graceMs, this.runs.run, this.#serial);
+    writeLine(into, offset, { letter: LETTER, number, mode, origin: "d" });
+    return number;
+  }
+
   #write(file: MarkedFile, mode: Mode): number {
     const { marks } = file;
-    const serial = this.#serial = (this.#serial + 1) % SERIALS;
-    const number = mode === "NL" ? 0 : markNumber(marks.graceMs, this.runs.run, serial);
-    if (mode === "NL") this.#line.fill(0);
-    else writeLine(this.#line, 0, { letter: LETTER, number, mode, origin: "d" });
-    const written = this.#calls.write(file.fd, this.#line, slotAt(marks.slot));
+    const number = mode === "NL" ? 0 : this.#format(this.#line, 0, mode, marks.graceMs);
+    const written = this.#calls.write(file.fd, mode === "NL" ? NO_MARK : this.#line, slotAt(marks.slot));
     marks.number = written === LINE_BYTES ? number : -1;
     return written;
   }
@@ -503,14 +531,15 @@ export function readMark(head: Uint8Array, slot: number): Mark | undefined {
   return number < 0 ? undefined : { number, mode: readMode(head, at) };
 }
 
-/** Whether any slot is non-empty. This is the fast path of every acquire. */
-function hasLines(head: Uint8Array): boolean {
-  for (let at = slotAt(0); at < HEAD_BYTES; at += LINE_BYTES) if (head[at] !== 0) return true;
+/** Whether any line from an offset on is non-empty. This is the fast path of every acquire. */
+function hasLines(head: Uint8Array, from = slotAt(0)): boolean {
+  for (let at = from; at < HEAD_BYTES; at += LINE_BYTES) if (head[at] !== 0) return true;
   return false;
 }
 
 /** Whether the file has any mark, or any mark of `run` if given. */
 export function hasMarks(head: Uint8Array, run?: number): boolean {
+  if (!hasLines(head)) return false;
   for (let slot = 0; slot < MARK_SLOTS; slot++) {
     const mark = readMark(head, slot);
     if (mark && (run === undefined || runOf(mark) === run)) return true;
@@ -525,6 +554,7 @@ export function graceOf({ number }: Mark): number {
 }
 
 function encodeGrace(ms: number): number {
+  if (ms <= MANTISSAS - 1) return Math.ceil(ms);
   let exponent = 0;
   while (ms > (MANTISSAS - 1) * 2 ** exponent) exponent++;
   return exponent * MANTISSAS + Math.ceil(ms / 2 ** exponent);

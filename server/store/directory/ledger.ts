@@ -3,7 +3,7 @@
  * directory:
  *
  * - `top` is an upper bound on all tokens ever issued. A name whose lock file has no record (new, deleted or
- *   overwritten) starts above it.
+ *   overwritten) starts above all of those tokens.
  * - `limit` is a durable upper bound on `top`. It is raised with fsync before `top` may pass it, so it
  *   survives the loss of the page cache.
  * - `floor` is where tokens begin after a cold start. Records below it are ignored. A daemon that starts
@@ -37,6 +37,8 @@ import { LINE_BYTES, MARK_SLOTS, readNumber, writeLine } from "./record.ts";
 
 /** Number of tokens that one transaction reserves. */
 export const TOKENS_RESERVED = 64;
+/** How far a file's first record can be above its base. See `nextToken` in `tokens.ts`. */
+const FIRST_TOKENS = 3;
 /** How far the limit is raised above the top, each time with an fsync. */
 export const LIMIT_STEP = 2 ** 24;
 /** Number of tokens for each second of the wall clock since {@link CLOCK_START_MS}. */
@@ -93,8 +95,13 @@ export class Ledger {
   readonly #line = new Uint8Array(LINE_BYTES);
   #fd: number;
   #floor: number;
-  /** A lower bound on the current `top`. */
+  /** The `top` that this daemon last wrote, or the floor. We may issue tokens up to it. */
   #knownTop: number;
+  /**
+   * An upper bound on all daemons' tokens for as long as `top` equals {@link #knownTop}. Another daemon must
+   * raise `top` before it issues a token from the range that we reserved.
+   */
+  #issued: number;
   /**
    * The greatest limit that this daemon itself has synced to disk. The value in the file is not enough: its
    * writer may have been killed, or have failed, between the write and the fsync.
@@ -124,7 +131,7 @@ export class Ledger {
       throw new LedgerError(`Cannot lock ${path}: timed out waiting for another daemon to finish starting.`);
     }
     const isAlone = this.#tryLock(LOCK_WRITE, ALIVE_BYTE);
-    this.#floor = this.#knownTop = isAlone ? this.#resetFloor() : this.#join();
+    this.#floor = this.#knownTop = this.#issued = isAlone ? this.#resetFloor() : this.#join();
     if (this.#floor < 0) {
       throw new LedgerError(
         `Cannot use ${path}: its token floor is corrupt. Stop all daemons that use the directory, then restart them.`,
@@ -173,21 +180,26 @@ export class Ledger {
   }
 
   /**
-   * Reserves {@link TOKENS_RESERVED} new tokens for a lock file without a record, and passes their base to
-   * `initialise`. The callback runs under the transaction lock, and must check again that the file has no
-   * record.
+   * Passes a base that is not below any issued token to `initialise`, for a lock file without a record. The
+   * callback may use the next {@link FIRST_TOKENS} numbers. It runs under the transaction lock, and must
+   * check again that the file has no record.
    */
   reserve<T>(initialise: (base: number) => T): T {
     return this.#transaction((top) => {
-      this.#raise(top + TOKENS_RESERVED);
-      return initialise(top);
+      const base = this.#issued;
+      if (base + FIRST_TOKENS > top) this.#raise(base + TOKENS_RESERVED);
+      this.#issued = base + FIRST_TOKENS;
+      return initialise(base);
     });
   }
 
   /** Ensures that `top` is not below a token that is about to be granted. */
   cover(token: number): void {
-    if (token <= this.#knownTop) return;
-    this.#transaction((top) => this.#raise(Math.max(top, token + TOKENS_RESERVED)));
+    if (token > this.#knownTop) {
+      // Always change `top`, which tells the daemon that reserved this token that it is not alone.
+      this.#transaction((top) => this.#raise(Math.max(top + 1, token + TOKENS_RESERVED)));
+    }
+    this.#issued = Math.max(this.#issued, token);
   }
 
   /**
@@ -226,7 +238,7 @@ export class Ledger {
     try {
       if (!this.#tryLock(LOCK_WRITE, STARTING_BYTE) || !this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE)) return;
       // Add a margin, since the other ledger may have been created within the same second.
-      this.#floor = this.#knownTop = this.#resetFloor(LIMIT_STEP);
+      this.#floor = this.#knownTop = this.#issued = this.#resetFloor(LIMIT_STEP);
       this.#isGone = false;
     } catch (error) {
       if (!(error instanceof LedgerError)) throw error;
@@ -272,6 +284,7 @@ export class Ledger {
           `Cannot use ${this.#path}: its token counter is corrupt. Stop all servers that use the directory, then restart them.`,
         );
       }
+      if (top !== this.#knownTop) this.#issued = Math.max(this.#issued, top);
       return change(top);
     } finally {
       this.#unlock();
@@ -406,12 +419,10 @@ export function ledgerClockMs(calls: FileCalls, path: string): number | undefine
  * file keeps its link, while other processes create a new file at the path.
  */
 function refersTo(calls: FileCalls, path: string, fd: number): boolean | number {
-  const other = calls.open(path, "existing");
-  if (other < 0) return errnoClass(-other) === "gone" ? false : other;
   const [opened, named] = [emptyStatus(), emptyStatus()];
-  const failed = Math.min(calls.status(fd, opened), calls.status(other, named));
-  calls.close(other);
-  return failed < 0 ? failed : sameFile(opened, named);
+  const found = calls.statusAt(path, named);
+  if (found < 0) return errnoClass(-found) === "gone" ? false : found;
+  return calls.status(fd, opened) || sameFile(opened, named);
 }
 
 /** The ledger is unusable; the message says why. */

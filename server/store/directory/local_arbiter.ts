@@ -142,6 +142,7 @@ interface Named {
 export class LocalArbiter extends FileClaims implements Arbiter {
   readonly guarantee = "local";
   protected readonly missingSlotsMax = SLOT_PROBES_MAX;
+  protected readonly combinesWrites = true;
   readonly #ledger: Ledger;
   readonly #host: ArbiterHost;
   readonly #options: LocalArbiterOptions;

@@ -71,6 +71,8 @@ export class LockFiles {
   beforeClosing: (file: LockFile) => void = () => {};
   /** Paths of files that this user could not open. */
   readonly #forbidden = new Set<string>();
+  /** Whether the last file had to be created, which predicts the same for the next. */
+  #expectsNewFile = false;
 
   constructor(options: LockFilesOptions) {
     this.#options = options;
@@ -196,9 +198,11 @@ export class LockFiles {
     const { calls, keepFiles } = this.#options;
     if (file.fd >= 0) calls.close(file.fd);
     file.fd = -1;
+    if (this.#expectsNewFile && this.#create(file)) return undefined;
     for (let tries = 0; tries < OPEN_TRIES; tries++) {
       let fd = calls.open(file.path, keepFiles ? "open-or-create" : "existing");
       file.created = fd === -ERRNO.ENOENT;
+      this.#expectsNewFile = file.created && !keepFiles;
       if (file.created) fd = calls.open(file.path, "create-new");
       if (fd >= 0) return this.#adopt(file, fd);
       if (this.#makeRoom(-fd, file)) continue;
@@ -221,6 +225,15 @@ export class LockFiles {
       return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}.${hint}`);
     }
     return unavailable(`Cannot open ${file.path}: another process keeps creating and deleting the file.`);
+  }
+
+  /** Tries to create a file without looking for it first. A new file is known to be regular and empty. */
+  #create(file: LockFile): boolean {
+    const fd = this.#options.calls.open(file.path, "create-new");
+    if (fd < 0) return false;
+    file.fd = fd;
+    file.created = file.isNew = true;
+    return true;
   }
 
   /** Like {@link FileCalls.write}, but removes idle files and retries if the disk is full. */
@@ -343,11 +356,7 @@ export class LockFiles {
     if (file.convert("EX") < 0) return;
     const [opened, named] = [emptyStatus(), emptyStatus()];
     if (!this.#isRemovable(file, isMarked) || calls.status(file.fd, opened) < 0 || opened.links !== 1) return;
-    const other = calls.open(file.path, "existing");
-    if (other < 0) return;
-    const same = calls.status(other, named) >= 0 && sameFile(opened, named);
-    calls.close(other);
-    if (same) calls.unlink(file.path);
+    if (calls.statusAt(file.path, named) >= 0 && sameFile(opened, named)) calls.unlink(file.path);
   }
 
   #isRemovable(file: LockFile, isMarked: typeof hasMarks): boolean {

@@ -38,6 +38,7 @@ export type Origin = "d" | "f" | "D" | "F";
 
 const ORIGINS: Readonly<Record<number, Origin>> = { 0x64: "d", 0x66: "f", 0x44: "D", 0x46: "F" };
 const DIGITS = 16;
+const HALF = 10 ** (DIGITS / 2);
 const MODE_AT = 18;
 const ORIGIN_AT = 21;
 const CHECK_AT = 23;
@@ -53,14 +54,12 @@ export function writeLine(
   line: { letter: string; number: number; mode: Mode; origin: Origin },
 ): void {
   assert(Number.isSafeInteger(line.number) && line.number >= 0, "a line holds a safe integer");
-  into.fill(SPACE, offset, offset + LINE_BYTES);
   into[offset] = line.letter.charCodeAt(0);
-  let rest = line.number;
-  for (let at = offset + DIGITS; at > offset; at--) {
-    const tens = Math.floor(rest / 10);
-    into[at] = ZERO + (rest - tens * 10);
-    rest = tens;
-  }
+  // Each half fits in 32 bits, where division is much faster.
+  const high = Math.floor(line.number / HALF);
+  writeHalf(into, offset + 1, high);
+  writeHalf(into, offset + 1 + DIGITS / 2, line.number - high * HALF);
+  into[offset + MODE_AT - 1] = into[offset + ORIGIN_AT - 1] = into[offset + CHECK_AT - 1] = SPACE;
   into[offset + MODE_AT] = line.mode.charCodeAt(0);
   into[offset + MODE_AT + 1] = line.mode.charCodeAt(1);
   into[offset + ORIGIN_AT] = line.origin.charCodeAt(0);
@@ -69,6 +68,12 @@ export function writeLine(
     into[offset + CHECK_AT + digit] = HEX.charCodeAt((check >>> (28 - 4 * digit)) & 15);
   }
   into[offset + LINE_BYTES - 1] = NEWLINE;
+}
+
+function writeHalf(into: Uint8Array, offset: number, half: number): void {
+  for (let at = offset + DIGITS / 2 - 1, rest = half | 0; at >= offset; at--, rest = rest / 10 | 0) {
+    into[at] = ZERO + rest % 10;
+  }
 }
 
 /** Reads the number of the line at `offset`; returns -1 when there is no complete line with that letter. */

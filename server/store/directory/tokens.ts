@@ -46,25 +46,19 @@ export class Tokens {
    * Returns the token for a grant in `mode` under a claim that was just granted. `lines` is the content of
    * the file, read under that claim. Throws a LockFileError, LedgerError or LedgerBusyError, and then no
    * token is used.
+   *
+   * @param staged The new start of the file, to be written together with the record. Only for EX.
    */
-  next(file: LockFile, mode: Mode, lines: Uint8Array): number {
-    const record = this.#recordIn(file, lines);
-    const { token, write } = nextToken(mode, record);
-    if (!write) {
-      this.#ledger.cover(token);
-      return token;
-    }
-    // If another daemon wrote the first record, its origin field does not show that we created the file.
-    const ours: Origin = hasValue(record.origin) ? "D" : "d";
-    this.#ledger.cover(write.number);
-    this.#write(file, { ...write, origin: file.created ? ours : record.origin });
-    return token;
-  }
-
-  #recordIn(file: LockFile, lines: Uint8Array): FileRecord {
+  next(file: LockFile, mode: Mode, lines: Uint8Array, staged = this.#line): number {
     const number = readNumber(lines, 0, "T");
-    if (!this.#usable(number)) return this.#ledger.reserve((base) => this.#initialise(file, base));
-    return { number, mode: readMode(lines, 0), origin: readOrigin(lines, 0) };
+    const record = this.#usable(number)
+      ? { number, mode: readMode(lines, 0), origin: readOrigin(lines, 0) }
+      : this.#ledger.reserve((base) => this.#initialise(file, mode, base, staged));
+    if (typeof record === "number") return record;
+    const { token, write } = nextToken(mode, record);
+    this.#ledger.cover(write?.number ?? token);
+    if (write) this.#write(file, write, originOf(file, record.origin), staged);
+    return token;
   }
 
   /**
@@ -90,7 +84,7 @@ export class Tokens {
     const { origin: before } = record;
     const origin = (how === "set" ? before.toUpperCase() : before.toLowerCase()) as Origin;
     if (origin === before) return;
-    const mark = (present: FileRecord) => this.#write(file, { ...present, origin });
+    const mark = (present: FileRecord) => this.#write(file, present, origin);
     try {
       if (this.#usable(record.number)) return mark(record);
       // The record predates a restart, so a CR or NL grant on another daemon may be reinitializing it.
@@ -101,14 +95,22 @@ export class Tokens {
     }
   }
 
-  /** Writes a file's first record, unless another daemon has done so in the meantime. */
-  #initialise(file: LockFile, base: number): FileRecord {
+  /**
+   * Writes a file's first record, for a grant in `mode`, and returns the grant's token. If another daemon has
+   * written a record in the meantime, returns that record instead.
+   */
+  #initialise(
+    file: LockFile,
+    mode: Mode,
+    base: number,
+    staged: Uint8Array<ArrayBuffer>,
+  ): number | FileRecord {
     const found = this.#read(file);
     if (found && this.#usable(found.number)) return found;
-    const origin = found?.origin ?? (file.created ? "d" : "f");
-    const record: FileRecord = { number: base + 1, mode: "NL", origin };
-    this.#write(file, record);
-    return record;
+    const first: TokenRecord = { number: base + 1, mode: "NL" };
+    const { token, write = first } = nextToken(mode, first);
+    this.#write(file, write, originOf(file, found?.origin ?? "f"), staged);
+    return token;
   }
 
   #read(file: LockFile): FileRecord | undefined {
@@ -124,13 +126,19 @@ export class Tokens {
     return undefined;
   }
 
-  #write(file: LockFile, record: FileRecord): void {
-    writeLine(this.#line, 0, { letter: "T", ...record });
-    const bytes = this.#files.write(file, this.#line, 0);
-    if (bytes === LINE_BYTES) return;
+  #write(file: LockFile, { number, mode }: TokenRecord, origin: Origin, lines = this.#line): void {
+    writeLine(lines, 0, { letter: "T", number, mode, origin });
+    const bytes = this.#files.write(file, lines, 0);
+    if (bytes === lines.length) return;
     const fault = bytes < 0 ? errnoText(-bytes) : "the disk is full";
     throw new LockFileError(`Cannot write ${file.path}: ${fault}.`);
   }
+}
+
+/** Corrects a record's origin, which does not show that we created the file if another daemon wrote it. */
+function originOf(file: LockFile, recorded: Origin): Origin {
+  if (!file.created) return recorded;
+  return hasValue(recorded) ? "D" : "d";
 }
 
 /**

@@ -510,6 +510,7 @@ const COUNTED_AS = {
   write: "write",
   sync: "sync",
   status: "status",
+  statusAt: "status",
   links: "status",
   linksAt: "status",
   changedMs: "status",

@@ -109,6 +109,10 @@ export class DirectFiles implements FileCalls {
     return this.#trackLoss(fd, this.#calls.sync(fd));
   }
 
+  statusAt(path: string, into: FileStatus): number {
+    return this.#calls.statusAt(path, into);
+  }
+
   status(fd: number, into: FileStatus): number {
     return this.#calls.status(fd, into);
   }

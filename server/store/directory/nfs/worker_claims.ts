@@ -45,6 +45,8 @@ export const NFS_FAIRNESS: FairnessTiming = {
 export class WorkerClaims extends FileClaims {
   /** Slots are tried in order and NFS lock files are never removed, so the first missing file is the end. */
   protected readonly missingSlotsMax = 1;
+  /** A round trip separates the read from the write, so too many wait notes would be erased. */
+  protected readonly combinesWrites = false;
 
   constructor(options: FileClaimsOptions) {
     super(options, NFS_FAIRNESS);

@@ -190,8 +190,8 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       daemon = bench.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
     }
-  }
-});
+  });
+}
 
 Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remaining locks are blocked", () => {
   const pairs = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
@@ -403,8 +403,8 @@ testLocalAndNfs(
       );
       for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
     }
-  equal(reader.answer(1)?.type, "granted");
-});
+  },
+);
 
 /** Deletes journal tombstones, as startup does once they are a week old. */
 function deleteTombstones(bench: StoreBench): void {
@@ -475,7 +475,7 @@ Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the val
     }
     waited(bench, next, 1, "EX");
     deepEqual(next.grants().at(-1)?.value, { text: "half done", valid: comesBack });
-  equal(other.refusal(1, "EX"), "BUSY");
+  }
 });
 
 Deno.test("[I-12] the grace period applies even if rewriting the journal ran out of descriptors", () => {
@@ -543,8 +543,8 @@ testLocalAndNfs(
     const last = bench.daemon(saves);
     last.adopt("g");
     equal(last.holds(1, "g"), false);
-  deepEqual(other.adopt("g")?.lost, []);
-});
+  },
+);
 
 Deno.test("[I-12] a dead daemon's names are free after one grace period, even across short-lived daemons", () => {
   using bench = new StoreBench();
@@ -1233,7 +1233,7 @@ Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client
   deepEqual(answer.names[0]?.held.map(({ client, owner }) => [client, owner]), [[
     { name: "rotate" },
     undefined,
-  deepEqual(holders(), ["ana"]);
+  ]]);
 });
 
 Deno.test("[P-41] an abandoned lock is listed for its own session's grace period, not the longest", () => {
@@ -1636,10 +1636,7 @@ testLocalAndNfs("[P-59] whichever call fails, a refused write leaves the old val
       failure.end();
       daemon.release(3);
       daemon.grant(5, "EX");
-      deepEqual(
-        daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === 5)?.value,
-        text ? { text, valid: true } : undefined,
-      );
+      deepEqual(daemon.store.valueBlockOf("s" as SessionId, 5), text ? { text, valid: true } : undefined);
     });
   }
 });
@@ -1669,10 +1666,7 @@ testLocalAndNfs("[P-59] whichever call fails, a grant includes the name's value"
     const answer = other.acquire(1, "EX");
     failure.end();
     if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
-    else {deepEqual(
-        other.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === 1)?.value,
-        { text: "done", valid: true },
-      );}
+    else deepEqual(other.store.valueBlockOf("s" as SessionId, 1), { text: "done", valid: true });
   });
 });
 
@@ -1796,6 +1790,15 @@ function withLimitedSpace(calls: FileCalls, room: { left: number }): FileCalls {
     const written = calls.write(fd, from.subarray(0, most), offset);
     room.left -= Math.max(0, offset + written - status.size);
     return written;
+  };
+  return new Proxy(calls, {
+    get: (_, name) => {
+      if (name === "open") return open;
+      return name === "write" ? write : (calls[name as keyof FileCalls] as () => number).bind(calls);
+    },
+  });
+}
+
 testLocalAndNfs("[I-18] after a restart on a full disk, a session resumes once there is space", (saves) => {
   for (let left = 0, isBack = false; !isBack; left += 20 * STRIDE) {
     using bench = new StoreBench();
@@ -1816,35 +1819,29 @@ testLocalAndNfs("[I-18] after a restart on a full disk, a session resumes once t
   }
 });
 
-testLocalAndNfs("[I-1] [I-12] after a crash on a full disk, locks are lost but their grace periods apply", (saves) => {
-  // A clock step makes the daemon rewrite its journal instead of appending.
-  for (const [left, stepMs] of [[0, 0], [100, 0], [100, 5_000]] as const) {
-    using bench = new StoreBench();
-    const room = { left: Infinity };
-    const one = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
-    one.grant(1, "EX", { ...GRACED, name: "before" });
-    one.grant(2, "EX", { ...GRACED, name: "released" });
-    room.left = left;
-    bench.wallOffsetMs += stepMs;
-    one.grant(3, "EX", GRACED);
-    one.release(2, "g");
-    one.kill();
-    const next = bench.daemon(saves);
-    deepEqual([next.adopt("g"), next.adoptFault], [undefined, undefined]);
-    next.grant(1, "EX", { name: "released" });
-    equal(next.refusal(2, "EX", { name: "before" }), "BUSY");
-    ok(waited(bench, next, 3, "EX") >= GRACE_MS);
-  }
-});
-
-          runWithLimitedSpace(saves, left, setMs);
-        } catch (cause) {
-          throw new Error(`with room for ${left} bytes`, { cause });
-        }
-      }
-    },
-  );
-}
+testLocalAndNfs(
+  "[I-1] [I-12] after a crash on a full disk, locks are lost but their grace periods apply",
+  (saves) => {
+    // A clock step makes the daemon rewrite its journal instead of appending.
+    for (const [left, stepMs] of [[0, 0], [100, 0], [100, 5_000]] as const) {
+      using bench = new StoreBench();
+      const room = { left: Infinity };
+      const one = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
+      one.grant(1, "EX", { ...GRACED, name: "before" });
+      one.grant(2, "EX", { ...GRACED, name: "released" });
+      room.left = left;
+      bench.wallOffsetMs += stepMs;
+      one.grant(3, "EX", GRACED);
+      one.release(2, "g");
+      one.kill();
+      const next = bench.daemon(saves);
+      deepEqual([next.adopt("g"), next.adoptFault], [undefined, undefined]);
+      next.grant(1, "EX", { name: "released" });
+      equal(next.refusal(2, "EX", { name: "before" }), "BUSY");
+      ok(waited(bench, next, 3, "EX") >= GRACE_MS);
+    }
+  },
+);
 
 slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after every step", () => {
   for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
@@ -1987,12 +1984,12 @@ for (
     ok(other.adopt("waits"));
     bench.pass(1);
     equal(other.answer(1, "waits")?.type, isOver ? "refused" : undefined);
-      Object.defineProperty(bench, "wallOffsetMs", { get: () => left-- > 0 ? offsetMs : offsetMs + setMs });
-      const other = bench.daemon({ saves: true });
-      ok(other.adopt("g") && other.adopt("waits"));
-      const waitedMs = bench.until(() => other.answer(1, "waits") !== undefined, 1_001);
-      ok(Math.abs(waitedMs - 500) < 20, `${waitedMs} ms, set after ${looks} looks`);
-    }
+    if (isOver) return;
+    deepEqual(other.adopt("http")?.lost, []);
+    bench.pass(29_990);
+    ok(other.holds(1, "http"));
+    bench.pass(10);
+    ok(!other.holds(1, "http"));
   });
 }
 
@@ -2011,13 +2008,13 @@ testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted
   other.release(1, "g");
   ok(other.adopt("waits"));
   bench.pass(100);
-    });
-    const other = bench.daemon({ saves: true, wrap });
-    ok(other.adopt("waits"));
-    equal(other.answer(count, "waits")?.type, "refused");
-    return reads;
-  });
-  equal(many, few);
+  const answers = [1, 2, 3].map((request) => other.answer(request, "waits"));
+  deepEqual(
+    answers.map((answer) => answer?.type === "refused" ? answer.code : answer?.type),
+    ["TIMEOUT", "TIMEOUT", "granted"],
+  );
+  const [first] = answers;
+  equal(first?.type === "refused" && first.message, 'Cannot lock "x" in EX mode: the wait timed out.');
 });
 
 testLocalAndNfs(
@@ -2304,13 +2301,13 @@ Deno.test("[P-53] a resumed holder gets a new yield notice for a waiter on anoth
   equal(yields(), 2);
 });
 
-    bench.pass(1_000);
+Deno.test("startup fails if the secret does not fit on the disk", () => {
+  using bench = new StoreBench();
+  for (const kind of ["open", "write", "sync"] as const) {
+    const calls = new FaultyFiles(bench.libc);
+    calls.fail({ kind, errno: ERRNO.ENOSPC });
+    throws(() => secretOf(calls, bench.directory), /Cannot write .*secret: ENOSPC/);
   }
-  ok(Deno.statSync(bench.path(`${PRIVATE_DIRECTORY}/${journals(bench)[0]}`)).size < 9 * 2 ** 20);
-  one.kill();
-  const other = bench.daemon({ saves: true });
-  deepEqual(other.adopt("g")?.lost, []);
-  ok(other.verified(1, "g"));
 });
 
 Deno.test("a temporarily unreadable secret is not replaced", () => {
@@ -2442,8 +2439,6 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       isWhole = isFull;
       one.kill();
     } catch (error) {
-    // A full disk costs the journal, so only the grace marks remain.
-    if (room.left === 0) continue;
       ok(life?.isDead, `${error}`);
       bench.daemons.length = 1;
     }
@@ -2453,6 +2448,8 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       const wanted = mode === "EX" ? "PR" : mode === "PR" ? "CW" : "EX";
       equal(rival.refusal(10_000 + Number(lock), wanted, { name }), "BUSY", `${name}, ${most} calls`);
     }
+    // A full disk costs the journal, so only the grace marks remain.
+    if (room.left === 0) continue;
     const next = bench.daemon({ saves: true });
     next.adopt("g");
     for (const lock of Object.keys(told)) ok(next.holds(Number(lock), "g"), `${lock} after ${most} calls`);
@@ -2847,13 +2844,13 @@ Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken 
   one.grant(1, "EX", GRACED);
   one.kill();
   two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
-  two.store.tick(bench.nowMs);
   two.pool?.work();
-  room.left = 0;
-  two.tick();
+  two.store.tick(bench.nowMs);
+  bench.wallOffsetMs += 5_000;
+  two.store.commit();
+  two.pool?.work();
   two.kill();
-  room.left = Infinity;
-  for (const session of sessions) ok(last.adopt(session) && last.holds(1, session), session);
+  deepEqual(last.adopt("g")?.lost, []);
 });
 
 Deno.test("on NFS, a daemon survives a failure to list the directory", () => {

@@ -60,12 +60,29 @@ function assertCallBudget(mode: Mode, graceMs: number): void {
   const before = calls.calls;
   acquire(3);
   const between = calls.calls;
-  equal(between - before, BUDGET[mode].acquire + mark, `acquire in ${mode}`);
+  // An EX grant writes its mark together with its token.
+  equal(between - before, BUDGET[mode].acquire + (mode === "EX" ? 0 : mark), `acquire in ${mode}`);
   store.release({ session, request: 4, lock: 3 }, 0);
   equal(calls.calls - between, BUDGET[mode].release + mark, `release in ${mode}`);
   deepEqual(effects.map(({ type }) => type), ["granted", "released"]);
   void store.close();
 }
+
+Deno.test("a new name costs at most 18 file calls, from the creation of its file to its removal", () => {
+  using bench = new StoreBench();
+  const daemon = bench.daemon({ lockFilesMax: 32 });
+  const use = (first: number) => {
+    const before = daemon.calls.calls;
+    for (let lock = first; lock < first + 64; lock++) {
+      daemon.grant(lock, "EX", { name: `order/${lock}`, graceMs: 5_000 });
+      daemon.release(lock);
+    }
+    return Math.round((daemon.calls.calls - before) / 64);
+  };
+  use(1);
+  const calls = use(100);
+  ok(calls <= 18, `${calls} calls`);
+});
 
 Deno.test("DirectoryStore.close closes each descriptor once, however often it is called", async () => {
   using directory = temporaryDirectory();

@@ -313,6 +313,26 @@ Deno.test("[P-24] a busy name continues above its old tokens after its file is d
   ok(bench.daemon().grant(1, "EX") > last);
 });
 
+Deno.test("[P-24] tokens increase however two daemons' grants and file deletions alternate", () => {
+  const step = fc.tuple(fc.nat(1), fc.constantFrom(...NAMES), fc.constantFrom(1, 2, 40), fc.boolean());
+  const property = fc.property(fc.array(step, { minLength: 30 }), (steps) => {
+    using bench = new StoreBench();
+    const daemons = [bench.daemon(), bench.daemon()];
+    const last = new Map<string, number>();
+    let id = 0;
+    for (const [index, name, grants, deletes] of steps) {
+      for (let count = 0; count < grants; count++) {
+        const token = daemons[index]!.grant(++id, "EX", { name });
+        ok(token > (last.get(name) ?? 0));
+        last.set(name, token);
+        daemons[index]!.release(id);
+      }
+      if (deletes) Deno.removeSync(bench.path(`${encodeURIComponent(name)}.lck`));
+    }
+  });
+  fc.assert(property, { numRuns: IS_SHORT ? 10 : 100, endOnFailure: true });
+});
+
 Deno.test("[P-24] a joining daemon continues the token sequence, whichever daemons remain", () => {
   using bench = new StoreBench();
   const tokens: number[] = [];
