@@ -1636,7 +1636,10 @@ testLocalAndNfs("[P-59] whichever call fails, a refused write leaves the old val
       failure.end();
       daemon.release(3);
       daemon.grant(5, "EX");
-      deepEqual(daemon.store.valueBlockOf("s" as SessionId, 5), text ? { text, valid: true } : undefined);
+      deepEqual(
+        daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === 5)?.value,
+        text ? { text, valid: true } : undefined,
+      );
     });
   }
 });
@@ -1666,7 +1669,10 @@ testLocalAndNfs("[P-59] whichever call fails, a grant includes the name's value"
     const answer = other.acquire(1, "EX");
     failure.end();
     if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
-    else deepEqual(other.store.valueBlockOf("s" as SessionId, 1), { text: "done", valid: true });
+    else {deepEqual(
+        other.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === 1)?.value,
+        { text: "done", valid: true },
+      );}
   });
 });
 
