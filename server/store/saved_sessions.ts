@@ -42,7 +42,7 @@ const REPAIR_INTERVAL_MS = 1_000;
 const CLEANUP_INTERVAL_MS = 5_000;
 /** Requests copied per batch during compaction, and the delay between batches. */
 const COPY_BATCH_SIZE = 256;
-const COPY_INTERVAL_MS = 1;
+const COPY_INTERVAL_MS = 8;
 
 /** A session of this daemon. */
 interface OwnSession {
@@ -289,7 +289,7 @@ export class SavedSessions {
     this.commit();
     journals.onFailed = () => {};
     for (const task of [this.#repair, this.#copy, this.#nextTidy]) timers.set(task, Infinity);
-    journals.close(!isTaking && this.#snapshot().length === 0);
+    journals.close(!isTaking && this.#isEmpty());
   }
 
   #serialize(request: LockRequest, entries: Entry[]): void {
@@ -331,6 +331,13 @@ export class SavedSessions {
       this.#epochMs,
     );
     entries.push([id, request.id, { wanted, ...saved }]);
+  }
+
+  #isEmpty(): boolean {
+    for (const { graceMs, state } of this.#options.requests()) {
+      if (graceMs > 0 && state !== "admitting") return false;
+    }
+    return true;
   }
 
   /** Returns a snapshot of the current state. */

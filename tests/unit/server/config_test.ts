@@ -115,6 +115,7 @@ const OPTION_CASES: readonly [
     limits({ connectionsPerAddressMax: 7 }),
   ],
   ["--standalone", "true", "STANDALONE", "standalone", true, { standalone: true }],
+  ["--locks-max", "7", "LOCKS_MAX", "locksMax", 7, { locksMax: 7 }],
   ["--keep-files", "true", "KEEP_FILES", "keepFiles", true, { keepFiles: true }],
   [
     "--connections-max",

@@ -19,6 +19,17 @@ Deno.test("ChurnMap keeps its entries in order, and an open iterator sees later 
   deepEqual([first, ...keys], ["a", "c", "d"]);
 });
 
+Deno.test("a large ChurnMap behaves like a Map", () => {
+  const [actual, expected] = [new ChurnMap<number, number>(), new Map<number, number>()].map((map) => {
+    const results = Array.from({ length: 30_000 }, (_, step) => {
+      map.set(step * 7 % 20_011, step);
+      return step % 3 === 0 ? map.delete(step * 5 % 20_011) : map.get(step >> 1);
+    });
+    return JSON.stringify([results, map.size, ...map]);
+  });
+  ok(actual === expected);
+});
+
 Deno.test("V8 still retains the deleted entries of a Map, but not those of a ChurnMap", async () => {
   const program = `
     import { ChurnMap } from "${import.meta.resolve("../../../../server/runtime/churn_map.ts")}";
