@@ -10,6 +10,7 @@
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
 import {
   type EndpointStatus,
+  type EtcdCalls,
   EtcdFault,
   type MemberHealth,
   type MemberStatus,
@@ -33,7 +34,10 @@ const FRAGMENTED_BYTES_MIN = 2 ** 28;
 const LEASE_FIX_PATCH: Readonly<Record<number, number>> = { 4: 38, 5: 23, 6: 5 };
 
 /** Checks a cluster. The test key is written under `prefix`. */
-export async function checkCluster(calls: GrpcCalls, prefix: string): Promise<Finding[]> {
+export async function checkCluster(
+  calls: EtcdCalls & Partial<Pick<GrpcCalls, "isUserIgnored">>,
+  prefix: string,
+): Promise<Finding[]> {
   const [members, isFull] = await Promise.all([calls.status(), orFault(() => calls.isFull())]);
   const trial = await orFault(async () => {
     const key = `${prefix}doctor/${crypto.randomUUID()}`;

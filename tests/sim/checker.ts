@@ -1,0 +1,202 @@
+/**
+ * Checks what applications observe against the invariants of `docs/internals/guarantees.md`. It knows nothing
+ * about the daemons' state.
+ *
+ * @module
+ */
+import { LockError, LockLostError } from "../../client/errors.ts";
+import type { AcquireOptions, Lock } from "../../client/lock.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
+import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
+import type { Cluster } from "./cluster.ts";
+import type { Process, World } from "./world.ts";
+
+/**
+ * Mild faults are brief and come one at a time, so sessions with a grace period must keep their locks. Severe
+ * faults overlap and outlast leases, so only safety and eventual progress are required.
+ */
+export type Severity = "none" | "mild" | "severe";
+
+export interface Request {
+  readonly id: string;
+  readonly process: Process;
+  readonly hasGrace: boolean;
+  /** Whether the request's owner has another lock. */
+  readonly isNested: boolean;
+  readonly names: readonly string[];
+  readonly options: AcquireOptions & { readonly mode: Mode };
+  readonly sentAtMs: number;
+  /** When `who` showed the request in the queue. */
+  queuedAtMs?: number;
+}
+
+export interface Hold extends Request {
+  readonly lock: Lock;
+  /** The modes that the lock may be in: several while the outcome of a conversion is unknown. */
+  modes: readonly Mode[];
+  /** Until when `lock.held` would be true if the client received nothing more. */
+  heldUntilMs: number;
+  changedAtMs: number;
+}
+
+/** A grant or upgrade of one name or semaphore slot. */
+interface Grant {
+  readonly hold: Hold;
+  readonly mode: Mode;
+  readonly token: number;
+}
+
+export class Checker {
+  readonly holds = new Set<Hold>();
+  /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
+  readonly revoked = new Set<number | string>();
+  readonly crashesAtMs: number[] = [];
+  mayLoseValues = false;
+  /** When the last fault so far ends. */
+  faultsUntilMs = 0;
+  readonly #world: World;
+  readonly #grants = new Map<string, Grant[]>();
+  /** By name, the last confirmed value. Values are increasing numbers. */
+  readonly #values = new Map<string, number>();
+  #jobDueAtMs = 0;
+
+  constructor(readonly cluster: Cluster, readonly severity: Severity) {
+    this.#world = cluster.world;
+  }
+
+  /** Updates what the current process believes. A paused process could not be asked later. */
+  observe(): void {
+    const { current, nowMs } = this.#world;
+    for (const hold of this.holds) {
+      if (hold.process !== current) continue;
+      hold.heldUntilMs = nowMs + hold.lock.remaining() / current.host.rate;
+      if (!hold.lock.held) this.holds.delete(hold);
+    }
+  }
+
+  granted(request: Request, lock: Lock): Hold {
+    const { id, names, options } = request;
+    const hold = { ...request, lock, modes: [options.mode], heldUntilMs: 0, changedAtMs: 0 };
+    this.holds.add(hold);
+    lock.signal.addEventListener("abort", () => this.#lost(hold));
+    const count = options.take ?? options.any ?? names.length;
+    this.#world.check(tokensOf(lock).size === count, `[I-8] ${id} got only ${lock.names}`);
+    this.changed(hold, true);
+    if (this.#isProtected(hold)) this.#checkOrder(hold);
+    return hold;
+  }
+
+  rejected({ id, process, options: { wait = Infinity }, sentAtMs, isNested }: Request, error: unknown): void {
+    const { world } = this.cluster;
+    // A try has 2 s to connect and 2 s for the response. A late grant is first confirmed with the store.
+    const isLate = world.nowMs > sentAtMs + Number(wait) + 4_100 && process.pausedUntilMs < sentAtMs;
+    world.check(!isLate || error instanceof LockLostError, `[I-17] ${id} outlasted its wait of ${wait} ms`);
+    if (this.severity !== "none" || !(error instanceof LockError) || error.code !== "DEADLOCK") return;
+    world.check(isNested, `[I-9] ${id} holds nothing, but is a deadlock victim`);
+  }
+
+  /** Checks a hold after its grant or conversion. */
+  changed(hold: Hold, isUpgrade: boolean): void {
+    const { id, lock, lock: { mode } } = hold;
+    this.#world.log(`${id} holds ${hold.modes} ${[...tokensOf(lock)].join(" ")} as lock ${lock.id}`);
+    hold.changedAtMs = this.#world.nowMs;
+    this.observe();
+    if (!this.#isProtected(hold)) return;
+    for (const other of this.holds) {
+      if (other === hold || !this.#isProtected(other) || !overlap(hold, other)) continue;
+      const isCompatible = hold.modes.some((one) => other.modes.some((two) => !conflict(one, two)));
+      this.#world.check(
+        isCompatible,
+        `[I-1] ${id} holds ${hold.modes} while ${other.id} holds ${other.modes}`,
+      );
+    }
+    if (!isUpgrade) return;
+    for (const [name, token] of tokensOf(lock)) {
+      const grants = this.#grants.getOrInsert(name, []);
+      const earlier = grants.find((it) => it.hold !== hold && conflict(it.mode, mode) && it.token >= token);
+      this.#world.check(
+        !earlier,
+        `[I-2] ${id} got token ${token} after ${earlier?.hold.id} got ${earlier?.token}`,
+      );
+      grants.push({ hold, mode, token });
+      if (conflict(mode, "PW") && this.#values.has(name)) this.#checkValue(hold, name);
+    }
+  }
+
+  valueSet(hold: Hold, value: number): void {
+    this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
+  }
+
+  jobDone({ sentAtMs, options }: Hold): void {
+    this.#jobDueAtMs = sentAtMs + 0.8 * Number(options.every);
+  }
+
+  #checkValue({ id, lock }: Hold, name: string): void {
+    const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
+    if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
+    const isCurrent = Number(value?.text ?? 0) >= confirmed;
+    this.#world.check(isCurrent, `[P-59] ${id} read ${value?.text} from ${name} after ${confirmed} was set`);
+  }
+
+  #checkOrder(hold: Hold): void {
+    if (this.severity === "severe") return;
+    const { id, lock, options, queuedAtMs = Infinity } = hold;
+    const { world, hasOneQueue, store } = this.cluster;
+    world.check(!options.every || world.nowMs > this.#jobDueAtMs, `[P-101] ${id} repeats a completed job`);
+    const keepsPosition = hasOneQueue && this.#mustSurvive(hold) &&
+      (this.severity === "none" || store === "etcd");
+    for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
+      if (other === hold || !conflict(other.options.mode, options.mode)) continue;
+      const isOvertaken = keepsPosition && !options.any && other.sentAtMs > queuedAtMs;
+      world.check(!isOvertaken, `[I-16] ${other.id} overtook ${id}`);
+      const isEarly = world.nowMs < other.sentAtMs + 0.99 * Number(other.options.atLeast ?? 0);
+      world.check(
+        !isEarly || !this.#mustSurvive(other),
+        `[P-100] ${id} cut the minimum hold of ${other.id} short`,
+      );
+    }
+  }
+
+  #lost(hold: Hold): void {
+    const { id, lock, options: { maxHold, renew, ttl = Infinity } } = hold;
+    this.#world.log(`${id}: ${lock.signal.reason}`);
+    const mayExpire = maxHold || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
+    this.#world.check(mayExpire || !this.#mustSurvive(hold), `[I-6] ${id}: ${lock.signal.reason}`);
+  }
+
+  #mustSurvive(hold: Hold): boolean {
+    // On NFS, the journal lags behind the responses.
+    const isRecent = this.crashesAtMs.some((atMs) => Math.abs(atMs - hold.changedAtMs) < 1_000);
+    if (this.cluster.store === "nfs" && isRecent) return false;
+    return !this.#isRevoked(hold) &&
+      (this.severity === "none" || (this.severity === "mild" && hold.hasGrace));
+  }
+
+  /** Whether the application may rely on the lock now [I-12]. */
+  #isProtected(hold: Hold): boolean {
+    const { process, heldUntilMs, hasGrace } = hold;
+    return process.isAlive && heldUntilMs > this.#world.nowMs && !this.#isRevoked(hold) &&
+      (hasGrace || !this.cluster.network.isHalfOpen(process));
+  }
+
+  #isRevoked({ lock }: Hold): boolean {
+    return [lock.session, ...tokensOf(lock).values()].some((key) => this.revoked.has(key));
+  }
+}
+
+export function conflict(one: Mode, other: Mode): boolean {
+  return !COMPATIBLE_MODES[one].includes(other);
+}
+
+function tokensOf({ name, slots, tokens }: Lock): ReadonlyMap<string, number> {
+  return slots.size > 0 ? new Map([...slots].map(([slot, token]) => [`${name}#${slot}`, token])) : tokens;
+}
+
+function overlap(one: Hold, other: Hold): boolean {
+  const areTrees = one.options.tree && other.options.tree;
+  return tokensOf(one.lock).keys().some((a) =>
+    tokensOf(other.lock).keys().some((b) =>
+      a === b || (areTrees && (a.startsWith(`${b}/`) || b.startsWith(`${a}/`)))
+    )
+  );
+}

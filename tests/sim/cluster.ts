@@ -1,0 +1,115 @@
+/**
+ * The real daemons of a run, on their simulated hosts. A daemon that exits is restarted.
+ *
+ * @module
+ */
+import { readConfig } from "../../server/config/config.ts";
+import { Daemon } from "../../server/daemon.ts";
+import { AssertionError } from "../../server/runtime/assert.ts";
+import type { LogFields } from "../../server/runtime/log.ts";
+import { openEtcdStore } from "../../server/store/etcd/open_store.ts";
+import { Disk } from "./disk.ts";
+import { Etcd } from "./etcd.ts";
+import { Network } from "./network.ts";
+import { replaceSystem } from "./system.ts";
+import { Channel, Host, Killed, Process, type World } from "./world.ts";
+
+export const STORES = ["directory", "nfs", "standalone", "etcd"] as const;
+export type StoreKind = typeof STORES[number];
+
+const FLAGS = {
+  directory: ["--directory=/locks"],
+  nfs: ["--directory=/locks"],
+  standalone: ["--directory=/locks", "--standalone"],
+  etcd: ["--etcd=http://127.0.0.1:2379"],
+};
+
+export class Cluster {
+  readonly network: Network;
+  readonly disk: Disk;
+  readonly etcd: Etcd;
+  readonly servers: readonly Server[];
+
+  constructor(readonly world: World, readonly store: StoreKind) {
+    this.network = new Network(world);
+    this.disk = new Disk(world);
+    this.etcd = new Etcd(world);
+    replaceSystem(world, this.disk, store === "nfs");
+    const shared = store === "directory" ? new Host(world, "host") : undefined;
+    const length = store === "standalone" ? 1 : world.random.pick([1, 2, 2, 3]);
+    this.servers = Array.from({ length }, (_, index) => {
+      return new Server(this, `d${index}`, shared ?? new Host(world, `d${index}`));
+    });
+  }
+
+  /** Whether all requests share one queue, which FIFO order and deadlock detection require. */
+  get hasOneQueue(): boolean {
+    return this.store === "etcd" || this.servers.length === 1;
+  }
+}
+
+export class Server {
+  process!: Process;
+  /** No restart happens before this time. */
+  downUntilMs = 0;
+  #daemon: Daemon | undefined;
+
+  constructor(readonly cluster: Cluster, readonly name: string, readonly host: Host) {
+    this.#spawn();
+  }
+
+  /** Sends SIGTERM. `onStopped` runs just before the process exits. */
+  terminate(onStopped = () => {}): void {
+    const { process } = this;
+    process.after(0, async () => {
+      await this.#daemon?.drain();
+      onStopped();
+      process.kill();
+    });
+  }
+
+  #spawn(): void {
+    const { world, disk, store } = this.cluster;
+    const process = this.process = new Process(this.host, this.name);
+    this.#daemon = undefined;
+    // A host that cannot reach its NFS server can neither close nor open files.
+    const blockedUntilMs = () => store === "nfs" ? this.host.storeOfflineUntilMs : 0;
+    process.exitHooks.push(() => {
+      if (blockedUntilMs() <= world.nowMs) disk.closeAll(process);
+      new Channel(world.root, blockedUntilMs).send(() => {
+        disk.closeAll(process);
+        world.root.after(process.random.ms(500), () => this.#spawn());
+      });
+    });
+    new Channel(process, () => Math.max(blockedUntilMs(), this.downUntilMs)).send(() => {
+      this.#start().catch((error) => this.#onFatalError(error));
+    });
+  }
+
+  async #start(): Promise<void> {
+    const { world, store, etcd } = this.cluster;
+    const flags = [...FLAGS[store], "--http-address=off", "--drain-timeout=2s", `--server-name=${this.name}`];
+    const write = (event: string, fields: LogFields = {}) =>
+      world.log(
+        `${event} ${JSON.stringify(fields, (_, value) => value instanceof Error ? value.message : value)}`,
+      );
+    this.#daemon = await Daemon.start(readConfig(flags, () => undefined, () => ""), {
+      log: { debug: write, info: write, warn: write, error: write },
+      openEtcdStore: (config, options, resources) =>
+        openEtcdStore(config, options, resources, (_, timeoutMs) => etcd.connect(timeoutMs)),
+      onBroken: (error) => {
+        this.#onFatalError(error);
+        throw new Killed();
+      },
+    });
+  }
+
+  /** Only a failing disk is a valid reason for a daemon to give up. */
+  #onFatalError(error: unknown): void {
+    const { world, disk } = this.cluster;
+    const isBug = [AssertionError, TypeError, RangeError].some((kind) => error instanceof kind);
+    world.log(`fatal: ${error}`);
+    if (isBug || world.nowMs > Math.max(disk.flakyUntilMs, disk.fullUntilMs)) world.uncaught(error);
+    world.current.kill();
+  }
+}

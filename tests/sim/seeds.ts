@@ -1,0 +1,11 @@
+/**
+ * The seeds that `deno task sim` runs by default.
+ *
+ * @module
+ */
+
+/** Seeds that have found a bug. Changes to the code can alter what a seed does. */
+const REGRESSIONS: readonly number[] = [];
+
+/** About one minute of CPU time. */
+export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(400).keys()])];

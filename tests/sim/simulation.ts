@@ -1,0 +1,160 @@
+/**
+ * One run: rounds of work under faults, each followed by a check of progress, and then a check for leaks.
+ *
+ * Each seed enables only a random subset of the features and faults, which reaches deeper states than enabling
+ * them all (Groce et al., "Swarm Testing", 2012).
+ *
+ * @module
+ */
+import { createHash } from "node:crypto";
+import { Checker } from "./checker.ts";
+import { Cluster, type StoreKind, STORES } from "./cluster.ts";
+import { FAULTS } from "./faults.ts";
+import { Application, FEATURES, GRACE_MS } from "./workload.ts";
+import { World } from "./world.ts";
+
+const ROUNDS = 2;
+const ROUND_MS = 6_000;
+const APPLICATIONS = 4;
+/** Enough for heartbeats, leases and grace periods to expire one after the other. */
+const RECOVERY_MS = 150_000;
+
+export interface Result {
+  readonly failure: string | undefined;
+  readonly trace: readonly string[];
+  readonly hash: string;
+}
+
+export function storeOf(seed: number): StoreKind {
+  return STORES[seed % STORES.length]!;
+}
+
+/** Runs one seed. It replaces globals, so nothing else may run in this thread meanwhile. */
+export async function simulate(seed: number): Promise<Result> {
+  using world = new World(seed);
+  await world.run(() => new Simulation(world, storeOf(seed)).run());
+  const { failure, trace } = world;
+  return { failure, trace, hash: createHash("sha256").update(trace.join("\n")).digest("hex") };
+}
+
+class Simulation {
+  readonly #random;
+  readonly #cluster;
+  readonly #checker;
+  readonly #features;
+  readonly #faults;
+  readonly #applications: Application[] = [];
+
+  constructor(readonly world: World, store: StoreKind) {
+    const { pick, oneIn } = this.#random = world.random.fork();
+    const severity = pick(["none", "mild", "mild", "mild", "severe", "severe", "severe", "severe"]);
+    this.#cluster = new Cluster(world, store);
+    this.#checker = new Checker(this.#cluster, severity);
+    this.#features = FEATURES.filter(() => oneIn(2));
+    this.#faults = FAULTS.filter(({ stores = STORES, isSevere }) =>
+      stores.includes(store) && (isSevere ? severity === "severe" : severity !== "none") && oneIn(2)
+    );
+    world.log(
+      `${store}, ${this.#cluster.servers.length} daemons, faults: ${severity}, features: ${this.#features}`,
+    );
+  }
+
+  async run(): Promise<void> {
+    const { world } = this;
+    for (let round = 0; round < ROUNDS; round++) {
+      while (this.#alive.length < APPLICATIONS) this.#addApplication();
+      const untilMs = world.nowMs + ROUND_MS;
+      for (const application of [...this.#alive, ...this.#alive]) application.work(untilMs);
+      await this.#injectFaults(untilMs);
+      await world.sleep(Math.max(untilMs, this.#checker.faultsUntilMs) - world.nowMs);
+      await this.#awaitTasks("[I-15] No progress after the faults have stopped", this.#alive);
+    }
+    // The sessions are still open, so a lock that its client does not know about would block the probes.
+    await world.sleep(10_000);
+    for (const server of this.#cluster.servers) {
+      const options = { name: `p${server.name}`, servers: [server], graceMs: 0, features: [] };
+      const prober = new Application(this.#checker, options);
+      prober.probe();
+      await this.#awaitTasks("[I-4] A name is not free although no client holds it", [prober]);
+    }
+    for (const application of this.#alive) application.close();
+    await this.#awaitTasks("A client cannot close", this.#alive);
+    await this.#checkLeaks();
+  }
+
+  get #alive(): Application[] {
+    return this.#applications.filter(({ process }) => process.isAlive);
+  }
+
+  #addApplication(): void {
+    const { servers } = this.#cluster;
+    const { length } = this.#applications;
+    const shortMs = this.#checker.severity === "severe" ? 3_000 : GRACE_MS;
+    this.#applications.push(
+      new Application(this.#checker, {
+        name: `c${length}`,
+        servers: servers.map((_, index) => servers[(length + index) % servers.length]!),
+        graceMs: this.#random.pick([0, shortMs, GRACE_MS, GRACE_MS]),
+        features: this.#features,
+      }),
+    );
+  }
+
+  async #injectFaults(endMs: number): Promise<void> {
+    const [{ world }, cluster, checker, random] = [this, this.#cluster, this.#checker, this.#random];
+    const isMild = checker.severity === "mild";
+    await world.sleep(random.below(2_000));
+    while (this.#faults.length > 0 && world.nowMs < endMs) {
+      const { name, inject } = random.pick(this.#faults);
+      const [server, application] = [random.pick(cluster.servers), random.pick(this.#applications)];
+      const ms = random.below(
+        isMild ? 1_500 : random.pick([300, 1_500, 1_500, 5_000, 5_000, 15_000, 60_000]),
+      );
+      const untilMs = world.nowMs + ms;
+      world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
+      checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
+      inject({ cluster, server, application, random, untilMs });
+      await world.sleep(isMild ? ms + 2_500 : random.below(1_500));
+    }
+  }
+
+  async #checkLeaks(): Promise<void> {
+    const { world, disk, etcd, servers } = this.#cluster;
+    await this.#awaitNone("[I-19] Left after all clients have closed", () => [
+      ...disk.paths.entries().filter(([path, { locks }]) => path.endsWith(".lck") && locks.length > 0)
+        .map(([path]) => `a lock on ${path}`),
+      ...etcd.state.entries.values().filter(({ lease }) => lease > 0).map(({ key }) => JSON.stringify(key)),
+      ...this.#alive.filter(({ process }) => process.timers.size > 0).map(({ process }) =>
+        `a timer of ${process.name}`
+      ),
+    ]);
+    const processes = servers.map((server) => {
+      const { process } = server;
+      server.downUntilMs = Infinity;
+      server.terminate(() => {
+        const open = disk.descriptors.values().find((descriptor) => descriptor.process === process);
+        world.check(!open, `[I-19] ${server.name} has stopped without closing ${open?.path}`);
+        world.check(process.timers.size === 0, `[I-19] ${server.name} has stopped with a timer running`);
+      });
+      return process;
+    });
+    await this.#awaitNone(
+      "Cannot stop",
+      () => processes.filter(({ isAlive }) => isAlive).map(({ name }) => name),
+    );
+  }
+
+  #awaitTasks(violation: string, applications: readonly Application[]): Promise<void> {
+    return this.#awaitNone(
+      violation,
+      () => applications.flatMap(({ tasks }) => [...tasks].map((it) => it.join(": "))),
+    );
+  }
+
+  async #awaitNone(violation: string, remaining: () => readonly string[]): Promise<void> {
+    const { world } = this;
+    for (const endMs = world.nowMs + RECOVERY_MS; remaining().length > 0; await world.sleep(500)) {
+      world.check(world.nowMs < endMs, `${violation}: ${remaining().join(", ")}`);
+    }
+  }
+}

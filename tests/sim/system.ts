@@ -1,0 +1,157 @@
+/**
+ * Connects a daemon's system interfaces to the simulated disk: libc, Deno's file API and the NFS workers.
+ *
+ * @module
+ */
+import { dirname } from "node:path";
+import { ERRNO, errnoName } from "../../ffi/errno.ts";
+import { LOCK_READ, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { Libc } from "../../ffi/libc.ts";
+import { type Disk, Inode, NFS_LEASE_MS } from "./disk.ts";
+import { Channel, type Host, type World } from "./world.ts";
+
+type OnMessage = (event: { readonly data: unknown }) => void;
+
+/** The worker's real entry point runs on this thread, with this thread's global object as its scope. */
+const SCOPE = globalThis as unknown as { onmessage: OnMessage; postMessage(data: unknown): void };
+await import(import.meta.resolve("../../server/store/directory/nfs/claim_worker.ts"));
+const onFirstMessage = SCOPE.onmessage;
+
+export function replaceSystem(world: World, disk: Disk, isNfs: boolean): void {
+  const libc = libcOf(world, disk, isNfs);
+  world.replace(Libc, { open: () => libc, openIfAvailable: () => libc });
+  world.replace(Deno, fileApiOf(disk));
+  world.replace(Deno, {
+    get pid() {
+      return world.current.pid;
+    },
+  });
+  world.replace(Atomics, { wait: () => "timed-out" });
+  world.replace(globalThis, { Worker: InlineWorker.bind(null, world) });
+}
+
+/** Runs each job as one event, after a random delay, and only while the NFS server is reachable. */
+class InlineWorker {
+  onmessage: OnMessage = () => {};
+  #handler = onFirstMessage;
+  readonly #jobs: Channel;
+  readonly #replies: Channel;
+
+  constructor({ current }: World) {
+    this.#jobs = new Channel(current, () => current.host.storeOfflineUntilMs);
+    this.#replies = new Channel(current);
+  }
+
+  postMessage(message: unknown): void {
+    const data = structuredClone(message);
+    this.#jobs.send(() => {
+      SCOPE.postMessage = (data) => this.#replies.send(() => this.onmessage({ data }));
+      (SCOPE.onmessage = this.#handler)({ data });
+      this.#handler = SCOPE.onmessage;
+    });
+  }
+
+  terminate(): void {
+    this.onmessage = this.#handler = () => {};
+  }
+}
+
+function kernelText(path: string, { name, bootAtMs }: Host, isNfs: boolean): string | undefined {
+  if (path.startsWith("/proc/self/fdinfo/")) return "mnt_id: 1";
+  const mount = isNfs ? `nfs4 s:/ rw,vers=4.2,hard,local_lock=none,clientaddr=${name}` : "ext4 /dev/sda rw";
+  return {
+    "/proc/sys/kernel/hostname": name,
+    "/proc/sys/kernel/random/boot_id": `${name}-${Math.round(bootAtMs)}`,
+    "/proc/self/mountinfo": `1 0 0:0 / / rw - ${mount}`,
+    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${NFS_LEASE_MS / 1_000}`,
+    "/sys/module/nfs/parameters/recover_lost_locks": "N",
+  }[path];
+}
+
+function libcOf(world: World, disk: Disk, isNfs: boolean): object {
+  return {
+    ...disk,
+    openDirect: disk.open,
+    openForReading(path: string) {
+      const text = kernelText(path, world.current.host, isNfs);
+      if (text === undefined) return disk.open(path.replace(/\/\.$/, ""), "existing");
+      return disk.openInode(path, Object.assign(new Inode(0), { bytes: new TextEncoder().encode(text) }));
+    },
+    hasProcessLock: () => false,
+    changedMs: () => world.root.host.wallMs(),
+    bootMs: () => world.current.host.uptimeMs(),
+    monotonicMs: () => world.current.host.uptimeMs(),
+    fileSystem: () => ({ type: isNfs ? 0x6969 : 0xef53, freeBytes: 2 ** 40, freeInodes: Infinity }),
+    readLimit: (_resource: number, into: BigUint64Array) => (into.fill(65_536n), 0),
+    tuneSocket: () => true,
+    [Symbol.dispose]() {},
+  };
+}
+
+/** Turns a negative errno into the error that Deno would throw. */
+function orThrow(result: number): number {
+  if (result >= 0) return result;
+  const code = errnoName(-result);
+  const kind = code === "ENOENT"
+    ? Deno.errors.NotFound
+    : code === "EEXIST"
+    ? Deno.errors.AlreadyExists
+    : Error;
+  throw Object.assign(new kind(code), { code });
+}
+
+function infoOf(inode: Inode | undefined) {
+  if (!inode) orThrow(-ERRNO.ENOENT);
+  const { ino, isDirectory, bytes } = inode!;
+  return {
+    ino,
+    isDirectory,
+    isFile: !isDirectory,
+    size: bytes.length,
+    mtime: null,
+    mode: 0o700,
+    uid: 0,
+    gid: 0,
+  };
+}
+
+function fileApiOf(disk: Disk): object {
+  const statSync = (path: string) => infoOf(disk.paths.get(path));
+  const mkdirSync = (path: string) => {
+    if (!disk.paths.has(dirname(path))) mkdirSync(dirname(path));
+    disk.makeDirectory(path);
+  };
+  return {
+    statSync,
+    lstatSync: statSync,
+    mkdirSync,
+    realPathSync: (path: string) => path,
+    readDirSync: (path: string) => disk.list(path).map((name) => ({ name, ...statSync(`${path}/${name}`) })),
+    removeSync: (path: string) => orThrow(disk.unlink(path)),
+    renameSync: (from: string, to: string) => orThrow(disk.rename(from, to)),
+    linkSync(from: string, to: string) {
+      orThrow(disk.link(to, disk.paths.get(from)!));
+      disk.paths.get(to)!.links++;
+    },
+    openSync: (path: string, { create }: Deno.OpenOptions = {}) =>
+      fileOf(disk, orThrow(disk.open(path, create ? "open-or-create" : "existing"))),
+  };
+}
+
+function fileOf(disk: Disk, fd: number): object {
+  let position = 0;
+  const advance = (result: number) => (position += orThrow(result), result);
+  return {
+    seekSync: (offset: number) => position = offset,
+    readSync: (into: Uint8Array) => advance(disk.read(fd, into, position)) || null,
+    writeSync: (from: Uint8Array) => advance(disk.write(fd, from, position)),
+    truncateSync: (size = 0) => orThrow(disk.truncate(fd, size)),
+    syncSync: () => orThrow(disk.sync(fd)),
+    syncDataSync: () => orThrow(disk.sync(fd)),
+    statSync: () => infoOf(disk.descriptors.get(fd)?.inode),
+    tryLockSync: (isExclusive: boolean) => disk.tryLock(fd, isExclusive ? LOCK_WRITE : LOCK_READ, 0, 0) === 0,
+    unlockSync: () => disk.tryLock(fd, LOCK_UNLOCK, 0, 0),
+    close: () => disk.close(fd),
+    [Symbol.dispose]: () => disk.close(fd),
+  };
+}

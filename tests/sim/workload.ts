@@ -1,0 +1,267 @@
+/**
+ * Applications that use the real client library at random.
+ *
+ * @module
+ */
+import type { Client } from "../../client/client.ts";
+import { suspendAwareClock } from "../../client/clock.ts";
+import { connectWith } from "../../client/connect.ts";
+import { LockError, LockLostError } from "../../client/errors.ts";
+import { MODES } from "../../client/protocol/modes.ts";
+import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
+import type { Server } from "./cluster.ts";
+import { Host, Process, type Random, type World } from "./world.ts";
+
+export const GRACE_MS = 15_000;
+export const FEATURES = [
+  ...["modes", "names", "any", "tree", "slots", "every", "ttl", "maxHold", "atLeast", "abort", "yield"],
+  ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
+] as const;
+export type Feature = typeof FEATURES[number];
+
+const NAMES = ["a", "a", "a", "b", "c"];
+const SLOTS = 3;
+const ABORTED = new Error("aborted by the application");
+
+export interface ApplicationOptions {
+  readonly name: string;
+  readonly servers: readonly Server[];
+  readonly graceMs: number;
+  readonly features: readonly Feature[];
+}
+
+export class Application {
+  readonly process: Process;
+  /** What each unfinished task is doing. */
+  readonly tasks = new Map<string, string>();
+  readonly #world: World;
+  readonly #random: Random;
+  #client!: Client;
+  #connected: Promise<void> | undefined;
+  #lastId = 0;
+
+  constructor(readonly checker: Checker, readonly options: ApplicationOptions) {
+    this.#world = checker.cluster.world;
+    this.process = new Process(new Host(this.#world, options.name));
+    this.process.afterEvent = () => checker.observe();
+    this.process.exitHooks.push(() => this.tasks.clear());
+    this.#random = this.process.random.fork();
+  }
+
+  /** Starts a task that takes and uses locks until `untilMs`. */
+  work(untilMs: number): void {
+    this.#spawn(async (task) => {
+      while (this.#world.nowMs < untilMs) {
+        await this.#attempt(task, "lock", () => this.#useLock(task, false));
+        if (this.#uses("inspect", 4)) await this.#attempt(task, "inspect", () => this.#inspect());
+        if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
+        if (this.#uses("releaseAll", 12)) await this.#release(task, () => this.#client.releaseAll());
+        await this.#world.sleep(20 + this.#random.ms(1_000));
+      }
+    });
+  }
+
+  /** Starts a task that takes every name exclusively, and so finishes only if no lock has leaked. */
+  probe(): void {
+    this.#spawn(async (task) => {
+      const options = {
+        a: {},
+        b: {},
+        c: {},
+        job: {},
+        t: { tree: true },
+        pool: { slots: SLOTS, take: SLOTS },
+      };
+      for (const [name, more] of Object.entries(options)) {
+        const { lock } = await this.#acquire(task, [name], { mode: "EX", ...more });
+        await lock.release();
+      }
+      await this.#client.close();
+    });
+  }
+
+  close(): void {
+    this.#spawn(() => this.#client.close());
+  }
+
+  #spawn(body: (task: string) => Promise<void>): void {
+    const task = `${this.process.name}/${this.tasks.size}`;
+    this.tasks.set(task, "connect");
+    this.process.after(0, () => {
+      (this.#connected ??= this.#connect()).then(() => body(task))
+        .then(() => this.tasks.delete(task), (error) => this.#world.uncaught(error));
+    });
+  }
+
+  async #connect(): Promise<void> {
+    const { process, options: { name, servers, graceMs } } = this;
+    const after = (ms: number, run: () => void) => {
+      const timer = setTimeout(run, ms + 0.01);
+      return () => clearTimeout(timer);
+    };
+    const clock = { now: suspendAwareClock(process.now, process.host.wallMs), after };
+    const urls = servers.map((server) => `distrilock://${server.name}`);
+    const { dial } = this.checker.cluster.network;
+    while (!this.#client) {
+      await connectWith(urls, { name, pid: 1, grace: graceMs }, { clock, dial })
+        .then((client) => this.#client = client, (error) => this.#expect(error));
+    }
+  }
+
+  #uses(feature: Feature, oneIn: number): boolean {
+    return this.options.features.includes(feature) && this.#random.oneIn(oneIn);
+  }
+
+  /** Rethrows errors that no fault can explain. */
+  #expect(error: unknown): Error {
+    if (error === ABORTED) return ABORTED;
+    if (!(error instanceof LockError) || ["INTERNAL", "BAD_REQUEST"].includes(error.code)) throw error;
+    return error;
+  }
+
+  /** Runs one step of a task, and returns its error, if any. */
+  async #attempt(task: string, step: string, run: () => Promise<unknown>): Promise<Error | undefined> {
+    this.tasks.set(task, step);
+    try {
+      return void await run();
+    } catch (error) {
+      this.#world.log(`${task} fails to ${this.tasks.get(task)}: ${error}`);
+      return this.#expect(error);
+    }
+  }
+
+  /** `canDeadlock` forces a timeout unless the daemons are certain to detect the deadlock [I-9]. */
+  #waitOptions(canDeadlock: boolean) {
+    const { severity, cluster } = this.checker;
+    const needsTimeout = canDeadlock && !(cluster.hasOneQueue && severity === "none");
+    const wait = this.#random.pick([0, this.#random.ms(3_000), 3_000, needsTimeout ? 1_000 : undefined]);
+    if (!this.#uses("abort", 4)) return { wait };
+    const controller = new AbortController();
+    this.process.after(this.#random.ms(1_000), () => controller.abort(ABORTED));
+    return { wait, signal: controller.signal };
+  }
+
+  #chooseTarget(): [string[], Request["options"]] {
+    const { pick } = this.#random;
+    const mode = this.#uses("modes", 1) ? pick(MODES) : pick(["EX", "EX", "PR"]);
+    if (this.#uses("names", 5)) return [pick([["a", "b"], ["c", "b"], ["a", "b", "c"]]).slice(), { mode }];
+    if (this.#uses("any", 6)) return [["a", "b", "c"], { mode, any: pick([1, 2]) }];
+    if (this.#uses("tree", 4)) {
+      return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
+    }
+    if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
+    if (this.#uses("every", 6)) return [["job"], { mode: "EX", every: 10_000 }];
+    return [[pick(NAMES)], { mode }];
+  }
+
+  async #useLock(task: string, isNested: boolean): Promise<void> {
+    const { pick, below, ms, oneIn } = this.#random;
+    const [names, target] = this.#chooseTarget();
+    let isYielding = false;
+    const hold = await this.#acquire(task, names, {
+      ...target,
+      ...this.#waitOptions(isNested),
+      ...this.#uses("ttl", 3) && { ttl: pick([2_000, 4_000, 30_000]), renew: !oneIn(3) },
+      ...this.#uses("maxHold", 5)
+        ? { maxHold: 200 + below(2_000) }
+        : this.#uses("atLeast", 6) && { atLeast: 1_000 },
+      ...this.#uses("yield", 3) && { onYield: () => isYielding = true },
+      owner: task,
+    }, isNested);
+    for (let steps = below(5); steps > 0 && !isYielding && hold.lock.held; steps--) {
+      const step = this.#step(task, hold, isNested);
+      // The last step sometimes races with the release.
+      if (steps > 1 || !oneIn(4)) await step;
+      await this.#world.sleep(ms(300));
+    }
+    if (!isNested && this.#uses("nest", 4)) {
+      await this.#attempt(task, "lock", () => this.#useLock(task, true));
+    }
+    // Some holders outlast the current faults, and with them the leases that they depend on.
+    if (oneIn(4)) await this.#world.sleep(this.checker.faultsUntilMs - this.#world.nowMs + ms(3_000));
+    await this.#release(task, () => hold.lock.release());
+  }
+
+  async #acquire(
+    task: string,
+    names: string[],
+    options: Request["options"],
+    isNested = false,
+  ): Promise<Hold> {
+    const { process, checker } = this;
+    const [id, sentAtMs] = [`${task}#${++this.#lastId}`, this.#world.nowMs];
+    const hasGrace = this.options.graceMs > 0;
+    const request: Request = { id, process, hasGrace, isNested, names, options, sentAtMs };
+    this.tasks.set(task, `acquire ${names} as ${id}`);
+    this.#world.log(`${id} requests ${names} ${JSON.stringify(options)}`);
+    const acquiring = this.#client.acquire(names.length > 1 ? names : names[0]!, { ...options, reason: id });
+    if (this.#uses("inspect", 2) && !this.options.features.includes("releaseAll")) {
+      this.#client.who(names[0]!).then(({ waiting }) => {
+        if (waiting.some(({ reason }) => reason === id)) request.queuedAtMs = this.#world.nowMs;
+      }, (error) => this.#expect(error));
+    }
+    try {
+      return checker.granted(request, await acquiring);
+    } catch (error) {
+      checker.rejected(request, error);
+      throw error;
+    }
+  }
+
+  async #step(task: string, hold: Hold, isNested: boolean): Promise<unknown> {
+    const { id, lock, names, options } = hold;
+    const isPlain = names.length === 1 && NAMES.includes(lock.name);
+    if (isPlain && !isNested && !options.atLeast && hold.modes.length === 1 && this.#uses("convert", 2)) {
+      return await this.#convert(task, hold);
+    }
+    return await this.#attempt(task, `use ${id}`, async () => {
+      if (isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") && this.#uses("value", 1)) {
+        const value = this.#world.trace.length;
+        await lock.setValue(`${value}`);
+        this.checker.valueSet(hold, value);
+      } else if (options.every) {
+        await lock.markDone();
+        this.checker.jobDone(hold);
+      } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 3]));
+      else if (this.#random.oneIn(3)) await lock.verify();
+    });
+  }
+
+  async #convert(task: string, hold: Hold): Promise<void> {
+    const [from, to] = hold.modes = [hold.lock.mode, this.#random.pick(MODES)] as const;
+    const options = this.#waitOptions(true);
+    const error = await this.#attempt(task, `convert ${hold.id}`, () => hold.lock.convert(to, options));
+    // Unless the server itself has rejected the conversion, it may still be applied.
+    if (!error) hold.modes = [to];
+    else if (error instanceof LockError && ["BUSY", "DEADLOCK", "STORE_UNAVAILABLE"].includes(error.code)) {
+      hold.modes = [hold.lock.mode];
+    }
+    this.checker.changed(hold, !error && MODES.some((mode) => conflict(to, mode) && !conflict(from, mode)));
+  }
+
+  /** Retries a failed release, as the client's documentation requires. */
+  async #release(task: string, release: () => Promise<unknown>): Promise<void> {
+    for (;;) {
+      const error = await this.#attempt(task, "release", release);
+      if (!error || error instanceof LockLostError) return;
+      await this.#world.sleep(500);
+    }
+  }
+
+  async #inspect(): Promise<void> {
+    const controller = new AbortController();
+    this.process.after(this.#random.ms(2_000), () => controller.abort(ABORTED));
+    Array.fromAsync(this.#client.watch("", controller)).catch((error) => this.#expect(error));
+    await (this.#random.oneIn(2) ? this.#client.query() : this.#client.explain("a"));
+  }
+
+  async #revoke(): Promise<void> {
+    const { holds, revoked } = this.checker;
+    if (holds.size === 0) return;
+    const { name, token, slot, session } = this.#random.pick([...holds]).lock;
+    const isKick = this.#random.oneIn(3);
+    revoked.add(isKick ? session : token);
+    if (isKick) await this.#client.administrator.kick(session, "test");
+    else await this.#client.break(name, { token, slot, reason: "test" });
+  }
+}
