@@ -122,10 +122,10 @@ export class Disk implements FileCalls {
     this.#use(fd, "sync", ERRNO.EIO, ({ inode }) => (inode.synced = inode.bytes.slice(), 0));
 
   status = (fd: number, into: FileStatus): number =>
-    this.#use(fd, "", 0, ({ inode: { links, isDirectory, bytes, ino } }) => {
-      Object.assign(into, { links, regular: !isDirectory, size: bytes.length, inodeLow: ino });
-      return 0;
-    });
+    this.#use(fd, "", 0, ({ inode }) => copyStatus(inode, into));
+
+  statusAt = (path: string, into: FileStatus): number =>
+    this.#call("", 0, () => this.paths.has(path) ? copyStatus(this.paths.get(path)!, into) : -ERRNO.ENOENT);
 
   links = (fd: number): number => this.#use(fd, "", 0, ({ inode }) => inode.links);
 
@@ -214,6 +214,11 @@ export class Disk implements FileCalls {
     if (label || result < 0) this.world.log(`disk: ${label || "query"} = ${result}`);
     return result;
   }
+}
+
+function copyStatus({ links, isDirectory, bytes, ino }: Inode, into: FileStatus): number {
+  Object.assign(into, { links, regular: !isDirectory, size: bytes.length, inodeLow: ino });
+  return 0;
 }
 
 function conflictOf({ locks }: Inode, { fd, type, start, end }: RangeLock): RangeLock | undefined {

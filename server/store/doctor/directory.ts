@@ -171,6 +171,7 @@ function findLedgerFault(files: FileCalls, path: string, wallMs: number): string
     close: files.close.bind(files),
     conflicting: files.conflicting.bind(files),
     status: files.status.bind(files),
+    statusAt: files.statusAt.bind(files),
     links: files.links.bind(files),
     read: files.read.bind(files),
     write: (_fd, bytes) => bytes.length,

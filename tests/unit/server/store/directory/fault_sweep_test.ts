@@ -219,14 +219,14 @@ class FaultScenario implements Disposable {
  * Fails each call in turn until the scenario finishes without reaching the fault, and returns the last failed
  * call's number. In a short run each fault starts at a different call, so that together they cover all calls.
  */
-function sweep(fault: Fault, offset = 0): number {
-  for (let from = 1 + offset % STRIDE;; from += STRIDE) {
+function sweep(fault: Fault, offset = 0, stride = STRIDE): number {
+  for (let from = 1 + offset % stride;; from += stride) {
     using trouble = new FaultScenario();
     trouble.calls.fail({ ...fault, from });
     let at = "starting";
     try {
       const started = trouble.run();
-      if (trouble.calls.failed === 0) return from - STRIDE;
+      if (trouble.calls.failed === 0) return from - stride;
       at = "recovering";
       if (started) trouble.recover();
       else deepEqual(trouble.calls.openDescriptors, []);
@@ -253,5 +253,5 @@ Deno.test("DirectoryStore recovers after all file calls fail from any point", ()
 });
 
 Deno.test("DirectoryStore survives running out of descriptors at any point", () => {
-  ok(sweep({ errno: ERRNO.EMFILE, kind: "open", times: Infinity }) >= 4);
+  ok(sweep({ errno: ERRNO.EMFILE, kind: "open", times: Infinity }, 0, 1) >= 4);
 });

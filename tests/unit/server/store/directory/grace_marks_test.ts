@@ -427,11 +427,14 @@ Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark ca
   one.grant(1, "EX");
   one.release(1);
   for (const effect of ["none", "done"] as const) {
-    one.calls.fail({ errno: ERRNO.ENOSPC, kind: "write", from: 2, effect });
-    equal(one.refusal(effect === "none" ? 1 : 2, "EX", GRACED), "STORE_UNAVAILABLE");
-    one.calls.heal();
-    one.check();
-    deepEqual(markSummaries(bench), [], effect);
+    // EX writes its mark with the token, and PW after it.
+    for (const [mode, from] of [["EX", 1], ["PW", 2]] as const) {
+      one.calls.fail({ errno: ERRNO.ENOSPC, kind: "write", from, effect });
+      equal(one.refusal(from + (effect === "none" ? 0 : 2), mode, GRACED), "STORE_UNAVAILABLE");
+      one.calls.heal();
+      one.check();
+      deepEqual(markSummaries(bench), [], effect);
+    }
   }
   other.grant(1, "EX");
 });

@@ -27,6 +27,7 @@ import {
 } from "../../../../../server/store/directory/lock_files.ts";
 import { NOTE_TEXT_AT } from "../../../../../server/store/directory/notes.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
+import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
 import { ANY_NAME } from "../../../../support/any_text.ts";
 
@@ -160,22 +161,35 @@ Deno.test("[P-59] a lock file can be removed again after its value is cleared", 
   }
 });
 
+/** Makes the creation of a file fail while the directory has `most` lock files. */
+function limitFiles(
+  bench: StoreBench,
+  { calls }: BenchDaemon,
+  most: number,
+  errno: number = ERRNO.ENOSPC,
+): void {
+  calls.open = (path, mode) =>
+    mode !== "existing" && bench.lockFiles().length >= most
+      ? -errno
+      : FaultyFiles.prototype.open.call(calls, path, mode);
+}
+
 Deno.test("idle files are evicted when inodes run out", () => {
   using bench = new StoreBench();
   const daemon = bench.daemon();
   for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
   daemon.release(1);
   daemon.release(2);
-  // The first open finds no file, and the second fails to create it.
-  daemon.calls.fail({ kind: "open", from: 2, errno: ERRNO.ENOSPC });
+  limitFiles(bench, daemon, 3);
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
-  daemon.calls.fail({ kind: "open", from: 2, errno: ERRNO.ENOSPC });
+  limitFiles(bench, daemon, 0);
   match(refusalText(daemon, (daemon.refusal(5, "EX", { name: "e" }), 5)), /^STORE_UNAVAILABLE: .*ENOSPC/);
   match(daemon.store.trouble ?? "", /could not be written: .*ENOSPC/);
-  daemon.calls.fail({ kind: "open", from: 2, errno: ERRNO.EROFS });
+  limitFiles(bench, daemon, 0, ERRNO.EROFS);
   daemon.refusal(6, "EX", { name: "e" });
   match(daemon.store.trouble ?? "", /could not be written: .*EROFS/);
+  limitFiles(bench, daemon, Infinity);
   daemon.grant(7, "EX", { name: "e" });
   equal(daemon.store.trouble, undefined);
 });
@@ -186,8 +200,7 @@ Deno.test("idle files are evicted when disk space runs out", () => {
   for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
   daemon.release(1);
   daemon.release(2);
-  // The first call is for the ledger.
-  daemon.calls.fail({ kind: "write", from: 2, errno: ERRNO.ENOSPC });
+  daemon.calls.fail({ kind: "write", errno: ERRNO.ENOSPC });
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(bench.lockFiles(), ["c.lck", "d.lck"]);
 });
@@ -199,11 +212,11 @@ for (const options of [{}, { keepFiles: true }, { over: "nfs" }] as const) {
       const daemon = bench.daemon(options);
       daemon.grant(1, "CR");
       equal(daemon.store.trouble, undefined);
-      // By default the first call finds that there is no such file.
-      const from = kind === "open" && Object.keys(options).length === 0 ? 2 : 1;
-      daemon.calls.fail({ kind, from, times: Infinity, errno: ERRNO.ENOSPC });
+      if (kind === "open") limitFiles(bench, daemon, 0);
+      else daemon.calls.fail({ kind, times: Infinity, errno: ERRNO.ENOSPC });
       equal(daemon.refusal(2, "EX", { name: "new" }), "STORE_UNAVAILABLE");
       daemon.calls.heal();
+      limitFiles(bench, daemon, Infinity);
       daemon.grant(3, "CR");
       match(daemon.store.trouble ?? "", /was refused.* its file could not be/, kind);
       daemon.grant(4, "EX", { name: "new" });
@@ -276,9 +289,10 @@ Deno.test("[P-29] LIMIT when the process has no descriptor left, and idle files 
   const daemon = bench.daemon();
   for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
   daemon.release(2);
-  daemon.calls.fail({ errno: 24, kind: "open", times: 1 });
+  limitFiles(bench, daemon, 3, ERRNO.EMFILE);
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(bench.lockFiles(), ["a.lck", "c.lck", "d.lck"]);
+  limitFiles(bench, daemon, Infinity);
   daemon.calls.fail({ errno: 24, kind: "open", times: Infinity });
   equal(daemon.refusal(5, "EX", { name: "e" }), "LIMIT");
   match(refusalText(daemon, 5), /too many open files \(EMFILE\)/);

@@ -24,6 +24,7 @@ class SlowCalls implements DirectCalls {
   write = () => this.#asked("write");
   sync = () => this.#asked("sync");
   status = () => this.#asked("status");
+  statusAt = () => this.#asked("status");
   links = () => this.#asked("links");
   linksAt = (fd: number, path: string) => this.#asked(`linksAt ${fd} ${path}`);
   unlink = () => this.#asked("unlink");
