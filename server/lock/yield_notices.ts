@@ -26,7 +26,9 @@ export class YieldNotices {
   readonly #epochMs: () => number;
   readonly #isLocal: (lock: LockRequest) => boolean;
 
-  /** `epochMs` returns the Unix time at monotonic zero. `isLocal` selects the locks that this daemon serves. */
+  /**
+   * `epochMs` returns the Unix time at monotonic zero. `isLocal` selects the locks that this daemon serves.
+   */
   constructor(emit: EffectSink, epochMs: () => number, isLocal: (lock: LockRequest) => boolean = () => true) {
     this.#emit = emit;
     this.#epochMs = epochMs;

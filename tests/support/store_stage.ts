@@ -206,8 +206,14 @@ export class EtcdStage extends StoreStage {
     this.stores[0]?.watch((happening) => this.happenings.push(happening));
   }
 
+  override tick(): void {
+    super.tick();
+    for (const store of this.stores) store.checkInvariants();
+  }
+
   async settle(): Promise<void> {
     for (let written = -1;;) {
+      for (const store of this.stores) store.checkInvariants();
       await Promise.all(this.stores.map((store) => store.settled()));
       const newest = Math.max(...this.stores.map((store) => store.writtenRevision));
       await Promise.all(this.stores.map((store) => store.reached(newest)));

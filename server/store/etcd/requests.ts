@@ -1,34 +1,29 @@
 /**
- * The state of this daemon's own sessions and requests, the responses built from that state, and the order in
- * which requests are sent to etcd. Cluster-wide state is in `mirror.ts`.
+ * This daemon's own sessions, requests and conversions, and their states. They share a file because they
+ * refer to each other. Cluster-wide state is in `mirror.ts`.
  *
  * ```text
- *   PENDING ─▶ WAITING ──▶ HELD ──▶ ENDED
- *     │  └──────────────────▲ │
- *     └──────────┴────────────┴───▶ ENDED
+ *   unsent ─▶ sent ─▶ queued or locked ─▶ held ─▶ release-queued ─▶ kept ─▶ releasing ─▶ ended
+ *     │        │            │              ▲
+ *     └────────┴────────────┴─▶ withdrawing ─▶ refused ─▶ ended
  * ```
  *
- * - PENDING: the acquire transaction is in flight, or queued behind others on the same names.
- * - WAITING: the wait keys exist in etcd.
- * - HELD: the lock keys exist in etcd, and the grant has been sent to the client.
- * - ENDED: the client has been notified if necessary. Any leftover keys are in the session's `staleKeys`.
+ * Most requests skip some states. {@link TRANSITIONS} has the exact rules.
  *
  * @module
  */
-import type { ErrorCode, Fault } from "../../../client/protocol/codes.ts";
-import type { ClientProfile, Fenced, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
+import type { Fault } from "../../../client/protocol/codes.ts";
+import type { ClientProfile, ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
+import { AssertionError } from "../../runtime/assert.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
-import { type LockTableLimits, refuseQueues, refuseWaits, termsOf, wallTime } from "../../lock/responses.ts";
-import type { Acquire, Command, Effect, Granted, Refused, SessionId } from "../../lock/commands.ts";
-import { compatible, covers } from "../../lock/mode.ts";
-import { modeAt, publicGrants, sortNames } from "../../lock/paths.ts";
-import { publicName } from "../../lock/slots.ts";
+import type { Acquire, Command, Effect, SessionId } from "../../lock/commands.ts";
+import { covers } from "../../lock/mode.ts";
+import { sortNames } from "../../lock/paths.ts";
 import type { SessionTerms } from "../store.ts";
-import { CallLimiter, OrderedMap, SESSION_CALLS_MAX } from "./background.ts";
-import { type EtcdFault, TRANSACTION_LIMITS } from "./calls.ts";
+import { CallLimiter, SESSION_CALLS_MAX } from "./background.ts";
 import { requestId, type SessionValue } from "./entries.ts";
-import type { Mirror } from "./mirror.ts";
+import type { SendTicket } from "./send_order.ts";
 
 /** Fraction of the lease reserved for clock drift and for the delay in notifying a holder. */
 const LEASE_MARGIN = 0.05;
@@ -68,8 +63,8 @@ export class EtcdSession {
   readonly requests = new Map<number, LocalRequest>();
   /** The total number of names in `requests`. */
   names = 0;
-  /** Requests that were refused but not yet withdrawn from etcd. They only count towards limits. */
-  readonly refused = new Set<LocalRequest>();
+  /** The number of `requests` in the "refused" state. They only count towards limits. */
+  refusedCount = 0;
   /** The highest acquire id seen. */
   highestId = 0;
   /**
@@ -77,36 +72,12 @@ export class EtcdSession {
    * reached etcd.
    */
   readonly restoredIds = new Set<number>();
-  /** Keys to delete as soon as etcd is reachable. */
-  readonly staleKeys = new Set<string>();
-  /** Deletes `staleKeys`. */
-  deleteStaleKeys: (() => Promise<void>) | undefined;
-  /** The keys of the session's loss notes, oldest first. */
-  readonly notes: string[] = [];
   /** Resolves when all tasks started so far have finished. */
   pending: Promise<void> = Promise.resolve();
   /** Set by `EtcdSessions.end`. Resolves when the session has been removed from etcd. */
   ended: Promise<Fault | undefined> | undefined;
-  /** Serializes the responses to reads that no longer wait for etcd. */
-  reading: Promise<void> = Promise.resolve();
-  /** Resolves when each `releaseAll` so far has released its locks. */
-  releasingAll: Promise<void> = Promise.resolve();
-  /** Commands awaiting a response, excluding those that are waiting for a lock. */
-  readonly unanswered = new Set<Reply | LocalRequest>();
-  /** Converts queued behind earlier commands on the same lock, indexed by request id and by lock id. */
-  readonly queuedConverts = { byId: new Map<number, Set<Reply>>(), byLock: new Map<number, Set<Reply>>() };
   /** Conversions in progress, by the id of the convert request. */
   readonly converting = new Map<number, LocalConversion>();
-  /** Set while backpressure applies to the client. Resolves when `unanswered` is empty. */
-  backlog: PromiseWithResolvers<void> | undefined;
-  /** Resolves when the deferred {@link end} runs. No client input is read until then. */
-  deferred: Promise<void> | undefined;
-  /** Set while the client's request to end the session waits for earlier commands. Ends the session. */
-  end: (() => void) | undefined;
-  /** Waits with a promotion in progress. */
-  readonly promoting = new Set<string>();
-  /** A counter that makes conversion keys unique within an epoch. */
-  conversions = 0;
   /** Acquires have their own limit, so that the session's renewals and releases do not wait behind them. */
   readonly acquireCalls = new CallLimiter(SESSION_CALLS_MAX);
   readonly otherCalls = new CallLimiter(SESSION_CALLS_MAX);
@@ -132,8 +103,8 @@ export class EtcdSession {
   /** Counts the names that requests with ids below `before` are waiting for, or may soon wait for. */
   countWaits(before: number): number {
     let count = 0;
-    for (const { id, state, places, conversion } of this.requests.values()) {
-      if (id < before && (state === "waiting" || state === "pending")) count += places.length;
+    for (const { id, isHeld, places, conversion } of this.requests.values()) {
+      if (id < before && !isHeld) count += places.length;
       if (conversion && conversion.request < before) count++;
     }
     return count;
@@ -149,10 +120,61 @@ export interface LocalEntry {
   value: ValueBlock | undefined;
 }
 
+/** How far an acquire has got in etcd. */
+export type Progress =
+  /** Behind other transactions of this daemon. No key exists. */
+  | { readonly is: "unsent" }
+  /** The transaction has been sent, so any of the request's keys may exist. */
+  | { readonly is: "sent" }
+  /** The wait keys were written at revision `created`. */
+  | { readonly is: "queued"; readonly created: number }
+  /** The lock keys exist, but the grant cannot be delivered until the session's lease is renewed. */
+  | { readonly is: "locked" };
+
+/** The state of a request. */
+export type RequestState =
+  | Progress
+  /**
+   * The client gets `refusal` once the keys are deleted. If etcd granted the request first, the grant is
+   * delivered when `acceptsGrant` is set, and released otherwise.
+   */
+  | {
+    readonly is: "withdrawing";
+    readonly progress: Progress;
+    readonly refusal: Effect;
+    readonly acceptsGrant: boolean;
+  }
+  /** The withdrawal continues, but etcd was slow, so the client already has its refusal. */
+  | { readonly is: "refused"; readonly progress: Progress; readonly refusal: Effect }
+  /** The client has been sent the grant. */
+  | { readonly is: "held" }
+  /** A release or cancel has arrived, and waits for earlier commands on the lock. */
+  | { readonly is: "release-queued" }
+  /** The client has released the lock, which stays in force until its minimum hold expires. */
+  | { readonly is: "kept" }
+  /** The keys are being deleted. Another session may acquire the names before etcd responds. */
+  | { readonly is: "releasing" }
+  /** Removed from its session. `cleanup.ts` deletes any leftover keys. */
+  | { readonly is: "ended" };
+
+/** The states that can follow each state. */
+const TRANSITIONS: Readonly<Record<RequestState["is"], readonly RequestState["is"][]>> = {
+  "unsent": ["sent", "queued", "locked", "withdrawing", "ended"],
+  "sent": ["queued", "locked", "held", "withdrawing", "ended"],
+  "queued": ["held", "withdrawing", "ended"],
+  "locked": ["held", "withdrawing", "ended"],
+  "withdrawing": ["withdrawing", "refused", "held", "ended"],
+  "refused": ["refused", "ended"],
+  "held": ["release-queued", "kept", "releasing", "ended"],
+  "release-queued": ["kept", "releasing", "ended"],
+  "kept": ["releasing", "ended"],
+  "releasing": ["ended"],
+  "ended": [],
+};
+
 /** One acquire of a session of this daemon. */
 export class LocalRequest implements Timed {
-  /** See the diagram above. */
-  state: "pending" | "waiting" | "held" | "ended" = "pending";
+  #state: RequestState;
   mode: Mode;
   /** The requested names, sorted. Once the request is granted, the names or slots that it holds. */
   places: readonly LocalEntry[] = [];
@@ -162,6 +184,7 @@ export class LocalRequest implements Timed {
   dueMs = Infinity;
   heapIndex = -1;
   readonly arrivedMs: number;
+  /** Monotonic time of the grant. */
   sinceMs = 0;
   /** Monotonic time at which the lock expires. */
   endsMs = Infinity;
@@ -169,36 +192,87 @@ export class LocalRequest implements Timed {
   #conversion: LocalConversion | undefined = undefined;
   /** The value set by the holder, for as long as the holder can still overwrite it. */
   openValue: string | undefined = undefined;
-  /** Set while the request is queued in the {@link SendOrder}. */
+  /** Set while the request is queued in the `SendOrder`. */
   sending: SendTicket | undefined = undefined;
-  /** Whether this daemon has sent the acquire transaction. */
-  wasSent = false;
-  /** Whether the response to the acquire has been sent. */
-  isAnswered = false;
-  /** Whether the lock was released, but stays in force until its minimum hold expires. */
-  isKept = false;
-  /** Whether a release or cancel has arrived. That command may still be queued or in flight. */
-  isReleaseRequested = false;
-  /** Set during a release or withdrawal, when cluster events for the request are ignored. */
-  isLeaving = false;
-  /** Whether a `releaseAll` in progress includes this lock. */
-  isReleasedWithAll = false;
-  /** The response to send if etcd does not confirm the withdrawal in time. */
-  refusal: Effect | undefined = undefined;
-  /** The create revision of the wait keys, or 0 if the request has not been queued in etcd. */
-  waitCreated = 0;
   /** Resolves when all commands queued for this request have finished. */
   pending: Promise<void> = Promise.resolve();
 
-  constructor(readonly session: EtcdSession, readonly wanted: Acquire, now: number) {
+  constructor(readonly session: EtcdSession, readonly wanted: Acquire, now: number, state: RequestState) {
+    this.#state = state;
     this.mode = wanted.mode;
     this.key = requestId(session.id, wanted.request, wanted.slots);
     this.arrivedMs = now;
     this.ttlMs = wanted.ttlMs ?? Infinity;
-    const names = sortNames(wanted);
-    this.setNames(names);
-    session.requests.set(this.id, this);
-    session.names += names.length;
+    this.setNames(sortNames(wanted));
+  }
+
+  get state(): RequestState {
+    return this.#state;
+  }
+
+  /** Changes the state. Only `RequestTable` may enter "held", "refused" and "ended", which it counts. */
+  enter(next: RequestState): void {
+    assertTransition(this.#state, next);
+    this.#state = next;
+  }
+
+  /** Records progress in etcd, which continues during a withdrawal until the transaction completes. */
+  advance(progress: Progress): void {
+    const state = this.#state;
+    if (!("progress" in state)) return this.enter(progress);
+    assertTransition(state.progress, progress);
+    this.enter({ ...state, progress });
+  }
+
+  /** How far the acquire has got in etcd. Undefined once the request has been granted or has ended. */
+  get progress(): Progress | undefined {
+    const state = this.#state;
+    switch (state.is) {
+      case "unsent":
+      case "sent":
+      case "queued":
+      case "locked":
+        return state;
+      case "withdrawing":
+      case "refused":
+        return state.progress;
+      default:
+        return undefined;
+    }
+  }
+
+  /** Whether etcd has yet to report the outcome of the acquire. */
+  get isPending(): boolean {
+    return this.progress?.is === "unsent" || this.progress?.is === "sent";
+  }
+
+  /** Whether the request has keys in etcd, and is waiting for its grant. */
+  get isWaiting(): boolean {
+    return this.#state.is === "queued" || this.#state.is === "locked";
+  }
+
+  /** Whether the request has been granted and has not ended, even if its release has begun. */
+  get isHeld(): boolean {
+    return !this.progress && !this.isEnded;
+  }
+
+  get isKept(): boolean {
+    return this.#state.is === "kept";
+  }
+
+  get isEnded(): boolean {
+    return this.#state.is === "ended";
+  }
+
+  /** Whether this daemon is deleting the request's keys, and therefore ignores cluster events for it. */
+  get isLeaving(): boolean {
+    const { is } = this.#state;
+    return is === "withdrawing" || is === "refused" || is === "releasing";
+  }
+
+  /** Whether the client has yet to get the response to the acquire. */
+  get needsResponse(): boolean {
+    return this.progress !== undefined && this.#state.is !== "refused";
   }
 
   /** Replaces the request's entries with new entries that have no token yet. */
@@ -213,7 +287,7 @@ export class LocalRequest implements Timed {
 
   /** Whether the client is waiting for a response to the acquire or to a conversion. */
   get isAwaited(): boolean {
-    return !this.isAnswered || this.conversion?.reply.isSent === false;
+    return this.needsResponse || this.conversion?.reply.isSent === false;
   }
 
   get conversion(): LocalConversion | undefined {
@@ -225,7 +299,7 @@ export class LocalRequest implements Timed {
     const { converting } = this.session;
     const before = this.#conversion;
     if (before && converting.get(before.request) === before) converting.delete(before.request);
-    if (conversion && this.state !== "ended") converting.set(conversion.request, conversion);
+    if (conversion && !this.isEnded) converting.set(conversion.request, conversion);
     this.#conversion = conversion;
   }
 
@@ -233,14 +307,9 @@ export class LocalRequest implements Timed {
     return this.wanted.request;
   }
 
-  /** Whether a release is in progress. Another session may acquire the names before etcd responds. */
-  get isReleasing(): boolean {
-    return this.state === "held" && (this.isReleaseRequested || this.isLeaving);
-  }
-
   /** Whether the request may have reached etcd. If not, its withdrawal need not delay other requests. */
   get mayHaveKeys(): boolean {
-    return this.wasSent || this.state !== "pending";
+    return this.progress?.is !== "unsent";
   }
 
   /** The mode last reported to the client. The key in etcd may still have a stronger mode. */
@@ -274,6 +343,10 @@ export class LocalRequest implements Timed {
   }
 }
 
+function assertTransition({ is: from }: RequestState, { is: to }: RequestState): void {
+  if (!TRANSITIONS[from].includes(to)) throw new AssertionError(`a request never goes from ${from} to ${to}`);
+}
+
 /** Tracks a command until its response is sent. */
 export interface Reply extends Timed, Command {
   /** The session object that issued the command. Moving to another daemon and back creates a new object. */
@@ -286,228 +359,53 @@ export interface Reply extends Timed, Command {
   readonly arrivedMs: number;
   isSent: boolean;
   /** Whether the command's task is unfinished. It can stay queued long after the command has timed out. */
-  hasTask?: boolean;
+  hasTask: boolean;
 }
 
-/** A conversion in progress. */
-export interface LocalConversion extends Timed {
-  readonly lock: LocalRequest;
-  /** The id of the convert request. */
-  readonly request: number;
+/** The state of a conversion. Its client may get a response in any state, if etcd is slow. */
+export type ConversionState =
+  /** The transaction is in flight, or is about to be. */
+  | { readonly is: "sent" }
+  /** The conversion key exists in etcd. */
+  | { readonly is: "queued" }
+  /** `refusal` is sent if etcd does not confirm the withdrawal in time. */
+  | { readonly is: "withdrawing"; readonly progress: "sent" | "queued"; readonly refusal: Effect };
+
+/** A conversion in progress. Only `conversions.ts` changes its state. */
+export class LocalConversion implements Timed {
+  state: ConversionState = { is: "sent" };
+  dueMs = Infinity;
+  heapIndex = -1;
   readonly mode: Mode;
   readonly waitMs: number;
   /** Monotonic time at which the wait times out. */
   readonly waitEndsMs: number;
-  readonly reply: Reply;
   /** The conversion key in etcd. */
   readonly key: string;
-  /** Whether etcd has confirmed that the conversion is queued. */
-  isWaiting: boolean;
-  /** Whether the conversion is being withdrawn. */
-  isLeaving: boolean;
-  /** The response to send if etcd does not confirm the withdrawal in time. */
-  refusal: Effect | undefined;
-}
 
-/** Builds an error response. */
-export function refused({ session, request }: Command, code: ErrorCode, message: string): Refused {
-  return { type: "refused", session, request, code, message };
-}
-
-/** Builds the response to a command on a lock that the session does not hold. */
-export function notHeld(command: Command, what: string): Refused {
-  return refused(command, "NOT_HELD", `Cannot ${what}: this session does not hold it.`);
-}
-
-/** Builds the response to a command that etcd rejected or did not respond to. */
-export function unavailable(command: Command, what: string, fault?: EtcdFault): Refused {
-  const why = fault?.reason === "no-space"
-    ? "etcd's database is full"
-    : fault?.message ?? "etcd is not responding";
-  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}.`);
-}
-
-/** Builds the response to an acquire whose transaction exceeds one of etcd's limits. */
-export function tooLarge(command: Command, what: string, { message }: EtcdFault): Refused {
-  const flags = Object.entries(TRANSACTION_LIMITS).map(([flag, value]) => `--${flag}=${value}`).join(" ");
-  const advice = `Request fewer names or slots at once, or start etcd with ${flags}`;
-  return refused(
-    command,
-    "LIMIT",
-    `Cannot ${what}: the request is too large for etcd (${message}). ${advice}.`,
-  );
-}
-
-/** Builds the response to a command that timed out although etcd is responding to other calls. */
-export function storeBusy(command: Command, what: string): Refused {
-  const why = "etcd is slow or overloaded. Retry later";
-  return refused(command, "STORE_UNAVAILABLE", `Cannot ${what}: ${why}.`);
-}
-
-/** Builds the response to a granted acquire. `epochMs` is the wall clock at monotonic zero. */
-export function granted(request: LocalRequest, epochMs: number): Granted {
-  const { session, id, reportedMode: mode, places, endsMs, wanted, sinceMs } = request;
-  const expires = wallTime(endsMs, epochMs);
-  const fenced = places.map(({ name, token, value }) => {
-    return { ...publicName(name, wanted), token, ...(value ? { value } : {}) };
-  });
-  return {
-    type: "granted",
-    session: session.id,
-    request: id,
-    mode,
-    fenced: fenced as unknown as readonly [Fenced, ...Fenced[]],
-    ...(expires === undefined ? {} : { expires }),
-    ...termsOf(wanted, epochMs + sinceMs),
-  };
-}
-
-/** Describes a lock for its own client. */
-export function heldLock(request: LocalRequest, epochMs: number): HeldLock {
-  const { id, reportedMode: mode, place, places, endsMs, wanted, sinceMs } = request;
-  const expires = wallTime(endsMs, epochMs);
-  const all = publicGrants(places.map(({ name, token }) => ({ ...publicName(name, wanted), token })));
-  return {
-    lock: id,
-    ...publicName(place.name, wanted),
-    mode,
-    token: place.token,
-    ...(expires === undefined ? {} : { expires }),
-    ...(all ? { all } : {}),
-    ...termsOf(wanted, epochMs + sinceMs),
-  };
-}
-
-/**
- * Returns a fault if waiting for `count` more names would exceed the session's wait limit, or the queue
- * limits of `names`. Pending requests with ids below `request` count as waiting.
- */
-export function refuseWait(
-  session: EtcdSession,
-  { names, count, request }: {
-    readonly names: readonly string[];
-    readonly count: number;
-    readonly request: number;
-  },
-  { mirror, limits }: {
-    readonly mirror: Mirror;
-    readonly limits: LockTableLimits;
-  },
-): Fault | undefined {
-  // Counting takes linear time, so skip it for sessions that cannot be at the limit.
-  const hasMany = session.names + session.requests.size >= limits.waitersPerSessionMax;
-  const waiting = hasMany ? session.countWaits(request) : 0;
-  const account = mirror.sessions.get(session.id)?.locks.account ?? session.account;
-  return refuseWaits({ waiting }, { subject: "Cannot wait", limits, names: count }) ??
-    refuseQueues(names.flatMap((name) => mirror.resources.get(name) ?? []), account, limits);
-}
-
-/** A conversion with a shorter timeout may not have time to be queued in etcd and then promoted. */
-const CHECKED_WAIT_MS_MIN = 1_000;
-
-/**
- * Whether a conversion that overtakes waiters could deadlock with another wait of the same owner. Such a
- * conversion must be queued in etcd first, because deadlock detection runs only when a wait starts. With a
- * short timeout, only the owner's existing waits are considered, not later ones that could reach etcd first.
- */
-export function mayDeadlock(lock: LocalRequest, waitMs: number): boolean {
-  const { session, wanted: { owner } } = lock;
-  if (owner === undefined) return false;
-  return waitMs >= CHECKED_WAIT_MS_MIN || session.requests.values().some((other) => {
-    return other !== lock && other.wanted.owner === owner && (other.state !== "held" || other.conversion);
-  });
-}
-
-/** Returns a session's converts that are awaiting a response. */
-export function convertsOf(session: EtcdSession | undefined): Reply[] {
-  if (!session) return [];
-  const begun = session.converting.values().map(({ reply }) => reply).filter(({ isSent }) => !isSent);
-  return [...begun, ...queuedConvertsOf(session)];
-}
-
-/** Returns a session's converts that have not started yet. */
-export function queuedConvertsOf({ queuedConverts }: EtcdSession): Reply[] {
-  return [...queuedConverts.byId.values().flatMap((replies) => replies)];
-}
-
-/** A transaction in the {@link SendOrder}, either in flight or queued. */
-export interface SendTicket {
-  readonly names: readonly string[];
-  /** Later transactions whose mode conflicts with this mode must wait. */
-  readonly mode: Mode;
-  /** The paths of a path lock. Their ancestor directories use intention modes, which can be shared. */
-  readonly paths?: readonly string[] | undefined;
-}
-
-/** The transactions for one name and mode, in arrival order. */
-interface ModeQueue {
-  /** Maps each transaction to its sequence number. */
-  readonly all: OrderedMap<SendTicket, number>;
-  /** Wake-up callbacks of the transactions blocked on this name, by sequence number. */
-  readonly waiting: OrderedMap<number, () => void>;
-}
-
-/**
- * Orders this daemon's transactions per name. An acquire is sent only after all earlier conflicting
- * transactions have completed. Otherwise it could reach etcd ahead of an earlier acquire or release. Tens of
- * thousands may be queued, so only the oldest transaction of each mode is inspected.
- */
-export class SendOrder {
-  readonly #queues = new Map<string, Map<Mode, ModeQueue>>();
-  #count = 0;
-
-  /** Queues an acquire. Resolves when it may be sent, or returns undefined if it may be sent immediately. */
-  enter(sending: SendTicket): Promise<void> | undefined {
-    this.join(sending);
-    const lines = sending.names.flatMap((name) => {
-      const [queue, mode] = [this.#queues.get(name)!, modeAt(sending, name)];
-      return isFirst(queue, mode, this.#count) ? [] : [queue.get(mode)!];
-    });
-    let left = lines.length;
-    if (left === 0) return undefined;
-    return new Promise((resolve) => {
-      for (const { waiting } of lines) waiting.set(this.#count, () => --left === 0 && resolve());
-    });
+  constructor(
+    readonly lock: LocalRequest,
+    readonly reply: Reply,
+    terms: Pick<LocalConversion, "mode" | "waitMs" | "waitEndsMs" | "key">,
+  ) {
+    this.mode = terms.mode;
+    this.waitMs = terms.waitMs;
+    this.waitEndsMs = terms.waitEndsMs;
+    this.key = terms.key;
   }
 
-  /** Registers a transaction that is sent immediately, but that later acquires must wait for. */
-  join(sending: SendTicket): void {
-    this.#count++;
-    for (const name of sending.names) {
-      this.#queues.getOrInsertComputed(name, () => new Map())
-        .getOrInsertComputed(
-          modeAt(sending, name),
-          () => ({ all: new OrderedMap(), waiting: new OrderedMap() }),
-        )
-        .all.set(sending, this.#count);
-    }
+  /** The id of the convert request. */
+  get request(): number {
+    return this.reply.request;
   }
 
-  /** Removes a transaction and wakes those that it blocked. If it was still queued, it is woken too. */
-  leave(sending: SendTicket): void {
-    for (const name of sending.names) {
-      const [queue, ownMode] = [this.#queues.get(name), modeAt(sending, name)];
-      const own = queue?.get(ownMode);
-      const number = own?.all.get(sending);
-      if (!queue || !own || number === undefined) continue;
-      own.all.delete(sending);
-      own.waiting.get(number)?.();
-      own.waiting.delete(number);
-      if (own.all.size === 0) queue.delete(ownMode);
-      if (queue.size === 0) this.#queues.delete(name);
-      for (const [mode, { waiting }] of queue) {
-        while (waiting.size > 0 && isFirst(queue, mode, waiting.firstKey)) {
-          waiting.get(waiting.firstKey)!();
-          waiting.delete(waiting.firstKey);
-        }
-      }
-    }
+  /** How far the conversion has got in etcd. */
+  get progress(): "sent" | "queued" {
+    return this.state.is === "withdrawing" ? this.state.progress : this.state.is;
   }
-}
 
-/** Whether no transaction with a lower sequence number conflicts with `mode`. */
-function isFirst(queue: ReadonlyMap<Mode, ModeQueue>, mode: Mode, number: number): boolean {
-  return queue.entries().every(([other, { all }]) =>
-    compatible(mode, other) || all.get(all.firstKey)! >= number
-  );
+  /** Whether the conversion is being removed, by itself or with its lock. */
+  get isLeaving(): boolean {
+    return this.state.is === "withdrawing" || this.lock.isLeaving;
+  }
 }

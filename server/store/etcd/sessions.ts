@@ -344,7 +344,7 @@ export class EtcdSessions {
   async execute(
     session: EtcdSession,
     build: (guard: Guard, isRetry: boolean) => Transaction | undefined,
-    { fences = false, isNew = false, needsRoom: waitsForSpace = false } = {},
+    { fences = false, isNew = false, waitsForSpace = false } = {},
   ): Promise<Outcome | undefined> {
     let isRepeated = false;
     let sentEpoch = 0;
@@ -674,7 +674,9 @@ export class EtcdSessions {
       if (stage !== "active" && stage !== "suspended") continue;
       const dueMs = validUntilMs + (stage === "suspended" ? session.terms.leaseMs : 0);
       if (now < dueMs) this.#checkDueMs = Math.min(this.#checkDueMs, dueMs);
-      else if (session.requests.values().some(({ state }) => state === "waiting")) this.abandon(session, now);
+      else if (session.requests.values().some(({ progress, isPending }) => progress && !isPending)) {
+        this.abandon(session, now);
+      }
     }
   }
 

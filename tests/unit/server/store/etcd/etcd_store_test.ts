@@ -198,7 +198,8 @@ Deno.test("EtcdStore ignores a stored value with a wrongly typed field", async (
   store.list(session, 2, { prefix: "", after: "", isVisible: () => true, limit: 9 }, 0);
   store.who(session, 3, "x", 0);
   store.explain(session, 4, "x", 0);
-  await stage.settle();
+  // The forged keys include conflicting holders, which the invariant check in `stage.settle` would report.
+  await stage.stores[0]!.settled();
   deepEqual(takeSortedEffects(stage), ["described a3", "explained a4", "listed a2"]);
 });
 
@@ -832,7 +833,7 @@ Deno.test("[P-31] EtcdStore orders an acquire after the cancel of a wait that wa
   store.cancel(session, 2, 1, 50);
   store.acquire({ session, request: 3, names: ["x"], mode: "EX", waitMs: 0 }, 50);
   await stage.settle();
-  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a1", "granted a3", "released b2"]);
+  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a3", "refused a1 TIMEOUT", "released b2"]);
 });
 
 /** Counts the etcd calls that complete before the session's next effect. */

@@ -4,7 +4,7 @@ import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../../server/lock/mode.ts";
 import type { Comparison } from "../../../../../server/store/etcd/calls.ts";
 import { Layout } from "../../../../../server/store/etcd/entries.ts";
-import { SendOrder, type SendTicket } from "../../../../../server/store/etcd/requests.ts";
+import { SendOrder, type SendTicket } from "../../../../../server/store/etcd/send_order.ts";
 
 const LAYOUT = new Layout("t/");
 
@@ -158,7 +158,7 @@ Deno.test("[P-86] SendOrder does linear work for a long queue", () => {
 Deno.test("[P-86] SendOrder does not leak memory on a name that is always busy", async () => {
   // Run in a subprocess that can force garbage collection.
   const program = `
-    import { SendOrder } from "${import.meta.resolve("../../../../../server/store/etcd/requests.ts")}";
+    import { SendOrder } from "${import.meta.resolve("../../../../../server/store/etcd/send_order.ts")}";
     const order = new SendOrder();
     const used = () => (gc(), gc(), Deno.memoryUsage().heapUsed);
     for (const _ of [1, 2]) order.enter({ names: ["x"], mode: "EX" });
