@@ -22,10 +22,9 @@ import type {
   NameState,
   Party,
   PartyRef,
-  ValueBlock,
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import { clientText, textFault } from "../../client/protocol/text.ts";
+import { clientText } from "../../client/protocol/text.ts";
 import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
 import { take } from "../runtime/portable.ts";
 import type { Claims } from "./claims.ts";
@@ -315,7 +314,7 @@ export function partyOf(
   };
 }
 
-/** Returns a lock's minimum hold and period as clients see them. `sinceWallMs` is the time of the grant. */
+/** Returns a lock's minimum hold as clients see it. `sinceWallMs` is the time of the grant. */
 export function termsOf(
   { atLeastMs }: Pick<Acquire, "atLeastMs">,
   sinceWallMs: number,
@@ -344,7 +343,6 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
-const COMPLETION_RECORD = /^(?:due (\S+Z), )?done (\S+Z) by (.*)$/s;
 
 /** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
 export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {

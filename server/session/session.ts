@@ -266,7 +266,7 @@ export class Session implements Timed {
   }
 
   #toAcquire(request: Checked<"acquire">): Acquire {
-    const { id, names, tree, wait, ttl, maxHold, atLeast, every } = request;
+    const { id, names, tree, wait, ttl, maxHold, atLeast } = request;
     const { slots, any, take = slots === undefined ? any : 1 } = request;
     const { mode, owner, reason, labels, yield: yieldNotice } = request;
     return {

@@ -42,7 +42,7 @@ const REPAIR_INTERVAL_MS = 1_000;
 const CLEANUP_INTERVAL_MS = 5_000;
 /** Requests copied per batch during compaction, and the delay between batches. */
 const COPY_BATCH_SIZE = 256;
-const COPY_INTERVAL_MS = 1;
+const COPY_INTERVAL_MS = 8;
 
 /** A session of this daemon. */
 interface OwnSession {
@@ -95,7 +95,7 @@ export class SavedSessions {
   /** A health warning while the journal cannot be written. */
   get trouble(): string | undefined {
     if (this.#repair.dueMs === Infinity) return undefined;
-    return "The journal cannot be written, so new locks would not survive a restart. See store.journal_write_failed in the log.";
+    return "The journal cannot be written, so locks would not survive a restart. See store.journal_write_failed in the log.";
   }
 
   /** Tracks a session if it has a grace period. */
@@ -156,7 +156,7 @@ export class SavedSessions {
   }
 
   /**
-   * Writes all pending changes. A failure is logged, and means that new locks will not survive this daemon.
+   * Writes all pending changes. A failure is logged, and means that locks will not survive this daemon.
    */
   commit(): void {
     const { clock, journals, timers } = this.#options;
@@ -176,12 +176,12 @@ export class SavedSessions {
     this.#epochMs = epochMs;
     const entries: Entry[] = this.#ended.splice(0).map((id) => [id, null]);
     for (const request of this.#changed) {
- request.isDirty = false;
- this.#serialize(request, entries);
-}
+      request.isDirty = false;
+      this.#serialize(request, entries);
+    }
     this.#changed = [];
     if (dueMs !== Infinity) {
-      // Keep the old journal's records accurate until it can be replaced.
+      // A void journal still tracks the changes that it misses, until it can be replaced.
       this.#write(() => journals.append(entries), dueMs);
       if (now < dueMs && !hasClockStepped) return;
     }
@@ -289,7 +289,7 @@ export class SavedSessions {
     this.commit();
     journals.onFailed = () => {};
     for (const task of [this.#repair, this.#copy, this.#nextTidy]) timers.set(task, Infinity);
-    journals.close(!isTaking && this.#snapshot().length === 0);
+    journals.close(!isTaking && this.#isEmpty());
   }
 
   #serialize(request: LockRequest, entries: Entry[]): void {
@@ -331,6 +331,13 @@ export class SavedSessions {
       this.#epochMs,
     );
     entries.push([id, request.id, { wanted, ...saved }]);
+  }
+
+  #isEmpty(): boolean {
+    for (const { graceMs, state } of this.#options.requests()) {
+      if (graceMs > 0 && state !== "admitting") return false;
+    }
+    return true;
   }
 
   /** Returns a snapshot of the current state. */

@@ -19,7 +19,6 @@ import type {
   HeldLock,
   LostLock,
   NameState,
-  ValueBlock,
 } from "../../client/protocol/messages.ts";
 import { stateOf } from "../lock/responses.ts";
 import type {

@@ -12,7 +12,6 @@ import type {
   Guarantee,
   HeldLock,
   LostLock,
-  ValueBlock,
 } from "../../client/protocol/messages.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";

@@ -6,7 +6,6 @@ import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
-import { RestPeer } from "../support/rest_peer.ts";
 import { rule } from "../support/stage.ts";
 
 rule("[P-100] a minimum hold keeps the name locked, and others see its deadline", async ({ connect }) => {

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { finishJob, startJob } from "../../../client/job.ts";
 import { connect } from "../../../client/mod.ts";
 import { COMMAND, REASON, RESULT } from "../../../server/api/compat/original.ts";

@@ -687,8 +687,6 @@ Deno.test("[P-90] [P-100] locks kept beyond their quota do not starve other clie
   equal(last(ear), "granted");
 });
 
-/** When an hourly job is due again, allowing for cron jitter. */
-const DUE_MS = 0.95 * HOUR_MS;
 
 const HANDOVER_GRACE_MS = 10_000;
 const LIMITS = {
