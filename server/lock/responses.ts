@@ -343,7 +343,6 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
-
 /** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
 export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {
   return stateOf(all.withSlots(name), name, limit, epochMs);

@@ -157,8 +157,6 @@ export abstract class FileClaims {
     });
   }
 
-
-
   /** Sets the source of information about other daemon runs. */
   set runs(runs: Runs) {
     this.marks.runs = runs;

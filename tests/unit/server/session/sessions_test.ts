@@ -687,7 +687,6 @@ Deno.test("[P-90] [P-100] locks kept beyond their quota do not starve other clie
   equal(last(ear), "granted");
 });
 
-
 const HANDOVER_GRACE_MS = 10_000;
 const LIMITS = {
   graceMsMax: 60_000,
