@@ -307,7 +307,7 @@ export class HttpLocks {
       replay: idempotencyKey === undefined ? undefined : scopedKey(caller, idempotencyKey),
       onEnd,
     });
-    entry.keepForRetry = (asked.command.atLeast ?? asked.command.every) !== undefined;
+    entry.keepForRetry = asked.command.atLeast !== undefined;
     if (entry.replay !== undefined) this.#idempotencyKeys.begin(entry.replay, digestOf(asked), entry);
     granted.then(({ fenced: [{ value }] }) => {
       entry.value = value;

@@ -365,7 +365,6 @@ Deno.test("the secret is revealed once and never appears when a session is print
 });
 
 const LEAST_MS = 60_000;
-const HOUR_MS = 3_600_000;
 
 for (
   const [title, terms] of [["", {}], [", also when another name stays taken", { atLeast: LEAST_MS }]] as const
