@@ -51,6 +51,8 @@ export class Checker {
   /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
   readonly revoked = new Set<number | string>();
   readonly crashesAtMs: number[] = [];
+  /** The hold that has set each value. */
+  readonly writers = new Map<string, Hold>();
   mayLoseValues = false;
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
@@ -119,11 +121,12 @@ export class Checker {
         `[I-2] ${id} got token ${token} after ${earlier?.hold.id} got ${earlier?.token}`,
       );
       grants.push({ hold, mode, token });
-      if (conflict(mode, "PW") && this.#values.has(name)) this.#checkValue(hold, name);
+      if (this.#values.has(name)) this.#checkValue(hold, name);
     }
   }
 
   valueSet(hold: Hold, value: number): void {
+    hold.changedAtMs = this.#world.nowMs;
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
   }
 
@@ -134,7 +137,15 @@ export class Checker {
   #checkValue({ id, lock }: Hold, name: string): void {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
-    const isCurrent = Number(value?.text ?? 0) >= confirmed;
+    const writer = this.writers.get(value?.text ?? "");
+    if (writer && value?.valid === false) {
+      const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);
+      this.#world.check(
+        mayHaveDied,
+        `[P-59] ${id} read an invalid value, but ${writer.id} has not lost its lock`,
+      );
+    }
+    const isCurrent = !conflict(lock.mode, "PW") || Number(value?.text ?? 0) >= confirmed;
     this.#world.check(isCurrent, `[P-59] ${id} read ${value?.text} from ${name} after ${confirmed} was set`);
   }
 
@@ -158,10 +169,16 @@ export class Checker {
   }
 
   #lost(hold: Hold): void {
-    const { id, lock, options: { maxHold, renew, ttl = Infinity } } = hold;
+    const { id, lock } = hold;
     this.#world.log(`${id}: ${lock.signal.reason}`);
-    const mayExpire = maxHold || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
-    this.#world.check(mayExpire || !this.#mustSurvive(hold), `[I-6] ${id}: ${lock.signal.reason}`);
+    this.#world.check(
+      this.#mayExpire(hold) || !this.#mustSurvive(hold),
+      `[I-6] ${id}: ${lock.signal.reason}`,
+    );
+  }
+
+  #mayExpire({ options: { maxHold, renew, ttl = Infinity } }: Hold): boolean {
+    return maxHold !== undefined || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
   }
 
   #mustSurvive(hold: Hold): boolean {

@@ -36,6 +36,9 @@ function readOptions() {
 const options = readOptions();
 const isSingle = options.seed !== undefined && !options.duration;
 
+// Stack traces are slow, and the replay of a failed seed has them.
+if (!isSingle) Error.stackTraceLimit = 0;
+
 function* seeds(): Generator<number> {
   if (!options.duration) return yield* isSingle ? [Number(options.seed)] : FIXED_SEEDS;
   let seed = Number(options.seed ?? Math.floor(Math.random() * 1e9));

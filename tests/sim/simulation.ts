@@ -103,18 +103,20 @@ class Simulation {
   async #injectFaults(endMs: number): Promise<void> {
     const [{ world }, cluster, checker, random] = [this, this.#cluster, this.#checker, this.#random];
     const isMild = checker.severity === "mild";
-    await world.sleep(random.below(2_000));
+    // Ambiguous transactions matter most in combination with other faults.
+    if (checker.severity === "severe" && random.oneIn(2)) cluster.etcd.flakyUntilMs = endMs;
+    await world.sleep(random.below(1_500));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
       const { name, inject } = random.pick(this.#faults);
       const [server, application] = [random.pick(cluster.servers), random.pick(this.#applications)];
       const ms = random.below(
-        isMild ? 1_500 : random.pick([300, 1_500, 1_500, 5_000, 5_000, 15_000, 60_000]),
+        isMild ? random.pick([100, 1_500]) : random.pick([300, 1_500, 1_500, 5_000, 5_000, 15_000, 60_000]),
       );
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
       checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
       inject({ cluster, server, application, random, untilMs });
-      await world.sleep(isMild ? ms + 2_500 : random.below(1_500));
+      await world.sleep(isMild ? ms + 1_500 : random.below(1_500));
     }
   }
 

@@ -178,7 +178,7 @@ export class Application {
       await this.#attempt(task, "lock", () => this.#useLock(task, true));
     }
     // Some holders outlast the current faults, and with them the leases that they depend on.
-    if (oneIn(4)) await this.#world.sleep(this.checker.faultsUntilMs - this.#world.nowMs + ms(3_000));
+    if (oneIn(10)) await this.#world.sleep(this.checker.faultsUntilMs - this.#world.nowMs + ms(3_000));
     await this.#release(task, () => hold.lock.release());
   }
 
@@ -217,6 +217,7 @@ export class Application {
     return await this.#attempt(task, `use ${id}`, async () => {
       if (isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") && this.#uses("value", 1)) {
         const value = this.#world.trace.length;
+        this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
       } else if (options.every) {
