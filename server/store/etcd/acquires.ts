@@ -21,7 +21,7 @@ import { mayHaveLiveWriter, type Mirror } from "./mirror.ts";
 import { MIRROR_WAIT_MS, type MirrorSync } from "./mirror_sync.ts";
 import type { Replies } from "./replies.ts";
 import type { RequestTable } from "./request_table.ts";
-import type { LocalRequest } from "./requests.ts";
+import type { LocalRequest, Progress } from "./requests.ts";
 import { type EtcdSessions, RESPONSE_TIMEOUT_MS } from "./sessions.ts";
 import { RESPONSE_SLACK_MS, type Timeouts } from "./timeouts.ts";
 import type { Guard, Transactions } from "./transactions.ts";
@@ -310,20 +310,25 @@ export class Acquires {
   ): void {
     const { state, progress } = request;
     assert(progress, "only a request that has not been granted is withdrawn");
-    if (state.is === "withdrawing" && !acceptsGrant) request.enter({ ...state, acceptsGrant });
+    // A cancel overrides a timeout or deadlock that the client has not been told about yet [P-31].
+    if (state.is === "withdrawing" && !acceptsGrant) request.enter({ ...state, refusal, acceptsGrant });
     if (request.isLeaving) return;
     request.enter({ is: "withdrawing", progress, refusal, acceptsGrant });
     this.#timeouts.setResponseDeadline(request);
-    void this.#requests.queue(request, () => this.#removeFromEtcd(request, refusal), {
+    void this.#requests.queue(request, () => this.#completeWithdrawal(request), {
       isOrdered: request.mayHaveKeys,
     });
   }
 
-  /** Completes a withdrawal, once the acquire transaction has completed. */
-  async #removeFromEtcd(request: LocalRequest, refusal: Effect): Promise<void> {
-    const { progress, session } = request;
-    if (!progress) return;
-    if (request.isPending) return this.#requests.refuse(request, refusal);
+  /** Runs once the acquire transaction has completed. */
+  async #completeWithdrawal(request: LocalRequest): Promise<void> {
+    if (request.progress && !request.isPending) await this.#removeFromEtcd(request, request.progress);
+    if ("refusal" in request.state) this.#requests.refuse(request, request.state.refusal);
+  }
+
+  /** Deletes the keys of a request that is being withdrawn, unless it accepts a grant that came first. */
+  async #removeFromEtcd(request: LocalRequest, progress: Progress): Promise<void> {
+    const { session } = request;
     const acceptsGrant = () => request.state.is === "withdrawing" && request.state.acceptsGrant;
     try {
       const grantedAt = progress.is === "queued" && await this.#deleteWait(request, progress.created);
@@ -337,7 +342,6 @@ export class Acquires {
       if (!(error instanceof EtcdFault)) throw error;
       this.#cleanup.deleteKeys(request);
     }
-    this.#requests.refuse(request, refusal);
   }
 
   /** Deletes a request's wait keys. If the wait was already granted, resolves to the grant's revision. */

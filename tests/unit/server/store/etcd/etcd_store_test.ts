@@ -833,7 +833,7 @@ Deno.test("[P-31] EtcdStore orders an acquire after the cancel of a wait that wa
   store.cancel(session, 2, 1, 50);
   store.acquire({ session, request: 3, names: ["x"], mode: "EX", waitMs: 0 }, 50);
   await stage.settle();
-  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a3", "refused a1 TIMEOUT", "released b2"]);
+  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a3", "refused a1 CANCELLED", "released b2"]);
 });
 
 /** Counts the etcd calls that complete before the session's next effect. */
