@@ -171,6 +171,7 @@ function findLedgerFault(files: FileCalls, path: string, wallMs: number): string
     close: files.close.bind(files),
     conflicting: files.conflicting.bind(files),
     status: files.status.bind(files),
+    statusAt: files.statusAt.bind(files),
     links: files.links.bind(files),
     read: files.read.bind(files),
     write: (_fd, bytes) => bytes.length,
@@ -479,7 +480,7 @@ export function assessWriting(
   const { ok, warn, fail } = findings("writing");
   if (!failure) return ok("files can be created, written, synced and removed");
   const { verb, errno } = failure;
-  // A full disk is only a warning: existing lock files still work, and locks still survive a restart.
+  // A full disk is only a warning: existing lock files still work.
   const judge = errnoClass(errno) === "space" ? warn : fail;
   return judge(`cannot ${verb} a file: ${errnoName(errno)}`, adviceOn(errno));
 }
