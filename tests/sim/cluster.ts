@@ -95,8 +95,11 @@ export class Server {
       );
     this.#daemon = await Daemon.start(readConfig(flags, () => undefined, () => ""), {
       log: { debug: write, info: write, warn: write, error: write },
-      openEtcdStore: (config, options, resources) =>
-        openEtcdStore(config, options, resources, (_, timeoutMs) => etcd.connect(timeoutMs)),
+      openEtcdStore(config, options, resources) {
+        const opened = openEtcdStore(config, options, resources, (_, timeoutMs) => etcd.connect(timeoutMs));
+        world.current.afterEvent = () => opened.checkInvariants();
+        return opened;
+      },
       onBroken: (error) => {
         this.#onFatalError(error);
         throw new Killed();

@@ -23,6 +23,8 @@ interface Fault {
   readonly stores?: readonly StoreKind[];
   /** Whether the fault can cost a session with a grace period its locks even if it is brief. */
   readonly isSevere?: true;
+  /** How often the fault is chosen. Default: 1. */
+  readonly weight?: number;
   inject(context: Context): void;
 }
 
@@ -31,14 +33,15 @@ const FILE_STORES = ["directory", "nfs", "standalone"] as const;
 export const FAULTS: readonly Fault[] = [
   {
     name: "daemon crash",
+    weight: 5,
     inject({ cluster, server, server: { process }, application, random, untilMs }) {
       application.checker.crashesAtMs.push(cluster.world.nowMs);
       server.downUntilMs = Math.max(server.downUntilMs, untilMs);
-      process.callsLeft = random.below(30);
+      process.callsLeft = random.ms(20) - random.below(2);
       cluster.world.root.after(300, () => process.kill());
     },
   },
-  { name: "daemon restart", inject: ({ server }) => server.terminate() },
+  { name: "daemon restart", weight: 2, inject: ({ server }) => server.terminate() },
   { name: "daemon pause", inject: ({ server, untilMs }) => server.process.pausedUntilMs = untilMs },
   { name: "daemon partition", inject: ({ server, untilMs }) => server.host.offlineUntilMs = untilMs },
   { name: "client crash", inject: ({ application }) => application.process.kill() },
@@ -49,6 +52,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "connection resets",
+    weight: 2,
     inject({ cluster, random }) {
       for (const connection of cluster.network.connections) if (random.oneIn(2)) connection.reset();
     },
@@ -63,6 +67,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "store partition",
+    weight: 2,
     stores: ["nfs", "etcd"],
     inject({ cluster: { world, disk, store }, server: { host }, untilMs }) {
       host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
@@ -99,6 +104,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "etcd errors",
+    weight: 2,
     stores: ["etcd"],
     inject: ({ cluster, untilMs }) => cluster.etcd.flakyUntilMs = untilMs,
   },
@@ -109,6 +115,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "etcd watch lag",
+    weight: 2,
     stores: ["etcd"],
     inject: ({ cluster, server, untilMs }) => cluster.etcd.watchLagUntilMs.set(server.host, untilMs),
   },
@@ -122,6 +129,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "full etcd",
+    weight: 2,
     stores: ["etcd"],
     isSevere: true,
     inject: ({ cluster, untilMs }) => cluster.etcd.fullUntilMs = untilMs,

@@ -39,7 +39,12 @@ class Connection implements Transport {
   readonly #up: Channel;
   readonly #down: Channel;
 
-  constructor(readonly client: Process, readonly server: Process, readonly events: TransportEvents) {
+  constructor(
+    readonly network: Network,
+    readonly client: Process,
+    readonly server: Process,
+    readonly events: TransportEvents,
+  ) {
     const blockedUntilMs = () => Math.max(client.host.offlineUntilMs, server.host.offlineUntilMs);
     this.#up = new Channel(server, blockedUntilMs);
     this.#down = new Channel(client, blockedUntilMs);
@@ -52,6 +57,7 @@ class Connection implements Transport {
     this.#up.send(() => {
       if (this.#isReset) return;
       this.server.world.log(`from ${this.client.name}: ${text}`);
+      this.network.onRequest?.(text, this);
       this.#input.push(Buffer.from(`${text}\n`));
     });
   }
@@ -112,6 +118,8 @@ class Connection implements Transport {
 export class Network {
   /** The connections whose clients have not seen them close. */
   readonly connections = new Set<Connection>();
+  /** Called just before a daemon reads a frame. */
+  onRequest: ((frame: string, connection: Connection) => void) | undefined;
   readonly #listeners = new Map<string, { readonly server: Process; readonly backlog: Inbox<object> }>();
 
   constructor(readonly world: World) {
@@ -126,7 +134,7 @@ export class Network {
       signal.throwIfAborted();
       const listener = this.#listeners.get(hostname);
       if (!listener?.server.isAlive) throw Object.assign(new Error("refused"), { code: "ECONNREFUSED" });
-      const connection: Connection = new Connection(client, listener.server, {
+      const connection: Connection = new Connection(this, client, listener.server, {
         onMessage: (text) => events.onMessage(text),
         onClose: (cause) => {
           this.world.log(`disconnected from ${hostname}`);

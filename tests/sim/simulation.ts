@@ -8,10 +8,10 @@
  */
 import { createHash } from "node:crypto";
 import { Checker } from "./checker.ts";
-import { Cluster, type StoreKind, STORES } from "./cluster.ts";
+import { Cluster, type Server, type StoreKind, STORES } from "./cluster.ts";
 import { FAULTS } from "./faults.ts";
 import { Application, FEATURES, GRACE_MS } from "./workload.ts";
-import { World } from "./world.ts";
+import { type Process, World } from "./world.ts";
 
 const ROUNDS = 2;
 const ROUND_MS = 6_000;
@@ -47,13 +47,16 @@ class Simulation {
 
   constructor(readonly world: World, store: StoreKind) {
     const { pick, oneIn } = this.#random = world.random.fork();
-    const severity = pick(["none", "mild", "mild", "mild", "severe", "severe", "severe", "severe"]);
+    const severity = oneIn(12) ? "none" : pick(["mild", "severe"]);
     this.#cluster = new Cluster(world, store);
     this.#checker = new Checker(this.#cluster, severity);
-    this.#features = FEATURES.filter(() => oneIn(2));
-    this.#faults = FAULTS.filter(({ stores = STORES, isSevere }) =>
-      stores.includes(store) && (isSevere ? severity === "severe" : severity !== "none") && oneIn(2)
+    this.#features = FEATURES.filter((feature) =>
+      feature === "convert" || feature === "value" ? !oneIn(4) : oneIn(2)
     );
+    const faults = FAULTS.filter(({ stores = STORES, isSevere }) =>
+      stores.includes(store) && (isSevere ? severity === "severe" : severity !== "none")
+    ).flatMap((fault) => Array<typeof fault>(fault.weight ?? 1).fill(fault));
+    this.#faults = faults.slice(0, pick([2, 4, 8])).map(() => pick(faults));
     world.log(
       `${store}, ${this.#cluster.servers.length} daemons, faults: ${severity}, features: ${this.#features}`,
     );
@@ -108,7 +111,7 @@ class Simulation {
     await world.sleep(random.below(1_500));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
       const { name, inject } = random.pick(this.#faults);
-      const [server, application] = [random.pick(cluster.servers), random.pick(this.#applications)];
+      const { server, application } = await this.#awaitTarget();
       const ms = random.below(
         isMild ? random.pick([100, 1_500]) : random.pick([300, 1_500, 1_500, 5_000, 5_000, 15_000, 60_000]),
       );
@@ -116,8 +119,24 @@ class Simulation {
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
       checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
       inject({ cluster, server, application, random, untilMs });
-      await world.sleep(isMild ? ms + 1_500 : random.below(1_500));
+      await world.sleep(isMild ? ms + 1_000 : random.below(1_000), world.root);
     }
+  }
+
+  /** Waits briefly for a request of a random kind, because faults do the most harm in the middle of one. */
+  async #awaitTarget(): Promise<{ server: Server; application: Application }> {
+    const [{ world, network, servers }, { pick }] = [this.#cluster, this.#random];
+    const op = pick(["acquire", "release", "convert", "convert", "cancel", "set", "hello"]);
+    const ends = await new Promise<readonly Process[]>((resolve) => {
+      world.root.after(700, () => resolve([]));
+      network.onRequest = (frame, { client, server }) =>
+        frame.includes(`"op":"${op}"`) && resolve([client, server]);
+    });
+    return {
+      server: servers.find(({ process }) => ends.includes(process)) ?? pick(servers),
+      application: this.#applications.find(({ process }) => ends.includes(process)) ??
+        pick(this.#applications),
+    };
   }
 
   async #checkLeaks(): Promise<void> {

@@ -42,8 +42,7 @@ class InlineWorker {
     this.#replies = new Channel(current);
   }
 
-  postMessage(message: unknown): void {
-    const data = structuredClone(message);
+  postMessage(data: unknown): void {
     this.#jobs.send(() => {
       SCOPE.postMessage = (data) => this.#replies.send(() => this.onmessage({ data }));
       (SCOPE.onmessage = this.#handler)({ data });

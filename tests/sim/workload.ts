@@ -53,7 +53,7 @@ export class Application {
     this.#spawn(async (task) => {
       while (this.#world.nowMs < untilMs) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
-        if (this.#uses("inspect", 4)) await this.#attempt(task, "inspect", () => this.#inspect());
+        if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
         if (this.#uses("releaseAll", 12)) await this.#release(task, () => this.#client.releaseAll());
         await this.#world.sleep(20 + this.#random.ms(1_000));
@@ -195,7 +195,7 @@ export class Application {
     this.tasks.set(task, `acquire ${names} as ${id}`);
     this.#world.log(`${id} requests ${names} ${JSON.stringify(options)}`);
     const acquiring = this.#client.acquire(names.length > 1 ? names : names[0]!, { ...options, reason: id });
-    if (this.#uses("inspect", 2) && !this.options.features.includes("releaseAll")) {
+    if (this.#uses("inspect", 3) && !this.options.features.includes("releaseAll")) {
       this.#client.who(names[0]!).then(({ waiting }) => {
         if (waiting.some(({ reason }) => reason === id)) request.queuedAtMs = this.#world.nowMs;
       }, (error) => this.#expect(error));

@@ -160,8 +160,8 @@ export class World implements Disposable {
     this.check(!this.current.isAlive, `Uncaught ${error instanceof Error ? error.stack : error}`);
   }
 
-  sleep(ms: number): Promise<void> {
-    return new Promise((resolve) => this.current.after(ms, resolve));
+  sleep(ms: number, process = this.current): Promise<void> {
+    return new Promise((resolve) => process.after(ms, resolve));
   }
 
   schedule(event: Event): () => void {
