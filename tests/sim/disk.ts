@@ -15,7 +15,6 @@ import {
 } from "../../ffi/file_calls.ts";
 import type { Host, Process, World } from "./world.ts";
 
-export const NFS_LEASE_MS = 30_000;
 const BLOCK_BYTES = 4_096;
 
 interface RangeLock {
@@ -51,6 +50,7 @@ interface Descriptor {
 export class Disk implements FileCalls {
   readonly paths = new Map([["/", new Inode(1, true)]]);
   readonly descriptors = new Map<number, Descriptor>();
+  nfsLeaseMs = 30_000;
   fullUntilMs = 0;
   /** Until then, some calls fail with EIO or EMFILE. */
   flakyUntilMs = 0;

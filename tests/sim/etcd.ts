@@ -87,7 +87,11 @@ export class Etcd {
   #stream(onEnd: (fault: EtcdFault) => void, lagUntilMs = () => 0) {
     const daemon = this.world.current;
     const up = new Channel(this.process, () => daemon.host.storeOfflineUntilMs);
-    const down = new Channel(daemon, () => Math.max(daemon.host.storeOfflineUntilMs, lagUntilMs()));
+    const down = new Channel(
+      daemon,
+      () => Math.max(daemon.host.storeOfflineUntilMs, lagUntilMs()),
+      daemon.random.pick([2, 60, 600]),
+    );
     const close = () => this.#streams.delete(end);
     const isOpen = () => this.#streams.has(end) && daemon.isAlive;
     const end = (fault: EtcdFault): void => void daemon.after(0, () => close() && onEnd(fault));

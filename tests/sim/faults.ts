@@ -4,7 +4,6 @@
  * @module
  */
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
-import { NFS_LEASE_MS } from "./disk.ts";
 import { type Application, GRACE_MS } from "./workload.ts";
 import type { Random } from "./world.ts";
 
@@ -37,7 +36,7 @@ export const FAULTS: readonly Fault[] = [
     inject({ cluster, server, server: { process }, application, random, untilMs }) {
       application.checker.crashesAtMs.push(cluster.world.nowMs);
       server.downUntilMs = Math.max(server.downUntilMs, untilMs);
-      process.callsLeft = random.ms(20) - random.below(2);
+      process.callsLeft = random.below(random.pick([4, 8, 30]));
       cluster.world.root.after(300, () => process.kill());
     },
   },
@@ -67,12 +66,12 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "store partition",
-    weight: 2,
+    weight: 4,
     stores: ["nfs", "etcd"],
     inject({ cluster: { world, disk, store }, server: { host }, untilMs }) {
       host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
-      if (store !== "nfs" || untilMs < world.nowMs + NFS_LEASE_MS) return;
-      world.root.after(NFS_LEASE_MS, () => disk.expireLease(host));
+      if (store !== "nfs" || untilMs < world.nowMs + disk.nfsLeaseMs) return;
+      world.root.after(disk.nfsLeaseMs, () => disk.expireLease(host));
     },
   },
   {
@@ -89,6 +88,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "power failure",
+    weight: 2,
     stores: ["directory", "standalone"],
     isSevere: true,
     inject({ cluster: { world, servers, disk, store }, server, application }) {

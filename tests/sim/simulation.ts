@@ -7,14 +7,15 @@
  * @module
  */
 import { createHash } from "node:crypto";
+import { MODES } from "../../client/protocol/modes.ts";
 import { Checker } from "./checker.ts";
 import { Cluster, type Server, type StoreKind, STORES } from "./cluster.ts";
 import { FAULTS } from "./faults.ts";
-import { Application, FEATURES, GRACE_MS } from "./workload.ts";
+import { Application, FEATURES, GRACE_MS, NAMES } from "./workload.ts";
 import { type Process, World } from "./world.ts";
 
-const ROUNDS = 2;
-const ROUND_MS = 6_000;
+/** The total length of the rounds. */
+const WORK_MS = 10_000;
 const APPLICATIONS = 4;
 /** Enough for heartbeats, leases and grace periods to expire one after the other. */
 const RECOVERY_MS = 150_000;
@@ -41,41 +42,54 @@ class Simulation {
   readonly #random;
   readonly #cluster;
   readonly #checker;
-  readonly #features;
+  readonly #workload;
+  readonly #faultMsMax;
   readonly #faults;
   readonly #applications: Application[] = [];
 
   constructor(readonly world: World, store: StoreKind) {
-    const { pick, oneIn } = this.#random = world.random.fork();
+    const { pick, oneIn, sample } = this.#random = world.random.fork();
     const severity = oneIn(12) ? "none" : pick(["mild", "severe"]);
     this.#cluster = new Cluster(world, store);
     this.#checker = new Checker(this.#cluster, severity);
-    this.#features = FEATURES.filter((feature) =>
-      feature === "convert" || feature === "value" ? !oneIn(4) : oneIn(2)
-    );
+    const rarity = pick([2, 5, 10]);
+    this.#workload = {
+      features: FEATURES.filter((name) =>
+        ["convert", "value", "ttl"].includes(name) ? !oneIn(3) : oneIn(rarity)
+      ),
+      names: sample(NAMES, 3),
+      modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))],
+    };
+    this.#faultMsMax = severity === "mild" ? 1_500 : pick([1_500, 8_000, 30_000, 60_000]);
+    if (severity === "severe") this.#cluster.disk.nfsLeaseMs = 10_000;
     const faults = FAULTS.filter(({ stores = STORES, isSevere }) =>
       stores.includes(store) && (isSevere ? severity === "severe" : severity !== "none")
     ).flatMap((fault) => Array<typeof fault>(fault.weight ?? 1).fill(fault));
-    this.#faults = faults.slice(0, pick([2, 4, 8])).map(() => pick(faults));
+    this.#faults = sample(faults, pick([2, 4, 8]));
     world.log(
-      `${store}, ${this.#cluster.servers.length} daemons, faults: ${severity}, features: ${this.#features}`,
+      `${store}, ${this.#cluster.servers.length} daemons, faults: ${severity}, ${
+        JSON.stringify(this.#workload)
+      }`,
     );
   }
 
   async run(): Promise<void> {
     const { world } = this;
-    for (let round = 0; round < ROUNDS; round++) {
+    for (let leftMs = WORK_MS, roundMs; leftMs > 0; leftMs -= roundMs) {
+      roundMs = this.#random.pick([700, 700, 1_500, 4_000]);
       while (this.#alive.length < APPLICATIONS) this.#addApplication();
-      const untilMs = world.nowMs + ROUND_MS;
+      const untilMs = world.nowMs + roundMs;
       for (const application of [...this.#alive, ...this.#alive]) application.work(untilMs);
       await this.#injectFaults(untilMs);
       await world.sleep(Math.max(untilMs, this.#checker.faultsUntilMs) - world.nowMs);
       await this.#awaitTasks("[I-15] No progress after the faults have stopped", this.#alive);
+      for (const application of this.#alive) application.audit();
+      await this.#awaitTasks("A client cannot list the locks", this.#alive);
     }
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
     for (const server of this.#cluster.servers) {
-      const options = { name: `p${server.name}`, servers: [server], graceMs: 0, features: [] };
+      const options = { name: `p${server.name}`, servers: [server], graceMs: 0, ...this.#workload };
       const prober = new Application(this.#checker, options);
       prober.probe();
       await this.#awaitTasks("[I-4] A name is not free although no client holds it", [prober]);
@@ -98,7 +112,7 @@ class Simulation {
         name: `c${length}`,
         servers: servers.map((_, index) => servers[(length + index) % servers.length]!),
         graceMs: this.#random.pick([0, shortMs, GRACE_MS, GRACE_MS]),
-        features: this.#features,
+        ...this.#workload,
       }),
     );
   }
@@ -107,19 +121,17 @@ class Simulation {
     const [{ world }, cluster, checker, random] = [this, this.#cluster, this.#checker, this.#random];
     const isMild = checker.severity === "mild";
     // Ambiguous transactions matter most in combination with other faults.
-    if (checker.severity === "severe" && random.oneIn(2)) cluster.etcd.flakyUntilMs = endMs;
-    await world.sleep(random.below(1_500));
+    if (checker.severity !== "none" && random.oneIn(2)) cluster.etcd.flakyUntilMs = endMs;
+    await world.sleep(random.below(600));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
       const { name, inject } = random.pick(this.#faults);
       const { server, application } = await this.#awaitTarget();
-      const ms = random.below(
-        isMild ? random.pick([100, 1_500]) : random.pick([300, 1_500, 1_500, 5_000, 5_000, 15_000, 60_000]),
-      );
+      const ms = random.below(random.pick([100, 1_500, this.#faultMsMax]));
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
       checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
       inject({ cluster, server, application, random, untilMs });
-      await world.sleep(isMild ? ms + 1_000 : random.below(1_000), world.root);
+      await world.sleep(isMild ? ms + 1_000 : random.below(random.pick([300, 1_500])), world.root);
     }
   }
 

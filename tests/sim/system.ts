@@ -7,7 +7,7 @@ import { dirname } from "node:path";
 import { ERRNO, errnoName } from "../../ffi/errno.ts";
 import { LOCK_READ, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
-import { type Disk, Inode, NFS_LEASE_MS } from "./disk.ts";
+import { type Disk, Inode } from "./disk.ts";
 import { Channel, type Host, type World } from "./world.ts";
 
 type OnMessage = (event: { readonly data: unknown }) => void;
@@ -34,15 +34,18 @@ export function replaceSystem(world: World, disk: Disk, isNfs: boolean): void {
 class InlineWorker {
   onmessage: OnMessage = () => {};
   #handler = onFirstMessage;
+  #stalledUntilMs = 0;
   readonly #jobs: Channel;
   readonly #replies: Channel;
 
   constructor({ current }: World) {
-    this.#jobs = new Channel(current, () => current.host.storeOfflineUntilMs);
+    this.#jobs = new Channel(current, () => Math.max(current.host.storeOfflineUntilMs, this.#stalledUntilMs));
     this.#replies = new Channel(current);
   }
 
   postMessage(data: unknown): void {
+    const { random, world } = this.#jobs.to;
+    if (random.oneIn(15)) this.#stalledUntilMs = world.nowMs + random.below(300);
     this.#jobs.send(() => {
       SCOPE.postMessage = (data) => this.#replies.send(() => this.onmessage({ data }));
       (SCOPE.onmessage = this.#handler)({ data });
@@ -55,14 +58,19 @@ class InlineWorker {
   }
 }
 
-function kernelText(path: string, { name, bootAtMs }: Host, isNfs: boolean): string | undefined {
+function kernelText(
+  path: string,
+  { name, bootAtMs }: Host,
+  isNfs: boolean,
+  leaseMs: number,
+): string | undefined {
   if (path.startsWith("/proc/self/fdinfo/")) return "mnt_id: 1";
   const mount = isNfs ? `nfs4 s:/ rw,vers=4.2,hard,local_lock=none,clientaddr=${name}` : "ext4 /dev/sda rw";
   return {
     "/proc/sys/kernel/hostname": name,
     "/proc/sys/kernel/random/boot_id": `${name}-${Math.round(bootAtMs)}`,
     "/proc/self/mountinfo": `1 0 0:0 / / rw - ${mount}`,
-    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${NFS_LEASE_MS / 1_000}`,
+    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${leaseMs / 1_000}`,
     "/sys/module/nfs/parameters/recover_lost_locks": "N",
   }[path];
 }
@@ -72,7 +80,7 @@ function libcOf(world: World, disk: Disk, isNfs: boolean): object {
     ...disk,
     openDirect: disk.open,
     openForReading(path: string) {
-      const text = kernelText(path, world.current.host, isNfs);
+      const text = kernelText(path, world.current.host, isNfs, disk.nfsLeaseMs);
       if (text === undefined) return disk.open(path.replace(/\/\.$/, ""), "existing");
       return disk.openInode(path, Object.assign(new Inode(0), { bytes: new TextEncoder().encode(text) }));
     },

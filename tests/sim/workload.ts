@@ -7,19 +7,20 @@ import type { Client } from "../../client/client.ts";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
-import { MODES } from "../../client/protocol/modes.ts";
+import type { Party } from "../../client/protocol/messages.ts";
+import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Server } from "./cluster.ts";
 import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
-  ...["modes", "names", "any", "tree", "slots", "every", "ttl", "maxHold", "atLeast", "abort", "yield"],
+  ...["names", "any", "tree", "slots", "every", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
 ] as const;
 export type Feature = typeof FEATURES[number];
 
-const NAMES = ["a", "a", "a", "b", "c"];
+export const NAMES = ["a", "b", "c"];
 const SLOTS = 3;
 const ABORTED = new Error("aborted by the application");
 
@@ -28,6 +29,9 @@ export interface ApplicationOptions {
   readonly servers: readonly Server[];
   readonly graceMs: number;
   readonly features: readonly Feature[];
+  /** The lock names and modes to choose from. */
+  readonly names: readonly string[];
+  readonly modes: readonly Mode[];
 }
 
 export class Application {
@@ -77,6 +81,22 @@ export class Application {
         await lock.release();
       }
       await this.#client.close();
+    });
+  }
+
+  /** Starts a task that checks that the idle client's session has no lock or waiter left. */
+  audit(): void {
+    this.#spawn(async (task) => {
+      for (let polls = 0;; polls++) {
+        let left: Party | undefined;
+        await this.#attempt(task, "audit", async () => {
+          const { held, pending } = await this.#client.query();
+          left = [...held, ...pending].find(({ session }) => session === this.#client.session);
+        });
+        if (!left) return;
+        this.#world.check(polls < 8, `[I-4] The client has given up ${JSON.stringify(left)}`);
+        await this.#world.sleep(1_000);
+      }
     });
   }
 
@@ -143,7 +163,7 @@ export class Application {
 
   #chooseTarget(): [string[], Request["options"]] {
     const { pick } = this.#random;
-    const mode = this.#uses("modes", 1) ? pick(MODES) : pick(["EX", "EX", "PR"]);
+    const mode = pick(this.options.modes);
     if (this.#uses("names", 5)) return [pick([["a", "b"], ["c", "b"], ["a", "b", "c"]]).slice(), { mode }];
     if (this.#uses("any", 6)) return [["a", "b", "c"], { mode, any: pick([1, 2]) }];
     if (this.#uses("tree", 4)) {
@@ -151,7 +171,7 @@ export class Application {
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
     if (this.#uses("every", 6)) return [["job"], { mode: "EX", every: 10_000 }];
-    return [[pick(NAMES)], { mode }];
+    return [[pick(this.options.names)], { mode }];
   }
 
   async #useLock(task: string, isNested: boolean): Promise<void> {
@@ -161,7 +181,7 @@ export class Application {
     const hold = await this.#acquire(task, names, {
       ...target,
       ...this.#waitOptions(isNested),
-      ...this.#uses("ttl", 3) && { ttl: pick([2_000, 4_000, 30_000]), renew: !oneIn(3) },
+      ...this.#uses("ttl", 2) && { ttl: pick([2_000, 4_000, 30_000]), renew: !oneIn(3) },
       ...this.#uses("maxHold", 5)
         ? { maxHold: 200 + below(2_000) }
         : this.#uses("atLeast", 6) && { atLeast: 1_000 },
@@ -178,7 +198,8 @@ export class Application {
       await this.#attempt(task, "lock", () => this.#useLock(task, true));
     }
     // Some holders outlast the current faults, and with them the leases that they depend on.
-    if (oneIn(10)) await this.#world.sleep(this.checker.faultsUntilMs - this.#world.nowMs + ms(3_000));
+    const faultMs = this.checker.faultsUntilMs - this.#world.nowMs;
+    if (oneIn(faultMs > 5_000 ? 2 : 8)) await this.#world.sleep(Math.max(0, faultMs) + ms(5_000));
     await this.#release(task, () => hold.lock.release());
   }
 
@@ -211,11 +232,17 @@ export class Application {
   async #step(task: string, hold: Hold, isNested: boolean): Promise<unknown> {
     const { id, lock, names, options } = hold;
     const isPlain = names.length === 1 && NAMES.includes(lock.name);
-    if (isPlain && !isNested && !options.atLeast && hold.modes.length === 1 && this.#uses("convert", 2)) {
+    if (
+      isPlain && !isNested && !options.atLeast && hold.modes.length === 1 && this.#uses("convert", 1) &&
+      !this.#random.oneIn(3)
+    ) {
       return await this.#convert(task, hold);
     }
     return await this.#attempt(task, `use ${id}`, async () => {
-      if (isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") && this.#uses("value", 1)) {
+      if (
+        isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") &&
+        this.#uses("value", options.ttl ? 3 : 1)
+      ) {
         const value = this.#world.trace.length;
         this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
@@ -223,13 +250,13 @@ export class Application {
       } else if (options.every) {
         await lock.markDone();
         this.checker.jobDone(hold);
-      } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 3]));
+      } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 2, 10]));
       else if (this.#random.oneIn(3)) await lock.verify();
     });
   }
 
   async #convert(task: string, hold: Hold): Promise<void> {
-    const [from, to] = hold.modes = [hold.lock.mode, this.#random.pick(MODES)] as const;
+    const [from, to] = hold.modes = [hold.lock.mode, this.#random.pick(this.options.modes)] as const;
     const options = this.#waitOptions(true);
     const error = await this.#attempt(task, `convert ${hold.id}`, () => hold.lock.convert(to, options));
     // Unless the server itself has rejected the conversion, it may still be applied.

@@ -29,6 +29,9 @@ export class Random {
   pick = <const T>(choices: readonly T[]): T => choices[this.below(choices.length)]!;
   /** Returns a duration from 1 ms to `maxMs`. Every order of magnitude is equally likely. */
   ms = (maxMs: number): number => Math.round(maxMs ** this.fraction());
+  /** Returns up to `count` choices, with repetitions. */
+  sample = <T>(choices: readonly T[], count: number): T[] =>
+    choices.slice(0, count).map(() => this.pick(choices));
   /** Returns an independent stream, so that an extra draw in one component does not change the others. */
   fork = (): Random => new Random(this.below(2 ** 32));
 }
@@ -103,7 +106,11 @@ export class Process {
 export class Channel {
   readonly #queue: (() => void)[] = [];
 
-  constructor(readonly to: Process, readonly blockedUntilMs: () => number = () => 0) {}
+  constructor(
+    readonly to: Process,
+    readonly blockedUntilMs = () => 0,
+    readonly latencyMsMax = to.world.latencyMsMax,
+  ) {}
 
   send(deliver: () => void): void {
     const { world, random } = this.to;
@@ -113,7 +120,7 @@ export class Channel {
       else this.#queue.shift()!();
     };
     this.#queue.push(deliver);
-    this.to.after(random.ms(10 * world.latencyMsMax) / 10, arrive);
+    this.to.after(random.ms(10 * this.latencyMsMax) / 10, arrive);
   }
 }
 
