@@ -120,6 +120,8 @@ export class Jobs {
       // Write for a retry too, because the first attempt may be visible without having been synced.
       await records.write(record);
       if (record !== old) this.#report(record);
+      // If the lock ended during the write, the next holder may not have seen the outcome.
+      this.#holder(caller, request.lock);
       return { lock: request.lock };
     });
   }

@@ -70,7 +70,7 @@ export function periodAt({ schedule = "", every, tz }: JobSchedule, time: number
   return { due: due.getTime(), next: next.getTime() };
 }
 
-/** Like cron, periods of up to an hour ignore daylight saving time, and longer ones follow the local clock. */
+/** Periods of up to an hour ignore daylight saving time, and longer ones follow the local clock. */
 function fixedPeriodAt(everyMs: number, tz: string, time: number): Period {
   const isShort = everyMs <= HOUR_MS;
   const offsetMs = offsetAt(tz, time) % (isShort ? HOUR_MS : Infinity);

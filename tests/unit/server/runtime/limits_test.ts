@@ -33,6 +33,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     graceMsMax: 86_400_000,
     detachedSessionsMax: 10_000,
     lossesPerSessionMax: 100,
+    jobsMax: 1_000,
     httpLocksMax: 10_000,
     httpWaitMsMax: 600_000,
     idempotencyKeysMax: 10_000,
