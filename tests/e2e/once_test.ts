@@ -56,7 +56,7 @@ Deno.test("[P-101] a job is due at its command's start time, even if no daemon w
   const nobody = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = nobody.addr;
   await using command = startCommand(`distrilock://127.0.0.1:${port}`, [
-    ...["once", "nightly", "--every", "100ms"],
+    ...["once", "nightly", "--every", "100ms", "--connect-timeout", "1m"],
     ...["--", "true"],
   ]);
   (await nobody.accept()).close();
@@ -66,7 +66,8 @@ Deno.test("[P-101] a job is due at its command's start time, even if no daemon w
   equal((await command.status).code, 0, command.errors);
   await using client = await connect(daemon.url);
   const [job] = await client.jobs();
-  ok(job!.lastSuccess!.due <= askedMs, "not when it reached the daemon");
+  // An invocation may be early by a twentieth of the period [P-107].
+  ok(job!.lastSuccess!.due <= askedMs + 5, "not when it reached the daemon");
 });
 
 Deno.test("[P-101] a job retries an unavailable store for the configured time", async () => {

@@ -153,6 +153,7 @@ const OPTION_CASES: readonly [
   ["--grace-max", "2d", "GRACE_MAX", "graceMax", "2d", limits({ graceMsMax: 172_800_000 })],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],
   ["--http-locks-max", "7", "HTTP_LOCKS_MAX", "httpLocksMax", 7, limits({ httpLocksMax: 7 })],
+  ["--jobs-max", "7", "JOBS_MAX", "jobsMax", 7, limits({ jobsMax: 7 })],
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],
   ["--etcd", "http://a:1, http://b:2/", "ETCD", "etcd", "http://a:1,http://b:2", {
     etcd: ["http://a:1", "http://b:2"],
