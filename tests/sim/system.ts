@@ -122,17 +122,29 @@ function infoOf(inode: Inode | undefined) {
   };
 }
 
+/** Adds a delayed `name` for each `nameSync`. */
+function withAsync<T extends object>(world: World, api: T): T {
+  const added = Object.entries(api).filter(([name]) => name.endsWith("Sync")).map(([name, call]) => [
+    name.slice(0, -"Sync".length),
+    (...args: unknown[]) => world.sleep(world.current.random.ms(50)).then(() => call(...args)),
+  ]);
+  return { ...api, ...Object.fromEntries(added) };
+}
+
 function fileApiOf(disk: Disk): object {
   const statSync = (path: string) => infoOf(disk.paths.get(path));
   const mkdirSync = (path: string) => {
     if (!disk.paths.has(dirname(path))) mkdirSync(dirname(path));
     disk.makeDirectory(path);
   };
-  return {
+  const api = withAsync(disk.world, {
     statSync,
     lstatSync: statSync,
     mkdirSync,
     realPathSync: (path: string) => path,
+    readTextFileSync: (
+      path: string,
+    ) => (statSync(path), new TextDecoder().decode(disk.paths.get(path)!.bytes)),
     readDirSync: (path: string) => disk.list(path).map((name) => ({ name, ...statSync(`${path}/${name}`) })),
     removeSync: (path: string) => orThrow(disk.unlink(path)),
     renameSync: (from: string, to: string) => orThrow(disk.rename(from, to)),
@@ -140,15 +152,19 @@ function fileApiOf(disk: Disk): object {
       orThrow(disk.link(to, disk.paths.get(from)!));
       disk.paths.get(to)!.links++;
     },
-    openSync: (path: string, { create }: Deno.OpenOptions = {}) =>
-      fileOf(disk, orThrow(disk.open(path, create ? "open-or-create" : "existing"))),
-  };
+    openSync: (path: string, { create, createNew }: Deno.OpenOptions = {}) =>
+      fileOf(
+        disk,
+        orThrow(disk.open(path, createNew ? "create-new" : create ? "open-or-create" : "existing")),
+      ),
+  });
+  return { ...api, readDir: api.readDirSync };
 }
 
 function fileOf(disk: Disk, fd: number): object {
   let position = 0;
   const advance = (result: number) => (position += orThrow(result), result);
-  return {
+  return withAsync(disk.world, {
     seekSync: (offset: number) => position = offset,
     readSync: (into: Uint8Array) => advance(disk.read(fd, into, position)) || null,
     writeSync: (from: Uint8Array) => advance(disk.write(fd, from, position)),
@@ -160,5 +176,5 @@ function fileOf(disk: Disk, fd: number): object {
     unlockSync: () => disk.tryLock(fd, LOCK_UNLOCK, 0, 0),
     close: () => disk.close(fd),
     [Symbol.dispose]: () => disk.close(fd),
-  };
+  });
 }

@@ -15,7 +15,7 @@ import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
-  ...["names", "any", "tree", "slots", "every", "ttl", "maxHold", "atLeast", "abort", "yield"],
+  ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
 ] as const;
 export type Feature = typeof FEATURES[number];
@@ -58,6 +58,7 @@ export class Application {
       while (this.#world.nowMs < untilMs) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
         if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
+        if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
         if (this.#uses("releaseAll", 12)) await this.#release(task, () => this.#client.releaseAll());
         await this.#world.sleep(20 + this.#random.ms(1_000));
@@ -72,7 +73,6 @@ export class Application {
         a: {},
         b: {},
         c: {},
-        job: {},
         t: { tree: true },
         pool: { slots: SLOTS, take: SLOTS },
       };
@@ -170,7 +170,6 @@ export class Application {
       return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
-    if (this.#uses("every", 6)) return [["job"], { mode: "EX", every: 10_000 }];
     return [[pick(this.options.names)], { mode }];
   }
 
@@ -247,9 +246,6 @@ export class Application {
         this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
-      } else if (options.every) {
-        await lock.markDone();
-        this.checker.jobDone(hold);
       } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 2, 10]));
       else if (this.#random.oneIn(3)) await lock.verify();
     });
@@ -273,6 +269,25 @@ export class Application {
       const error = await this.#attempt(task, "release", release);
       if (!error || error instanceof LockLostError) return;
       await this.#world.sleep(500);
+    }
+  }
+
+  async #runJob(): Promise<void> {
+    const { doneJobs, severity } = this.checker;
+    const name = `job${Math.floor(this.#world.nowMs / 3_000)}`;
+    try {
+      const outcome = await this.#client.once(name, { every: "1d", tz: "UTC" }, async ({ token }) => {
+        this.#world.check(
+          token < (doneJobs.get(name) ?? Infinity),
+          `[P-101] ${name} runs again after a success`,
+        );
+        await this.#world.sleep(this.#random.ms(300));
+        return token;
+      });
+      if (outcome.ran) doneJobs.set(name, outcome.result);
+    } catch (error) {
+      // Jobs are refused after a large clock step.
+      if (severity !== "severe" || !(error instanceof LockError)) throw error;
     }
   }
 

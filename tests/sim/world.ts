@@ -9,7 +9,7 @@
 import { nextTick } from "node:process";
 import { randomFrom } from "../support/random.ts";
 
-const EPOCH_MS = Date.UTC(2030, 0, 1);
+const EPOCH_MS = Date.UTC(2030, 0, 1, 12);
 /** A run with more events than this is in a busy loop. */
 const EVENTS_MAX = 1_000_000;
 const realSetImmediate = setImmediate;
