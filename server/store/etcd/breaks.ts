@@ -85,7 +85,9 @@ export class Breaks {
     await this.#sync.catchUp();
     if (!isNeeded()) return undefined;
     const { targets, other } = findBreakTargets(this.#mirror.resources, command);
-    for (const place of targets) {
+    for (const [place, token] of targets.map((each) => [each, each.token] as const)) {
+      // Breaking an earlier target can grant this lock's conversion, whose token the command does not name.
+      if (place.token !== token) return undefined;
       const { request: { session: { id }, places }, mode } = place;
       const { paths, slots } = place.request.wanted;
       const key = requestId(id, place.request.id, slots);
