@@ -59,6 +59,8 @@ export class FakeEtcd {
   fate: (transaction: Transaction) => TransactionFault = () => "fine";
   /** Extra delay for each transaction, in event loop iterations. */
   turnsOf: (transaction: Transaction) => number = () => 0;
+  /** Likewise for the response, after the transaction has been applied. */
+  responseTurnsOf: (transaction: Transaction) => number = () => 0;
   /** etcd's `--max-txn-ops`. */
   operationsMax = OPERATIONS_MAX;
   /** Makes the cluster unavailable. */
@@ -101,6 +103,8 @@ export class FakeEtcd {
         if (fate === "late" || fate === "request-lost") throw fault(fate, { ambiguous: true });
         if (this.gate) await this.gate;
         const outcome = this.transact(transaction);
+        const responseTurns = this.responseTurnsOf(transaction);
+        if (responseTurns > 0) await yieldEventLoop(responseTurns);
         await this.#answer();
         if (fate === "answer-lost") throw fault(fate, { ambiguous: true });
         if (fate === "fills" && lacksSpace) throw lacksSpace;

@@ -644,6 +644,22 @@ Deno.test("[P-86] EtcdStore shares one etcd call among many breaks of a free nam
   equal(stage.etcd.transactions - before, 1);
 });
 
+Deno.test("[I-6] EtcdStore does not break a lock that gets a new token during the break", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const [store, a, c] = [stage.home("a"), "a" as SessionId, "c" as SessionId];
+  await playOnStores(stage, "a 1 EX -> +a1\nb 1 PR ->\nc 1 PR ->");
+  // One transaction grants both readers, so they share a token.
+  store.release({ session: a, request: 2, lock: 1 }, 0);
+  await stage.settle();
+  const { token } = store.holdingOf(c, 1)!;
+  store.convert({ session: c, request: 2, lock: 1, mode: "EX", waitMs: Infinity }, 0);
+  await stage.settle();
+  stage.etcd.responseTurnsOf = ({ then }) => JSON.stringify(then).includes("broken") ? 30 : 0;
+  store.break({ session: a, request: 3, name: "x", token, reason: "r" }, 0);
+  await stage.settle();
+  deepEqual([store.lockCount, store.holdingOf(c, 1)?.mode], [1, "EX"]);
+});
+
 Deno.test("[P-43] EtcdStore does not time out queued renewals while etcd is responding", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   let look = await renewMany(stage, 100);
