@@ -469,7 +469,7 @@ function adjustForDelay(frame: string, lateMs: number): string {
   const request = JSON.parse(frame);
   // Keep `wait` above 0, so that the request fails with `TIMEOUT` rather than `BUSY`.
   if (request.wait > 0) request.wait = Math.max(1, request.wait - lateMs);
-  if (request.op === "startJob") {
+  if (request.now !== undefined) {
     request.now += lateMs;
     request.waited += lateMs;
   }

@@ -60,7 +60,8 @@ export class Checker {
   readonly #grants = new Map<string, Grant[]>();
   /** By name, the last confirmed value. Values are increasing numbers. */
   readonly #values = new Map<string, number>();
-  #jobDueAtMs = 0;
+  /** The periods in which a success of the job was confirmed. */
+  readonly completedPeriods = new Set<number>();
 
   constructor(readonly cluster: Cluster, readonly severity: Severity) {
     this.#world = cluster.world;
@@ -130,10 +131,6 @@ export class Checker {
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
   }
 
-  jobDone({ sentAtMs, options }: Hold): void {
-    this.#jobDueAtMs = sentAtMs + 0.8 * Number(options.every);
-  }
-
   #checkValue({ id, lock }: Hold, name: string): void {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
@@ -153,7 +150,6 @@ export class Checker {
     if (this.severity === "severe") return;
     const { id, lock, options, queuedAtMs = Infinity } = hold;
     const { world, hasOneQueue, store } = this.cluster;
-    world.check(!options.every || world.nowMs > this.#jobDueAtMs, `[P-101] ${id} repeats a completed job`);
     const keepsPosition = hasOneQueue && this.#mustSurvive(hold) &&
       (this.severity === "none" || store === "etcd");
     for (const { hold: other } of this.#grants.get(lock.name) ?? []) {

@@ -63,6 +63,7 @@ export const FAULTS: readonly Fault[] = [
     inject({ server, application, random }) {
       const host = random.pick([server.host, server.host, application.process.host]);
       host.wallOffsetMs += random.pick([-1, 1]) * random.pick([2_000, 30_000, 3_600_000]);
+      host.world.hadWrongClock ||= Math.abs(host.wallOffsetMs) > 300_000;
     },
   },
   {

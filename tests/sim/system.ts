@@ -21,6 +21,7 @@ export function replaceSystem(world: World, disk: Disk, isNfs: boolean): void {
   const libc = libcOf(world, disk, isNfs);
   world.replace(Libc, { open: () => libc, openIfAvailable: () => libc });
   world.replace(Deno, fileApiOf(disk));
+  world.replace(Deno, ASYNC_FILE_API);
   world.replace(Deno, {
     get pid() {
       return world.current.pid;
@@ -136,6 +137,26 @@ function fileApiOf(disk: Disk): object {
       fileOf(disk, orThrow(disk.open(path, create ? "open-or-create" : "existing"))),
   };
 }
+
+/** The asynchronous calls that job records use, on top of the simulated synchronous ones. */
+const ASYNC_FILE_API = {
+  stat: (path: string) => Promise.try(Deno.statSync, path),
+  lstat: (path: string) => Promise.try(Deno.statSync, path),
+  mkdir: (path: string) => Promise.try(Deno.mkdirSync, path),
+  remove: (path: string) => Promise.try(Deno.removeSync, path),
+  rename: (from: string, to: string) => Promise.try(Deno.renameSync, from, to),
+  readDir: (path: string) => Deno.readDirSync(path),
+  async open(path: string, { createNew: create = false }: Deno.OpenOptions = {}) {
+    const file = await Promise.try(Deno.openSync, path, { create });
+    return { ...file, write: file.writeSync, sync: file.syncSync };
+  },
+  async readTextFile(path: string) {
+    using file = await Promise.try(Deno.openSync, path);
+    const bytes = new Uint8Array(file.statSync().size);
+    file.readSync(bytes);
+    return new TextDecoder().decode(bytes);
+  },
+};
 
 function fileOf(disk: Disk, fd: number): object {
   let position = 0;

@@ -7,6 +7,8 @@ import type { Client } from "../../client/client.ts";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
+import { finishJob } from "../../client/job.ts";
+import { sendForLock } from "../../client/lock.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Server } from "./cluster.ts";
@@ -150,7 +152,7 @@ export class Application {
       return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
-    if (this.#uses("every", 6)) return [["job"], { mode: "EX", every: 10_000 }];
+    if (this.#uses("every", 6)) return [["job"], { mode: "EX" }];
     return [[pick(NAMES)], { mode }];
   }
 
@@ -220,9 +222,13 @@ export class Application {
         this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
-      } else if (options.every) {
-        await lock.markDone();
-        this.checker.jobDone(hold);
+      } else if (lock.name === "job") {
+        const { run, due } = await sendForLock(lock, "startJob", () => ({ every: 10_000 }));
+        if (!run) return;
+        const mayRun = !this.checker.completedPeriods.has(due) || this.#world.hadWrongClock;
+        this.#world.check(mayRun, `[P-101] ${id} repeats a completed job`);
+        await finishJob(lock, "succeeded");
+        this.checker.completedPeriods.add(due);
       } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 3]));
       else if (this.#random.oneIn(3)) await lock.verify();
     });

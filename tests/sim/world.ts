@@ -118,6 +118,8 @@ export class Channel {
 }
 
 export class World implements Disposable {
+  /** Whether a wall clock was ever so far off that a job may run again [P-107]. */
+  hadWrongClock = false;
   nowMs = 0;
   readonly random: Random;
   readonly latencyMsMax: number;
