@@ -191,7 +191,9 @@ async function addTestServer(directory: string, format: "esm" | "cjs"): Promise<
     write: false,
   });
   const types = await Deno.readTextFile(`${ROOT}server/testing/types.d.ts`);
-  await Deno.writeTextFile(`${directory}/testing.js`, link(bundle!.text));
+  // esbuild labels each module with its path, which for croner is in Deno's cache.
+  const code = bundle!.text.replace(/^\/\/ .*\/croner\.js$/m, "// croner");
+  await Deno.writeTextFile(`${directory}/testing.js`, link(code));
   await Deno.writeTextFile(`${directory}/testing.d.ts`, addLibReferences(link(types)));
 }
 

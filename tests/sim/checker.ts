@@ -53,6 +53,8 @@ export class Checker {
   readonly crashesAtMs: number[] = [];
   /** The hold that has set each value. */
   readonly writers = new Map<string, Hold>();
+  /** The token of each job's confirmed run. */
+  readonly doneJobs = new Map<string, number>();
   mayLoseValues = false;
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
