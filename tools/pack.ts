@@ -183,6 +183,7 @@ async function addTestServer(directory: string, format: "esm" | "cjs"): Promise<
     entryPoints: ["server/testing/mod.ts"],
     bundle: true,
     external: ["@distrilock/client"],
+    logOverride: { "package.json": "silent" },
     alias: { croner: fileURLToPath(croner) },
     footer: { js: `/*! Includes croner.\n\n${await Deno.readTextFile(new URL("../LICENSE", croner))}*/` },
     format,

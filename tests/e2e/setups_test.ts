@@ -94,8 +94,8 @@ Deno.test({
     match(await run(nightly(HOSTS, `ssh root@${daemon} systemctl restart distrilock`)), ONE_HOST);
     equal(await run(nightly(HOSTS)), "", "nor do hosts whose clocks are behind");
     match(
-      await run(`${who} 2>&1`),
-      /Lock "nightly" has no holders or waiters\. Its last run was due .*, completed .* by root@app/,
+      await run(who.replace("who", "jobs")),
+      /nightly +ok[^]*succeeded +root@app/,
     );
     equal(await run("ssh root@app1 'runuser -u nobody -- distrilock ls || echo $?'"), "77\n");
     const later = run(`ssh root@app3 '${holding("nightly")}'`);

@@ -113,3 +113,16 @@ Deno.test("[I-1] [I-2] [P-22] a two-host stress test with kills and disconnects 
   );
   ok(history.holds.length > history.asks.length / 5, "a storm in which little is granted shows little");
 });
+
+Deno.test("[P-101] [P-108] each host sees the other's job runs at once, despite NFS caches", async () => {
+  await using hosts = await twoHosts();
+  const { a, b } = hosts;
+  for (const [index, [one, other]] of ([[a, b], [b, a], [a, b]] as const).entries()) {
+    equal((await other.jobs())[0]?.runs.length ?? 0, index);
+    await one.once("job", { schedule: "@yearly", force: true }, async () => {
+      equal((await other.jobs())[0]?.status, "running");
+    });
+    equal((await other.once("job", { schedule: "@yearly" }, () => {})).ran, false);
+    equal((await other.jobs())[0]?.status, "ok");
+  }
+});
