@@ -62,6 +62,8 @@ export class Checker {
   readonly #grants = new Map<string, Grant[]>();
   /** By name, the last confirmed value. Values are increasing numbers. */
   readonly #values = new Map<string, number>();
+  /** The periods in which a success of the job was confirmed. */
+  readonly completedPeriods = new Set<number>();
 
   constructor(readonly cluster: Cluster, readonly severity: Severity) {
     this.#world = cluster.world;

@@ -7,6 +7,8 @@ import type { Client } from "../../client/client.ts";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
+import { finishJob } from "../../client/job.ts";
+import { sendForLock } from "../../client/lock.ts";
 import type { Party } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
@@ -15,7 +17,7 @@ import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
-  ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
+  ...["names", "any", "tree", "slots", "job", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
 ] as const;
 export type Feature = typeof FEATURES[number];
@@ -170,6 +172,7 @@ export class Application {
       return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
+    if (this.#uses("job", 2)) return [["job"], { mode: "EX" }];
     return [[pick(this.options.names)], { mode }];
   }
 
@@ -246,6 +249,13 @@ export class Application {
         this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
+      } else if (lock.name === "job") {
+        const { run, due } = await sendForLock(lock, "startJob", () => ({ every: 10_000 }));
+        if (!run) return;
+        const mayRun = !this.checker.completedPeriods.has(due) || this.#world.hadWrongClock;
+        this.#world.check(mayRun, `[P-101] ${id} repeats a completed job`);
+        await finishJob(lock, "succeeded");
+        this.checker.completedPeriods.add(due);
       } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 2, 10]));
       else if (this.#random.oneIn(3)) await lock.verify();
     });
