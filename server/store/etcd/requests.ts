@@ -236,9 +236,8 @@ export class LocalRequest implements Timed {
       case "withdrawing":
       case "refused":
         return state.progress;
-      default:
-        return undefined;
     }
+    return undefined;
   }
 
   /** Whether etcd has yet to report the outcome of the acquire. */
