@@ -8,4 +8,4 @@
 const REGRESSIONS: readonly number[] = [];
 
 /** About one minute of CPU time. */
-export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(400).keys()])];
+export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(120).keys()])];

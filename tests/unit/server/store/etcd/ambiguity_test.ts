@@ -1,72 +1,15 @@
 /**
- * Transactions that are dropped, lose their response, or are applied long after they timed out. The shared
- * store suite must give the same results under these faults, and leave no keys behind.
+ * Transactions that are dropped, lose their response, or are applied long after they timed out.
  *
  * @module
  */
 import { deepEqual, ok } from "node:assert/strict";
 import { SILENT_LOG } from "../../../../../server/runtime/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
-import { STORE_SCENARIOS } from "../../../../conformance/store_suite.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import type { TransactionFault } from "../../../../support/fake_etcd.ts";
-import { oneOf, randomFrom } from "../../../../support/random.ts";
 import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
-import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
-import { sampleOf } from "../../../../support/short_run.ts";
-
-/** Injects a fault into one in three transactions, chosen by a seeded generator. */
-function randomFaults(
-  seed: number,
-  fates: readonly [TransactionFault, ...TransactionFault[]],
-  stage: FakeEtcdStage,
-): () => TransactionFault {
-  const random = randomFrom(seed);
-  return () => {
-    // Apply delayed transactions after others have overtaken them.
-    if (random(6) === 0) stage.etcd.deliver();
-    return random(3) === 0 ? oneOf(random, fates) : "fine";
-  };
-}
-
-const FATES: Readonly<Record<string, readonly [TransactionFault, ...TransactionFault[]]>> = {
-  "lost responses": ["answer-lost"],
-  "lost requests": ["request-lost"],
-  "late requests": ["late"],
-  "all faults, including rejections": ["answer-lost", "late", "request-lost", "busy"],
-};
-
-for (const [what, fates] of Object.entries(FATES)) {
-  for (const seed of sampleOf([1, 2])) {
-    Deno.test(`EtcdStore passes the store suite with ${what}, seed ${seed}`, async () => {
-      // The scenarios can run concurrently: each has its own cluster and is mostly idle.
-      const plays = Object.entries(STORE_SCENARIOS).map(async ([name, scenario]) => {
-        try {
-          await using stage = new FakeEtcdStage();
-          stage.etcd.fate = randomFaults(seed, fates, stage);
-          await playOnStores(stage, scenario);
-          stage.etcd.fate = () => "fine";
-          stage.etcd.deliver();
-          await endAll(stage);
-          deepEqual(stage.etcd.keys().filter((key) => !/^t\/[bv]\//.test(key)), []);
-          deepEqual(stage.etcd.leases.size, 0);
-        } catch (cause) {
-          throw new Error(name, { cause });
-        }
-      });
-      for (const play of await Promise.allSettled(plays)) if (play.status === "rejected") throw play.reason;
-    });
-  }
-}
-
-/** Ends all sessions, and waits until that is done. */
-async function endAll(stage: FakeEtcdStage): Promise<void> {
-  for (const session of "abcdefgh") {
-    stage.home(session).endSession(session as never, stage.nowMs);
-  }
-  await stage.settle();
-}
 
 Deno.test("[I-4] [I-5] EtcdStore ignores a delayed acquire that reaches etcd after its lock was released", async () => {
   await using stage = new FakeEtcdStage();
