@@ -183,6 +183,7 @@ async function addTestServer(directory: string, format: "esm" | "cjs"): Promise<
     entryPoints: ["server/testing/mod.ts"],
     bundle: true,
     external: ["@distrilock/client"],
+    logOverride: { "package.json": "silent" },
     alias: { croner: fileURLToPath(croner) },
     footer: { js: `/*! Includes croner.\n\n${await Deno.readTextFile(new URL("../LICENSE", croner))}*/` },
     format,
@@ -191,7 +192,9 @@ async function addTestServer(directory: string, format: "esm" | "cjs"): Promise<
     write: false,
   });
   const types = await Deno.readTextFile(`${ROOT}server/testing/types.d.ts`);
-  await Deno.writeTextFile(`${directory}/testing.js`, link(bundle!.text));
+  // esbuild labels each module with its path, which for croner is in Deno's cache.
+  const code = bundle!.text.replace(/^\/\/ .*\/croner\.js$/m, "// croner");
+  await Deno.writeTextFile(`${directory}/testing.js`, link(code));
   await Deno.writeTextFile(`${directory}/testing.d.ts`, addLibReferences(link(types)));
 }
 
