@@ -62,6 +62,7 @@ import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
+import { JobThread } from "./store/directory/nfs/job_thread.ts";
 import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
 import { secretOf } from "./store/directory/secret.ts";
 import { SharingError } from "./store/directory/ledger.ts";
@@ -540,10 +541,15 @@ function openStoreFor(
     audit: throttledAudit(audit, resources.use(new Throttle())),
     observer: observers(locks, ...extraObservers),
   });
-  const jobRecords = store.jobRecords ?? new JobFiles(`${directory}/${PRIVATE_DIRECTORY}/jobs`);
+  const jobRecords = store.jobRecords ?? openJobFiles(directory, store, resources);
   const storeKind = etcd ? "etcd" : isShared ? "directory" : "standalone";
   const components = { timers, store, sessions, audit, jobRecords, locks, operations };
   return { libc, clock, serverName, limits, plan, storeKind, reloadAccessKeys: keys?.reload, ...components };
+}
+
+function openJobFiles(directory: string, { guarantee }: Store, resources: DisposableStack): JobStore {
+  const folder = `${directory}/${PRIVATE_DIRECTORY}/jobs`;
+  return guarantee === "nfs" ? resources.use(new JobThread(folder)) : new JobFiles(folder);
 }
 
 /** Returns the host name. Prefers libc, because `Deno.hostname()` requires an additional permission. */

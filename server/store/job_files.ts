@@ -1,6 +1,6 @@
 /**
- * Stores job records for the directory and standalone stores. All I/O is asynchronous, so neither a sync nor
- * a stalled NFS server blocks the event loop.
+ * Stores job records for the directory and standalone stores. I/O is asynchronous, so a sync does not block
+ * the event loop. On NFS, this code runs in a worker (`directory/nfs/job_thread.ts`).
  *
  * Each write creates an immutable file, `KEY.TOKEN.REVISION.json`, and deletes the older ones. The highest
  * token and revision win, which fences a former holder's late write. Every operation starts by opening the

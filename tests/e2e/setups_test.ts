@@ -94,7 +94,7 @@ Deno.test({
     match(await run(nightly(HOSTS, `ssh root@${daemon} systemctl restart distrilock`)), ONE_HOST);
     equal(await run(nightly(HOSTS)), "", "nor do hosts whose clocks are behind");
     match(
-      await run(who.replace("who", "jobs")),
+      await run(who!.replace("who", "jobs")),
       /nightly +ok[^]*succeeded +root@app/,
     );
     equal(await run("ssh root@app1 'runuser -u nobody -- distrilock ls || echo $?'"), "77\n");

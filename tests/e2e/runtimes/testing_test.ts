@@ -54,6 +54,12 @@ Deno.test("the client suite passes against the test server, which patches no glo
     const server = (await import("@distrilock/client/testing")).createTestServer();
     const open = (options) => server.connect({ grace: 0, ...options });
     console.log(JSON.stringify(await runEmbeddedCases(open, "suite")));
+    const client = await open();
+    for (const terms of [{ schedule: "@yearly" }, { every: "7d" }]) {
+      const once = () => client.once(Object.keys(terms)[0], { ...terms, tz: "Europe/Berlin" }, () => {});
+      deepEqual([(await once()).ran, (await once()).ran], [true, false]);
+    }
+    await client.close();
     deepEqual(builtins.map(Object.getOwnPropertyNames), before);`;
   append("main.js", program);
   for (const node of node24 ? ["node", node24] : ["node"]) {
@@ -62,6 +68,8 @@ Deno.test("the client suite passes against the test server, which patches no glo
 });
 
 Deno.test("the test server's modules use only built-ins that Node 20 has", async () => {
+  // tsc cannot resolve Deno's imports. The client suite runs the bundled croner on Node 20.
+  append("croner.d.ts", 'declare module "croner";');
   await run(
     "node",
     `${packages}/typescript7/bin/tsc`,
@@ -69,6 +77,7 @@ Deno.test("the test server's modules use only built-ins that Node 20 has", async
     "--exactOptionalPropertyTypes",
     ...["--lib", "es2023,es2024.string,dom", "--typeRoots", `${packages}/@types`, "--types", "node"],
     `${ROOT}server/testing/memory_daemon.ts`,
+    "croner.d.ts",
   );
 });
 

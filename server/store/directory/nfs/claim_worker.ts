@@ -7,9 +7,14 @@
 import { Libc } from "../../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
 import { ClaimHost, instrumentCalls } from "./claim_host.ts";
+import { serveJobFiles } from "./job_thread.ts";
 import type { CallSample, Job, WorkerReply, WorkerSetup } from "./worker_pool.ts";
 
-self.onmessage = ({ data }: MessageEvent<WorkerSetup>) => {
+self.onmessage = ({ data }: MessageEvent<WorkerSetup | { readonly jobFolder: string }>) => {
+  if ("jobFolder" in data) {
+    self.onmessage = serveJobFiles(data.jobFolder, (reply) => self.postMessage(reply));
+    return;
+  }
   const { libc: path, ...setup } = data;
   const samples: CallSample[] = [];
   const calls = instrumentCalls(Libc.open(path), samples);

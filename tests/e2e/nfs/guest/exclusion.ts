@@ -15,7 +15,7 @@ import { DirectoryStage } from "../../../support/store_stage.ts";
 import { StormClient, StormDaemons } from "../../../support/storm.ts";
 import { runTool } from "../../../support/tools.ts";
 import { twoHosts } from "./holds.ts";
-import { exportedDirectory, type Host, mountOf, startOn } from "./fixture.ts";
+import { exportedDirectory, type Host, mountOf, partitionHost, startOn } from "./fixture.ts";
 
 storeSuite("DirectoryStore on an NFS mount", () => new DirectoryStage({ mount: mountOf("a"), over: "nfs" }));
 severalDaemonsSuite({
@@ -125,4 +125,7 @@ Deno.test("[P-101] [P-108] each host sees the other's job runs at once, despite 
     equal((await other.once("job", { schedule: "@yearly" }, () => {})).ran, false);
     equal((await other.jobs())[0]?.status, "ok");
   }
+  // The timeout shows that the event loop is not blocked.
+  await using _partition = await partitionHost("a");
+  await rejects(a.jobs(), { code: "STORE_UNAVAILABLE" });
 });

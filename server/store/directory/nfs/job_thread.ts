@@ -1,0 +1,82 @@
+/**
+ * Accesses the job records on NFS from a worker. Deno's asynchronous file API still resolves paths and closes
+ * files on the calling thread, and both can wait indefinitely for the file server.
+ *
+ * @module
+ */
+import { JobFiles } from "../../job_files.ts";
+import type { JobRecord, JobStore } from "../../job_store.ts";
+
+const WORKER = new URL("./claim_worker.ts", import.meta.url);
+
+interface Call {
+  readonly id: number;
+  readonly method: keyof JobStore;
+  readonly argument: unknown;
+}
+
+interface Reply {
+  readonly id: number;
+  readonly result?: unknown;
+  readonly error?: string;
+}
+
+/** Returns the worker's message handler. */
+export function serveJobFiles(
+  folder: string,
+  post: (reply: Reply) => void,
+): (event: MessageEvent<Call>) => void {
+  const files = new JobFiles(folder);
+  return ({ data: { id, method, argument } }) =>
+    void files[method](argument as never).then(
+      (result) => post({ id, result }),
+      (error) => post({ id, error: String(error) }),
+    );
+}
+
+export class JobThread implements JobStore, Disposable {
+  readonly #folder: string;
+  readonly #pending = new Map<number, (reply: Reply) => void>();
+  #worker: Worker | undefined;
+  #lastId = 0;
+
+  constructor(folder: string) {
+    this.#folder = folder;
+  }
+
+  read(name: string): Promise<JobRecord | undefined> {
+    return this.#call("read", name);
+  }
+
+  list(): Promise<readonly JobRecord[]> {
+    return this.#call("list");
+  }
+
+  write(record: JobRecord): Promise<void> {
+    return this.#call("write", record);
+  }
+
+  remove(name: string): Promise<void> {
+    return this.#call("remove", name);
+  }
+
+  [Symbol.dispose](): void {
+    this.#worker?.terminate();
+  }
+
+  async #call<T>(method: keyof JobStore, argument?: unknown): Promise<T> {
+    const id = ++this.#lastId;
+    (this.#worker ??= this.#start()).postMessage({ id, method, argument } satisfies Call);
+    const { result, error } = await new Promise<Reply>((resolve) => this.#pending.set(id, resolve));
+    this.#pending.delete(id);
+    if (error !== undefined) throw new Error(error);
+    return result as T;
+  }
+
+  #start(): Worker {
+    const worker = new Worker(WORKER.href, { type: "module" });
+    worker.onmessage = ({ data }: MessageEvent<Reply>) => this.#pending.get(data.id)?.(data);
+    worker.postMessage({ jobFolder: this.#folder });
+    return worker;
+  }
+}
