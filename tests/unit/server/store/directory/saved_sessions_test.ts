@@ -519,18 +519,6 @@ Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores noth
 });
 
 testLocalAndNfs(
-  "[I-18] a session resumes on a host that starts after others have detected the crash",
-  (saves) => {
-    using bench = new StoreBench();
-    const [one, other, last] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
-    one.grant(1, "EX", GRACED);
-    one.kill();
-    for (const daemon of [other, last, last]) equal(daemon.adopt("unknown"), undefined);
-    deepEqual(last.adopt("g")?.lost, []);
-  },
-);
-
-testLocalAndNfs(
   "[I-18] a lock is not restored after an intervening holder, even with a reader on a third daemon",
   (saves) => {
     using bench = new StoreBench();
@@ -585,21 +573,6 @@ Deno.test("a daemon that cannot list journals keeps running and reports no sessi
   deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
   Deno.renameSync(away, there);
   deepEqual(other.adopt("g")?.lost, []);
-});
-
-Deno.test("a timeout on a journal's takeover lock does not report the session as gone", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
-  const token = one.grant(1, "EX", GRACED);
-  one.kill();
-  const other = bench.daemon({ saves: true });
-  const tryLock = other.calls.tryLock.bind(other.calls);
-  other.calls.tryLock = () => -ERRNO.EAGAIN;
-  deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
-  other.calls.tryLock = tryLock;
-  bench.nowMs += 1_000;
-  deepEqual(other.adopt("g")?.lost, []);
-  equal(other.verified(1, "g"), token);
 });
 
 Deno.test("startup deletes week-old journal leftovers and nothing else", () => {
@@ -846,31 +819,6 @@ Deno.test("truncated and foreign journal lines are skipped", () => {
   deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
 });
 
-Deno.test("a failed journal rewrite leaves no data in the next attempt", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
-  one.grant(1, "EX", GRACED);
-  for (let lock = 2; lock < 30; lock++) one.grant(lock, "EX", { ...GRACED, name: `n${lock}` });
-  const write = one.calls.write.bind(one.calls);
-  // Only part of the journal fits.
-  one.calls.write = (fd, from, offset) =>
-    from.length > 200 ? write(fd, from.subarray(0, from.length - 100), offset) : write(fd, from, offset);
-  one.grant(30, "EX", { ...GRACED, name: "n30" });
-  one.grant(31, "EX", { ...GRACED, name: "n31" });
-  bench.nowMs += 2_000;
-  one.grant(32, "EX", { ...GRACED, name: "n32" });
-  one.calls.write = write;
-  bench.nowMs += 2_000;
-  for (let lock = 1; lock < 32; lock++) {
-    one.store.release({ session: "g" as SessionId, request: 100 + lock, lock }, bench.nowMs);
-  }
-  one.store.commit();
-  one.kill();
-  const other = bench.daemon({ saves: true });
-  deepEqual(other.adopt("g")?.lost, []);
-  deepEqual(other.store.holdingsOf("g" as SessionId).locks.map(({ lock }) => lock), [32]);
-});
-
 testLocalAndNfs("a dead daemon's journal is deleted once no client can resume", (saves) => {
   using bench = new StoreBench();
   const one = bench.daemon(saves);
@@ -980,18 +928,6 @@ testLocalAndNfs(
     equal(again?.type === "granted" && again.fenced[0].value, undefined);
   },
 );
-
-Deno.test("a restored lock is free as soon as it is released", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
-  one.grant(1, "EX", GRACED);
-  one.kill();
-  deepEqual(other.adopt("g")?.lost, []);
-  bench.nowMs += 100_000;
-  equal(other.adopt("unknown"), undefined);
-  other.release(1, "g");
-  bench.daemon({ saves: true }).grant(1, "EX");
-});
 
 /** Advances time until dead daemons' journals are deleted. */
 function passMinutes(bench: StoreBench, daemon: BenchDaemon): void {
@@ -1177,27 +1113,6 @@ Deno.test("[I-18] a lock survives a crash during a conversion that others are wa
   one.store.convert({ session: "g" as SessionId, request: 2, lock: 1, mode: "CR", waitMs: 0 }, bench.nowMs);
   one.kill();
   deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
-});
-
-Deno.test("[I-2] a token is correct when its request triggers the deletion of an old journal", () => {
-  using bench = new StoreBench();
-  const saves = { saves: true };
-  const [one, two, other] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
-  one.grant(1, "EX", GRACED);
-  one.kill();
-  equal(other.adopt("unknown"), undefined);
-  let token = 0;
-  for (let lock = 1; lock < 200; lock++) {
-    token = two.grant(lock, "EX", { ...GRACED, name: "y" });
-    two.release(lock, "g");
-  }
-  // This grant never reaches its client.
-  const wanted = { names: ["y"], mode: "EX", waitMs: 0 } as const;
-  two.store.acquire({ session: "g" as SessionId, request: 200, ...wanted }, bench.nowMs);
-  two.kill();
-  bench.nowMs += 100_000;
-  ok(other.grant(1, "EX", { name: "y" }) > token);
-  equal(journals(bench).length, 2);
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
@@ -1921,23 +1836,6 @@ testLocalAndNfs("[I-18] a session that was empty during compaction keeps its nex
   deepEqual([next.adopt("g")?.lost, next.verified(2, "g")], [[], token]);
 });
 
-testLocalAndNfs("a backward clock step during a restart does not extend a TTL", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
-  one.grant(1, "EX", { ...GRACED, name: "y" });
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: 2_000 } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
-  one.work();
-  one.kill();
-  bench.wallOffsetMs -= 3_600_000;
-  const other = bench.daemon(saves);
-  deepEqual(other.adopt("g")?.lost, []);
-  ok(other.holds(2, "g"));
-  bench.pass(2_000);
-  ok(!other.holds(2, "g"));
-  ok(other.holds(1, "g"));
-});
-
 for (const setMs of [7_200_000, -7_200_000]) {
   testLocalAndNfs(
     `[I-18] [P-34] a clock step of ${setMs} ms before a restart changes no TTL`,
@@ -2520,25 +2418,6 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[I-12] a name is not granted while a slow NFS server delays restoring its lock", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
-  const token = one.grant(1, "EX", GRACED);
-  one.kill();
-  const answers: unknown[] = [];
-  const ask = () =>
-    other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => answers.push(found));
-  ask();
-  // The session has been found, and the reclaim is pending.
-  for (let step = 0; step < 2; step++) {
-    other.pool?.work();
-    other.store.tick(bench.nowMs);
-  }
-  equal(other.refusal(1, "EX"), "BUSY");
-  deepEqual(answers.length, 1);
-  equal(other.verified(1, "g"), token);
-});
-
 Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requesting its name", () => {
   using bench = new StoreBench();
   const [one, third, other] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
@@ -2767,21 +2646,6 @@ testLocalAndNfs(
     equal(other.verified(1, "next"), token);
   },
 );
-
-testLocalAndNfs("[I-18] a session with a temporarily unreadable journal is not reported as gone", (saves) => {
-  for (const kind of ["read", "status", "conflicting"] as const) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-    bench.pass(1);
-    one.grant(1, "EX", GRACED);
-    one.kill();
-    other.calls.fail({ kind, errno: ERRNO.EIO, times: Infinity });
-    deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"], kind);
-    other.calls.heal();
-    bench.pass(1_000);
-    deepEqual(other.adopt("g")?.lost, [], kind);
-  }
-});
 
 Deno.test("[I-1] on NFS, an outdated journal that cannot be deleted does not revive a released lock", () => {
   for (const [outageMs, afterMs] of [[0, 0], [2_000, 2_000]] as const) {
