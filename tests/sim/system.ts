@@ -7,7 +7,7 @@ import { dirname } from "node:path";
 import { ERRNO, errnoName } from "../../ffi/errno.ts";
 import { LOCK_READ, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
-import { type Disk, Inode, NFS_LEASE_MS } from "./disk.ts";
+import { type Disk, Inode } from "./disk.ts";
 import { Channel, type Host, type World } from "./world.ts";
 
 type OnMessage = (event: { readonly data: unknown }) => void;
@@ -21,6 +21,7 @@ export function replaceSystem(world: World, disk: Disk, isNfs: boolean): void {
   const libc = libcOf(world, disk, isNfs);
   world.replace(Libc, { open: () => libc, openIfAvailable: () => libc });
   world.replace(Deno, fileApiOf(disk));
+  world.replace(Deno, ASYNC_FILE_API);
   world.replace(Deno, {
     get pid() {
       return world.current.pid;
@@ -34,15 +35,18 @@ export function replaceSystem(world: World, disk: Disk, isNfs: boolean): void {
 class InlineWorker {
   onmessage: OnMessage = () => {};
   #handler = onFirstMessage;
+  #stalledUntilMs = 0;
   readonly #jobs: Channel;
   readonly #replies: Channel;
 
   constructor({ current }: World) {
-    this.#jobs = new Channel(current, () => current.host.storeOfflineUntilMs);
+    this.#jobs = new Channel(current, () => Math.max(current.host.storeOfflineUntilMs, this.#stalledUntilMs));
     this.#replies = new Channel(current);
   }
 
   postMessage(data: unknown): void {
+    const { random, world } = this.#jobs.to;
+    if (random.oneIn(15)) this.#stalledUntilMs = world.nowMs + random.below(300);
     this.#jobs.send(() => {
       SCOPE.postMessage = (data) => this.#replies.send(() => this.onmessage({ data }));
       (SCOPE.onmessage = this.#handler)({ data });
@@ -55,14 +59,19 @@ class InlineWorker {
   }
 }
 
-function kernelText(path: string, { name, bootAtMs }: Host, isNfs: boolean): string | undefined {
+function kernelText(
+  path: string,
+  { name, bootAtMs }: Host,
+  isNfs: boolean,
+  leaseMs: number,
+): string | undefined {
   if (path.startsWith("/proc/self/fdinfo/")) return "mnt_id: 1";
   const mount = isNfs ? `nfs4 s:/ rw,vers=4.2,hard,local_lock=none,clientaddr=${name}` : "ext4 /dev/sda rw";
   return {
     "/proc/sys/kernel/hostname": name,
     "/proc/sys/kernel/random/boot_id": `${name}-${Math.round(bootAtMs)}`,
     "/proc/self/mountinfo": `1 0 0:0 / / rw - ${mount}`,
-    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${NFS_LEASE_MS / 1_000}`,
+    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${leaseMs / 1_000}`,
     "/sys/module/nfs/parameters/recover_lost_locks": "N",
   }[path];
 }
@@ -72,7 +81,7 @@ function libcOf(world: World, disk: Disk, isNfs: boolean): object {
     ...disk,
     openDirect: disk.open,
     openForReading(path: string) {
-      const text = kernelText(path, world.current.host, isNfs);
+      const text = kernelText(path, world.current.host, isNfs, disk.nfsLeaseMs);
       if (text === undefined) return disk.open(path.replace(/\/\.$/, ""), "existing");
       return disk.openInode(path, Object.assign(new Inode(0), { bytes: new TextEncoder().encode(text) }));
     },
@@ -114,17 +123,29 @@ function infoOf(inode: Inode | undefined) {
   };
 }
 
+/** Adds a delayed `name` for each `nameSync`. */
+function withAsync<T extends object>(world: World, api: T): T {
+  const added = Object.entries(api).filter(([name]) => name.endsWith("Sync")).map(([name, call]) => [
+    name.slice(0, -"Sync".length),
+    (...args: unknown[]) => world.sleep(world.current.random.ms(50)).then(() => call(...args)),
+  ]);
+  return { ...api, ...Object.fromEntries(added) };
+}
+
 function fileApiOf(disk: Disk): object {
   const statSync = (path: string) => infoOf(disk.paths.get(path));
   const mkdirSync = (path: string) => {
     if (!disk.paths.has(dirname(path))) mkdirSync(dirname(path));
     disk.makeDirectory(path);
   };
-  return {
+  const api = withAsync(disk.world, {
     statSync,
     lstatSync: statSync,
     mkdirSync,
     realPathSync: (path: string) => path,
+    readTextFileSync: (
+      path: string,
+    ) => (statSync(path), new TextDecoder().decode(disk.paths.get(path)!.bytes)),
     readDirSync: (path: string) => disk.list(path).map((name) => ({ name, ...statSync(`${path}/${name}`) })),
     removeSync: (path: string) => orThrow(disk.unlink(path)),
     renameSync: (from: string, to: string) => orThrow(disk.rename(from, to)),
@@ -132,15 +153,39 @@ function fileApiOf(disk: Disk): object {
       orThrow(disk.link(to, disk.paths.get(from)!));
       disk.paths.get(to)!.links++;
     },
-    openSync: (path: string, { create }: Deno.OpenOptions = {}) =>
-      fileOf(disk, orThrow(disk.open(path, create ? "open-or-create" : "existing"))),
-  };
+    openSync: (path: string, { create, createNew }: Deno.OpenOptions = {}) =>
+      fileOf(
+        disk,
+        orThrow(disk.open(path, createNew ? "create-new" : create ? "open-or-create" : "existing")),
+      ),
+  });
+  return { ...api, readDir: api.readDirSync };
 }
+
+/** The asynchronous calls that job records use, on top of the simulated synchronous ones. */
+const ASYNC_FILE_API = {
+  stat: (path: string) => Promise.try(Deno.statSync, path),
+  lstat: (path: string) => Promise.try(Deno.statSync, path),
+  mkdir: (path: string) => Promise.try(Deno.mkdirSync, path),
+  remove: (path: string) => Promise.try(Deno.removeSync, path),
+  rename: (from: string, to: string) => Promise.try(Deno.renameSync, from, to),
+  readDir: (path: string) => Deno.readDirSync(path),
+  async open(path: string, { createNew: create = false }: Deno.OpenOptions = {}) {
+    const file = await Promise.try(Deno.openSync, path, { create });
+    return { ...file, write: file.writeSync, sync: file.syncSync };
+  },
+  async readTextFile(path: string) {
+    using file = await Promise.try(Deno.openSync, path);
+    const bytes = new Uint8Array(file.statSync().size);
+    file.readSync(bytes);
+    return new TextDecoder().decode(bytes);
+  },
+};
 
 function fileOf(disk: Disk, fd: number): object {
   let position = 0;
   const advance = (result: number) => (position += orThrow(result), result);
-  return {
+  return withAsync(disk.world, {
     seekSync: (offset: number) => position = offset,
     readSync: (into: Uint8Array) => advance(disk.read(fd, into, position)) || null,
     writeSync: (from: Uint8Array) => advance(disk.write(fd, from, position)),
@@ -152,5 +197,5 @@ function fileOf(disk: Disk, fd: number): object {
     unlockSync: () => disk.tryLock(fd, LOCK_UNLOCK, 0, 0),
     close: () => disk.close(fd),
     [Symbol.dispose]: () => disk.close(fd),
-  };
+  });
 }
