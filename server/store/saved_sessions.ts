@@ -353,7 +353,6 @@ function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
   const { state, places } = request;
   // The entry has both ids already. Overwriting them is many times faster than a rest pattern.
   const wanted = { ...request.wanted, session: undefined, request: undefined };
-  // Line padding assumes integers, so that a renewal fits over the old line.
   const wallMs = (ms: number) => ms === Infinity ? null : Math.round(epochMs + ms);
   const isHeld = state === "held";
   return {
