@@ -85,7 +85,7 @@ def to_seconds(option: str, value: Any) -> float:
 
 def to_names(names: Names) -> List[str]:
     """Returns the distinct names, in order."""
-    given = list(names) if isinstance(names, Iterable) and not isinstance(names, (str, bytes)) else [names]
+    given = list(names) if not isinstance(names, (str, bytes)) and isinstance(names, Iterable) else [names]
     for name in given:
         if not isinstance(name, str):
             raise TypeError(f"Lock name must be a str, got {type(name).__name__}.")

@@ -43,6 +43,7 @@ MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as d
 # Callback for a successful response. Also receives the time at which the request was sent.
 Done = Callable[[Message, float], None]
 
+_ENCODER = json.JSONEncoder(allow_nan=False, ensure_ascii=False)
 _BLOCKED = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _NETWORK_ERRORS = (builtins.ConnectionError, TimeoutError, socket.timeout)
 # Connection errors for which retrying cannot help.
@@ -65,7 +66,7 @@ class Request:
         self.error: Optional[Exception] = None
         # Called on success, before the I/O thread processes any later message.
         self.done = done
-        self._body = json.dumps({"op": op, **fields}, allow_nan=False, ensure_ascii=False)
+        self._body = _ENCODER.encode({"op": op, **fields})
         self.settled = Latch()
 
     def frame(self) -> bytes:
@@ -134,6 +135,7 @@ class Session:
         self._lost: Deque[Tuple[float, int]] = collections.deque()  # (release time, id) of expired locks
         self._calls: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         self._socket: Optional[socket.socket] = None
+        self._is_sleeping = False  # while False, the thread finds new calls without a wake-up
         self._bye: Optional[Request] = None
         self._input = b""
         self._output = bytearray()
@@ -155,7 +157,8 @@ class Session:
     def run(self, call: Callable[[], object]) -> None:
         """Schedules a call on the I/O thread. If the session has ended, the call may run twice."""
         self._calls.put(call)
-        self._wake()
+        if self._is_sleeping:
+            self._wake()
         if self.end is not None:  # The thread may already have exited.
             call()
 
@@ -349,9 +352,8 @@ class Session:
         return not self.callbacks
 
     def _run_calls(self) -> None:
-        with contextlib.suppress(queue.Empty):
-            while True:
-                self._calls.get_nowait()()
+        while not self._calls.empty():
+            self._calls.get_nowait()()
 
     def _flush(self) -> None:
         with contextlib.suppress(OSError):  # The write would block, or the next read reports the error.
@@ -365,6 +367,7 @@ class Session:
         self._flush()
         events = selectors.EVENT_READ | (selectors.EVENT_WRITE if self._output else 0)
         self._sleep(self.due - clock.now(), connection, events)
+        self._flush()  # Send the new requests first, so that the server works while this thread reads.
         broken: Optional[OSError] = None
         try:
             while True:
@@ -379,7 +382,7 @@ class Session:
             broken = error
         *lines, self._input = self._input.split(b"\n")
         for line in lines:
-            self._on_message(json.loads(line))
+            self._on_message(json.loads(line.decode()))
         if broken is not None:
             raise broken
         # Run timers last, so that data received during a stall prevents a heartbeat timeout.
@@ -709,9 +712,13 @@ class Session:
             selector.register(self._wake_reader, selectors.EVENT_READ)
             if connection is not None:
                 selector.register(connection, events)
-            selector.select(min(max(seconds, 0), clock.SLICE_SECONDS))
-        with contextlib.suppress(BlockingIOError):
-            self._wake_reader.recv(4_096)
+            # Set the flag before checking the queue. `run` uses the opposite order, so no call is missed.
+            self._is_sleeping = True
+            ready = selector.select(min(max(seconds, 0), clock.SLICE_SECONDS) if self._calls.empty() else 0)
+            self._is_sleeping = False
+        if any(key.fileobj is self._wake_reader for key, _ in ready):
+            with contextlib.suppress(BlockingIOError):
+                self._wake_reader.recv(4_096)
         self._run_calls()
 
     def _wake(self) -> None:
