@@ -1,224 +1,173 @@
 /**
- * Benchmarks the daemon against the installed alternatives, and prints the tables of `docs/benchmarks.md`:
- *
- * ```sh
- * deno task bench                             # all tables, some 10 minutes
- * deno task bench --only own-keys,rest        # some of them
- * deno task bench --against main~20           # compare with another commit instead
- * deno task bench --write                     # also update the document, chart and history
- * ```
- *
- * Rounds alternate between a table's servers, so background noise affects them equally. Each cell shows the
- * median after warm-up and, in parentheses, the ratio to Redis or to the other commit.
+ * Measures distrilock and its alternatives from a Node application. `docs/benchmarks.md` describes the method
+ * and the options.
  *
  * @module
  */
 import { parseArgs } from "node:util";
-import { fileURLToPath } from "node:url";
-import { type Case, type FigureName, FIGURES, type Table, TABLES } from "./cases.ts";
-import type { ConnectStats, Result, Workload } from "./load.ts";
-import { markdownTable, type Measured, saveResults } from "./report.ts";
-import { type Server, type ServerName, SERVERS } from "./servers.ts";
+import { NO_ETCD } from "../support/etcd_cluster.ts";
+import { POSTGRES } from "../support/fencing/postgres_server.ts";
+import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
+import type { Library, Workload } from "./application.ts";
+import { type Application, cpuMicros, memoryMb, type Server, Testbed } from "./processes.ts";
+import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
 
-const ROOT = fileURLToPath(new URL("../../", import.meta.url)).slice(0, -1);
+const NEW_NAMES = { title: "64 tasks, a new name every time", tasks: 64, names: "new" } as const;
+const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
+  { title: "64 tasks, one name each", tasks: 64, names: "own" },
+  NEW_NAMES,
+  { title: "1 task, a new name every time", tasks: 1, names: "new" },
+  { title: "16 tasks, one hot name", tasks: 16, names: "hot" },
+];
+const STORES = { directory: [], standalone: ["--standalone"] };
 const ROUNDS = 5;
-/** JIT warm-up times for a new server and for each new workload. */
-const [SERVER_WARM_UP_MS, LOAD_WARM_UP_MS] = [5_000, 500];
-/** Above this utilization, the generator limits the result. */
-const BUSY_MAX = 0.9;
+/** New processes get this many rounds to compile their hot code, and each later workload gets one. */
+const WARM_UP_ROUNDS = 5;
 
-/** One server's column in a table. */
-interface Column {
-  readonly title: string;
-  /** The column that this one is compared with. */
-  readonly reference: string;
-  readonly name: ServerName;
-  readonly server: Server;
-}
-
-type Figures = Partial<Result & ConnectStats>;
-
-/** A load generator: a process that runs `load.ts`. */
-class Generator implements AsyncDisposable {
-  readonly #child: Deno.ChildProcess;
-  readonly #input: WritableStreamDefaultWriter<Uint8Array>;
-  readonly #output: ReadableStreamDefaultReader<string>;
-
-  constructor(order: Workload) {
-    const args = ["run", "-A", "--no-check", "--quiet", `${ROOT}/tests/bench/load.ts`, JSON.stringify(order)];
-    this.#child = new Deno.Command(Deno.execPath(), { args, stdin: "piped", stdout: "piped" }).spawn();
-    this.#input = this.#child.stdin.getWriter();
-    this.#output = this.#child.stdout.pipeThrough(new TextDecoderStream()).getReader();
-  }
-
-  /** Reads the next result. Undefined if the generator failed and printed an error. */
-  async read(): Promise<Figures | undefined> {
-    let text = "";
-    while (!text.endsWith("\n")) {
-      const { value, done } = await this.#output.read();
-      if (done) return undefined;
-      text += value;
+/** Runs each workload in rounds that alternate between the systems, so that noise affects them equally. */
+async function measure(systems: Record<string, Application>, workloads = WORKLOADS): Promise<Row[]> {
+  const rows: Row[] = [];
+  for (const workload of workloads) {
+    console.error(`… ${workload.title}`);
+    const warmUpMs = roundMs * (rows.length === 0 ? WARM_UP_ROUNDS : 1);
+    for (const application of Object.values(systems)) await application.call("run", workload, warmUpMs);
+    const rounds: Row[] = [];
+    for (let round = 0; round < ROUNDS; round++) {
+      for (const [system, application] of Object.entries(systems)) {
+        const startMicros = cpuMicros(application.server);
+        const result = await application.call("run", workload, roundMs);
+        rounds.push({
+          workload: workload.title,
+          system,
+          perSecond: result.count * 1_000 / result.elapsedMs,
+          worstMs: result.worstMs,
+          clientMicros: result.cpuMicros / result.count,
+          serverMicros: (cpuMicros(application.server) - startMicros) / result.count,
+        });
+      }
     }
-    return JSON.parse(text);
-  }
-
-  async run(ms: number): Promise<Figures | undefined> {
-    await this.#input.write(new TextEncoder().encode(String(Math.round(ms)))).catch(() => {});
-    return await this.read();
-  }
-
-  async [Symbol.asyncDispose](): Promise<void> {
-    await this.#input.close().catch(() => {});
-    await this.#output.cancel();
-    await this.#child.status;
-  }
-}
-
-function orderOf(wanted: Partial<Workload>, { name, server }: Column): Workload {
-  const wire = SERVERS[name].wire ?? wanted.wire ?? "text";
-  const { connections = 64, depth = 1, pauseMs = 0, held = 0 } = wanted;
-  const ports = wire === "rest" ? server.httpPorts ?? [] : server.ports;
-  const names = wanted.names ?? connections * depth;
-  return { wire, ports, pids: server.pids, connections, depth, names, pauseMs, held };
-}
-
-/** Alternates load between the columns. Returns each column's medians, or undefined if it cannot run. */
-async function measure(
-  test: Case,
-  columns: readonly Column[],
-  { seconds, isFirst }: { readonly seconds: number; readonly isFirst: boolean },
-): Promise<(Figures | undefined)[]> {
-  await using stack = new AsyncDisposableStack();
-  const loads: { load: Generator; beside: Generator | undefined; results: (Figures | undefined)[] }[] = [];
-  const run = async ({ load, beside }: typeof loads[number], ms: number) =>
-    (await Promise.all([load.run(ms), beside?.run(ms)]))[0];
-  const isRun = test.show.some((figure) => figure !== "memoryKb");
-  for (const column of columns) {
-    const load = stack.use(new Generator(orderOf(test, column)));
-    const opened = await load.read();
-    const beside = test.beside && stack.use(new Generator(orderOf(test.beside, column)));
-    await beside?.read();
-    loads.push({ load, beside, results: [opened] });
-    if (isRun && opened) await run(loads.at(-1)!, isFirst ? SERVER_WARM_UP_MS : LOAD_WARM_UP_MS);
-  }
-  for (let round = 0; isRun && round < ROUNDS; round++) {
-    for (const load of loads) load.results.push(await run(load, seconds * 1_000 / ROUNDS));
-  }
-  return loads.map(({ results }) => results.includes(undefined) ? undefined : medians(results as Figures[]));
-}
-
-function medians(results: readonly Figures[]): Figures {
-  const median = (name: keyof Figures) => {
-    // JSON cannot encode Infinity, which results when a connection is starved.
-    const values = results.filter((result) => name in result).map((result) => result[name] ?? Infinity);
-    return values.sort((a, b) => a - b)[Math.floor(values.length / 2)];
-  };
-  const names = new Set(results.flatMap((result) => Object.keys(result) as (keyof Figures)[]));
-  return Object.fromEntries([...names].map((name) => [name, median(name)]));
-}
-
-/** Starts a table's servers and reports those that are not installed. */
-async function startColumns(
-  { servers, reference = "redis" }: Table,
-  old: { readonly title: string; readonly root: string } | undefined,
-  stack: AsyncDisposableStack,
-): Promise<Column[]> {
-  const columns: Column[] = [];
-  for (const name of servers) {
-    const { title, wire, missing, start } = SERVERS[name];
-    if (missing) console.log(`Left out: ${missing}`);
-    if (missing || (old && wire)) continue;
-    const oldTitle = `${title}, ${old?.title}`;
-    const compared = old ? oldTitle : SERVERS[reference].title;
-    columns.push({ title, reference: compared, name, server: stack.use(await start(ROOT)) });
-    if (!old) continue;
-    columns.push({ title: oldTitle, reference: compared, name, server: stack.use(await start(old.root)) });
-  }
-  return columns;
-}
-
-/** Measures a table, and prints it. */
-async function measureTable(table: Table, seconds: number, old?: { title: string; root: string }) {
-  console.log(`\n${table.title}\n`);
-  await using stack = new AsyncDisposableStack();
-  const columns = await startColumns(table, old, stack);
-  const measured: Measured[] = [];
-  for (const test of table.cases) {
-    console.error(`… ${test.title}`);
-    const results = await measure(test, columns, { seconds, isFirst: test === table.cases[0] });
-    for (const figure of test.show) {
-      const values = Object.fromEntries(columns.map(({ title }, index) => [title, results[index]?.[figure]]));
-      const cells = columns.map((column, index) =>
-        cell(figure, values[column.title], {
-          reference: column.title === column.reference ? undefined : values[column.reference],
-          isLimited: figure === "pairsPerSecond" && (results[index]?.busy ?? 0) > BUSY_MAX,
-        })
-      );
-      const target = figure === test.show[0] ? test.target ?? "" : "";
-      measured.push({ test: test.title, figure, values, cells: [...cells, target] });
+    for (const own of Map.groupBy(rounds, ({ system }) => system).values()) {
+      const median = own.sort((a, b) => a.perSecond - b.perSecond)[Math.floor(ROUNDS / 2)]!;
+      rows.push({ ...median, worstMs: Math.max(...own.map(({ worstMs }) => worstMs)) });
     }
   }
-  const head = ["", "", ...columns.map(({ title }) => title), "target"];
-  const text = markdownTable(
-    head,
-    measured.map(({ test, figure, cells }) => [test, FIGURES[figure].title, ...cells]),
-  );
-  console.log(text);
-  return { table, text, measured };
+  return rows;
 }
 
-function cell(
-  figure: FigureName,
-  value: number | undefined,
-  { reference, isLimited }: { readonly reference: number | undefined; readonly isLimited: boolean },
-): string {
-  // The run failed, or a connection was starved.
-  if (typeof value !== "number" || !Number.isFinite(value)) return "–";
-  const inUnit = (value / FIGURES[figure].unit).toLocaleString("en", { maximumSignificantDigits: 3 });
-  const ratio = reference ? ` (${(value / reference).toFixed(2)})` : "";
-  return `${isLimited ? "≥ " : ""}${inUnit}${ratio}`;
+function start(bed: Testbed, library: Library, server: Server, build = current): Application {
+  return bed.application(applicationPath, library, server, build);
 }
 
-/** Runs git in the working copy and returns its output. */
-function git(...args: readonly string[]): string {
-  const { success, stdout, stderr } = new Deno.Command("git", { args: [...args], cwd: ROOT }).outputSync();
-  if (!success) throw new Error(new TextDecoder().decode(stderr));
-  return new TextDecoder().decode(stdout).trim();
+async function startWithDaemon(bed: Testbed, flags: string[], build = current): Promise<Application> {
+  return start(bed, "distrilock", await bed.daemon(build, [...flags, "--directory", bed.directory()]), build);
 }
 
-/** Extracts a commit into a temporary directory. */
-function checkOut(commit: string, stack: AsyncDisposableStack): { title: string; root: string } {
-  const title = git("rev-parse", "--short", commit);
-  const root = `${Deno.makeTempDirSync({ prefix: "distrilock-bench-" })}/${title}`;
-  git("worktree", "add", "--detach", root, title);
-  stack.defer(() => {
-    git("worktree", "remove", "--force", root);
-    Deno.removeSync(root.slice(0, root.lastIndexOf("/")));
+async function measureApplication(bed: Testbed): Promise<string> {
+  const redis = await bed.redis();
+  const rows = await measure({
+    "distrilock, directory": await startWithDaemon(bed, STORES.directory),
+    "distrilock, standalone": await startWithDaemon(bed, STORES.standalone),
+    redlock: start(bed, "redlock", redis),
+    "redis-semaphore": start(bed, "redis-semaphore", redis),
+    PostgreSQL: start(bed, "pg", await bed.postgres()),
   });
-  return { title, root };
+  if (options.write) await saveChart(rows);
+  return comparisonTable(rows, "redlock");
 }
 
-/** The tidy checks ban a property named `only`. */
-const ONLY = "only";
-const { values: { against, seconds, write, [ONLY]: wanted } } = parseArgs({
+async function measureEtcd(bed: Testbed): Promise<string> {
+  const etcd = await bed.etcd();
+  const { port, pids } = await bed.daemon(current, ["--etcd", `http://127.0.0.1:${etcd.port}`]);
+  const rows = await measure({
+    "distrilock, etcd": start(bed, "distrilock", { port, pids: [...pids, ...etcd.pids] }),
+    etcd3: start(bed, "etcd3", etcd),
+  });
+  return comparisonTable(rows, "etcd3");
+}
+
+async function measureScale(bed: Testbed): Promise<string> {
+  const flags = [...STORES.standalone, "--locks-max", String(2 * lockCount + 1_000)];
+  const fullFlags = [...flags, "--directory", bed.directory()];
+  const daemon = await bed.daemon(current, fullFlags);
+  const holder = start(bed, "distrilock", daemon);
+  console.error(`… acquiring ${format(lockCount)} locks`);
+  await holder.call("hold", lockCount);
+  const systems = { empty: await startWithDaemon(bed, flags), full: start(bed, "distrilock", daemon) };
+  const [empty, full] = await measure(systems, [NEW_NAMES]) as [Row, Row];
+  const [residentMb, peakMb] = [memoryMb(daemon, "VmRSS"), memoryMb(daemon, "VmHWM")];
+  await daemon[Symbol.asyncDispose]();
+  const killedMs = performance.now();
+  const elapsed = () => `${((performance.now() - killedMs) / 1_000).toFixed(1)} s`;
+  const restarted = await bed.daemon(current, fullFlags, daemon.port);
+  const ready = elapsed();
+  const kept = await holder.call("resume");
+  return markdownTable([`With ${lockCount.toLocaleString("en")} locks held`, "Result"], [
+    ["Resident memory", `${format(residentMb)} MB (peak: ${format(peakMb)} MB)`],
+    ["Locks/s", `${format(full.perSecond)} (empty: ${format(empty.perSecond)})`],
+    ["Throughput relative to an empty daemon", (full.perSecond / empty.perSecond).toFixed(2)],
+    ["Worst wait", `${format(full.worstMs)} ms (empty: ${format(empty.worstMs)} ms)`],
+    ["Restart after SIGKILL, until ready", ready],
+    ["Restart, until all holders have reconnected", elapsed()],
+    ["Peak memory during the restart", `${format(memoryMb(restarted, "VmHWM"))} MB`],
+    ["Locks lost", (lockCount - kept).toLocaleString("en")],
+  ]);
+}
+
+/** Compares the working copy's client and daemon with those of `commit`. */
+async function compareWith(commit: string): Promise<void> {
+  const old = await workspace.build(commit);
+  for (const [store, flags] of Object.entries(STORES)) {
+    await using bed = new Testbed();
+    const rows = await measure({
+      "working copy": await startWithDaemon(bed, flags),
+      [commit]: await startWithDaemon(bed, flags, old),
+    });
+    console.log(`\n${store}\n\n${comparisonTable(rows, commit)}\n`);
+  }
+}
+
+function fail(message: string): never {
+  console.error(message);
+  Deno.exit(2);
+}
+
+const NO_PEERS = "Redis or PostgreSQL is not installed (Debian: redis-server, postgresql)";
+const SECTIONS = [
+  { name: "application", run: measureApplication, missing: REDIS_SERVER && POSTGRES ? undefined : NO_PEERS },
+  { name: "etcd", run: measureEtcd, missing: NO_ETCD },
+  { name: "scale", run: measureScale, missing: undefined },
+];
+
+const { values: options, positionals } = parseArgs({
+  allowPositionals: true,
   options: {
     against: { type: "string" },
-    [ONLY]: { type: "string", default: "" },
-    seconds: { type: "string", default: "5" },
+    "round-ms": { type: "string" },
+    locks: { type: "string", default: "1000000" },
     write: { type: "boolean", default: false },
   },
 });
-if (against && write) throw new Error("Cannot write a comparison: the page has peers");
-const words = wanted.split(/[ ,]+/);
-const tables = TABLES.filter(({ id }) => words.some((word) => id.includes(word)));
-if (tables.length === 0) {
-  throw new Error(`Cannot find a table ${wanted}, use ${TABLES.map(({ id }) => id).join(", ")}`);
+const roundMs = Number(options["round-ms"] ?? (options.against ? 400 : 1_000));
+const lockCount = Number(options.locks);
+const sections = positionals.length === 0
+  ? SECTIONS
+  : positionals.map((wanted) =>
+    SECTIONS.find(({ name }) => name === wanted) ??
+      fail(`Unknown section "${wanted}". Expected one of: ${SECTIONS.map(({ name }) => name).join(", ")}.`)
+  );
+if (!(roundMs > 0 && lockCount > 0)) fail("--round-ms and --locks must be positive numbers.");
+if (options.against && (options.write || positionals.length > 0)) {
+  fail("--against cannot be combined with --write or a section.");
 }
-await using stack = new AsyncDisposableStack();
-const old = against ? checkOut(against, stack) : undefined;
-const results = [];
-for (const table of tables) results.push(await measureTable(table, Number(seconds), old));
-if (write) {
-  const isDirty = git("status", "--porcelain", "--", "client", "ffi", "server") !== "";
-  await saveResults(results, `${git("rev-parse", "--short", "HEAD")}${isDirty ? "+" : ""}`);
+
+await using workspace = new Testbed();
+const [current, applicationPath] = await Promise.all([workspace.build(), workspace.installApplication()]);
+if (options.against) await compareWith(options.against);
+else {
+  for (const { name, run, missing } of sections) {
+    await using bed = new Testbed();
+    const text = missing ? `Skipped: ${missing}` : await run(bed);
+    console.log(`\n${name}\n\n${text}\n`);
+    if (options.write && !missing) await saveSection(name, text);
+  }
 }

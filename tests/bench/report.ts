@@ -1,56 +1,28 @@
 /**
- * Saves benchmark results to `docs/benchmarks.md`, the chart and the history file.
+ * Formats benchmark results, and saves them to `docs/benchmarks.md` and the README's chart.
  *
  * @module
  */
+import { execFileSync } from "node:child_process";
+import { cpus } from "node:os";
 import { fileURLToPath } from "node:url";
-import type { FigureName, Table } from "./cases.ts";
 
-/** One line of a table. */
-export interface Measured {
-  /** Title of the case. */
-  readonly test: string;
-  readonly figure: FigureName;
-  /** By the title of the server. */
-  readonly values: Readonly<Record<string, number | undefined>>;
-  readonly cells: readonly string[];
+/** The result of one system on one workload. CPU times are per lock. */
+export interface Row {
+  readonly workload: string;
+  readonly system: string;
+  readonly perSecond: number;
+  readonly worstMs: number;
+  readonly clientMicros: number;
+  readonly serverMicros: number;
 }
 
-/** A table that was measured. */
-export interface MeasuredTable {
-  readonly table: Table;
-  /** In Markdown. */
-  readonly text: string;
-  readonly measured: readonly Measured[];
-}
+const ROOT = fileURLToPath(new URL("../../", import.meta.url));
+const PAGE = `${ROOT}docs/benchmarks.md`;
+const CHART = `${ROOT}docs/pictures/speed.svg`;
 
-const PAGE = new URL("../../docs/benchmarks.md", import.meta.url);
-const PICTURE = new URL("../../docs/pictures/speed.svg", import.meta.url);
-const HISTORY = new URL("history.jsonl", import.meta.url);
-
-/** Updates the document, chart and history. Tables that were not measured are left unchanged. */
-export async function saveResults(results: readonly MeasuredTable[], commit: string): Promise<void> {
-  const [date, machine] = [new Date().toISOString().slice(0, 10), describeMachine()];
-  let page = Deno.readTextFileSync(PAGE);
-  for (const { table, text } of results) {
-    const [begin, end] = [`<!-- bench ${table.id} -->`, "<!-- end -->"];
-    const [start, stop] = [page.indexOf(begin), page.indexOf(end, page.indexOf(begin))];
-    if (start < 0 || stop < 0) throw new Error(`Cannot write the table: ${PAGE} has no ${begin}`);
-    const caption = `${commit}, ${date}, ${machine}`;
-    page = `${page.slice(0, start)}${begin}\n\n${text}\n\n${caption}\n\n${page.slice(stop)}`;
-  }
-  Deno.writeTextFileSync(PAGE, page);
-  const figures = Object.fromEntries(
-    results.flatMap(({ table, measured }) =>
-      measured.map(({ test, figure, values }) => [`${table.id}: ${test}: ${figure}`, rounded(values)])
-    ),
-  );
-  const line = JSON.stringify({ commit, date, machine, figures });
-  Deno.writeTextFileSync(HISTORY, `${line}\n`, { append: true });
-  const connections = results.find(({ table }) => table.id === "connections");
-  if (connections) Deno.writeTextFileSync(PICTURE, draw(connections.measured));
-  const args = ["fmt", "--quiet", fileURLToPath(PAGE), fileURLToPath(PICTURE)];
-  await new Deno.Command(Deno.execPath(), { args }).spawn().status;
+export function format(value: number): string {
+  return value.toLocaleString("en", { maximumSignificantDigits: value < 100 ? 2 : 3 });
 }
 
 /** Formats a Markdown table that is also readable in a terminal. */
@@ -65,77 +37,84 @@ export function markdownTable(head: readonly string[], rows: readonly (readonly 
   return [line(head), line(rule), ...rows.map(line)].join("\n");
 }
 
-function rounded(values: Measured["values"]): Record<string, number | undefined> {
-  const entries = Object.entries(values);
-  return Object.fromEntries(entries.map(([name, value]) => [name, value && Number(value.toPrecision(4))]));
-}
-
-function describeMachine(): string {
-  const [, model = Deno.build.arch] = /^model name\s*: (.+)$/m.exec(Deno.readTextFileSync("/proc/cpuinfo")) ??
-    [];
-  return `${navigator.hardwareConcurrency} × ${model}, Linux ${Deno.osRelease()}, Deno ${Deno.version.deno}`;
-}
-
-const [WIDTH, HEIGHT, TOP, BOTTOM, LEFT, GAP] = [820, 300, 64, 40, 56, 64];
-const PANEL_WIDTH = (WIDTH - LEFT - 2 * GAP) / 2 + GAP / 2 - 16;
-/** A colour-blind-safe palette for light and dark backgrounds. */
-const COLOURS = ["#2f81f7", "#d9730d", "#8a8f98"];
-const STYLE = "svg{background:#fff}text{font:12px system-ui,sans-serif;fill:#1f2328}.grid{stroke:#d1d9e0}" +
-  "@media(prefers-color-scheme:dark){svg{background:#0d1117}text{fill:#e6edf3}.grid{stroke:#30363d}}";
-
-/** Plots pairs per second and p99 latency against connection count. */
-function draw(measured: readonly Measured[]): string {
-  const servers = Object.keys(measured[0]?.values ?? {});
-  const legend = servers.map((server, index) =>
-    `<path d="M${LEFT + index * 120} 16h20" stroke="${COLOURS[index]}" stroke-width="3"/>` +
-    `<text x="${LEFT + index * 120 + 26}" y="20">${server.replaceAll("`", "")}</text>`
+/** Formats rows with their throughput relative to the system `baseline`. */
+export function comparisonTable(rows: readonly Row[], baseline: string): string {
+  const cells = [...Map.groupBy(rows, ({ workload }) => workload).values()].flatMap((group) =>
+    group.map((row, index) => [
+      index === 0 ? row.workload : "",
+      row.system,
+      format(row.perSecond),
+      (row.perSecond / group.find(({ system }) => system === baseline)!.perSecond).toFixed(2),
+      ...[row.worstMs, row.clientMicros, row.serverMicros].map(format),
+    ])
   );
-  const panels = ([
-    ["pairsPerSecond", "pairs a second, in thousands", 1_000],
-    ["p99Ms", "99 of 100 locks come within, in ms", 1],
-  ] as const).map(([figure, title, unit], panel) => {
-    const left = LEFT + panel * (PANEL_WIDTH + GAP);
-    return drawPanel(measured.filter((line) => line.figure === figure), { title, unit, left, servers });
+  const costs = ["Worst wait, ms", "Client CPU, µs", "Server CPU, µs"];
+  return markdownTable(["Workload", "System", "Locks/s", `Ratio to ${baseline}`, ...costs], cells);
+}
+
+/** Replaces one section's table on the benchmark page, and records where it was measured. */
+export async function saveSection(name: string, table: string): Promise<void> {
+  const isDirty = run("git", "status", "--porcelain", "--", "client", "ffi", "server") !== "";
+  const caption = [
+    `Commit ${run("git", "rev-parse", "--short", "HEAD")}${isDirty ? " with local changes" : ""}`,
+    new Date().toISOString().slice(0, 10),
+    `${cpus().length} × ${cpus()[0]?.model}`,
+    `Node ${run("node", "--version").slice(1)}`,
+    `Deno ${Deno.version.deno}`,
+  ].join(", ");
+  const page = await Deno.readTextFile(PAGE);
+  const section = new RegExp(`(?<=<!-- bench ${name} -->)[^]*?(?=<!-- end -->)`);
+  if (!section.test(page)) throw new Error(`${PAGE} has no marker for the section "${name}".`);
+  await save(PAGE, page.replace(section, `\n\n${table}\n\n${caption}.\n\n`));
+}
+
+const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [156, 232, 164, 170, 21];
+const STYLE = "text{font-family:system-ui,sans-serif;font-size:12px;fill:#1f2328}.page{fill:#fff}" +
+  "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.page{fill:#0d1117}}";
+
+/** Draws the throughput of every workload, and the worst wait and CPU cost of the last, contended one. */
+export async function saveChart(rows: readonly Row[]): Promise<void> {
+  const groups = [...Map.groupBy(rows, ({ workload }) => workload).values()];
+  const contended = groups.at(-1)!;
+  const panels = [
+    ...groups.map((group) => drawPanel(group, "Locks/s (higher is better)", (row) => row.perSecond)),
+    drawPanel(contended, "Worst wait, ms (lower is better)", (row) => row.worstMs),
+    drawPanel(contended, "CPU per lock, µs (lower is better)", (row) => row.clientMicros + row.serverMicros),
+  ];
+  const labels = contended.map(({ system }, index) =>
+    `<text x="-10" y="${66 + index * ROW_HEIGHT}" text-anchor="end">${system}</text>`
+  ).join("\n");
+  const placed = panels.map((panel, index) => {
+    const [x, y] = [LABEL_WIDTH + index % 3 * PANEL_WIDTH, Math.floor(index / 3) * PANEL_HEIGHT];
+    return `<g transform="translate(${x} ${y})">\n${index % 3 === 0 ? labels : ""}\n${panel}\n</g>`;
   });
-  return `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 ${WIDTH} ${HEIGHT}" role="img">
-<title>Speed over connections</title><style>${STYLE}</style>
-${[...legend, ...panels].join("\n")}
-</svg>
-`;
+  const size = `${LABEL_WIDTH + 3 * PANEL_WIDTH} ${2 * PANEL_HEIGHT}`;
+  const svg = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 ${size}" role="img">
+<title>Lock performance in a Node application</title><style>${STYLE}</style>
+<rect class="page" width="100%" height="100%"/>
+${placed.join("\n")}
+</svg>`;
+  await save(CHART, svg);
 }
 
-function drawPanel(
-  lines: readonly Measured[],
-  { title, unit, left, servers }: {
-    readonly title: string;
-    readonly unit: number;
-    readonly left: number;
-    readonly servers: readonly string[];
-  },
-): string {
-  const values = lines.flatMap((line) => Object.values(line.values)).map((value) => (value ?? 0) / unit);
-  const most = Math.max(...values);
-  const step = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000].find((size) => size * 5 >= most) ?? most / 5;
-  const top = Math.ceil(most / step) * step;
-  const x = (index: number) => Math.round(left + index * PANEL_WIDTH / Math.max(1, lines.length - 1));
-  const y = (value: number) => Math.round(HEIGHT - BOTTOM - value / top * (HEIGHT - BOTTOM - TOP));
-  const grid = Array.from({ length: Math.round(top / step) + 1 }, (_, index) => index * step).map((value) =>
-    `<path class="grid" d="M${left} ${y(value)}h${Math.round(PANEL_WIDTH)}"/>` +
-    `<text x="${left - 8}" y="${y(value) + 4}" text-anchor="end">${value}</text>`
-  );
-  const labels = lines.map(({ test }, index) =>
-    `<text x="${x(index)}" y="${HEIGHT - BOTTOM + 18}" text-anchor="middle">${test}</text>`
-  );
-  const curves = servers.map((server, index) => {
-    const points = lines.flatMap(({ values }, at) =>
-      values[server] === undefined ? [] : [`${x(at)},${y(values[server] / unit)}`]
-    );
-    return `<polyline points="${points.join(" ")}" fill="none" stroke="${
-      COLOURS[index]
-    }" stroke-width="2.5"/>`;
+function drawPanel(rows: readonly Row[], unit: string, valueOf: (row: Row) => number): string {
+  const bars = rows.map((row, index) => {
+    const width = Math.ceil(BAR_WIDTH * valueOf(row) / Math.max(...rows.map(valueOf)));
+    const y = 54 + index * ROW_HEIGHT;
+    const colour = row.system.startsWith("distrilock") ? "#2f81f7" : "#8a8f98";
+    return `<rect y="${y}" width="${width}" height="15" rx="2" fill="${colour}"/>
+<text x="${width + 6}" y="${y + 12}">${format(valueOf(row))}</text>`;
   });
-  const middle = Math.round(left + PANEL_WIDTH / 2);
-  return `<text x="${left}" y="${TOP - 18}" font-weight="600">${title}</text>` +
-    `<text x="${middle}" y="${HEIGHT - 6}" text-anchor="middle">connections</text>` +
-    [...grid, ...labels, ...curves].join("\n");
+  return `<text y="26" font-weight="600">${rows[0]!.workload}</text>
+<text y="43" opacity="0.7">${unit}</text>
+${bars.join("\n")}`;
+}
+
+async function save(path: string, text: string): Promise<void> {
+  await Deno.writeTextFile(path, text);
+  run(Deno.execPath(), "fmt", "--quiet", path);
+}
+
+function run(program: string, ...args: string[]): string {
+  return execFileSync(program, args, { cwd: ROOT, encoding: "utf8" }).trim();
 }

@@ -128,6 +128,10 @@ export class EtcdMember {
     return this.plan.client;
   }
 
+  get pid(): number | undefined {
+    return this.#child?.pid;
+  }
+
   get isRunning(): boolean {
     return this.#child !== undefined;
   }

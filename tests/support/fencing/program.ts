@@ -34,9 +34,10 @@ export interface ServerProcess extends AsyncDisposable {
 export async function startServer(
   program: string,
   args: readonly string[],
-  { ready, signal, uid }: {
+  { ready, signal, uid, limitMs }: {
     readonly ready: RegExp;
     readonly signal: Deno.Signal;
+    readonly limitMs?: number;
     readonly uid?: number | undefined;
   },
 ): Promise<ServerProcess> {
@@ -69,7 +70,7 @@ export async function startServer(
     await reading;
   };
   try {
-    await within(`${program} is ready`, heard.promise);
+    await within(`${program} is ready`, heard.promise, limitMs);
   } catch (error) {
     await end();
     throw error;

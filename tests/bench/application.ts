@@ -1,0 +1,133 @@
+/**
+ * The benchmarked application: a Node process that runs empty critical sections through one lock library.
+ * Reads one JSON command per line, and prints one result for each.
+ *
+ * Arguments: the library, the server's port, and the path of the packed distrilock client.
+ *
+ * @module
+ */
+import { createRequire } from "node:module";
+import process from "node:process";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Client, ConnectOptions, Lock } from "../../client/mod.ts";
+
+export interface Workload {
+  readonly tasks: number;
+  readonly names: "own" | "new" | "hot";
+}
+
+export type Library = keyof typeof LIBRARIES;
+export type Commands = typeof COMMANDS;
+
+/** Acquires a lock, runs an empty body, and releases the lock. */
+type Section = (name: string) => Promise<unknown>;
+
+const [library, port, clientPath] = process.argv.slice(2) as [Library, string, string];
+const require = createRequire(import.meta.url);
+const HOST = "127.0.0.1";
+/** The retry delay of libraries that poll. redlock's default of 200 ms would inflate its waits. */
+const RETRY_MS = 10;
+/** The default of `--locks-per-session-max`. */
+const LOCKS_PER_CLIENT = 10_000;
+
+const body = async () => {};
+const openRedis = () => new (require("ioredis").Redis)(Number(port), HOST);
+
+async function openClient(options: ConnectOptions = {}): Promise<Client> {
+  return (await import(clientPath)).connect(`distrilock://${HOST}:${port}`, options);
+}
+
+const LIBRARIES = {
+  async distrilock(): Promise<Section> {
+    const client = await openClient();
+    return (name) => client.request(name, body);
+  },
+  redlock(): Section {
+    const options = { retryCount: -1, retryDelay: RETRY_MS, retryJitter: RETRY_MS / 2 };
+    const redlock = new (require("redlock").default)([openRedis()], options);
+    return (name) => redlock.using([name], 10_000, body);
+  },
+  "redis-semaphore"(): Section {
+    const [{ Mutex }, redis] = [require("redis-semaphore"), openRedis()];
+    return async (name) => {
+      const mutex = new Mutex(redis, name, { acquireTimeout: 60_000, retryInterval: RETRY_MS });
+      await mutex.acquire();
+      await body();
+      await mutex.release();
+    };
+  },
+  pg(): Section {
+    const address = { host: HOST, port, user: "test", database: "postgres" };
+    const pool = new (require("pg").Pool)({ ...address, max: 64, idleTimeoutMillis: 0 });
+    const call = (name: string) => ({ name, text: `SELECT ${name}(hashtextextended($1, 0))` });
+    return async (name) => {
+      const connection = await pool.connect();
+      await connection.query(call("pg_advisory_lock"), [name]);
+      await body();
+      await connection.query(call("pg_advisory_unlock"), [name]);
+      connection.release();
+    };
+  },
+  etcd3(): Section {
+    const { Etcd3, EtcdLockFailedError } = require("etcd3");
+    const etcd = new Etcd3({ hosts: `${HOST}:${port}` });
+    return async (name) => {
+      for (;; await sleep(RETRY_MS)) {
+        try {
+          return await etcd.lock(name).do(body);
+        } catch (error) {
+          if (!(error instanceof EtcdLockFailedError)) throw error;
+        }
+      }
+    };
+  },
+};
+
+function concurrently<T>(count: number, task: (index: number) => Promise<T>): Promise<T[]> {
+  return Promise.all(Array.from({ length: count }, (_, index) => task(index)));
+}
+
+let serial = 0;
+const NAMES = { own: (task: number) => `task/${task}`, new: () => `order/${serial++}`, hot: () => "hot" };
+const section = await LIBRARIES[library]();
+/** The locks that `hold` acquired, by client. */
+const held: Lock[][] = [];
+
+const COMMANDS = {
+  /** Runs a workload for `ms`. */
+  async run({ tasks, names }: Workload, ms: number) {
+    const [startMs, startCpu] = [performance.now(), process.cpuUsage()];
+    let [count, worstMs] = [0, 0];
+    await concurrently(tasks, async (task) => {
+      for (let nowMs = performance.now(); nowMs < startMs + ms; count++) {
+        const calledMs = nowMs;
+        await section(NAMES[names](task));
+        nowMs = performance.now();
+        worstMs = Math.max(worstMs, nowMs - calledMs);
+      }
+    });
+    const { user, system } = process.cpuUsage(startCpu);
+    return { count, worstMs, elapsedMs: performance.now() - startMs, cpuMicros: user + system };
+  },
+  /** Acquires `count` locks and keeps them. */
+  async hold(count: number) {
+    for (let first = 0; first < count; first += LOCKS_PER_CLIENT) {
+      const client = await openClient({ grace: "30s" });
+      const share = Math.min(LOCKS_PER_CLIENT, count - first);
+      held.push(await concurrently(share, (index) => client.acquire(`held/${first + index}`)));
+    }
+    return count;
+  },
+  /** Waits until every holder has resumed or lost its session. Returns the number of locks still held. */
+  async resume() {
+    await Promise.all(held.map(([lock]) => lock!.verify()));
+    return held.flat().filter((lock) => lock.held).length;
+  },
+};
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const [command, ...args] = JSON.parse(line) as [keyof Commands, ...unknown[]];
+  console.log(JSON.stringify(await Reflect.apply(COMMANDS[command], undefined, args)));
+}
+process.exit();

@@ -1,0 +1,141 @@
+/**
+ * Builds the benchmarked packages, and runs the servers and applications on loopback. Requires Linux.
+ *
+ * @module
+ */
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
+import { buildSync } from "esbuild";
+import { runProgram } from "../e2e/runtimes/toolbox.ts";
+import { EtcdCluster } from "../support/etcd_cluster.ts";
+import { startPostgres } from "../support/fencing/postgres_server.ts";
+import { startServer } from "../support/fencing/program.ts";
+import { startRedis } from "../support/fencing/redis_server.ts";
+import { freePorts } from "../support/ports.ts";
+import type { Commands, Library } from "./application.ts";
+
+export const ROOT = fileURLToPath(new URL("../../", import.meta.url));
+
+/** A source tree, and the entry point of the client that was packed from it. */
+export interface Build {
+  readonly root: string;
+  readonly client: string;
+}
+
+export interface Server {
+  readonly port: number;
+  /** The processes whose CPU time counts as the server's. */
+  readonly pids: readonly number[];
+}
+
+/** A running `application.ts`. */
+export interface Application {
+  readonly server: Server;
+  call<C extends keyof Commands>(
+    command: C,
+    ...args: Parameters<Commands[C]>
+  ): Promise<Awaited<ReturnType<Commands[C]>>>;
+}
+
+/** Starts processes and creates directories, and removes them on disposal. */
+export class Testbed extends AsyncDisposableStack {
+  directory(): string {
+    const path = Deno.makeTempDirSync({ prefix: "distrilock-bench-" });
+    return this.adopt(path, () => Deno.remove(path, { recursive: true }));
+  }
+
+  /** Packs the client of a commit, or of the working copy. */
+  async build(commit?: string): Promise<Build> {
+    const cwd = this.directory();
+    const root = commit ? this.directory() : ROOT;
+    if (commit) {
+      await runProgram("git", ["archive", `--output=${cwd}/source.tar`, commit], { cwd: ROOT });
+      await runProgram("tar", ["xf", `${cwd}/source.tar`], { cwd: root });
+    }
+    const tarball = await runProgram(Deno.execPath(), ["run", "-A", "tools/pack.ts"], { cwd: root });
+    await runProgram("tar", ["xzf", tarball.trim()], { cwd });
+    return { root, client: `${cwd}/package/mod.js` };
+  }
+
+  /** Compiles the application, installs the other lock libraries beside it, and returns its path. */
+  async installApplication(): Promise<string> {
+    const cwd = this.directory();
+    for (const name of ["package.json", "package-lock.json"]) {
+      await Deno.copyFile(`${ROOT}tests/bench/peers/${name}`, `${cwd}/${name}`);
+    }
+    await runProgram("npm", ["ci", "--ignore-scripts", "--no-audit", "--prefer-offline"], { cwd });
+    const outfile = `${cwd}/application.mjs`;
+    buildSync({ entryPoints: [`${ROOT}tests/bench/application.ts`], outfile });
+    return outfile;
+  }
+
+  application(path: string, library: Library, server: Server, { client }: Build): Application {
+    const args = ["--max-old-space-size=4096", path, library, String(server.port), client];
+    const child = spawn("node", args, { stdio: ["pipe", "pipe", "inherit"] });
+    const closed = once(child, "close");
+    this.defer(async () => {
+      child.kill();
+      await closed;
+    });
+    const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
+    return {
+      server,
+      async call(...command) {
+        child.stdin.write(`${JSON.stringify(command)}\n`);
+        const { done, value } = await lines.next();
+        if (done) throw new Error(`The ${library} application exited. See its output above.`);
+        return JSON.parse(value);
+      },
+    };
+  }
+
+  /** Starts a daemon. Disposing of the result kills the daemon early. */
+  async daemon({ root }: Build, flags: string[], port = freePorts(1)[0]!): Promise<Server & AsyncDisposable> {
+    const addresses = ["--address", `127.0.0.1:${port}`, "--http-address", "127.0.0.1:0"];
+    const args = ["run", "-A", `--config=${root}/deno.json`, `${root}/server/main.ts`, "--log-level", "info"];
+    const options = { ready: /daemon\.ready/, signal: "SIGKILL", limitMs: 120_000 } as const;
+    const daemon = this.use(await startServer(Deno.execPath(), [...args, ...addresses, ...flags], options));
+    return { ...daemon, port, pids: [daemon.pid] };
+  }
+
+  async redis(): Promise<Server> {
+    const port = freePorts(1)[0]!;
+    const flags = ["--port", String(port), "--bind", "127.0.0.1"];
+    return { port, pids: [this.use(await startRedis(this.directory(), flags)).pid] };
+  }
+
+  async postgres(): Promise<Server> {
+    const port = freePorts(1)[0]!;
+    const settings = ["listen_addresses=127.0.0.1", `port=${port}`];
+    return { port, pids: [this.use(await startPostgres(this.directory(), settings)).pid] };
+  }
+
+  async etcd(): Promise<Server> {
+    const { urls, members } = this.use(await EtcdCluster.start({ members: 1 }));
+    return { port: Number(new URL(urls).port), pids: [members[0]!.pid!] };
+  }
+}
+
+/** Returns the CPU time of a server's processes and their children (proc_pid_stat(5)). */
+export function cpuMicros({ pids }: Server): number {
+  let ticks = 0;
+  for (const { name } of Deno.readDirSync("/proc")) {
+    if (!/^\d+$/.test(name)) continue;
+    try {
+      const fields = Deno.readTextFileSync(`/proc/${name}/stat`).split(") ").at(-1)!.split(" ").map(Number);
+      if (!pids.includes(Number(name)) && !pids.includes(fields[1]!)) continue;
+      for (const each of fields.slice(11, 15)) ticks += each;
+    } catch (error) {
+      // Other processes may exit during the scan.
+      if (pids.includes(Number(name))) throw error;
+    }
+  }
+  return ticks * 10_000;
+}
+
+/** Returns a daemon's current or peak resident memory in megabytes (proc_pid_status(5)). */
+export function memoryMb({ pids: [pid] }: Server, field: "VmRSS" | "VmHWM"): number {
+  return parseInt(Deno.readTextFileSync(`/proc/${pid}/status`).split(`${field}:`)[1]!) * 1_024 / 1e6;
+}
