@@ -34,8 +34,8 @@ const LOCKS_PER_CLIENT = 10_000;
 const body = async () => {};
 const openRedis = () => new (require("ioredis").Redis)(Number(port), HOST);
 
-async function openClient(options: ConnectOptions = {}): Promise<Client> {
-  return (await import(clientPath)).connect(`distrilock://${HOST}:${port}`, options);
+function openClient(options: ConnectOptions = {}): Promise<Client> {
+  return require(clientPath).connect(`distrilock://${HOST}:${port}`, options);
 }
 
 const LIBRARIES = {

@@ -56,7 +56,7 @@ export class Testbed extends AsyncDisposableStack {
     }
     const tarball = await runProgram(Deno.execPath(), ["run", "-A", "tools/pack.ts"], { cwd: root });
     await runProgram("tar", ["xzf", tarball.trim()], { cwd });
-    return { root, client: `${cwd}/package/mod.js` };
+    return { root, client: `${cwd}/package/commonjs/mod.js` };
   }
 
   /** Compiles the application, installs the other lock libraries beside it, and returns its path. */

@@ -101,7 +101,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   // The entry point for JSON Schema 2020-12.
   "ajv/dist/2020.js": ["tests/"],
   "axe-core": ["tests/"],
-  "esbuild": ["tests/e2e/runtimes/", "tools/"],
+  "esbuild": ["tests/bench/", "tests/e2e/runtimes/", "tools/"],
   "fast-check": ["tests/"],
   "kubernetes-types": [],
   "kubernetes-types/apps/v1": ["tests/"],

@@ -43,7 +43,6 @@ MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as d
 # Callback for a successful response. Also receives the time at which the request was sent.
 Done = Callable[[Message, float], None]
 
-_ENCODER = json.JSONEncoder(allow_nan=False, ensure_ascii=False)
 _BLOCKED = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _NETWORK_ERRORS = (builtins.ConnectionError, TimeoutError, socket.timeout)
 # Connection errors for which retrying cannot help.
@@ -66,7 +65,7 @@ class Request:
         self.error: Optional[Exception] = None
         # Called on success, before the I/O thread processes any later message.
         self.done = done
-        self._body = _ENCODER.encode({"op": op, **fields})
+        self._body = json.dumps({"op": op, **fields}, allow_nan=False, ensure_ascii=False)
         self.settled = Latch()
 
     def frame(self) -> bytes:
