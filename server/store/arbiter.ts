@@ -4,7 +4,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import type { Guarantee, Party, ValueBlock } from "../../client/protocol/messages.ts";
+import type { Guarantee, Party } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Admission, Candidate, Claims } from "../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
@@ -24,8 +24,6 @@ export interface ExternalLocks {
   readonly mode: Mode | null;
   /** One of the holders, if its daemon has written a holder note. */
   readonly holder: Party | undefined;
-  /** On NFS, the value block. Set only for the first name of a query. */
-  readonly value?: ValueBlock | undefined;
   /** Set if the locks could not be read. */
   readonly fault?: Fault;
 }
@@ -85,10 +83,8 @@ export interface Arbiter extends Claims {
    * resume.
    */
   break(command: Break, now: number, done: OnBroken): void;
-  /** See {@link LocalClaims.resendYieldNotice}. Absent if yield notices do not work across daemons. */
+  /** See {@link LocalArbiter.resendYieldNotice}. Absent if yield notices do not work across daemons. */
   resendYieldNotice?(name: string): void;
-  /** See {@link Store.knownValue}. Absent on NFS, where reads are asynchronous. */
-  knownValue?(name: string): ValueBlock | undefined;
   /** Reads other processes' locks on the names, and calls `done` within one second. */
   inspect(
     names: readonly string[],
@@ -116,7 +112,7 @@ export interface Arbiter extends Claims {
    * directory.
    */
   prepare?(id: string, session: TakenSession, done: () => readonly number[]): void;
-  /** See {@link LocalClaims.clearPredecessorMarks}. Absent where {@link prepare} does that. */
+  /** See {@link LocalArbiter.clearPredecessorMarks}. Absent where {@link prepare} does that. */
   clearPredecessorMarks?(name: string): void;
   /**
    * Releases all claims ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS, where a

@@ -12,7 +12,6 @@ import type {
   Guarantee,
   HeldLock,
   LostLock,
-  ValueBlock,
 } from "../../client/protocol/messages.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
@@ -24,7 +23,6 @@ import {
   explain,
   type LockTableLimits,
   nameState,
-  parseCompletionRecord,
   partyOf,
   pathHolders,
   termsOf,
@@ -386,10 +384,6 @@ export class TableStore extends LockTable implements Store {
     return conversion ? [conversion.id] : [];
   }
 
-  knownValue(name: string): ValueBlock | undefined {
-    return this.#arbiter.knownValue?.(name);
-  }
-
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number } {
     const { requests, conversions } = this.sessions.get(session) ?? NO_LOCKS;
     let locks = 0;
@@ -446,7 +440,6 @@ export class TableStore extends LockTable implements Store {
         ...pathHolders(this.resources, name, { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
         ...outsidePaths,
       ]);
-      const done = parseCompletionRecord(own.value ?? this.knownValue(name));
       this.#emit({
         type: "described",
         session,
@@ -455,7 +448,6 @@ export class TableStore extends LockTable implements Store {
         outside,
         ...(holder ? { outsideHolder: holder } : {}),
         ...(paths.length > 0 ? { paths } : {}),
-        ...(done ? { done } : {}),
       });
     });
     this.#inspect(name, meetings, { session, now }, answer);

@@ -119,6 +119,14 @@ Deno.test("Client rejects a generator body and does not mark the job as done", a
       const refused = rejects(call(), { name: "TypeError", message: /^Cannot run a generator / });
       server.grant(server.take("acquire"), 1);
       await settle();
+      if (server.received[0]?.op === "startJob") {
+        server.say({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+        await settle();
+        const { id, lock, outcome } = server.take("finishJob");
+        equal(outcome, "failed");
+        server.say({ id, ok: true, lock });
+        await settle();
+      }
       const release = server.take("release");
       server.say({ id: release.id, ok: true, lock: release.lock });
       await refused;
@@ -489,10 +497,10 @@ for (const ending of ["assertHeld", "return", "abort", "abort in another realm"]
 }
 
 // An abort reason can be a LockError: NOT_HELD from a leadership term, or the first error in a task group.
-for (const code of ["BUSY", "DONE", "NOT_HELD"] as const) {
+for (const code of ["BUSY", "NOT_HELD"] as const) {
   Deno.test(`Client does not mistake an abort reason with code ${code} for a response`, async () => {
     const { client, server } = await openClient();
-    const reason = new LockError({ code, message: "another's", done: { at: 1, by: "another" } });
+    const reason = new LockError({ code, message: "another's" });
     const controller = new AbortController();
     const { signal } = controller;
     const ask = () =>

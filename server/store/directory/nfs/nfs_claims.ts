@@ -31,7 +31,7 @@ import { isCompound, withoutSlot } from "../../../lock/slots.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
 import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, QueueEntry } from "../../../lock/request.ts";
-import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "../claims.ts";
+import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "./worker_claims.ts";
 import {
   type Arbiter,
   type ArbiterHost,
@@ -613,11 +613,11 @@ export class NfsClaims implements Arbiter {
       const claim = this.#claim(name);
       // Fall back to the last known holder if the read times out.
       if (claim.outside.mode !== null) found.set(name, claim.outside);
-      this.#send(claim, { op: "look", name, withValue: name === names[0] }, (answer) => {
+      this.#send(claim, { op: "look", name }, (answer) => {
         if (answer.type === "refused") found.set(name, { ...NO_EXTERNAL_LOCKS, fault: answer.refusal });
         if (answer.type === "outside") {
           claim.outside = { mode: answer.mode ?? null, holder: answer.holder };
-          found.set(name, { ...claim.outside, value: answer.value });
+          found.set(name, claim.outside);
         }
         if (--pending === 0) finish(undefined, now);
       }, queueing);

@@ -9,12 +9,12 @@ import { ERRNO } from "../../../../../ffi/errno.ts";
 import { LOCK_WRITE } from "../../../../../ffi/file_calls.ts";
 import { Libc } from "../../../../../ffi/libc.ts";
 import {
-  NFS_RETRY_MS_MAX,
   NOTE_FRESH_MS,
   RETRY_MS_MAX,
   TIME_SLICE_MS,
   YIELD_BACKOFF_MS,
-} from "../../../../../server/store/directory/claims.ts";
+} from "../../../../../server/store/directory/local_arbiter.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_claims.ts";
 import {
   NOTE_TEXT_AT,
   readHolderNote,
@@ -49,20 +49,6 @@ function grantableModes(daemon: BenchDaemon, firstId: number): Mode[] {
     return granted;
   });
 }
-
-Deno.test("[P-101] checking whether work is due takes no lock and blocks nobody", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  equal(other.store.knownValue("x"), undefined);
-  one.grant(1, "EX");
-  one.setValue(1, "done");
-  deepEqual(other.store.knownValue("x"), { text: "done", valid: false });
-  one.release(1);
-  for (const { store } of [one, other]) deepEqual(store.knownValue("x"), { text: "done", valid: true });
-  // Deleting the file makes the work due again.
-  Deno.removeSync(bench.path("x.lck"));
-  for (const { store } of [one, other]) equal(store.knownValue("x"), undefined);
-});
 
 Deno.test("[P-22] two daemons follow the compatibility matrix for all 36 mode pairs", () => {
   using bench = new StoreBench();

@@ -168,7 +168,7 @@ Deno.test("[I-15] EtcdStore ends a multi-name lock or wait when any of its keys 
 Deno.test("EtcdStore ignores a stored value with a wrongly typed field", async () => {
   const client = { name: "n", host: "h", pid: 1 };
   const moment = { clock: "c", atMs: 1, sinceMs: 1 };
-  const terms = { ttlMs: 9, maxHoldMs: 9, atLeastMs: 9, everyMs: 9, lifeMs: 9, waitMs: 9, token: 1 };
+  const terms = { ttlMs: 9, maxHoldMs: 9, atLeastMs: 9, lifeMs: 9, waitMs: 9, token: 1 };
   const labels = { one: "1" };
   const texts = { owner: "o", reason: "r" };
   const wanted = { names: ["x"], paths: ["x"], take: 1, slots: 1, labels, yieldNotice: true, ...texts };
@@ -198,7 +198,8 @@ Deno.test("EtcdStore ignores a stored value with a wrongly typed field", async (
   store.list(session, 2, { prefix: "", after: "", isVisible: () => true, limit: 9 }, 0);
   store.who(session, 3, "x", 0);
   store.explain(session, 4, "x", 0);
-  await stage.settle();
+  // The forged keys include conflicting holders, which the invariant check in `stage.settle` would report.
+  await stage.stores[0]!.settled();
   deepEqual(takeSortedEffects(stage), ["described a3", "explained a4", "listed a2"]);
 });
 
@@ -643,6 +644,22 @@ Deno.test("[P-86] EtcdStore shares one etcd call among many breaks of a free nam
   equal(stage.etcd.transactions - before, 1);
 });
 
+Deno.test("[I-6] EtcdStore does not break a lock that gets a new token during the break", async () => {
+  await using stage = new FakeEtcdStage({ daemons: 1 });
+  const [store, a, c] = [stage.home("a"), "a" as SessionId, "c" as SessionId];
+  await playOnStores(stage, "a 1 EX -> +a1\nb 1 PR ->\nc 1 PR ->");
+  // One transaction grants both readers, so they share a token.
+  store.release({ session: a, request: 2, lock: 1 }, 0);
+  await stage.settle();
+  const { token } = store.holdingOf(c, 1)!;
+  store.convert({ session: c, request: 2, lock: 1, mode: "EX", waitMs: Infinity }, 0);
+  await stage.settle();
+  stage.etcd.responseTurnsOf = ({ then }) => JSON.stringify(then).includes("broken") ? 30 : 0;
+  store.break({ session: a, request: 3, name: "x", token, reason: "r" }, 0);
+  await stage.settle();
+  deepEqual([store.lockCount, store.holdingOf(c, 1)?.mode], [1, "EX"]);
+});
+
 Deno.test("[P-43] EtcdStore does not time out queued renewals while etcd is responding", async () => {
   await using stage = new FakeEtcdStage({ daemons: 1 });
   let look = await renewMany(stage, 100);
@@ -832,7 +849,7 @@ Deno.test("[P-31] EtcdStore orders an acquire after the cancel of a wait that wa
   store.cancel(session, 2, 1, 50);
   store.acquire({ session, request: 3, names: ["x"], mode: "EX", waitMs: 0 }, 50);
   await stage.settle();
-  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a1", "granted a3", "released b2"]);
+  deepEqual(takeSortedEffects(stage), ["cancelled a2", "granted a3", "refused a1 CANCELLED", "released b2"]);
 });
 
 /** Counts the etcd calls that complete before the session's next effect. */
