@@ -74,64 +74,7 @@ SUBJECT names the user or service. RULE grants permissions on lock names, as in 
       ]],
       run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
     },
-    ...await loadAgentCommands(),
-  ];
-}
-
-/**
- * Loads the MCP server. The specifier is computed because Deno prefetches the dependencies of literal
- * imports, which would download the MCP packages on the daemon's first start. `deno task compile` includes
- * the module explicitly.
- */
-async function loadAgentServer(): Promise<typeof import("./cli/mcp.ts")> {
-  return await import(new URL("./cli/mcp.ts", import.meta.url).href);
-}
-
-async function loadAgentCommands(): Promise<readonly Command[]> {
-  const { SERVER_OPTIONS } = await import("../client/cli/commands.ts");
-  const { REPOSITORY_OPTIONS } = await import("./cli/repository.ts");
-  const help = "Store claims on these servers instead of in a local directory; DISTRILOCK_SERVER is ignored";
-  const serverOptions = SERVER_OPTIONS.map((each) => each.name === "server" ? { ...each, help } : each);
-  return [
-    {
-      name: "mcp",
-      operands: "",
-      summary: "Run an MCP server that lets coding agents claim files",
-      description:
-        `Runs a Model Context Protocol server on standard input and output. Add it to each coding agent's configuration so that agents can claim files before editing them and see each other's claims. Claims are released when the agent exits. With --server, they expire 30 s after a crash or SIGKILL.
-
-By default, claims are stored in .git/distrilock and no lock server is needed.`,
-      options: [...REPOSITORY_OPTIONS, ...serverOptions],
-      examples: [[
-        "claude mcp add distrilock -- distrilock mcp",
-        "Register with Claude Code",
-      ]],
-      run: async (words) => await (await loadAgentServer()).serveAgent(words),
-    },
-    {
-      name: "guard",
-      operands: "[PATH…]",
-      summary: "Check whether another agent has claimed a path",
-      description:
-        `Exits with 0 if every PATH is unclaimed or claimed by the calling agent. Exits with 2 and names the holder if someone else has claimed a PATH, a parent directory, or anything under it. Does not create claims.`,
-      options: [
-        {
-          name: "hook",
-          help: "Read paths from a coding agent's hook JSON on standard input",
-        },
-        { name: "claimed", help: "Also reject paths that the caller has not claimed" },
-        ...REPOSITORY_OPTIONS,
-        ...serverOptions,
-      ],
-      examples: [
-        ["distrilock guard --hook", "In an agent's pre-edit hook"],
-        [
-          "git diff --cached --name-only --no-renames -z | xargs -0 distrilock guard --",
-          "In .git/hooks/pre-commit",
-        ],
-      ],
-      run: async (words) => await (await import("./cli/guard.ts")).guard(words),
-    },
+    ...(await import("./agents/commands.ts")).AGENT_COMMANDS,
   ];
 }
 
@@ -140,6 +83,10 @@ if (first === "doctor" && second === "--rival") {
   // Internal mode: `doctor` spawns this second process to test mutual exclusion.
   const { probeLock } = await import("./cli/doctor.ts");
   console.log(JSON.stringify(probeLock(rest)));
+} else if (first === "agents" && second === "--daemon") {
+  // Internal mode: hooks and commands start a repository's claims daemon on demand.
+  await (await import("./agents/daemon.ts")).runDaemon(rest[0]!);
+  Deno.exit();
 } else {
   const isServe = first.startsWith("-") && !["--help", "-h", "--version"].includes(first);
   const args = isServe ? ["serve", ...Deno.args] : [first, ...Deno.args.slice(1)];

@@ -53,7 +53,7 @@ const SOURCES = ["deno.json", "deno.lock", "mod.ts", "client", "ffi", "server", 
 const RENEWAL_WORKER = "client/worker/distrilock_worker.ts";
 const DENO_ENTRY_POINTS = [
   "server/main.ts",
-  "server/cli/mcp.ts",
+  "server/agents/mcp.ts",
   "server/store/directory/nfs/claim_worker.ts",
   "tools/npm/supervised.ts",
   RENEWAL_WORKER,

@@ -498,17 +498,6 @@ export function parseStat(line: string): ProcessInfo | undefined {
   return { pid: Number(pid), program, parent, group, session, terminal, startedAt: more[14] ?? 0, isZombie };
 }
 
-/** Returns a process's program and arguments, or nothing if they are unreadable. ps(1) splits at spaces. */
-export function commandLineOf(pid: number): readonly string[] {
-  if (!hasProcfs()) return runPs(["-ww", "-p", `${pid}`], ["args"]).match(/\S+/g) ?? [];
-  try {
-    return splitAtNul(readFileSync(`/proc/${pid}/cmdline`, "utf8"));
-  } catch {
-    // The process has exited or is hidden from this user.
-    return [];
-  }
-}
-
 /** Whether a process started with `NAME=value` in its environment. False if that is unreadable. */
 export function hasVariable(pid: number, variable: string): boolean {
   try {

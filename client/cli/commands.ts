@@ -48,7 +48,7 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
     name: "connect-timeout",
     value: "TIME",
     help:
-      "How long to keep trying to connect (default 2s for queries, 10s for mcp, 60s for locking commands and verify, 1h for once)",
+      "How long to keep trying to connect (default 2s for queries, 60s for locking commands and verify, 1h for once)",
   },
 ];
 

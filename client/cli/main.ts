@@ -20,7 +20,16 @@ import { completion } from "./completion.ts";
 import { describe, flushMessages, printData, printMessage } from "./output.ts";
 
 /** Commands that are in the full binary but not in `@distrilock/client`. */
-const DAEMON_COMMANDS: readonly string[] = ["serve", "doctor", "raise-tokens", "access-key", "mcp", "guard"];
+const DAEMON_COMMANDS: readonly string[] = [
+  "serve",
+  "doctor",
+  "raise-tokens",
+  "access-key",
+  "agents",
+  "claims",
+  "mcp",
+  "guard",
+];
 
 /**
  * Runs the command in `argv` (which excludes the program name) and resolves to the exit code. `loadOthers`

@@ -104,7 +104,13 @@ export class Responder {
     const { session, id, place, places, wanted } = request;
     const fenced: [Fenced, ...Fenced[]] = [toFenced(place)];
     for (let index = 1; index < places.length; index++) fenced.push(toFenced(places[index] as QueueEntry));
-    const grant: { -readonly [F in keyof Granted]: Granted[F] } = { type: "granted", session: session.id, request: id, mode: place.mode, fenced };
+    const grant: { -readonly [F in keyof Granted]: Granted[F] } = {
+      type: "granted",
+      session: session.id,
+      request: id,
+      mode: place.mode,
+      fenced,
+    };
     if (request.endsMs !== Infinity) grant.expires = Math.round(this.#epochMs() + request.endsMs);
     if (wanted.atLeastMs !== undefined || wanted.everyMs !== undefined) {
       Object.assign(grant, termsOf(wanted, this.#epochMs() + request.sinceMs));

@@ -359,7 +359,8 @@ export class Sessions {
   readonly deliver = (effect: StoreEffect): void => {
     if (effect.type === "session-gone") return this.#lose(effect);
     const session = this.#sessions.get(effect.session);
-    const wouldWait = session?.triedConverts && "request" in effect && session.triedConverts.delete(effect.request);
+    const wouldWait = session?.triedConverts && "request" in effect &&
+      session.triedConverts.delete(effect.request);
     if (wouldWait && effect.type === "refused" && effect.code === "BUSY") {
       const message = "Cannot wait for the conversion: the server is shutting down. Retry later.";
       effect = {

@@ -31,6 +31,12 @@ async function checkPage(url: string): Promise<void> {
   }
 }
 
+async function checkClaims(host: BareHost, program: string, directory: string): Promise<void> {
+  Deno.mkdirSync(`${directory}/project/.git`, { recursive: true });
+  const { output, errors } = await host.run(program, ["claims", `${directory}/project`]);
+  equal(output, "Nothing is claimed.\n", errors);
+}
+
 Deno.test("the compile task includes every Deno worker script", () => {
   const task = compileArgs();
   const included = task.filter((_, index) => task[index - 1] === "--include");
@@ -38,7 +44,7 @@ Deno.test("the compile task includes every Deno worker script", () => {
     /[_/]worker\.ts$/.test(path)
   );
   // The MCP server is not a worker, but is loaded the same way.
-  const loaded = [...workers.filter((path) => !path.includes("/browser/")), "server/cli/mcp.ts"];
+  const loaded = [...workers.filter((path) => !path.includes("/browser/")), "server/agents/mcp.ts"];
   deepEqual(loaded.toSorted(), included.toSorted());
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
 });
@@ -84,6 +90,8 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     await using client = await connect(`ws://${new URL(daemon.page).host}/v1/ws`);
     equal(await client.request("job", (lock) => lock.verify()), true);
   });
+
+  await test.step("starts a repository's claims daemon", () => checkClaims(host, program, directory.path));
 
   await test.step("runs doctor, which spawns the binary again", async () => {
     const { code, output, errors } = await host.run(program, ["doctor", ...locks]);

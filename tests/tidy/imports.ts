@@ -78,10 +78,11 @@ export const LAYERS: readonly Layer[] = [
     may: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
   },
   { place: "server/cli/", may: ["server/", "client/", "ffi/"] },
+  { place: "server/agents/", may: ["server/agents/", "server/lock/paths.ts", "server/runtime/", "client/"] },
   { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
   // Uses the test helpers to set up screenshots.
   { place: "tools/pictures.ts", may: ["server/", "client/", "tests/", "mod.ts"] },
-  { place: "tools/npm/", may: ["tools/npm/", "client/cli/", "server/main.ts"] },
+  { place: "tools/npm/", may: ["tools/npm/", "client/cli/", "server/main.ts", "server/agents/hook.ts"] },
   { place: "tools/", may: ["tools/", "client/protocol/version.ts"] },
   { place: "examples/", may: ["examples/", "mod.ts"] },
   // Tests also cover the examples and tools.
@@ -111,14 +112,14 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
   "yaml": ["tests/"],
-  "@modelcontextprotocol/sdk": ["server/cli/mcp.ts"],
+  "@modelcontextprotocol/sdk": ["server/agents/mcp.ts"],
   "@modelcontextprotocol/sdk/client/index.js": ["tests/"],
   "@modelcontextprotocol/sdk/client/stdio.js": ["tests/"],
-  "@modelcontextprotocol/sdk/server/mcp.js": ["server/cli/mcp.ts"],
-  "@modelcontextprotocol/sdk/server/stdio.js": ["server/cli/mcp.ts"],
-  "@modelcontextprotocol/sdk/shared/protocol.js": ["server/cli/mcp.ts"],
-  "@modelcontextprotocol/sdk/types.js": ["server/cli/mcp.ts"],
-  "zod": ["server/cli/mcp.ts"],
+  "@modelcontextprotocol/sdk/server/mcp.js": ["server/agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/server/stdio.js": ["server/agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/shared/protocol.js": ["server/agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/types.js": ["server/agents/mcp.ts", "tests/"],
+  "zod": ["server/agents/mcp.ts"],
 };
 
 /** Reports imports that violate the layers. */

@@ -28,6 +28,13 @@ export class RuntimeUnavailableError extends Error {
   }
 }
 
+/** Returns the command for an entry point in the package's `lib` folder. Throws if Deno is not installed. */
+export function denoCommand(entry: "main" | "supervised"): [string, ...string[]] {
+  const binary = `${DENO_PACKAGE}/deno${platform === "win32" ? ".exe" : ""}`;
+  const script = fileURLToPath(new URL(`../lib/${entry}.js`, import.meta.url));
+  return [createRequire(import.meta.url).resolve(binary), "run", ...FLAGS, script];
+}
+
 /** Runs an entry point in the package's `lib` folder. Rejects with {@link RuntimeUnavailableError}. */
 export async function spawnDeno(
   entry: "main" | "supervised",
@@ -35,12 +42,10 @@ export async function spawnDeno(
   stdio: StdioOptions,
   environment: Readonly<Record<string, string | undefined>> = process.env,
 ): Promise<ChildProcess> {
-  const script = fileURLToPath(new URL(`../lib/${entry}.js`, import.meta.url));
   const env = { ...environment, DENO_NO_UPDATE_CHECK: "1", DENO_NO_PACKAGE_JSON: "1" };
   try {
-    const binary = `${DENO_PACKAGE}/deno${platform === "win32" ? ".exe" : ""}`;
-    const deno = createRequire(import.meta.url).resolve(binary);
-    const child = spawn(deno, ["run", ...FLAGS, script, ...args], { stdio, env });
+    const [deno, ...flags] = denoCommand(entry);
+    const child = spawn(deno, [...flags, ...args], { stdio, env });
     if (child.pid === undefined) await new Promise((_, reject) => child.once("error", reject));
     return child;
   } catch (cause) {

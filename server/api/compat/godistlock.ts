@@ -177,7 +177,11 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     this.#channel.send(line);
   }
 
-  #completePending(effect: Effect & { readonly request: number }, pending: PendingCommand, line: string): void {
+  #completePending(
+    effect: Effect & { readonly request: number },
+    pending: PendingCommand,
+    line: string,
+  ): void {
     const { request } = effect;
     if (this.#waits.get(pending.lock) === request) this.#waits.delete(pending.lock);
     if (this.#pendingChecks.get(pending.lock) === request) this.#pendingChecks.delete(pending.lock);
@@ -229,7 +233,8 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     const { verb, nonce, lock, fence } = command;
     const held = this.#held.get(lock);
     const request = this.#pending.size === 0
- ? undefined : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
+      ? undefined
+      : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
     if (request !== undefined) {
       this.#blocked = { ...Promise.withResolvers<void>(), request, command };
       return;

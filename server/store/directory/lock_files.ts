@@ -578,7 +578,7 @@ export const PRIVATE_DIRECTORY = ".distrilock";
 export const SUFFIX = ".lck";
 const PLAIN_NAME = /^[A-Za-z0-9._-]+$/;
 /** Matches the file of a name that is stored only as a hash. */
-export const HASHED_NAME = /^=[0-9a-f]{64}\.lck$/;
+const HASHED_NAME = /^=[0-9a-f]{64}\.lck$/;
 
 /**
  * Returns the file name of a valid lock name: `<name>.lck`, with every UTF-8 byte outside `A-Z a-z 0-9 . _ -`

@@ -162,7 +162,7 @@ const TRUNCATED_DAEMON_LENGTH = 8;
 
 /**
  * Writes the holder note, tagged with its writer's id. To make it fit, drops the labels, the reason, the
- * client and most of the daemon's name, in that order. The owner and path always stay, because `guard`
+ * client and most of the daemon's name, in that order. The owner and path always stay, because `who`
  * depends on them. `expires` is omitted because renewals do not rewrite the note.
  */
 export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote, writer?: string): void {
@@ -203,7 +203,7 @@ interface StoredHolderNote extends HolderNote {
 }
 
 /** Parses the holder note from a lock file's content. The note may be stale. */
-export function parseHolderNote(bytes: Uint8Array): StoredHolderNote | undefined {
+function parseHolderNote(bytes: Uint8Array): StoredHolderNote | undefined {
   const text = new TextDecoder().decode(bytes.subarray(NOTE_TEXT_AT, NOTE_TEXT_END));
   const end = text.indexOf("\n");
   if (end < 0 || !text.startsWith("{")) return undefined;

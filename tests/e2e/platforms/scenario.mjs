@@ -6,7 +6,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
@@ -47,6 +47,7 @@ for (const cli of clis) {
   }
 }
 await survivesRestart(clis[0]);
+await claimsOnEdit();
 equal((await run(clis[0], "drain")).code, 0);
 equal((await resultOf(daemon)).code, 0);
 rmSync(directory, { recursive: true, maxRetries: 10 });
@@ -115,6 +116,37 @@ async function survivesRestart(cli) {
   equal((await run(cli, "release", "--key-file", keyFile)).code, 0);
   equal((await run(cli, "value", "job")).output, "page 7\n");
   ok(await nextToken() > before);
+}
+
+async function claimsOnEdit() {
+  const cwd = join(directory, "project");
+  mkdirSync(join(cwd, ".git"), { recursive: true });
+  const payload = {
+    hook_event_name: "PreToolUse",
+    cwd,
+    tool_name: "Write",
+    tool_input: { file_path: join(cwd, "src", "a.ts") },
+  };
+  const edit = async () => {
+    const hook = start(serverCli, ["agents", "hook", "claude"]);
+    hook.child.stdin.end(JSON.stringify({ ...payload, session_id: "second" }));
+    return (await resultOf(hook)).output;
+  };
+  const mcp = start(serverCli, ["mcp"]);
+  const params = { name: "hook", arguments: { ...payload, session_id: "first" } };
+  mcp.child.stdin.write(`${JSON.stringify({ jsonrpc: "2.0", id: 1, method: "tools/call", params })}\n`);
+  await eventually("the MCP server responds", () => mcp.output.endsWith("\n"));
+  equal(JSON.parse(mcp.output).result.content[0].text, "{}");
+  match(await edit(), /"deny".*src\/a\.ts: claimed by claude:first/);
+  const killDaemon = () =>
+    process.kill(JSON.parse(readFileSync(join(cwd, ".git/distrilock/address.json"))).pid);
+  // The next hook starts a new daemon, which must outlive the hook without keeping its output open.
+  killDaemon();
+  match(await edit(), /"deny"/);
+  mcp.child.stdin.end();
+  await resultOf(mcp);
+  equal(await edit(), "{}\n");
+  killDaemon();
 }
 
 async function serve() {

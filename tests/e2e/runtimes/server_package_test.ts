@@ -134,7 +134,7 @@ Deno.test("the server package's NFS worker runs a job", async () => {
   equal(data.answer.type, "done");
 });
 
-Deno.test("the server package attributes MCP claims to the agent, not to the launcher", async () => {
+Deno.test("the server package runs the MCP server and lists its claims", async () => {
   using repository = temporaryDirectory();
   const cwd = repository.path;
   Deno.mkdirSync(`${cwd}/.git`);
@@ -147,7 +147,7 @@ Deno.test("the server package attributes MCP claims to the agent, not to the lau
   const request = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "tools/call", params });
   await requests.write(new TextEncoder().encode(`${request}\n`));
   await responses.read();
-  await runProgram(distrilock, ["guard", "--claimed", "a.ts"], { cwd });
+  match(await runProgram(distrilock, ["claims"], { cwd }), /^a\.ts +held/m);
 });
 
 for (

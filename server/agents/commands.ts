@@ -1,0 +1,163 @@
+/**
+ * The CLI commands for coding agents and the people who run them.
+ *
+ * @module
+ */
+import { type Command, EXIT_CODES, type ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { age, OUTPUT_OPTION, printMessage, printResult, table } from "../../client/cli/output.ts";
+import { ClaimsError, send } from "./connect.ts";
+import { entriesOf, git } from "./git.ts";
+import { runHook, TOOLS } from "./hook.ts";
+import type { ListedClaim, Request } from "./messages.ts";
+import { locate, type Place, withoutGlob } from "./repository.ts";
+import { SETTINGS_OPTIONS } from "./settings.ts";
+import { overlaps } from "./table.ts";
+import { agentName, asLine, claimsText, groupBy } from "./text.ts";
+
+/** The exit code of `guard` for a conflict. */
+const REFUSED = 2;
+
+export const AGENT_COMMANDS: readonly Command[] = [
+  {
+    name: "agents",
+    operands: "init|remove|hook [TOOL…]",
+    summary: "Set up coding agents to claim the files that they edit",
+    description:
+      `"init" adds the MCP server and hooks to this repository's settings for each TOOL: claude, codex or gemini (default all). It prints its changes, preserves other settings, and is safe to repeat. "remove" undoes it.
+
+"hook TOOL" is the command that the installed hooks run. It reads a hook payload from standard input.`,
+    options: [
+      { name: "pre-commit", help: "Install or remove git's pre-commit hook" },
+      { name: "dry-run", help: "Print the changes without making them" },
+      ...SETTINGS_OPTIONS,
+    ],
+    examples: [["distrilock agents init claude codex --pre-commit", "Set up two agents and git"]],
+    run: reportingFailures(agents),
+  },
+  {
+    name: "claims",
+    operands: "[PATH…]",
+    summary: "List or break the claims of coding agents",
+    description:
+      "Lists the holders and waiters in this repository, with their branches and worktrees. A PATH selects the claims on, above or below that path, and on the resource with that name.",
+    options: [{ name: "break", help: "Release the selected claims and notify their agents" }, OUTPUT_OPTION],
+    examples: [["distrilock claims --break src/db", "Take a directory away from a stuck agent"]],
+    run: reportingFailures(claims),
+  },
+  {
+    name: "mcp",
+    operands: "",
+    summary: "Run an MCP server that lets coding agents claim files",
+    description:
+      'Runs a Model Context Protocol server on standard input and output, with the tools claim, release and claims. "distrilock agents init" registers it with Claude Code, Codex and Gemini CLI.',
+    options: [],
+    examples: [["distrilock mcp", "The command to configure in other MCP clients"]],
+    run: async () => await (await loadMcpServer()).serveAgent(),
+  },
+  {
+    name: "guard",
+    operands: "[PATH…]",
+    summary: "Check files against claims before a commit",
+    description:
+      "Exits with 2 and names the holders if someone else has claimed a PATH. An agent may commit the files that its session has claimed. A person may commit the files claimed in the same worktree.",
+    options: [{ name: "staged", help: "Check the files staged in git" }],
+    examples: [["distrilock guard --staged", "In a pre-commit hook"]],
+    run: reportingFailures(guard),
+  },
+];
+
+/**
+ * The specifier is computed because Deno prefetches the dependencies of literal imports, which would download
+ * the MCP packages on the server's first start. `deno task compile` includes the module explicitly.
+ */
+async function loadMcpServer(): Promise<typeof import("./mcp.ts")> {
+  return await import(new URL("./mcp.ts", import.meta.url).href);
+}
+
+function reportingFailures(run: (args: ParsedArgs) => Promise<number | void>): Command["run"] {
+  return (args) =>
+    run(args).catch((error) => {
+      if (!(error instanceof ClaimsError) && error.syscall === undefined) throw error;
+      printMessage(error.message);
+      return error.code === "EACCES" ? EXIT_CODES.denied : EXIT_CODES.unreachable;
+    });
+}
+
+function placeOf(path: string): Place {
+  const place = locate(Deno.cwd(), withoutGlob(path));
+  if (place) return place;
+  throw new UsageError(`${path === "." ? "This directory" : `Path "${path}"`} is not in a git repository.`);
+}
+
+async function agents(args: ParsedArgs): Promise<void> {
+  const [action, ...names] = args.operands;
+  const tools = [...new Set(names)].map((name) => {
+    const tool = TOOLS.find((tool) => tool === name);
+    if (!tool) throw new UsageError(`Unknown tool "${name}": expected one of ${TOOLS.join(", ")}.`);
+    return tool;
+  });
+  if (action === "init" || action === "remove") {
+    return await (await import("./init.ts")).configure(action, tools, placeOf("."), args);
+  }
+  if (tools.length !== 1) throw new UsageError(`"agents hook" requires one of ${TOOLS.join(", ")}.`);
+  await runHook(tools[0]!);
+}
+
+/** Sends one request to the repository of each group of places, and collects the claims in the responses. */
+async function collect(
+  places: readonly Place[],
+  request: (targets: Place[]) => Request,
+): Promise<ListedClaim[]> {
+  const groups = [...groupBy(places, ({ repository }) => repository)];
+  const responses = await Promise.all(groups.map(([repository, group]) => send(repository, request(group))));
+  return responses.flatMap(({ claims }) => claims);
+}
+
+async function claims(args: ParsedArgs): Promise<number> {
+  const selected = args.operands.flatMap((
+    name,
+  ): Place[] => [placeOf(name), { ...placeOf(name), kind: "name", name }]);
+  if (args.has("break")) {
+    if (selected.length === 0) throw new UsageError('--break requires a PATH. Use "." for this directory.');
+    const broken = await collect(selected, (targets) => ({ op: "break", targets }));
+    await printResult(
+      args,
+      broken,
+      () => broken.length > 0 ? `Broke:\n${claimsText(broken)}\n` : "No such claims.\n",
+    );
+    return broken.length > 0 ? EXIT_CODES.ok : EXIT_CODES.nothing;
+  }
+  const found = (await collect(selected.length > 0 ? selected : [placeOf(".")], () => ({ op: "list" })))
+    .filter((claim) => selected.length === 0 || selected.some((place) => overlaps(place, claim)));
+  const rows = found.map((claim) => ({
+    PATH: asLine(claim.name),
+    STATE: claim.state + (claim.access === "read" ? " (read)" : ""),
+    AGENT: asLine(agentName(claim.agent)),
+    BRANCH: claim.branch,
+    WORKTREE: claim.worktree,
+    AGE: age(Date.now() - claim.since),
+    REASON: claim.reason,
+  }));
+  await printResult(
+    args,
+    found,
+    (options) => rows[0] ? table(Object.keys(rows[0]), rows, options) : "Nothing is claimed.\n",
+  );
+  return EXIT_CODES.ok;
+}
+
+async function guard(args: ParsedArgs): Promise<number> {
+  const places = args.operands.map(placeOf);
+  if (args.has("staged")) {
+    const root = placeOf(".");
+    const staged = await git(root.worktree, "diff", "--cached", "--name-only", "--no-renames", "-z");
+    if (staged === undefined) {
+      throw new ClaimsError('Cannot list the staged files: "git diff --cached" failed.');
+    }
+    for (const name of entriesOf(staged)) places.push({ ...root, name });
+  }
+  const conflicts = await collect(places, (targets) => ({ op: "commit", pid: Deno.pid, targets }));
+  if (conflicts.length === 0) return EXIT_CODES.ok;
+  printMessage(`Another agent is working on these files. Leave them out, or wait.\n${claimsText(conflicts)}`);
+  return REFUSED;
+}

@@ -1,0 +1,278 @@
+/**
+ * `distrilock agents init` and `remove`: edit the project settings of coding agents, and git's pre-commit
+ * hook. Our entries are recognized by their content, so all other settings are preserved.
+ *
+ * @module
+ */
+import {
+  chmodSync,
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  rmdirSync,
+  rmSync,
+  statSync,
+  writeFileSync,
+} from "node:fs";
+import { delimiter, dirname, join, relative, resolve } from "node:path";
+import { fileURLToPath } from "node:url";
+import { isDeepStrictEqual } from "node:util";
+import { type ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { printData, printMessage } from "../../client/cli/output.ts";
+import { denoLauncher } from "./connect.ts";
+import { git } from "./git.ts";
+import { OWN_TOOLS, type Tool, TOOLS } from "./hook.ts";
+import { type Place, readOptional, stateFile } from "./repository.ts";
+import { parseSettings, settingsOf } from "./settings.ts";
+
+const IS_WINDOWS = Deno.build.os === "windows";
+
+interface HookGroup {
+  readonly matcher?: string;
+  readonly hooks: readonly Readonly<Record<string, unknown>>[];
+}
+
+interface AgentSettings {
+  hooks?: Record<string, HookGroup[]>;
+  mcpServers?: Record<string, object>;
+}
+
+/** The command that runs distrilock, or undefined to remove our entries. */
+type Argv = readonly string[] | undefined;
+/** Maps a file's text to its new text. A missing file is the empty string. */
+type Edit = readonly [path: string, edit: (text: string) => string];
+
+const NEXT_STEPS: Readonly<Record<Tool, string>> = {
+  claude: "Claude Code: restart, and approve the distrilock MCP server.",
+  codex: "Codex: restart, trust the project, and approve the hooks with /hooks.",
+  gemini: "Gemini CLI: restart, and trust the folder.",
+};
+
+/** Adds or removes the configuration of the named tools, or of all tools if none is named. */
+export async function configure(
+  action: "init" | "remove",
+  named: readonly Tool[],
+  { worktree, repository }: Place,
+  args: ParsedArgs,
+): Promise<void> {
+  const tools = named.length > 0 ? named : TOOLS;
+  const argv = action === "init" ? ownCommand() : undefined;
+  const removesAll = action === "remove" && named.length === 0 && !args.has("pre-commit");
+  const onlyGit = action === "remove" && named.length === 0 && !removesAll;
+  const edits = onlyGit ? [] : tools.flatMap((tool) => editsOf(tool, argv));
+  const preCommit = await preCommitPath(worktree, repository);
+  if (removesAll || args.has("pre-commit")) edits.push([preCommit, (text) => editPreCommit(text, argv)]);
+  const settings = stateFile(repository, "settings.json");
+  edits.push([settings, (text) => {
+    const changed = removesAll ? "" : editJson(text, (saved) => Object.assign(saved, settingsOf(args)));
+    parseSettings(repository, changed);
+    return changed;
+  }]);
+  // Compute all changes first, so that one invalid file leaves all files untouched.
+  const changes = edits.map(([path, edit]) => plan(resolve(worktree, path), edit))
+    .filter(({ before, after }) => before !== after);
+  for (const { path, before, after } of changes) {
+    const verb = before === "" ? "Create" : after === "" ? "Delete" : "Update";
+    await printData(`${verb} ${relative(worktree, path)}\n${difference(before, after)}`);
+    if (args.has("dry-run")) continue;
+    if (after === "") {
+      rmSync(path);
+      if (readdirSync(dirname(path)).length === 0) rmdirSync(dirname(path));
+      continue;
+    }
+    mkdirSync(dirname(path), { recursive: true, mode: path === settings ? 0o700 : 0o777 });
+    writeFileSync(path, after);
+    if (path === preCommit && argv && !IS_WINDOWS) chmodSync(path, statSync(path).mode | 0o100);
+  }
+  if (changes.length === 0) await printData("Nothing to change.\n");
+  else if (args.has("dry-run")) await printData("Dry run: no files were changed.\n");
+  else if (argv) await printData(`\n${tools.map((tool) => `${NEXT_STEPS[tool]}\n`).join("")}`);
+  if (argv && argv[0] !== "distrilock") {
+    printMessage("The settings contain absolute paths, because distrilock is not on the PATH.");
+  }
+}
+
+function plan(path: string, edit: Edit[1]): { path: string; before: string; after: string } {
+  const before = readOptional(path);
+  try {
+    return { path, before, after: edit(before) };
+  } catch (cause) {
+    if (!(cause instanceof SyntaxError)) throw cause;
+    throw new UsageError(`Cannot update ${path}: ${cause.message}. No files were changed.`, { cause });
+  }
+}
+
+function ownCommand(): readonly string[] {
+  // `npx` adds folders to the PATH that the agents will not have.
+  const folders = (Deno.env.get("PATH") ?? "").split(delimiter).filter((path) =>
+    !path.includes("node_modules")
+  );
+  const names = IS_WINDOWS ? ["distrilock.cmd", "distrilock.exe"] : ["distrilock"];
+  if (folders.some((folder) => names.some((name) => existsSync(join(folder, name))))) return ["distrilock"];
+  const isPackage = Deno.mainModule.endsWith("/lib/main.js");
+  return isPackage
+    ? ["node", resolve(fileURLToPath(Deno.mainModule), "../../node/distrilock.js")]
+    : denoLauncher();
+}
+
+function shellCommand(words: readonly string[]): string {
+  return words.map((word) => IS_WINDOWS ? word.replaceAll("\\", "/") : word)
+    .map((word) => /^[\w./:@-]+$/.test(word) ? word : `"${word.replace(/["$`\\]/g, "\\$&")}"`).join(" ");
+}
+
+function editsOf(tool: Tool, argv: Argv): Edit[] {
+  // On Windows, npm installs a batch file, which needs a shell.
+  const [command, ...args] = [
+    ...IS_WINDOWS && argv?.[0] === "distrilock" ? ["cmd", "/c"] : [],
+    ...argv ?? [],
+    "mcp",
+  ];
+  const server = argv && { command, args };
+  const hooks = argv ? hooksOf(tool, shellCommand([...argv, "agents", "hook", tool])) : {};
+  const withServer = (text: string) => editJson(text, (settings) => setServer(settings, server));
+  const withHooks = (text: string) => editJson(text, (settings) => setHooks(settings, hooks));
+  switch (tool) {
+    case "claude":
+      return [[".mcp.json", withServer], [".claude/settings.json", withHooks]];
+    case "codex":
+      return [[".codex/config.toml", (text) => editToml(text, server)], [".codex/hooks.json", withHooks]];
+    case "gemini":
+      return [[".gemini/settings.json", (text) => withHooks(withServer(text))]];
+  }
+}
+
+function hooksOf(tool: Tool, command: string): Record<string, HookGroup[]> {
+  const hooks = [{ type: "command", command }];
+  const on = (...events: string[]) => Object.fromEntries(events.map((event) => [event, [{ hooks }]]));
+  const own = { matcher: OWN_TOOLS.source, hooks };
+  switch (tool) {
+    case "claude": {
+      // Calling the running MCP server is much faster than starting a process.
+      const fields = (prefix: string, ...names: string[]) =>
+        Object.fromEntries(names.map((name) => [name, `\${${prefix}${name}}`]));
+      const input = {
+        ...fields("", "hook_event_name", "session_id", "agent_id", "cwd", "tool_name"),
+        tool_input: fields("tool_input.", "file_path", "notebook_path", "command"),
+      };
+      const call = { type: "mcp_tool", server: "distrilock", tool: "hook", input };
+      return {
+        PreToolUse: [{ matcher: "Edit|Write|NotebookEdit|Bash|PowerShell", hooks: [call] }, own],
+        ...on("UserPromptSubmit", "Stop", "StopFailure", "SubagentStop", "Interrupt", "SessionEnd"),
+      };
+    }
+    case "codex":
+      return {
+        PreToolUse: [{ matcher: "^(apply_patch|Bash)$", hooks }, own],
+        ...on("UserPromptSubmit", "Stop", "SubagentStop", "Interrupt", "SessionEnd"),
+      };
+    case "gemini": {
+      const edits = { matcher: "^(write_file|replace|run_shell_command)$", hooks };
+      return {
+        BeforeTool: [edits, own],
+        AfterTool: [edits],
+        ...on("BeforeAgent", "AfterAgent", "SessionEnd"),
+      };
+    }
+  }
+}
+
+function isObject(value: unknown): boolean {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+/** Applies `change` to a JSON object. Keeps the indentation, and the whole text if nothing changes. */
+function editJson(text: string, change: (settings: AgentSettings) => void): string {
+  const settings = JSON.parse(text.trim() || "{}");
+  if (!isObject(settings)) throw new SyntaxError("expected a JSON object");
+  const before = structuredClone(settings);
+  change(settings);
+  if (isDeepStrictEqual(before, settings)) return text;
+  if (Object.keys(settings).length === 0) return "";
+  return `${JSON.stringify(settings, null, /^[ \t]+(?=")/m.exec(text)?.[0] ?? 2)}\n`;
+}
+
+function setServer(settings: AgentSettings, server: object | undefined): void {
+  const { mcpServers = {} } = settings;
+  if (!isObject(mcpServers)) throw new SyntaxError('expected "mcpServers" to be an object');
+  if (server) settings.mcpServers = { ...mcpServers, distrilock: { ...mcpServers.distrilock, ...server } };
+  else if (mcpServers.distrilock) {
+    delete mcpServers.distrilock;
+    if (Object.keys(mcpServers).length === 0) delete settings.mcpServers;
+  }
+}
+
+/** Replaces our hooks with `wanted`. */
+function setHooks(settings: AgentSettings, wanted: Record<string, HookGroup[]>): void {
+  const { hooks = {} } = settings;
+  if (!isObject(hooks)) throw new SyntaxError('expected "hooks" to be an object');
+  const isOurs = ({ server, command }: HookGroup["hooks"][number]) =>
+    server === "distrilock" || TOOLS.some((tool) => String(command).endsWith(` agents hook ${tool}`));
+  const hasOurs = (group: HookGroup) => Array.isArray(group?.hooks) && group.hooks.some(isOurs);
+  for (const event of Object.keys({ ...hooks, ...wanted })) {
+    const [groups, ours] = [hooks[event] ?? [], wanted[event] ?? []];
+    if (!Array.isArray(groups) && ours.length > 0) {
+      throw new SyntaxError(`expected "${event}" to be an array`);
+    }
+    if (!Array.isArray(groups) || isDeepStrictEqual(groups.filter(hasOurs), ours)) continue;
+    const others = groups.filter((group) => !hasOurs(group) || !group.hooks.every(isOurs))
+      .map((group) =>
+        hasOurs(group) ? { ...group, hooks: group.hooks.filter((hook) => !isOurs(hook)) } : group
+      );
+    hooks[event] = [...others, ...ours];
+    if (hooks[event].length === 0) delete hooks[event];
+    settings.hooks = hooks;
+    if (Object.keys(hooks).length === 0) delete settings.hooks;
+  }
+}
+
+/** Matches our TOML table or one of its subtables, without the comments that precede the next table. */
+const TOML_TABLE =
+  /(?:^\r?\n)?^\[mcp_servers\."?distrilock"?[\].].*\r?\n(?:(?:[ \t]*(?:#.*)?\r?\n)*[ \t]*[^[#\s].*\r?\n?)*/gm;
+
+function editToml(text: string, server: object | undefined): string {
+  if (!server) return text.replace(TOML_TABLE, "");
+  // JSON strings and arrays are valid TOML.
+  const lines = Object.entries(server).map(([key, value]) => `${key} = ${JSON.stringify(value)}\n`).join("");
+  const [table] = text.match(TOML_TABLE) ?? [];
+  if (table === undefined) return `${text}${text && "\n"}[mcp_servers.distrilock]\n${lines}`;
+  const rest = table.replace(/^[ \t]*(?:command\s*=|args\s*=\s*\[[^\]]*\]).*\r?\n?/gm, "");
+  return text.replace(table, () => rest.replace(/\].*\r?\n/, (header) => header + lines));
+}
+
+async function preCommitPath(worktree: string, repository: string): Promise<string> {
+  const hooks = (await git(worktree, "rev-parse", "--git-path", "hooks"))?.trim() ??
+    join(repository, "hooks");
+  // Husky regenerates `.husky/_`, and runs the user's scripts from `.husky`.
+  return resolve(worktree, hooks.replace(/(?<=\.husky)\/_$/, ""), "pre-commit");
+}
+
+const SHEBANG = "#!/bin/sh\n";
+
+/** Inserts the check at the top, since an existing script may end with `exec` or `exit`. */
+function editPreCommit(text: string, argv: Argv): string {
+  const rest = text.replace(/^.* guard --staged .*# distrilock\n/m, "");
+  if (!argv) return rest === SHEBANG && rest !== text ? "" : rest;
+  if (/^#!(?!.*\b(?:ba|da|z)?sh\b)/.test(rest)) {
+    throw new SyntaxError('it is not a shell script, so make it run "distrilock guard --staged" yourself');
+  }
+  // Only a conflict blocks the commit. The daemon is unreachable from a sandbox without network, for example.
+  const line = `${shellCommand(argv)} guard --staged || [ $? -ne 2 ] || exit 1 # distrilock\n`;
+  return (rest || SHEBANG).replace(/^(?:#!.*\n)?/, (shebang) => shebang + line);
+}
+
+/** Lists the removed and added entries: JSON settings by their path, and other files by line. */
+function difference(before: string, after: string): string {
+  const entries = (text: string) =>
+    text.trim().startsWith("{") ? flatten(JSON.parse(text.trim()), []) : text.split("\n");
+  const [old, current] = [new Set(entries(before)), new Set(entries(after))];
+  const show = (sign: string, lines: Set<string>) =>
+    [...lines].filter(Boolean).map((line) => `  ${sign} ${line}\n`);
+  return [...show("-", old.difference(current)), ...show("+", current.difference(old))].join("");
+}
+
+function flatten(value: unknown, path: readonly string[]): string[] {
+  if (isObject(value) && path.length < 2) {
+    return Object.entries(value as object).flatMap(([key, inner]) => flatten(inner, [...path, key]));
+  }
+  return [value].flat().map((entry) => `${path.join(".")}: ${JSON.stringify(entry)}`);
+}

@@ -1,0 +1,80 @@
+/**
+ * The private protocol of a repository's claims daemon: one JSON request and one response per connection.
+ *
+ * @module
+ */
+
+/** A file or directory to claim, or a named resource such as `ticket/42`. */
+export interface Target {
+  readonly kind: "path" | "name";
+  /** The resource name, or a path with `/` separators relative to the worktree. The root is `.`. */
+  readonly name: string;
+  /** The symlink through which the path was reached, if any. */
+  readonly link?: string;
+  readonly worktree: string;
+  readonly branch: string;
+}
+
+/** A claim that is held or waited for. */
+export interface Claim extends Target {
+  /** See {@link agentId}. */
+  readonly agent: string;
+  readonly access: "write" | "read";
+  readonly reason: string;
+  /** Unix milliseconds. */
+  readonly since: number;
+}
+
+export interface ListedClaim extends Claim {
+  readonly state: "held" | "waiting";
+}
+
+/** The agent on whose behalf a request is sent. */
+export interface Caller {
+  readonly agent: string;
+  /** The sending process: a short-lived hook, or an MCP server that lives as long as the agent. */
+  readonly pid: number;
+  readonly via: "hook" | "mcp";
+  /** Set if the sender cannot show notices to the model, so that they are kept for a later request. */
+  readonly keepsNotices?: boolean;
+}
+
+export interface ClaimRequest {
+  readonly op: "claim";
+  readonly caller: Caller;
+  readonly targets: readonly Target[];
+  readonly access: Claim["access"];
+  readonly reason: string;
+  /** Identifies a wait. Repeating the request keeps its place in the queue. */
+  readonly ticket?: string | undefined;
+}
+
+export type Request =
+  | ClaimRequest
+  | { readonly op: "withdraw"; readonly caller: Caller; readonly ticket: string }
+  /** Without targets, releases all of the caller's claims. */
+  | { readonly op: "release"; readonly caller: Caller; readonly targets?: readonly Target[] | undefined }
+  /** A turn begins, the agent is active, or its session ends. */
+  | { readonly op: "begin" | "touch" | "end"; readonly caller: Caller }
+  | { readonly op: "rewrite"; readonly caller: Caller; readonly worktree: string }
+  | { readonly op: "list"; readonly caller?: Caller }
+  | { readonly op: "break"; readonly targets: readonly Target[] }
+  | { readonly op: "commit"; readonly pid: number; readonly targets: readonly Target[] };
+
+export interface Response {
+  readonly refusal?: "busy" | "deadlock";
+  /** The conflicting claims after a refusal. Otherwise the claims that were added, removed or listed. */
+  readonly claims: readonly ListedClaim[];
+  readonly notices: readonly string[];
+}
+
+/** Returns `TOOL:SESSION`, or `TOOL:SESSION/SUBAGENT`. */
+export function agentId(tool: string, session: string, subagent = ""): string {
+  const safe = (part: string) => part.replace(/[^\w.-]/g, "_").slice(-80);
+  return `${safe(tool)}:${safe(session)}${subagent && `/${safe(subagent)}`}`;
+}
+
+/** Returns the id of the main agent of a subagent's session. A main agent's id is returned unchanged. */
+export function sessionOf(agent: string): string {
+  return agent.split("/")[0]!;
+}

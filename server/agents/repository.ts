@@ -1,0 +1,92 @@
+/**
+ * Finds the repository, worktree and branch of a path. Reads git's files (gitrepository-layout(5)) instead of
+ * running git, because this happens before every edit.
+ *
+ * @module
+ */
+import { existsSync, readFileSync, readlinkSync, realpathSync, statSync } from "node:fs";
+import { basename, dirname, isAbsolute, join, relative, resolve, sep } from "node:path";
+import type { Target } from "./messages.ts";
+
+export interface Place extends Target {
+  /** The git directory that all worktrees of the repository share. */
+  readonly repository: string;
+}
+
+/** Returns the path of one of the claims daemon's files. Only their owner can access the directory. */
+export function stateFile(
+  repository: string,
+  file: "owner" | "address.json" | "claims.json" | "settings.json" | "log",
+): string {
+  return join(repository, "distrilock", file);
+}
+
+/**
+ * Locates a path, which need not exist, in its innermost repository. Returns undefined if there is none. A
+ * symlink stands for its target, unless the target is outside all repositories.
+ */
+export function locate(from: string, path: string): Place | undefined {
+  const full = absolute(from, path);
+  const real = resolveSymlinks(full);
+  const itself = real === resolve(full) ? real : join(resolveSymlinks(dirname(full)), basename(full));
+  const place = placeOf(real);
+  if (itself === real) return place;
+  const link = placeOf(itself);
+  return place && link?.repository === place.repository ? { ...place, link: link.name } : place ?? link;
+}
+
+/** Converts `dir/**` to `dir`, since a claim on a directory covers everything below it. */
+export function withoutGlob(path: string): string {
+  return path.replace(/(^|[\\/])\*\*(?:[\\/]\*)?$/, "$1.");
+}
+
+/** Does not normalize, because that would change the meaning of `symlink/..`. */
+function absolute(from: string, path: string): string {
+  return isAbsolute(path) ? path : `${from}${sep}${path}`;
+}
+
+function placeOf(path: string): Place | undefined {
+  let worktree = path;
+  for (; !existsSync(join(worktree, ".git")); worktree = dirname(worktree)) {
+    if (worktree === dirname(worktree)) return undefined;
+  }
+  const link = join(worktree, ".git");
+  const own = statSync(link).isDirectory()
+    ? link
+    : resolve(worktree, readOptional(link).replace(/^gitdir: /, "").trim());
+  const head = readOptional(join(own, "HEAD")).trim();
+  return {
+    kind: "path",
+    name: relative(worktree, path).replaceAll(sep, "/") || ".",
+    worktree,
+    branch: /^ref: refs\/heads\/(.*)/.exec(head)?.[1] ?? head.slice(0, 12),
+    repository: realpathSync.native(resolve(own, readOptional(join(own, "commondir")).trim())),
+  };
+}
+
+/** Like realpath(3), but allows missing targets, since writing through a dangling symlink creates one. */
+function resolveSymlinks(path: string, linksLeft = 8): string {
+  if (path === dirname(path)) return resolve(path);
+  // Some runtimes collapse `..` before they resolve symlinks, so resolve such paths segment by segment.
+  if (!path.split(/[\\/]/).includes("..") && existsSync(path)) return realpathSync.native(path);
+  const parent = resolveSymlinks(dirname(path), linksLeft);
+  const itself = join(parent, basename(path));
+  let target: string;
+  try {
+    target = readlinkSync(itself);
+  } catch {
+    // The path is missing, or is not a symlink.
+    return itself;
+  }
+  return linksLeft === 0 ? itself : resolveSymlinks(absolute(parent, target), linksLeft - 1);
+}
+
+/** Returns a file's text, or "" if the file does not exist. */
+export function readOptional(path: string): string {
+  try {
+    return readFileSync(path, "utf8");
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === "ENOENT") return "";
+    throw error;
+  }
+}

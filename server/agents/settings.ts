@@ -1,0 +1,56 @@
+/**
+ * A repository's settings. `agents init` saves them beside the claims, so that all agents use the same ones.
+ *
+ * @module
+ */
+import { basename, dirname, resolve } from "node:path";
+import { type OptionSpec, ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { readServers, type Servers } from "../../client/cli/session.ts";
+import { lockNameFault } from "../../client/protocol/names.ts";
+
+const IDLE_TIMEOUT_MS = 600_000;
+
+export const SETTINGS_OPTIONS: readonly OptionSpec[] = [
+  {
+    name: "idle-timeout",
+    value: "TIME",
+    help: "Let others take over the claims of an agent that has been idle for this long (default 10m)",
+  },
+  { name: "server", value: "URL,…", help: "Share claims with other clones through these servers" },
+  { name: "repository", value: "NAME", help: "Lock name prefix on the server (default: the directory name)" },
+  { name: "access-key-file", value: "PATH", isPath: true, help: "File with the server's access key" },
+  { name: "ca-file", value: "PATH", isPath: true, help: "CA certificates (PEM) to trust for the server" },
+];
+
+export interface Settings {
+  readonly idleMs: number;
+  readonly servers: Servers | undefined;
+  readonly prefix: string;
+}
+
+/** Returns the settings given on a command line, as they are saved. */
+export function settingsOf(args: ParsedArgs): Record<string, string> {
+  return Object.fromEntries(
+    SETTINGS_OPTIONS.flatMap(({ name, isPath }) =>
+      args.texts(name).map((text) => [name, isPath ? resolve(text) : text])
+    ),
+  );
+}
+
+/** @throws {UsageError} for an invalid setting. */
+export function parseSettings(repository: string, json: string): Settings {
+  const flags = Object.entries(JSON.parse(json || "{}")).map(([name, value]) => `--${name}=${value}`);
+  const args = new ParsedArgs(flags, { name: "agents", operands: "", options: SETTINGS_OPTIONS });
+  const idleMs = args.duration("idle-timeout") ?? IDLE_TIMEOUT_MS;
+  if (idleMs === 0) throw new UsageError("Invalid --idle-timeout 0: expected a positive duration.");
+  // The git directories `shop/.git`, `shop/.bare` and `shop.git` all yield the name `shop`.
+  const own = basename(repository).startsWith(".")
+    ? basename(dirname(repository))
+    : basename(repository, ".git");
+  const prefix = args.text("repository") ?? (own || "root");
+  if (args.text("server") === undefined) return { idleMs, prefix, servers: undefined };
+  if (lockNameFault(prefix)) {
+    throw new UsageError(`Invalid --repository "${prefix}": ${lockNameFault(prefix)}.`);
+  }
+  return { idleMs, prefix, servers: readServers(args) };
+}

@@ -1,0 +1,209 @@
+/**
+ * The rules of claims, without I/O. Unlike path locks, an agent's claims never conflict with each other, and
+ * a blocked waiter does not hold up requests for free files. See `docs/internals/design/0039-agent-claims.md`.
+ *
+ * @module
+ */
+import { type Claim, type ListedClaim, sessionOf, type Target } from "./messages.ts";
+import { agentName, groupBy, namesText } from "./text.ts";
+
+/** A waiter that has not repeated its request for this long has gone away. */
+const WAITER_TTL_MS = 5_000;
+/** How long an inactive agent without claims keeps its undelivered notices. */
+const AGENT_TTL_MS = 86_400_000;
+const NOTICES_MAX = 10;
+
+/** The default file systems of macOS and Windows ignore case. */
+const IGNORES_CASE = Deno.build.os !== "linux";
+const keys = new WeakMap<Target, string>();
+
+/** Returns a string that is a prefix of the keys of exactly the targets that `target` covers. */
+function keyOf(target: Target): string {
+  let key = keys.get(target);
+  if (key !== undefined) return key;
+  const { kind, name } = target;
+  const path = IGNORES_CASE ? name.normalize().toLowerCase() : name;
+  key = kind === "name" ? `:${name}\0` : name === "." ? "/" : `/${path}/`;
+  keys.set(target, key);
+  return key;
+}
+
+/** Whether `outer` is `inner` or one of its parent directories, in any worktree. */
+export function covers(outer: Target, inner: Target): boolean {
+  return keyOf(inner).startsWith(keyOf(outer));
+}
+
+export function overlaps(one: Target, other: Target): boolean {
+  return covers(one, other) || covers(other, one);
+}
+
+/** A subagent may work within the claims of its main agent, which is usually waiting for the subagent. */
+function blocks(held: Claim, wanted: Claim): boolean {
+  return held.agent !== wanted.agent && (held.access === "write" || wanted.access === "write") &&
+    overlaps(held, wanted) && held.agent !== sessionOf(wanted.agent);
+}
+
+function includes(outer: Claim, inner: Claim): boolean {
+  return outer.agent === inner.agent && covers(outer, inner) && outer.worktree === inner.worktree &&
+    (outer.access === "write" || inner.access === "read");
+}
+
+export function listed(claims: readonly Claim[], state: ListedClaim["state"] = "held"): ListedClaim[] {
+  return claims.map((claim) => ({ ...claim, state }));
+}
+
+interface Agent {
+  activeAt: number;
+  notices: string[];
+}
+
+interface Waiter {
+  readonly wanted: readonly Claim[];
+  readonly seenAt: number;
+  /** The conflict is on another machine, so the table cannot tell when it ends. */
+  readonly isRemote: boolean;
+}
+
+export interface SavedTable {
+  readonly held: readonly Claim[];
+  readonly agents: readonly (readonly [string, Agent])[];
+}
+
+/** The claims, waiters and undelivered notices of one repository. Times are Unix milliseconds. */
+export class ClaimTable {
+  #held: readonly Claim[];
+  readonly #agents: Map<string, Agent>;
+  /** By ticket, in order of arrival. */
+  readonly #waiters = new Map<string, Waiter>();
+
+  constructor(saved?: SavedTable) {
+    this.#held = saved?.held ?? [];
+    this.#agents = new Map(saved?.agents);
+  }
+
+  toJSON(): SavedTable {
+    return { held: this.#held, agents: [...this.#agents] };
+  }
+
+  get held(): readonly Claim[] {
+    return this.#held;
+  }
+
+  get waiting(): Claim[] {
+    return [...this.#waiters.values()].flatMap(({ wanted }) => wanted);
+  }
+
+  /** Records activity. A main agent counts as active while its subagents are. */
+  touch(agent: string, now: number): void {
+    for (const id of [agent, sessionOf(agent)]) {
+      this.#agents.set(id, { activeAt: now, notices: this.#agents.get(id)?.notices ?? [] });
+    }
+  }
+
+  knows(agent: string): boolean {
+    return this.#agents.has(agent);
+  }
+
+  expire(now: number): void {
+    for (const [ticket, { seenAt }] of this.#waiters) if (now - seenAt > WAITER_TTL_MS) this.withdraw(ticket);
+    for (const [id, { activeAt }] of this.#agents) {
+      if (now - activeAt < AGENT_TTL_MS) continue;
+      if (!this.#held.some(({ agent }) => agent === id || sessionOf(agent) === id)) this.#agents.delete(id);
+    }
+  }
+
+  /** Returns the wanted claims that their agent does not have yet. */
+  missing(wanted: readonly Claim[]): Claim[] {
+    return wanted.filter((claim, index) =>
+      !this.#held.some((held) => includes(held, claim)) &&
+      wanted.findIndex((other) => includes(other, claim)) === index
+    );
+  }
+
+  conflicts(wanted: readonly Claim[]): Claim[] {
+    return this.#held.filter((held) => wanted.some((claim) => blocks(held, claim)));
+  }
+
+  /** Returns the claims of agents that have been active after `idleBefore`. */
+  active(claims: readonly Claim[], idleBefore: number): Claim[] {
+    return claims.filter(({ agent }) => this.#agents.get(agent)!.activeAt > idleBefore);
+  }
+
+  /** Returns the conflicting requests of earlier waiters that are about to be granted. */
+  ahead(wanted: readonly Claim[], ticket: string | undefined, idleBefore: number): Claim[] {
+    const found: Claim[] = [];
+    for (const [other, waiter] of this.#waiters) {
+      if (other === ticket) break;
+      if (waiter.isRemote || this.active(this.conflicts(waiter.wanted), idleBefore).length > 0) continue;
+      found.push(...waiter.wanted.filter((first) => wanted.some((claim) => blocks(first, claim))));
+    }
+    return found;
+  }
+
+  /** Queues a request or renews its place. Returns false, without queueing, if waiting would deadlock. */
+  wait(ticket: string, wanted: readonly Claim[], now: number, isRemote: boolean): boolean {
+    const awaited = new Set(this.conflicts(wanted).map(({ agent }) => agent));
+    for (const holder of awaited) {
+      const next = this.conflicts(this.waiting.filter(({ agent }) => agent === holder));
+      for (const { agent } of next) awaited.add(agent);
+    }
+    if (wanted.some(({ agent }) => awaited.has(agent))) {
+      this.withdraw(ticket);
+      return false;
+    }
+    this.#waiters.set(ticket, { wanted: this.#waiters.get(ticket)?.wanted ?? wanted, seenAt: now, isRemote });
+    return true;
+  }
+
+  withdraw(ticket: string): void {
+    this.#waiters.delete(ticket);
+  }
+
+  grant(claims: readonly Claim[]): void {
+    if (claims.length > 0) this.#held = [...this.#held, ...claims];
+  }
+
+  /** Removes and returns the matching claims. */
+  release(matches: (claim: Claim) => boolean): Claim[] {
+    const removed = this.#held.filter(matches);
+    if (removed.length > 0) this.#held = this.#held.filter((claim) => !matches(claim));
+    return removed;
+  }
+
+  /** Takes claims away, and notifies their agents. */
+  revoke(claims: readonly Claim[], cause: string): void {
+    const revoked = new Set(claims);
+    for (const [agent, lost] of groupBy(this.release((claim) => revoked.has(claim)), ({ agent }) => agent)) {
+      this.notify(
+        agent,
+        `You lost your claim on ${namesText(lost)}: ${cause}. Reread before you edit there.`,
+      );
+    }
+  }
+
+  /** Forgets a main agent and its subagents. */
+  endSession(session: string): void {
+    const isInSession = ({ agent }: Claim) => sessionOf(agent) === session;
+    this.release(isInSession);
+    for (const id of this.#agents.keys()) if (sessionOf(id) === session) this.#agents.delete(id);
+    for (const [ticket, { wanted }] of this.#waiters) if (wanted.some(isInSession)) this.withdraw(ticket);
+  }
+
+  notify(id: string, notice: string): void {
+    const agent = this.#agents.get(id);
+    if (agent) agent.notices = [...new Set([...agent.notices, notice])].slice(-NOTICES_MAX);
+  }
+
+  /** Returns and clears an agent's notices, and adds who is currently waiting for the agent. */
+  takeNotices(id: string): string[] {
+    const waits = [...groupBy(this.waiting, ({ agent }) => agent)].flatMap(([waiter, wanted]) => {
+      const own = this.conflicts(wanted).filter(({ agent }) => agent === id);
+      return own.length === 0 ? [] : [waitNotice(agentName(waiter), own)];
+    });
+    return [...this.#agents.get(id)?.notices.splice(0) ?? [], ...waits.slice(0, NOTICES_MAX)];
+  }
+}
+
+export function waitNotice(waiter: string, claims: readonly Claim[]): string {
+  return `${waiter} is waiting for ${namesText(claims)}. Release your claim as soon as you can.`;
+}

@@ -1,0 +1,56 @@
+/**
+ * Runs client commands in this Node process, and all other commands in a Deno child process.
+ *
+ * @module
+ */
+import type { ChildProcess } from "node:child_process";
+import { constants } from "node:os";
+import process from "node:process";
+import { EXIT_CODES } from "../../client/cli/command.ts";
+import { COMMANDS } from "../../client/cli/commands.ts";
+import { RuntimeUnavailableError, spawnDeno } from "./runtime.ts";
+
+const PARENT_POLL_MS = 250;
+
+const args = process.argv.slice(2);
+const [command = "serve"] = args;
+const runInNode = () => import("../../client/cli/distrilock.ts");
+
+async function runInDeno(): Promise<void> {
+  const isServe = command === "serve" || command.startsWith("-");
+  const child = isServe
+    ? await spawnDeno("supervised", args, ["pipe", "inherit", "inherit"])
+    : await spawnDeno("main", args, "inherit");
+  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
+    // The Windows console signals the child too, and `kill` would terminate it without a drain.
+    process.on(signal, () => process.platform === "win32" || child.kill(signal));
+  }
+  stopWithNpm(child);
+  child.on("exit", (code, signal) => process.exit(code ?? 128 + constants.signals[signal!]));
+}
+
+/**
+ * `npx` and `npm run` forward SIGTERM to an intermediate shell, which exits without passing it on. So if npm
+ * runs this command in the foreground, stop when the parent exits. A server that was deliberately started in
+ * the background must outlive its shell.
+ */
+function stopWithNpm(child: ChildProcess): void {
+  const script = process.env.npm_lifecycle_script ?? "";
+  if (!/\bdistrilock["']?(?: |$)/.test(script) || script.replace(/&&|>&/g, "").includes("&")) return;
+  const parent = process.ppid;
+  const timer = setInterval(() => {
+    if (process.ppid === parent) return;
+    clearInterval(timer);
+    child.kill("SIGTERM");
+  }, PARENT_POLL_MS);
+}
+
+try {
+  await (COMMANDS.some(({ name }) => name === command) ? runInNode() : runInDeno());
+} catch (error) {
+  if (!(error instanceof RuntimeUnavailableError)) throw error;
+  // Without Deno, the client commands still work and need their help.
+  if (["help", "--help", "-h", "--version", "completion"].includes(command)) await runInNode();
+  console.error(`distrilock: ${error.message}`);
+  process.exitCode = EXIT_CODES.unreachable;
+}
