@@ -147,7 +147,7 @@ class Tools {
     const caller = this.#caller(input);
     const groups = input.paths ?? input.names
       ? [...groupBy(await this.#places(input), ({ repository }) => repository)]
-      : visited(caller.agent).map((repository) => [repository, undefined] as const);
+      : (await this.#repositories(caller)).map((repository) => [repository, undefined] as const);
     const responses = await Promise.all(
       groups.map(([each, targets]) => send(each, { op: "release", caller, targets })),
     );
@@ -160,12 +160,17 @@ class Tools {
 
   async list(input: Selection): Promise<string> {
     const caller = this.#caller(input);
-    const roots = (await this.#roots()).flatMap((root) => locate(root, ".")?.repository ?? []);
-    const repositories = [...new Set([...roots, ...visited(caller.agent)])];
+    const repositories = await this.#repositories(caller);
     const { claims, notices } = merge(
       await Promise.all(repositories.map((each) => send(each, { op: "list", caller }))),
     );
     return [...notices, claimsText(claims, caller.agent) || "Nothing is claimed."].join("\n");
+  }
+
+  /** Returns the repositories of the workspace, and any others in which the agent has claimed something. */
+  async #repositories({ agent }: Caller): Promise<string[]> {
+    const own = (await this.#roots()).flatMap((root) => locate(root, ".")?.repository ?? []);
+    return [...new Set([...own, ...visited(agent)])];
   }
 
   #caller({ agent }: Selection): Caller {

@@ -127,8 +127,12 @@ export class McpAgent {
   }
 
   /** Calls a tool without running hooks. */
-  async call(name: string, input: object = {}, options: { signal?: AbortSignal } = {}): Promise<string> {
-    const { content } = await this.client.callTool({ name, arguments: { ...input } }, undefined, options);
+  async call(name: string, input?: object, options: { signal?: AbortSignal } = {}): Promise<string> {
+    const { content } = await this.client.callTool(
+      { name, arguments: input && { ...input } },
+      undefined,
+      options,
+    );
     return (content as [{ text: string }])[0].text;
   }
 
