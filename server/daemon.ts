@@ -573,7 +573,8 @@ function fitLimits(config: Config, libc: Libc | undefined) {
     : config.limits.connectionsMax;
   const plan = planDescriptors(libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS, { connectionsMax });
   const heapBytes = getHeapStatistics().heap_size_limit;
-  const locksMax = config.locksMax ?? planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
+  const locksMax = config.locksMax ??
+    planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
 }

@@ -36,7 +36,7 @@ const MANIFEST = {
   keywords: ["lock", "distributed-lock", "lock-manager", "semaphore", "leader-election", "server", "cli"],
   license: "MIT",
   type: "module",
-  bin: { distrilock: "node/distrilock.js" },
+  bin: { distrilock: "node/distrilock.cjs" },
   // A single CommonJS file serves both `import` and `require`.
   exports: {
     ".": { types: "./node/mod.d.cts", default: "./node/mod.cjs" },
@@ -93,14 +93,16 @@ function bundle(scratch: string): string[] {
     { ...modules, entryPoints: DENO_ENTRY_POINTS, outdir: "package/lib", mainFields: ["module", "main"] },
     {
       ...modules,
-      entryPoints: ["tools/npm/distrilock.ts", RENEWAL_WORKER],
+      entryPoints: ["tools/npm/launcher.ts", RENEWAL_WORKER],
       outdir: "package/node",
       target: "node20",
     },
     {
       format: "cjs",
-      entryPoints: ["tools/npm/mod.ts"],
-      outfile: "package/node/mod.cjs",
+      // Node starts a CommonJS file faster than a module, which matters for the hooks of coding agents.
+      entryPoints: ["tools/npm/mod.ts", "tools/npm/distrilock.ts"],
+      outdir: "package/node",
+      outExtension: { ".js": ".cjs" },
       target: "node20",
       define: { "import.meta.url": "moduleUrl" },
       banner: { js: `const moduleUrl = require("node:url").pathToFileURL(__filename).href;` },
@@ -112,7 +114,7 @@ function bundle(scratch: string): string[] {
 
 /** Points each `new URL("…/name.ts", import.meta.url)` at the entry point `name.js` in the same folder. */
 function rewriteModuleUrls(built: string): void {
-  for (const name of globSync("*/*.js", { cwd: built })) {
+  for (const name of globSync("*/*.{js,cjs}", { cwd: built })) {
     const path = join(built, name);
     const code = Deno.readTextFileSync(path).replace(/new URL\("[./\w]*\/(\w+)\.ts"/g, (_, entry) => {
       // Fails the build if the module is not among the entry points.

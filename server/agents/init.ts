@@ -111,7 +111,7 @@ function ownCommand(): readonly string[] {
   if (folders.some((folder) => names.some((name) => existsSync(join(folder, name))))) return ["distrilock"];
   const isPackage = Deno.mainModule.endsWith("/lib/main.js");
   return isPackage
-    ? ["node", resolve(fileURLToPath(Deno.mainModule), "../../node/distrilock.js")]
+    ? ["node", resolve(fileURLToPath(Deno.mainModule), "../../node/distrilock.cjs")]
     : denoLauncher();
 }
 

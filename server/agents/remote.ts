@@ -5,6 +5,7 @@
  * @module
  */
 import { posix } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 import type { Client } from "../../client/client.ts";
 import { connectTo, type Servers } from "../../client/cli/session.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
@@ -39,6 +40,10 @@ export class Remote {
     this.#onWaiter = onWaiter;
   }
 
+  uses({ environment }: Servers, prefix: string): boolean {
+    return prefix === this.#prefix && isDeepStrictEqual(environment, this.#servers.environment);
+  }
+
   /**
    * Acquires and releases locks to match `claims`, and resolves to the known holders of unavailable locks.
    * Check the outcome with {@link backs}. Locks of one client conflict with each other, so widening a claim
@@ -57,6 +62,8 @@ export class Remote {
     const missing = [...needed].filter(([name]) => !this.#locks.has(name));
     if (missing.length === 0) return [];
     const client = await this.#connected();
+    // The short wait for a lock cannot cover a reconnect, so let a query wait for the connection first.
+    await client.who(this.#prefix);
     return (await settle(missing.map(([name, claim]) => this.#acquire(client, name, claim)))).flat();
   }
 

@@ -227,9 +227,10 @@ export class ClaimService {
     const text = readOptional(stateFile(this.#repository, "settings.json"));
     if (text === this.#settingsText) return;
     const { idleMs, servers, prefix } = parseSettings(this.#repository, text);
-    await this.#remote?.close();
     this.#settingsText = text;
     this.#idleMs = idleMs;
+    if (servers && this.#remote?.uses(servers, prefix)) return;
+    await this.#remote?.close();
     this.#remote = servers && new Remote(servers, prefix, this.#onRemoteWaiter.bind(this));
     await this.#syncRemote();
   }

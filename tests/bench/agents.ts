@@ -42,4 +42,5 @@ await report("claim of 500 files", 1, () => agent.claim(paths));
 await report("MCP hook after that", 100, async (run) => deepEqual(await agent.edit(`src/${run}.ts`), {}));
 for (const path of paths.slice(0, 300)) project.write(path, "");
 await project.run("git add .");
-await report("pre-commit with 300 files", 3, () => project.run(`'${command}' guard --staged`));
+// This process has run the command hooks, so it commits as an agent and is refused.
+await report("pre-commit with 300 files", 3, () => project.run(`'${command}' guard --staged`, 2));

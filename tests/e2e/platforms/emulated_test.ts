@@ -8,7 +8,7 @@ import { runProgram } from "../runtimes/toolbox.ts";
 const EMULATORS = Deno.env.get("EMULATORS");
 /** When the scenario exits, its PID namespace takes every remaining process with it. */
 const ISOLATED = ["--pid", "--kill-child", "--mount-proc"];
-const NODE_CLI = "package/node/distrilock.js";
+const NODE_CLI = "package/node/distrilock.cjs";
 const DENO_CLI = "--unstable-no-legacy-abort package/lib/main.js";
 
 const canIsolate = new Deno.Command("unshare", { args: [...ISOLATED, "true"] }).outputSync().success;

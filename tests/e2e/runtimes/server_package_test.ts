@@ -178,7 +178,7 @@ Deno.test("a daemon that an npm script starts in the background outlives the scr
 Deno.test("without Deno, the server package explains the problem and still prints help", async () => {
   using directory = temporaryDirectory();
   await runProgram("tar", ["xzf", tarballs[0]!], { cwd: directory.path });
-  const launcher = `${directory.path}/package/node/distrilock.js`;
+  const launcher = `${directory.path}/package/node/distrilock.cjs`;
   const { code, errors } = await host.run("node", [launcher, "serve"]);
   equal(code, 69);
   match(errors, /^distrilock: Cannot run the server: @deno\/\S+ is missing.*\n$/);
