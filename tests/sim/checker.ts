@@ -51,6 +51,10 @@ export class Checker {
   /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
   readonly revoked = new Set<number | string>();
   readonly crashesAtMs: number[] = [];
+  /** The hold that has set each value. */
+  readonly writers = new Map<string, Hold>();
+  /** The token of each job's confirmed run. */
+  readonly doneJobs = new Map<string, number>();
   mayLoseValues = false;
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
@@ -58,7 +62,8 @@ export class Checker {
   readonly #grants = new Map<string, Grant[]>();
   /** By name, the last confirmed value. Values are increasing numbers. */
   readonly #values = new Map<string, number>();
-  #jobDueAtMs = 0;
+  /** The periods in which a success of the job was confirmed. */
+  readonly completedPeriods = new Set<number>();
 
   constructor(readonly cluster: Cluster, readonly severity: Severity) {
     this.#world = cluster.world;
@@ -119,22 +124,27 @@ export class Checker {
         `[I-2] ${id} got token ${token} after ${earlier?.hold.id} got ${earlier?.token}`,
       );
       grants.push({ hold, mode, token });
-      if (conflict(mode, "PW") && this.#values.has(name)) this.#checkValue(hold, name);
+      if (this.#values.has(name)) this.#checkValue(hold, name);
     }
   }
 
   valueSet(hold: Hold, value: number): void {
+    hold.changedAtMs = this.#world.nowMs;
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
-  }
-
-  jobDone({ sentAtMs, options }: Hold): void {
-    this.#jobDueAtMs = sentAtMs + 0.8 * Number(options.every);
   }
 
   #checkValue({ id, lock }: Hold, name: string): void {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
-    const isCurrent = Number(value?.text ?? 0) >= confirmed;
+    const writer = this.writers.get(value?.text ?? "");
+    if (writer && value?.valid === false) {
+      const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);
+      this.#world.check(
+        mayHaveDied,
+        `[P-59] ${id} read an invalid value, but ${writer.id} has not lost its lock`,
+      );
+    }
+    const isCurrent = !conflict(lock.mode, "PW") || Number(value?.text ?? 0) >= confirmed;
     this.#world.check(isCurrent, `[P-59] ${id} read ${value?.text} from ${name} after ${confirmed} was set`);
   }
 
@@ -142,7 +152,6 @@ export class Checker {
     if (this.severity === "severe") return;
     const { id, lock, options, queuedAtMs = Infinity } = hold;
     const { world, hasOneQueue, store } = this.cluster;
-    world.check(!options.every || world.nowMs > this.#jobDueAtMs, `[P-101] ${id} repeats a completed job`);
     const keepsPosition = hasOneQueue && this.#mustSurvive(hold) &&
       (this.severity === "none" || store === "etcd");
     for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
@@ -158,10 +167,16 @@ export class Checker {
   }
 
   #lost(hold: Hold): void {
-    const { id, lock, options: { maxHold, renew, ttl = Infinity } } = hold;
+    const { id, lock } = hold;
     this.#world.log(`${id}: ${lock.signal.reason}`);
-    const mayExpire = maxHold || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
-    this.#world.check(mayExpire || !this.#mustSurvive(hold), `[I-6] ${id}: ${lock.signal.reason}`);
+    this.#world.check(
+      this.#mayExpire(hold) || !this.#mustSurvive(hold),
+      `[I-6] ${id}: ${lock.signal.reason}`,
+    );
+  }
+
+  #mayExpire({ options: { maxHold, renew, ttl = Infinity } }: Hold): boolean {
+    return maxHold !== undefined || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
   }
 
   #mustSurvive(hold: Hold): boolean {

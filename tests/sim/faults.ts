@@ -4,7 +4,6 @@
  * @module
  */
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
-import { NFS_LEASE_MS } from "./disk.ts";
 import { type Application, GRACE_MS } from "./workload.ts";
 import type { Random } from "./world.ts";
 
@@ -23,6 +22,8 @@ interface Fault {
   readonly stores?: readonly StoreKind[];
   /** Whether the fault can cost a session with a grace period its locks even if it is brief. */
   readonly isSevere?: true;
+  /** How often the fault is chosen. Default: 1. */
+  readonly weight?: number;
   inject(context: Context): void;
 }
 
@@ -31,14 +32,15 @@ const FILE_STORES = ["directory", "nfs", "standalone"] as const;
 export const FAULTS: readonly Fault[] = [
   {
     name: "daemon crash",
+    weight: 5,
     inject({ cluster, server, server: { process }, application, random, untilMs }) {
       application.checker.crashesAtMs.push(cluster.world.nowMs);
       server.downUntilMs = Math.max(server.downUntilMs, untilMs);
-      process.callsLeft = random.below(30);
+      process.callsLeft = random.below(random.pick([4, 8, 30]));
       cluster.world.root.after(300, () => process.kill());
     },
   },
-  { name: "daemon restart", inject: ({ server }) => server.terminate() },
+  { name: "daemon restart", weight: 2, inject: ({ server }) => server.terminate() },
   { name: "daemon pause", inject: ({ server, untilMs }) => server.process.pausedUntilMs = untilMs },
   { name: "daemon partition", inject: ({ server, untilMs }) => server.host.offlineUntilMs = untilMs },
   { name: "client crash", inject: ({ application }) => application.process.kill() },
@@ -49,6 +51,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "connection resets",
+    weight: 2,
     inject({ cluster, random }) {
       for (const connection of cluster.network.connections) if (random.oneIn(2)) connection.reset();
     },
@@ -59,15 +62,17 @@ export const FAULTS: readonly Fault[] = [
     inject({ server, application, random }) {
       const host = random.pick([server.host, server.host, application.process.host]);
       host.wallOffsetMs += random.pick([-1, 1]) * random.pick([2_000, 30_000, 3_600_000]);
+      host.world.hadWrongClock ||= Math.abs(host.wallOffsetMs) > 300_000;
     },
   },
   {
     name: "store partition",
+    weight: 4,
     stores: ["nfs", "etcd"],
     inject({ cluster: { world, disk, store }, server: { host }, untilMs }) {
       host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
-      if (store !== "nfs" || untilMs < world.nowMs + NFS_LEASE_MS) return;
-      world.root.after(NFS_LEASE_MS, () => disk.expireLease(host));
+      if (store !== "nfs" || untilMs < world.nowMs + disk.nfsLeaseMs) return;
+      world.root.after(disk.nfsLeaseMs, () => disk.expireLease(host));
     },
   },
   {
@@ -84,6 +89,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "power failure",
+    weight: 2,
     stores: ["directory", "standalone"],
     isSevere: true,
     inject({ cluster: { world, servers, disk, store }, server, application }) {
@@ -99,6 +105,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "etcd errors",
+    weight: 2,
     stores: ["etcd"],
     inject: ({ cluster, untilMs }) => cluster.etcd.flakyUntilMs = untilMs,
   },
@@ -109,6 +116,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "etcd watch lag",
+    weight: 2,
     stores: ["etcd"],
     inject: ({ cluster, server, untilMs }) => cluster.etcd.watchLagUntilMs.set(server.host, untilMs),
   },
@@ -122,6 +130,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "full etcd",
+    weight: 2,
     stores: ["etcd"],
     isSevere: true,
     inject: ({ cluster, untilMs }) => cluster.etcd.fullUntilMs = untilMs,

@@ -7,19 +7,22 @@ import type { Client } from "../../client/client.ts";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
-import { MODES } from "../../client/protocol/modes.ts";
+import { finishJob } from "../../client/job.ts";
+import { sendForLock } from "../../client/lock.ts";
+import type { Party } from "../../client/protocol/messages.ts";
+import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Server } from "./cluster.ts";
 import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
-  ...["modes", "names", "any", "tree", "slots", "every", "ttl", "maxHold", "atLeast", "abort", "yield"],
+  ...["names", "any", "tree", "slots", "job", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
 ] as const;
 export type Feature = typeof FEATURES[number];
 
-const NAMES = ["a", "a", "a", "b", "c"];
+export const NAMES = ["a", "b", "c"];
 const SLOTS = 3;
 const ABORTED = new Error("aborted by the application");
 
@@ -28,6 +31,9 @@ export interface ApplicationOptions {
   readonly servers: readonly Server[];
   readonly graceMs: number;
   readonly features: readonly Feature[];
+  /** The lock names and modes to choose from. */
+  readonly names: readonly string[];
+  readonly modes: readonly Mode[];
 }
 
 export class Application {
@@ -53,7 +59,8 @@ export class Application {
     this.#spawn(async (task) => {
       while (this.#world.nowMs < untilMs) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
-        if (this.#uses("inspect", 4)) await this.#attempt(task, "inspect", () => this.#inspect());
+        if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
+        if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
         if (this.#uses("releaseAll", 12)) await this.#release(task, () => this.#client.releaseAll());
         await this.#world.sleep(20 + this.#random.ms(1_000));
@@ -68,7 +75,6 @@ export class Application {
         a: {},
         b: {},
         c: {},
-        job: {},
         t: { tree: true },
         pool: { slots: SLOTS, take: SLOTS },
       };
@@ -77,6 +83,22 @@ export class Application {
         await lock.release();
       }
       await this.#client.close();
+    });
+  }
+
+  /** Starts a task that checks that the idle client's session has no lock or waiter left. */
+  audit(): void {
+    this.#spawn(async (task) => {
+      for (let polls = 0;; polls++) {
+        let left: Party | undefined;
+        await this.#attempt(task, "audit", async () => {
+          const { held, pending } = await this.#client.query();
+          left = [...held, ...pending].find(({ session }) => session === this.#client.session);
+        });
+        if (!left) return;
+        this.#world.check(polls < 8, `[I-4] The client has given up ${JSON.stringify(left)}`);
+        await this.#world.sleep(1_000);
+      }
     });
   }
 
@@ -143,15 +165,15 @@ export class Application {
 
   #chooseTarget(): [string[], Request["options"]] {
     const { pick } = this.#random;
-    const mode = this.#uses("modes", 1) ? pick(MODES) : pick(["EX", "EX", "PR"]);
+    const mode = pick(this.options.modes);
     if (this.#uses("names", 5)) return [pick([["a", "b"], ["c", "b"], ["a", "b", "c"]]).slice(), { mode }];
     if (this.#uses("any", 6)) return [["a", "b", "c"], { mode, any: pick([1, 2]) }];
     if (this.#uses("tree", 4)) {
       return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
-    if (this.#uses("every", 6)) return [["job"], { mode: "EX", every: 10_000 }];
-    return [[pick(NAMES)], { mode }];
+    if (this.#uses("job", 2)) return [["job"], { mode: "EX" }];
+    return [[pick(this.options.names)], { mode }];
   }
 
   async #useLock(task: string, isNested: boolean): Promise<void> {
@@ -161,7 +183,7 @@ export class Application {
     const hold = await this.#acquire(task, names, {
       ...target,
       ...this.#waitOptions(isNested),
-      ...this.#uses("ttl", 3) && { ttl: pick([2_000, 4_000, 30_000]), renew: !oneIn(3) },
+      ...this.#uses("ttl", 2) && { ttl: pick([2_000, 4_000, 30_000]), renew: !oneIn(3) },
       ...this.#uses("maxHold", 5)
         ? { maxHold: 200 + below(2_000) }
         : this.#uses("atLeast", 6) && { atLeast: 1_000 },
@@ -178,7 +200,8 @@ export class Application {
       await this.#attempt(task, "lock", () => this.#useLock(task, true));
     }
     // Some holders outlast the current faults, and with them the leases that they depend on.
-    if (oneIn(4)) await this.#world.sleep(this.checker.faultsUntilMs - this.#world.nowMs + ms(3_000));
+    const faultMs = this.checker.faultsUntilMs - this.#world.nowMs;
+    if (oneIn(faultMs > 5_000 ? 2 : 8)) await this.#world.sleep(Math.max(0, faultMs) + ms(5_000));
     await this.#release(task, () => hold.lock.release());
   }
 
@@ -195,7 +218,7 @@ export class Application {
     this.tasks.set(task, `acquire ${names} as ${id}`);
     this.#world.log(`${id} requests ${names} ${JSON.stringify(options)}`);
     const acquiring = this.#client.acquire(names.length > 1 ? names : names[0]!, { ...options, reason: id });
-    if (this.#uses("inspect", 2) && !this.options.features.includes("releaseAll")) {
+    if (this.#uses("inspect", 3) && !this.options.features.includes("releaseAll")) {
       this.#client.who(names[0]!).then(({ waiting }) => {
         if (waiting.some(({ reason }) => reason === id)) request.queuedAtMs = this.#world.nowMs;
       }, (error) => this.#expect(error));
@@ -211,24 +234,35 @@ export class Application {
   async #step(task: string, hold: Hold, isNested: boolean): Promise<unknown> {
     const { id, lock, names, options } = hold;
     const isPlain = names.length === 1 && NAMES.includes(lock.name);
-    if (isPlain && !isNested && !options.atLeast && hold.modes.length === 1 && this.#uses("convert", 2)) {
+    if (
+      isPlain && !isNested && !options.atLeast && hold.modes.length === 1 && this.#uses("convert", 1) &&
+      !this.#random.oneIn(3)
+    ) {
       return await this.#convert(task, hold);
     }
     return await this.#attempt(task, `use ${id}`, async () => {
-      if (isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") && this.#uses("value", 1)) {
+      if (
+        isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") &&
+        this.#uses("value", options.ttl ? 3 : 1)
+      ) {
         const value = this.#world.trace.length;
+        this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
-      } else if (options.every) {
-        await lock.markDone();
-        this.checker.jobDone(hold);
-      } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 3]));
+      } else if (lock.name === "job") {
+        const { run, due } = await sendForLock(lock, "startJob", () => ({ every: 10_000 }));
+        if (!run) return;
+        const mayRun = !this.checker.completedPeriods.has(due) || this.#world.hadWrongClock;
+        this.#world.check(mayRun, `[P-101] ${id} repeats a completed job`);
+        await finishJob(lock, "succeeded");
+        this.checker.completedPeriods.add(due);
+      } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 2, 10]));
       else if (this.#random.oneIn(3)) await lock.verify();
     });
   }
 
   async #convert(task: string, hold: Hold): Promise<void> {
-    const [from, to] = hold.modes = [hold.lock.mode, this.#random.pick(MODES)] as const;
+    const [from, to] = hold.modes = [hold.lock.mode, this.#random.pick(this.options.modes)] as const;
     const options = this.#waitOptions(true);
     const error = await this.#attempt(task, `convert ${hold.id}`, () => hold.lock.convert(to, options));
     // Unless the server itself has rejected the conversion, it may still be applied.
@@ -245,6 +279,25 @@ export class Application {
       const error = await this.#attempt(task, "release", release);
       if (!error || error instanceof LockLostError) return;
       await this.#world.sleep(500);
+    }
+  }
+
+  async #runJob(): Promise<void> {
+    const { doneJobs, severity } = this.checker;
+    const name = `job${Math.floor(this.#world.nowMs / 3_000)}`;
+    try {
+      const outcome = await this.#client.once(name, { every: "1d", tz: "UTC" }, async ({ token }) => {
+        this.#world.check(
+          token < (doneJobs.get(name) ?? Infinity),
+          `[P-101] ${name} runs again after a success`,
+        );
+        await this.#world.sleep(this.#random.ms(300));
+        return token;
+      });
+      if (outcome.ran) doneJobs.set(name, outcome.result);
+    } catch (error) {
+      // Jobs are refused after a large clock step.
+      if (severity !== "severe" || !(error instanceof LockError)) throw error;
     }
   }
 

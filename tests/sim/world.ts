@@ -9,7 +9,7 @@
 import { nextTick } from "node:process";
 import { randomFrom } from "../support/random.ts";
 
-const EPOCH_MS = Date.UTC(2030, 0, 1);
+const EPOCH_MS = Date.UTC(2030, 0, 1, 12);
 /** A run with more events than this is in a busy loop. */
 const EVENTS_MAX = 1_000_000;
 const realSetImmediate = setImmediate;
@@ -29,6 +29,9 @@ export class Random {
   pick = <const T>(choices: readonly T[]): T => choices[this.below(choices.length)]!;
   /** Returns a duration from 1 ms to `maxMs`. Every order of magnitude is equally likely. */
   ms = (maxMs: number): number => Math.round(maxMs ** this.fraction());
+  /** Returns up to `count` choices, with repetitions. */
+  sample = <T>(choices: readonly T[], count: number): T[] =>
+    choices.slice(0, count).map(() => this.pick(choices));
   /** Returns an independent stream, so that an extra draw in one component does not change the others. */
   fork = (): Random => new Random(this.below(2 ** 32));
 }
@@ -103,7 +106,11 @@ export class Process {
 export class Channel {
   readonly #queue: (() => void)[] = [];
 
-  constructor(readonly to: Process, readonly blockedUntilMs: () => number = () => 0) {}
+  constructor(
+    readonly to: Process,
+    readonly blockedUntilMs = () => 0,
+    readonly latencyMsMax = to.world.latencyMsMax,
+  ) {}
 
   send(deliver: () => void): void {
     const { world, random } = this.to;
@@ -113,11 +120,13 @@ export class Channel {
       else this.#queue.shift()!();
     };
     this.#queue.push(deliver);
-    this.to.after(random.ms(10 * world.latencyMsMax) / 10, arrive);
+    this.to.after(random.ms(10 * this.latencyMsMax) / 10, arrive);
   }
 }
 
 export class World implements Disposable {
+  /** Whether a wall clock was ever so far off that a job may run again [P-107]. */
+  hadWrongClock = false;
   nowMs = 0;
   readonly random: Random;
   readonly latencyMsMax: number;
@@ -160,8 +169,8 @@ export class World implements Disposable {
     this.check(!this.current.isAlive, `Uncaught ${error instanceof Error ? error.stack : error}`);
   }
 
-  sleep(ms: number): Promise<void> {
-    return new Promise((resolve) => this.current.after(ms, resolve));
+  sleep(ms: number, process = this.current): Promise<void> {
+    return new Promise((resolve) => process.after(ms, resolve));
   }
 
   schedule(event: Event): () => void {

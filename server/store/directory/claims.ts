@@ -157,11 +157,6 @@ export abstract class FileClaims {
     });
   }
 
-  knownValue(name: string): ValueBlock | undefined {
-    const found = this.files.inspect(name, (fd) => this.#values.peek(fd));
-    return found && typeof found === "object" ? { text: found.text, valid: found.state === "V" } : undefined;
-  }
-
   /** Sets the source of information about other daemon runs. */
   set runs(runs: Runs) {
     this.marks.runs = runs;

@@ -9,7 +9,7 @@
  * @module
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
-import type { ClientProfile, Guarantee, HeldLock, ValueBlock } from "../../../client/protocol/messages.ts";
+import type { ClientProfile, Guarantee, HeldLock } from "../../../client/protocol/messages.ts";
 import { runningOf } from "../../runtime/clock.ts";
 import type {
   Acquire,
@@ -42,6 +42,7 @@ import { Deadlocks } from "./deadlocks.ts";
 import { heldLock } from "./describe.ts";
 import { Layout } from "./entries.ts";
 import { checkInvariants } from "./invariants.ts";
+import { JobKeys } from "./job_keys.ts";
 import { Lifecycle } from "./lifecycle.ts";
 import { LockUpdates } from "./lock_updates.ts";
 import { Mirror, type MirrorUpdate } from "./mirror.ts";
@@ -141,12 +142,14 @@ export class EtcdStore implements Store, Cluster {
   readonly guarantee: Guarantee = "quorum";
   readonly cluster: Cluster = this;
   readonly savesSessions = false;
+  readonly jobRecords: JobKeys;
   isCongested?: (session: SessionId) => boolean;
   readonly #calls: EtcdCalls;
   readonly #parts: ReturnType<typeof assemble>;
 
   constructor(options: EtcdStoreOptions) {
     this.#calls = options.calls;
+    this.jobRecords = new JobKeys(options);
     this.#parts = assemble(options, (session) => this.isCongested?.(session) ?? false);
     this.#parts.sync.follower.start();
   }
@@ -318,10 +321,6 @@ export class EtcdStore implements Store, Cluster {
 
   daemonOf(session: SessionId): string | undefined {
     return this.#parts.mirror.sessions.get(session)?.locks.daemon;
-  }
-
-  knownValue(name: string): ValueBlock | undefined {
-    return this.#parts.reads.knownValue(name);
   }
 
   countsOf(id: SessionId): { readonly locks: number; readonly waits: number } {

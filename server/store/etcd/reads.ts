@@ -4,9 +4,8 @@
  * @module
  */
 import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../../client/protocol/limits.ts";
-import type { ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Command, Effect, SessionId } from "../../lock/commands.ts";
-import { explain, nameState, parseCompletionRecord, pathHolders } from "../../lock/responses.ts";
+import { explain, nameState, pathHolders } from "../../lock/responses.ts";
 import { CONGESTION_POLL_MS, listNames, type ListQuery } from "../store.ts";
 import type { BackgroundWork } from "./background.ts";
 import type { ClusterTime } from "./cluster_time.ts";
@@ -39,18 +38,13 @@ export class Reads {
     this.#replies = parts.replies;
   }
 
-  knownValue(name: string): ValueBlock | undefined {
-    return this.#sync.available ? this.#mirror.blockOf(name) : undefined;
-  }
-
   who(session: SessionId, request: number, name: string): void {
     this.#read({ session, request }, `inspect lock "${name}"`, () => {
       const state = nameState(this.#mirror.resources, name, WHO_PARTIES_MAX, this.#time.epochMs);
       const about = { limit: WHO_PARTIES_MAX, epochMs: this.#time.epochMs };
       const paths = pathHolders(this.#mirror.resources, name, about);
       const described = { type: "described", session, request, state, outside: null } as const;
-      const done = parseCompletionRecord(this.knownValue(name));
-      return { ...described, ...(paths.length > 0 ? { paths } : {}), ...(done ? { done } : {}) };
+      return { ...described, ...(paths.length > 0 ? { paths } : {}) };
     });
   }
 

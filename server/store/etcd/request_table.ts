@@ -260,7 +260,7 @@ export class RequestTable {
     const what = lock ? `${verb} lock "${withoutSlot(lock.place.name)}"` : `${verb} lock ${command.lock}`;
     // The session layer learns of a minimum hold from the grant, so a command sent before the grant would
     // bypass the hold [P-30].
-    const isEarly = !lock?.isHeld && (lock?.wanted.atLeastMs ?? lock?.wanted.everyMs) !== undefined;
+    const isEarly = !lock?.isHeld && lock?.wanted.atLeastMs !== undefined;
     if (!lock || isEarly) return this.#emit(notHeld(command, what));
     const reply = this.#replies.track(command, what, { waitMs, lock: command.lock, isConvert });
     const task = this.queue(lock, async () => {

@@ -5,6 +5,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { startJob } from "../../../client/job.ts";
 import type { Clock } from "../../../client/clock.ts";
 import { connectWith } from "../../../client/connect.ts";
 import { Connection } from "../../../client/connection.ts";
@@ -196,18 +197,17 @@ Deno.test("[P-15] Client resends pending requests in order with their original i
   await Promise.all([waiting, renewing, later]);
 });
 
-Deno.test("[I-17] [P-101] Client measures request durations from the call, even if sending is delayed", async () => {
+Deno.test("[I-17] Client measures request durations from the call, even if sending is delayed", async () => {
   const opened = await openGraceful();
   await grantedLock(opened, "a");
   opened.server.cut();
   const { client, network } = opened;
-  const asked = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, { every: 60_000 }].map((options, index) => {
+  const asked = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, {}].map((options, index) => {
     return client.acquire(`n${index}`, options);
   });
   await resumeWith(opened);
   const sent = asked.map(() => network.server.take("acquire"));
   deepEqual(sent.map(({ wait }) => wait), [7_900, 1, 0, undefined]);
-  equal(sent[3]?.overdue, 100);
   for (const request of sent) network.server.grant(request);
   await Promise.all(asked);
 });
@@ -1014,7 +1014,6 @@ for (
     { options: {}, leftMs: undefined, code: undefined, outcome: "granted" },
     { options: { wait: 800 }, leftMs: 200, code: "TIMEOUT", outcome: "TIMEOUT" },
     { options: { wait: 0 }, leftMs: 0, code: "BUSY", outcome: "BUSY" },
-    { options: { every: 60_000 }, leftMs: undefined, code: "DONE", outcome: "DONE" },
   ] as const
 ) {
   Deno.test(`[P-25] Client retries an acquire that ended while disconnected: ${outcome}`, async () => {
@@ -1747,4 +1746,17 @@ Deno.test("[P-56] Watch fails if it is rejected after a resume", async () => {
   server.refuse(id, "DENIED");
   await rejects(watch.next(), { name: "AccessDeniedError", code: "DENIED" });
   equal(server.take("cancel").request, id);
+});
+
+Deno.test("[P-107] A delayed startJob reports the current time and keeps its invocation time", async () => {
+  const opened = await openGraceful();
+  const lock = await grantedLock(opened, "a");
+  const starting = startJob(lock, { every: 60_000 }, performance.now());
+  const first = opened.server.take("startJob");
+  opened.server.cut();
+  await resumeWith(opened, { locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] });
+  const { id, now, waited } = opened.network.server.take("startJob");
+  deepEqual([now, waited], [first.now! + 100, first.waited! + 100]);
+  opened.network.server.say({ id, ok: true, run: true, due: 0, next: 1 });
+  await starting;
 });

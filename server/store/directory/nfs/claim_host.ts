@@ -131,8 +131,7 @@ export class ClaimHost {
       case "look": {
         const { fault, mode, holder } = this.#claims.externalLocks(operation.name);
         if (fault) return { type: "refused", refusal: fault };
-        const value = operation.withValue ? this.#claims.knownValue(operation.name) : undefined;
-        return { type: "outside", mode, holder, value };
+        return { type: "outside", mode, holder };
       }
       case "break":
         return { type: "broken", left: this.#break(operation, now) };

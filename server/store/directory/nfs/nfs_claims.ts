@@ -613,11 +613,11 @@ export class NfsClaims implements Arbiter {
       const claim = this.#claim(name);
       // Fall back to the last known holder if the read times out.
       if (claim.outside.mode !== null) found.set(name, claim.outside);
-      this.#send(claim, { op: "look", name, withValue: name === names[0] }, (answer) => {
+      this.#send(claim, { op: "look", name }, (answer) => {
         if (answer.type === "refused") found.set(name, { ...NO_EXTERNAL_LOCKS, fault: answer.refusal });
         if (answer.type === "outside") {
           claim.outside = { mode: answer.mode ?? null, holder: answer.holder };
-          found.set(name, { ...claim.outside, value: answer.value });
+          found.set(name, claim.outside);
         }
         if (--pending === 0) finish(undefined, now);
       }, queueing);

@@ -75,7 +75,7 @@ export type Operation =
   /** Break the EX locks with this token that are protected only by grace marks. */
   | { readonly op: "break" } & BreakRequest
   /** Read other processes' locks. */
-  | { readonly op: "look"; readonly name: string; readonly withValue: boolean }
+  | { readonly op: "look"; readonly name: string }
   /** Write this daemon's roster entry, and read the other entries. */
   | { readonly op: "sign"; readonly text: string }
   /** Append to this daemon's journal, or replace its content if `isSnapshot` is set. */
@@ -111,7 +111,6 @@ export type OperationResult =
     readonly type: "outside";
     readonly mode?: Mode | null;
     readonly holder?: Party | undefined;
-    readonly value?: ValueBlock | undefined;
   }
   /** `isOutdated` is set only for a `save`. See `Journals.isOutdated`. */
   | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }

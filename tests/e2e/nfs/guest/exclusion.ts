@@ -15,7 +15,7 @@ import { DirectoryStage } from "../../../support/store_stage.ts";
 import { StormClient, StormDaemons } from "../../../support/storm.ts";
 import { runTool } from "../../../support/tools.ts";
 import { twoHosts } from "./holds.ts";
-import { exportedDirectory, type Host, mountOf, startOn } from "./fixture.ts";
+import { exportedDirectory, type Host, mountOf, partitionHost, startOn } from "./fixture.ts";
 
 storeSuite("DirectoryStore on an NFS mount", () => new DirectoryStage({ mount: mountOf("a"), over: "nfs" }));
 severalDaemonsSuite({
@@ -112,4 +112,20 @@ Deno.test("[I-1] [I-2] [P-22] a two-host stress test with kills and disconnects 
     `${history.asks.length} requests, ${history.holds.length} locks, ${daemons.killed} daemons killed`,
   );
   ok(history.holds.length > history.asks.length / 5, "a storm in which little is granted shows little");
+});
+
+Deno.test("[P-101] [P-108] each host sees the other's job runs at once, despite NFS caches", async () => {
+  await using hosts = await twoHosts();
+  const { a, b } = hosts;
+  for (const [index, [one, other]] of ([[a, b], [b, a], [a, b]] as const).entries()) {
+    equal((await other.jobs())[0]?.runs.length ?? 0, index);
+    await one.once("job", { schedule: "@yearly", force: true }, async () => {
+      equal((await other.jobs())[0]?.status, "running");
+    });
+    equal((await other.once("job", { schedule: "@yearly" }, () => {})).ran, false);
+    equal((await other.jobs())[0]?.status, "ok");
+  }
+  // The timeout shows that the event loop is not blocked.
+  await using _partition = await partitionHost("a");
+  await rejects(a.jobs(), { code: "STORE_UNAVAILABLE" });
 });
