@@ -5,7 +5,7 @@
  */
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
 import { type Application, GRACE_MS } from "./workload.ts";
-import type { Random } from "./world.ts";
+import type { Process, Random } from "./world.ts";
 
 /** The randomly chosen targets and duration of a fault. */
 interface Context {
@@ -33,11 +33,17 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "daemon crash",
     weight: 5,
-    inject({ cluster, server, server: { process }, application, random, untilMs }) {
-      application.checker.crashesAtMs.push(cluster.world.nowMs);
+    async inject({ cluster: { world, network }, server, application, random, untilMs }) {
+      const crash = (process: Process, calls: number) => {
+        application.checker.crashesAtMs.push(world.nowMs);
+        process.callsLeft = random.below(calls);
+        world.root.after(300, () => process.kill());
+      };
       server.downUntilMs = Math.max(server.downUntilMs, untilMs);
-      process.callsLeft = random.below(random.pick([4, 8, 30]));
-      cluster.world.root.after(300, () => process.kill());
+      crash(server.process, random.pick([4, 8, 30]));
+      // Sometimes the daemon that takes over a session crashes too.
+      const resume = random.oneIn(3) && await network.nextFrame('"resume"', 1_000);
+      if (resume) crash(resume.server, random.pick([10, 60]));
     },
   },
   { name: "daemon restart", weight: 2, inject: ({ server }) => server.terminate() },

@@ -57,7 +57,7 @@ class Connection implements Transport {
     this.#up.send(() => {
       if (this.#isReset) return;
       this.server.world.log(`from ${this.client.name}: ${text}`);
-      this.network.onRequest?.(text, this);
+      for (const listener of this.network.onFrame) listener(text, this);
       this.#input.push(Buffer.from(`${text}\n`));
     });
   }
@@ -119,7 +119,7 @@ export class Network {
   /** The connections whose clients have not seen them close. */
   readonly connections = new Set<Connection>();
   /** Called just before a daemon reads a frame. */
-  onRequest: ((frame: string, connection: Connection) => void) | undefined;
+  readonly onFrame = new Set<(frame: string, connection: Connection) => void>();
   readonly #listeners = new Map<string, { readonly server: Process; readonly backlog: Inbox<object> }>();
 
   constructor(readonly world: World) {
@@ -146,6 +146,15 @@ export class Network {
       listener.server.after(0, () => listener.backlog.push(connection.socket()));
       return connection;
     });
+
+  /** Resolves just before a daemon reads a frame that contains `text`, or to undefined after `timeoutMs`. */
+  nextFrame(text: string, timeoutMs: number): Promise<Connection | undefined> {
+    return new Promise((resolve) => {
+      const listener = (frame: string, connection: Connection) => frame.includes(text) && resolve(connection);
+      this.onFrame.add(listener);
+      this.world.root.after(timeoutMs, () => resolve(void this.onFrame.delete(listener)));
+    });
+  }
 
   /** Whether a daemon has closed a connection that the client still believes to be open. */
   isHalfOpen(process: Process): boolean {

@@ -9,10 +9,10 @@
 import { createHash } from "node:crypto";
 import { MODES } from "../../client/protocol/modes.ts";
 import { Checker } from "./checker.ts";
-import { Cluster, type Server, type StoreKind, STORES } from "./cluster.ts";
+import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { FAULTS } from "./faults.ts";
 import { Application, FEATURES, GRACE_MS, NAMES } from "./workload.ts";
-import { type Process, World } from "./world.ts";
+import { World } from "./world.ts";
 
 /** The total length of the rounds. */
 const WORK_MS = 10_000;
@@ -125,7 +125,13 @@ class Simulation {
     await world.sleep(random.below(600));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
       const { name, inject } = random.pick(this.#faults);
-      const { server, application } = await this.#awaitTarget();
+      // Faults do the most harm in the middle of a request.
+      const op = random.pick(["acquire", "release", "convert", "convert", "cancel", "set", "renew"]);
+      const target = await cluster.network.nextFrame(`"op":"${op}"`, 400);
+      const server = cluster.servers.find(({ process }) => process === target?.server) ??
+        random.pick(cluster.servers);
+      const application = this.#alive.find(({ process }) => process === target?.client) ??
+        random.pick(this.#applications);
       const ms = random.below(random.pick([100, 1_500, this.#faultMsMax]));
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
@@ -133,22 +139,6 @@ class Simulation {
       inject({ cluster, server, application, random, untilMs });
       await world.sleep(isMild ? ms + 1_000 : random.below(random.pick([300, 1_500])), world.root);
     }
-  }
-
-  /** Waits briefly for a request of a random kind, because faults do the most harm in the middle of one. */
-  async #awaitTarget(): Promise<{ server: Server; application: Application }> {
-    const [{ world, network, servers }, { pick }] = [this.#cluster, this.#random];
-    const op = pick(["acquire", "release", "convert", "convert", "cancel", "set", "hello"]);
-    const ends = await new Promise<readonly Process[]>((resolve) => {
-      world.root.after(700, () => resolve([]));
-      network.onRequest = (frame, { client, server }) =>
-        frame.includes(`"op":"${op}"`) && resolve([client, server]);
-    });
-    return {
-      server: servers.find(({ process }) => ends.includes(process)) ?? pick(servers),
-      application: this.#applications.find(({ process }) => ends.includes(process)) ??
-        pick(this.#applications),
-    };
   }
 
   async #checkLeaks(): Promise<void> {

@@ -54,16 +54,18 @@ export class Application {
     this.#random = this.process.random.fork();
   }
 
-  /** Starts a task that takes and uses locks until `untilMs`. */
+  /** Starts a task that takes and uses locks until `untilMs`, and then more slowly while a long fault lasts. */
   work(untilMs: number): void {
     this.#spawn(async (task) => {
-      while (this.#world.nowMs < untilMs) {
+      while (this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
         if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
         if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
         if (this.#uses("releaseAll", 12)) await this.#release(task, () => this.#client.releaseAll());
-        await this.#world.sleep(20 + this.#random.ms(1_000));
+        await this.#world.sleep(
+          this.#world.nowMs < untilMs ? 20 + this.#random.ms(1_000) : this.#random.below(10_000),
+        );
       }
     });
   }
@@ -173,7 +175,8 @@ export class Application {
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
     if (this.#uses("job", 2)) return [["job"], { mode: "EX" }];
-    return [[pick(this.options.names)], { mode }];
+    // Weak modes allow many holders, whose conversions then compete.
+    return [[pick(this.options.names)], { mode: this.#uses("convert", 2) ? pick(["NL", "NL", "CR"]) : mode }];
   }
 
   async #useLock(task: string, isNested: boolean): Promise<void> {
@@ -235,7 +238,7 @@ export class Application {
     const { id, lock, names, options } = hold;
     const isPlain = names.length === 1 && NAMES.includes(lock.name);
     if (
-      isPlain && !isNested && !options.atLeast && hold.modes.length === 1 && this.#uses("convert", 1) &&
+      isPlain && !isNested && !options.atLeast && this.#uses("convert", 1) &&
       !this.#random.oneIn(3)
     ) {
       return await this.#convert(task, hold);
@@ -245,7 +248,7 @@ export class Application {
         isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") &&
         this.#uses("value", options.ttl ? 3 : 1)
       ) {
-        const value = this.#world.trace.length;
+        const value = this.checker.writers.size + 1;
         this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
@@ -262,15 +265,27 @@ export class Application {
   }
 
   async #convert(task: string, hold: Hold): Promise<void> {
-    const [from, to] = hold.modes = [hold.lock.mode, this.#random.pick(this.options.modes)] as const;
-    const options = this.#waitOptions(true);
-    const error = await this.#attempt(task, `convert ${hold.id}`, () => hold.lock.convert(to, options));
+    const { id, lock, modes } = hold;
+    const to = this.#random.oneIn(5) ? "NL" : this.#random.pick(this.options.modes);
+    const isUpgrade = modes.every((from) =>
+      MODES.some((mode) => conflict(to, mode) && !conflict(from, mode))
+    );
+    hold.modes = [...modes, to];
+    const error = await this.#attempt(
+      task,
+      `convert ${id}`,
+      () =>
+        lock.convert(to, this.#waitOptions(true)).catch((error) => {
+          // An earlier conversion that the client has given up may still be pending.
+          throw modes.length > 1 && error.code === "BAD_REQUEST" ? ABORTED : error;
+        }),
+    );
     // Unless the server itself has rejected the conversion, it may still be applied.
     if (!error) hold.modes = [to];
     else if (error instanceof LockError && ["BUSY", "DEADLOCK", "STORE_UNAVAILABLE"].includes(error.code)) {
-      hold.modes = [hold.lock.mode];
+      hold.modes = [...new Set([...modes, lock.mode])];
     }
-    this.checker.changed(hold, !error && MODES.some((mode) => conflict(to, mode) && !conflict(from, mode)));
+    this.checker.changed(hold, !error && isUpgrade);
   }
 
   /** Retries a failed release, as the client's documentation requires. */
