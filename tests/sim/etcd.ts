@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type EtcdCalls, EtcdFault } from "../../server/store/etcd/calls.ts";
+import { type Change, type EtcdCalls, EtcdFault } from "../../server/store/etcd/calls.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { Channel, Host, Process, type World } from "./world.ts";
 
@@ -62,13 +62,19 @@ export class Etcd {
         return { renew, close, abandon: close };
       },
       watch: (range, listener) => {
-        const { host } = this.world.current;
+        const { host, random } = this.world.current;
+        let batch: Change[] = [];
         const lagUntilMs = () => this.watchLagUntilMs.get(host) ?? 0;
         const { up, down, close, end } = this.#stream((fault) => listener.ended(fault), lagUntilMs);
         up(() =>
           server.watch(range, {
             started: (revision) => down(() => listener.started(revision)),
-            changed: (changes) => changes.length > 0 && down(() => listener.changed(changes)),
+            changed(changes) {
+              // Like etcd, delivers several revisions at once to a watch that is behind.
+              if (batch.length > 0 && !random.oneIn(2)) return void batch.push(...changes);
+              const next = batch = [...changes];
+              if (next.length > 0) down(() => listener.changed(next.splice(0)));
+            },
             ended: end,
           })
         );

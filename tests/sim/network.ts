@@ -31,9 +31,15 @@ class Inbox<T> {
   }
 }
 
+function idOf(frame: string): string | undefined {
+  return /^\{"id":(\d+)/.exec(frame)?.[1];
+}
+
 class Connection implements Transport {
   isClosedByServer = false;
   isClosedByClient = false;
+  /** The requests without a response, by id. The client's own timeouts would hide a missing response. */
+  readonly unanswered = new Map<string | undefined, string>();
   #isReset = false;
   readonly #input = new Inbox<Uint8Array | null>();
   readonly #up: Channel;
@@ -54,6 +60,7 @@ class Connection implements Transport {
 
   send(text: string): void {
     if (this.isClosedByClient) return;
+    if (idOf(text)) this.unanswered.set(idOf(text), text);
     this.#up.send(() => {
       if (this.#isReset) return;
       this.server.world.log(`from ${this.client.name}: ${text}`);
@@ -102,7 +109,10 @@ class Connection implements Transport {
   #write(bytes: Uint8Array): number {
     this.server.systemCall();
     const frames = Buffer.from(bytes).toString().trimEnd().split("\n");
-    for (const frame of frames) this.server.world.log(`to ${this.client.name}: ${frame}`);
+    for (const frame of frames) {
+      this.server.world.log(`to ${this.client.name}: ${frame}`);
+      this.unanswered.delete(idOf(frame));
+    }
     this.#down.send(() => {
       for (const frame of frames) if (!this.#isReset && !this.isClosedByClient) this.events.onMessage(frame);
     });
@@ -154,6 +164,12 @@ export class Network {
       this.onFrame.add(listener);
       this.world.root.after(timeoutMs, () => resolve(void this.onFrame.delete(listener)));
     });
+  }
+
+  unanswered(): string[] {
+    return [...this.connections].flatMap(({ client, unanswered }) =>
+      client.isAlive ? [...unanswered.values()].map((frame) => `${client.name} ${frame}`) : []
+    );
   }
 
   /** Whether a daemon has closed a connection that the client still believes to be open. */

@@ -85,6 +85,7 @@ class Simulation {
       await this.#awaitTasks("[I-15] No progress after the faults have stopped", this.#alive);
       for (const application of this.#alive) application.audit();
       await this.#awaitTasks("A client cannot list the locks", this.#alive);
+      await this.#awaitNone("No response", () => this.#cluster.network.unanswered());
     }
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
