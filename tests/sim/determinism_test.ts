@@ -1,7 +1,7 @@
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
 import { slowTest } from "../support/short_run.ts";
 
-/** Runs a script in a new process, because the simulator replaces globals. Returns the lines of its output. */
+/** Runs a script in a new process, because the simulator replaces globals. Returns its output lines. */
 async function run(...args: string[]): Promise<string[]> {
   const options = { args, cwd: new URL(".", import.meta.url), stderr: "inherit" } as const;
   const { code, stdout } = await new Deno.Command(Deno.execPath(), options).output();

@@ -10,7 +10,7 @@ import { Channel, Host, Process, type World } from "./world.ts";
 export class Etcd {
   readonly state = new FakeEtcd();
   readonly process: Process;
-  /** Until then, some calls are rejected, lost, applied without a response, or applied after their timeout. */
+  /** Until then, some calls are rejected, lost, applied without a response, or applied late. */
   flakyUntilMs = 0;
   fullUntilMs = 0;
   /** Until then, a host receives responses but no watch events. */

@@ -1,8 +1,8 @@
 /**
  * One run: rounds of work under faults, each followed by a check of progress, and then a check for leaks.
  *
- * Each seed enables only a random subset of the features and faults, which reaches deeper states than enabling
- * them all (Groce et al., "Swarm Testing", 2012).
+ * Each seed enables only a random subset of the features and faults, which reaches deeper states than
+ * enabling them all (Groce et al., "Swarm Testing", 2012).
  *
  * @module
  */

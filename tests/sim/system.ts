@@ -3,10 +3,12 @@
  *
  * @module
  */
+import { AsyncLocalStorage } from "node:async_hooks";
 import { dirname } from "node:path";
 import { ERRNO, errnoName } from "../../ffi/errno.ts";
 import { LOCK_READ, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
+import "../../server/store/directory/nfs/claim_worker.ts";
 import { type Disk, Inode } from "./disk.ts";
 import { Channel, type Host, type World } from "./world.ts";
 
@@ -14,14 +16,14 @@ type OnMessage = (event: { readonly data: unknown }) => void;
 
 /** The worker's real entry point runs on this thread, with this thread's global object as its scope. */
 const SCOPE = globalThis as unknown as { onmessage: OnMessage; postMessage(data: unknown): void };
-await import(import.meta.resolve("../../server/store/directory/nfs/claim_worker.ts"));
 const onFirstMessage = SCOPE.onmessage;
+const REPLY = new AsyncLocalStorage<(data: unknown) => void>();
+SCOPE.postMessage = (data) => REPLY.getStore()!(data);
 
 export function replaceSystem(world: World, disk: Disk, isNfs: boolean): void {
   const libc = libcOf(world, disk, isNfs);
   world.replace(Libc, { open: () => libc, openIfAvailable: () => libc });
   world.replace(Deno, fileApiOf(disk));
-  world.replace(Deno, ASYNC_FILE_API);
   world.replace(Deno, {
     get pid() {
       return world.current.pid;
@@ -48,8 +50,9 @@ class InlineWorker {
     const { random, world } = this.#jobs.to;
     if (random.oneIn(15)) this.#stalledUntilMs = world.nowMs + random.below(300);
     this.#jobs.send(() => {
-      SCOPE.postMessage = (data) => this.#replies.send(() => this.onmessage({ data }));
-      (SCOPE.onmessage = this.#handler)({ data });
+      const reply = (data: unknown) => this.#replies.send(() => this.onmessage({ data }));
+      SCOPE.onmessage = this.#handler;
+      REPLY.run(reply, this.#handler, { data });
       this.#handler = SCOPE.onmessage;
     });
   }
@@ -108,19 +111,14 @@ function orThrow(result: number): number {
   throw Object.assign(new kind(code), { code });
 }
 
-function infoOf(inode: Inode | undefined) {
+function existing(inode: Inode | undefined): Inode {
   if (!inode) orThrow(-ERRNO.ENOENT);
-  const { ino, isDirectory, bytes } = inode!;
-  return {
-    ino,
-    isDirectory,
-    isFile: !isDirectory,
-    size: bytes.length,
-    mtime: null,
-    mode: 0o700,
-    uid: 0,
-    gid: 0,
-  };
+  return inode!;
+}
+
+function infoOf(inode: Inode | undefined) {
+  const { ino, isDirectory, bytes: { length: size } } = existing(inode);
+  return { ino, isDirectory, isFile: !isDirectory, size, mtime: null, mode: 0o700, uid: 0, gid: 0 };
 }
 
 /** Adds a delayed `name` for each `nameSync`. */
@@ -143,9 +141,7 @@ function fileApiOf(disk: Disk): object {
     lstatSync: statSync,
     mkdirSync,
     realPathSync: (path: string) => path,
-    readTextFileSync: (
-      path: string,
-    ) => (statSync(path), new TextDecoder().decode(disk.paths.get(path)!.bytes)),
+    readTextFileSync: (path: string) => new TextDecoder().decode(existing(disk.paths.get(path)).bytes),
     readDirSync: (path: string) => disk.list(path).map((name) => ({ name, ...statSync(`${path}/${name}`) })),
     removeSync: (path: string) => orThrow(disk.unlink(path)),
     renameSync: (from: string, to: string) => orThrow(disk.rename(from, to)),
@@ -161,26 +157,6 @@ function fileApiOf(disk: Disk): object {
   });
   return { ...api, readDir: api.readDirSync };
 }
-
-/** The asynchronous calls that job records use, on top of the simulated synchronous ones. */
-const ASYNC_FILE_API = {
-  stat: (path: string) => Promise.try(Deno.statSync, path),
-  lstat: (path: string) => Promise.try(Deno.statSync, path),
-  mkdir: (path: string) => Promise.try(Deno.mkdirSync, path),
-  remove: (path: string) => Promise.try(Deno.removeSync, path),
-  rename: (from: string, to: string) => Promise.try(Deno.renameSync, from, to),
-  readDir: (path: string) => Deno.readDirSync(path),
-  async open(path: string, { createNew: create = false }: Deno.OpenOptions = {}) {
-    const file = await Promise.try(Deno.openSync, path, { create });
-    return { ...file, write: file.writeSync, sync: file.syncSync };
-  },
-  async readTextFile(path: string) {
-    using file = await Promise.try(Deno.openSync, path);
-    const bytes = new Uint8Array(file.statSync().size);
-    file.readSync(bytes);
-    return new TextDecoder().decode(bytes);
-  },
-};
 
 function fileOf(disk: Disk, fd: number): object {
   let position = 0;

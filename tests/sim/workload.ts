@@ -54,7 +54,7 @@ export class Application {
     this.#random = this.process.random.fork();
   }
 
-  /** Starts a task that takes and uses locks until `untilMs`, and then more slowly while a long fault lasts. */
+  /** Starts a task that uses locks until `untilMs`, and then more slowly while a long fault lasts. */
   work(untilMs: number): void {
     this.#spawn(async (task) => {
       while (this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {

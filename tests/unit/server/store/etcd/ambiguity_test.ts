@@ -9,6 +9,7 @@ import type { SessionId } from "../../../../../server/store/store.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import type { TransactionFault } from "../../../../support/fake_etcd.ts";
 import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
+import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
 
 Deno.test("[I-4] [I-5] EtcdStore ignores a delayed acquire that reaches etcd after its lock was released", async () => {
