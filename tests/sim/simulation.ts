@@ -1,18 +1,18 @@
 /**
  * One run: rounds of work under faults, each followed by a check of progress, and then a check for leaks.
  *
- * Each seed enables only a random subset of the features and faults, which reaches deeper states than enabling
- * them all (Groce et al., "Swarm Testing", 2012).
+ * Each seed enables only a random subset of the features and faults, which reaches deeper states than
+ * enabling them all (Groce et al., "Swarm Testing", 2012).
  *
  * @module
  */
 import { createHash } from "node:crypto";
 import { MODES } from "../../client/protocol/modes.ts";
 import { Checker } from "./checker.ts";
-import { Cluster, type Server, type StoreKind, STORES } from "./cluster.ts";
+import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { FAULTS } from "./faults.ts";
 import { Application, FEATURES, GRACE_MS, NAMES } from "./workload.ts";
-import { type Process, World } from "./world.ts";
+import { World } from "./world.ts";
 
 /** The total length of the rounds. */
 const WORK_MS = 10_000;
@@ -85,6 +85,7 @@ class Simulation {
       await this.#awaitTasks("[I-15] No progress after the faults have stopped", this.#alive);
       for (const application of this.#alive) application.audit();
       await this.#awaitTasks("A client cannot list the locks", this.#alive);
+      await this.#awaitNone("No response", () => this.#cluster.network.unanswered());
     }
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
@@ -125,7 +126,13 @@ class Simulation {
     await world.sleep(random.below(600));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
       const { name, inject } = random.pick(this.#faults);
-      const { server, application } = await this.#awaitTarget();
+      // Faults do the most harm in the middle of a request.
+      const op = random.pick(["acquire", "release", "convert", "convert", "cancel", "set", "renew"]);
+      const target = await cluster.network.nextFrame(`"op":"${op}"`, 400);
+      const server = cluster.servers.find(({ process }) => process === target?.server) ??
+        random.pick(cluster.servers);
+      const application = this.#alive.find(({ process }) => process === target?.client) ??
+        random.pick(this.#applications);
       const ms = random.below(random.pick([100, 1_500, this.#faultMsMax]));
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
@@ -133,22 +140,6 @@ class Simulation {
       inject({ cluster, server, application, random, untilMs });
       await world.sleep(isMild ? ms + 1_000 : random.below(random.pick([300, 1_500])), world.root);
     }
-  }
-
-  /** Waits briefly for a request of a random kind, because faults do the most harm in the middle of one. */
-  async #awaitTarget(): Promise<{ server: Server; application: Application }> {
-    const [{ world, network, servers }, { pick }] = [this.#cluster, this.#random];
-    const op = pick(["acquire", "release", "convert", "convert", "cancel", "set", "hello"]);
-    const ends = await new Promise<readonly Process[]>((resolve) => {
-      world.root.after(700, () => resolve([]));
-      network.onRequest = (frame, { client, server }) =>
-        frame.includes(`"op":"${op}"`) && resolve([client, server]);
-    });
-    return {
-      server: servers.find(({ process }) => ends.includes(process)) ?? pick(servers),
-      application: this.#applications.find(({ process }) => ends.includes(process)) ??
-        pick(this.#applications),
-    };
   }
 
   async #checkLeaks(): Promise<void> {
