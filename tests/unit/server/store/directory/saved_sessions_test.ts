@@ -1781,7 +1781,7 @@ slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after 
     const held = new Set(Array.from({ length: last }, (_, index) => index + 1));
     for (let step = 1; step <= steps; step++) {
       if (isFull && step === steps) one.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
-      bench.pass(1);
+      bench.pass(8);
       // Include both requests that compaction has copied and requests that it has not.
       for (const lock of [step, last - step]) {
         one.release(lock, "g");
@@ -1798,7 +1798,7 @@ slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after 
     deepEqual(new Set(locksOf("g").map(({ lock }) => lock)), held);
     equal(locksOf("idle").length, steps);
     // The new daemon's journal now needs compaction too.
-    bench.pass(10);
+    bench.pass(80);
     bench.nowMs += 3_600_000;
     other.adopt("nobody");
     equal(journals(bench).length, 1, "nothing is left of the first daemon");
