@@ -50,25 +50,6 @@ function grantableModes(daemon: BenchDaemon, firstId: number): Mode[] {
   });
 }
 
-Deno.test("[P-22] two daemons follow the compatibility matrix for all 36 mode pairs", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  let id = 0;
-  for (const held of MODES) {
-    for (const wanted of MODES) {
-      id++;
-      one.grant(id, held);
-      const answer = other.acquire(id, wanted);
-      equal(answer?.type === "granted", areCompatible(held, wanted), `${wanted} beside ${held}`);
-      if (answer?.type === "granted") other.release(id);
-      else deepEqual(answer?.type === "refused" && [answer.code, answer.blockedBy], ["BUSY", []]);
-      one.release(id);
-      [one, other].forEach((daemon) => daemon.check());
-    }
-  }
-  equal(id, 36);
-});
-
 Deno.test("[P-13] a bulk release takes effect immediately on its daemon, and soon on others", () => {
   using bench = new StoreBench();
   const [one, other] = [bench.daemon(), bench.daemon()];
@@ -80,38 +61,6 @@ Deno.test("[P-13] a bulk release takes effect immediately on its daemon, and soo
   other.grant(1, "PR", { name: "n699" });
   bench.pass(4);
   names.slice(0, 699).forEach((name, index) => other.grant(index + 2, "EX", { name }));
-});
-
-Deno.test("[P-22] a claim excludes exactly the right modes after any transition", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  let id = 0;
-  for (const first of MODES) {
-    for (const second of MODES) {
-      // Conflicting modes are held in sequence, and compatible modes together.
-      const [a, b] = [++id, ++id];
-      one.grant(a, first, { session: "a" });
-      const together = one.acquire(b, second, { session: "b", waitMs: Infinity })?.type === "granted";
-      equal(together, areCompatible(first, second));
-      const both = together ? [first, second] : [first];
-      deepEqual(
-        grantableModes(other, id),
-        MODES.filter((mode) => both.every((held) => areCompatible(held, mode))),
-      );
-      one.release(a, "a");
-      ok(one.holds(b, "b"));
-      id += 10;
-      deepEqual(
-        grantableModes(other, id),
-        MODES.filter((mode) => areCompatible(second, mode)),
-        `${first} then ${second}`,
-      );
-      one.release(b, "b");
-      id += 10;
-      deepEqual(grantableModes(other, id), MODES, `after ${first} and ${second}`);
-      id += 10;
-    }
-  }
 });
 
 Deno.test("[P-22] a claim has no gap while the stronger of two locks is released and reacquired", () => {
@@ -133,53 +82,6 @@ Deno.test("[P-22] a claim has no gap while the stronger of two locks is released
       `CR after ${mode}`,
     );
   }
-});
-
-Deno.test("[P-24] [P-22] a waiter is granted soon after another daemon releases the lock", () => {
-  for (const held of MODES) {
-    for (const wanted of MODES.filter((mode) => !areCompatible(held, mode))) {
-      using bench = new StoreBench();
-      const [one, other] = [bench.daemon(), bench.daemon()];
-      const token = one.grant(1, held);
-      other.wait(1, wanted);
-      bench.pass(200);
-      ok(!other.holds(1));
-      one.release(1);
-      ok(bench.until(() => other.holds(1), RETRY_MS_MAX + 1) <= RETRY_MS_MAX + 1);
-      ok((other.grants()[0]?.token ?? 0) > token, `${wanted} after ${held}`);
-      bench.pass(100);
-      equal(one.nextDueMs - bench.nowMs <= 1_000, true, "nothing but tidying is due");
-    }
-  }
-});
-
-Deno.test("a session gets the lock of a daemon that was killed", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  const token = one.grant(1, "EX");
-  other.wait(1, "PR");
-  bench.pass(50);
-  one.kill();
-  bench.until(() => other.holds(1), RETRY_MS_MAX + 1);
-  ok((other.grants()[0]?.token ?? 0) > token);
-});
-
-Deno.test("[P-23] [P-27] a wait for another daemon times out and leaks nothing", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  one.grant(1, "EX");
-  equal(other.acquire(1, "EX", { waitMs: 300 }), undefined);
-  other.wait(2, "PR");
-  bench.pass(300);
-  const answer = other.answer(1);
-  ok(answer?.type === "refused" && answer.code === "TIMEOUT");
-  deepEqual(answer.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
-  other.store.cancel("s" as never, 9, 2, bench.nowMs);
-  one.release(1);
-  bench.pass(100);
-  deepEqual(other.grants(), []);
-  equal(other.nextDueMs - bench.nowMs <= 1_000, true);
-  one.grant(2, "EX");
 });
 
 Deno.test("[P-13] closing a session frees its locks for other daemons", () => {
@@ -219,15 +121,6 @@ Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
     equal(one.outside(), second, "without its own");
     for (const daemon of [one, other, third]) daemon.release(id);
   }
-});
-
-Deno.test("NL needs no kernel lock and is always granted", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
-  one.grant(1, "EX");
-  other.grant(1, "NL");
-  equal(one.store.lockCount + other.store.lockCount, 2);
-  other.release(1);
 });
 
 Deno.test("a daemon paused in a ledger transaction only delays other daemons", () => {

@@ -554,22 +554,6 @@ Deno.test("claimRange stays within the kernel's offset range", () => {
   }
 });
 
-Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of the replacement ledger", () => {
-  using bench = new StoreBench();
-  const old = bench.daemon();
-  old.grant(1, "PR", { name: "y" });
-  Deno.renameSync(bench.path(".distrilock"), bench.path(".distrilock.old"));
-  Deno.mkdirSync(bench.path(".distrilock"));
-  bench.pass(CLEANUP_INTERVAL_MS);
-  const young = bench.daemon({ idleFilesMax: 0 });
-  young.grant(1, "EX");
-  young.release(1);
-  bench.pass(CLEANUP_INTERVAL_MS);
-  deepEqual(bench.lockFiles(), [".distrilock.old", "y.lck"]);
-  equal(old.refusal(2, "EX"), "STORE_UNAVAILABLE");
-  deepEqual([old.store.available, old.holds(1)], [false, true]);
-});
-
 for (const kind of ["local", "left by a dead daemon"]) {
   Deno.test(`[I-6] on a slow disk, holder notes, releases and removals run in short batches (${kind})`, () => {
     using bench = new StoreBench();

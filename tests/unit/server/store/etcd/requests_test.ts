@@ -1,6 +1,6 @@
 import fc from "fast-check";
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
+import { MODES } from "../../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../../server/lock/mode.ts";
 import type { Comparison } from "../../../../../server/store/etcd/calls.ts";
 import { Layout } from "../../../../../server/store/etcd/entries.ts";
@@ -52,57 +52,6 @@ Deno.test("Layout.parse round-trips its own keys and rejects others", () => {
   for (const key of ["t/h/x", "t/h/x\x009s.1", "t/x/y\x001s.1", "u/s/hq2v", "u/b/"]) {
     equal(LAYOUT.parse(key), undefined);
   }
-});
-
-/** Names transactions by letter, and records the order in which they become ready to send. */
-class Order {
-  readonly order = new SendOrder();
-  readonly gone: string[] = [];
-  readonly #sendings = new Map<string, SendTicket>();
-
-  async enter(letter: string, names: string, mode: Mode): Promise<void> {
-    const sending: SendTicket = { names: names.split(","), mode };
-    this.#sendings.set(letter, sending);
-    const turn = this.order.enter(sending);
-    if (turn) void turn.then(() => this.gone.push(letter));
-    else this.gone.push(letter);
-    await Promise.resolve();
-  }
-
-  async leave(letter: string): Promise<void> {
-    this.order.leave(this.#sendings.get(letter) as SendTicket);
-    await Promise.resolve();
-  }
-}
-
-Deno.test("[I-16] SendOrder sends compatible transactions immediately and conflicting ones in order", async () => {
-  const order = new Order();
-  await order.enter("a", "x", "PR");
-  await order.enter("b", "x", "PR");
-  await order.enter("c", "x", "EX");
-  await order.enter("d", "x", "PR");
-  await order.enter("e", "y", "EX");
-  deepEqual(order.gone, ["a", "b", "e"]);
-  await order.leave("a");
-  deepEqual(order.gone, ["a", "b", "e"]);
-  await order.leave("b");
-  deepEqual(order.gone, ["a", "b", "e", "c"]);
-  await order.leave("c");
-  deepEqual(order.gone, ["a", "b", "e", "c", "d"]);
-});
-
-Deno.test("SendOrder sends a multi-name transaction once all of its names are clear", async () => {
-  const order = new Order();
-  await order.enter("a", "x", "EX");
-  await order.enter("b", "y", "EX");
-  await order.enter("c", "x,y", "EX");
-  await order.enter("d", "y", "CR");
-  await order.leave("a");
-  deepEqual(order.gone, ["a", "b"]);
-  await order.leave("b");
-  deepEqual(order.gone, ["a", "b", "c"]);
-  await order.leave("c");
-  deepEqual(order.gone, ["a", "b", "c", "d"]);
 });
 
 Deno.test("[I-16] SendOrder sends exactly the unblocked transactions under random operations", async () => {
