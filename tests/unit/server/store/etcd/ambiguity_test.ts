@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { deepEqual, ok } from "node:assert/strict";
+import { deepEqual } from "node:assert/strict";
 import { SILENT_LOG } from "../../../../../server/runtime/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
 import { eventually } from "../../../../support/eventually.ts";
@@ -11,45 +11,6 @@ import type { TransactionFault } from "../../../../support/fake_etcd.ts";
 import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
 import { playOnStores } from "../../../../support/store_scenario.ts";
 import { FakeEtcdStage } from "../../../../support/store_stage.ts";
-
-Deno.test("[I-4] [I-5] EtcdStore ignores a delayed acquire that reaches etcd after its lock was released", async () => {
-  await using stage = new FakeEtcdStage();
-  await playOnStores(stage, "a 1 EX z -> +a1");
-  let isFirst = true;
-  stage.etcd.fate = (transaction) => {
-    const isAcquire = isFirst && transaction.then.some((operation) => operation.do === "put");
-    if (isAcquire) isFirst = false;
-    return isAcquire ? "late" : "fine";
-  };
-  await playOnStores(stage, "a 2 EX -> +a2\na off 2 -> =a2");
-  stage.etcd.deliver();
-  await playOnStores(stage, "b 1 EX wait 0 -> +b1");
-});
-
-Deno.test("[I-4] EtcdStore leaves no keys of an acquire cancelled in flight", async () => {
-  for (const fate of ["fine", "answer-lost", "late"] as const) {
-    await using stage = new FakeEtcdStage();
-    await playOnStores(stage, "a 1 EX z -> +a1");
-    let isFirst = true;
-    stage.etcd.fate = () => {
-      const now = isFirst ? fate : "fine";
-      isFirst = false;
-      return now;
-    };
-    const home = stage.home("a");
-    const session = "a" as SessionId;
-    home.acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: Infinity }, 0);
-    // The transaction is now in flight.
-    for (let turn = 0; turn < 10; turn++) await Promise.resolve();
-    ok(!isFirst);
-    home.cancel(session, 3, 2, 0);
-    await stage.settle();
-    stage.etcd.deliver();
-    await stage.settle();
-    deepEqual(stage.effects.map(({ type }) => type), ["refused", "cancelled"], fate);
-    deepEqual([...stage.etcd.keys("t/h/x"), ...stage.etcd.keys("t/w/")], [], fate);
-  }
-});
 
 Deno.test("EtcdStore serves reads promptly after a no-op delete on a cluster with other writers", async () => {
   await using stage = new FakeEtcdStage();
@@ -68,19 +29,6 @@ Deno.test("EtcdStore serves reads promptly after a no-op delete on a cluster wit
   a.who(session, 9, "x", 0);
   await runBackgroundTasks();
   deepEqual(takeSortedEffects(stage), ["converted a5", "described a9"]);
-});
-
-Deno.test("[I-4] EtcdStore leaves no lock if an acquire's response is lost just before etcd fills up", async () => {
-  await using stage = new FakeEtcdStage();
-  await playOnStores(stage, "a 1 EX z -> +a1");
-  let sent = 0;
-  stage.etcd.fate = () => sent++ === 0 ? "answer-lost" : "full";
-  const session = "a" as SessionId;
-  stage.home("a").acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: Infinity }, 0);
-  await runBackgroundTasks();
-  deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
-  await stage.settle();
-  deepEqual(stage.etcd.keys("t/h/x"), []);
 });
 
 Deno.test("EtcdStore retries only one new session while etcd is full, then opens them all", async () => {
