@@ -7,8 +7,11 @@
 import {
   chmodSync,
   existsSync,
+  lstatSync,
   mkdirSync,
   readdirSync,
+  realpathSync,
+  renameSync,
   rmdirSync,
   rmSync,
   statSync,
@@ -81,7 +84,7 @@ export async function configure(
       continue;
     }
     mkdirSync(dirname(path), { recursive: true, mode: path === settings ? 0o700 : 0o777 });
-    writeFileSync(path, after);
+    replaceFile(path, after);
     if (path === preCommit && argv && !IS_WINDOWS) chmodSync(path, statSync(path).mode | 0o100);
   }
   if (changes.length === 0) await printData("Nothing to change.\n");
@@ -95,10 +98,29 @@ export async function configure(
 function plan(path: string, edit: Edit[1]): { path: string; before: string; after: string } {
   const before = readOptional(path);
   try {
-    return { path, before, after: edit(before) };
+    const after = edit(before);
+    // Deleting a symlink would disconnect the user's shared settings, and leave our entries in them.
+    if (after === "" && before !== "" && lstatSync(path).isSymbolicLink()) {
+      return { path, before, after: path.endsWith(".json") ? "{}\n" : "\n" };
+    }
+    return { path, before, after };
   } catch (cause) {
     if (!(cause instanceof SyntaxError)) throw cause;
     throw new UsageError(`Cannot update ${path}: ${cause.message}. No files were changed.`, { cause });
+  }
+}
+
+/** Writes atomically, so that a full disk cannot truncate the user's settings. Keeps symlinks and the mode. */
+function replaceFile(path: string, text: string): void {
+  const old = statSync(path, { throwIfNoEntry: false });
+  const target = old ? realpathSync(path) : path;
+  const temporary = `${target}.${Deno.pid}.new`;
+  try {
+    writeFileSync(temporary, text, old && { mode: 0o600 });
+    if (old && !IS_WINDOWS) chmodSync(temporary, old.mode);
+    renameSync(temporary, target);
+  } finally {
+    rmSync(temporary, { force: true });
   }
 }
 

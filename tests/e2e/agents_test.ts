@@ -185,7 +185,7 @@ test(
 test("subagents exclude each other, but may use the claims of their main agent", async (_project, a, b) => {
   const [first, second] = [a.with({ agent_id: "one" }), a.with({ agent_id: "two" })];
   await a.edit(FILE);
-  deepEqual(await first.edit(FILE), {});
+  for (let edits = 0; edits < 2; edits++) deepEqual(await first.edit(FILE), {});
   for (const agent of [second, b]) match(denial(await agent.edit(FILE)), /claude:a\/one/);
   match(denial(await a.edit(FILE)), /claude:a\/one/);
   await first.hook("SubagentStop");
@@ -289,6 +289,28 @@ test(
   },
 );
 
+test("a second daemon exits without replacing the first", async (project, a) => {
+  await a.edit(FILE);
+  const address = project.read(".git/distrilock/address.json");
+  await project.run('timeout 30 distrilock agents --daemon "$PWD/.git"');
+  equal(project.read(".git/distrilock/address.json"), address);
+});
+
+test("an unresponsive server gives a warning, and claims resume when it recovers", async (project, a, b) => {
+  using locks = temporaryDirectory();
+  await using daemon = await startDaemonProcess(locks.path, []);
+  await project.run(`distrilock agents init claude --server ${daemon.url}`);
+  Deno.kill(daemon.pid, "SIGSTOP");
+  try {
+    match((await a.edit(FILE)).systemMessage!, /Claims were not checked\. Cannot connect to .*no response/);
+    match(await project.run(`distrilock guard ${FILE}`, 69), /Cannot connect to .*no response/);
+  } finally {
+    Deno.kill(daemon.pid, "SIGCONT");
+  }
+  deepEqual(await a.edit(FILE), {});
+  denial(await b.edit(FILE));
+});
+
 test("clones share claims through a server", async (project, a) => {
   using locks = temporaryDirectory();
   await using daemon = await startDaemon(locks.path);
@@ -337,6 +359,7 @@ test(
     const settings = { model: "x", hooks: { Stop: [{ hooks: [{ type: "command", command: "say done" }] }] } };
     const files = {
       ".claude/settings.json": `${JSON.stringify(settings, null, 4)}\n`,
+      ".mcp.json": `${JSON.stringify({ mcpServers: { docs: { command: "docs" } } }, null, 2)}\n`,
       ".codex/config.toml": '# Mine\n[mcp_servers.docs]\ncommand = "docs"\n',
       ".git/hooks/pre-commit": "#!/bin/bash\nexec true\n",
     };
@@ -346,7 +369,7 @@ test(
     const preview = await project.run("rm -r .gemini && distrilock agents init --pre-commit --dry-run");
     match(
       preview,
-      /^Create \.mcp\.json\n {2}\+ mcpServers\.distrilock: {"command":"distrilock","args":\["mcp"\]}/,
+      /^Update \.mcp\.json\n {2}\+ mcpServers\.distrilock: {"command":"distrilock","args":\["mcp"\]}/,
     );
     doesNotMatch(preview, /^ {2}- /m);
     ok(
@@ -370,6 +393,27 @@ test(
 
     await project.run("distrilock agents remove");
     for (const [path, text] of Object.entries(files)) equal(project.read(path), text);
-    equal(await project.run("git status -suall"), "?? .claude/settings.json\n?? .codex/config.toml\n");
+    equal(
+      await project.run("git status -suall"),
+      "?? .claude/settings.json\n?? .codex/config.toml\n?? .mcp.json\n",
+    );
   },
 );
+
+test("agents init keeps a settings file intact if the write fails", async (project) => {
+  const text = JSON.stringify({ padding: "x".repeat(8 << 20) });
+  project.write(".mcp.json", text);
+  // A file size limit stands in for a full disk.
+  const output = await project.run("trap '' XFSZ; ulimit -f 4096; ! distrilock agents init claude");
+  match(output, /too large/i);
+  ok(project.read(".mcp.json") === text);
+  equal(await project.run("git status -s"), "?? .mcp.json\n");
+});
+
+test("agents init and remove keep symlinks and file modes", async (project) => {
+  await project.run("echo {} >../shared && chmod 640 ../shared && ln -s ../shared .mcp.json");
+  await project.run("distrilock agents init claude");
+  match(project.read("../shared"), /distrilock/);
+  await project.run("distrilock agents remove");
+  equal(await project.run("cat ../shared && stat -Lc %a .mcp.json"), "{}\n640\n");
+});
