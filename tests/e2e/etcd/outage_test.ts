@@ -65,7 +65,7 @@ Deno.test({
     deepEqual((await other.who("lasting")).held.map(({ token }) => token), [kept.token]);
     await kept.release();
     console.log(
-      `majority killed for ${Math.round(backMs - fromMs)} ms: told after ${
+      `majority killed for ${Math.round(backMs - fromMs)} ms: notified after ${
         Math.round(lostMs - fromMs)
       } ms, ` +
         `next holder after ${Math.round(ms - lostMs)} ms more, in service ${gapMs} ms after the members`,
@@ -104,7 +104,7 @@ Deno.test({
     await using back = await connect(first!, { name: "back" });
     await within("the daemon serves again", eventuallyAcquire(() => back.acquire("again")), LONG_MS);
     console.log(
-      `daemon cut off: told after ${Math.round(lostMs - fromMs)} ms, next holder after ${
+      `daemon cut off: notified after ${Math.round(lostMs - fromMs)} ms, next holder after ${
         Math.round(ms - lostMs)
       } ms more`,
     );

@@ -346,11 +346,11 @@ Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
     const refused = ear.effects.at(-1);
     return refused?.type === "refused" && refused.code === "TIMEOUT" && refused.blockedBy?.length;
   };
-  for (const [unsentBytes, told] of [[500_000, 1], [600_000, undefined], [0, 1]] as const) {
+  for (const [unsentBytes, expected] of [[500_000, 1], [600_000, undefined], [0, 1]] as const) {
     ear.unsentBytes = unsentBytes;
     bench.acquire(session, ear.effects.length + 1, { waitMs: 10 });
     bench.pass(10);
-    equal(blockedBy(), told);
+    equal(blockedBy(), expected);
   }
 });
 
