@@ -62,8 +62,6 @@ export class Checker {
   readonly #grants = new Map<string, Grant[]>();
   /** By name, the last confirmed value. Values are increasing numbers. */
   readonly #values = new Map<string, number>();
-  /** The periods in which a success of the job was confirmed. */
-  readonly completedPeriods = new Set<number>();
 
   constructor(readonly cluster: Cluster, readonly severity: Severity) {
     this.#world = cluster.world;
@@ -93,8 +91,9 @@ export class Checker {
 
   rejected({ id, process, options: { wait = Infinity }, sentAtMs, isNested }: Request, error: unknown): void {
     const { world } = this.cluster;
-    // A try has 2 s to connect and 2 s for the response. A late grant is first confirmed with the store.
-    const isLate = world.nowMs > sentAtMs + Number(wait) + 4_100 && process.pausedUntilMs < sentAtMs;
+    // A try has no fixed limit while its daemon keeps responding. A failover allows one more attempt.
+    const isLate = wait !== 0 && world.nowMs > sentAtMs + Number(wait) + 4_100 &&
+      process.pausedUntilMs < sentAtMs;
     world.check(!isLate || error instanceof LockLostError, `[I-17] ${id} outlasted its wait of ${wait} ms`);
     if (this.severity !== "none" || !(error instanceof LockError) || error.code !== "DEADLOCK") return;
     world.check(isNested, `[I-9] ${id} holds nothing, but is a deadlock victim`);

@@ -126,6 +126,8 @@ export class Etcd {
     const channel = (to: Process, delayMs: number) =>
       new Channel(to, () => Math.max(host.storeOfflineUntilMs, nowMs + delayMs));
     channel(this.process, fault === "late" ? failMs + random.ms(5_000) : 0).send(async () => {
+      // A documented limit: a full database cannot fence off a transaction that has timed out.
+      if (this.fullUntilMs > nowMs && this.world.nowMs > nowMs + failMs) return;
       const result = work();
       await Promise.allSettled([result]);
       if (fault === "unanswered") return;

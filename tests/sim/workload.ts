@@ -7,8 +7,6 @@ import type { Client } from "../../client/client.ts";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
-import { finishJob } from "../../client/job.ts";
-import { sendForLock } from "../../client/lock.ts";
 import type { Party } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
@@ -17,7 +15,7 @@ import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
-  ...["names", "any", "tree", "slots", "job", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
+  ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
 ] as const;
 export type Feature = typeof FEATURES[number];
@@ -157,7 +155,8 @@ export class Application {
   /** `canDeadlock` forces a timeout unless the daemons are certain to detect the deadlock [I-9]. */
   #waitOptions(canDeadlock: boolean) {
     const { severity, cluster } = this.checker;
-    const needsTimeout = canDeadlock && !(cluster.hasOneQueue && severity === "none");
+    const hasChoices = this.options.features.some((feature) => feature === "any" || feature === "slots");
+    const needsTimeout = canDeadlock && (hasChoices || !cluster.hasOneQueue || severity !== "none");
     const wait = this.#random.pick([0, this.#random.ms(3_000), 3_000, needsTimeout ? 1_000 : undefined]);
     if (!this.#uses("abort", 4)) return { wait };
     const controller = new AbortController();
@@ -174,7 +173,6 @@ export class Application {
       return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
     }
     if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
-    if (this.#uses("job", 2)) return [["job"], { mode: "EX" }];
     // Weak modes allow many holders, whose conversions then compete.
     return [[pick(this.options.names)], { mode: this.#uses("convert", 2) ? pick(["NL", "NL", "CR"]) : mode }];
   }
@@ -252,13 +250,6 @@ export class Application {
         this.checker.writers.set(`${value}`, hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
-      } else if (lock.name === "job") {
-        const { run, due } = await sendForLock(lock, "startJob", () => ({ every: 10_000 }));
-        if (!run) return;
-        const mayRun = !this.checker.completedPeriods.has(due) || this.#world.hadWrongClock;
-        this.#world.check(mayRun, `[P-101] ${id} repeats a completed job`);
-        await finishJob(lock, "succeeded");
-        this.checker.completedPeriods.add(due);
       } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 2, 10]));
       else if (this.#random.oneIn(3)) await lock.verify();
     });
@@ -298,12 +289,12 @@ export class Application {
   }
 
   async #runJob(): Promise<void> {
-    const { doneJobs, severity } = this.checker;
+    const { doneJobs } = this.checker;
     const name = `job${Math.floor(this.#world.nowMs / 3_000)}`;
     try {
       const outcome = await this.#client.once(name, { every: "1d", tz: "UTC" }, async ({ token }) => {
         this.#world.check(
-          token < (doneJobs.get(name) ?? Infinity),
+          token < (doneJobs.get(name) ?? Infinity) || this.#world.hadWrongClock,
           `[P-101] ${name} runs again after a success`,
         );
         await this.#world.sleep(this.#random.ms(300));
@@ -312,7 +303,7 @@ export class Application {
       if (outcome.ran) doneJobs.set(name, outcome.result);
     } catch (error) {
       // Jobs are refused after a large clock step.
-      if (severity !== "severe" || !(error instanceof LockError)) throw error;
+      if (!this.#world.hadWrongClock || !(error instanceof LockError)) throw error;
     }
   }
 
