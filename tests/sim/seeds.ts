@@ -5,7 +5,9 @@
  */
 
 /** Seeds that have found a bug. Changes to the code can alter what a seed does. */
-const REGRESSIONS: readonly number[] = [];
+const REGRESSIONS: readonly number[] = [
+  223, // At 5b736f75, an acquire of two slots that filled etcd up left one slot locked.
+];
 
 /** About one minute of CPU time. */
 export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(120).keys()])];

@@ -229,7 +229,7 @@ export class Acquires {
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
       // The transaction may have been applied despite the error.
-      if (error.ambiguous || error.reason === "no-space") this.#cleanup.deleteKeys(request);
+      if (error.ambiguous || error.reason === "no-space") this.#cleanup.deleteKeys(request, taken);
       const describe = error.reason === "invalid" ? tooLarge : unavailable;
       this.#requests.refuse(request, describe(wanted, `lock ${describeRequest(request)}`, error));
     }

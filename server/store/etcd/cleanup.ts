@@ -59,15 +59,21 @@ export class Cleanup {
     this.#requests = parts.requests;
   }
 
-  /** Deletes all keys that an ended request may have, as soon as etcd is reachable. */
-  deleteKeys(request: LocalRequest): void {
-    this.deleteLater(request.session, this.keysOf(request));
+  /**
+   * Deletes all keys that an ended request may have, as soon as etcd is reachable. `attempted` has the slots
+   * that a failed transaction may have locked.
+   */
+  deleteKeys(request: LocalRequest, attempted: readonly string[] = []): void {
+    this.deleteLater(request.session, this.keysOf(request, attempted));
   }
 
   /** Returns all keys that a request may have, except for slots that {@link releaseUnwanted} will find. */
-  keysOf({ mode, key, paths, wanted, conversion, names: own }: LocalRequest): string[] {
+  keysOf(
+    { mode, key, paths, wanted, conversion, names: own }: LocalRequest,
+    attempted: readonly string[] = [],
+  ): string[] {
     const mirrored = this.#mirror.requests.get(key)?.places.map(({ resource }) => resource.name) ?? [];
-    const names = wanted.slots === undefined ? wanted.names : [...own, ...mirrored];
+    const names = wanted.slots === undefined ? wanted.names : [...own, ...mirrored, ...attempted];
     const keyOf = (section: "h" | "w", in_: typeof mode) => {
       return this.#layout.allKeysOf(section, { names, mode: in_, key, paths });
     };

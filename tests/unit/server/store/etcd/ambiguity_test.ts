@@ -60,6 +60,19 @@ Deno.test("[I-15] EtcdStore cleans up an acquire that etcd both rejects and appl
   deepEqual([...stage.etcd.keys("t/h/x"), ...stage.etcd.keys("t/w/")], []);
 });
 
+Deno.test("[I-4] EtcdStore frees all slots of an acquire that fills etcd up, without help from the watch", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX z -> +a1");
+  let sent = 0;
+  stage.etcd.fate = () => sent++ === 0 ? "fills" : "full";
+  stage.etcd.isHeldBack = true;
+  const session = "a" as SessionId;
+  stage.home("a").acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: 0, slots: 3, take: 2 }, 0);
+  await stage.settle();
+  deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
+  deepEqual(stage.etcd.keys("t/h/x"), []);
+});
+
 for (const isDone of [false, true]) {
   Deno.test(
     `[P-38] [I-1] [I-7] [I-17] EtcdStore keeps the mode reported to the client during an outage, when the convert was ${
