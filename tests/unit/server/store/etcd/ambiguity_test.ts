@@ -6,6 +6,7 @@
 import { deepEqual } from "node:assert/strict";
 import { SILENT_LOG } from "../../../../../server/runtime/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
+import { yieldEventLoop } from "../../../../support/event_loop.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import type { TransactionFault } from "../../../../support/fake_etcd.ts";
 import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
@@ -68,7 +69,7 @@ Deno.test("[I-4] EtcdStore frees all slots of an acquire that fills etcd up, wit
   stage.etcd.isHeldBack = true;
   const session = "a" as SessionId;
   stage.home("a").acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: 0, slots: 3, take: 2 }, 0);
-  await stage.settle();
+  await yieldEventLoop(50);
   deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
   deepEqual(stage.etcd.keys("t/h/x"), []);
 });
