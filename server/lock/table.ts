@@ -234,6 +234,8 @@ export class LockTable {
     const fraction = (++this.#arrivals % TIE_BREAKERS) / TIE_BREAKERS;
     const arrival = Math.floor(saved.arrival) - saved.generations * GENERATION_OFFSET + fraction;
     const request = new LockRequest(session, wanted, arrival, now);
+    // On NFS a worker has already copied the record, which must be removed before the request is granted.
+    request.isSaved = true;
     request.sinceMs = sinceMs;
     request.ttlMs = ttlMs;
     request.places = places.map(({ name, mode }) => {
