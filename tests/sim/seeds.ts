@@ -7,7 +7,8 @@
 /** Seeds that have found a bug. Changes to the code can alter what a seed does. */
 const REGRESSIONS: readonly number[] = [
   223, // At 5b736f75, an acquire of two slots that filled etcd up left one slot locked.
+  541, // At 1fe33d63, with the NFS lease validity doubled, a restored waiter was granted again after a crash.
 ];
 
 /** About one minute of CPU time. */
-export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(120).keys()])];
+export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(130).keys()])];
