@@ -6,6 +6,7 @@
 import { deepEqual } from "node:assert/strict";
 import { SILENT_LOG } from "../../../../../server/runtime/log.ts";
 import type { SessionId } from "../../../../../server/store/store.ts";
+import { yieldEventLoop } from "../../../../support/event_loop.ts";
 import { eventually } from "../../../../support/eventually.ts";
 import type { TransactionFault } from "../../../../support/fake_etcd.ts";
 import { pass, runBackgroundTasks, takeSortedEffects } from "../../../../support/stage_steps.ts";
@@ -58,6 +59,19 @@ Deno.test("[I-15] EtcdStore cleans up an acquire that etcd both rejects and appl
     deepEqual(takeSortedEffects(stage), [`refused a${request} STORE_UNAVAILABLE`]);
   }
   deepEqual([...stage.etcd.keys("t/h/x"), ...stage.etcd.keys("t/w/")], []);
+});
+
+Deno.test("[I-4] EtcdStore frees all slots of an acquire that fills etcd up, without help from the watch", async () => {
+  await using stage = new FakeEtcdStage();
+  await playOnStores(stage, "a 1 EX z -> +a1");
+  let sent = 0;
+  stage.etcd.fate = () => sent++ === 0 ? "fills" : "full";
+  stage.etcd.isHeldBack = true;
+  const session = "a" as SessionId;
+  stage.home("a").acquire({ session, request: 2, names: ["x"], mode: "EX", waitMs: 0, slots: 3, take: 2 }, 0);
+  await yieldEventLoop(50);
+  deepEqual(takeSortedEffects(stage), ["refused a2 STORE_UNAVAILABLE"]);
+  deepEqual(stage.etcd.keys("t/h/x"), []);
 });
 
 for (const isDone of [false, true]) {
