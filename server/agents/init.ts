@@ -110,7 +110,7 @@ function plan(path: string, edit: Edit[1]): { path: string; before: string; afte
   }
 }
 
-/** Writes atomically, so that a full disk cannot truncate the user's settings. Keeps symlinks and the mode. */
+/** Writes atomically, so that a full disk cannot truncate the settings. Keeps symlinks and the mode. */
 function replaceFile(path: string, text: string): void {
   const old = statSync(path, { throwIfNoEntry: false });
   const target = old ? realpathSync(path) : path;
