@@ -275,7 +275,7 @@ function connectNative(bench: SessionBench) {
     close() {},
     closeLater() {},
   };
-  const options: Omit<NativeOptions, "administration"> = {
+  const options: Omit<NativeOptions, "administration" | "jobs"> = {
     sessions: bench.sessions,
     server: { name: "bench", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },
