@@ -244,7 +244,8 @@ export interface Lock extends AsyncDisposable {
   setValue(text: string): Promise<void>;
   /**
    * Releases the lock. Idempotent: repeated calls share the first call's result. While disconnected, waits
-   * until the session is resumed or its grace period expires.
+   * until the session is resumed or its grace period expires. Await the release before you block the event
+   * loop, because the request may not be sent until your code yields.
    *
    * @throws {LockLostError} if the lock was already lost, so part of your work ran unprotected.
    * @throws {LockError} if the release failed, for example with `STORE_UNAVAILABLE`. You no longer hold the

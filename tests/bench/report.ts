@@ -72,14 +72,17 @@ const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [156, 25
 const STYLE = "text{font-family:system-ui,sans-serif;font-size:12px;fill:#1f2328}.page{fill:#fff}" +
   "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.page{fill:#0d1117}}";
 
-/** Draws the throughput of every workload, and the worst wait and CPU cost of the last, contended one. */
+/**
+ * Draws the throughput of every workload, the worst wait under contention, and the CPU cost of new names.
+ * Under contention, the CPU cost of the polling libraries would depend on the retry delay that we chose.
+ */
 export async function saveChart(rows: readonly Row[]): Promise<void> {
   const groups = [...Map.groupBy(rows, ({ workload }) => workload).values()];
-  const contended = groups.at(-1)!;
+  const [newNames, contended] = [groups[1]!, groups.at(-1)!];
   const panels = [
     ...groups.map((group) => drawPanel(group, "Locks/s (higher is better)", (row) => row.perSecond)),
     drawPanel(contended, "Worst wait, ms (lower is better)", (row) => row.worstMs),
-    drawPanel(contended, "CPU per lock, µs (lower is better)", (row) => row.clientMicros + row.serverMicros),
+    drawPanel(newNames, "CPU per lock, µs (lower is better)", (row) => row.clientMicros + row.serverMicros),
   ];
   const labels = contended.map(({ system }, index) =>
     `<text x="-10" y="${66 + index * ROW_HEIGHT}" text-anchor="end">${system}</text>`
