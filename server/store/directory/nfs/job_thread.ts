@@ -35,13 +35,14 @@ export function serveJobFiles(
 }
 
 export class JobThread implements JobStore, Disposable {
-  readonly #folder: string;
   readonly #pending = new Map<number, (reply: Reply) => void>();
-  #worker: Worker | undefined;
+  /** Starts with the daemon, so that its startup does not count against the first request's timeout. */
+  readonly #worker = new Worker(WORKER.href, { type: "module" });
   #lastId = 0;
 
   constructor(folder: string) {
-    this.#folder = folder;
+    this.#worker.onmessage = ({ data }: MessageEvent<Reply>) => this.#pending.get(data.id)?.(data);
+    this.#worker.postMessage({ jobFolder: folder });
   }
 
   read(name: string): Promise<JobRecord | undefined> {
@@ -61,22 +62,15 @@ export class JobThread implements JobStore, Disposable {
   }
 
   [Symbol.dispose](): void {
-    this.#worker?.terminate();
+    this.#worker.terminate();
   }
 
   async #call<T>(method: keyof JobStore, argument?: unknown): Promise<T> {
     const id = ++this.#lastId;
-    (this.#worker ??= this.#start()).postMessage({ id, method, argument } satisfies Call);
+    this.#worker.postMessage({ id, method, argument } satisfies Call);
     const { result, error } = await new Promise<Reply>((resolve) => this.#pending.set(id, resolve));
     this.#pending.delete(id);
     if (error !== undefined) throw new Error(error);
     return result as T;
-  }
-
-  #start(): Worker {
-    const worker = new Worker(WORKER.href, { type: "module" });
-    worker.onmessage = ({ data }: MessageEvent<Reply>) => this.#pending.get(data.id)?.(data);
-    worker.postMessage({ jobFolder: this.#folder });
-    return worker;
   }
 }

@@ -15,7 +15,7 @@ import { DirectoryStage } from "../../../support/store_stage.ts";
 import { StormClient, StormDaemons } from "../../../support/storm.ts";
 import { runTool } from "../../../support/tools.ts";
 import { twoHosts } from "./holds.ts";
-import { exportedDirectory, type Host, mountOf, partitionHost, soon, startOn } from "./fixture.ts";
+import { exportedDirectory, type Host, mountOf, partitionHost, startOn } from "./fixture.ts";
 
 storeSuite("DirectoryStore on an NFS mount", () => new DirectoryStage({ mount: mountOf("a"), over: "nfs" }));
 severalDaemonsSuite({
@@ -117,8 +117,6 @@ Deno.test("[I-1] [I-2] [P-22] a two-host stress test with kills and disconnects 
 Deno.test("[P-101] [P-108] each host sees the other's job runs at once, despite NFS caches", async () => {
   await using hosts = await twoHosts();
   const { a, b } = hosts;
-  // On the guest's single slow CPU, starting the workers can exceed the timeout of a job request.
-  for (const client of [a, b]) await soon("the job worker responds", () => client.jobs().catch(() => false));
   for (const [index, [one, other]] of ([[a, b], [b, a], [a, b]] as const).entries()) {
     equal((await other.jobs())[0]?.runs.length ?? 0, index);
     await one.once("job", { schedule: "@yearly", force: true }, async () => {
