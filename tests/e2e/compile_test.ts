@@ -162,6 +162,7 @@ for (const readme of ["README.md", "client/README.md"]) {
       "@connectrpc/connect",
       "@connectrpc/connect-node",
       "@opentelemetry/api",
+      "croner",
       "hono",
     ]);
   });
