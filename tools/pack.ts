@@ -63,6 +63,7 @@ const FIELDS = {
   bin: { "distrilock-client": "cli/distrilock.js" },
   // Browser replacements for Node-only modules.
   browser: {
+    "./nesting.js": "./no_nesting.js",
     "./transport/sockets.js": "./transport/no_sockets.js",
     "./worker/thread.js": "./worker/browser/thread.js",
   },
