@@ -108,6 +108,20 @@ Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () =
   ok((await guest.once("a/2", YEARLY, work)).ran);
 });
 
+Deno.test("the documented Prometheus key receives the metrics that the job alerts use", async () => {
+  const reference = Deno.readTextFileSync(new URL("../../docs/reference/metrics.md", import.meta.url));
+  const [, prometheus = ""] = /access-key new prometheus '(.+)'/.exec(reference) ?? [];
+  using directory = temporaryDirectory();
+  const keys = `${directory.path}/keys`;
+  writeAccessKeys(keys, { prometheus, anonymous: "acquire:*" });
+  await using daemon = await startDaemon(directory.path, ["--access-keys", keys]);
+  await using client = await connect(daemon.url);
+  await client.once("nightly", YEARLY, work);
+  const headers = { authorization: `Bearer ${testAccessKey("prometheus")}` };
+  const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`, { headers });
+  match(await response.text(), /job_status\{name="nightly"/);
+});
+
 for (const flags of [[], ["--standalone"]]) {
   Deno.test(`[P-102] a success is confirmed only once its file and folder are synced ${flags}`, async () => {
     using directory = temporaryDirectory();
