@@ -32,7 +32,13 @@ const RETRY_MS = 10;
 const LOCKS_PER_CLIENT = 10_000;
 
 const body = async () => {};
-const openRedis = () => new (require("ioredis").Redis)(Number(port), HOST);
+const openRedis = (options = {}) => new (require("ioredis").Redis)(Number(port), HOST, options);
+
+function openRedlock(enableAutoPipelining: boolean): Section {
+  const options = { retryCount: -1, retryDelay: RETRY_MS, retryJitter: RETRY_MS / 2 };
+  const redlock = new (require("redlock").default)([openRedis({ enableAutoPipelining })], options);
+  return (name) => redlock.using([name], 10_000, body);
+}
 
 function openClient(options: ConnectOptions = {}): Promise<Client> {
   return require(clientPath).connect(`distrilock://${HOST}:${port}`, options);
@@ -43,11 +49,8 @@ const LIBRARIES = {
     const client = await openClient();
     return (name) => client.request(name, body);
   },
-  redlock(): Section {
-    const options = { retryCount: -1, retryDelay: RETRY_MS, retryJitter: RETRY_MS / 2 };
-    const redlock = new (require("redlock").default)([openRedis()], options);
-    return (name) => redlock.using([name], 10_000, body);
-  },
+  redlock: () => openRedlock(false),
+  "pipelined-redlock": () => openRedlock(true),
   "redis-semaphore"(): Section {
     const [{ Mutex }, redis] = [require("redis-semaphore"), openRedis()];
     return async (name) => {
@@ -113,7 +116,7 @@ const COMMANDS = {
   /** Acquires `count` locks and keeps them. */
   async hold(count: number) {
     for (let first = 0; first < count; first += LOCKS_PER_CLIENT) {
-      const client = await openClient({ grace: "30s" });
+      const client = await openClient({ grace: "2m" });
       const share = Math.min(LOCKS_PER_CLIENT, count - first);
       held.push(await concurrently(share, (index) => client.acquire(`held/${first + index}`)));
     }

@@ -68,6 +68,7 @@ async function measureApplication(bed: Testbed): Promise<string> {
     "distrilock, directory": await startWithDaemon(bed, STORES.directory),
     "distrilock, standalone": await startWithDaemon(bed, STORES.standalone),
     redlock: start(bed, "redlock", redis),
+    "redlock, pipelined": start(bed, "pipelined-redlock", redis),
     "redis-semaphore": start(bed, "redis-semaphore", redis),
     PostgreSQL: start(bed, "pg", await bed.postgres()),
   });

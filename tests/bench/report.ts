@@ -68,7 +68,7 @@ export async function saveSection(name: string, table: string): Promise<void> {
   await save(PAGE, page.replace(section, `\n\n${table}\n\n${caption}.\n\n`));
 }
 
-const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [156, 250, 180, 170, 21];
+const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [156, 250, 180, 191, 21];
 const STYLE = "text{font-family:system-ui,sans-serif;font-size:12px;fill:#1f2328}.page{fill:#fff}" +
   "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.page{fill:#0d1117}}";
 
