@@ -2496,6 +2496,21 @@ for (const hasWaited of [false, true]) {
   });
 }
 
+Deno.test("[I-5] on NFS, a restored waiter is not granted again after a crash at its grant", () => {
+  using bench = new StoreBench();
+  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  // The holder has no grace period, so the name is free by the time that the waiter is restored.
+  one.grant(1, "EX");
+  one.wait(1, "EX", GRACED);
+  one.kill();
+  killAt(bench, two, "granted", () => {
+    two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+  });
+  ok(last.adopt("g"));
+  bench.pass(2 * GRACE_MS);
+  deepEqual([last.grants(), last.store.waiterCount], [[], 0]);
+});
+
 Deno.test("[I-1] on NFS, a lock is never restored with a superseded mode or TTL", () => {
   for (const change of ["NL", "CR", "PR", "PW", "ttl"] as const) {
     using bench = new StoreBench();
