@@ -21,6 +21,8 @@ import { agentName, asLine } from "./text.ts";
 const CLIENT_OPTIONS = { name: "agents", grace: 30_000, connectTimeoutMs: 5_000 };
 /** A short wait notifies the holder, and gives its daemon time to hand over an idle claim. */
 const WAIT_MS = 500;
+/** Requests in flight. With hundreds, the last would time out while the server works on the first. */
+const BATCH_SIZE = 32;
 
 /** Called when someone waits for one of this clone's locks. `isAffected` selects the claims behind it. */
 export type OnWaiter = (waiter: string, isAffected: (claim: Claim) => boolean) => void;
@@ -64,7 +66,12 @@ export class Remote {
     const client = await this.#connected();
     // The short wait for a lock cannot cover a reconnect, so let a query wait for the connection first.
     await client.who(this.#prefix);
-    return (await settle(missing.map(([name, claim]) => this.#acquire(client, name, claim)))).flat();
+    const holders: ListedClaim[][] = [];
+    while (missing.length > 0) {
+      const batch = missing.splice(0, BATCH_SIZE);
+      holders.push(...await settle(batch.map(([name, claim]) => this.#acquire(client, name, claim))));
+    }
+    return holders.flat();
   }
 
   /** Whether a lock on the server protects a claim. */
