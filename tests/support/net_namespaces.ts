@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { randomInt } from "node:crypto";
 
 /** The reason namespaces are unavailable, if any. Printed once. */
 export const NO_NAMESPACES: string | undefined = missingReason();
@@ -61,14 +62,13 @@ function isRunning(pid: number): boolean {
 
 /** A set of bridged namespaces. */
 export class NetNamespaces implements Disposable {
-  static #count = 0;
   readonly all: readonly NetNamespace[];
   readonly #mark: string;
 
   /** Falls back to loopback if namespaces are unavailable. */
   constructor(count: number) {
-    // Interface names are limited to 15 characters.
-    const mark = this.#mark = `${Deno.pid}x${NetNamespaces.#count++ % 10}`;
+    // Interface names are limited to 15 characters. Parallel test files share the pid, but no variables.
+    const mark = this.#mark = `${Deno.pid}x${randomInt(100, 1_000)}`;
     const [half = 0, net = 0] = crypto.getRandomValues(new Uint8Array(2));
     const network = `10.${192 + half % 32}.${net}`;
     if (NO_NAMESPACES !== undefined) {
