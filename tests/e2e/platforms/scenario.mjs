@@ -6,7 +6,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
@@ -132,16 +132,26 @@ async function claimsOnEdit() {
     hook.child.stdin.end(JSON.stringify({ ...payload, session_id: "second" }));
     return (await resultOf(hook)).output;
   };
+  const address = join(cwd, ".git/distrilock/address.json");
+  // A process in QEMU's user mode cannot execute its own binary, so the daemon cannot start on demand there.
+  const startIfEmulated = async () => {
+    if (!serverCli[0].startsWith("qemu-")) return;
+    mkdirSync(join(address, ".."), { recursive: true });
+    rmSync(address, { force: true });
+    start(serverCli, ["agents", "--daemon", join(cwd, ".git")]);
+    await eventually("the claims daemon listens", () => existsSync(address));
+  };
+  await startIfEmulated();
   const mcp = start(serverCli, ["mcp"]);
   const params = { name: "hook", arguments: { ...payload, session_id: "first" } };
   mcp.child.stdin.write(`${JSON.stringify({ jsonrpc: "2.0", id: 1, method: "tools/call", params })}\n`);
   await eventually("the MCP server responds", () => mcp.output.endsWith("\n"));
   equal(JSON.parse(mcp.output).result.content[0].text, "{}");
   match(await edit(), /"deny".*src\/a\.ts: claimed by claude:first/);
-  const killDaemon = () =>
-    process.kill(JSON.parse(readFileSync(join(cwd, ".git/distrilock/address.json"))).pid);
+  const killDaemon = () => process.kill(JSON.parse(readFileSync(address)).pid);
   // The next hook starts a new daemon, which must outlive the hook without keeping its output open.
   killDaemon();
+  await startIfEmulated();
   match(await edit(), /"deny"/);
   mcp.child.stdin.end();
   await resultOf(mcp);
