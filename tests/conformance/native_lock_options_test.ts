@@ -318,6 +318,8 @@ rule("[P-44] [P-104] a break without a slot is refused if two slots have its tok
   let id = 2;
   const take = () => peer.request({ id: id++, op: "acquire", name: "api", slots: 2 });
   let first = await take();
+  // New files start three tokens apart, and each grant adds two. A file in between lets the tokens meet.
+  await peer.request({ id: id++, op: "acquire", name: "between" });
   const { token } = await take();
   for (; first.token < token; first = await take()) {
     await peer.request({ id: id++, op: "release", lock: first.lock });

@@ -421,6 +421,8 @@ test("a break does not affect a later holder", async ({ client, visit }) => {
 test("[P-104] a break does not affect another slot with the same token", async ({ client, visit }) => {
   const take = () => client.acquire("api", { slots: 2 });
   let first = await take();
+  // New files start three tokens apart, and each grant adds two. A file in between lets the tokens meet.
+  await client.request("between", () => {});
   const second = await take();
   while (first.token < second.token) {
     await first.release();
