@@ -132,11 +132,14 @@ export class Checker {
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
   }
 
-  #checkValue({ id, lock }: Hold, name: string): void {
+  #checkValue({ id, lock, sentAtMs }: Hold, name: string): void {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
     const writer = this.writers.get(value?.text ?? "");
-    if (writer && value?.valid === false) {
+    // P-59 allows a wrong flag in a CR or NL grant while an etcd watch lags by more than 0.2 s.
+    const lagEndMs = Math.min(this.#world.nowMs, Math.max(...this.cluster.etcd.watchLagUntilMs.values()));
+    const mayBeWrong = !conflict(lock.mode, "PW") && lagEndMs > sentAtMs + 0.99 * 200;
+    if (writer && value?.valid === false && !mayBeWrong) {
       const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);
       this.#world.check(
         mayHaveDied,
