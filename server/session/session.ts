@@ -658,11 +658,6 @@ function digestOf(text: string): Buffer {
 export interface SessionListener {
   /** The size of the output buffer. Absent in protocols without watches. */
   readonly unsentBytes?: number;
-  /**
-   * Schedules `work`, which builds a large response, for when the output buffer has room and the scheduler
-   * has time. Absent in protocols that only have small responses.
-   */
-  scheduleResponse?(work: () => void): Promise<void>;
   /** Returns the permissions of a pending request. Absent if all requests use those of the session. */
   accessOf?(request: number): Access | undefined;
   /** Handles an effect for the session. */

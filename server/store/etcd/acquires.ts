@@ -310,7 +310,7 @@ export class Acquires {
   ): void {
     const { state, progress } = request;
     assert(progress, "only a request that has not been granted is withdrawn");
-    // A cancel overrides a timeout or deadlock that the client has not been told about yet [P-31].
+    // A cancel overrides a timeout or deadlock that has not been reported yet [P-31].
     if (state.is === "withdrawing" && !acceptsGrant) request.enter({ ...state, refusal, acceptsGrant });
     if (request.isLeaving) return;
     request.enter({ is: "withdrawing", progress, refusal, acceptsGrant });

@@ -1,6 +1,6 @@
 /**
- * Converts held locks to other modes. While etcd's decision is unknown, the client is told the weaker of the
- * two modes, and etcd is brought into line afterwards.
+ * Converts held locks to other modes. While etcd's decision is unknown, the client sees the weaker of the
+ * two modes, and etcd is updated to match afterwards.
  *
  * @module
  */
