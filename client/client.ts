@@ -686,8 +686,7 @@ export class Client extends Requester implements AsyncDisposable {
    * Closes the client, ending all its locks and pending requests. Idempotent. Resolves when the server
    * confirms, or after 2 s without a response.
    *
-   * With etcd, the locks become free a few milliseconds later, so release them first if that matters. If the
-   * client is disconnected, the server keeps the locks until the grace period expires.
+   * If the client is disconnected, the server keeps the locks until the grace period expires.
    */
   close(): Promise<void> {
     return this.#failover.close();

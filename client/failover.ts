@@ -53,8 +53,6 @@ const ROUND_MS = 5_000;
  * s.
  */
 const BACKGROUND_ATTEMPT_MS = 20_000;
-/** How long a clustered daemon tries to write a request to etcd before rejecting the request. */
-const RECORD_MS = 5_000;
 /** Browsers allow only one pending WebSocket handshake per server (RFC 6455, 4.1). */
 const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 /** Internal abort reason that cancels the remaining attempts once one has succeeded. */
@@ -445,9 +443,6 @@ export class Failover implements SessionEvents {
     // With the directory store, another daemon can take over only after the home daemon exits, so try home
     // first.
     const addresses = isCluster && session.wasSilent ? [...others, home] : [home, ...others];
-    // Other daemons may not know the session until its first request is written to etcd. Giving up before
-    // then could leave a lock granted to an abandoned session.
-    const knownMs = this.clock.now() + (session.locks.size === 0 && !session.isIdle ? RECORD_MS : 0);
     const rounds = this.#rounds;
     // A lock's TTL may be shorter than the grace period, so cap the delay to fit several attempts into it.
     const delayMs = (round: number) =>
@@ -462,15 +457,17 @@ export class Failover implements SessionEvents {
     for (let round = rounds;; round++) {
       for (const address of addresses) {
         if (session.end !== undefined) return;
-        // Reserve time for a second round, but allow for slow responses after all servers have stalled.
+        // Reserve time for a second round, but allow for slow responses after all servers have stalled. In a
+        // cluster any other daemon will do, so a long grace period is no reason to wait longer for one.
         const leftMs = session.remainingMs();
-        const shareMs = Math.min(Math.max(leftMs / (addresses.length + 1), HEAD_START_MS), ROUND_MS);
+        const shareMsMax = isCluster ? HEAD_START_MS : ROUND_MS;
+        const shareMs = Math.min(Math.max(leftMs / (addresses.length + 1), HEAD_START_MS), shareMsMax);
         const headStartMs = Math.max(shareMs, Math.min(slowMs, leftMs * 2 / 3));
         try {
           return await this.#attempt(
             { address, headStartMs, search, failures, opening },
             async (open, signal) => {
-              await this.#resumeAt(entry, { address, resumeState, knownMs }, open, signal);
+              await this.#resumeAt(entry, { address, resumeState }, open, signal);
               search.abort(FOUND);
               entry.address = address;
               entry.sinceMs = this.clock.now();
@@ -486,8 +483,8 @@ export class Failover implements SessionEvents {
       }
       const error = combineFailures(failures);
       // An idle session has nothing to lose, so replace it with a new session on any server. A cluster is the
-      // exception: etcd may have stored a request that the daemon rejected, and only a resume reveals that
-      // ([P-15]).
+      // exception: a request that failed as "unavailable" may have been granted, and only a resume reveals that
+      // ([P-109]).
       if (reconnect && session.isIdle && !isCluster) session.terminate(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
@@ -495,12 +492,12 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Tries to resume a session on one server, and ends the session on an authoritative `SESSION_GONE`. After
-   * `knownMs`, every daemon in a cluster is authoritative.
+   * Tries to resume a session on one server, and ends the session on an authoritative `SESSION_GONE`. In a
+   * cluster, every daemon is authoritative.
    */
   async #resumeAt(
     { session, address: home, pendingResumes }: Entry,
-    { address, resumeState, knownMs }: { address: URL; resumeState: ResumeState; knownMs: number },
+    { address, resumeState }: { address: URL; resumeState: ResumeState },
     open: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
@@ -522,9 +519,8 @@ export class Failover implements SessionEvents {
       candidates.delete(address);
       // Another daemon on the same directory may have taken over the session without its response reaching
       // us.
-      const isFinal = session.hello.guarantee === "quorum"
-        ? address === home || this.clock.now() >= knownMs
-        : address === home && !(candidates.size > 0 && sessionUnknown);
+      const isFinal = session.hello.guarantee === "quorum" ||
+        (address === home && !(candidates.size > 0 && sessionUnknown));
       if (isFinal) session.terminate(failure, message);
       if (address === home) {
         // The session may have been kicked before a restart, so stop waiting for unresponsive servers.

@@ -1,21 +1,10 @@
 /**
- * Assembles a daemon from its store, sessions and ports, and manages its lifecycle.
- *
- * ```text
- *   start ──▶ SERVING ──▶ DRAINING ──▶ STOPPED
- *                 │  [drain]              ▲
- *                 └───────────────────────┘ [stop]
- * ```
- *
- * - SERVING: accepts connections, sessions and requests.
- * - DRAINING: all waits are cancelled, no locks are granted, and only `visit` sessions can be opened. Holders
- *   keep their locks until they release them or the drain timeout expires.
- * - STOPPED: no port, connection, lock, timer or file descriptor is left.
+ * A daemon: its ports, its configuration and its lifecycle. It serves clients through a {@link Service} on its
+ * own store, or through a `ClusterNode`.
  *
  * @module
  */
 import { dirname } from "node:path";
-import process from "node:process";
 import { getHeapStatistics } from "node:v8";
 import type { Fault } from "../client/protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "../client/protocol/limits.ts";
@@ -24,219 +13,176 @@ import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
+import type { ClusterNode } from "./cluster/node.ts";
+import { type Config, listeningWarnings } from "./config/config.ts";
+import { type DaemonAddresses, Ports } from "./net/ports.ts";
+import { type Socket, SOCKET_BUFFER_BYTES } from "./net/socket.ts";
+import { type Audit, auditInLog } from "./observe/audit.ts";
+import { CountedCalls } from "./observe/counters.ts";
 import { assert } from "./runtime/assert.ts";
-import { BatchClock, type Clock, epochMsOf, SYSTEM_CLOCK } from "./runtime/clock.ts";
-import { Timers } from "./runtime/deadlines.ts";
+import { BatchClock, type Clock, SYSTEM_CLOCK } from "./runtime/clock.ts";
+import { IoPoll } from "./runtime/io_poll.ts";
 import {
   defaultConnectionsMax,
   type DescriptorPlan,
-  type Limits,
   memoryLimit,
   planAddress,
   planDescriptors,
   planLocks,
 } from "./runtime/limits.ts";
-import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
-import { randomString } from "./runtime/random_string.ts";
+import { type Log, Throttle, throttledLog } from "./runtime/log.ts";
 import { withErrorContext } from "./runtime/system_error.ts";
-import { type Config, listeningWarnings } from "./config/config.ts";
-import type { Protocols } from "./api/protocol_handler.ts";
-import { LegacyHandler } from "./api/compat/original.ts";
-import { NativeHandler } from "./api/native.ts";
-import { TextHandler } from "./api/compat/godistlock.ts";
-import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
-import type { RequestHandler } from "./api/rest/request.ts";
-import type { HttpApp } from "./api/rest/routes.ts";
-import type { HttpContext, Monitoring } from "./api/rest/context.ts";
-import { Jobs } from "./jobs/jobs.ts";
-import { type Audit, auditInLog } from "./observe/audit.ts";
-import { isHealthy, readinessChecks } from "./observe/health.ts";
-import { EventLoopLag, History } from "./observe/history.ts";
-import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
-import { NameClasses } from "./observe/name_classes.ts";
-import { CountedCalls, LockCounters, StoreCounters } from "./observe/counters.ts";
+import {
+  KEY_SECRET_BYTES,
+  type OpenedStore,
+  Service,
+  type ServiceContext,
+  type StoreParts,
+} from "./service.ts";
 import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
-import { Administration } from "./session/administration.ts";
-import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
+import { SharingError } from "./store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { JobThread } from "./store/directory/nfs/job_thread.ts";
+import type { NfsFacts } from "./store/directory/nfs/mount.ts";
 import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
 import { secretOf } from "./store/directory/secret.ts";
-import { SharingError } from "./store/directory/ledger.ts";
+import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
 import { isOnNfs } from "./store/doctor/standalone.ts";
+import { JobFiles } from "./store/job_files.ts";
+import type { JobStore } from "./store/job_store.ts";
 import type { Boot } from "./store/standalone/journal.ts";
 import { exportLockFiles } from "./store/standalone/migration.ts";
 import { openStandaloneStore, standaloneSecret } from "./store/standalone/open_store.ts";
 import { shareDirectory } from "./store/standalone/owner.ts";
-import type { EtcdStoreOptions } from "./store/etcd/etcd_store.ts";
-import type { openEtcdStore } from "./store/etcd/open_store.ts";
-import { JobFiles } from "./store/job_files.ts";
-import type { JobStore } from "./store/job_store.ts";
-import type { Store, StoreEffect } from "./store/store.ts";
-import { connectInProcess } from "./net/in_process.ts";
-import { Connections } from "./net/connections.ts";
-import { type DaemonAddresses, Ports } from "./net/ports.ts";
-import { SOCKET_BUFFER_BYTES } from "./net/socket.ts";
-import { IoPoll } from "./runtime/io_poll.ts";
-import { Scheduler } from "./runtime/scheduler.ts";
+import type { Store } from "./store/store.ts";
 
-/** Longest delay of the daemon's single timer, in milliseconds. */
-const TIMER_MS_MAX = 60_000;
-/** How long shutdown waits for peers to disconnect and for the store to finish pending work. */
-const STOP_TIMEOUT_MS = 2_000;
-/** Long enough for random session ids to be unique across all daemons. */
-const SESSION_ID_BYTES = 12;
-/** Long enough for session secrets to be unguessable. */
-const SECRET_BYTES = 16;
-/** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
-const STREAM_ID_BYTES = 12;
-const KEY_SECRET_BYTES = 32;
 /** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */
-export interface DaemonOptions {
-  readonly log: Log;
+export interface DaemonOptions extends Pick<ServiceContext, "log" | "extraObservers" | "createApp"> {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
-  /** Additional session observers, such as tracing. Metrics are always collected. */
-  readonly extraObservers?: readonly Observer[] | undefined;
   readonly clock?: Clock;
   /**
    * Called on an internal error or a disk failure. The callback should exit the process without returning, so
    * that the kernel releases every lock.
    */
   readonly onBroken: (error: unknown) => void;
-  /** Opens the etcd store. Injected so that programs that embed the daemon do not load gRPC. */
-  readonly openEtcdStore?: typeof openEtcdStore;
-  /** Creates the HTTP routes, and is injected for the same reason. Without it, only WebSockets are served. */
-  readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
+  /** Joins the etcd cluster. Injected, like `createApp`, so that an embedded daemon does not load the code. */
+  readonly joinCluster?: (context: ServiceContext, libc: Libc | undefined) => Promise<ClusterNode>;
 }
 
 /** A running daemon. */
 export class Daemon {
-  readonly guarantee: Guarantee;
-  readonly #opened: OpenedStore;
-  readonly #options: DaemonOptions;
-  readonly #log: Log;
-  readonly #clock: Clock;
-  readonly #resources: DisposableStack;
-  readonly #connections: Connections;
-  readonly #jobs: Jobs;
-  readonly #ports: Ports;
-  readonly #protocols: Protocols;
-  readonly #poll = new IoPoll();
+  readonly #context: ServiceContext & Pick<DaemonOptions, "audit">;
+  readonly #libc: Libc | undefined;
+  readonly #facts: NfsFacts | undefined;
+  readonly #plan: DescriptorPlan;
   readonly #reloads = new Reloads();
-  #timer: ReturnType<typeof setTimeout> | undefined;
-  #timerDueMs = Infinity;
-  /** Whether the timer is suspended until the event loop has polled for I/O. */
-  #isAwaitingPoll = false;
-  #isWakeScheduled = false;
-  #drained: { readonly promise: Promise<void>; resolve(): void } | undefined;
+  /** Exactly one of these is set once the daemon has started. */
+  #own: Service | undefined;
+  #cluster: ClusterNode | undefined;
+  #ports: Ports | undefined;
   #stopped: Promise<void> | undefined;
   readonly #stopCompleted = Promise.withResolvers<void>();
 
-  private constructor(
-    config: Config,
-    options: DaemonOptions,
-    opened: OpenedStore,
-    resources: DisposableStack,
-  ) {
-    const { log, onBroken } = options;
-    const { clock, sessions, store, limits, serverName, timers, locks } = opened;
-    this.#options = options;
-    this.#opened = opened;
-    this.#resources = resources;
-    this.#log = log;
-    this.#clock = clock;
-    this.guarantee = store.guarantee;
-    // Throttled so that clients cannot flood the log with connection errors.
-    const throttled = throttledLog(log, resources.use(new Throttle()));
-    const afterBatch = () => this.#afterBatch();
-    const commit = () => store.commit();
-    this.#connections = new Connections({
+  private constructor(config: Config, options: DaemonOptions, libc: Libc | undefined) {
+    const { log, audit = auditInLog(log), onBroken } = options;
+    const { directory, etcd, accessKeys, tlsCert } = config;
+    const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
+    const isShared = libc !== undefined && !etcd && !config.standalone;
+    if (isShared) prepareDirectory(config, libc, log, clock);
+    this.#libc = libc;
+    this.#facts = isShared ? detectNfs(libc, directory) : undefined;
+    const { plan, limits: fitted } = fitLimits(config, libc);
+    this.#plan = plan;
+    const limits = { ...fitted, ...clientLimits(config.limits, this.#facts?.leaseMs, log) };
+    const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
+    // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
+    // client may stall indefinitely.
+    const peerTimeoutMs = limits.heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * limits.heartbeatMs);
+    this.#context = {
+      ...options,
+      config,
+      storeKind: etcd ? "etcd" : isShared ? "directory" : "standalone",
+      serverName: config.serverName ?? hostName(libc) ?? "distrilock",
+      limits,
       clock,
-      timers,
-      log: throttled,
-      limits,
-      scheduler: new Scheduler(clock, () => this.#poll.next()),
-      afterBatch,
-      commit,
-      onBroken,
-    });
-    const administration = this.#administration(config);
-    const batch = (work: () => void) => this.#connections.batch(work);
-    const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
-    const jobs = this.#jobs = new Jobs({ ...opened, records: opened.jobRecords, log: jobLog, batch });
-    this.#protocols = createProtocols(opened, administration, jobs);
-    const app = options.createApp?.({
-      sessions,
-      administration,
-      history: resources.use(
-        new History(() => ({ locks: store.lockCount, waiters: store.waiterCount, grants: locks.grants })),
-      ),
-      serverName,
-      limits,
-      log: throttled,
-      batch,
-      jobs,
-      monitoring: this.#monitoring(),
-      apiKey: config.apiKey,
-      newStreamId: () => randomString(STREAM_ID_BYTES),
-      keySecret: keySecretOf(opened, config),
-    });
-    this.#ports = new Ports(config, {
-      connections: this.#connections,
-      protocols: this.#protocols,
-      gate: sessions.gate,
-      answer: app?.handle ?? NOT_FOUND,
-    });
-    this.#addReloads(config);
-  }
-
-  /** The listening addresses. */
-  get addresses(): DaemonAddresses {
-    return this.#ports.addresses;
+      poll: new IoPoll(),
+      audit,
+      gate: keys?.gate ?? OPEN_GATE,
+      reloads: this.#reloads.counts,
+      addresses: () => this.#ports?.addresses,
+      tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),
+      requestDrain: () => void this.drain(true).catch(onBroken),
+    };
+    if ("reopen" in audit) this.#reloads.add("audit", () => this.#context.audit.reopen?.());
+    if (tlsCert !== null) this.#reloads.add("tls", () => this.#ports?.reloadCertificate());
+    if (keys) this.#reloads.add("access-keys", () => this.#service.onAccessKeysReloaded(keys.reload()));
   }
 
   /**
    * Starts a daemon. On failure, closes everything opened so far and rejects with an error about the
-   * platform, libc, the directory, the ledger, the limits, the access keys or the TLS files, or with a system
-   * error such as an address in use.
+   * platform, libc, the directory, the ledger, the journal, the limits, the access keys or the TLS files, or
+   * with a system error such as an address in use.
    */
   static async start(config: Config, options: DaemonOptions): Promise<Daemon> {
-    using opening = new DisposableStack();
     for (const warning of listeningWarnings(config)) options.log.warn("listen.exposed", { warning });
-    let started: Daemon | undefined;
-    const wake = () => started && started.#wake();
-    const opened = openStoreFor(config, { ...options, wake }, opening);
-    const resources = opening.move();
+    using opening = new DisposableStack();
+    const daemon = new Daemon(config, options, opening.use(Libc.openIfAvailable(config.libc)));
     try {
-      started = new Daemon(config, options, opened, resources);
-      started.#afterBatch();
-      const { heartbeatMs } = opened.limits;
-      // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
-      // client may stall indefinitely.
-      const peerTimeoutMs = heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * heartbeatMs);
-      const ports = started.#ports.numbers;
-      for (const port of ports) opened.libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES);
-      if (ports.length > 0) {
-        await started.#poll.open().catch((error) => options.log.warn("daemon.io_poll_failed", { error }));
-      }
-      started.#logReady(config);
-      return started;
+      await daemon.#start(options);
     } catch (error) {
-      resources.dispose();
+      await daemon.#close();
       throw error;
     }
+    opening.move();
+    daemon.#logReady();
+    return daemon;
+  }
+
+  async #start({ joinCluster }: DaemonOptions): Promise<void> {
+    const context = this.#context;
+    const { config, poll, log } = context;
+    const libc = this.#libc;
+    if (!config.etcd) {
+      this.#own = await Service.open(context, (parts) => openLocalStore(context, parts, libc, this.#facts));
+    }
+    // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
+    const ports = this.#ports = new Ports(config, log);
+    for (const port of ports.numbers) context.tunePort(port);
+    if (ports.numbers.length > 0) {
+      await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
+    }
+    if (config.etcd) {
+      assert(joinCluster, "joinCluster is provided when etcd is configured");
+      this.#cluster = await joinCluster(context, libc);
+    }
+    const handler: Pick<Service, "serve"> = this.#cluster ?? this.#service;
+    const { connections } = this.#cluster?.idle ?? this.#service;
+    ports.serve(connections, (kind, socket: Socket) => handler.serve(kind, socket));
+  }
+
+  get #service(): Service {
+    return this.#own ?? this.#cluster!.service;
+  }
+
+  get guarantee(): Guarantee {
+    return this.#service.guarantee;
+  }
+
+  /** The listening addresses. */
+  get addresses(): DaemonAddresses {
+    return this.#ports!.addresses;
   }
 
   /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
   join(events: TransportEvents): Transport {
-    return connectInProcess(this.#connections, this.#protocols.native, events);
+    return this.#service.join(events);
   }
 
   /** The reload function of each component, by name. On failure it throws and keeps the previous state. */
@@ -246,29 +192,16 @@ export class Daemon {
 
   /** Reloads the access keys and the TLS certificate, and reopens the audit log. */
   async reload(): Promise<void> {
-    await this.#reloads.run(this.#log, this.#opened.audit);
+    await this.#reloads.run(this.#context.log, this.#context.audit);
   }
 
   /**
    * Shuts down gracefully, and resolves once the daemon has stopped: when no session is left or the drain
-   * timeout expires. Sessions with a grace period are left for the directory's next daemon to resume.
-   * `isFinal` means that there will be no next daemon, so the drain waits for those sessions too.
+   * timeout expires. Sessions with a grace period are left for the next daemon. `isFinal` means that there
+   * will be none on this directory, so the drain waits for those sessions too.
    */
   async drain(isFinal = false): Promise<void> {
-    const { sessions, store, limits: { drainTimeoutMs } } = this.#opened;
-    if (!this.#drained) {
-      this.#drained = Promise.withResolvers<void>();
-      const timer = setTimeout(this.#drained.resolve, drainTimeoutMs);
-      this.#connections.batch(() => sessions.drain(drainTimeoutMs, isFinal));
-      const ending = [...sessions.all()].filter((session) => !sessions.survivesDrain(session));
-      const locks = ending.reduce((sum, { id }) => sum + store.countsOf(id).locks, 0);
-      this.#log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
-      await this.#drained.promise;
-      clearTimeout(timer);
-    } else if (isFinal && !this.#stopped) {
-      this.#connections.batch(() => sessions.drain(sessions.drainsInMs ?? 0, isFinal));
-    }
-    await this.#drained.promise;
+    if (!this.#stopped) await (this.#cluster ?? this.#service).drain(isFinal);
     await this.stop();
   }
 
@@ -283,147 +216,28 @@ export class Daemon {
   }
 
   async #stop(): Promise<void> {
-    const { sessions, store } = this.#opened;
-    this.#log.info("daemon.stopping", { sessions: sessions.size, locks: store.lockCount });
-    const empty = this.#connections.close();
-    this.#connections.batch(() => sessions.disconnect("connected"));
-    let timer: ReturnType<typeof setTimeout> | undefined;
-    const timedOut = new Promise<void>((resolve) => timer = setTimeout(resolve, STOP_TIMEOUT_MS));
-    let isSettled = !store.cluster;
-    const settled = store.cluster?.settled().then(() => isSettled = true);
-    await Promise.race([
-      Promise.all([empty, this.#ports.settled(), this.#jobs.settled(), settled]),
-      timedOut,
-    ]);
-    clearTimeout(timer);
-    if (!isSettled) this.#log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
-    // Keep the ports bound until now. A replacement daemon that started earlier would tell resuming clients
-    // that their sessions are gone.
-    this.#ports.close();
-    this.#connections.batch(() => this.#connections.destroyAll());
-    await this.#ports.stop();
-    this.#connections.batch(() => sessions.disconnect("all"));
-    clearTimeout(this.#timer);
-    this.#timer = undefined;
-    await store.close();
-    await this.#poll.close();
-    // Ignores later wake-ups.
-    this.#isWakeScheduled = true;
-    this.#resources.dispose();
-    this.#log.info("daemon.stopped");
+    const { log } = this.#context;
+    log.info("daemon.stopping", { sessions: this.#service.sessionCount, locks: this.#service.lockCount });
+    // Keep the ports bound until the clients are disconnected. A replacement daemon that started earlier
+    // would tell resuming clients that their sessions are gone.
+    await this.#own?.finish();
+    await this.#close();
+    this.#libc?.[Symbol.dispose]();
+    log.info("daemon.stopped");
     this.#stopCompleted.resolve();
   }
 
-  /** Completes a finished drain, and arms the daemon's single timer for the next deadline. */
-  #afterBatch(): void {
-    const { store, timers, sessions } = this.#opened;
-    if (this.#drained && sessions.isDrained()) this.#drained.resolve();
-    if (this.#stopped || this.#isAwaitingPoll) return;
-    const dueMs = Math.min(timers.nextMs(), store.nextDueMs);
-    if (dueMs >= this.#timerDueMs) return;
-    clearTimeout(this.#timer);
-    this.#timerDueMs = dueMs;
-    const delayMs = Math.min(Math.max(0, dueMs - this.#clock.now()), TIMER_MS_MAX);
-    this.#timer = setTimeout(() => this.#onTimer(), delayMs);
-    // An embedded daemon must not keep the host process alive. Its client does that while a request is
-    // pending.
-    if (!this.addresses.tcp && !this.addresses.http) Deno.unrefTimer(this.#timer);
+  async #close(): Promise<void> {
+    await this.#cluster?.stop(() => this.#ports?.close());
+    this.#ports?.close();
+    await this.#own?.close();
+    await this.#ports?.closed;
+    await this.#context.poll.close();
   }
 
-  /**
-   * Runs due work. If more is already due, waits for an I/O poll first, because the runtime would otherwise
-   * run due timers back to back and starve the sockets.
-   */
-  async #onTimer(): Promise<void> {
-    this.#connections.batch(() => this.#tick());
-    if (this.#timerDueMs > this.#clock.now()) return;
-    clearTimeout(this.#timer);
-    this.#timerDueMs = Infinity;
-    this.#isAwaitingPoll = true;
-    await this.#poll.next();
-    this.#isAwaitingPoll = false;
-    this.#afterBatch();
-  }
-
-  #tick(): void {
-    this.#timerDueMs = Infinity;
-    const now = this.#clock.now();
-    const { timers, store, sessions } = this.#opened;
-    timers.run(now);
-    store.tick(now);
-    sessions.endCommand();
-  }
-
-  /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
-  #wake(): void {
-    if (this.#isWakeScheduled) return;
-    this.#isWakeScheduled = true;
-    queueMicrotask(() => {
-      this.#isWakeScheduled = false;
-      this.#connections.batch(() => this.#tick());
-    });
-  }
-
-  #addReloads({ tlsCert }: Config): void {
-    const { audit, reloadAccessKeys, sessions } = this.#opened;
-    if (audit.reopen) this.#reloads.add("audit", () => audit.reopen?.());
-    if (tlsCert !== null) this.#reloads.add("tls", () => this.#ports.reloadCertificate());
-    if (!reloadAccessKeys) return;
-    this.#reloads.add("access-keys", () => {
-      const haveRulesChanged = reloadAccessKeys();
-      this.#connections.batch(() => {
-        sessions.terminateRevoked();
-        // Watchers need a resync, because they missed events for names that have just become readable [P-62].
-        if (haveRulesChanged) sessions.watches.missed(sessions.clock.now());
-      });
-    });
-  }
-
-  /** Builds the data sources for the health and metrics endpoints. */
-  #monitoring(): Monitoring {
-    const { store, storeKind, sessions, limits, locks, operations, audit } = this.#opened;
-    const readiness = () => {
-      return readinessChecks({ store, sessions, refusal: () => this.#connections.refusal });
-    };
-    const sources: Omit<MetricSources, "jobs"> = {
-      jobRuns: this.#jobs.counts,
-      build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
-      limits,
-      locks,
-      operations,
-      sessions,
-      connections: this.#connections,
-      lags: this.#resources.use(new EventLoopLag(this.#clock)).lags,
-      audit: audit.counts,
-      reloads: this.#reloads.counts,
-      ready: () => isHealthy(readiness()),
-      process: () => processStats(epochMsOf(this.#clock) / 1_000),
-    };
-    return {
-      readiness,
-      metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
-    };
-  }
-
-  #administration({ directory }: Config): Administration {
-    const { sessions, storeKind: store, serverName: server, limits } = this.#opened;
-    const where = store !== "etcd" ? { directory: Deno.realPathSync(directory) } : {};
-    return new Administration({
-      sessions,
-      clock: this.#clock,
-      daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
-      connectionCount: () => this.#connections.size,
-      drain: () => {
-        // Draining runs its own batch, so it must start after the request's batch.
-        queueMicrotask(() => void this.drain(true).catch(this.#options.onBroken));
-        return sessions.drainsInMs ?? limits.drainTimeoutMs;
-      },
-    });
-  }
-
-  #logReady({ directory, etcd, etcdPrefix, standalone }: Config): void {
-    const { storeKind: store } = this.#opened;
-    this.#log.info("daemon.ready", {
+  #logReady(): void {
+    const { config: { directory, etcd, etcdPrefix, standalone }, storeKind: store, log } = this.#context;
+    log.info("daemon.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
       ...(etcd ? { etcd, etcdPrefix } : { directory: Deno.realPathSync(directory) }),
@@ -432,7 +246,7 @@ export class Daemon {
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
       pid: Deno.pid,
-      ...this.#opened.plan,
+      ...this.#plan,
     });
   }
 }
@@ -443,108 +257,48 @@ function formatAddress(address: Deno.NetAddr | null): string | null {
   return hostname.includes(":") ? `[${hostname}]:${port}` : `${hostname}:${port}`;
 }
 
-function processStats(startSeconds: number): ProcessStats {
-  const { user, system } = process.cpuUsage();
-  return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
-}
-
-/** The HTTP handler used when `createApp` is not given. */
-const NOT_FOUND: RequestHandler = () => Promise.resolve({ status: 404, headers: {} });
-
-/** An open store with its sessions and their dependencies. */
-interface OpenedStore {
-  /** Undefined without FFI. */
-  readonly libc: Libc | undefined;
-  readonly clock: BatchClock;
-  readonly serverName: string;
-  /** The configured limits, lowered to fit the available memory and file descriptors. */
-  readonly limits: Limits;
-  readonly plan: DescriptorPlan;
-  readonly timers: Timers;
-  readonly store: Store;
-  readonly jobRecords: JobStore;
-  readonly storeKind: "directory" | "standalone" | "etcd";
-  readonly sessions: Sessions;
-  readonly audit: NonNullable<DaemonOptions["audit"]>;
-  /** Undefined without an access key file. On an AccessKeysFileError the previous keys stay in effect. */
-  readonly reloadAccessKeys: (() => boolean) | undefined;
-  readonly locks: LockCounters;
-  readonly operations: StoreCounters;
-}
-
-/**
- * Opens the configured store, which calls `wake` when it has work to do outside a batch. Registers everything
- * it opens with `resources`. Throws the errors listed at {@link Daemon.start}.
- */
-function openStoreFor(
-  config: Config,
-  options: DaemonOptions & Pick<EtcdStoreOptions, "wake">,
-  resources: DisposableStack,
+/** Opens the directory store or the standalone store. Throws the errors listed at {@link Daemon.start}. */
+function openLocalStore(
+  { config: { directory, keepFiles }, storeKind, serverName, clock, limits, log, onBroken }: ServiceContext,
+  { effects, timers, wake, operations, resources }: StoreParts,
+  libc: Libc | undefined,
+  facts: NfsFacts | undefined,
 ): OpenedStore {
-  const { log, extraObservers = [], audit = auditInLog(log) } = options;
-  const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
-  const { directory, etcd, accessKeys } = config;
-  const libc = resources.use(Libc.openIfAvailable(config.libc));
-  const isShared = libc !== undefined && !etcd && !config.standalone;
-  if (isShared) prepareDirectory(config, libc, log, clock);
-  const timers = new Timers(() => clock.running.now());
-  const facts = isShared ? detectNfs(libc, directory) : undefined;
-  const { plan, limits: fitted } = fitLimits(config, libc);
-  const limits = { ...fitted, ...clientLimits(config.limits, facts?.leaseMs, log) };
-  const serverName = config.serverName ?? hostName(libc) ?? "distrilock";
-  const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
-  const locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
-  const operations = new StoreCounters();
-  const effects = (effect: StoreEffect) => sessions.deliver(effect);
-  const parts = { ...options, effects, clock, timers, limits, daemon: `${serverName}[${Deno.pid}]`, libc };
-  const open = (): Store & { readonly jobRecords?: JobStore } => {
-    if (etcd) {
-      assert(options.openEtcdStore, "openEtcdStore is provided when etcd is configured");
-      return options.openEtcdStore(config, parts, resources);
-    }
-    const [boot, throttled] = [bootOf(libc), throttledLog(log, resources.use(new Throttle()))];
-    if (!isShared) {
-      prepareStandalone(directory, libc);
-      return openStandaloneStore({ ...parts, directory, boot, log: throttled });
-    }
-    const ownership = resources.use(new DisposableStack());
-    exportLockFiles(libc, directory, {
-      ...parts,
-      boot,
-      owner: ownership.use(shareDirectory(libc, directory)),
-    });
-    // Standalone daemons refuse NFS, and closing the file later could hang while the file server is down.
-    if (facts) ownership.dispose();
-    const report = failureReporter(directory, throttled);
-    return openStore(facts, {
-      ...parts,
-      libc,
-      saving: { log, bootMs: boot.uptimeMs, boot: boot.id },
-      effects: (effect) => effects(effect.type === "refused" ? report(effect) : effect),
-      report,
-      directory,
-      calls: new CountedCalls(libc, operations, clock.running),
-      onCall: operations.record.bind(operations),
-      keepFiles: config.keepFiles,
-    });
-  };
-  const store = resources.adopt(open(), (opened) => void opened.close());
-  const sessions = new Sessions({
-    store,
-    timers,
-    clock,
-    gate: keys?.gate ?? OPEN_GATE,
-    newId: () => randomString(SESSION_ID_BYTES),
-    newSecret: () => randomString(SECRET_BYTES),
-    limits,
-    keepMsMax: config.limits.graceMsMax,
-    audit: throttledAudit(audit, resources.use(new Throttle())),
-    observer: observers(locks, ...extraObservers),
+  const common = { directory, effects, clock, timers, limits, log, onBroken, boot: bootOf(libc) };
+  const throttled = throttledLog(log, resources.use(new Throttle()));
+  if (!libc || storeKind === "standalone") {
+    prepareStandalone(directory, libc);
+    const store = openStandaloneStore({ ...common, log: throttled });
+    resources.defer(() => void store.close());
+    return {
+      store,
+      jobRecords: openJobFiles(directory, store, resources),
+      keySecret: standaloneSecret(directory),
+    };
+  }
+  const ownership = resources.use(new DisposableStack());
+  exportLockFiles(libc, directory, { ...common, owner: ownership.use(shareDirectory(libc, directory)) });
+  // Standalone daemons refuse NFS, and closing the file later could hang while the file server is down.
+  if (facts) ownership.dispose();
+  const report = failureReporter(directory, throttled);
+  const store = openStore(facts, {
+    ...common,
+    daemon: `${serverName}[${Deno.pid}]`,
+    wake,
+    libc,
+    saving: { log, bootMs: common.boot.uptimeMs, boot: common.boot.id },
+    effects: (effect) => effects(effect.type === "refused" ? report(effect) : effect),
+    report,
+    calls: new CountedCalls(libc, operations, clock.running),
+    onCall: operations.record.bind(operations),
+    keepFiles,
   });
-  const jobRecords = store.jobRecords ?? openJobFiles(directory, store, resources);
-  const storeKind = etcd ? "etcd" : isShared ? "directory" : "standalone";
-  const components = { timers, store, sessions, audit, jobRecords, locks, operations };
-  return { libc, clock, serverName, limits, plan, storeKind, reloadAccessKeys: keys?.reload, ...components };
+  resources.defer(() => void store.close());
+  // The secret is persistent if sessions are.
+  const keySecret = store.savesSessions
+    ? secretOf(store.guarantee === "nfs" ? new DirectFiles(libc) : libc, directory)
+    : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES));
+  return { store, jobRecords: openJobFiles(directory, store, resources), keySecret };
 }
 
 function openJobFiles(directory: string, { guarantee }: Store, resources: DisposableStack): JobStore {
@@ -561,18 +315,11 @@ function hostName(libc: Libc | undefined): string | undefined {
 }
 
 function bootOf(libc: Libc | undefined): Boot {
-  if (!libc) return { id: undefined, uptimeMs: () => Deno.osUptime() * 1_000 };
+  if (!libc) return { id: undefined, resolutionMs: 1_000, uptimeMs: () => Deno.osUptime() * 1_000 };
   return {
     id: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
     uptimeMs: () => libc.bootMs(),
   };
-}
-
-/** Returns the secret from which HTTP lock keys are derived. It is persistent if sessions are. */
-function keySecretOf({ store, storeKind, libc }: OpenedStore, { directory }: Config): Uint8Array {
-  if (storeKind === "standalone") return standaloneSecret(directory);
-  if (!store.savesSessions || !libc) return crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES));
-  return secretOf(store.guarantee === "nfs" ? new DirectFiles(libc) : libc, directory);
 }
 
 /** Creates a standalone daemon's directory if needed, and throws if it is on NFS. */
@@ -596,7 +343,7 @@ function fitLimits(config: Config, libc: Libc | undefined) {
   const plan = planDescriptors(libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS, { connectionsMax });
   const heapBytes = getHeapStatistics().heap_size_limit;
   const locksMax = config.locksMax ??
-    planLocks({ heapBytes, memoryBytes }, config.etcd ? "etcd" : "directory");
+    planLocks({ heapBytes, memoryBytes });
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
 }
@@ -639,36 +386,6 @@ function failureReporter(directory: string, log: Log): <T extends Fault>(fault: 
       ...fault,
       message: folders.reduce((text, folder) => text.replaceAll(folder, ""), fault.message),
     };
-  };
-}
-
-/** Limits repeated denials to one audit record per second, so that clients cannot flood the audit log. */
-function throttledAudit(audit: Audit, throttle: Throttle): (event: string, fields: LogFields) => void {
-  return (event, fields) => {
-    if (!event.startsWith("denied.")) return audit.record(event, fields);
-    const write = (repeated: LogFields) => audit.record(event, { ...fields, ...repeated });
-    throttle.write(event, String(fields.subject), write);
-  };
-}
-
-function createProtocols(
-  { serverName, limits, sessions }: OpenedStore,
-  administration: Administration,
-  jobs: Jobs,
-): Protocols {
-  const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;
-  const options = {
-    sessions,
-    administration,
-    jobs,
-    server: { name: serverName, version: SOFTWARE_VERSION },
-    limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
-    heartbeatMs,
-  };
-  return {
-    native: (channel) => new NativeHandler(options, channel),
-    text: (channel) => new TextHandler({ sessions, textSilenceMs }, channel),
-    legacy: (channel, access) => new LegacyHandler({ sessions, access }, channel),
   };
 }
 

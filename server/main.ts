@@ -38,7 +38,7 @@ Every option can also be set in the environment or in the --config file: --http-
       operands: "",
       summary: "Check that a directory or etcd cluster is safe for locks",
       description:
-        `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions and free space, and writes a test key with a lease. Exits with 1 if a check fails.
+        `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions, free space and compaction, and writes a test key. Exits with 1 if a check fails.
 
 The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
       options: [OUTPUT_OPTION, ...showingOnly(/^(directory|standalone|etcd|config)/)],
@@ -50,10 +50,22 @@ The server runs the same checks at startup, except for the test with a second pr
       operands: "TOKEN",
       summary: "Make all future fencing tokens exceed TOKEN",
       description:
-        `Raises the fencing tokens of a lock directory above TOKEN, and never lowers them. After restoring a backup, pass the highest token that your resources have seen. Stop the directory's servers first.`,
-      options: showingOnly(/^(directory|config)$/),
+        `Raises the fencing tokens of a store above TOKEN, and never lowers them. After restoring a backup, pass the highest token that your resources have seen. Stop a directory's servers first. With etcd, restart the active server afterwards.`,
+      options: showingOnly(/^(directory|etcd|config)$/),
       examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After a restore"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
+    },
+    {
+      name: "repair",
+      operands: "",
+      summary: "Make a store with a damaged journal usable again",
+      description:
+        `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part. First stop the clients that may hold locks, or wait until their locks have expired.
+
+Pass the options of "serve" that select the store. With etcd, leave the servers running.`,
+      options: showingOnly(/^(directory|etcd|config)$/),
+      examples: [["distrilock repair --directory /srv/locks", "After the server has reported damage"]],
+      run: async (_words, args) => await (await import("./cli/serve.ts")).repair(args),
     },
     {
       name: "access-key",

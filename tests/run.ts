@@ -1,9 +1,10 @@
 /**
- * The test runner: `deno run -A tests/run.ts [--short | --smoke] [PATH…] [--filter TEXT] [--FLAG=VALUE…]`.
+ * The test runner: `deno run -A tests/run.ts [--short | --smoke] [--store=NAME] [PATH…] [--filter TEXT] [--FLAG=VALUE…]`.
  *
  * - By default, runs every test except the NFS tests (`deno task nfs`).
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
+ * - `--store=standalone` or `--store=standby` replaces the directory store of in-process daemons.
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
@@ -28,7 +29,8 @@ Deno.test.afterEach(() => clearTimeout(timer));
 
 const isShort = Deno.args.includes("--short");
 const isSmoke = Deno.args.includes("--smoke");
-const args = Deno.args.filter((arg) => arg !== "--short" && arg !== "--smoke");
+const store = Deno.args.find((arg) => arg.startsWith("--store="))?.slice("--store=".length) ?? "directory";
+const args = Deno.args.filter((arg) => !/^--(short$|smoke$|store=)/.test(arg));
 const isPath = (arg: string, index: number) => !arg.startsWith("-") && args[index - 1] !== "--filter";
 const paths = args.filter(isPath);
 const flags = args.filter((arg, index) => !isPath(arg, index));
@@ -80,7 +82,7 @@ Deno.addSignalListener("SIGINT", () => {});
 const { code } = await new Deno.Command(Deno.execPath(), {
   args: ["test", "-A", "--no-check", "--parallel", ...flags, ...modules],
   cwd: ROOT,
-  env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0" },
+  env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0", TEST_STORE: store },
 }).spawn().status;
 
 const uncovered = isSmoke && paths.length === 0 && code === 0

@@ -351,12 +351,8 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
  * independent stores can issue the same token.
  */
 async function isKnownAt(client: Client, name: string, session: string): Promise<boolean> {
-  const isSeen = async () => {
-    const { held, heldCount, outside } = await client.who(name);
-    return outside !== null || heldCount > held.length || held.some((party) => party.session === session);
-  };
-  // A daemon's view of etcd can lag. Acquiring NL, which conflicts with nothing, forces it to catch up.
-  return await isSeen() || await client.request(name, { mode: "NL", wait: 0, reason: "check" }, isSeen);
+  const { held, heldCount, outside } = await client.who(name);
+  return outside !== null || heldCount > held.length || held.some((party) => party.session === session);
 }
 
 /** A signal arrived before the lock was granted. */

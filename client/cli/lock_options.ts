@@ -222,13 +222,10 @@ export type GivenTimes =
  */
 export function fitTimes({ isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: GivenTimes): LockTimes {
   const cleanUpMs = isGraceful ? given.killAfterMs ?? 0 : 0;
-  // On etcd, a lock outlives its daemon only by the grace period, which must therefore cover the minimum
-  // hold.
   const graceMs = given.graceMs ?? Math.max(
     GRACE_MS_DEFAULT,
     Math.min(ONCE_GRACE_MS_DEFAULT, Math.floor((given.everyMs ?? 0) / 4)),
     cleanUpMs * GRACE_FACTOR,
-    atLeastMs ?? 0,
   );
   const lifetimes = [
     // `--grace 0` disables the grace period, so the minimum does not apply.

@@ -27,10 +27,11 @@ import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
 import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
+import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
-import type { Session, SessionListener } from "../session/session.ts";
+import type { Forwarding, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
@@ -40,6 +41,7 @@ import {
   clientProfile,
   CLOSE,
   type CloseCode,
+  type Delivery,
   lockEventJson,
   type ProtocolHandler,
 } from "./protocol_handler.ts";
@@ -63,7 +65,11 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   /** Set in the RESUMING state, and resolved on leaving it. */
   #resuming: Deferred | undefined;
   #isClosed = false;
-  #byeResponded: Promise<void> | undefined;
+  /** In a cluster: when the wait of each pending acquire and convert ends. */
+  readonly #waitEndsMs = new Map<number, number>();
+  /** In a cluster: the highest id of a lock whose grant has been repeated. */
+  #repeatedId = 0;
+  #isHelloSent = false;
 
   constructor(options: NativeOptions, channel: Channel) {
     this.heartbeatMs = this.pingIntervalMs = options.heartbeatMs;
@@ -72,7 +78,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   get isHandshakeDone(): boolean {
-    return this.#session !== undefined || this.#byeResponded !== undefined;
+    return this.#session !== undefined;
   }
 
   get backlog(): Promise<void> | undefined {
@@ -80,8 +86,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   receive(frame: string): void {
-    // Any response, even to a ping, tells the client that its locks are valid. Check the store first.
-    this.#session?.check();
     if (this.#isClosed) return;
     const request = decodeRequest(frame);
     if ("fault" in request) this.#refuse(request.id, request.code, request.message);
@@ -108,8 +112,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
   }
 
-  pendingResponses(): Promise<void> | undefined {
-    return this.#byeResponded ?? this.#session?.finalResponses();
+  get forwarding(): Forwarding | undefined {
+    return this.#channel.forwarding;
   }
 
   onClose(): void {
@@ -124,8 +128,40 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   onEffect(effect: Effect | WatchEffect): void {
-    if (effect.type === "event") this.#channel.send(eventFrame(effect));
-    else this.#send(messageOf(effect, this.#options.sessions.store.guarantee));
+    if (effect.type === "event") return this.#channel.send(eventFrame(effect));
+    const frame = encodeMessage(messageOf(effect, this.#options.sessions.store.guarantee));
+    this.#channel.send(
+      frame,
+      this.#channel.isGated && "request" in effect ? this.#deliveryOf(effect) : undefined,
+    );
+  }
+
+  /** Decides when a response that etcd has not confirmed is replaced by "unavailable" [P-109]. */
+  #deliveryOf(effect: (Effect | WatchEffect) & { readonly request: number }): Delivery | undefined {
+    const { type, request: id } = effect;
+    const waitEndsMs = this.#waitEndsMs.get(id);
+    this.#waitEndsMs.delete(id);
+    // After an error, the client would assume that the lock is still in its old mode.
+    if (type === "converted") return undefined;
+    if (waitEndsMs === undefined && type !== "granted") return this.#replacement(id, RESPONSE_TIMEOUT_MS);
+    if (type !== "granted") return this.#replacement(id, WAIT_SLACK_MS);
+    // A grant that is reported twice cannot be withdrawn, because the client may see the other report.
+    if (effect.isRepeat) this.#repeatedId = Math.max(this.#repeatedId, id);
+    if (effect.isRepeat || waitEndsMs === undefined) return undefined;
+    const replace = (fault: Fault) => {
+      if (id <= this.#repeatedId) return undefined;
+      this.#session?.withdraw(id);
+      return encodeMessage({ id, ok: false, error: fault });
+    };
+    return { dueMs: Math.max(waitEndsMs, this.#now) + WAIT_SLACK_MS, replace };
+  }
+
+  #replacement(id: number, timeoutMs: number): Delivery {
+    return { dueMs: this.#now + timeoutMs, replace: (error) => encodeMessage({ id, ok: false, error }) };
+  }
+
+  get #now(): number {
+    return this.#options.sessions.clock.now();
   }
 
   drain(closesIn: number): void {
@@ -155,15 +191,15 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     }
     if (resume) return this.#resume(id, resume, access);
     if (!this.#admit(id, access)) return;
-    const refusal = sessions.refusal(sessions.graceFor(grace), access.account, visit);
+    const { transport } = this.#channel;
+    const options = { access, graceMs: grace, transport, isQueryOnly: visit, neverRenews: reserve };
+    const refusal = sessions.refusal(this, options);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
       // Stay connected so that the client can retry without a grace period, unless the daemon is draining.
       return refusal.code === "DRAINING" ? this.#channel.close(CLOSE.goingAway) : undefined;
     }
-    const { transport } = this.#channel;
     const profile = clientProfile(this.#channel, client);
-    const options = { access, graceMs: grace, transport, isQueryOnly: visit, neverRenews: reserve };
     const session = this.#session = sessions.open(this, profile, options);
     if (session) this.#sendHelloResponse(id, session, { secret: session.secret?.reveal() });
   }
@@ -177,20 +213,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return false;
   }
 
-  #resume(id: number, resume: Resume, access: Access): void {
-    const { transport } = this.#channel;
-    const options = { attempt: id, access, transport };
-    this.#resuming = deferred();
-    this.#options.sessions.confirm(resume, options, (fault) => {
-      this.#endResuming();
-      if (this.#isClosed) return;
-      if (fault) this.#refuse(id, fault.code, fault.message);
-      else this.#resumeOrAdopt(id, resume, options);
-    });
-  }
-
   /** Resumes a local session, or adopts the session from another daemon. */
-  #resumeOrAdopt(id: number, resume: Resume, options: ResumeOptions): void {
+  #resume(id: number, resume: Resume, access: Access): void {
+    const options: ResumeOptions = { attempt: id, access, transport: this.#channel.transport };
     const { sessions } = this.#options;
     if (!this.#admit(id, options.access, sessions.resumable(resume, options) !== undefined)) return;
     const session = sessions.resume(this, resume, options);
@@ -238,7 +263,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     const { locks: held, waiting } = sessions.store.holdingsOf(session.id);
     const locks = held.filter(({ lock }) => !sessions.kept.has(session.id, lock));
     this.#sendHelloResponse(id, session, { resumed: true, locks, waiting, lost: session.lost });
-    const { drainsInMs } = sessions;
+    const drainsInMs = sessions.drainsInMsFor(this);
     if (drainsInMs !== undefined && !sessions.survivesDrain(session)) this.drain(drainsInMs);
   }
 
@@ -252,7 +277,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     // Clients ping every third of the grace period or lease validity, but their timers can be throttled, as
     // in a background browser tab. Ping from this side at the halfway point as a fallback.
     this.pingIntervalMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
-    this.#send({
+    const frame = encodeMessage({
       id,
       ok: true,
       version: PROTOCOL_VERSION,
@@ -267,6 +292,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       storeAway: sessions.store.available ? undefined : true,
       ...more,
     });
+    this.#channel.send(frame, {
+      dueMs: this.#now + RESPONSE_TIMEOUT_MS,
+      onSent: () => this.#isHelloSent = true,
+    });
   }
 
   /** Handles connection-level and administrative requests, and forwards the rest to the session. */
@@ -274,23 +303,13 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     const { id } = request;
     switch (request.op) {
       case "ping":
-        return this.#send({ id, ok: true, now: this.#wallMs, validFor: session.validForMs });
-      case "bye": {
-        session.trackResponse(id);
-        const end = () => {
-          this.#session = undefined;
-          this.#isClosed = true;
-          const { listener } = session;
-          this.#byeResponded = this.#respondAfterClose(
-            id,
-            session.end(),
-            () => this.#channel.close(CLOSE.normal),
-          );
-          // Another connection may have resumed the session while the bye was deferred.
-          if (listener !== this) listener?.disconnect("the session was ended by a bye on another connection");
-        };
-        return this.#options.sessions.store.cluster?.deferEnd(session.id, end) ? undefined : end();
-      }
+        return this.#pong(id, session);
+      case "bye":
+        this.#session = undefined;
+        this.#isClosed = true;
+        session.end();
+        this.#send({ id, ok: true });
+        return this.#channel.close(CLOSE.normal);
       case "sessions":
       case "kick":
       case "status":
@@ -312,9 +331,19 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
             else this.#send({ id, ok: true, ...result });
           });
         });
+      case "acquire":
+      case "convert":
+        if (this.#channel.isGated) this.#waitEndsMs.set(id, this.#now + (request.wait ?? Infinity));
+        return session.execute(request);
       default:
         session.execute(request);
     }
+  }
+
+  #pong(id: number, { validForMs: validFor }: Session): void {
+    const frame = encodeMessage({ id, ok: true, now: this.#wallMs, validFor });
+    // Until the hello is confirmed, the journal may know the session only as detached.
+    this.#channel.send(frame, { dueMs: Infinity, isPong: this.#isHelloSent });
   }
 
   #executeAdmin(
@@ -334,18 +363,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
             `Session "${request.session}" was not found on this server.`,
           );
         }
-        if (kicked !== this.#session) {
-          const requester = this.#session;
-          requester?.trackResponse(id);
-          return void this.#respondAfterClose(
-            id,
-            administrator.kick(request),
-            () => requester?.pendingResponses.delete(id),
-          );
-        }
-        // The client is kicking its own session, which closes this connection. Respond first.
+        // Respond first, because a client that kicks its own session closes this connection.
         this.#send({ id, ok: true });
-        return void administrator.kick(request);
+        return administrator.kick(request);
       }
       case "status":
         return this.#send({ id, ok: true, ...administrator.status() });
@@ -360,20 +380,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return Math.round(epochMsOf(clock) + clock.now());
   }
 
-  /** Responds once the store has closed the session, or has failed to, and then calls `done`. */
-  #respondAfterClose(
-    id: number,
-    ended: ReturnType<Session["end"]>,
-    done = () => {},
-  ): Promise<void> | undefined {
-    const respond = (fault: Fault | undefined) => {
-      if (fault) this.#refuse(id, fault.code, fault.message);
-      else this.#send({ id, ok: true });
-      done();
-    };
-    return ended ? ended.then((fault) => this.#channel.defer(() => respond(fault))) : void respond(undefined);
-  }
-
   #endResuming(): void {
     this.#resuming?.resolve();
     this.#resuming = undefined;
@@ -384,7 +390,11 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   #send(message: ServerMessage): void {
-    this.#channel.send(encodeMessage(message));
+    const id = this.#channel.isGated && "id" in message ? message.id : null;
+    this.#channel.send(
+      encodeMessage(message),
+      id === null ? undefined : this.#replacement(id, RESPONSE_TIMEOUT_MS),
+    );
   }
 }
 

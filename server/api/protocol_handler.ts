@@ -5,8 +5,14 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
+import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import type { Access } from "../session/access.ts";
+import type { Forwarding } from "../session/session.ts";
+import type { Sessions } from "../session/sessions.ts";
 import type { Happening } from "../store/store.ts";
+
+/** Longer than a commit takes on a busy etcd. */
+const GRANT_TIMEOUT_MS_MIN = 250;
 
 /** WebSocket close codes (RFC 6455 section 7.4.1). TCP connections ignore them. */
 export const CLOSE = {
@@ -25,17 +31,35 @@ export const CLOSE = {
 
 export type CloseCode = typeof CLOSE[keyof typeof CLOSE];
 
+/** How to treat a frame that a cluster holds back until etcd has confirmed it. */
+export interface Delivery {
+  /** The monotonic time at which to give up. */
+  readonly dueMs: number;
+  /** See `Output.isPong`. */
+  readonly isPong?: boolean;
+  readonly onSent?: () => void;
+  /** Returns the "unavailable" frame to send instead. Without it, the connection fails with that error. */
+  readonly replace?: (fault: Fault) => string | undefined;
+}
+
 /** A connection as its protocol handler sees it. */
 export interface Channel {
   readonly transport: "tcp" | "websocket" | "in-process";
   /** The peer's address. */
   readonly peer: string;
+  /** Set if a standby forwards the connection. */
+  readonly forwarding?: Forwarding | undefined;
+  /** Whether frames are held back until etcd has confirmed them. */
+  readonly isGated?: boolean;
   /** The approximate size of the buffered output, excluding a write in progress. */
   readonly unsentBytes: number;
   /** Counts the connection against the limits of [P-61], or returns the limit that it would exceed. */
   admit(account: string, isResume?: boolean): Fault | undefined;
-  /** Sends one frame. Does nothing once the connection is closing. */
-  send(frame: string): void;
+  /**
+   * Sends one frame. Does nothing once the connection is closing. In a cluster, a frame without a `delivery`
+   * is held for as long as the daemon stays active.
+   */
+  send(frame: string, delivery?: Delivery): void;
   /** Runs work in a later batch, never within this call. Resolves when the work is done. */
   defer(work: () => void): Promise<void>;
   /** Flushes buffered output and closes the connection. The handler's `onClose` is always called. */
@@ -45,6 +69,27 @@ export interface Channel {
    * attempts to guess access keys.
    */
   closeLater(frame: string, code: CloseCode): void;
+}
+
+/**
+ * Returns the {@link Delivery} of a response in the older protocols. They cannot withdraw a response, so the
+ * connection fails instead. That is done early only if the client has no lock to lose by it.
+ */
+export function legacyDelivery(
+  { sessions, hasLocks, ttlMs = Infinity }: {
+    sessions: Sessions;
+    hasLocks: boolean;
+    ttlMs?: number | undefined;
+  },
+): Delivery {
+  // The client counts a lock's timeout from the response, which therefore must not be much older.
+  const timeoutMs = Math.min(hasLocks ? RESPONSE_TIMEOUT_MS : WAIT_SLACK_MS, grantTimeoutMs(ttlMs));
+  return { dueMs: sessions.clock.now() + timeoutMs };
+}
+
+/** How long a grant may be held back if its response cannot tell the client how much of the TTL is left. */
+export function grantTimeoutMs(ttlMs: number): number {
+  return Math.max(ttlMs / 2, GRANT_TIMEOUT_MS_MIN);
 }
 
 /** Returns the client profile that other clients see [P-14]. The host defaults to the peer's address. */
@@ -77,11 +122,6 @@ export interface ProtocolHandler {
   fail(fault: Fault, close: CloseCode): void;
   /** Called when the handshake, heartbeat or idle timeout expires. */
   onTimeout(afterMs: number): void;
-  /**
-   * Called when the peer half-closes the connection. The transport awaits the returned promise before calling
-   * {@link onClose}, so that pending requests still get their responses.
-   */
-  pendingResponses?(): Promise<void> | undefined;
   /** Called exactly once, after the connection has closed. */
   onClose(): void;
 }

@@ -43,7 +43,7 @@ export async function runDoctor(
 
 async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   // Import lazily, because loading gRPC takes longer than a whole directory check.
-  const { openCluster } = await import("../store/etcd/open_store.ts");
+  const { openCluster } = await import("../store/etcd/connect.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
     return await checkCluster(calls, config.etcdPrefix);

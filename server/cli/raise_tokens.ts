@@ -1,5 +1,5 @@
 /**
- * `distrilock raise-tokens`: raises the token floor of a directory of either kind, typically after a restore.
+ * `distrilock raise-tokens`: raises the token floor of a store, typically after a restore.
  *
  * @module
  */
@@ -10,6 +10,8 @@ import { configOptions } from "../config/options.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { isLedgerInUse, LedgerError } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
+import { withEtcd } from "../store/etcd/connect.ts";
+import { raiseEtcdTokens } from "../store/etcd/repair.ts";
 import { ifExists, openFile, syncDirectory } from "../store/standalone/files.ts";
 import { inUse, ownDirectory, pathOf } from "../store/standalone/owner.ts";
 import { readFloor, writeLimit } from "../store/standalone/token_counter.ts";
@@ -17,8 +19,8 @@ import { readFloor, writeLimit } from "../store/standalone/token_counter.ts";
 /** Half of all tokens, so that a typing error cannot exhaust them. */
 const FLOOR_MAX = 2 ** 52;
 
-/** Runs the command, and returns the text to print. Throws a UsageError, a LedgerError or an OS error. */
-export function runRaiseTokens(argv: readonly string[], env: ReadVariable): string {
+/** Resolves to the text to print. Rejects with a UsageError, a LedgerError, an EtcdFault or an OS error. */
+export async function runRaiseTokens(argv: readonly string[], env: ReadVariable): Promise<string> {
   const args = new ParsedArgs(argv, { name: "raise-tokens", operands: "TOKEN", options: configOptions() });
   const text = args.operands.join(" ");
   if (!/^\d+$/.test(text) || Number(text) > FLOOR_MAX) {
@@ -26,9 +28,11 @@ export function runRaiseTokens(argv: readonly string[], env: ReadVariable): stri
       `Invalid token ${JSON.stringify(text)}: expected an integer from 0 to ${FLOOR_MAX}.`,
     );
   }
-  const { directory, etcd, libc: libcPath } = configOf(args, env, Deno.readTextFileSync);
-  if (etcd) {
-    throw new UsageError('Cannot raise tokens in etcd. Use "etcdutl snapshot restore --bump-revision".');
+  const config = configOf(args, env, Deno.readTextFileSync);
+  const { directory, libc: libcPath } = config;
+  if (config.etcd) {
+    const floor = await withEtcd(config, (calls, keys) => raiseEtcdTokens(calls, keys, Number(text)));
+    return `Fencing tokens will start above ${floor} once you have restarted the active server.\n`;
   }
   if (!ifExists(() => Deno.statSync(directory))) {
     throw new LedgerError(

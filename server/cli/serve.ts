@@ -22,7 +22,7 @@ import {
   type LogOptions,
 } from "../runtime/log.ts";
 import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
-import { type Config, managedCluster, readConfig } from "../config/config.ts";
+import { type Config, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../store/doctor/directory.ts";
 import { createApp } from "../api/rest/routes.ts";
@@ -32,6 +32,9 @@ import { Member, Peers } from "../store/etcd/managed/member.ts";
 import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../session/access_keys.ts";
+import { EtcdFault } from "../store/etcd/calls.ts";
+import { KeyLayoutError } from "../store/etcd/election.ts";
+import { JournalDamagedError } from "../store/journal/codec.ts";
 import { LedgerError } from "../store/directory/ledger.ts";
 
 /** Exit code after an internal error. */
@@ -52,6 +55,8 @@ export async function serve(
   argv: readonly string[],
   config: Config = readConfig(argv, readEnvironment, Deno.readTextFileSync),
 ): Promise<number> {
+  // Report a missing --peer-address before anything has started.
+  if (config.etcd) peerAddressOf(config);
   const tracing = await loadTracing(config.metricClasses ?? []);
   // Install handlers before reporting readiness, because a script may send a signal immediately afterwards.
   const signals = listenToSignals();
@@ -78,7 +83,7 @@ export async function serve(
     const daemon = await Daemon.start(config, {
       createApp: tracing ? tracedApp(tracing) : createApp,
       // Import lazily, so that loading gRPC does not slow down startup with the directory store.
-      ...(config.etcd && { openEtcdStore: (await import("../store/etcd/open_store.ts")).openEtcdStore }),
+      ...(config.etcd && { joinCluster: (await import("../cluster/join.ts")).joinCluster }),
       log,
       audit,
       extraObservers: tracing ? [tracing] : [],
@@ -128,7 +133,16 @@ export async function doctor(argv: readonly string[]): Promise<number> {
 export async function raiseTokens(argv: readonly string[]): Promise<number> {
   return await reportStartErrors(async () => {
     const { runRaiseTokens } = await import("./raise_tokens.ts");
-    await printData(runRaiseTokens(argv, readEnvironment));
+    await printData(await runRaiseTokens(argv, readEnvironment));
+    return EXIT_CODES.ok;
+  });
+}
+
+/** Runs `distrilock repair`. Resolves to the exit code. */
+export async function repair(argv: readonly string[]): Promise<number> {
+  return await reportStartErrors(async () => {
+    const { runRepair } = await import("./repair.ts");
+    await printData(await runRepair(readConfig(argv, readEnvironment, Deno.readTextFileSync)));
     return EXIT_CODES.ok;
   });
 }
@@ -153,6 +167,9 @@ function isStartError(error: unknown): error is Error {
     LibcUnavailableError,
     UnsupportedPlatformError,
     LedgerError,
+    JournalDamagedError,
+    KeyLayoutError,
+    EtcdFault,
     LimitsError,
     MemberError,
     TlsFilesError,
@@ -296,7 +313,7 @@ async function startMember(
   }
   await checkEtcdVersion();
   const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
-  const { clusterOptions } = await import("../store/etcd/open_store.ts");
+  const { clusterOptions } = await import("../store/etcd/connect.ts");
   const options = clusterOptions(config, config.limits.etcdCallMs, log);
   checkCaBundle(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];

@@ -16,6 +16,7 @@ import {
 import {
   clientUrl,
   hostName,
+  listenHost,
   type ManagedCluster,
   otherHosts,
 } from "../store/etcd/managed/managed_cluster.ts";
@@ -27,6 +28,7 @@ import {
   LIMIT_OPTIONS,
   type Option,
   OPTIONS,
+  PEER_PORT,
   type ValueFormat,
 } from "./options.ts";
 
@@ -173,7 +175,7 @@ function checkStore(config: Config): void {
   if (etcd && hosts) throw new UsageError("Cannot combine --etcd with --etcd-managed.");
   const ofMember = hosts ? undefined : firstNonDefault("etcdSelf", "etcdData", "bootstrap");
   if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
-  const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser");
+  const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser", "peerAddress");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
   const ofDirectory = etcd || hosts
     ? firstNonDefault("directory", "keepFiles", "standalone", "force")
@@ -262,6 +264,25 @@ export function listeningWarnings(config: Config): string[] {
       ]
       : []),
   ];
+}
+
+/**
+ * Returns where the other daemons of a cluster reach this one, and the address to bind for that.
+ *
+ * @throws {UsageError} if `--peer-address` is required.
+ */
+export function peerAddressOf(config: Config): { host: string; listenHost: string; port: number } {
+  const { address, httpAddress, peerAddress } = config;
+  const self = managedCluster(config)?.self;
+  const isExposed = [address, httpAddress].some((listen) => listen !== null && !isLoopback(listen));
+  if (!peerAddress && !self && isExposed) {
+    throw new UsageError(
+      "Option --etcd requires --peer-address HOST, at which the other servers can reach this one.",
+    );
+  }
+  const ofMember = self && { host: self.host, port: isLoopback(self) ? 0 : PEER_PORT };
+  const peer = peerAddress ?? ofMember ?? { host: "127.0.0.1", port: 0 };
+  return { ...peer, listenHost: listenHost(peer) };
 }
 
 /** Returns the managed etcd cluster's settings, or undefined without `--etcd-managed`. */

@@ -46,6 +46,18 @@ const ADDRESS: ValueFormat<ListenAddress | null> = {
   parse: (text) => text === "off" ? null : parseAddress(text),
 };
 
+/** The default port for connections between the daemons of a cluster. */
+export const PEER_PORT = 13_125;
+
+const PEER_ADDRESS: ValueFormat<ListenAddress> = {
+  placeholder: "HOST[:PORT]",
+  expected: "HOST or HOST:PORT with a host that the other servers can connect to",
+  parse(text) {
+    const address = parseHost(text, PEER_PORT);
+    return address && !["0.0.0.0", "::"].includes(address.host) ? address : undefined;
+  },
+};
+
 const PATH: ValueFormat<string> = {
   placeholder: "PATH",
   expected: "a path",
@@ -186,6 +198,12 @@ export const OPTIONS = {
   etcdSelf: { form: MEMBER_HOST, help: "This host's entry in --etcd-managed" },
   etcdData: { form: PATH, help: "Data directory for managed etcd, created if missing (default ./etcd)" },
   bootstrap: { form: SWITCH, initial: "false", help: "Create the managed cluster if no host has data yet" },
+  /** Null for the default, see `peerAddressOf`. */
+  peerAddress: {
+    form: PEER_ADDRESS,
+    help:
+      `Where the other servers of the cluster reach this one (default: loopback, or port ${PEER_PORT} of --etcd-self)`,
+  },
   etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "Prefix for all etcd keys" },
   etcdCa: { form: PATH, help: "CA certificates (PEM) to trust for etcd, in addition to public CAs" },
   etcdCert: { form: PATH, help: "Certificate (PEM) for authenticating to etcd" },
@@ -226,6 +244,7 @@ const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "con
     "etcdSelf",
     "etcdData",
     "bootstrap",
+    "peerAddress",
     "etcdPrefix",
     "etcdCa",
     "etcdCert",
@@ -316,7 +335,11 @@ function parseAddress(text: string): ListenAddress | undefined {
 /** etcd's default client port. Peer traffic uses the client port plus one. */
 const MEMBER_PORT = 2379;
 
+function parseHost(text: string, defaultPort: number): ListenAddress | undefined {
+  return parseAddress(text) ?? parseAddress(`${isIPv6(text) ? `[${text}]` : text}:${defaultPort}`);
+}
+
 function parseMemberHost(text: string): ListenAddress | undefined {
-  const address = parseAddress(text) ?? parseAddress(`${isIPv6(text) ? `[${text}]` : text}:${MEMBER_PORT}`);
+  const address = parseHost(text, MEMBER_PORT);
   return address && address.port > 0 && address.port < 65_535 ? address : undefined;
 }

@@ -149,6 +149,8 @@ export interface Granted extends Command {
   readonly expires?: number;
   /** See `HeldLock`. */
   readonly keptUntil?: number;
+  /** Whether the lock was granted earlier, and this is the response to a retry. */
+  readonly isRepeat?: true;
 }
 
 /** A request was refused and changed nothing, or a wait ended without a grant. */
@@ -183,7 +185,7 @@ export interface Renewed extends LockCommand {
   readonly ttlMs?: number;
 }
 
-/** The kernel, file server or etcd has confirmed that the lock is still held. */
+/** The store has confirmed that the lock is still held. */
 export interface Verified extends LockCommand {
   readonly type: "verified";
   readonly token: number;

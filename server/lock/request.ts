@@ -228,6 +228,8 @@ export interface RestoredRequest {
   readonly isConvert: boolean;
   /** For a lock from a journal: the value read at its grant, or the value that its holder has set since. */
   readonly value?: ValueBlock | undefined;
+  /** The TTL of a lock, or Infinity. */
+  readonly ttlMs?: number;
   /** When the lock was granted, or the wait began: monotonic milliseconds. */
   readonly sinceMs: number;
 }
@@ -241,8 +243,6 @@ export class SessionLocks {
   /** Waiting requests and conversions, by owner. Empty sets are removed. */
   readonly waitsOfOwner = new Map<string, Set<Waiter>>();
   #requestsOfOwner: Map<string, Set<LockRequest>> | undefined;
-  /** The name of the daemon that serves the session, if that is another member of the cluster. */
-  daemon: string | undefined = undefined;
   /** The total number of names in WAITING requests and conversions. */
   waiting = 0;
   /** The number of its waiting requests and conversions. */
@@ -283,6 +283,7 @@ export class SessionLocks {
       mode: waiter instanceof Conversion ? waiter.mode : waiter.place.mode,
       isHeld: waiter.state === "held",
       isConvert: waiter instanceof Conversion,
+      ttlMs: requestOf(waiter).ttlMs,
       sinceMs: waiter.sinceMs,
     }));
   }

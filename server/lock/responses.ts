@@ -113,6 +113,7 @@ export class Responder {
     if (wanted.atLeastMs !== undefined) {
       Object.assign(grant, termsOf(wanted, this.#epochMs() + request.sinceMs));
     }
+    if (!isNew) grant.isRepeat = true;
     this.#emit(grant);
     if (isNew) this.publish("granted", request);
   }
@@ -121,12 +122,8 @@ export class Responder {
     this.#emit({ type: "refused", session, request, code, message });
   }
 
-  /**
-   * Refuses a request that is blocked by local or external holders, or whose claim is still pending.
-   *
-   * @param mayBeFree Whether every blocker may be gone by now, for example after a failover.
-   */
-  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT", { mayBeFree = false } = {}): void {
+  /** Refuses a request that is blocked by local or external holders, or whose claim is still pending. */
+  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): void {
     const blockedBy: Party[] = [];
     const named = new Set<LockRequest>();
     let isHeld = false;
@@ -162,11 +159,8 @@ export class Responder {
       blockedBy.unshift(...distinct(conflicting.length + blockedBy.length > 0 ? conflicting : sharing));
       blockedBy.splice(BLOCKED_BY_MAX);
     }
-    let fault = describeBlockers(blockedBy, session);
-    if (blockedBy.length === 0) {
-      if (waiter.state === "admitting") fault = "the store has not responded yet";
-      else if (mayBeFree) fault = TIMED_OUT;
-    }
+    const isPending = blockedBy.length === 0 && waiter.state === "admitting";
+    const fault = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
     this.#notGranted(waiter, { code, fault, blockedBy });
   }
 
@@ -272,7 +266,7 @@ type ReportedEntry = Pick<QueueEntry, "mode" | "token"> & { readonly resource: P
 
 /** The fields of a {@link LockRequest} that {@link partyOf} reports. */
 interface ReportedRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
-  readonly session: { readonly id: string } & Partial<Pick<SessionLocks, "client" | "daemon">>;
+  readonly session: { readonly id: string } & Partial<Pick<SessionLocks, "client">>;
   readonly wanted: Omit<Acquire, "session" | "request">;
   readonly places: readonly ReportedEntry[];
   readonly conversion?: Pick<Conversion, "mode"> | undefined;
@@ -307,7 +301,6 @@ export function partyOf(
     ...(expires === undefined ? {} : { expires }),
     ...(keptUntil === undefined ? {} : { keptUntil }),
     ...(conversion ? { convertingTo: conversion.mode } : {}),
-    ...(session.daemon === undefined ? {} : { daemon: session.daemon }),
     ...(path === undefined ? {} : { path }),
     ...(token > 0 && request.wanted.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
     ...(token === 0 && take !== undefined ? { take } : {}),

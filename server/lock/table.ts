@@ -233,6 +233,7 @@ export class LockTable {
     const { places, sinceMs, ttlMs, run } = saved;
     const fraction = (++this.#arrivals % TIE_BREAKERS) / TIE_BREAKERS;
     const arrival = Math.floor(saved.arrival) - saved.generations * GENERATION_OFFSET + fraction;
+    this.#arrivals = Math.max(this.#arrivals, Math.ceil(arrival));
     const request = new LockRequest(session, wanted, arrival, now);
     // On NFS a worker has already copied the record, which must be removed before the request is granted.
     request.isSaved = true;

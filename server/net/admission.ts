@@ -90,6 +90,11 @@ export class Admission {
     this.#idle.add(connection);
   }
 
+  /** Closes all idle connections. */
+  evictIdle(): void {
+    for (const connection of this.#idle) connection.destroy();
+  }
+
   /** Forgets a connection. Idempotent. */
   remove(connection: Evictable): void {
     this.deactivate(connection);

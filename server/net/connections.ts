@@ -13,6 +13,7 @@ import type { Clock } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import type { Limits } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
+import type { OutputGate } from "../runtime/output_gate.ts";
 import type { Scheduler } from "../runtime/scheduler.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
 import { Admission, type Evictable } from "./admission.ts";
@@ -23,6 +24,8 @@ export interface Connection extends Evictable {
   readonly liveness: Liveness;
   /** Starts writing the frames that were buffered during the batch. */
   flush(): void;
+  /** Drops held output, reports the error at once, and closes. Absent for in-process connections. */
+  abort?(fault: Fault): void;
 }
 
 export interface ConnectionsOptions {
@@ -36,6 +39,8 @@ export interface ConnectionsOptions {
   readonly afterBatch: () => void;
   /** Writes pending changes to the journal. Must be called before a client can learn of them. */
   readonly commit: () => void;
+  /** In a cluster, the gate that all output must pass. */
+  readonly outputGate?: OutputGate | undefined;
   /** Called when a batch throws, after which no state can be trusted. */
   readonly onBroken: (error: unknown) => void;
 }
@@ -51,6 +56,7 @@ export class Connections {
   readonly clock: Clock;
   readonly scheduler: Scheduler;
   readonly admission: Admission;
+  readonly outputGate: OutputGate | undefined;
   /** Counters for metrics. */
   readonly counts = { taken: 0, refused: 0, slowReaders: 0, longFrames: 0, failedAccepts: 0 };
   readonly #options: ConnectionsOptions;
@@ -70,6 +76,7 @@ export class Connections {
     this.log = options.log;
     this.clock = options.clock;
     this.scheduler = options.scheduler;
+    this.outputGate = options.outputGate;
     this.admission = new Admission(options.limits, options.log);
     this.#monitor = new LivenessMonitor(options.timers, options.limits.helloTimeoutMs);
   }
@@ -131,6 +138,11 @@ export class Connections {
     this.#shutdown ??= deferred();
     if (this.#states.size === 0) this.#shutdown.resolve();
     return this.#shutdown.promise;
+  }
+
+  /** Fails all connections, because the daemon is no longer active. */
+  abortAll(fault: Fault): void {
+    for (const connection of this.#states.keys()) connection.abort?.(fault);
   }
 
   destroyAll(): void {

@@ -10,11 +10,21 @@
  * - closing: the outbox is still being sent, within a time limit. Input is discarded.
  * - closed: the socket is released. `destroy` jumps here from any state.
  *
+ * In a cluster, frames pass the {@link OutputGate} before they enter the outbox, and so does the close.
+ *
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Fault } from "../../client/protocol/codes.ts";
-import { type Channel, CLOSE, type CloseCode, type ProtocolHandler } from "../api/protocol_handler.ts";
+import {
+  type Channel,
+  CLOSE,
+  type CloseCode,
+  type Delivery,
+  type ProtocolHandler,
+} from "../api/protocol_handler.ts";
+import { type OutputGate, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
+import type { Forwarding } from "../session/session.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
 import { CLOSE_TIMEOUT_MS, isDisconnect, LINGER_MS } from "./socket.ts";
@@ -31,21 +41,41 @@ export abstract class FramedConnection implements Connection, Channel {
   abstract readonly handler: ProtocolHandler;
   abstract readonly transport: "tcp" | "websocket";
   readonly liveness = new Liveness(this);
-  /** The size of the outbox, counting one byte per character. */
-  unsentBytes = 0;
   /** Set by {@link read} on invalid input. It is reported after the frames that preceded it. */
   protected inputFault: (Fault & { readonly close: CloseCode }) | undefined;
   #state: "open" | "rejecting" | "closing" | "closed" = "open";
   #closeCode: CloseCode = CLOSE.normal;
   #outbox: string[] = [];
-  /** The part of `unsentBytes` that is left over from earlier batches. */
+  /** The size of the outbox, counting one byte per character. */
+  #outboxBytes = 0;
+  /** Undefined outside a cluster, and after {@link abort}. */
+  #gate: OutputGate | undefined;
+  /** The size of the frames at the gate. */
+  #heldBytes = 0;
+  /** Set while the read loop or the close sequence waits for the gate. */
+  #released: PromiseWithResolvers<void> | undefined;
+  /** The part of the outbox that is left over from earlier batches. */
   #overdueBytes = 0;
   #sending: Promise<void> | undefined;
   #rejection: Promise<void> | undefined;
   #closeTimer: ReturnType<typeof setTimeout> | undefined;
   readonly #destroyed = new AbortController();
 
-  constructor(readonly peer: string, protected readonly connections: Connections) {}
+  constructor(
+    readonly peer: string,
+    readonly forwarding: Forwarding | undefined,
+    protected readonly connections: Connections,
+  ) {
+    this.#gate = connections.outputGate;
+  }
+
+  get isGated(): boolean {
+    return this.#gate !== undefined;
+  }
+
+  get unsentBytes(): number {
+    return this.#outboxBytes + this.#heldBytes;
+  }
 
   /** Resolves to the next frames, possibly none, or to undefined at the end of the input. */
   protected abstract read(): Promise<readonly string[] | undefined>;
@@ -66,8 +96,6 @@ export abstract class FramedConnection implements Connection, Channel {
     connections.batch(() => connections.add(this));
     try {
       await this.#readLoop();
-      // A half-closed TCP peer can still read responses.
-      if (this.transport === "tcp") await this.handler.pendingResponses?.();
       await this.#rejection;
     } catch (error) {
       this.#logUnexpected(error);
@@ -86,11 +114,65 @@ export abstract class FramedConnection implements Connection, Channel {
     await this.connections.schedule(work);
   }
 
-  send(frame: string): void {
+  send(frame: string, delivery?: Delivery): void {
     if (!this.isOpen) return;
-    if (this.unsentBytes === this.#overdueBytes) this.connections.requestFlush(this);
+    if (this.#gate) return this.#hold(this.#gate, frame, delivery);
+    this.#enqueue(frame);
+    delivery?.onSent?.();
+  }
+
+  #enqueue(frame: string): void {
+    if (this.#outboxBytes === this.#overdueBytes) this.connections.requestFlush(this);
     this.#outbox.push(frame);
-    this.unsentBytes += frame.length;
+    this.#outboxBytes += frame.length;
+  }
+
+  #hold(gate: OutputGate, frame: string, delivery: Delivery | undefined): void {
+    this.#heldBytes += frame.length;
+    const finish = (text: string) => {
+      this.#heldBytes -= frame.length;
+      this.#enqueue(text);
+      this.#wakeFromGate();
+    };
+    gate.hold({
+      dueMs: delivery?.dueMs ?? Infinity,
+      isPong: delivery?.isPong,
+      deliver: () => {
+        if (!this.#gate) return;
+        finish(frame);
+        delivery?.onSent?.();
+      },
+      giveUp: (fault) => {
+        if (!this.#gate) return;
+        // Once the term is over, the client resends its requests to the next active daemon.
+        const replacement = gate.isClosed ? undefined : delivery?.replace?.(fault);
+        if (replacement === undefined) this.abort(fault);
+        else finish(replacement);
+      },
+    });
+  }
+
+  abort(fault: Fault): void {
+    if (!this.#gate) return;
+    this.#leaveGate();
+    if (this.isOpen) this.handler.fail(fault, CLOSE.policy);
+  }
+
+  /** Drops the frames at the gate. */
+  #leaveGate(): void {
+    this.#gate = undefined;
+    this.#heldBytes = 0;
+    this.#wakeFromGate();
+  }
+
+  #wakeFromGate(): void {
+    this.#released?.resolve();
+    this.#released = undefined;
+  }
+
+  /** Resolves when the next frame leaves the gate. */
+  #nextRelease(): Promise<void> {
+    return (this.#released ??= Promise.withResolvers<void>()).promise;
   }
 
   close(code: CloseCode): void {
@@ -117,7 +199,7 @@ export abstract class FramedConnection implements Connection, Channel {
       connections.log.warn("connection.dropped", { reason: "slow reader", peer: this.peer });
       return this.destroy();
     }
-    this.#overdueBytes = this.unsentBytes;
+    this.#overdueBytes = this.#outboxBytes;
     this.#sending ??= this.#writeLoop();
   }
 
@@ -125,6 +207,7 @@ export abstract class FramedConnection implements Connection, Channel {
     if (this.#state === "closed") return;
     this.#state = "closed";
     this.#outbox = [];
+    this.#leaveGate();
     clearTimeout(this.#closeTimer);
     // An explicit reason avoids the cost of creating a DOMException.
     this.#destroyed.abort("closed");
@@ -144,6 +227,7 @@ export abstract class FramedConnection implements Connection, Channel {
         const queued = this.connections.schedule(() => next = this.#dispatch(frames!, next));
         if (queued) await queued;
         if (this.#isOutboxFull) await this.#sending;
+        if (this.#isOutboxFull && this.#heldBytes > 0) await this.#nextRelease();
         // While a resume is pending we keep reading, so that a disconnect is noticed.
         const { backlog, isHandshakeDone } = this.handler;
         if (backlog && (isHandshakeDone || next < frames.length)) await backlog;
@@ -156,6 +240,7 @@ export abstract class FramedConnection implements Connection, Channel {
   #dispatch(frames: readonly string[], first: number): number {
     const { connections, handler, inputFault } = this;
     let next = first;
+    if (this.#gate?.isClosed && frames.length > 0) this.abort(this.#gate.fault);
     while (next < frames.length && this.isOpen && !this.#isOutboxFull && !handler.backlog) {
       if (next > first && next % FRAMES_PER_BUDGET_CHECK === 0 && !connections.scheduler.hasTime) break;
       handler.receive(frames[next++]!);
@@ -176,17 +261,23 @@ export abstract class FramedConnection implements Connection, Channel {
     // Let the other connections that are ready run first, so that one commit covers them all.
     await undefined;
     try {
-      while (this.#outbox.length > 0) {
+      while (this.#outbox.length > 0 || (this.#state === "closing" && this.#heldBytes > 0)) {
+        if (this.#outbox.length === 0) {
+          await this.#nextRelease();
+          continue;
+        }
         this.connections.commit();
         const frames = this.#outbox;
         this.#outbox = [];
-        this.unsentBytes = this.#overdueBytes = 0;
+        this.#outboxBytes = this.#overdueBytes = 0;
         this.liveness.hasWritten = true;
         await this.write(frames);
       }
       if (this.#state !== "closing") return this.#sending = undefined;
       // The end of the session must reach the journal even if there was no frame to send.
       this.connections.commit();
+      if (this.#gate) await this.#gate.confirmed(WAIT_SLACK_MS);
+      if (this.#destroyed.signal.aborted) return;
       this.#destroyIn(LINGER_MS);
       await this.closeWrite(this.#closeCode);
     } catch (error) {

@@ -24,9 +24,10 @@ import {
   type RequestHandler,
 } from "../api/rest/request.ts";
 import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
+import type { OutputGate } from "../runtime/output_gate.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
 import type { Connections } from "./connections.ts";
-import { BACKLOG, type Listener } from "./listener.ts";
+import { BACKLOG } from "./listener.ts";
 import { Relay } from "./relay.ts";
 import { CLOSE_TIMEOUT_MS, LINGER_MS, type Socket } from "./socket.ts";
 import { upgrade } from "./websocket.ts";
@@ -43,33 +44,33 @@ const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "legacy"> = new Map([
 /** Health checks and requests about held locks, which are served even at the connection limit [H-23]. */
 const EXEMPT_PATHS = /^\/(?:livez$|readyz$|metrics$|releaselock$|releaseLock\/|v1\/locks\/)/;
 
+/** What each daemon of a cluster reports about itself. */
+export const LOCAL_PATHS = /^\/(?:livez|readyz|metrics)$/;
+
 export interface HttpServerOptions {
-  readonly listener: Listener;
   readonly connections: Connections;
   readonly protocols: Protocols;
   readonly gate: Gate;
   readonly pages: OriginGuard;
   /** Handles every request that is not a WebSocket upgrade. Never rejects. */
   readonly answer: RequestHandler;
-  /** Named in the error for TCP clients that connect to the HTTP port. */
-  readonly tcpPort: number | undefined;
+  /** Returns the port to name in the error for TCP clients that connect to the HTTP port. */
+  readonly tcpPort: () => number | undefined;
 }
 
 export class HttpServer {
   readonly #options: HttpServerOptions;
   #inner: Deno.HttpServer<Deno.NetAddr> | undefined;
-  readonly #accepting: Promise<void>;
+  #isStopped = false;
   readonly #relays = new Set<Relay>();
   readonly #relayBySourcePort = new Map<number, Relay>();
   /** The completion of the latest response on each relay. */
   readonly #responses = new Map<Relay, Promise<void>>();
 
-  /** Starts serving. Throws if the inner listener cannot be opened. */
+  /** Throws if the inner listener cannot be opened. */
   constructor(options: HttpServerOptions) {
     this.#options = options;
-    const { listener, connections } = options;
     this.#inner = this.#startInner();
-    this.#accepting = listener.serve(connections, (socket) => this.#relay(socket));
   }
 
   /** Returns the port of the inner listener, restarting the listener if it has failed. */
@@ -82,11 +83,11 @@ export class HttpServer {
     await Promise.all(this.#responses.values());
   }
 
-  /** Closes the port and all its connections. */
+  /** Closes all connections. */
   async stop(): Promise<void> {
-    this.#options.listener.close();
+    this.#isStopped = true;
     await Promise.all([...this.#relays].map((relay) => relay.finish(LINGER_MS)));
-    await Promise.all([this.#accepting, this.#inner?.shutdown()]);
+    await this.#inner?.shutdown();
   }
 
   #startInner(): Deno.HttpServer<Deno.NetAddr> {
@@ -110,7 +111,9 @@ export class HttpServer {
     return server;
   }
 
-  async #relay(client: Socket): Promise<void> {
+  /** Serves a client until its connection is closed. Never rejects. */
+  async serve(client: Socket): Promise<void> {
+    if (this.#isStopped) return client.close();
     const { connections } = this.#options;
     const relay = new Relay(client, connections);
     this.#relays.add(relay);
@@ -138,7 +141,8 @@ export class HttpServer {
 
   /** Returns the response for a client that does not speak HTTP/1. */
   #wrongPort(first: Uint8Array, { peer }: Relay): Uint8Array | undefined {
-    const { connections, tcpPort } = this.#options;
+    const { connections } = this.#options;
+    const tcpPort = this.#options.tcpPort();
     const speaks = detectProtocol(first);
     if (speaks === undefined || speaks === "HTTP") return undefined;
     connections.log.warn("http.wrong_port", { peer, speaks });
@@ -158,6 +162,7 @@ export class HttpServer {
     const payload = await readBody(incoming, connections.limits);
     if (payload instanceof Uint8Array) relay.consumed(payload.length);
     const request = new HttpRequest(incoming, relay.peer, payload);
+    request.forwarding = relay.forwarding;
     const isUpgrade = request.headers.get("upgrade")?.toLowerCase() === "websocket";
     const result = this.#screen(request) ??
       (isUpgrade ? this.#upgrade(incoming, request, relay) : await this.#execute(request, relay));
@@ -174,7 +179,9 @@ export class HttpServer {
     // section 11.2), so such a request is its last.
     const coding = request.headers.get("transfer-encoding") ?? "chunked";
     const hasOffer = request.headers.has("upgrade") || request.headers.has(HIDDEN_UPGRADE);
-    const isLast = relay.hasSentLastResponse = hasOffer || coding !== "chunked";
+    // A standby must get a new connection in order to forward the next request.
+    const isLast = relay.hasSentLastResponse = hasOffer || coding !== "chunked" ||
+      !!connections.outputGate?.isClosed;
     const extra = { ...pages.corsHeaders(request.headers), ...isLast && { connection: "close" } };
     if (body instanceof ResponseStream) this.#stream(body, relay);
     else this.#awaitNextRequest(relay);
@@ -205,10 +212,14 @@ export class HttpServer {
     relay.setTimeout(Infinity);
     relay.onHangUp = () => request.abort();
     if (relay.hasHungUp) request.abort();
-    const answer = await new Promise<HttpResponse>((resolve) => {
+    let answer = await new Promise<HttpResponse>((resolve) => {
       // Bound to the async context, so that queued work stays in the trace of its request.
       void connections.scheduler.run(AsyncLocalStorage.bind(() => resolve(this.#route(request, relay))));
     });
+    const { outputGate } = connections;
+    if (outputGate && !LOCAL_PATHS.test(request.path)) {
+      answer = await this.#confirm(outputGate, request, answer);
+    }
     relay.onHangUp = undefined;
     if (relay.hasHungUp) {
       // A half-closed client can still read, and must not see a grant that is being rolled back.
@@ -219,9 +230,24 @@ export class HttpServer {
     return answer;
   }
 
+  /** Holds a response until etcd has confirmed it, or replaces it by "unavailable". */
+  async #confirm(gate: OutputGate, request: HttpRequest, answer: HttpResponse): Promise<HttpResponse> {
+    const { clock } = this.#options.connections;
+    const sinceMs = clock.now();
+    const { body } = answer;
+    if (body instanceof ResponseStream) body.confirm = async () => !await gate.confirmed(Infinity);
+    const fault = await gate.confirmed(request.confirmWithinMs);
+    if (!fault) return answer.delayed?.(clock.now() - sinceMs) ?? answer;
+    if (body instanceof ResponseStream) body.abort();
+    request.onReplaced?.();
+    request.onUndelivered = undefined;
+    return problemResponse(fault);
+  }
+
   #route(request: HttpRequest, relay: Relay): HttpResponse | Promise<HttpResponse> {
-    const { connections: { admission }, answer } = this.#options;
+    const { connections: { admission, outputGate }, answer } = this.#options;
     const { method, path } = request;
+    if (outputGate?.isClosed && !LOCAL_PATHS.test(path)) return problemResponse(outputGate.fault);
     if (WEBSOCKET_PATHS.has(path)) {
       const error = { code: "BAD_REQUEST", message: `${path} requires a WebSocket client.` } as const;
       return problemResponse(error, { status: 426, headers: { upgrade: "websocket" } });

@@ -1,5 +1,5 @@
 /**
- * A listening port, with optional TLS. The TCP port and the HTTP port each have one.
+ * A listening port, with optional TLS.
  *
  * @module
  */
@@ -19,24 +19,27 @@ export const BACKLOG = 65_535;
 const TLS_REQUIRED = {
   tcp: "This TCP port requires TLS. Connect with distrilocks://.",
   http: "This HTTP port requires TLS. Connect with https:// or wss://.",
+  peer: "This port is only for the other servers of the cluster.",
 };
+
+type ListenerKind = keyof typeof TLS_REQUIRED;
 
 export class Listener {
   readonly addr: Deno.NetAddr;
   /** The certificate for new connections; undefined without TLS. Open connections keep theirs. */
   tls: SecureContext | undefined;
-  readonly #kind: "tcp" | "http";
+  readonly #kind: ListenerKind;
   readonly #listener: Deno.TcpListener;
   #isOpen = true;
 
   /** Binds the port. Throws AddrInUse, AddrNotAvailable or NotCapable. */
-  constructor(kind: "tcp" | "http", { host, port }: { host: string; port: number }, tls?: SecureContext) {
+  constructor(kind: ListenerKind, { host, port }: { host: string; port: number }, tls?: SecureContext) {
     this.#kind = kind;
     this.tls = tls;
     try {
       this.#listener = Deno.listen({ hostname: host, port, tcpBacklog: BACKLOG });
     } catch (error) {
-      throw listenError(error, host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
+      throw listenError(error, kind, host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
     }
     this.addr = this.#listener.addr;
   }
@@ -57,7 +60,7 @@ export class Listener {
       } catch (error) {
         if (isDisconnect(error)) continue;
         connections.counts.failedAccepts++;
-        connections.log.warn(`${this.#kind}.accept_failed`, { error });
+        connections.log.warn(`${this.#protocol}.accept_failed`, { error });
         await new Promise((resolve) => setTimeout(resolve, ACCEPT_BACKOFF_MS));
       }
     }
@@ -70,21 +73,27 @@ export class Listener {
     this.#isOpen = false;
   }
 
+  /** The first part of the names of log events. */
+  get #protocol(): "tcp" | "http" {
+    return this.#kind === "http" ? "http" : "tcp";
+  }
+
   #prepare(socket: Deno.TcpConn, { log }: Connections): Socket {
     socket.setNoDelay(true);
     socket.setKeepAlive(true);
     if (!this.tls) return socket;
     return new TlsSocket(socket, this.tls, (first) => {
-      log.warn(`${this.#kind}.wrong_port`, { peer: socket.remoteAddr.hostname, speaks: "no TLS" });
+      log.warn(`${this.#protocol}.wrong_port`, { peer: socket.remoteAddr.hostname, speaks: "no TLS" });
       return wrongPortResponse(first, TLS_REQUIRED[this.#kind]);
     });
   }
 }
 
-function listenError(error: unknown, address: string): unknown {
+function listenError(error: unknown, kind: ListenerKind, address: string): unknown {
   if (!(error instanceof Error) || error instanceof Deno.errors.NotCapable) return error;
   const isInUse = error instanceof Deno.errors.AddrInUse;
   const reason = isInUse ? "the address is already in use, possibly by another daemon" : error.message;
-  const message = `Cannot listen on ${address}: ${reason}. Choose another with --address or --http-address.`;
+  const flags = kind === "peer" ? "--peer-address" : "--address or --http-address";
+  const message = `Cannot listen on ${address}: ${reason}. Choose another with ${flags}.`;
   return new Deno.errors[isInUse ? "AddrInUse" : "AddrNotAvailable"](message, { cause: error });
 }

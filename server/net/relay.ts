@@ -5,6 +5,7 @@
  *
  * @module
  */
+import type { Forwarding } from "../session/session.ts";
 import type { Evictable } from "./admission.ts";
 import type { Connections } from "./connections.ts";
 import { isDisconnect, LINGER_MS, READ_BYTES, type Socket, writeAll } from "./socket.ts";
@@ -15,6 +16,7 @@ const PIPELINE_PAUSE_MS = 1_000;
 
 export class Relay implements Evictable {
   readonly peer: string;
+  readonly forwarding: Forwarding | undefined;
   /** Whether either side has ended the connection, so that no new response can reach the client. */
   hasHungUp = false;
   /** Called when {@link hasHungUp} becomes true. */
@@ -37,6 +39,7 @@ export class Relay implements Evictable {
 
   constructor(client: Socket, connections: Connections) {
     this.peer = client.remoteAddr.hostname;
+    this.forwarding = client.forwarding;
     this.#client = client;
     this.#connections = connections;
   }

@@ -3,10 +3,14 @@
  *
  * @module
  */
+import type { Forwarding } from "../session/session.ts";
+import type { Admission } from "./admission.ts";
 
 /** A connected byte stream. `Deno.TcpConn` is one. */
 export interface Socket {
   readonly remoteAddr: Deno.NetAddr;
+  /** Set if a standby forwards the stream. `remoteAddr` is then the real client's address. */
+  readonly forwarding?: Forwarding;
   read(buffer: Uint8Array): Promise<number | null>;
   write(bytes: Uint8Array): Promise<number>;
   closeWrite(): Promise<void>;
@@ -28,6 +32,72 @@ export const CLOSE_TIMEOUT_MS = 5_000;
 
 export async function writeAll(socket: Socket, bytes: Uint8Array): Promise<void> {
   for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
+}
+
+/** Closes a socket that may already be closed. */
+export function closeQuietly(socket: Socket): void {
+  try {
+    socket.close();
+  } catch (error) {
+    if (!(error instanceof Deno.errors.BadResource)) throw error;
+  }
+}
+
+/** Runs `work` on a socket that nothing else owns yet. Meanwhile it can be evicted, and it times out. */
+export async function whileIdle<T>(
+  socket: Socket,
+  admission: Admission,
+  timeoutMs: number,
+  work: () => Promise<T>,
+): Promise<T> {
+  const idle = {
+    peer: socket.remoteAddr.hostname,
+    destroy() {
+      admission.remove(idle);
+      closeQuietly(socket);
+    },
+  };
+  admission.add(idle);
+  const timer = setTimeout(idle.destroy, timeoutMs);
+  try {
+    return await work();
+  } finally {
+    clearTimeout(timer);
+    admission.remove(idle);
+  }
+}
+
+/** A socket whose first bytes have already been read, and are read again. */
+export class PrefixedSocket implements Socket {
+  readonly remoteAddr: Deno.NetAddr;
+  readonly #socket: Socket;
+  #prefix: Uint8Array;
+
+  constructor(prefix: Uint8Array, socket: Socket) {
+    this.remoteAddr = socket.remoteAddr;
+    this.#prefix = prefix;
+    this.#socket = socket;
+  }
+
+  read(buffer: Uint8Array): Promise<number | null> {
+    const count = Math.min(this.#prefix.length, buffer.length);
+    if (count === 0) return this.#socket.read(buffer);
+    buffer.set(this.#prefix.subarray(0, count));
+    this.#prefix = this.#prefix.subarray(count);
+    return Promise.resolve(count);
+  }
+
+  write(bytes: Uint8Array): Promise<number> {
+    return this.#socket.write(bytes);
+  }
+
+  closeWrite(): Promise<void> {
+    return this.#socket.closeWrite();
+  }
+
+  close(): void {
+    closeQuietly(this.#socket);
+  }
 }
 
 /** Whether an error is an ordinary disconnect, caused by the peer, the network or our own `close`. */

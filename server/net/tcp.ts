@@ -36,7 +36,7 @@ export class TcpConnection extends FramedConnection {
   #prefix: number[] | undefined = [];
 
   constructor(socket: Socket, options: TcpOptions) {
-    super(socket.remoteAddr.hostname, options.connections);
+    super(socket.remoteAddr.hostname, socket.forwarding, options.connections);
     this.#socket = socket;
     this.#options = options;
     this.#decoder = new LineFrames(options.connections.limits.frameBytesMax);

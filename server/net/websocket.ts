@@ -61,7 +61,7 @@ class WebSocketConnection extends FramedConnection {
   #deliveredMs: number;
 
   constructor(socket: WebSocket, { connections, relay, createHandler, acceptsGob }: WebSocketOptions) {
-    super(relay.peer, connections);
+    super(relay.peer, relay.forwarding, connections);
     this.#socket = socket;
     this.#relay = relay;
     this.#acceptsGob = acceptsGob;

@@ -30,6 +30,10 @@ export interface MetricSources {
       Record<"taken" | "refused" | "slowReaders" | "longFrames" | "failedAccepts", number>
     >;
   };
+  /** Returns the number of connections that a standby forwards. */
+  readonly forwardedCount: () => number;
+  /** Returns false on a standby. */
+  readonly isActive: () => boolean;
   /** The jobs that the scraper may read. */
   readonly jobs: readonly Job[];
   readonly jobRuns: Readonly<Record<string, number>>;
@@ -125,6 +129,16 @@ export const METRICS: readonly Metric[] = [
     "store_available",
     "1 if the store is available.",
     ({ sessions: { store } }) => Number(store.available),
+  ),
+  gauge(
+    "active",
+    "0 on a cluster's standby, whose lock metrics are then empty. Otherwise 1.",
+    ({ isActive }) => Number(isActive()),
+  ),
+  gauge(
+    "forwarded_connections",
+    "Connections that a standby forwards to the active server.",
+    ({ forwardedCount }) => forwardedCount(),
   ),
   gauge("connections", "Open connections, including closing ones.", ({ connections }) => connections.size),
   counters(

@@ -28,12 +28,6 @@ export interface Task extends Timed {
 /** A heap of entries, ordered by their deadlines. */
 export class Heap<T extends Timed> {
   readonly #heap: T[] = [];
-  readonly #onSooner: (() => void) | undefined;
-
-  /** `onSooner` is called when an added entry is due before all others. */
-  constructor(onSooner?: () => void) {
-    this.#onSooner = onSooner;
-  }
 
   /** The number of entries. */
   get size(): number {
@@ -51,7 +45,6 @@ export class Heap<T extends Timed> {
     assert(Number.isFinite(entry.dueMs), "a deadline is finite");
     this.#heap.push(entry);
     this.#siftUp(this.#heap.length - 1, entry);
-    if (this.#heap[0] === entry) this.#onSooner?.();
   }
 
   /** Removes an entry. Does nothing if the entry is not in any heap. */

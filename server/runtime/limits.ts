@@ -49,7 +49,7 @@ export const LIMIT_RULES = {
     10_000,
     2_000,
     HEARTBEAT_MS_MAX,
-    "How long locks stay valid after the server loses contact with etcd",
+    "How long locks without a grace period stay valid after the server loses contact with etcd",
   ],
 } satisfies Record<string, LimitRule>;
 
@@ -85,7 +85,7 @@ const FIXED_LIMITS = {
   eventReplayMax: 256,
   /** How long a disconnected event stream can be resumed [H-16]. */
   eventReplayMs: 10_000,
-  /** Timeout of one etcd call, after which another member is tried. */
+  /** Timeout of an etcd call, and how long a silent active daemon is given before a standby takes over. */
   etcdCallMs: 2_000,
 };
 
@@ -167,10 +167,10 @@ export function spareConnections(limit: number): number {
 }
 
 /**
- * Heap budget per name held or waited for. A request with maximum-size metadata takes 6,000 bytes (9,000 on
- * etcd). The remainder is headroom for the rest of the daemon.
+ * Heap budget per name held or waited for. A request with maximum-size metadata takes 6,000 bytes. The
+ * remainder is headroom for the rest of the daemon.
  */
-export const LOCK_BYTES = { directory: 8_192, etcd: 16_384 };
+export const LOCK_BYTES = 8_192;
 /** The part of V8's heap limit that is reserved for the young generation. */
 const YOUNG_BYTES = 96 * 2 ** 20;
 /** The largest fraction of memory that the heap may use. Connection buffers need the rest. */
@@ -189,18 +189,17 @@ const LIVE_PART = 1 / 8;
  * import { equal } from "node:assert/strict";
  *
  * const MB = 2 ** 20;
- * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: Infinity }, "directory"), 524_288);
- * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 1_024 * MB }, "directory"), 16_384);
- * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 5_000 * MB }, "directory"), 80_000);
- * equal(planLocks({ heapBytes: 536 * MB, memoryBytes: 1_024 * MB }, "directory"), 56_320);
+ * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: Infinity }), 524_288);
+ * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 1_024 * MB }), 16_384);
+ * equal(planLocks({ heapBytes: 4_192 * MB, memoryBytes: 5_000 * MB }), 80_000);
+ * equal(planLocks({ heapBytes: 536 * MB, memoryBytes: 1_024 * MB }), 56_320);
  * ```
  */
 export function planLocks(
   { heapBytes, memoryBytes }: { readonly heapBytes: number; readonly memoryBytes: number },
-  store: keyof typeof LOCK_BYTES,
 ): number {
   const bytes = heapBytes > memoryBytes * HEAP_PART_MAX ? memoryBytes * LIVE_PART : heapBytes - YOUNG_BYTES;
-  return Math.max(1, Math.floor(bytes / LOCK_BYTES[store]));
+  return Math.max(1, Math.floor(bytes / LOCK_BYTES));
 }
 
 /**

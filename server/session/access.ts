@@ -62,6 +62,11 @@ export const OPEN_ACCESS: Access = Object.freeze({
   allowsUnderPrefix: () => true,
 });
 
+/** Identifies the owner of a restored session, which may do nothing until its client has authenticated. */
+export function accessOfRestored(subject: string, account: string): Access {
+  return { subject, account, ended: undefined, allows: () => false, allowsUnderPrefix: () => false };
+}
+
 /** Admits all clients, and ignores access keys. */
 export const OPEN_GATE: Gate = Object.freeze({
   allowsAnonymous: true,

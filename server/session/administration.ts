@@ -5,12 +5,11 @@
  *
  * @module
  */
-import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile, DaemonStatus, SessionState } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { type Access, checkPermission, type Denial, WHOLE_DAEMON } from "./access.ts";
-import type { Session } from "./session.ts";
+import type { Forwarding, Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
 export interface AdministrationOptions {
@@ -19,8 +18,9 @@ export interface AdministrationOptions {
   /** The part of the status that never changes while the daemon runs. */
   readonly daemon: Pick<DaemonStatus, "version" | "server" | "store" | "directory" | "limits">;
   readonly connectionCount: () => number;
-  /** Schedules a drain unless one is in progress. Returns the milliseconds left until the drain deadline. */
-  readonly drain: () => number;
+  /** Schedules a drain of this daemon, unless one is in progress. */
+  readonly drain: () => void;
+  readonly drainTimeoutMs: number;
 }
 
 export interface SessionPage {
@@ -35,6 +35,8 @@ export interface AdminCaller {
   /** The caller's session id, if it has a session. */
   readonly id?: string;
   readonly client?: ClientProfile | undefined;
+  /** Set if the caller is connected to a standby. */
+  readonly forwarding?: Forwarding | undefined;
 }
 
 /** The operation's name, for error messages and the audit log. */
@@ -86,11 +88,11 @@ export class Administrator {
 
   /**
    * Terminates a session, if it exists. The client receives the reason immediately, or when it tries to
-   * resume. If a promise is returned, it resolves once the locks are free.
+   * resume.
    */
   kick(
     { session: id, reason }: { readonly session: string; readonly reason: string },
-  ): Promise<Fault | undefined> | void {
+  ): void {
     const { sessions } = this.#options;
     const session = sessions.find(id);
     if (!session) return;
@@ -100,7 +102,7 @@ export class Administrator {
       kickedClient: session.client,
       reason,
     });
-    return sessions.terminate(session, `kicked: ${reason}`);
+    sessions.terminate(session, `kicked: ${reason}`);
   }
 
   status(): DaemonStatus {
@@ -110,7 +112,7 @@ export class Administrator {
       ...daemon,
       uptime: Math.round(clock.now() - this.#startMs),
       guarantee: store.guarantee,
-      draining: sessions.draining,
+      draining: sessions.drainsInMsFor(this.#caller) !== undefined,
       counts: {
         connections: connectionCount(),
         sessions: sessions.size,
@@ -121,11 +123,14 @@ export class Administrator {
     };
   }
 
-  /** Starts a drain. Returns the milliseconds left until the drain deadline. */
+  /** Drains the daemon that the caller is connected to. Returns the milliseconds left until the deadline. */
   drain(): number {
-    const { sessions, drain } = this.#options;
+    const { sessions, drain, drainTimeoutMs } = this.#options;
     sessions.audit("daemon.drain", this.#auditFields());
-    return drain();
+    const { forwarding } = this.#caller;
+    if (forwarding) forwarding.standby.requestDrain();
+    else drain();
+    return sessions.drainsInMsFor(this.#caller) ?? drainTimeoutMs;
   }
 
   #auditFields(): LogFields {

@@ -17,7 +17,7 @@ import { Quotas } from "../runtime/quotas.ts";
 import { deferred, getOrCreate } from "../runtime/portable.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
-import type { Acquire, Convert, Effect, SessionId, Store } from "../store/store.ts";
+import type { Acquire, Convert, Effect, RestoredSession, SessionId, Store } from "../store/store.ts";
 import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
@@ -45,7 +45,7 @@ export interface SessionHost {
   checkMinimumHold(atLeastMs: number, access: Access): Fault<"LIMIT"> | undefined;
   mayWait(session: Session): boolean;
   detach(session: Session, listener: SessionListener): void;
-  end(session: Session): Promise<Fault | undefined> | void;
+  end(session: Session): void;
 }
 
 /** Verbs for error messages, where the operation's name does not read well after "Cannot". */
@@ -61,10 +61,12 @@ export interface LockTerms {
 export type SessionStage = "open" | "detached" | "ended";
 
 /** The fields that are set when a session is created. */
-type SessionInit = Pick<
-  Session,
-  "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
->;
+type SessionInit =
+  & Pick<
+    Session,
+    "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
+  >
+  & { readonly lastReleaseAll?: number };
 
 /**
  * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see
@@ -110,7 +112,8 @@ export class Session implements Timed {
   heapIndex = -1;
   /** The request id of the last successful resume, or 0. */
   lastAttempt: number;
-  #lastReleaseAll = 0;
+  /** The request id of the last `releaseAll`, or 0. */
+  lastReleaseAll: number;
   /** The request being executed, until its response. Most never need to enter {@link pendingResponses}. */
   #unanswered: number | undefined;
   readonly #sessions: SessionHost;
@@ -122,6 +125,7 @@ export class Session implements Timed {
     this.secret = known.secret;
     this.sinceMs = known.sinceMs;
     this.lastAttempt = known.lastAttempt;
+    this.lastReleaseAll = known.lastReleaseAll ?? 0;
     this.access = known.access;
     this.account = known.access.account;
     this.listener = known.listener;
@@ -146,9 +150,20 @@ export class Session implements Timed {
     sessions.endCommand();
   }
 
+  /** Releases a lock whose grant will never reach the client. Produces no response. */
+  withdraw(lock: number): void {
+    this.#cancel(INTERNAL_REQUEST_ID, lock, this.#sessions.beginCommand());
+    this.#sessions.endCommand();
+  }
+
   /** Refusing the retry of an active acquire would leave a lock that the client is unaware of [P-25]. */
   #isRetry(id: number): boolean {
     return this.#sessions.store.hasRequest(this.id, id) && !this.#sessions.kept.has(this.id, id);
+  }
+
+  /** Set while a standby forwards the client's connection. */
+  get forwarding(): Forwarding | undefined {
+    return this.listener?.forwarding;
   }
 
   /** Records the response to a request. */
@@ -300,11 +315,12 @@ export class Session implements Timed {
     const releasing = this.releasing ??= new ReleaseAllBarrier();
     // A retry releases nothing. The client may have received the first response, and may rely on locks that
     // were granted since.
-    if (request <= this.#lastReleaseAll) {
+    if (request <= this.lastReleaseAll) {
       releasing.add(request, { isCopy: true });
       return store.releaseAll(this.id, request, now, { isRetained: () => true });
     }
-    this.#lastReleaseAll = request;
+    this.lastReleaseAll = request;
+    store.updateSession(this.id, this);
     // Cancel conversions newest first, so that cancelling one cannot grant another.
     const converts = (lock: number) => store.conversionsOf(this.id, lock)[0] ?? 0;
     const locks = [...this.terms.keys()].filter((lock) => lock < request).sort((a, b) =>
@@ -352,22 +368,6 @@ export class Session implements Timed {
     this.listener?.onEffect({ type: "cancelled", session: this.id, request, target, was: "watching" });
   }
 
-  /** Checks that the store still guarantees the session, and notifies or disconnects the client if not. */
-  check(): void {
-    this.#sessions.store.cluster?.checkSession(this.id, this.#sessions.clock.now());
-  }
-
-  /**
-   * After EOF, returns a promise to await before ending the session, if commands are pending (see
-   * `Cluster.deferEnd`). A session with a grace period does not end at EOF, so it never needs to wait.
-   */
-  finalResponses(): Promise<void> | undefined {
-    const { promise, resolve } = deferred();
-    return this.graceMs === 0 && this.#sessions.store.cluster?.deferEnd(this.id, resolve)
-      ? promise
-      : undefined;
-  }
-
   /** Backpressure: a promise to await before reading more commands. See `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
     return this.#sessions.store.backlogOf(this.id) ?? this.releasing?.backlog;
@@ -383,19 +383,16 @@ export class Session implements Timed {
   }
 
   /**
-   * Handles a closed connection. The session is detached if it has a grace period, and ended otherwise. Does
-   * nothing if the session has already moved to another connection.
+   * Handles a closed connection. The session is detached if it has a grace period, and usually ended
+   * otherwise. Does nothing if the session has already moved to another connection.
    */
   detach(listener: SessionListener): void {
     this.#sessions.detach(this, listener);
   }
 
-  /**
-   * Ends the session with its locks and waits, skipping the grace period. Idempotent. If a promise is
-   * returned, it resolves once the locks are free.
-   */
-  end(): Promise<Fault | undefined> | void {
-    return this.#sessions.end(this);
+  /** Ends the session with its locks and waits, skipping the grace period. Idempotent. */
+  end(): void {
+    this.#sessions.end(this);
   }
 
   /** Keeps a released lock and returns true if its minimum hold has not elapsed. */
@@ -485,7 +482,7 @@ interface KeptLock extends Timed {
 }
 
 /** The session fields that {@link KeptLocks} needs. */
-type Owner = Pick<Session, "id" | "access" | "terms">;
+type Owner = Pick<Session, "id" | "account" | "terms">;
 
 /**
  * Enforces minimum holds. If a lock is released or its session ends too early, the lock is *kept*: the store
@@ -536,7 +533,7 @@ export class KeptLocks {
   }
 
   /** Keeps a lock in the store until the monotonic time `untilMs`. */
-  keep({ id: session, access: { account } }: Owner, lock: number, untilMs: number): void {
+  keep({ id: session, account }: Omit<Owner, "terms">, lock: number, untilMs: number): void {
     const locks = this.#bySession.get(session);
     if (locks?.has(lock)) return;
     const kept = { session, lock, account, dueMs: untilMs, heapIndex: -1 };
@@ -544,6 +541,12 @@ export class KeptLocks {
     else this.#bySession.set(session, new Map([[lock, kept]]));
     this.#quotas.forceAdd(account);
     this.#due.add(kept);
+  }
+
+  /** Keeps the locks that a store has restored. */
+  restore({ id, account, state, kept }: RestoredSession): void {
+    for (const { lock, untilMs } of kept) this.keep({ id, account }, lock, untilMs);
+    if (!state) this.#ended.add(id);
   }
 
   /** Removes a lock that the store has lost. */
@@ -558,28 +561,22 @@ export class KeptLocks {
   }
 
   /** Removes a session's waits and locks from the store, except locks still within their minimum hold. */
-  endSession(owner: Owner, now: number): Promise<Fault | undefined> | void {
+  endSession(owner: Owner, now: number): void {
     const { id: session, terms } = owner;
     for (const [lock, { keptUntilMs }] of terms) {
       if (keptUntilMs > now) this.keep(owner, lock, keptUntilMs);
     }
     if (this.countOf(session) === 0) return this.#store.endSession(session, now);
     this.#ended.add(session);
-    const revoked = this.#store.revokeSecret(session);
-    const { locks, waiting } = this.#store.holdingsOf(session);
-    // Cancel from the back of each queue, conversions last, so that no cancellation grants another wait.
-    const conversions = new Set(locks.flatMap(({ lock }) => this.#store.conversionsOf(session, lock)));
-    const rank = (id: number) => conversions.has(id) ? 0 : 1;
-    for (const target of waiting.toSorted((a, b) => rank(b) - rank(a) || b - a)) {
-      this.#store.cancel(session, INTERNAL_REQUEST_ID, target, now);
-    }
+    this.#store.revokeSecret(session);
+    const { locks } = this.#store.holdingsOf(session);
+    cancelWaits(this.#store, session, now);
     const stays = (lock: number) => this.has(session, lock);
     // Kept locks that are missing from `terms` were already released by the client.
     for (const { lock } of locks.filter(({ lock }) => stays(lock) && terms.has(lock))) {
       this.#store.release({ session, request: INTERNAL_REQUEST_ID, lock, isKept: true, hasDied: true }, now);
     }
     this.#store.releaseAll(session, INTERNAL_REQUEST_ID, now, { isRetained: stays, hasDied: true });
-    return revoked;
   }
 
   /**
@@ -612,6 +609,16 @@ export class KeptLocks {
   }
 }
 
+/** Cancels a session's waits from the back of each queue, conversions last, so that none of them is granted. */
+export function cancelWaits(store: Store, session: SessionId, now: number): void {
+  const { locks, waiting } = store.holdingsOf(session);
+  const conversions = new Set(locks.flatMap(({ lock }) => store.conversionsOf(session, lock)));
+  const rank = (id: number) => conversions.has(id) ? 0 : 1;
+  for (const target of waiting.toSorted((a, b) => rank(b) - rank(a) || b - a)) {
+    store.cancel(session, INTERNAL_REQUEST_ID, target, now);
+  }
+}
+
 /**
  * A session's resume secret. After {@link reveal}, only the digest remains. Both are stored in private fields
  * so that they cannot leak into logs.
@@ -620,9 +627,10 @@ export class Secret {
   readonly #digest: Buffer;
   #text: string | undefined;
 
-  constructor(text: string) {
-    this.#digest = digestOf(text);
-    this.#text = text;
+  /** Takes the plaintext, or the {@link digest} that a journal has kept. */
+  constructor(secret: string | { readonly digest: string }) {
+    this.#digest = typeof secret === "string" ? digestOf(secret) : Buffer.from(secret.digest, "hex");
+    this.#text = typeof secret === "string" ? secret : undefined;
   }
 
   /** The hex-encoded digest, which can verify the secret but does not reveal it. */
@@ -654,8 +662,25 @@ function digestOf(text: string): Buffer {
   return createHash("sha256").update(text).digest();
 }
 
+/** A standby of the cluster, as the active daemon sees it. */
+export interface Standby {
+  /** When the standby's drain times out, or undefined if it is not draining. */
+  readonly drainEndsMs: number | undefined;
+  /** Makes the standby shut down gracefully. */
+  requestDrain(): void;
+}
+
+/** How a client's connection reaches the active daemon. */
+export interface Forwarding {
+  readonly standby: Standby;
+  /** Whether the connection broke on the way, so that the client may not know that it has ended. */
+  readonly isBroken: boolean;
+}
+
 /** Encodes a session's effects and sends them to the client. Must not re-enter the session. */
 export interface SessionListener {
+  /** Set if a standby forwards the client's connection. */
+  readonly forwarding?: Forwarding | undefined;
   /** The size of the output buffer. Absent in protocols without watches. */
   readonly unsentBytes?: number;
   /** Returns the permissions of a pending request. Absent if all requests use those of the session. */

@@ -10,9 +10,10 @@
  * | OPEN, DETACHED | ENDED | bye, kick or shutdown [end] |
  * | OPEN | ENDED | disconnect, without a grace period [detach] |
  * | DETACHED | ENDED | the grace period expires [end] |
- * | – | OPEN | resume of another daemon's session [admit] |
- * | OPEN, DETACHED | ENDED | another daemon adopts the session, or the store loses it [deliver] |
- * | OPEN, DETACHED | ENDED | shutdown leaves the session for another daemon to adopt [drain, disconnect] |
+ * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only reserved [detach] |
+ * | – | OPEN | resume of a dead daemon's session in a shared directory [admit] |
+ * | – | DETACHED, or OPEN over HTTP | restart or takeover [restore] |
+ * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [drain, disconnect] |
  *
  * - OPEN: the listener receives every effect. There is no deadline.
  * - DETACHED: locks and waits stay active until the grace period expires. Effects are dropped, because a
@@ -50,13 +51,20 @@ import {
   type Happening,
   type Refused,
   refuseStaleResume,
-  type SessionGone,
+  type RestoredSession,
   type SessionId,
   type Store,
-  type StoreEffect,
 } from "../store/store.ts";
-import { type Access, type Gate, OPEN_ACCESS } from "./access.ts";
-import { isDigestOf, KeptLocks, Secret, Session, type SessionListener } from "./session.ts";
+import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "./access.ts";
+import {
+  cancelWaits,
+  isDigestOf,
+  KeptLocks,
+  Secret,
+  Session,
+  type SessionListener,
+  type Standby,
+} from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
 /** The maximum interval between checks for expired access keys. */
@@ -73,8 +81,8 @@ const CONGESTED_FRACTION = 1 / 16;
 /** Limits the average rate at which a drain scans sessions. */
 const SCANNED_PER_MS = 100;
 /**
- * How long a drain waits for the pending responses of a session without locks. It is longer than etcd may
- * take, but finite, because responses for a client that does not read are never built.
+ * How long a drain waits for the pending responses of a session without locks. It is longer than a job
+ * request may take, but finite, because responses for a client that does not read are never built.
  */
 const DRAIN_RESPONSE_TIMEOUT_MS = 7_000;
 
@@ -144,10 +152,7 @@ export class Sessions {
       accessOf: (session) => this.#sessions.get(session)?.access,
       store: options.store,
       resendYieldNotices: (session) => options.store.resendYieldNotices(session),
-      listen: (isWanted) =>
-        options.store.watch(isWanted ? this.#onEvent : undefined, () => {
-          this.watches.missed(this.clock.now());
-        }),
+      listen: (isWanted) => options.store.watch(isWanted ? this.#onEvent : undefined),
     });
     this.clock = options.clock;
     this.#scheduleKeyExpiry();
@@ -171,7 +176,12 @@ export class Sessions {
 
   /** Whether shutdown has reached the point where a session unknown here may be resumable elsewhere. */
   get isShuttingDown(): boolean {
-    return this.#hasDisconnected || (this.draining && this.store.cluster !== undefined);
+    return this.#hasDisconnected;
+  }
+
+  /** Whether other daemons take over at shutdown, so that a drain concerns only some sessions. */
+  get #isCluster(): boolean {
+    return this.store.guarantee === "quorum";
   }
 
   /** Begins a command, and returns its time. */
@@ -204,11 +214,17 @@ export class Sessions {
   }
 
   /**
-   * Returns an error if the account cannot open a session with this grace period now. May evict idle detached
+   * Returns an error if this session cannot be opened now. May evict idle detached
    * sessions to make room.
    */
-  refusal(graceMs = 0, account = OPEN_ACCESS.account, isQueryOnly = false): Fault | undefined {
-    if (this.draining && !(isQueryOnly && graceMs === 0 && !this.#hasDisconnected)) {
+  refusal(listener: SessionListener, options: OpenOptions): Fault | undefined {
+    const { access: { account }, transport, isQueryOnly } = options;
+    // HTTP sessions are never detached. Their grace period only covers restarts, and their locks have a
+    // separate quota.
+    const graceMs = transport === "http" ? 0 : this.graceFor(options.graceMs);
+    const isWelcome = (isQueryOnly && graceMs === 0) ||
+      (this.#isCluster && (graceMs > 0 || transport === "http"));
+    if (this.#hasDisconnected || (!isWelcome && this.drainsInMsFor(listener) !== undefined)) {
       return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
     }
     // The limit is only checked on open, because a granted grace period is always honored. Detached sessions
@@ -237,13 +253,11 @@ export class Sessions {
   open(
     listener: SessionListener,
     client: ClientProfile | undefined,
-    { access, graceMs: requestedMs = 0, transport = "tcp", id: requestedId, isQueryOnly, neverRenews }:
-      OpenOptions,
+    options: OpenOptions,
   ): Session | undefined {
-    const graceMs = neverRenews ? Math.min(requestedMs, this.#keepMsMax) : this.graceFor(requestedMs);
-    // HTTP sessions are never detached. Their grace period only covers restarts, and their locks have a
-    // separate quota.
-    if (this.refusal(transport === "http" ? 0 : graceMs, access.account, isQueryOnly)) return undefined;
+    if (this.refusal(listener, options)) return undefined;
+    const { access, graceMs: requestedMs = 0, transport = "tcp", id: requestedId, isQueryOnly } = options;
+    const graceMs = options.neverRenews ? Math.min(requestedMs, this.#keepMsMax) : this.graceFor(requestedMs);
     const { newId, newSecret } = this.#options;
     const id = requestedId as SessionId | undefined;
     // An ended session's id stays in use while the store keeps locks for a minimum hold.
@@ -259,7 +273,7 @@ export class Sessions {
       sinceMs: this.clock.now(),
       lastAttempt: 0,
     }, this);
-    if (this.draining) this.#querySessions.add(session);
+    if (this.drainsInMsFor(listener) !== undefined && isQueryOnly) this.#querySessions.add(session);
     this.counts.opened++;
     this.#sessions.set(session.id, session);
     const terms = {
@@ -298,20 +312,11 @@ export class Sessions {
     session.access = access;
     session.listener = listener;
     session.transport = transport;
+    this.store.updateSession(session.id, session);
     this.#checkSoon(access);
     this.watches.onResume(session.id, this.clock.now());
     before?.disconnect("the session was resumed by another connection");
     return session;
-  }
-
-  /**
-   * Before {@link resume}, confirms with the store that no other daemon has adopted the session. Calls `done`
-   * exactly once, with an error if the store is unavailable.
-   */
-  confirm(resume: Resume, options: ResumeOptions, done: (fault?: Fault) => void): void {
-    const session = this.resumable(resume, options);
-    if (!session || !this.store.cluster) return done();
-    this.store.cluster.resumed(session.id, options.attempt, done);
   }
 
   /** A dry run of {@link resume}. */
@@ -328,34 +333,75 @@ export class Sessions {
     return isAuthentic && session?.secret && session.access.subject === access.subject ? session : undefined;
   }
 
-  /** Registers a session adopted from another daemon, including its lost and kept locks. */
-  admit(session: Session, { lost, kept }: Pick<Adopted, "lost" | "kept">): void {
+  /** Registers a session adopted from another daemon, including its lost locks. */
+  admit(session: Session, { lost }: Pick<Adopted, "lost">): void {
     this.counts.resumed++;
     this.#sessions.set(session.id, session);
     if (this.#isFinal && session.transport !== "http") this.#adoptedDuringDrain.add(session);
     this.#checkSoon(session.access);
     this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
-    for (const held of this.store.holdingsOf(session.id).locks) {
-      this.#recordTerms(session, held.lock, held);
-    }
-    for (const [lock, untilMs] of kept ?? []) {
-      session.terms.delete(lock);
-      this.kept.keep(session, lock, untilMs);
-    }
-    this.observer?.onRestore(session.id, this.store.restoredRequestsOf(session.id));
+    this.#trackRestored(session);
     this.watches.onResume(session.id, this.clock.now());
+  }
+
+  /**
+   * Registers the sessions that the store has restored, and starts granting. A session that was connected
+   * gets a full grace period, because its client may have received a pong just before its daemon failed.
+   */
+  restore(restored: readonly RestoredSession[]): void {
+    const now = this.clock.now();
+    for (const each of restored) {
+      this.kept.restore(each);
+      const { id, account, state } = each;
+      if (!state) continue;
+      const { graceMs, digest, subject = "", countsTtl, dueMs = Infinity, validForMs = 0 } = state;
+      const session = new Session({
+        lastAttempt: 0,
+        ...state,
+        id,
+        secret: digest === undefined ? undefined : new Secret({ digest }),
+        access: accessOfRestored(subject, account),
+        listener: NO_LISTENER,
+        transport: countsTtl ? "http" : "tcp",
+      }, this);
+      this.#sessions.set(id, session);
+      this.#trackRestored(session);
+      if (!countsTtl) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
+    }
+    // Only a client that can resume still expects its waits. This also grants the waiters that are free.
+    const canResume = (session?: Session) => session?.stage === "detached" && session.graceMs > 0;
+    this.store.drain(now, (id) => canResume(this.#sessions.get(id)));
+    for (const session of [...this.all()]) {
+      if (!canResume(session) && this.usedBy(session) === 0) this.end(session);
+    }
+  }
+
+  #trackRestored(session: Session): void {
+    const { id } = session;
+    const isOwn = (lock: number) => !this.kept.has(id, lock);
+    for (const held of this.store.holdingsOf(id).locks) {
+      if (isOwn(held.lock)) this.#recordTerms(session, held.lock, held);
+    }
+    this.observer?.onRestore(id, this.store.restoredRequestsOf(id).filter(({ request }) => isOwn(request)));
   }
 
   /** The time left until the drain deadline, or undefined if the daemon is not draining. */
   get drainsInMs(): number | undefined {
-    if (this.#drainEndsMs === undefined) return undefined;
-    return Math.max(0, Math.round(this.#drainEndsMs - this.clock.now()));
+    return this.drainsInMsFor(undefined);
+  }
+
+  /** Like {@link drainsInMs}, but also considers the standby that forwards a client. */
+  drainsInMsFor(client: Pick<SessionListener, "forwarding"> | undefined): number | undefined {
+    const endsMs = Math.min(
+      this.#drainEndsMs ?? Infinity,
+      client?.forwarding?.standby.drainEndsMs ?? Infinity,
+    );
+    return endsMs === Infinity ? undefined : Math.max(0, Math.round(endsMs - this.clock.now()));
   }
 
   /** Passes an effect of the store to its session. */
-  readonly deliver = (effect: StoreEffect): void => {
-    if (effect.type === "session-gone") return this.#lose(effect);
+  readonly deliver = (effect: Effect): void => {
     const session = this.#sessions.get(effect.session);
     const wouldWait = session?.triedConverts && "request" in effect &&
       session.triedConverts.delete(effect.request);
@@ -408,26 +454,35 @@ export class Sessions {
   /** See {@link Session.detach}. */
   detach(session: Session, listener: SessionListener): void {
     if (session.listener !== listener) return;
-    if (session.graceMs === 0) return void this.end(session);
+    const now = this.clock.now();
+    if (session.graceMs > 0) return this.#startGracePeriod(session, now + session.graceMs);
+    if (!listener.forwarding?.isBroken) return this.end(session);
+    // The client may still be relying on its locks, for as long as the last pong has promised.
+    this.#startGracePeriod(session, now + (session.validForMs ?? 0));
+    cancelWaits(this.store, session.id, now);
+    if (this.usedBy(session) === 0) this.end(session);
+  }
+
+  #startGracePeriod(session: Session, dueMs: number): void {
     assert(session.stage === "open", "only an open session is detached");
     session.stage = "detached";
     session.listener = undefined;
-    session.dueMs = this.clock.now() + session.graceMs;
+    session.dueMs = dueMs;
     this.#detached.add(session);
     this.#quotas.forceAdd(session.account);
     this.#evictionOrder.add(session);
+    this.store.updateSession(session.id, session);
   }
 
   /** See {@link Session.end}. */
-  end(session: Session): Promise<Fault | undefined> | void {
-    if (!this.#forget(session)) return;
-    return this.kept.endSession(session, this.clock.now());
+  end(session: Session): void {
+    if (this.#forget(session)) this.kept.endSession(session, this.clock.now());
   }
 
   /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
-  terminate(session: Session, why: string): Promise<Fault | undefined> | void {
+  terminate(session: Session, why: string): void {
     const { listener, graceMs, id } = session;
-    const ended = session.end();
+    session.end();
     session.endReason = why;
     if (graceMs > 0) this.#terminated.set(id, session);
     const [oldest] = this.#terminated.keys();
@@ -435,9 +490,6 @@ export class Sessions {
       this.#terminated.delete(oldest);
     }
     listener?.disconnect(why);
-    // SESSION_GONE means that the session moved to another daemon first, so it must stay resumable here.
-    if (ended) void ended.then((fault) => fault?.code === "SESSION_GONE" && this.#terminated.delete(id));
-    return ended;
   }
 
   /**
@@ -466,7 +518,7 @@ export class Sessions {
         continue;
       }
       this.audit("session.revoked", { session: id, subject, client, reason: ended });
-      void this.terminate(session, ended);
+      this.terminate(session, ended);
     }
   }
 
@@ -484,7 +536,11 @@ export class Sessions {
     for (const session of unnotified) {
       if (!this.survivesDrain(session)) session.listener?.drain?.(closesInMs);
     }
-    this.store.drain(now, (id) => {
+    this.#refuseDrainedWaits();
+  }
+
+  #refuseDrainedWaits(): void {
+    this.store.drain(this.clock.now(), (id) => {
       const session = this.#sessions.get(id);
       return session !== undefined && this.mayWait(session);
     });
@@ -496,14 +552,35 @@ export class Sessions {
    * requests, and deadlocks between the two sessions would go undetected.
    */
   survivesDrain(session: Session): boolean {
-    const { cluster, savesSessions } = this.store;
+    if (this.#isCluster) {
+      return session.graceMs > 0 || session.transport === "http" || session.stage === "detached";
+    }
     const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
-    return session.graceMs > 0 && (cluster !== undefined || (savesSessions && hasNext));
+    return session.graceMs > 0 && this.store.savesSessions && hasNext;
   }
 
   /** Whether the session may lock and wait now. HTTP waits, unlike HTTP locks, cannot survive a shutdown. */
   mayWait(session: Session): boolean {
-    return !this.draining || (this.survivesDrain(session) && session.transport !== "http");
+    if (this.drainsInMsFor(session) === undefined) return true;
+    const isHttpServed = this.#isCluster && !this.#hasDisconnected;
+    return this.survivesDrain(session) && (session.transport !== "http" || isHttpServed);
+  }
+
+  /** Like {@link drain}, but only for the clients of one standby, whose drain deadline is already set. */
+  drainStandby(standby: Standby): void {
+    for (const session of this.#drainedBy(standby)) session.listener?.drain?.(this.drainsInMsFor(session)!);
+    this.#refuseDrainedWaits();
+  }
+
+  /** Disconnects a draining standby's idle sessions, and returns whether the others can all move. */
+  isStandbyDrained(standby: Standby): boolean {
+    return this.#disconnect(this.#drainedBy(standby), "idle") === 0;
+  }
+
+  #drainedBy(standby: Standby): Session[] {
+    return [...this.all()].filter((session) =>
+      session.forwarding?.standby === standby && !this.survivesDrain(session)
+    );
   }
 
   /**
@@ -526,14 +603,17 @@ export class Sessions {
    * are still refused, because a wait cannot outlive its HTTP request.
    */
   disconnect(scope: "idle" | "connected" | "all"): number {
-    const isUnconnected = (session?: Session) => session?.transport === "http" && session.graceMs > 0;
     // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
-    const stays = (id: SessionId) => !this.store.cluster && !isUnconnected(this.#sessions.get(id));
+    const stays = (id: SessionId) => !isUnconnected(this.#sessions.get(id));
     if (scope !== "idle") this.store.drain(this.clock.now(), stays);
     this.#hasDisconnected ||= scope !== "idle";
+    return this.#disconnect([...this.all()], scope);
+  }
+
+  #disconnect(sessions: readonly Session[], scope: "idle" | "connected" | "all"): number {
     let remaining = 0;
     const querySessions: Session[] = [];
-    for (const session of [...this.#sessions.values()]) {
+    for (const session of sessions) {
       if (scope === "idle" && this.#querySessions.has(session)) {
         querySessions.push(session);
         continue;
@@ -573,7 +653,7 @@ export class Sessions {
       assert(stage !== "ended", "ended sessions are removed");
       assert((stage === "open") === (listener !== undefined), "exactly the open sessions have a listener");
       assert((stage === "detached") === (heapIndex !== -1), "exactly the detached sessions have a deadline");
-      assert(stage === "open" || (graceMs > 0 && Number.isFinite(dueMs)), "detaching needs a grace period");
+      assert(stage === "open" || Number.isFinite(dueMs), "a detached session expires");
       assert((graceMs > 0) === (secret !== undefined), "exactly the resumable sessions have a secret");
       if (stage === "detached") detached++;
     }
@@ -606,7 +686,8 @@ export class Sessions {
     const { listener, id, pendingResponses } = session;
     // While responses are pending, count kept locks too: the client may not have seen its release succeed.
     const used = pendingResponses.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
-    if (used > 0 && this.store.leaveSession(id)) this.#forget(session, true);
+    const isLeft = this.#isCluster ? this.survivesDrain(session) : used > 0 && this.store.leaveSession(id);
+    if (isLeft) this.#forget(session, true);
     else session.end();
     listener?.disconnect();
   }
@@ -647,15 +728,6 @@ export class Sessions {
     session.releasing = undefined;
     this.observer?.onSessionEnd(session.id, this.clock.now(), isResumable);
     return true;
-  }
-
-  /** Handles the store's `session-gone` effect. */
-  #lose({ session: id, message, isResumable }: SessionGone): void {
-    const session = this.#sessions.get(id);
-    const listener = session?.listener;
-    if (session && this.#forget(session, isResumable)) {
-      listener?.disconnect(isResumable ? undefined : message);
-    }
   }
 
   /** Evicts idle detached sessions until the account is within its quota. Returns the reason on failure. */
@@ -730,6 +802,14 @@ export interface ResumeOptions {
   /** The new connection's transport. */
   readonly transport: string;
 }
+
+/** Whether a session holds HTTP locks, which need no connection. */
+function isUnconnected(session: Session | undefined): boolean {
+  return session?.transport === "http" && session.graceMs > 0;
+}
+
+/** Stands in for the listener of a restored HTTP session until the HTTP API has attached its own. */
+const NO_LISTENER: SessionListener = { onEffect() {}, disconnect() {} };
 
 /** Builds the audit record of a break: who requested it, and who held the locks. */
 function breakRecord(
@@ -847,7 +927,7 @@ function anonymize({ mode, since }: Party): Party {
 }
 
 /**
- * Observes requests and effects for metrics and tracing. It sees every API and both stores, as well as errors
+ * Observes requests and effects for metrics and tracing. It sees every API and every store, as well as errors
  * from the session layer. An observer must not re-enter the sessions. Times are monotonic milliseconds.
  */
 export interface Observer {
@@ -887,9 +967,8 @@ export interface HandoverOptions extends ResumeOptions {
 
 /**
  * Takes over a session from another daemon. Calls `done` once, possibly later, with undefined if the session
- * is unknown or the secret or subject does not match. Returns false without calling `done` if the store does
- * not support adoption, the session is already here, or this daemon is shutting down and another can adopt
- * it.
+ * is unknown or the secret or subject does not match. Returns false without calling `done` if the session is
+ * already here.
  */
 export function adoptSession(
   sessions: Sessions,
@@ -899,12 +978,12 @@ export function adoptSession(
 ): boolean {
   const { store } = sessions;
   const id = session as SessionId;
-  if ((sessions.isShuttingDown && store.cluster) || sessions.find(id)) return false;
+  if (sessions.find(id)) return false;
   const isAuthentic = (digest: string, subject: string) =>
     (isKnown || isDigestOf(digest, text)) && subject === access.subject;
   store.adoptSession(
     id,
-    { attempt, isAuthentic, isConnected, account: access.account },
+    { isAuthentic, isConnected, account: access.account },
     (adopted) => {
       if (!adopted || "code" in adopted) return done(adopted);
       const { client, graceMs, sinceWallMs } = adopted;

@@ -171,7 +171,7 @@ export class Watches {
     }
   }
 
-  /** Schedules a resync for every watch, because the store has missed events. */
+  /** Schedules a resync for every watch, because their permissions have changed. */
   missed(now: number): void {
     for (const watch of this.#all()) this.#fallBehind(watch, now);
   }

@@ -10,7 +10,7 @@ import type { Admission, Candidate, Claims } from "../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
 import { displayName } from "../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
-import type { TakenSession } from "./journal_records.ts";
+import type { TakenSession } from "./directory/takeover.ts";
 
 /** A holder as shown to other daemons. */
 export interface HolderNote extends Party {

@@ -1,5 +1,5 @@
 /**
- * The interface for storing job records, and its in-memory implementation for the test server.
+ * The interface for storing job records, and its implementation on a map.
  *
  * @module
  */
@@ -37,13 +37,13 @@ export interface JobStore {
   remove(name: string): Promise<void>;
 }
 
-/** Returns an identifier that is safe as a file name and as an etcd key. */
+/** Returns an identifier that is safe as a file name. */
 export function jobKey(name: string): string {
   return createHash("sha256").update(name).digest("hex");
 }
 
-export function memoryJobStore(): JobStore {
-  const records = new Map<string, JobRecord>();
+/** Keeps the records in a table of the store. In a cluster, every response waits until they are durable. */
+export function jobTable(records: Map<string, JobRecord>): JobStore {
   return {
     read: (name) => Promise.resolve(records.get(name)),
     list: () => Promise.resolve([...records.values()]),

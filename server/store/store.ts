@@ -1,13 +1,13 @@
 /**
  * The interface between sessions and the stores that enforce mutual exclusion. Commands are method calls, and
- * all results are emitted as effects. A local directory responds synchronously, while NFS and etcd respond
+ * all results are emitted as effects. Only NFS responds
  * asynchronously. `docs/internals/design/0001-store-interface.md` has the rationale.
  *
  * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
  *   for the acquire, then `cancelled`.
  * - A session's effects are emitted in the order in which they happened.
  * - The effect sink never re-enters the store.
- * - A store responds within the wait timeout plus one second, even if its file system or cluster hangs.
+ * - A store responds within the wait timeout plus one second, even if its file server hangs.
  *
  * @module
  */
@@ -25,7 +25,6 @@ import type {
   Acquire,
   Break,
   Convert,
-  Effect,
   LockCommand,
   LockEvent,
   Release,
@@ -63,21 +62,39 @@ export interface ListQuery {
   readonly limit: number;
 }
 
-/**
- * This daemon can no longer serve a session, because the lease expired, another daemon adopted the session,
- * or this daemon is partitioned from the store.
- */
-export interface SessionGone {
-  readonly type: "session-gone";
-  readonly session: SessionId;
-  /** A human-readable reason. */
-  readonly message: string;
-  /** Whether the session still exists, so that the disconnected client can resume it here or elsewhere. */
-  readonly isResumable: boolean;
+/** A client that tries to resume another daemon's session. */
+export interface Adopter {
+  /** Checks the session's stored digest and subject. */
+  readonly isAuthentic: (digest: string, subject: string) => boolean;
+  readonly isConnected?: () => boolean;
+  /** The account to charge for the lookup. */
+  readonly account?: string;
 }
 
-/** An effect of a store. */
-export type StoreEffect = Effect | SessionGone;
+/** What changes about a session during its life, besides its locks. */
+export interface SessionStatus {
+  /** When its grace period ends. Infinity unless it is detached. */
+  readonly dueMs: number;
+  /** The request ids of the last resume and the last `releaseAll`, or 0. */
+  readonly lastAttempt: number;
+  readonly lastReleaseAll: number;
+}
+
+/** A session that a store has restored at startup or takeover. */
+export interface RestoredSession {
+  readonly id: SessionId;
+  readonly account: string;
+  /** Undefined if the session has ended, and only its kept locks remain. */
+  readonly state:
+    | SessionParams & Partial<SessionStatus> & {
+      readonly client: ClientProfile | undefined;
+      readonly sinceMs: number;
+      readonly validForMs?: number | undefined;
+    }
+    | undefined;
+  /** The released locks that are still within their minimum hold. */
+  readonly kept: { readonly lock: number; readonly untilMs: number }[];
+}
 
 /** A session that was taken over from another daemon. */
 export interface Adopted {
@@ -85,8 +102,6 @@ export interface Adopted {
   readonly graceMs: number;
   readonly sinceWallMs: number;
   readonly lost: readonly LostLock[];
-  /** Released locks still within their minimum hold: lock id → monotonic time at which the hold ends. */
-  readonly kept?: ReadonlyMap<number, number>;
 }
 
 /** The locks and waiting requests of a session. */
@@ -96,35 +111,10 @@ export interface Holdings {
   readonly waiting: readonly number[];
 }
 
-/** The operations of a store whose sessions can move between running daemons. */
-export interface Cluster {
-  /** Returns the name of the other daemon that serves a session. */
-  daemonOf(session: SessionId): string | undefined;
-  /**
-   * Records the resume of a local session, so that other daemons reject earlier attempts. Then calls `done`,
-   * with an error if the store is unavailable. If another daemon has adopted the session, `session-gone` is
-   * emitted first.
-   */
-  resumed(session: SessionId, attempt: number, done: (fault: Fault | undefined) => void): void;
-  /**
-   * Emits `lost` or `session-gone` if the session's locks are no longer guaranteed.
-   */
-  checkSession(session: SessionId, now: number): void;
-  /**
-   * Calls `end` once the session's pending commands have completed, so that a `set` or `release` sent just
-   * before `bye` or EOF is not dropped. Returns false if no command is pending.
-   */
-  deferEnd(session: SessionId, end: () => void): boolean;
-  /** Resolves when no command is in progress. */
-  settled(): Promise<void>;
-}
-
 /** Stores locks and sessions. Times are monotonic milliseconds. */
 export interface Store {
   /** The mechanism that enforces mutual exclusion. */
   readonly guarantee: Guarantee;
-  /** Present if other daemons can adopt sessions that have a grace period while this daemon is running. */
-  readonly cluster?: Cluster;
   /** Whether the store can currently process requests. */
   readonly available: boolean;
   /**
@@ -149,6 +139,8 @@ export interface Store {
 
   /** Returns the number of locks and waits of a session. */
   locksOf(session: SessionId): number;
+  /** Returns the highest id of any acquire of a session, or 0. */
+  highestIdOf(session: SessionId): number;
   /** Whether the session has a lock or wait with that id, so that an acquire with it is a retry. */
   hasRequest(session: SessionId, request: number): boolean;
 
@@ -168,10 +160,7 @@ export interface Store {
   /** Counts a session's locks and waits separately. */
   countsOf(session: SessionId): { readonly locks: number; readonly waits: number };
 
-  /**
-   * Registers a session. Emits no effect. An asynchronous store queues the session's commands until the
-   * session is ready.
-   */
+  /** Registers a session. Emits no effect. */
   openSession(
     session: SessionId,
     client: ClientProfile | undefined,
@@ -180,25 +169,28 @@ export interface Store {
   ): void;
   /** Whether sessions that have a grace period are journaled, to survive a restart of this daemon. */
   readonly savesSessions: boolean;
+  /** Whether all saved sessions are restored at once, rather than each by {@link adoptSession}. */
+  readonly restoresSessions: boolean;
   /**
-   * Takes over a session from another daemon and charges it to `account`. Requires that `isAuthentic` accepts
-   * the stored digest and subject, that the client `isConnected`, and that there has been no later `attempt`.
-   * Calls `done` asynchronously, with undefined if the session is unknown or authentication fails.
+   * Takes over a session from a dead daemon that shared the directory. Calls `done`, possibly later, with
+   * undefined if the session is unknown or authentication fails.
    */
   adoptSession(
     session: SessionId,
-    caller: {
-      readonly attempt: number;
-      readonly isAuthentic: (digest: string, subject: string) => boolean;
-      readonly isConnected: () => boolean;
-      readonly account?: string;
-    },
+    caller: Adopter,
     done: (adopted: Adopted | undefined | Fault) => void,
   ): void;
+  /** Saves a session's status, if the store {@link restoresSessions}. */
+  updateSession(session: SessionId, status: SessionStatus): void;
+  /**
+   * Returns the map with this name. It is saved with the locks if the store {@link restoresSessions}, so its
+   * values must be immutable and serializable as JSON.
+   */
+  table<T>(name: string): Map<string, T>;
   /**
    * Returns the remaining lease validity: how long the session's current and future locks stay safe if the
    * store's server never responds again. Until then, none is granted elsewhere unless this session is
-   * notified of the loss. Infinity if the local kernel enforces the locks.
+   * notified of the loss. Infinity if they are safe for as long as the session lasts.
    */
   validForMs(session: SessionId, now: number): number;
   /**
@@ -211,12 +203,9 @@ export interface Store {
    * Prevents any daemon from resuming an ended session that only remains for its minimum holds. {@link
    * endSession} is called later.
    */
-  revokeSecret(session: SessionId): ReturnType<Store["endSession"]>;
-  /**
-   * Removes a session with its locks and waits, and emits no response. An asynchronous store returns a
-   * promise that resolves once the locks are free, or to an error after a few seconds.
-   */
-  endSession(session: SessionId, now: number): Promise<Fault | undefined> | void;
+  revokeSecret(session: SessionId): void;
+  /** Removes a session with its locks and waits, and emits no response. */
+  endSession(session: SessionId, now: number): void;
   /** Effect: `granted` or `refused`. */
   acquire(wanted: Acquire, now: number): void;
   /** Effect: `released`, or `refused` with NOT_HELD. */
@@ -243,11 +232,8 @@ export interface Store {
   resendYieldNotices(session: SessionId): void;
   /** Effect: `listed`. */
   list(session: SessionId, request: number, query: ListQuery, now: number): void;
-  /**
-   * Sets the single callback for lock events, or removes it if undefined. `missed` is called when there is a
-   * gap in the events.
-   */
-  watch(watcher: ((event: LockEvent) => void) | undefined, missed?: () => void): void;
+  /** Sets the single callback for lock events, or removes it if undefined. */
+  watch(watcher: ((event: LockEvent) => void) | undefined): void;
   /**
    * Prepares for shutdown by refusing every wait with DRAINING, except in sessions selected by `isExempt`.
    * Held locks are not affected.

@@ -1,19 +1,12 @@
 /**
- * The common part of the directory and standalone stores. The lock table arbitrates between this daemon's
+ * The common part of all stores. The lock table arbitrates between this daemon's
  * sessions, and an {@link Arbiter} accounts for the locks of other daemons.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import type {
-  ClientProfile,
-  ExplainedName,
-  Guarantee,
-  HeldLock,
-  LostLock,
-} from "../../client/protocol/messages.ts";
-import { MODES } from "../../client/protocol/modes.ts";
+import type { ClientProfile, ExplainedName, Guarantee, HeldLock } from "../../client/protocol/messages.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
@@ -31,20 +24,22 @@ import {
 import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionParams } from "../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../lock/claims.ts";
 import { enclosingSubtrees, isRelated, publicGrants } from "../lock/paths.ts";
-import { findBreakTargets, publicName, refuseBreak, slotsElsewhere, withoutSlot } from "../lock/slots.ts";
+import { findBreakTargets, publicName, refuseBreak, slotsElsewhere } from "../lock/slots.ts";
 import type { LockRequest, RestoredRequest, SessionLocks } from "../lock/request.ts";
-import { LockTable } from "../lock/table.ts";
+import { LockTable, type RestoredState } from "../lock/table.ts";
 import {
   type AbandonedNames,
   type Adopted,
+  type Adopter,
   CONGESTION_POLL_MS,
   type Holdings,
   listNames,
   type ListQuery,
+  type SessionStatus,
   type Store,
 } from "./store.ts";
-import type { ResumeCaller, SavedRequest, TakenSession, Weights } from "./journal_records.ts";
-import { SavedSessions, type SavedSessionsOptions } from "./saved_sessions.ts";
+import type { Recorder } from "./journal/recorder.ts";
+import type { SavedRequest } from "./journal/records.ts";
 import {
   type Arbiter,
   type ArbiterHost,
@@ -74,11 +69,6 @@ export interface TableStoreOptions {
   readonly limits: LockTableLimits;
   /** This daemon's name in holder notes, e.g. `app3[4711]`. */
   readonly daemon: string;
-  /**
-   * Logs a lock file fault during a resume and returns the version for the client. By default the client gets
-   * the full fault.
-   */
-  readonly report?: (fault: Fault) => Fault;
   /** Creates the arbiter that manages the claims. */
   readonly arbiter: (host: ArbiterHost) => Arbiter;
 }
@@ -91,29 +81,24 @@ export class TableStore extends LockTable implements Store {
   readonly #daemon: string;
   readonly #clock: Clock;
   readonly #timers: Timers;
-  readonly #arbiter: Arbiter;
+  protected readonly arbiter: Arbiter;
   #closed: Promise<void> | undefined;
   /** Undefined if journaling is disabled. */
-  #saved: SavedSessions | undefined;
-  /** Dead daemons' sessions whose takeover is in progress. */
-  readonly #restoring = new Set<SessionId>();
-  /** Sessions that have been removed from their old journal but are not in the lock table yet. */
-  readonly #taken = new Set<TakenSession>();
+  protected recorder: Recorder | undefined;
   /** The timeout of each lock's latest renewal that had to wait for a journal write. */
   readonly #renewing = new WeakMap<LockRequest, Task>();
   readonly #reads = new WeakMap<SessionLocks, Reads>();
-  readonly #report: TableStoreOptions["report"];
 
   /** Throws the errors of `arbiter`. */
   constructor(
-    { effects, clock, timers, limits, daemon, report, arbiter: makeArbiter }: TableStoreOptions,
+    { effects, clock, timers, limits, daemon, arbiter: makeArbiter }: TableStoreOptions,
   ) {
     const arbiter = makeArbiter({
       retry: (name, now) => table.retry(name, now),
       lose: (name, now) => table.lose(name, "store", now),
       admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
       beforeResponding: (request, tell) =>
-        table.#saved ? table.#saved.beforeResponding(request, tell) : tell(),
+        table.recorder ? table.recorder.beforeResponding(request, tell) : tell(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
       hasSession: (id) => table.sessions.has(id),
@@ -123,31 +108,16 @@ export class TableStore extends LockTable implements Store {
     // deno-lint-ignore no-this-alias -- the arbiter's callbacks only run after construction
     const table = this;
     this.#emit = effects;
-    this.#report = report;
     this.#daemon = daemon;
     this.#clock = clock;
     this.#timers = timers;
-    this.#arbiter = arbiter;
+    this.arbiter = arbiter;
     this.guarantee = arbiter.guarantee;
   }
 
-  /** Starts journaling sessions that have a grace period, so that another daemon can restore them. */
-  protected enableJournal(saving: Pick<SavedSessionsOptions, "log" | "journals">): void {
-    const { sessions } = this;
-    const requests = function* () {
-      for (const { requests } of sessions.values()) yield* requests.values();
-    };
-    const [clock, timers, onWeighed] = [this.#clock, this.#timers, this.#updateReservations.bind(this)];
-    this.#saved = new SavedSessions({ ...saving, clock, timers, requests, onWeighed });
-  }
-
-  #updateReservations(inJournals: Weights): void {
-    const weights = new Map(inJournals);
-    for (const { saved: { account = "" }, weight = 0 } of this.#taken) {
-      weights.set(account, (weights.get(account) ?? 0) + weight);
-    }
-    for (const account of this.reserved.keys()) if (!weights.has(account)) this.reserve(account, 0);
-    for (const [account, weight] of weights) this.reserve(account, weight);
+  /** Yields all locks and waits. */
+  protected *allRequests(): Generator<LockRequest> {
+    for (const { requests } of this.sessions.values()) yield* requests.values();
   }
 
   override openSession(
@@ -157,16 +127,25 @@ export class TableStore extends LockTable implements Store {
     terms: Partial<SessionParams> = {},
   ): void {
     super.openSession(id, client, now, terms);
-    this.#saved?.open(id, client, terms, this.#epochMs + now);
+    this.recorder?.open(id, client, terms, now);
+  }
+
+  /** Opens a session that exists only to own locks that are kept for their minimum hold. */
+  protected openUnrecordedSession(
+    id: SessionId,
+    client: ClientProfile | undefined,
+    terms: Partial<SessionParams>,
+  ): void {
+    super.openSession(id, client, 0, terms);
   }
 
   revokeSecret(id: SessionId): void {
-    this.#saved?.end(id);
+    this.recorder?.end(id);
   }
 
-  override endSession(id: SessionId, now: number): void {
-    this.#saved?.end(id);
-    super.endSession(id, now);
+  override endSession(id: SessionId, now: number, how?: { mayResume?: boolean }): void {
+    this.recorder?.end(id);
+    super.endSession(id, now, how);
   }
 
   /**
@@ -176,7 +155,7 @@ export class TableStore extends LockTable implements Store {
   override renew(command: Renew, now: number): void {
     const { session, request, lock, ttlMs = 0 } = command;
     const held = this.guarantee === "nfs" ? this.lockOf(command) : undefined;
-    if (!this.#saved || !held || held.graceMs === 0 || ttlMs === 0) return super.renew(command, now);
+    if (!this.recorder || !held || held.graceMs === 0 || ttlMs === 0) return super.renew(command, now);
     const isBehind = (this.#renewing.get(held)?.heapIndex ?? -1) !== -1;
     if (ttlMs <= held.ttlMs && !isBehind) return super.renew(command, now);
     // Restart the current TTL so that the lock does not expire during the write.
@@ -186,7 +165,7 @@ export class TableStore extends LockTable implements Store {
     const refusal: Task = { dueMs: Infinity, heapIndex: -1, run };
     this.#renewing.set(held, refusal);
     this.#timers.set(refusal, now + TRY_ADMISSION_MS);
-    this.#saved.beforeResponding(held, () => {
+    this.recorder.beforeResponding(held, () => {
       if (refusal.heapIndex === -1) return;
       this.#timers.set(refusal, Infinity);
       super.renew(command, this.#clock.now());
@@ -200,145 +179,75 @@ export class TableStore extends LockTable implements Store {
     // Breaking a locally held lock must not wait for the NFS server or fail because of a journal.
     const isHere = targets.length > 0;
     if (isHere && this.guarantee === "nfs") return super.break(command, now);
-    this.#arbiter.break(command, now, (left, then) => {
+    this.arbiter.break(command, now, (left, then) => {
       super.break(command, then, isHere && "code" in left ? [] : left);
     });
   }
 
   protected override changed(request: LockRequest): void {
-    this.#saved?.change(request);
+    this.recorder?.change(request);
   }
 
   override commit(): void {
-    this.#saved?.commit();
+    this.recorder?.commit();
   }
 
-  adoptSession(
-    id: SessionId,
-    { isAuthentic, isConnected, account = "" }: Partial<ResumeCaller> & {
-      readonly isAuthentic: (digest: string, subject: string) => boolean;
-    },
-    done: (adopted: Adopted | undefined | Fault) => void,
-  ): void {
-    // A session that is still in the table has been handed off to the next daemon.
-    if (!this.#saved || this.sessions.has(id)) return done(undefined);
-    const message = "Cannot resume the session: another resume is still in progress. Retry later.";
-    const refuse = () => done({ code: "STORE_UNAVAILABLE", message });
-    if (this.#restoring.has(id)) return refuse();
-    // Only an authenticated resume may block other attempts.
-    let isFirst = false;
-    const begin = (digest: string, subject: string) => {
-      isFirst = !this.#restoring.has(id) && isAuthentic(digest, subject);
-      if (isFirst) this.#restoring.add(id);
-      return isFirst;
+  adoptSession(_id: SessionId, _caller: Adopter, done: (adopted: Adopted | undefined | Fault) => void): void {
+    done(undefined);
+  }
+
+  /** Puts a journaled lock or wait back into the table. See `LockTable.restore` for the result. */
+  protected restoreSaved(
+    session: SessionId,
+    request: number,
+    { wanted, places, arrival, sinceMs, endsMs, ttlMs }: SavedRequest,
+    { epochMs, run, generations }: { readonly epochMs: number } & Pick<RestoredState, "run" | "generations">,
+    now: number,
+  ): boolean | Fault {
+    const times = {
+      sinceMs: sinceMs - epochMs,
+      endsMs: (endsMs ?? Infinity) - epochMs,
+      ttlMs: ttlMs ?? Infinity,
     };
-    this.#saved.take({ id, account, isConnected }, begin, (taken) => {
-      if (!isFirst && (this.#restoring.has(id) || this.sessions.has(id))) {
-        refuse();
-        return false;
-      }
-      const proceed = () => {
-        this.#restoring.delete(id);
-        if (taken && "saved" in taken) return this.#restoreSession(id, taken, done);
-        done(taken);
-        return true;
-      };
-      if (!taken || !("saved" in taken) || !this.#arbiter.prepare) return proceed();
-      this.#taken.add(taken);
-      this.#arbiter.prepare(id, taken, () => {
-        this.#taken.delete(taken);
-        proceed();
-        this.commit();
-        return [...taken.requests.keys()].filter((request) => !this.hasRequest(id, request));
-      });
-      return true;
-    });
+    // JSON has turned an unlimited wait into null.
+    const acquire = { ...wanted, waitMs: wanted.waitMs ?? Infinity, session, request };
+    return this.restore(
+      this.sessions.get(session)!,
+      acquire,
+      { places, arrival, ...times, run, generations },
+      now,
+    );
   }
 
-  /**
-   * Restores a dead daemon's session with its locks and waits, and calls `done`. On a temporary failure, such
-   * as a full disk, rolls back and returns false.
-   */
-  #restoreSession(
-    id: SessionId,
-    { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId, weight = 0 }: TakenSession,
-    done: (adopted: Adopted | Fault) => void,
-  ): boolean {
-    const now = this.#clock.now();
-    this.openSession(id, client, sinceMs - this.#epochMs, terms);
-    const session = this.sessions.get(id) as SessionLocks;
-    const lost: LostLock[] = [];
-    const waited = new Set<string>();
-    for (const [request, before] of inRestoreOrder(requests)) {
-      const wanted = { ...before.wanted, waitMs: before.wanted.waitMs ?? Infinity, session: id, request };
-      const { places: [place], brokenWhy: why } = before;
-      const endsMs = before.endsMs === null ? Infinity : before.endsMs - this.#epochMs;
-      if (place?.token === 0) { for (const name of wanted.names) waited.add(name); }
-      else if (place && (why !== undefined || endsMs <= now)) {
-        // Allow 1 ms, because the journal rounds both timestamps.
-        const isLast = endsMs >= before.sinceMs - this.#epochMs + (wanted.maxHoldMs ?? Infinity) - 1;
-        const reason = why !== undefined ? "broken" : isLast ? "max-hold" : "expired";
-        lost.push({
-          lock: request,
-          name: withoutSlot(place.name),
-          token: place.token,
-          reason,
-          ...(why === undefined ? {} : { why }),
-        });
-        continue;
-      }
-      const restoreResult = this.restore(session, wanted, {
-        places: before.places,
-        arrival: before.arrival,
-        sinceMs: before.sinceMs - this.#epochMs,
-        endsMs,
-        ttlMs: before.ttlMs ?? Infinity,
-        run,
-        generations,
-      }, now);
-      if (typeof restoreResult === "object") {
-        // The rollback must not invalidate value blocks: their writer is alive and may still release cleanly.
-        for (const { place } of session.requests.values()) place.valueOpen = false;
-        this.#saved?.end(id);
-        super.endSession(id, now, { mayResume: true });
-        done(this.#report?.(restoreResult) ?? restoreResult);
-        return false;
-      }
-      if (restoreResult || !place) continue;
-      lost.push({ lock: request, name: withoutSlot(place.name), token: place.token, reason: "store" });
-    }
-    this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
-    // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
-    if (!terms.countsTtl && !session.requests.has(highestId)) {
-      session.highestId = highestId;
-      this.#saved?.recordFinishedId(id, highestId);
-    }
-    for (const { state, places } of session.requests.values()) {
-      for (const { mode, resource } of state === "held" ? places : []) {
-        if (mode === "EX") this.#arbiter.clearPredecessorMarks?.(resource.name);
-      }
-    }
-    done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
-    // Grant only after the resume response, which lists these requests as waiting.
-    this.checkWaits(session, now);
-    for (const name of waited) this.retry(name, now);
-    return true;
+  updateSession(_id: SessionId, _status: SessionStatus): void {}
+
+  table<T>(_name: string): Map<string, T> {
+    return new Map();
+  }
+
+  get restoresSessions(): boolean {
+    return false;
+  }
+
+  /** Whether there are changes that have not been committed. */
+  get hasChanges(): boolean {
+    return this.recorder?.hasChanges ?? false;
   }
 
   get savesSessions(): boolean {
-    return this.#saved !== undefined;
+    return this.recorder !== undefined;
   }
 
   get available(): boolean {
-    return this.#arbiter.available;
+    return this.arbiter.available;
   }
 
   get trouble(): string | undefined {
-    return this.#arbiter.trouble ?? this.#saved?.trouble;
+    return this.arbiter.trouble ?? this.recorder?.trouble;
   }
 
   get nextDueMs(): number {
-    return this.#arbiter.nextDueMs ?? Infinity;
+    return this.arbiter.nextDueMs ?? Infinity;
   }
 
   get waiterCount(): number {
@@ -349,6 +258,10 @@ export class TableStore extends LockTable implements Store {
 
   locksOf(session: SessionId): number {
     return this.sessions.get(session)?.requests.size ?? 0;
+  }
+
+  highestIdOf(session: SessionId): number {
+    return this.sessions.get(session)?.highestId ?? 0;
   }
 
   hasRequest(session: SessionId, request: number): boolean {
@@ -375,7 +288,7 @@ export class TableStore extends LockTable implements Store {
     const restored = this.sessions.get(session)?.restoredRequests() ?? [];
     return restored.map((each) => {
       const place = this.lockOf({ session, lock: each.request })?.place;
-      return { ...each, value: place?.valueOpen ? this.#arbiter.value(place.resource.name) : place?.value };
+      return { ...each, value: place?.valueOpen ? this.arbiter.value(place.resource.name) : place?.value };
     });
   }
 
@@ -397,7 +310,7 @@ export class TableStore extends LockTable implements Store {
     for (const { state, places } of this.sessions.get(session)?.requests.values() ?? []) {
       if (state === "held") { for (const { resource } of places) names.add(resource.name); }
     }
-    return this.#arbiter.validForMs(names, now);
+    return this.arbiter.validForMs(names, now);
   }
 
   leaveSession(session: SessionId): boolean {
@@ -412,7 +325,7 @@ export class TableStore extends LockTable implements Store {
     let refusal: Fault | undefined;
     for (const place of held.places) {
       const { resource: { name } } = place;
-      this.#arbiter.verify(name, place, now, (verdict, then) => {
+      this.arbiter.verify(name, place, now, (verdict, then) => {
         if (verdict === false) this.lose(name, "store", then);
         else if (verdict !== true) refusal = verdict;
         if (--open > 0) return;
@@ -483,7 +396,7 @@ export class TableStore extends LockTable implements Store {
       return outside;
     };
     const names = [...new Set([name, ...others, ...slots])];
-    this.#arbiter.inspect(names, now, (externalOf) => done(withSlots(externalOf)), session);
+    this.arbiter.inspect(names, now, (externalOf) => done(withSlots(externalOf)), session);
   }
 
   /** Counts a read towards the session's backlog until the returned callback has sent the response. */
@@ -506,20 +419,20 @@ export class TableStore extends LockTable implements Store {
   }
 
   backlogOf(id: SessionId): Promise<void> | undefined {
-    const session = this.#arbiter.backlogOf && this.sessions.get(id);
+    const session = this.arbiter.backlogOf && this.sessions.get(id);
     if (!session) return undefined;
     const reads = this.#reads.get(session);
     if (reads && reads.count >= (this.available ? READS_MAX : STALLED_READS_MAX)) {
       return (reads.backlog ??= deferred()).promise;
     }
-    return this.#arbiter.backlogOf?.(id);
+    return this.arbiter.backlogOf?.(id);
   }
 
   override resendYieldNotices(id: SessionId): void {
     super.resendYieldNotices(id);
     for (const { wanted, places } of this.sessions.get(id)?.requests.values() ?? []) {
       if (wanted.yieldNotice) {
-        for (const { resource: { name } } of places) this.#arbiter.resendYieldNotice?.(name);
+        for (const { resource: { name } } of places) this.arbiter.resendYieldNotice?.(name);
       }
     }
   }
@@ -529,8 +442,12 @@ export class TableStore extends LockTable implements Store {
       const page = listNames(this.resources, query, this.#epochMs, left);
       this.#emit({ type: "listed", session, request, ...page });
     });
-    if (this.#saved) this.#saved.abandoned(answer);
-    else answer(new Map());
+    this.listAbandoned(answer);
+  }
+
+  /** Lists the locks of dead daemons that are not in the table. */
+  protected listAbandoned(done: (left: AbandonedNames) => void): void {
+    done(new Map());
   }
 
   drain(now: number, stays?: (session: SessionId) => boolean): void {
@@ -539,7 +456,7 @@ export class TableStore extends LockTable implements Store {
   }
 
   tick(now: number): void {
-    this.#arbiter.tick?.(now);
+    this.arbiter.tick?.(now);
   }
 
   close(): Promise<void> {
@@ -547,9 +464,13 @@ export class TableStore extends LockTable implements Store {
     if (this.#closed) return this.#closed;
     // Release the claims first: other daemons may start restoring the locks as soon as the journal is closed.
     this.commit();
-    this.#arbiter.unlockAll?.();
-    this.#saved?.close({ isTaking: this.#restoring.size > 0 });
-    return this.#closed = this.#arbiter.close();
+    this.arbiter.unlockAll?.();
+    this.closeJournal();
+    return this.#closed = this.arbiter.close();
+  }
+
+  protected closeJournal(): void {
+    this.recorder?.close({ isTaking: false });
   }
 
   #notVerified({ session, request, lock }: LockCommand, fault: string): void {
@@ -583,13 +504,6 @@ export class TableStore extends LockTable implements Store {
  */
 function lookupFault(externals: readonly ExternalLocks[]): Fault | undefined {
   return externals[0]?.mode ? undefined : externals.find(({ fault }) => fault)?.fault;
-}
-
-/** Sorts requests for restoring: held locks from strongest to weakest, then waits in arrival order. */
-function inRestoreOrder(requests: ReadonlyMap<number, SavedRequest>): [number, SavedRequest][] {
-  const rank = ({ places: [first] }: SavedRequest) =>
-    first?.token === 0 ? -1 : MODES.indexOf(first?.mode ?? "NL");
-  return [...requests].sort(([, one], [, other]) => rank(other) - rank(one) || one.arrival - other.arrival);
 }
 
 const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {

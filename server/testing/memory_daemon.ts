@@ -1,5 +1,5 @@
 /**
- * The parts of a daemon that need no I/O: the standalone store, sessions and the native protocol.
+ * The parts of a daemon that need no I/O: the store in memory, sessions and the native protocol.
  *
  * @module
  */
@@ -20,8 +20,8 @@ import { Scheduler } from "../runtime/scheduler.ts";
 import { OPEN_GATE } from "../session/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Sessions } from "../session/sessions.ts";
-import { memoryJobStore } from "../store/job_store.ts";
-import { StandaloneStore } from "../store/standalone/standalone_store.ts";
+import { jobTable } from "../store/job_store.ts";
+import { MemoryStore } from "../store/memory_store.ts";
 
 export const SERVER_NAME = "test-server";
 /** The longest delay that `setTimeout` supports. */
@@ -45,7 +45,7 @@ export class MemoryDaemon {
 
   constructor() {
     const parts = { clock: this.#clock, timers: this.#timers, limits };
-    const store = new StandaloneStore({ ...parts, effects: (effect) => this.#sessions.deliver(effect) });
+    const store = new MemoryStore({ ...parts, effects: (effect) => this.#sessions.deliver(effect) });
     const ids = { newId: randomUUID, newSecret: randomUUID };
     this.#sessions = new Sessions({ ...parts, ...ids, store, gate: OPEN_GATE, audit() {} });
     this.#connections = new Connections({
@@ -65,7 +65,7 @@ export class MemoryDaemon {
       administration: this.#administration(),
       jobs: new Jobs({
         ...parts,
-        records: memoryJobStore(),
+        records: jobTable(store.table("jobs")),
         sessions: this.#sessions,
         log: SILENT_LOG,
         batch: (work) => this.#connections.batch(work),
@@ -103,11 +103,9 @@ export class MemoryDaemon {
       clock: this.#clock,
       daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "standalone", limits },
       connectionCount: () => this.#connections.size,
-      drain: () => {
-        // Draining runs its own batch, so it must start after the request's batch.
-        void Promise.resolve().then(drain);
-        return sessions.drainsInMs ?? limits.drainTimeoutMs;
-      },
+      // Draining runs its own batch, so it must start after the request's batch.
+      drain: () => void Promise.resolve().then(drain),
+      drainTimeoutMs: limits.drainTimeoutMs,
     });
   }
 

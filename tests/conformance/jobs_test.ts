@@ -2,9 +2,8 @@
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
 import { finishJob, startJob } from "../../client/job.ts";
 import { type Client, connect } from "../../client/mod.ts";
-import { JobKeys } from "../../server/store/etcd/job_keys.ts";
 import { JobFiles } from "../../server/store/job_files.ts";
-import { memoryJobStore } from "../../server/store/job_store.ts";
+import { jobTable } from "../../server/store/job_store.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
@@ -25,7 +24,7 @@ function test(name: string, body: (one: Client, other: Client) => Promise<void>)
       const open = async (host: string) => {
         if (memory) return await memory.connect({ host });
         const { url } = sole ||
-          stack.use(await (store === "etcd" ? startOnEtcd({ etcd, run: host }) : startDaemon(path)));
+          stack.use(await (store === "etcd" ? startOnEtcd({ etcd }) : startDaemon(path)));
         return stack.use(await connect(url, { host }));
       };
       await body(await open("app1"), await open("app2"));
@@ -150,8 +149,7 @@ Deno.test("[P-102] a former holder's late write does not replace a newer record"
   Deno.chmodSync(directory.path, 0o770);
   const job = new SimulatedJob(YEARLY);
   job.invoke(Date.now());
-  const keys = new JobKeys({ calls: new FakeEtcd().calls(), prefix: "t/" });
-  for (const store of [new JobFiles(`${directory.path}/jobs`), keys, memoryJobStore()]) {
+  for (const store of [new JobFiles(`${directory.path}/jobs`), jobTable(new Map())]) {
     for (const token of [10, 9]) await store.write({ ...job.record!, token });
     deepEqual([await store.read("job"), ...await store.list()].map((record) => record?.token), [10, 10]);
   }

@@ -10,7 +10,7 @@ import { RestPeer } from "../support/rest_peer.ts";
 const STORES: Record<string, (directory: string) => Promise<StartedDaemon>> = {
   directory: (directory) => startDaemon(directory),
   standalone: (directory) => startDaemon(directory, ["--standalone"]),
-  etcd: () => startOnEtcd({}),
+  etcd: () => startOnEtcd(),
 };
 
 const listed = (client: Client) => Array.fromAsync(client.list(), ({ name }) => name);

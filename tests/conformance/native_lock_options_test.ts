@@ -32,7 +32,7 @@ function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Pro
   Deno.test(`${title} (two daemons of a cluster)`, async () => {
     const etcd = new FakeEtcd();
     await using first = await startOnEtcd({ etcd });
-    await using second = await startOnEtcd({ etcd, run: "second" });
+    await using second = await startOnEtcd({ etcd });
     await using one = await connectRaw(first, "tcp");
     await using other = await connectRaw(second, "tcp");
     await play(one, other);
@@ -186,50 +186,6 @@ onBothStores("[P-40] many NL locks do not hide a holder", async (one, other) => 
     equal((await other.request(requested)).names[0].held.at(-1).token, token, requested.op);
   }
 });
-
-Deno.test("[P-100] a closed session leaves only its minimum hold in etcd, using few transactions", async () => {
-  const etcd = new FakeEtcd();
-  await using daemon = await startOnEtcd({ etcd });
-  await using peer = await connectRaw(daemon, "tcp");
-  await peer.request({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
-  const keys = etcd.keys();
-  for (let id = 3; id < 53; id++) await peer.request({ id, op: "acquire", name: `a${id}` });
-  let sent = 0;
-  etcd.fate = () => (sent++, "fine");
-  ok((await peer.request({ id: 53, op: "bye" })).ok);
-  deepEqual(etcd.keys(), keys);
-  ok(sent < 10, `${sent} transactions`);
-});
-
-for (const fate of ["full", "fills"] as const) {
-  Deno.test(`[P-59] a value is refused for lack of space only if etcd did not store it (${fate})`, async () => {
-    const etcd = new FakeEtcd();
-    await using daemon = await startOnEtcd({ etcd });
-    await using peer = await connectRaw(daemon, "tcp");
-    await peer.request({ id: 2, op: "acquire", name: "a", mode: "PW" });
-    await peer.request({ id: 3, op: "set", lock: 2, value: "old" });
-    etcd.fate = () => fate;
-    const { error } = await peer.request({ id: 4, op: "set", lock: 2, value: "new" });
-    equal(error?.code, fate === "full" ? "STORE_UNAVAILABLE" : undefined);
-    etcd.fate = () => "fine";
-    const value = { text: error ? "old" : "new", valid: true };
-    deepEqual((await peer.request({ id: 5, op: "acquire", name: "a", mode: "CR" })).value, value);
-    await peer.request({ id: 6, op: "releaseAll" });
-    deepEqual((await peer.request({ id: 7, op: "acquire", name: "a" })).value, value);
-  });
-
-  Deno.test(`[P-100] a session without a grace period closes during a minimum hold even if etcd is full (${fate})`, async () => {
-    const etcd = new FakeEtcd();
-    await using daemon = await startOnEtcd({ etcd });
-    await using peer = await connectRaw(daemon, "tcp");
-    await peer.request({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
-    const keys = etcd.keys();
-    await peer.request({ id: 3, op: "acquire", name: "a" });
-    etcd.fate = () => fate;
-    ok((await peer.request({ id: 4, op: "bye" })).ok);
-    deepEqual(etcd.keys(), keys);
-  });
-}
 
 onBothStores("[P-103] many NL locks do not hide the holder of a path", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX }, (_, index) => index + 2);

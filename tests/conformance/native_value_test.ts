@@ -153,7 +153,7 @@ for (const store of ["a directory", "etcd"]) {
   for (const [what, [terms, requests, found]] of Object.entries(FINAL_REQUESTS)) {
     Deno.test(`[P-15] [P-30] a bye drops no request that was sent before it: ${what} (${store})`, async () => {
       using directory = temporaryDirectory();
-      await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+      await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
       await using first = await connectRaw(daemon, "tcp");
       await using next = await connectRaw(daemon, "tcp");
       await first.request({ id: 2, op: "acquire", name: "a", ...terms });

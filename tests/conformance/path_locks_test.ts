@@ -54,7 +54,7 @@ const WISHES: readonly LockSpec[] = PATHS.flatMap((
 
 for (const [title, open] of Object.entries(STAGES)) {
   Deno.test(`[P-103] every pair of paths and modes conflicts as defined, on ${title}`, async () => {
-    await using stage = open();
+    await using stage = await open();
     let request = 0;
     for (const [row, held] of WISHES.entries()) {
       acquire(stage, "a", ++request, held, 0);
@@ -82,8 +82,8 @@ for (const [title, open] of Object.entries(STAGES)) {
 }
 
 /** Acquires and releases paths at random, and checks that every wait is eventually granted. */
-async function runHistory(open: () => StoreStage, seed: number): Promise<void> {
-  await using stage = open();
+async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: number): Promise<void> {
+  await using stage = await open();
   const random = randomFrom(seed);
   const [waiting, held] = [new Map<string, LockSpec>(), new Map<string, LockSpec>()];
   const follow = async () => {
@@ -123,7 +123,7 @@ async function runHistory(open: () => StoreStage, seed: number): Promise<void> {
 
 for (const [kind, makeStage] of Object.entries(STAGES)) {
   Deno.test(`[P-57] explain shows a path lock above a name (${kind})`, async () => {
-    await using stage = makeStage();
+    await using stage = await makeStage();
     acquire(stage, "a", 1, { path: "src", mode: "EX", tree: true }, 0);
     await stage.settle();
     stage.home("b").explain("b" as SessionId, 1, "src/db", stage.nowMs);
@@ -136,7 +136,7 @@ for (const [kind, makeStage] of Object.entries(STAGES)) {
 
 for (const [title, open] of Object.entries(STAGES)) {
   Deno.test(`[P-53] [P-103] a path's holder gets one yield notice per waiter, on ${title}`, async () => {
-    await using stage = open();
+    await using stage = await open();
     const [path, tree] = ["a/b", true];
     const pairs = MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const));
     for (const [index, [held, mode]] of pairs.entries()) {

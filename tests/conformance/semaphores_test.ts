@@ -60,7 +60,7 @@ function slotsIn(effect: Effect | undefined): (number | undefined)[] {
 for (const [title, open] of Object.entries(STAGES)) {
   const test = (name: string, body: (askers: Requesters) => Promise<void>) => {
     Deno.test(`${name}, on ${title}`, async () => {
-      await using stage = open();
+      await using stage = await open();
       await body(new Requesters(stage));
     });
   };
@@ -232,8 +232,8 @@ const WISHES: readonly LockSpec[] = [
 ];
 
 /** Acquires, cancels and releases at random, and checks that every remaining wait is eventually granted. */
-async function runHistory(open: () => StoreStage, seed: number): Promise<void> {
-  await using stage = open();
+async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: number): Promise<void> {
+  await using stage = await open();
   const random = randomFrom(seed);
   const askers = new Requesters(stage);
   const waiting = new Map<string, LockSpec>();

@@ -1,5 +1,5 @@
-import { FakeEtcdStage } from "../support/store_stage.ts";
+import { EtcdStage } from "../support/store_stage.ts";
 import { storeSuite } from "./store_suite.ts";
 
-storeSuite("EtcdStore, three daemons", () => new FakeEtcdStage());
-storeSuite("EtcdStore, one daemon", () => new FakeEtcdStage({ daemons: 1 }));
+storeSuite("etcd", () => EtcdStage.open());
+storeSuite("etcd with a failover after every step", () => EtcdStage.open({ failsOver: true }));

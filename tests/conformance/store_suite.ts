@@ -320,15 +320,15 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
 };
 
 /** Runs every scenario on a fresh fixture. */
-export function storeSuite(what: string, stage: () => StoreStage): void {
+export function storeSuite(what: string, stage: () => StoreStage | Promise<StoreStage>): void {
   for (const [name, scenario] of Object.entries(STORE_SCENARIOS)) {
     Deno.test(`${what}: ${name}`, async () => {
-      await using made = stage();
+      await using made = await stage();
       await playOnStores(made, scenario);
     });
   }
   Deno.test(`${what}: [P-43] a renewal grants a full TTL from its response, unless maxHold is near`, async () => {
-    await using made = stage();
+    await using made = await stage();
     await playOnStores(made, "a 1 EX x ttl 3000 hold 60000 -> +a1");
     for (let request = 2; request < 22; request++) {
       made.home("a").renew({ session: "a" as SessionId, request, lock: 1, ttlMs: undefined }, made.nowMs);

@@ -1,10 +1,8 @@
 // The rules of docs/internals/compatibility.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { connect } from "../../client/mod.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
 import { input, overTcp } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { LinePeer, testScenarios } from "./scenario.ts";
@@ -51,7 +49,7 @@ Deno.test("[T-17] an access key revoked after AUTH opens no session", async () =
 for (const store of ["a directory", "etcd"]) {
   Deno.test(`[T-2] no command overtakes a TRY or an IS of its lock (${store})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     const commands = ["IS a 1", "TRY a 60000 2", "IS a 3", "OFF a 4", "TRY b 60000 5", "OFF b 6"];
     await peer.say(peer.encode(commands.join("\n")), "whole");
@@ -65,7 +63,7 @@ for (const store of ["a directory", "etcd"]) {
 
   Deno.test(`[T-8] [T-15] an ON or TRY pipelined after a TRY for the same lock does not queue twice (${store})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     using one = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     using two = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     await one.say(one.encode("TRY a 60000 n1\nTRY a 60000 n2\nON a 60000 n3"), "whole");
@@ -76,27 +74,6 @@ for (const store of ["a directory", "etcd"]) {
     deepEqual([await two.hear(), await two.hear()], ["NO n1", `LOCK n3 ${fence}`]);
     await one.say(one.encode("OFF a n4"), "whole");
     match(await two.hear() ?? "", /^GIVE n2 \d+$/);
-  });
-}
-
-for (const [verb, isGivenBack] of [["ON", false], ["TRY", false], ["ON", true]] as const) {
-  Deno.test(`[T-6] ${verb} reacquires a lock that is being broken (OFF follows: ${isGivenBack})`, async () => {
-    const etcd = new FakeEtcd();
-    await using daemon = await startOnEtcd({ etcd });
-    await using other = await startOnEtcd({ etcd, run: "other" });
-    await using breaker = await connect(other.url);
-    using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
-    await peer.say(peer.encode("ON a 60000 n1"), "whole");
-    const token = Number((await peer.hear())?.split(" ")[2]);
-    await breaker.who("a");
-    // Hide the break from the first daemon.
-    etcd.deaf = 0;
-    await breaker.break("a", { token, reason: "test" });
-    await peer.say(peer.encode(`${verb} a 70000 n2${isGivenBack ? "\nOFF a n3" : ""}`), "whole");
-    const [answer, nonce, fence] = (await peer.hear() ?? "").split(" ");
-    if (isGivenBack) deepEqual(await peer.hear(), "NO n3");
-    else deepEqual([answer, nonce, Number(fence) > token], ["GIVE", "n2", true]);
-    deepEqual((await breaker.who("a")).held.map(({ token }) => `${token}`), isGivenBack ? [] : [fence]);
   });
 }
 

@@ -745,7 +745,7 @@ Deno.test("[I-18] a job is not terminated by the drain of a daemon where it hold
 for (const store of ["a directory", "etcd"]) {
   Deno.test(`[P-51] commands that take no lock work during a drain and do not delay it (${store})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp");
     const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
     const run = async (...words: string[]) => {
@@ -783,7 +783,7 @@ for (const store of ["a directory", "etcd"]) {
 
   Deno.test(`[P-47] [P-51] kicking the last holder during a drain gets a response (${store})`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd({}) : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp", { hello: false });
     const { session } = await holder.request({ id: 1, op: "hello", version: 1 });
     await holder.request({ id: 2, op: "acquire", name: "job" });

@@ -1,22 +1,24 @@
 // Peers that do not read use bounded memory and do not affect other clients.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
+import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
 import {
   type DaemonProcess,
+  startDaemon,
   startDaemonProcess,
+  type StartedDaemon,
   startOnEtcd,
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { openSockets, waitForSocketCount } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { runTool } from "../support/tools.ts";
 import { withLimit } from "../support/limits.ts";
 
+const { who: WHO, renew: RENEW } = DirectoryStore.prototype;
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
 const RESUME = {
@@ -373,17 +375,17 @@ for (const transport of TRANSPORTS) {
     const answered = Promise.withResolvers<void>();
     const asked: string[] = [];
     let isHeldUp = true;
-    class BusyStore extends EtcdStore {
-      override who(...command: Parameters<EtcdStore["who"]>): void {
+    const overrides: Partial<DirectoryStore> = {
+      who(this: DirectoryStore, ...command) {
         asked.push(command[0]);
-        super.who(...command);
-      }
-      override backlogOf(session: string): Promise<void> | undefined {
+        WHO.apply(this, command);
+      },
+      backlogOf(session: string): Promise<void> | undefined {
         const isMuch = asked.filter((asker) => asker === session).length >= 3;
         return isMuch && isHeldUp ? answered.promise : undefined;
-      }
-    }
-    await using daemon = await startOnEtcd({ Store: BusyStore });
+      },
+    };
+    await using daemon = await startWithSlowStore(overrides);
     await using peer = await connectRaw(daemon, transport);
     await using other = await connectRaw(daemon, transport);
     const ids = Array.from({ length: 100 }, (_, index) => index + 2);
@@ -400,17 +402,17 @@ for (const transport of TRANSPORTS) {
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`[P-17] a paused client loses its lock even while under backpressure (${transport})`, async () => {
     const asked: string[] = [];
-    class BusyStore extends EtcdStore {
-      override who(...command: Parameters<EtcdStore["who"]>): void {
+    const overrides: Partial<DirectoryStore> = {
+      who(this: DirectoryStore, ...command) {
         asked.push(command[0]);
-        super.who(...command);
-      }
-      override backlogOf(session: string): Promise<void> | undefined {
+        WHO.apply(this, command);
+      },
+      backlogOf(session: string): Promise<void> | undefined {
         return asked[49] === session ? answered.promise : undefined;
-      }
-    }
+      },
+    };
     const answered = Promise.withResolvers<void>();
-    await using daemon = await startOnEtcd({ Store: BusyStore, flags: ["--heartbeat=500ms"] });
+    await using daemon = await startWithSlowStore(overrides, ["--heartbeat=500ms"]);
     using _atLast = { [Symbol.dispose]: answered.resolve };
     await using _holders = await holdWithLongReasons(daemon, "busy", 80);
     using peer = await connectDeaf(daemon);
@@ -425,16 +427,16 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
 Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate nor block other locks", async () => {
   const begun: (() => void)[] = [];
   let isSlow = true;
-  class SlowStore extends EtcdStore {
-    override renew(...command: Parameters<EtcdStore["renew"]>): void {
-      if (isSlow) begun.push(() => super.renew(...command));
-      else super.renew(...command);
-    }
-    override backlogOf(): Promise<void> | undefined {
+  const overrides: Partial<DirectoryStore> = {
+    renew(this: DirectoryStore, ...command) {
+      if (isSlow) begun.push(() => RENEW.apply(this, command));
+      else RENEW.apply(this, command);
+    },
+    backlogOf(): Promise<void> | undefined {
       return begun.length >= 300 ? Promise.resolve() : undefined;
-    }
-  }
-  await using daemon = await startOnEtcd({ Store: SlowStore });
+    },
+  };
+  await using daemon = await startWithSlowStore(overrides);
   const peer = new RestPeer(daemon);
   const [a, b] = [await peer.acquire({ name: "a" }), await peer.acquire({ name: "b" })];
   const renew = async ({ lock, key }: typeof a) =>
@@ -448,25 +450,9 @@ Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate n
   await eventually("it is renewed again", async () => await renew(a) === 200);
 });
 
-Deno.test("[P-90] idle detached sessions are evicted for sessions from another daemon", async () => {
-  const etcd = new FakeEtcd();
-  await using one = await startOnEtcd({ etcd });
-  await using other = await startOnEtcd({ etcd, run: "other", flags: [withLimit("detachedSessionsMax", 2)] });
-  for (let count = 0; count < 10; count++) {
-    await using first = await connectRaw(one, "tcp", { hello: false });
-    const { session, secret } = await first.request({ id: 1, op: "hello", version: 1, grace: 600_000 });
-    await first.request({ id: 2, op: "acquire", name: "x" });
-    await first.request({ id: 3, op: "release", lock: 2 });
-    await using second = await connectRaw(other, "tcp", { hello: false });
-    equal((await second.request({ ...RESUME, id: 4, resume: { session, secret } })).resumed, true);
-  }
-  await using client = await connect(other.url);
-  await eventually("few are left", async () => (await client.administrator.status()).counts.sessions <= 3);
-});
-
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-86] all requests pipelined after a resume wait for its response (${transport})`, async () => {
-    await using daemon = await startOnEtcd({});
+    await using daemon = await startOnEtcd();
     await using peer = await connectRaw(daemon, transport, { hello: false });
     const ids = Array.from({ length: 5_000 }, (_, index) => index + 3);
     await Promise.all([RESUME, { id: 2, op: "hello", version: 1 }, ...ids.map((id) => ({ id, op: "ping" }))]
@@ -476,21 +462,18 @@ for (const transport of TRANSPORTS) {
   });
 
   Deno.test(`[P-15] a disconnect during a pending resume is detected (${transport})`, async () => {
-    const asked = Promise.withResolvers<Parameters<EtcdStore["adoptSession"]>[1]>();
-    class SilentStore extends EtcdStore {
-      override adoptSession(...[, client]: Parameters<EtcdStore["adoptSession"]>): void {
+    const asked = Promise.withResolvers<Parameters<DirectoryStore["adoptSession"]>[1]>();
+    const overrides: Partial<DirectoryStore> = {
+      adoptSession(...[, client]): void {
         asked.resolve(client);
-      }
-    }
-    await using daemon = await startOnEtcd({
-      Store: SilentStore,
-      flags: [withLimit("helloTimeoutMs", 3_600_000)],
-    });
+      },
+    };
+    await using daemon = await startWithSlowStore(overrides, [withLimit("helloTimeoutMs", 3_600_000)]);
     await using peer = await connectRaw(daemon, transport, { hello: false });
     await peer.send(RESUME);
     const { isConnected } = await asked.promise;
     peer.end();
-    await eventually("its session is left where it is", () => !isConnected());
+    await eventually("its session is left where it is", () => isConnected?.() === false);
   });
 }
 
@@ -569,3 +552,19 @@ Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", async () 
     ok(/\brb131072,.*\btb131072,/.test(run.text), run.text);
   }
 });
+
+/** Starts a daemon whose store has some methods replaced, to imitate an NFS server that responds slowly. */
+async function startWithSlowStore(
+  overrides: Partial<DirectoryStore>,
+  flags: readonly string[] = [],
+): Promise<StartedDaemon> {
+  const stack = new AsyncDisposableStack();
+  const { local } = DirectoryStore;
+  DirectoryStore.local = (options) => Object.assign(local(options), overrides);
+  try {
+    const daemon = stack.use(await startDaemon(stack.use(temporaryDirectory()).path, flags));
+    return { ...daemon, [Symbol.asyncDispose]: () => stack.disposeAsync() };
+  } finally {
+    DirectoryStore.local = local;
+  }
+}

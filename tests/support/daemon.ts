@@ -11,11 +11,10 @@ import { Libc } from "../../ffi/libc.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { Daemon, type DaemonOptions } from "../../server/daemon.ts";
-import { openEtcdStore } from "../../server/store/etcd/open_store.ts";
+import { joinCluster } from "../../server/cluster/join.ts";
+import { ClusterNode, type ClusterOptions } from "../../server/cluster/node.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import type { History } from "../../server/observe/history.ts";
-import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
-import type { StoreEffect } from "../../server/store/store.ts";
 import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
 import { isOverride, readTestConfig } from "./limits.ts";
@@ -26,6 +25,12 @@ const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const MAIN_WITH_OVERRIDES = fileURLToPath(new URL("./limits.ts", import.meta.url));
 const PROGRAM = fileURLToPath(new URL("../../", import.meta.url));
 const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
+
+/** The default store of {@link startDaemon}. `tests/run.ts --store=NAME` sets it. */
+export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "directory") as
+  | "directory"
+  | "standalone"
+  | "standby";
 
 /** Creates a directory that is removed on disposal. */
 export function temporaryDirectory(): Disposable & { readonly path: string } {
@@ -56,11 +61,25 @@ export interface StartedDaemon extends DaemonAddress, AsyncDisposable {
   readonly history: Pick<History, "sample">;
 }
 
-/** Starts an in-process daemon. A failed assertion in the daemon fails the test as an uncaught error. */
-export async function startDaemon(
+/**
+ * Starts an in-process daemon on the store that {@link TEST_STORE} selects, unless `flags` select one. A failed
+ * assertion in the daemon fails the test as an uncaught error.
+ */
+export function startDaemon(
   directory: string,
   flags: readonly string[] = [],
   options: Partial<DaemonOptions> = {},
+): Promise<StartedDaemon> {
+  const hasStore = flags.some((flag) => /^--(etcd|standalone)/.test(flag));
+  if (hasStore || TEST_STORE === "directory") return startOne(directory, flags, options);
+  if (TEST_STORE === "standalone") return startOne(directory, ["--standalone", ...flags], options);
+  return startBehindStandby({ ...options, flags });
+}
+
+async function startOne(
+  directory: string,
+  flags: readonly string[],
+  options: Partial<DaemonOptions>,
 ): Promise<StartedDaemon> {
   const config = readTestConfig([...ANY_PORTS, ...storeFlags(directory, flags)]);
   const remembered: History[] = [];
@@ -72,7 +91,7 @@ export async function startDaemon(
       remembered.push(parts.history);
       return createApp(parts);
     },
-    openEtcdStore,
+    joinCluster,
     log: SILENT_LOG,
     onBroken: (error) => reportError(error),
     ...options,
@@ -94,37 +113,34 @@ export function steppingClock(): Clock & Disposable {
   return { now: () => nowMs, wallMs: () => startMs + nowMs, [Symbol.dispose]: () => clearInterval(timer) };
 }
 
-/** Starts a daemon on a fake etcd. `onEffect` receives the store's effects. */
+export interface FakeClusterOptions extends Partial<DaemonOptions>, Pick<ClusterOptions, "sizes"> {
+  readonly flags?: readonly string[];
+  readonly etcd?: FakeEtcd;
+  /** Identifies the daemon to {@link FakeEtcd.fate}. */
+  readonly name?: string;
+}
+
+/** Starts a daemon on a fake etcd. The first one becomes active, and the others are standbys. */
 export function startOnEtcd(
-  {
-    flags = [],
-    etcd = new FakeEtcd(),
-    run = "run",
-    Store = EtcdStore,
-    onEffect = () => {},
-    log = SILENT_LOG,
-  }: {
-    readonly flags?: readonly string[];
-    readonly etcd?: FakeEtcd;
-    /** Identifies the daemon within the cluster. */
-    readonly run?: string;
-    readonly Store?: typeof EtcdStore;
-    readonly onEffect?: (effect: StoreEffect) => void;
-    readonly log?: DaemonOptions["log"];
-  },
+  { flags = [], etcd = new FakeEtcd(), name, sizes, ...options }: FakeClusterOptions = {},
 ): Promise<StartedDaemon> {
-  return startDaemon("", ["--etcd", "http://127.0.0.1:1", ...flags], {
-    log,
-    openEtcdStore: (_config, { effects, ...parts }) => {
-      const times = { leaseMs: 10_000, callMs: 2_000, backoffMs: 1 };
-      const host = { clock: "host", zeroMs: 0 };
-      const emit = (effect: StoreEffect) => {
-        onEffect(effect);
-        effects(effect);
-      };
-      return new Store({ ...parts, emit, times, host, calls: etcd.calls(), prefix: "t/", run });
-    },
+  return startOne("", ["--etcd", "http://127.0.0.1:1", ...flags], {
+    ...options,
+    joinCluster: (context) => ClusterNode.start(context, { calls: etcd.calls(name), sizes }),
   });
+}
+
+/** Starts two daemons on a fake etcd, and returns the standby. */
+export async function startBehindStandby(options: FakeClusterOptions = {}): Promise<StartedDaemon> {
+  await using both = new AsyncDisposableStack();
+  const shared = { etcd: new FakeEtcd(), ...options };
+  const active = both.use(await startOnEtcd(shared));
+  const standby = both.use(await startOnEtcd(shared));
+  // An operator changes the access keys on every host.
+  const reload = standby.daemon.reload.bind(standby.daemon);
+  standby.daemon.reload = () => active.daemon.reload().then(reload);
+  const started = both.move();
+  return { ...standby, history: active.history, [Symbol.asyncDispose]: () => started.disposeAsync() };
 }
 
 /** A daemon subprocess. */

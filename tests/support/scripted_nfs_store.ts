@@ -80,27 +80,26 @@ export class ScriptedNfsStore {
     const log = operatorLog(this.reports);
     const entry = { text: () => "{}", checkPeers: () => {} };
     const wake = () => void this.woken++;
-    this.store = new DirectoryStore({
+    this.store = DirectoryStore.remote({
       effects: (effect) => this.effects.push(effect),
       clock,
       timers: this.timers,
       limits: { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9 },
       daemon: "d",
-      arbiter: (host) =>
-        this.claims = new NfsClaims(
-          {
-            pool,
-            validity: LEASE_TIMING,
-            clock,
-            timers: this.timers,
-            bootMs: () => this.bootMs,
-            wake,
-            log,
-            entry,
-          },
-          host,
-        ),
-    });
+    }, (host) =>
+      this.claims = new NfsClaims(
+        {
+          pool,
+          validity: LEASE_TIMING,
+          clock,
+          timers: this.timers,
+          bootMs: () => this.bootMs,
+          wake,
+          log,
+          entry,
+        },
+        host,
+      ));
     this.store.openSession(SESSION, undefined);
   }
 

@@ -3,13 +3,14 @@
  *
  * @module
  */
+import type { Fault } from "../../client/protocol/codes.ts";
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
 import { type Observer, observers, Sessions, type SessionsOptions } from "../../server/session/sessions.ts";
 import type { Session, SessionListener } from "../../server/session/session.ts";
 import { LockCounters } from "../../server/observe/counters.ts";
 import { NameClasses } from "../../server/observe/name_classes.ts";
-import type { DirectoryStore } from "../../server/store/directory/directory_store.ts";
+import type { TableStore } from "../../server/store/table_store.ts";
 import type { Effect } from "../../server/store/store.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 import { BENCH_START_MS, StoreBench } from "./store_bench.ts";
@@ -29,7 +30,7 @@ export class SessionBench implements Disposable {
   readonly timers = new Timers(() => this.runningMs());
   readonly #storeTimers = new Timers();
   readonly sessions: Sessions;
-  readonly store: DirectoryStore;
+  readonly store: TableStore;
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
   /** Collects lock metrics. */
@@ -78,6 +79,11 @@ export class SessionBench implements Disposable {
     const session = this.sessions.open(listener, { name: "bench" }, { access, graceMs });
     if (!session) throw new Error("the session was refused");
     return session;
+  }
+
+  /** Returns why a session with these terms cannot be opened, if that is the case. */
+  refusal(graceMs = 0, account = OPEN_ACCESS.account): Fault | undefined {
+    return this.sessions.refusal(new RecordingListener(), { access: { ...OPEN_ACCESS, account }, graceMs });
   }
 
   /** Requests `x` in EX mode. */

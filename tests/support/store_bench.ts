@@ -17,6 +17,11 @@ import { openStandaloneStore } from "../../server/store/standalone/open_store.ts
 import { DirectoryStore, type LocalStoreOptions } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
 import type { Adopted } from "../../server/store/store.ts";
+import { MemoryStore } from "../../server/store/memory_store.ts";
+import type { TableStore } from "../../server/store/table_store.ts";
+import { OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
+import { Secret } from "../../server/session/session.ts";
+import { Sessions } from "../../server/session/sessions.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { FaultyFiles } from "./faulty_files.ts";
 import { type InlineWorkerPool, openedDirect } from "./inline_worker_pool.ts";
@@ -25,7 +30,6 @@ import { IS_SHORT } from "./short_run.ts";
 
 /** Overrides for a daemon's defaults. */
 export interface BenchOptions {
-  readonly standalone?: boolean;
   readonly keepFiles?: boolean;
   readonly lockFilesMax?: number;
   readonly locksMax?: number;
@@ -103,6 +107,14 @@ export class StoreBench implements Disposable {
     return daemon;
   }
 
+  /** Starts a standalone daemon, which restores the sessions of its predecessor. */
+  async standalone(options: BenchOptions = {}): Promise<BenchDaemon> {
+    const daemon = new BenchDaemon(this, options, true);
+    this.daemons.push(daemon);
+    await daemon.restore();
+    return daemon;
+  }
+
   /** The path of a file in the directory. */
   path(file: string): string {
     return `${this.directory}/${file}`;
@@ -138,6 +150,10 @@ export class StoreBench implements Disposable {
   }
 }
 
+/** The secret of every standalone session. */
+const SECRET = "secret";
+let lastAttempt = 0;
+
 /** A simulated daemon: a store, its file calls and its recorded effects. */
 export class BenchDaemon {
   readonly calls: FaultyFiles;
@@ -145,7 +161,7 @@ export class BenchDaemon {
   /** The clock that advances within a command. */
   runningMs = () => 0;
   readonly clock: BatchClock;
-  readonly store: DirectoryStore;
+  readonly store: TableStore;
   /** The worker pool, on NFS only. */
   readonly pool: InlineWorkerPool | undefined;
   readonly effects: Effect[] = [];
@@ -154,9 +170,11 @@ export class BenchDaemon {
   readonly #bench: StoreBench;
   readonly #sessions = new Set<string>();
   readonly #isStandalone: boolean;
+  /** On a standalone store: ends the restored sessions that are not resumed. */
+  #restored: Sessions | undefined;
   #alive = true;
 
-  constructor(bench: StoreBench, options: BenchOptions) {
+  constructor(bench: StoreBench, options: BenchOptions, isStandalone = false) {
     this.#bench = bench;
     const { libc, mounts, directories } = bench;
     this.calls = new FaultyFiles(options.wrap?.(libc) ?? (mounts ? openedDirect(libc) : libc));
@@ -187,8 +205,8 @@ export class BenchDaemon {
     const { calls } = this;
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const saving = options.saves ? { log, boot: bench.boot, bootMs: () => bench.nowMs } : undefined;
-    this.#isStandalone = options.standalone ?? false;
-    if (options.standalone) {
+    this.#isStandalone = isStandalone;
+    if (isStandalone) {
       const boot = { id: bench.boot, uptimeMs: () => bench.nowMs };
       const onBroken = () => void this.reports.push("broken");
       this.store = openStandaloneStore({ ...common, log, boot, onBroken });
@@ -221,6 +239,32 @@ export class BenchDaemon {
     });
     this.pool = made.courier;
     this.store = made.store;
+  }
+
+  async restore(): Promise<void> {
+    const { store, timers, clock } = this;
+    ok(store instanceof MemoryStore);
+    const ids = { newId: () => "", newSecret: () => "" };
+    const limits = {
+      graceMsMax: Infinity,
+      detachedSessionsMax: 100,
+      lossesPerSessionMax: 100,
+      watchesPerSessionMax: 0,
+      outputBytesMax: 2 ** 20,
+    };
+    this.#restored = new Sessions({ store, timers, clock, gate: OPEN_GATE, limits, audit() {}, ...ids });
+    this.#restored.restore(await store.restoreAll(() => Promise.resolve()));
+    this.work();
+  }
+
+  /** Resumes a session that a standalone daemon has restored, and returns whether it still exists. */
+  resume(session = "s"): boolean {
+    const options = { attempt: ++lastAttempt, access: OPEN_ACCESS, transport: "tcp" };
+    const listener = { unsentBytes: 0, onEffect() {}, disconnect() {} };
+    const isResumed = !!this.#restored?.resume(listener, { session, secret: SECRET }, options);
+    if (isResumed) this.#sessions.add(session);
+    this.work();
+    return isResumed;
   }
 
   /** Requests a lock. Returns the resulting effect, or undefined if the request is waiting. */
@@ -390,6 +434,9 @@ export class BenchDaemon {
   #open(session: string, graceMs: number, account?: string): void {
     if (this.#sessions.has(session)) return;
     this.#sessions.add(session);
-    this.store.openSession(session as SessionId, { name: session }, this.#bench.nowMs, { graceMs, account });
+    const credentials = this.#isStandalone && graceMs > 0 &&
+      { digest: new Secret(SECRET).digest, subject: OPEN_ACCESS.subject };
+    const params = { graceMs, account, ...credentials };
+    this.store.openSession(session as SessionId, { name: session }, this.#bench.nowMs, params);
   }
 }

@@ -13,7 +13,7 @@
  */
 import { deepEqual, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { SessionId, StoreEffect } from "../../server/store/store.ts";
+import type { Effect, SessionId } from "../../server/store/store.ts";
 import { formatEffect, option, parseAcquire } from "./lock_scenario.ts";
 import type { StoreStage } from "./store_stage.ts";
 
@@ -50,7 +50,7 @@ async function execute(stage: StoreStage, words: string[], tokens: Map<string, n
       return store.releaseAll(session, request, now);
     case "end":
       store.endSession(session, now);
-      return stage.move(who);
+      return stage.forget(who);
     case "cancel":
       return store.cancel(session, 99, number, now);
     case "conv": {
@@ -79,7 +79,7 @@ async function execute(stage: StoreStage, words: string[], tokens: Map<string, n
   }
 }
 
-function formatStoreEffect(effect: StoreEffect): string {
+function formatStoreEffect(effect: Effect): string {
   const { session } = effect;
   switch (effect.type) {
     case "granted":
@@ -100,8 +100,6 @@ function formatStoreEffect(effect: StoreEffect): string {
       return `=${session}${effect.lock} set`;
     case "verified":
       return `ok ${session}${effect.lock}`;
-    case "session-gone":
-      return `gone ${session}`;
     case "described":
     case "listed":
     case "explained":

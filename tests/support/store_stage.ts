@@ -5,15 +5,15 @@
  * @module
  */
 import { Timers } from "../../server/runtime/deadlines.ts";
-import { type Log, SILENT_LOG } from "../../server/runtime/log.ts";
+import { SILENT_LOG } from "../../server/runtime/log.ts";
 import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
-import { EtcdStore } from "../../server/store/etcd/etcd_store.ts";
-import type { DirectoryStore } from "../../server/store/directory/directory_store.ts";
-import { StandaloneStore } from "../../server/store/standalone/standalone_store.ts";
-import type { LockEvent } from "../../server/lock/commands.ts";
-import type { SessionId, Store, StoreEffect } from "../../server/store/store.ts";
+import { Election } from "../../server/store/etcd/election.ts";
+import { EtcdJournal } from "../../server/store/etcd/journal.ts";
+import { Keys } from "../../server/store/etcd/keys.ts";
+import type { TableStore } from "../../server/store/table_store.ts";
+import { MemoryStore } from "../../server/store/memory_store.ts";
+import type { Effect, SessionId, Store } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
-import { yieldEventLoop } from "./event_loop.ts";
 import { BENCH_START_MS, StoreBench } from "./store_bench.ts";
 
 const LIMITS = {
@@ -22,18 +22,17 @@ const LIMITS = {
   queueLengthMax: 1_000,
   locksMax: 2_000,
 };
-/** Wall clock skew between daemons on etcd. */
-export const CLOCK_SKEW_MS = 120_000;
 
 /** Stores with a manual clock and recorded effects. */
 export abstract class StoreStage implements AsyncDisposable {
   abstract readonly stores: readonly Store[];
   nowMs = 0;
-  effects: StoreEffect[] = [];
-  happenings: LockEvent[] = [];
+  effects: Effect[] = [];
   readonly clock = { now: () => this.nowMs, wallMs: () => BENCH_START_MS + this.nowMs };
   readonly timers = new Timers();
-  readonly #homes = new Map<string, Store>();
+  protected readonly sessionParams = { graceMs: 0 };
+  /** The index of each session's store. */
+  readonly #homes = new Map<string, number>();
 
   /** Resolves when no operation is in flight. */
   abstract settle(): Promise<void>;
@@ -41,19 +40,15 @@ export abstract class StoreStage implements AsyncDisposable {
 
   /** Returns a session's store, opening the session on first use. */
   home(session: string): Store {
-    let store = this.#homes.get(session);
-    if (!store) {
-      store = this.stores[this.#homes.size % this.stores.length] as Store;
-      this.#homes.set(session, store);
-      store.openSession(session as SessionId, { name: session }, this.nowMs);
-    }
+    const isNew = !this.#homes.has(session);
+    const store = this.stores[this.#homes.getOrInsert(session, this.#homes.size % this.stores.length)]!;
+    if (isNew) store.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
     return store;
   }
 
-  /** Records that a session has closed or moved to another store. */
-  move(session: string, store?: Store): void {
-    if (store) this.#homes.set(session, store);
-    else this.#homes.delete(session);
+  /** Records that a session has closed. */
+  forget(session: string): void {
+    this.#homes.delete(session);
   }
 
   /** Runs due timers. */
@@ -78,6 +73,8 @@ export interface DirectoryStageOptions {
   readonly over?: "local" | "nfs";
   /** The number of daemons. Default: 1. Local only. */
   readonly daemons?: number;
+  /** Also receives every effect. */
+  readonly deliver?: (effect: Effect) => void;
 }
 
 /** Maximum time for daemons to notice each other's releases. */
@@ -87,14 +84,17 @@ const POLL_INTERVAL_MS = 25;
 
 /** One store on a directory, or several. */
 export class DirectoryStage extends StoreStage {
-  readonly stores: readonly [DirectoryStore, ...DirectoryStore[]];
+  readonly stores: readonly [TableStore, ...TableStore[]];
   readonly #bench: StoreBench;
 
-  constructor({ mount, over = "local", daemons = 1, limits }: DirectoryStageOptions = {}) {
+  constructor({ mount, over = "local", daemons = 1, limits, deliver }: DirectoryStageOptions = {}) {
     super();
     this.#bench = new StoreBench(mount ? [mount] : undefined);
     const wiring = {
-      effects: (effect: StoreEffect) => this.effects.push(effect),
+      effects: (effect: Effect) => {
+        this.effects.push(effect);
+        deliver?.(effect);
+      },
       clock: this.clock,
       timers: this.timers,
       limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10, ...limits },
@@ -123,7 +123,7 @@ export class DirectoryStage extends StoreStage {
 /** A standalone store without persistence. */
 export class StandaloneStage extends StoreStage {
   readonly stores = [
-    new StandaloneStore({
+    new MemoryStore({
       effects: (effect) => this.effects.push(effect),
       clock: this.clock,
       timers: this.timers,
@@ -141,93 +141,102 @@ export class StandaloneStage extends StoreStage {
 }
 
 export interface EtcdStageOptions {
+  /** Default: a fake etcd. */
+  readonly calls?: EtcdCalls;
   readonly prefix?: string;
-  readonly daemons?: number;
-  /** Creates each daemon's etcd client. */
-  readonly calls: () => EtcdCalls;
-  readonly leaseMs?: number;
   readonly limits?: Partial<typeof LIMITS>;
-  readonly log?: Log;
-  readonly wake?: () => void;
-  /** Also receives every effect, with the store's index. */
-  readonly deliver?: (effect: StoreEffect, store: number) => void;
+  /** Whether {@link EtcdStage.settle} also replaces the store by one that is restored from the journal. */
+  readonly failsOver?: boolean;
 }
 
-/** Several stores on one real or fake etcd cluster. */
+/** The store of a cluster's active daemon, on a real or fake etcd. */
 export class EtcdStage extends StoreStage {
-  readonly stores: readonly EtcdStore[];
-  /** Each daemon's simulated host, whose clock stops while the machine is stalled. */
-  readonly hosts: { readonly clock: string; zeroMs: number }[];
+  stores: readonly MemoryStore[] = [];
+  protected override readonly sessionParams = { graceMs: 10_000 };
+  readonly #calls: EtcdCalls;
+  readonly #keys: Keys;
+  readonly #options: EtcdStageOptions;
+  #journal!: EtcdJournal;
+  #onCommitted: { readonly mark: number; resolve(): void } = { mark: 0, resolve() {} };
 
-  constructor(options: EtcdStageOptions) {
-    const { prefix = "t/", daemons = 3, calls, leaseMs = 60_000, limits, wake = () => {}, deliver } = options;
+  private constructor(options: EtcdStageOptions) {
     super();
-    this.hosts = Array.from({ length: daemons }, (_, index) => {
-      return { clock: `host-${index}`, zeroMs: index * 1_000_000 };
-    });
-    this.stores = this.hosts.map((host, index) =>
-      new EtcdStore({
-        calls: calls(),
-        prefix,
-        // Skew the hosts' wall clocks.
-        clock: { ...this.clock, wallMs: () => this.clock.wallMs() + index * CLOCK_SKEW_MS },
-        limits: { ...LIMITS, lossesPerSessionMax: 20, ...limits },
-        times: { leaseMs, callMs: 2_000, backoffMs: 1 },
-        run: `run-${index}`,
-        host,
-        daemon: `daemon-${index}`,
-        log: options.log ?? SILENT_LOG,
-        emit: (effect) => {
-          this.effects.push(effect);
-          deliver?.(effect, index);
-        },
-        wake,
-        onBroken: (error) => reportError(error),
-      })
-    );
-    this.stores[0]?.watch((happening) => this.happenings.push(happening));
+    this.#calls = options.calls ?? new FakeEtcd().calls();
+    this.#keys = new Keys(options.prefix ?? "t/");
+    this.#options = options;
   }
 
-  override tick(): void {
-    super.tick();
-    for (const store of this.stores) store.checkInvariants();
+  static async open(options: EtcdStageOptions = {}): Promise<EtcdStage> {
+    const stage = new EtcdStage(options);
+    await stage.#takeOver();
+    return stage;
+  }
+
+  async #takeOver(): Promise<void> {
+    const [calls, keys, { clock, timers }, log] = [this.#calls, this.#keys, this, SILENT_LOG];
+    const election = new Election(calls, keys);
+    const active = { term: crypto.randomUUID(), name: "stage", host: "", port: 0, key: "" };
+    const won = (await election.takeOver(await election.read(), active, clock.wallMs()))!;
+    const times = { stepDownMs: Infinity, availableMs: Infinity };
+    const journal = this.#journal = new EtcdJournal({ calls, keys, clock, log, won, ...times });
+    const persistence = {
+      guarantee: "quorum",
+      log,
+      journal,
+      recovered: await election.replay(won),
+      epochMs: journal.epochMs,
+      validForMs: 10_000,
+      outage: undefined,
+      nextToken: () => journal.nextToken(),
+    } as const;
+    const effects = (effect: Effect) => this.effects.push(effect);
+    const limits = { ...LIMITS, ...this.#options.limits };
+    const store = new MemoryStore({ effects, clock, timers, limits, persistence });
+    await store.restoreAll(() => Promise.resolve());
+    this.stores = [store];
+    const pending = () => this.#onCommitted;
+    const gate = {
+      get mark() {
+        return pending().mark;
+      },
+      release: (mark: number) => void (mark === pending().mark && pending().resolve()),
+      releasePongs() {},
+    };
+    journal.host = { commit: () => store.commit(), gate };
   }
 
   async settle(): Promise<void> {
-    for (let written = -1;;) {
-      for (const store of this.stores) store.checkInvariants();
-      await Promise.all(this.stores.map((store) => store.settled()));
-      const newest = Math.max(...this.stores.map((store) => store.writtenRevision));
-      await Promise.all(this.stores.map((store) => store.reached(newest)));
-      if (newest === written && this.stores.every((store) => store.isIdle)) return;
-      written = newest;
-    }
+    await new Promise<void>((resolve) => {
+      this.#onCommitted = { mark: this.#onCommitted.mark + 1, resolve };
+      this.#journal.wake();
+    });
+    // Pending conversions are not journaled, because their clients resend them.
+    const isConverting = this.stores[0]!.resources.values().some(({ convertingModes }) =>
+      convertingModes !== 0
+    );
+    if (!this.#options.failsOver || isConverting) return;
+    await this.#handOver();
+    await this.#takeOver();
+  }
+
+  async #handOver(): Promise<void> {
+    await this.#journal.release();
+    const effects = [...this.effects];
+    await this.stores[0]!.close();
+    this.effects = effects;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    for (const store of this.stores) void store.close();
-    await Promise.all(this.stores.map((store) => store.settled()));
-    // Drain the fake etcd's pending callbacks.
-    await yieldEventLoop(3);
-  }
-}
-
-/** Three stores on a fake etcd. */
-export class FakeEtcdStage extends EtcdStage {
-  readonly etcd: FakeEtcd;
-
-  constructor(options: Partial<EtcdStageOptions> = {}) {
-    const etcd = new FakeEtcd();
-    super({ calls: () => etcd.calls(), ...options });
-    this.etcd = etcd;
+    await this.#handOver();
+    this.#calls.close();
   }
 }
 
 /** A fixture factory for each kind of store, keyed by the name used in test titles. */
-export const STAGES: Readonly<Record<string, () => StoreStage>> = {
+export const STAGES: Readonly<Record<string, () => StoreStage | Promise<StoreStage>>> = {
   "a directory": () => new DirectoryStage(),
   "two daemons of a directory": () => new DirectoryStage({ daemons: 2 }),
   "a directory on NFS": () => new DirectoryStage({ over: "nfs" }),
   "a standalone store": () => new StandaloneStage(),
-  "three daemons on etcd": () => new FakeEtcdStage(),
+  "etcd with a failover after every step": () => EtcdStage.open({ failsOver: true }),
 };

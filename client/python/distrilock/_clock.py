@@ -11,7 +11,7 @@ RESUME_SECONDS_MAX = 1.0  # maximum backoff between connection attempts
 SLICE_SECONDS = 2.0  # longest sleep of the I/O thread, because timers stop during system suspend
 HEAD_START_SECONDS = 1.0  # how long to wait for a server before also trying the next
 STOP_SECONDS = 1.0  # time for the holder of an expired lock to stop before the client releases it
-RECORD_SECONDS = 5.0  # how long a clustered daemon tries to write a request to etcd before rejecting it
+CLUSTER_BEAT_SECONDS_MAX = 1.0  # in a cluster, a long grace period must not delay the move to another daemon
 STORE_RETRY_SECONDS = 30.0  # how long to retry while the server's store is unavailable
 
 

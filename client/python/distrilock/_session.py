@@ -472,13 +472,13 @@ class Session:
         if is_cluster and clock.now() >= self._received_at + MISSED_BEATS_MAX * self._beat:
             addresses.append(addresses.pop(0))  # Try the server that timed out last.
         attempts: List[_Attempt] = []
-        count, next_at, began, slow = 0, 0.0, clock.now(), 0.0
+        count, next_at, slow = 0, 0.0, 0.0
         try:
             while True:
                 self._run_timers()
                 until = client._connect_until if cause is None else self.alive_until
                 is_pending = any(one.op != "ping" for one in self._requests.values())
-                # etcd may have stored a request that the daemon rejected. Only a resume reveals that [P-15].
+                # A request that failed as "unavailable" may have been granted. Only a resume shows [P-109].
                 is_unsure = is_cluster and not self.is_draining
                 is_idle = not (self._locks or self._lost or is_pending or is_unsure)
                 if client._is_closed or clock.now() >= until or (cause is not None and is_idle):
@@ -496,11 +496,7 @@ class Session:
                         if is_cluster and isinstance(error, TimeoutError) and error is not attempt.error:
                             slow = 2 * attempt.timeout
                         attempt.abandon()
-                        # Other daemons may not know the session until its first request is written to etcd.
-                        # Giving up before then could leave a lock granted to an abandoned session.
-                        is_overdue = clock.now() >= began + clock.RECORD_SECONDS
-                        is_recorded = bool(self._locks) or not is_pending or is_overdue
-                        if self._is_final(attempt.address, error, is_recorded):
+                        if self._is_final(attempt.address, error):
                             # Not an expiry: a kick, for example.
                             self.finish(session_ended(str(error)), is_expiry=False)
                         rounds, position = divmod(count, len(addresses))
@@ -514,6 +510,8 @@ class Session:
                         # Give the last server longer, because it delays the rejection of an invalid access
                         # key.
                         share = max(share, min(clock.HEAD_START_SECONDS, until - clock.now()))
+                    if is_cluster:  # Any other daemon will do, however long the grace period is.
+                        share = min(share, clock.HEAD_START_SECONDS)
                     timeout = max(min(share, client._connect_timeout), min(slow, (until - clock.now()) * 2 / 3))
                     attempt = _Attempt(self, addresses[count % len(addresses)], timeout)
                     count += 1
@@ -539,13 +537,13 @@ class Session:
         ]
         return next((f"{server.geturl()}: {error}" for server, error in reversed(informative)), None)
 
-    def _is_final(self, address: SplitResult, error: Exception, is_recorded: bool) -> bool:
+    def _is_final(self, address: SplitResult, error: Exception) -> bool:
         """Records a connection error and returns whether to stop retrying."""
         # Keep a server's rejection, which is more informative than a later timeout.
         if isinstance(error, LockError) or not isinstance(self.failures.get(address), LockError):
             self.failures[address] = error
         if self.hello:
-            return self._is_gone(address, error, is_recorded)
+            return self._is_gone(address, error)
         # A client that has connected before keeps retrying, because its key may be mid-rotation or a proxy
         # may be responding. Only UNSUPPORTED from the server itself is then final; errors from `dial` have a
         # cause.
@@ -556,7 +554,7 @@ class Session:
         is_everywhere = len(codes) == len(set(self._client._servers))
         return not isinstance(error, self._client._retryable) or (is_everywhere and permanent.issuperset(codes))
 
-    def _is_gone(self, address: SplitResult, error: Exception, is_recorded: bool) -> bool:
+    def _is_gone(self, address: SplitResult, error: Exception) -> bool:
         """Returns whether a failed resume proves that the session has ended [P-15]."""
         code = getattr(error, "code", "")
         if code == "STORE_UNAVAILABLE":
@@ -566,7 +564,7 @@ class Session:
         self._pending_resumes.discard(address)
         self._candidates.discard(address)
         if self.hello["guarantee"] == "quorum":
-            return address == self._address or is_recorded
+            return True
         if address != self._address:
             return False
         # Another daemon on the directory may have taken over the session. It may also have been kicked before
@@ -640,6 +638,8 @@ class Session:
         self._life = grace or MISSED_BEATS_MAX * beat
         # Detect a dead connection early enough to resume within the grace period.
         self._beat = min(beat, grace / MISSED_BEATS_MAX**2 or beat, response.get("validFor", math.inf) / 3000)
+        if grace and response["guarantee"] == "quorum":
+            self._beat = min(self._beat, clock.CLUSTER_BEAT_SECONDS_MAX)
         self._ping_at = sent + self._beat
         if self.valid_until == -math.inf:
             # If the first hello has `validFor`, a later response without it guarantees nothing.

@@ -9,6 +9,8 @@ import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../../client/protocol/limits.ts";
 import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
+import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
+import { grantTimeoutMs } from "../protocol_handler.ts";
 import { constantTimeEqual, type HttpLock, type HttpLocks } from "../rest/locks.ts";
 import { badRequest, Refusal, retryAfter, STATUS_OF } from "../rest/problem.ts";
 import {
@@ -125,10 +127,28 @@ class DutchLocks {
    * thousands of them in {@link list} would block the event loop.
    */
   readonly #held = new Map<string, { readonly lock: HttpLock; readonly key: string }>();
+  /** The lock ids of `#held`, for the next daemon. */
+  readonly #saved: Map<string, string>;
 
   constructor(parts: HttpContext, locks: HttpLocks) {
     this.#parts = parts;
     this.#locks = locks;
+    this.#saved = parts.sessions.store.table("doubledutch");
+    for (const [name, id] of [...this.#saved]) {
+      const lock = locks.get(id);
+      if (lock) this.#track(name, lock);
+      else this.#saved.delete(name);
+    }
+  }
+
+  #track(name: string, lock: HttpLock): void {
+    this.#held.set(name, { lock, key: this.#locks.keyOf(lock) });
+    this.#saved.set(name, lock.id);
+    lock.onEnd = () => {
+      if (this.#held.get(name)?.lock !== lock) return;
+      this.#held.delete(name);
+      this.#saved.delete(name);
+    };
   }
 
   /** Acquires a lock, and resolves to its key. Rejects with a {@link Refusal}. */
@@ -147,16 +167,11 @@ class DutchLocks {
     const wait = timeout === null ? 0 : Math.min(readSecondsMs("timeout", timeout), httpWaitMsMax);
     // A HEAD response has no body, so the client would hold a lock without knowing its key.
     if (request.method === "HEAD") throw badRequest("A HEAD request cannot acquire a lock. Use GET.", 405);
-    const held: { lock?: HttpLock; hasEnded?: true } = {};
-    const onEnd = () => {
-      held.hasEnded = true;
-      if (this.#held.get(name)?.lock === held.lock) this.#held.delete(name);
-    };
     const command = { id: 1, op: "acquire", names: [name], mode: "EX", wait, ttl } as const;
-    const lock = held.lock = await this.#locks.acquire({ command }, {
+    request.confirmWithinMs = Math.min(WAIT_SLACK_MS, grantTimeoutMs(ttl));
+    const lock = await this.#locks.acquire({ command }, {
       ...client,
       signal: request.signal,
-      onEnd,
       recoveryKey: null,
     }).catch((error) => {
       // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
@@ -164,10 +179,10 @@ class DutchLocks {
       const isContention = error instanceof Refusal && ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
       throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
     });
-    const key = this.#locks.keyOf(lock);
-    if (!held.hasEnded) this.#held.set(name, { lock, key });
+    if (this.#locks.get(lock.id)) this.#track(name, lock);
+    request.onReplaced = () => this.#locks.withdraw(lock);
     request.onUndelivered = () => this.#locks.releaseUndelivered(lock);
-    return key;
+    return this.#locks.keyOf(lock);
   }
 
   /** Releases a lock. Rejects with a {@link Refusal} if the key is wrong or another subject owns the lock. */

@@ -27,7 +27,7 @@ import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { ChurnMap } from "../../runtime/churn_map.ts";
 import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
-import type { Command, Session, SessionListener } from "../../session/session.ts";
+import type { Command, Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../store/store.ts";
 import {
@@ -35,6 +35,7 @@ import {
   clientProfile,
   CLOSE,
   type CloseCode,
+  legacyDelivery,
   type ProtocolHandler,
 } from "../protocol_handler.ts";
 
@@ -67,7 +68,7 @@ interface Held {
 }
 
 /** For a renewal, `fence` is the fence to echo. */
-type PendingCommand = Pick<TextCommand, "verb" | "nonce" | "lock" | "fence">;
+type PendingCommand = Pick<TextCommand, "verb" | "nonce" | "lock" | "fence" | "timeoutMs">;
 
 export class TextHandler implements ProtocolHandler, SessionListener {
   readonly idleTimeoutMs: number;
@@ -149,12 +150,12 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     this.#closeWithError(NO_NONCE, { code: "TIMEOUT", message }, CLOSE.policy);
   }
 
-  pendingResponses(): Promise<void> | undefined {
-    return this.#session?.finalResponses();
+  get forwarding(): Forwarding | undefined {
+    return this.#channel.forwarding;
   }
 
   onClose(): void {
-    this.#session?.end();
+    this.#session?.detach(this);
     this.#session = undefined;
     this.#blocked?.resolve();
   }
@@ -175,7 +176,15 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     }
     if (!executing) return this.#completePending(effect, pending, line);
     this.#executing = undefined;
-    this.#channel.send(line);
+    this.#respond(effect, pending, line);
+  }
+
+  #respond({ type }: Effect, { verb, timeoutMs }: PendingCommand, line: string): void {
+    if (!this.#channel.isGated) return this.#channel.send(line);
+    // The client does not know about a new grant yet. With ON it is prepared to wait.
+    const hasLocks = this.#held.size > Number(type === "granted") || verb === "ON";
+    const ttlMs = type === "granted" || type === "renewed" ? timeoutMs : undefined;
+    this.#channel.send(line, legacyDelivery({ sessions: this.#sessions, hasLocks, ttlMs }));
   }
 
   #completePending(
@@ -191,7 +200,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     if (!needsNewAcquire) {
       if (isReacquire) this.#reacquires.delete(pending.lock);
       this.#pending.delete(request);
-      this.#channel.send(line);
+      this.#respond(effect, pending, line);
     }
     // Defer to a later batch, because the store is not reentrant.
     if (needsNewAcquire || this.#blocked?.request === request) {
@@ -263,8 +272,6 @@ export class TextHandler implements ProtocolHandler, SessionListener {
 
   #onLost({ name, lock }: Effect & { readonly type: "lost" }): void {
     if (this.#held.get(name)?.lock === lock) this.#held.delete(name);
-    // An etcd outage loses all locks, and disconnecting is the only way to signal that here [T-14].
-    if (this.#sessions.store.cluster && this.#session?.validForMs === 0) this.disconnect();
     this.#hasLost = true;
   }
 

@@ -11,7 +11,7 @@ import type { NameState } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { parseObject } from "../../../client/protocol/codec.ts";
 import { type Access, isAccess } from "../../session/access.ts";
-import type { Session, SessionListener } from "../../session/session.ts";
+import type { Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../store/store.ts";
 import {
@@ -19,6 +19,8 @@ import {
   clientProfile,
   CLOSE,
   type CloseCode,
+  type Delivery,
+  legacyDelivery,
   type ProtocolHandler,
 } from "../protocol_handler.ts";
 
@@ -211,8 +213,12 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
   }
 
+  get forwarding(): Forwarding | undefined {
+    return this.#channel.forwarding;
+  }
+
   onClose(): void {
-    this.#session?.end();
+    this.#session?.detach(this);
     this.#session = undefined;
     this.#pending.clear();
     this.#completion?.resolve();
@@ -236,8 +242,6 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
       }
       case "lost":
         if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
-        // An etcd outage loses all locks, and disconnecting is the only way to signal that here [L-10].
-        if (this.#sessions.store.cluster && this.#session?.validForMs === 0) this.disconnect();
         return;
       default:
         // This protocol has no representation for the remaining effects.
@@ -283,11 +287,18 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     this.#pending.delete(id);
     this.#completion?.resolve();
     this.#completion = undefined;
-    this.#respond(request, result);
+    // The client does not know about a new grant yet.
+    const isGrant = request.Command === COMMAND.acquire && result === OUTCOME.done;
+    const hasLocks = this.#held.size > Number(isGrant);
+    this.#respond(
+      request,
+      result,
+      this.#channel.isGated ? legacyDelivery({ sessions: this.#sessions, hasLocks }) : undefined,
+    );
   }
 
-  #respond(request: LegacyRequest, result: LegacyOutcome): void {
-    this.#channel.send(JSON.stringify({ ...request, ...result }));
+  #respond(request: LegacyRequest, result: LegacyOutcome, delivery?: Delivery): void {
+    this.#channel.send(JSON.stringify({ ...request, ...result }), delivery);
   }
 }
 

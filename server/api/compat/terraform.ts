@@ -9,6 +9,7 @@
  * @module
  */
 import type { Party } from "../../../client/protocol/messages.ts";
+import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
 import type { Access } from "../../session/access.ts";
 import { executeOnce, type HttpLocks } from "../rest/locks.ts";
 import { badRequest, Refusal } from "../rest/problem.ts";
@@ -45,6 +46,7 @@ export function terraformRoutes(parts: HttpContext, locks: HttpLocks): Routes {
         signal: request.signal,
         waitMs: acquireRequest.command.wait,
       };
+      request.confirmWithinMs = WAIT_SLACK_MS;
       const sinceMs = clock.now();
       const key = idempotencyKeyOf(name, ID);
       // This may be a retry of a LOCK that the previous daemon granted before it exited.
@@ -52,12 +54,13 @@ export function terraformRoutes(parts: HttpContext, locks: HttpLocks): Routes {
         return json({ ID });
       }
       try {
-        await locks.acquire(acquireRequest, {
+        const lock = await locks.acquire(acquireRequest, {
           ...requester,
           idempotencyKey: key,
           recoveryKey: key,
           waitedMs: clock.now() - sinceMs,
         });
+        request.onReplaced = () => locks.withdraw(lock);
         return json({ ID });
       } catch (error) {
         if (!(error instanceof Refusal) || !["BUSY", "TIMEOUT"].includes(error.error.code)) throw error;

@@ -141,9 +141,9 @@ class EventStream implements SessionListener {
     this.#options = options;
     this.client = options.client;
     const { sessions, batch } = context;
-    const refusal = sessions.refusal();
-    if (refusal) throw new Refusal(refusal);
     const { caller: access, profile } = options.client;
+    const refusal = sessions.refusal(this, { access, transport: "http" });
+    if (refusal) throw new Refusal(refusal);
     batch(() => {
       this.#session = sessions.open(this, profile, { access, transport: "http" });
       this.#session?.execute({ id: WATCH, op: "watch", prefix: options.prefix });

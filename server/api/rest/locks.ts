@@ -46,11 +46,13 @@ export interface HttpLock {
   readonly session: HttpSession;
   /** The request id of the acquire within the session. */
   readonly request: number;
-  readonly granted: Promise<EffectOf<"granted">>;
+  /** Resolves to undefined for a lock that another daemon has granted. */
+  readonly granted: Promise<EffectOf<"granted"> | undefined>;
   /** The name's value as the holder last saw it. */
   value: ValueBlock | undefined;
-  /** Undefined for a lock recovered from another daemon, until its next renewal. */
   ttlMs: number | undefined;
+  /** Called when the lock is released or lost. */
+  onEnd?: () => void;
 }
 
 /** The caller of an acquire. */
@@ -60,10 +62,9 @@ export interface Requester extends HttpClient {
   readonly idempotencyKey?: string | undefined;
   /** The lock key of an existing session to join. */
   readonly key?: string | undefined;
-  readonly onEnd?: () => void;
   /**
    * Lets a client without a lock key recover the lock after a restart, see {@link HttpLocks.recoverByKey}. If
-   * null, the lock does not survive this daemon.
+   * null, the lock survives this daemon only in a store that restores all sessions.
    */
   readonly recoveryKey?: string | null;
   /** How much of the wait time has already elapsed. */
@@ -84,8 +85,7 @@ type Search = Set<PromiseWithResolvers<void>>;
 interface Entry extends HttpLock {
   /** The account whose quota the lock counts against. */
   readonly account: string;
-  readonly replay: string | undefined;
-  readonly onEnd: (() => void) | undefined;
+  replay: string | undefined;
   /**
    * Wake-up callbacks of the waiting HTTP requests. Awaiting `granted` directly would keep disconnected
    * requests in memory.
@@ -97,6 +97,8 @@ interface Entry extends HttpLock {
    * cancelling would leave the names reserved anyway (`atLeast`).
    */
   keepForRetry: boolean;
+  /** How many responses have reported the grant, or are about to. */
+  responses: number;
   /** The number of pending releases. Another client may get the lock before they complete. */
   releases: number;
   hasEnded: boolean;
@@ -122,7 +124,23 @@ export class HttpLocks {
     this.#context = parts;
     this.#keys = new LockKeys(parts.keySecret);
     this.#quotas = new Quotas("--http-locks-max", parts.limits.httpLocksMax);
-    this.#idempotencyKeys = new IdempotencyKeys({ endedMax: parts.limits.idempotencyKeysMax });
+    const { store, clock } = parts.sessions;
+    const saved = store.table<SavedKey>("idempotency");
+    this.#idempotencyKeys = new IdempotencyKeys({ endedMax: parts.limits.idempotencyKeysMax, saved });
+    for (const restored of [...parts.sessions.all()].filter(({ transport }) => transport === "http")) {
+      const { access: caller } = restored;
+      this.#addRestored(this.#newSession({ caller, profile: undefined }, { restored }), caller.account);
+    }
+    this.#idempotencyKeys.restore(clock.now(), (key, id) => {
+      const entry = this.#find(id);
+      if (entry) entry.replay = key;
+      return entry;
+    });
+  }
+
+  /** Returns a held or pending lock by its id, without checking any key. */
+  get(id: string): HttpLock | undefined {
+    return this.#find(id);
   }
 
   /** The number of held locks and pending acquires. */
@@ -168,7 +186,18 @@ export class HttpLocks {
     entry.waiters.delete(wake);
     if (entry.hasEnded) throw entry.session.closeError ?? notHeld(entry.id);
     entry.keepForRetry = true;
+    entry.responses++;
     return entry;
+  }
+
+  /** Releases a lock whose grant response was replaced by "unavailable", unless another one reports it. */
+  withdraw(lock: HttpLock): void {
+    const entry = this.#find(lock.id);
+    if (!entry || --entry.responses > 0) return;
+    // No client has seen the grant, so a retry may use the idempotency key again.
+    entry.wasGranted = false;
+    entry.session.cancel(entry.request);
+    this.#forget(entry);
   }
 
   /** Releases a lock whose grant response was not delivered, unless an idempotent retry can still get it. */
@@ -258,11 +287,7 @@ export class HttpLocks {
       const message = `Invalid lock id ${shown}: use the "lock" field of the acquire response.`;
       return new Refusal({ code: "NOT_HELD", message });
     }
-    const [session = ""] = id.split(".", 1);
-    const { store } = this.#context.sessions;
-    const daemon = store.cluster?.daemonOf(session as SessionId);
-    if (daemon === undefined) return notHeld(id, { isAlone: store.cluster !== undefined });
-    return badRequest(`Lock ${JSON.stringify(id)} is held on server ${daemon}. Send the request there.`);
+    return notHeld(id, { isAlone: this.#context.sessions.store.restoresSessions });
   }
 
   #find(id: string): Entry | undefined {
@@ -288,7 +313,7 @@ export class HttpLocks {
   }
 
   #begin(asked: RestAcquire, requester: Requester): Entry {
-    const { caller, idempotencyKey, onEnd, waitedMs = 0 } = requester;
+    const { caller, idempotencyKey, waitedMs = 0 } = requester;
     const { account } = caller;
     const refusal = this.#quotas.refusal(account);
     if (refusal) {
@@ -305,7 +330,6 @@ export class HttpLocks {
       ttlMs: asked.command.ttl,
       account,
       replay: idempotencyKey === undefined ? undefined : scopedKey(caller, idempotencyKey),
-      onEnd,
     });
     entry.keepForRetry = asked.command.atLeast !== undefined;
     if (entry.replay !== undefined) this.#idempotencyKeys.begin(entry.replay, digestOf(asked), entry);
@@ -317,7 +341,7 @@ export class HttpLocks {
   }
 
   #add(
-    parts: Pick<Entry, "session" | "request" | "granted" | "ttlMs" | "account" | "replay" | "onEnd">,
+    parts: Pick<Entry, "session" | "request" | "granted" | "ttlMs" | "account" | "replay">,
   ): Entry {
     const { session, request, account } = parts;
     const entry = {
@@ -327,6 +351,7 @@ export class HttpLocks {
       waiters: new Set<() => void>(),
       wasGranted: false,
       keepForRetry: false,
+      responses: 0,
       releases: 0,
       hasEnded: false,
     };
@@ -345,7 +370,8 @@ export class HttpLocks {
   ): Promise<void> {
     const { sessions: { store } } = this.#context;
     const [id = ""] = lock.split(".", 1);
-    if (!store.savesSessions || this.#locks.has(id) || !this.#keys.matches(id, key)) return;
+    const mayBeElsewhere = store.savesSessions && !store.restoresSessions;
+    if (!mayBeElsewhere || this.#locks.has(id) || !this.#keys.matches(id, key)) return;
     // Concurrent requests share a search, but only per subject: another subject must find nothing.
     const name = `${id} ${caller.subject}`;
     const search = this.#searches.getOrInsertComputed(name, () => this.#search(name, { id, caller }));
@@ -383,19 +409,24 @@ export class HttpLocks {
   }
 
   async #adoptLocks(caller: Access, before: FormerSession): Promise<void> {
-    const { sessions: { store } } = this.#context;
     const session = this.#newSession({ caller, profile: undefined }, { before });
     // Rely on the recovery result, not on the holdings: a closed session can still have minimum holds.
-    if (!await session.recovered) return;
-    const locks = store.restoredRequestsOf(session.id as SessionId).filter(({ isHeld }) => isHeld);
+    if (await session.recovered) this.#addRestored(session, caller.account);
+  }
+
+  /** Tracks the locks of a session that an earlier daemon opened. */
+  #addRestored(session: HttpSession, account: string): void {
+    const { store, kept } = this.#context.sessions;
+    const id = session.id as SessionId;
+    const locks = store.restoredRequestsOf(id).filter(({ isHeld, request }) =>
+      isHeld && !kept.has(id, request)
+    );
     if (locks.length === 0) return session.end();
-    for (const { request, value } of locks) {
-      const granted = Promise.reject(new Error("The lock was granted by another daemon."));
-      granted.catch(() => {});
-      const { account } = caller;
-      const unknownFields = { ttlMs: undefined, replay: undefined, onEnd: undefined };
-      const entry = this.#add({ session, request, granted, account, ...unknownFields });
-      entry.value = value;
+    const granted = Promise.resolve(undefined);
+    for (const { request, value, ttlMs } of locks) {
+      const entry = this.#add({ session, request, granted, account, ttlMs, replay: undefined });
+      // The previous daemon may have sent the response.
+      Object.assign(entry, { value, wasGranted: true, keepForRetry: true, responses: 1 });
     }
   }
 
@@ -415,7 +446,7 @@ export class HttpLocks {
   ): HttpSession {
     if (id === undefined) {
       // Use the maximum grace period, because each lock is already limited by its own TTL.
-      const graceMs = recoveryKey === null ? 0 : Infinity;
+      const graceMs = recoveryKey === null && !this.#context.sessions.store.restoresSessions ? 0 : Infinity;
       const terms = recoveryKey
         ? {
           graceMs: command.ttl,
@@ -526,6 +557,8 @@ export interface HttpSessionOptions {
   readonly neverRenews?: boolean;
   /** The session to recover instead of opening a new one. */
   readonly before?: FormerSession;
+  /** A session that the store has restored, to use instead of opening a new one. */
+  readonly restored?: Session;
   /** The id for a new session. Default: random. */
   readonly id?: string;
 }
@@ -577,21 +610,19 @@ export class HttpSession implements SessionListener {
     parts: HttpSessionContext,
     { caller, profile }: HttpClient,
     onLoss: (lock: number | "all") => void = () => {},
-    { before, ...saved }: HttpSessionOptions = {},
+    { before, restored, ...saved }: HttpSessionOptions = {},
   ) {
     this.#context = parts;
     this.#subject = caller.subject;
     this.#onLoss = onLoss;
     const { sessions, batch } = parts;
     if (before !== undefined) this.recovered = this.#recover(before, caller);
+    else if (restored) this.#attach(restored);
     else {
-      const refusal = sessions.refusal();
+      const terms = { access: caller, transport: "http", ...(sessions.store.savesSessions ? saved : {}) };
+      const refusal = sessions.refusal(this, terms);
       if (refusal) throw new Refusal(refusal);
-      batch(() => {
-        const isSaved = sessions.store.savesSessions;
-        const terms = { access: caller, transport: "http", ...(isSaved ? saved : {}) };
-        this.#session = sessions.open(this, profile, terms);
-      });
+      batch(() => this.#session = sessions.open(this, profile, terms));
     }
     this.id = before?.id ?? this.#session?.id ?? "";
   }
@@ -606,12 +637,8 @@ export class HttpSession implements SessionListener {
       const isLookupStarted = adoptSession(sessions, resume, how, (found) => {
         if (found && "code" in found) return reject(new Refusal(found));
         if (found) {
-          this.#session = found;
-          const { locks, waiting } = sessions.store.holdingsOf(found.id);
-          // Avoid reusing the previous daemon's request ids. They are not all known, but are below the
-          // current Unix time in milliseconds.
-          const unused = Math.ceil(sessions.clock.wallMs());
-          this.lastRequest = Math.max(unused, ...locks.map(({ lock }) => lock), ...waiting);
+          this.#attach(found);
+          const { waiting } = sessions.store.holdingsOf(found.id);
           // The HTTP requests behind these waits died with the daemon. Cancel them before any is granted.
           for (const request of waiting) found.execute({ op: "cancel", id: ++this.lastRequest, request });
         }
@@ -620,6 +647,16 @@ export class HttpSession implements SessionListener {
       if (!isLookupStarted) resolve(false);
     });
     return promise;
+  }
+
+  /** Takes over a session that an earlier daemon opened. */
+  #attach(session: Session): void {
+    const { store, clock } = this.#context.sessions;
+    this.#session = session;
+    session.listener = this;
+    // Avoid reusing the previous daemon's request ids. A shared directory does not record them all, but they
+    // are below the current Unix time in milliseconds.
+    this.lastRequest = Math.max(Math.ceil(clock.wallMs()), store.highestIdOf(session.id));
   }
 
   /** Whether the caller has the subject that opened the session. */
@@ -752,7 +789,7 @@ export async function executeOnce<T extends ResponseEffectType, R = EffectOf<T>>
 const KEY_LENGTH = 32;
 
 /**
- * Derives lock keys as a keyed hash of the session id. A directory store persists the secret, so keys survive
+ * Derives lock keys as a keyed hash of the session id. Every store persists the secret, so keys survive
  * a restart. Deriving keys also gives a retry the same key, and leaves no key table that could leak.
  *
  * Source: RFC 7693. BLAKE2 is immune to length extension, so hashing with a secret prefix is a secure MAC.
@@ -799,6 +836,11 @@ export interface IdempotencyRecord<T> {
   readonly active: T | undefined;
 }
 
+/** An idempotency key in the journal: with the id of its lock, or once that has ended, with its account. */
+export type SavedKey =
+  & { readonly fingerprint: string }
+  & ({ readonly lock: string } | { readonly account: string });
+
 /**
  * Tracks `Idempotency-Key` values, so that a retry gets the original lock and never a second one. Pure.
  *
@@ -812,7 +854,8 @@ export interface IdempotencyRecord<T> {
  *
  * Source: draft-ietf-httpapi-idempotency-key-header.
  */
-export class IdempotencyKeys<T> {
+export class IdempotencyKeys<T extends { readonly id: string }> {
+  readonly #saved: Map<string, SavedKey>;
   readonly #endedMax: number;
   readonly #active = new Map<string, IdempotencyRecord<T>>();
   readonly #ended = new Map<string, {
@@ -823,8 +866,23 @@ export class IdempotencyKeys<T> {
   /** The number of ended keys per account. */
   readonly #endedOf = new Map<string, number>();
 
-  constructor({ endedMax }: { readonly endedMax: number }) {
+  /** All changes are mirrored in `saved`. */
+  constructor(
+    { endedMax, saved = new Map() }: { readonly endedMax: number; readonly saved?: Map<string, SavedKey> },
+  ) {
     this.#endedMax = endedMax;
+    this.#saved = saved;
+  }
+
+  /** Loads the saved keys. `findLock` returns undefined for a request that was still waiting. */
+  restore(now: number, findLock: (key: string, id: string) => T | undefined): void {
+    for (const [key, saved] of this.#saved) {
+      const { fingerprint } = saved;
+      const active = "lock" in saved ? findLock(key, saved.lock) : undefined;
+      if (active) this.#active.set(key, { fingerprint, active });
+      else if ("account" in saved) this.#addEnded(key, saved, now);
+      else this.#saved.delete(key);
+    }
   }
 
   /** The number of known keys. */
@@ -841,11 +899,12 @@ export class IdempotencyKeys<T> {
   begin(key: string, fingerprint: string, active: T): void {
     assert(!this.#active.has(key) && !this.#ended.has(key), "the idempotency key is unused");
     this.#active.set(key, { fingerprint, active });
+    this.#saved.set(key, { fingerprint, lock: active.id });
   }
 
   /** Removes a key whose request was never granted. */
   forget(key: string): void {
-    this.#active.delete(key);
+    if (this.#active.delete(key)) this.#saved.delete(key);
   }
 
   /** Marks a key as ended. Over the limit, evicts the oldest key of the account that has the most. */
@@ -853,13 +912,9 @@ export class IdempotencyKeys<T> {
     const replay = this.#active.get(key);
     if (!replay) return;
     this.#active.delete(key);
-    const untilMs = now + RETENTION_MS;
-    this.#ended.set(key, {
-      replay: { fingerprint: replay.fingerprint, active: undefined },
-      untilMs,
-      account,
-    });
-    this.#endedOf.set(account, (this.#endedOf.get(account) ?? 0) + 1);
+    const saved = { fingerprint: replay.fingerprint, account };
+    this.#saved.set(key, saved);
+    this.#addEnded(key, saved, now);
     this.#purge(now);
     if (this.#ended.size <= this.#endedMax) return;
     const maxCount = Math.max(...this.#endedOf.values());
@@ -867,6 +922,19 @@ export class IdempotencyKeys<T> {
       this.#endedOf.get(account) === maxCount
     )!;
     this.#drop(oldest);
+  }
+
+  #addEnded(
+    key: string,
+    { fingerprint, account }: { fingerprint: string; account: string },
+    now: number,
+  ): void {
+    this.#ended.set(key, {
+      replay: { fingerprint, active: undefined },
+      untilMs: now + RETENTION_MS,
+      account,
+    });
+    this.#endedOf.set(account, (this.#endedOf.get(account) ?? 0) + 1);
   }
 
   #purge(now: number): void {
@@ -879,6 +947,7 @@ export class IdempotencyKeys<T> {
   #drop(key: string): void {
     const { account = "" } = this.#ended.get(key) ?? {};
     this.#ended.delete(key);
+    this.#saved.delete(key);
     const left = (this.#endedOf.get(account) ?? 0) - 1;
     if (left > 0) this.#endedOf.set(account, left);
     else this.#endedOf.delete(account);

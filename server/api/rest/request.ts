@@ -10,7 +10,9 @@ import { inMs } from "../../../client/protocol/duration.ts";
 import type { Checked, ClientProfile, Operation } from "../../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Limits } from "../../runtime/limits.ts";
+import { RESPONSE_TIMEOUT_MS } from "../../runtime/output_gate.ts";
 import { type Access, accessOf, type Denial, type Gate, isAccess } from "../../session/access.ts";
+import type { Forwarding } from "../../session/session.ts";
 import { badRequest, Refusal } from "./problem.ts";
 import type { HttpResponse } from "./response.ts";
 
@@ -31,6 +33,12 @@ export class HttpRequest {
   caller!: Access;
   /** Called if the response could not be delivered. */
   onUndelivered: (() => void) | undefined;
+  /** In a cluster, how long the response may wait for etcd before it is replaced by "unavailable". */
+  confirmWithinMs = RESPONSE_TIMEOUT_MS;
+  /** Called if that has happened. */
+  onReplaced: (() => void) | undefined;
+  /** Set if a standby has forwarded the request. */
+  forwarding: Forwarding | undefined;
   readonly #body: Body;
   readonly #disconnect = new AbortController();
   /** Aborted if the client disconnects before the response. */

@@ -8,6 +8,8 @@ export interface HttpResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
   readonly body?: string | ResponseStream;
+  /** Returns the response with its relative times corrected, after a cluster has held it back for `ms`. */
+  readonly delayed?: (ms: number) => HttpResponse;
 }
 
 export function json(body: object, status = 200, headers: HttpResponse["headers"] = {}): HttpResponse {
@@ -27,6 +29,8 @@ export class ResponseStream {
   readonly #done = Promise.withResolvers<"ended" | "aborted">();
   /** Resolves after {@link end} or {@link abort}, or when the client disconnects. */
   readonly done = this.#done.promise;
+  /** In a cluster, resolves to whether the text so far may be sent. */
+  confirm: (() => Promise<boolean>) | undefined;
   #unsent = "";
   #isOpen = true;
   #wakeReader: (() => void) | undefined;
@@ -35,8 +39,13 @@ export class ResponseStream {
     pull: async (controller) => {
       if (this.#unsent === "" && this.#isOpen) await new Promise<void>((wake) => this.#wakeReader = wake);
       if (this.#unsent === "") return controller.close();
-      controller.enqueue(ENCODER.encode(this.#unsent));
+      const text = this.#unsent;
       this.#unsent = "";
+      if (this.confirm && !await this.confirm()) {
+        this.abort();
+        return controller.close();
+      }
+      controller.enqueue(ENCODER.encode(text));
       this.chunksRead++;
     },
     cancel: () => this.abort(),

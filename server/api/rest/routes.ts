@@ -6,13 +6,13 @@
  */
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fields } from "../../../client/protocol/codec.ts";
-import type { Fault } from "../../../client/protocol/codes.ts";
 import type { JobRequest } from "../../jobs/jobs.ts";
 import { covers } from "../../lock/mode.ts";
 import { publicExplanation, publicGrants } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
 import { HISTORY_STEP_MS } from "../../observe/history.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
+import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
 import type { AdministrationVerb, Administrator } from "../../session/administration.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { ASSETS } from "../../web/assets.ts";
@@ -167,7 +167,7 @@ function lockRoutes(context: HttpContext, locks: HttpLocks): Routes {
       const command = readRest("renew", request.bodyFields(), { lock: lock.request });
       const { expires, ttlMs } = await lock.session.execute("renewed", command);
       lock.ttlMs = ttlMs;
-      return json({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
+      return expiring({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context, locks),
     "POST /v1/locks/:lock/verify": async (request) => {
@@ -184,6 +184,17 @@ function lockRoutes(context: HttpContext, locks: HttpLocks): Routes {
       return json({ lock: lock.id });
     },
   };
+}
+
+/** Like `json`, for a body whose `expiresIn` must be right when the response is sent. */
+function expiring<T extends { readonly expiresIn: number }>(
+  body: T,
+  status?: number,
+  headers?: HttpResponse["headers"],
+): HttpResponse {
+  const delayed = (ms: number) =>
+    json({ ...body, expiresIn: Math.max(0, Math.floor(body.expiresIn - ms)) }, status, headers);
+  return { ...json(body, status, headers), delayed };
 }
 
 /** Looks up the lock named in the path. The key is passed in a header, because URLs end up in logs. */
@@ -213,19 +224,21 @@ async function acquire(
   }
   const acquireRequest = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
   const key = headers.get("distrilock-key") ?? undefined;
+  request.confirmWithinMs = WAIT_SLACK_MS;
   const lock = await locks.acquire(acquireRequest, { ...client, signal, idempotencyKey, key });
+  request.onReplaced = () => locks.withdraw(lock);
   request.onUndelivered = () => locks.releaseUndelivered(lock);
-  const { fenced } = await lock.granted;
+  const granted = await lock.granted;
   // Report the current state: on a retry, the lock may have been converted or renewed since the grant.
   const held = describe(lock);
-  return json(
+  return expiring(
     {
       ...held,
       key: locks.keyOf(lock),
       guarantee: sessions.store.guarantee,
       ttl: lock.ttlMs,
       expiresIn: locks.expiresInMs(lock, held.expires),
-      all: publicGrants(fenced),
+      all: granted ? publicGrants(granted.fenced) : held.all,
     },
     201,
     { location: `/v1/locks/${lock.id}` },
@@ -241,6 +254,7 @@ async function convert(
   // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
   const command = readRest("convert", request.bodyFields(), { lock: 1 });
   const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
+  request.confirmWithinMs = WAIT_SLACK_MS;
   const sinceMs = clock.now();
   const held = await findLock(request, locks, waitMs);
   const { id, session, request: lock } = held;
@@ -326,8 +340,12 @@ function jobRoutes({ jobs }: HttpContext, locks: HttpLocks): Routes {
 
 /** Administrative routes (section 4). */
 function daemonRoutes({ administration, history, sessions, batch }: HttpContext): Routes {
-  const requireAdmin = ({ client }: HttpRequest, verb: AdministrationVerb): Administrator => {
-    const administrator = administration.authorize({ access: client.caller, client: client.profile }, verb);
+  const requireAdmin = ({ client, forwarding }: HttpRequest, verb: AdministrationVerb): Administrator => {
+    const administrator = administration.authorize({
+      access: client.caller,
+      client: client.profile,
+      forwarding,
+    }, verb);
     if ("code" in administrator) throw new Refusal(administrator);
     return administrator;
   };
@@ -341,17 +359,14 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpContext)
       const command = readRest("sessions", request.queryFields("limit"));
       return json(requireAdmin(request, "sessions").list(command));
     },
-    "POST /v1/kick": async (request) => {
+    "POST /v1/kick": (request) => {
       const { session, reason } = readRest("kick", request.bodyFields());
       const administrator = requireAdmin(request, "kick");
       if (!sessions.find(session)) {
         const message = `Session "${session}" was not found on this server.`;
         throw new Refusal({ code: "SESSION_GONE", message });
       }
-      const fault = await new Promise<Fault | undefined | void>((resolve) => {
-        batch(() => resolve(administrator.kick({ session, reason })));
-      });
-      if (fault) throw new Refusal(fault);
+      batch(() => administrator.kick({ session, reason }));
       return json({ session });
     },
     "POST /v1/drain": (request) => {

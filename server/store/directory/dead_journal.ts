@@ -15,13 +15,15 @@ import { type AbandonedLocks, NOTHING_ABANDONED } from "./grace_marks.ts";
 import { tryFor } from "./ledger.ts";
 import {
   type Entry,
+  isEntry,
   type SavedLock,
   type SavedPlace,
   type SavedRequest,
-  type SavedSession,
   shiftTimes,
-} from "../journal_records.ts";
-import { CHUNK_BYTES, lineOf, OWNER_BYTE, parseLine, type Run } from "./journal.ts";
+} from "../journal/records.ts";
+import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.ts";
+import { Replay, type ReplayedSession } from "../journal/replay.ts";
+import { CHUNK_BYTES, OWNER_BYTE, type Run } from "./journal.ts";
 
 /** The byte that a daemon locks while it takes over a session or appends to the journal. */
 const TAKEOVER_BYTE = 1;
@@ -34,11 +36,8 @@ const RETENTION_MS_MIN = 60_000;
 /** Wall clock differences below this are measurement noise, not a clock step. */
 const CLOCK_TOLERANCE_MS = 10;
 
-/** A session in a dead daemon's journal. See {@link TakenSession}. */
-export interface DeadSession {
-  saved: SavedSession;
-  readonly requests: Map<number, SavedRequest>;
-  highestId: number;
+/** A session in a dead daemon's journal. See `TakenSession`. */
+export interface DeadSession extends ReplayedSession {
   weight?: number;
 }
 
@@ -68,7 +67,8 @@ export interface JournalReader {
 
 /** The part of a dead daemon's journal that has been read so far. */
 export class DeadJournal {
-  readonly sessions = new Map<string, DeadSession>();
+  readonly #replay = new Replay();
+  readonly sessions: ReadonlyMap<string, DeadSession> = this.#replay.sessions;
   /** The offset of the next read. */
   bytes = 0;
   run: Run | undefined;
@@ -187,7 +187,8 @@ export class DeadJournal {
     }
     try {
       if (!this.read()) return false;
-      this.#appendAt = this.#status.size;
+      // Overwrite any incomplete final line. What remains of it still has no newline.
+      this.#appendAt = this.bytes;
       work();
       return true;
     } finally {
@@ -200,40 +201,57 @@ export class DeadJournal {
   reserve(entries: readonly Entry[]): boolean {
     assert(this.#appendAt !== undefined, "the takeover lock is held");
     // Readers stop at the blanks, because they contain no newline.
-    const blanks = encodeAppendix(entries).fill(0x20);
+    const blanks = encodeLine(entries).fill(0x20);
     return this.#calls.write(this.#fd, blanks, this.#appendAt) === blanks.length;
   }
 
   /** Appends records, and returns whether they fit. */
   append(records: readonly (Entry | Run)[]): boolean {
     assert(this.#appendAt !== undefined, "the takeover lock is held");
-    const lines = encodeAppendix(records);
+    const lines = encodeLine(records);
     const written = this.#calls.write(this.#fd, lines, this.#appendAt);
-    this.#appendAt += Math.max(0, written);
-    return written === lines.length;
+    if (written < lines.length) return false;
+    this.#appendAt += written;
+    return true;
   }
 
   /**
    * Reads newly appended lines. Returns false on error, in which case unread lines may supersede the state in
-   * memory.
+   * memory. Throws a {@link JournalDamagedError}.
    */
   read(): boolean {
     this.#adjustForClockStep();
     if (this.#calls.status(this.#fd, this.#status) < 0) return false;
     const { size } = this.#status;
     // Read in chunks, since a journal may exceed the maximum string length.
-    for (let length = CHUNK_BYTES; this.bytes < size;) {
-      const bytes = new Uint8Array(Math.min(length, size - this.bytes));
-      if (this.#calls.read(this.#fd, bytes, this.bytes) < bytes.length) return false;
-      const end = bytes.lastIndexOf(0x0a) + 1;
-      if (end === 0 && bytes.length < length) break;
-      // A single line may be longer than a chunk.
-      if (end === 0) length *= 2;
-      this.bytes += end;
-      for (const line of new TextDecoder().decode(bytes.subarray(0, end)).split("\n")) {
-        const record = parseLine(line);
-        if (record && "run" in record) this.#applyHeader(record);
-        else if (record) this.#apply(record);
+    for (let length = CHUNK_BYTES, suspectAt = -1; this.bytes < size;) {
+      const start = this.bytes;
+      const bytes = new Uint8Array(Math.min(length, size - start));
+      if (this.#calls.read(this.#fd, bytes, start) < bytes.length) return false;
+      if (!this.#applyLines(bytes)) {
+        // Read the line twice, because another daemon may have been overwriting its reserved space.
+        if (suspectAt === this.bytes) {
+          throw new JournalDamagedError(this.path, `bad checksum at byte ${this.bytes}`);
+        }
+        suspectAt = this.bytes;
+      } else if (this.bytes === start) {
+        if (bytes.length < length) break;
+        // A single line may be longer than a chunk.
+        length *= 2;
+      }
+    }
+    return true;
+  }
+
+  /** Applies the complete lines that were read at {@link bytes}. Returns false at a damaged line. */
+  #applyLines(bytes: Uint8Array): boolean {
+    const start = this.bytes;
+    for (const { records, end } of decodeLines(bytes)) {
+      if (!records) return false;
+      this.bytes = start + end;
+      for (const record of records) {
+        if (isEntry(record)) this.#apply(record);
+        else this.#applyHeader(record as Run);
       }
     }
     return true;
@@ -265,41 +283,30 @@ export class DeadJournal {
   }
 
   #apply([id, lock, value]: Entry): void {
-    const session = this.sessions.get(id);
-    const { saved, requests } = session ?? {};
-    const replaced = typeof lock === "number" ? [requests?.get(lock)] : requests?.values() ?? [];
+    const { saved, requests } = this.sessions.get(id) ?? {};
+    const replaced = lock === null ? requests?.values() ?? [] : [requests?.get(lock)];
     for (const request of replaced) if (request && this.#index) removeFromIndex(this.#index, request);
-    if (typeof lock === "number") {
-      if (session) session.highestId = Math.max(session.highestId, lock);
-      const request = value && shiftTimes(value as SavedRequest, this.clockShiftMs);
-      if (request) requests?.set(lock, request);
-      else requests?.delete(lock);
-      if (request && saved && this.#index) {
-        addToIndex(this.#index, { id, lock, saved: request, session: saved });
-      }
-      const ttlMs = saved?.countsTtl ? Math.min(request?.ttlMs ?? 0, saved.graceMs) : 0;
-      this.graceMs = Math.max(this.graceMs, ttlMs, request?.wanted.atLeastMs ?? 0);
-    } else if (value) {
-      const saved = shiftTimes(value as SavedSession, this.clockShiftMs);
-      if (!saved.countsTtl) this.graceMs = Math.max(this.graceMs, saved.graceMs);
-      this.sessions.set(id, { saved, requests: new Map(), highestId: 0 });
-    } else this.sessions.delete(id);
+    // A session record starts the session again. On NFS it supersedes the copy that a takeover has made.
+    if (lock === null) this.#replay.apply([id, null]);
+    if (!value) return this.#replay.apply([id, lock]);
+    const shifted = shiftTimes(value, this.clockShiftMs);
+    this.#replay.apply([id, lock, shifted]);
+    if (!("wanted" in shifted)) {
+      if (!shifted.countsTtl) this.graceMs = Math.max(this.graceMs, shifted.graceMs);
+      return;
+    }
+    if (saved && this.#index) addToIndex(this.#index, { id, lock: lock!, saved: shifted, session: saved });
+    const ttlMs = saved?.countsTtl ? Math.min(shifted.ttlMs ?? 0, saved.graceMs) : 0;
+    this.graceMs = Math.max(this.graceMs, ttlMs, shifted.wanted.atLeastMs ?? 0);
   }
 
   /** Returns the index. It is updated incrementally, since rebuilding it for each line would be too slow. */
   #indexed(): Map<string, IndexedName> {
     if (this.#index) return this.#index;
     const index = new Map<string, IndexedName>();
-    for (const [id, { saved: session, requests }] of this.sessions) {
-      for (const [lock, saved] of requests) addToIndex(index, { id, lock, saved, session });
-    }
+    for (const request of this.#replay.requests()) addToIndex(index, request);
     return this.#index = index;
   }
-}
-
-/** Encodes lines with a leading newline, in case the file's last line was truncated. */
-function encodeAppendix(records: readonly (Entry | Run)[]): Uint8Array<ArrayBuffer> {
-  return new TextEncoder().encode(`\n${records.map(lineOf).join("")}`);
 }
 
 /** Returns how much later the host of `other` booted than the host of `one`, or undefined if unknown. */

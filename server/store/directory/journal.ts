@@ -1,11 +1,9 @@
 /**
- * The session journal's format and writer. Each daemon records its sessions that have a grace period, with
+ * The writer of a daemon's session journal. Each daemon records its sessions that have a grace period, with
  * their locks and waits, so that another daemon can restore them (`recovery.ts`).
  *
- * A line is either a header, which identifies the run (one lifetime of a daemon process), or a JSON array of
- * session id, lock id or null, and the new value. An array without a value is a tombstone. Lines are only
- * appended, and later lines supersede earlier ones. There is no fsync: a journal survives a process crash,
- * but not a power failure.
+ * Besides entries (`../journal/records.ts`), a journal has a header, which identifies the run (one lifetime
+ * of a daemon process). There is no fsync: a journal survives a process crash, but not a power failure.
  *
  * The file name contains the daemon's grace mark slot, which reserves the slot while the file exists.
  *
@@ -18,11 +16,12 @@ import { type FileCalls, LOCK_WRITE } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
 import { PRIVATE_DIRECTORY } from "./lock_files.ts";
-import type { Entry } from "../journal_records.ts";
+import { encodeLine, encodeLines } from "../journal/codec.ts";
+import type { JournalRecord } from "../journal/records.ts";
 
 /** A journal is compacted when it exceeds this size. */
 const BYTES_MAX = 4 * 2 ** 20;
-/** How much of a journal is read or written at once, in bytes. */
+/** How much of a journal is read at once, in bytes. */
 export const CHUNK_BYTES = 2 ** 20;
 /** The byte that a journal's writer locks for its lifetime. */
 export const OWNER_BYTE = 0;
@@ -36,7 +35,6 @@ export const JOURNAL_NAME = /^journal-(\d+)-(\d+)-[^.]+$/;
  * have their own subdirectory because the journal directory is listed often.
  */
 export const TOMBSTONE_DIRECTORY = "ended";
-const ENCODER = new TextEncoder();
 
 /** Returns the grace mark slots reserved by the journals in a directory, ignoring the run `own`. */
 export function slotsOfJournals(directory: string, own?: number): ReadonlySet<number> {
@@ -133,7 +131,7 @@ export class JournalWriter {
     this.#discard(new Error("The NFS server has lost the file or its lock."));
   }
 
-  append(entries: readonly Entry[]): void {
+  append(entries: readonly JournalRecord[]): void {
     const state = this.#state;
     if (state.kind !== "current") throw new Error("Cannot write the journal: it was lost or has failed.");
     this.#orDiscard(() => {
@@ -142,14 +140,14 @@ export class JournalWriter {
     });
   }
 
-  replace(entries: readonly Entry[]): void {
+  replace(entries: readonly JournalRecord[]): void {
     if (this.isOutdated) this.#discard(new Error("An earlier write failed."));
     if (this.isOutdated) throw new Error(`Cannot delete the outdated journal ${this.#path}.`);
     this.beginCompaction(entries);
     this.finishCompaction();
   }
 
-  beginCompaction(entries: readonly Entry[]): void {
+  beginCompaction(entries: readonly JournalRecord[]): void {
     this.#abortCompaction();
     const header = { ...this.#run, generation: this.#options.generation(), epochMs: this.#epochMs };
     const path = this.#path + TEMP_SUFFIX;
@@ -200,17 +198,14 @@ export class JournalWriter {
     if (this.#state.kind !== "current" || this.#state.file.header[key] === value) return;
     const { file } = this.#state;
     const header = { ...file.header, [key]: value };
-    const line = ENCODER.encode(lineOf(header));
+    const line = encodeLine([header]);
     if (this.#calls.write(file.fd, line, file.bytes) < line.length) return;
     file.header = header;
     file.bytes += line.length;
   }
 
-  #write(file: JournalFile, records: readonly (Entry | Run)[]): void {
-    for (let index = 0; index < records.length;) {
-      let text = "";
-      while (index < records.length && text.length < CHUNK_BYTES) text += lineOf(records[index++]!);
-      const bytes = ENCODER.encode(text);
+  #write(file: JournalFile, records: readonly (JournalRecord | Run)[]): void {
+    for (const bytes of encodeLines(records)) {
       const written = this.#calls.write(file.fd, bytes, file.bytes);
       if (written < bytes.length) {
         throw new Error(
@@ -264,22 +259,5 @@ export class JournalWriter {
 
   get #epochMs(): number {
     return Math.round(epochMsOf(this.#options.clock));
-  }
-}
-
-/** Formats a line of a journal. */
-export function lineOf(record: Entry | Run): string {
-  return `${JSON.stringify(record)}\n`;
-}
-
-/** Parses a line. Returns undefined if it is truncated or not in our format. */
-export function parseLine(line: string): Entry | Run | undefined {
-  try {
-    const entry = JSON.parse(line);
-    const isValid = Array.isArray(entry) ? typeof entry[0] === "string" : typeof entry?.run === "number";
-    return isValid ? entry : undefined;
-  } catch (error) {
-    if (error instanceof SyntaxError) return undefined;
-    throw error;
   }
 }

@@ -34,6 +34,7 @@ import {
 } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import { LINE_BYTES, MARK_SLOTS, readNumber, writeLine } from "./record.ts";
+import { CLOCK_START_MS, tokenFloorAt, TOKENS_PER_SECOND } from "../token_floor.ts";
 
 /** Number of tokens that one transaction reserves. */
 export const TOKENS_RESERVED = 64;
@@ -41,10 +42,6 @@ export const TOKENS_RESERVED = 64;
 const FIRST_TOKENS = 3;
 /** How far the limit is raised above the top, each time with an fsync. */
 export const LIMIT_STEP = 2 ** 24;
-/** Number of tokens for each second of the wall clock since {@link CLOCK_START_MS}. */
-export const TOKENS_PER_SECOND = 2 ** 16;
-/** 2026-01-01T00:00:00Z. */
-export const CLOCK_START_MS = 1_767_225_600_000;
 /** The highest valid token record. Far above any real token, with headroom below 2^53. */
 export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
 /** Maximum wait for another daemon's transaction. The wait blocks this daemon. */
@@ -371,8 +368,7 @@ export function floorOf(
       `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
     );
   }
-  const byClock = Math.floor((wallMs - CLOCK_START_MS) / 1000) * TOKENS_PER_SECOND;
-  const floor = Math.max(highest, byClock + ahead, 0);
+  const floor = Math.max(highest, tokenFloorAt(wallMs) + ahead, 0);
   if (floor > TOKEN_MAX) {
     throw new LedgerError(`Cannot use ${path}: fencing tokens are exhausted at ${floor}.`);
   }

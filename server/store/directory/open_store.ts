@@ -8,8 +8,7 @@ import type { Libc } from "../../../ffi/libc.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { newRun } from "./grace_marks.ts";
-import { DirectoryStore, type LocalStoreOptions } from "./directory_store.ts";
-import type { TableStoreOptions } from "../table_store.ts";
+import { DirectoryStore, type DirectoryStoreOptions, type LocalStoreOptions } from "./directory_store.ts";
 import { slotsOfJournals } from "./journal.ts";
 import { idleTimeoutMs, leaseValidityOf } from "./nfs/lease_validity.ts";
 import { type CallSample, checkWorkersAllowed, ThreadPool } from "./nfs/worker_pool.ts";
@@ -24,7 +23,7 @@ const WORKER_COUNT = 4;
 const SILENT_HEARTBEATS = 4;
 
 /** Options of {@link openStore}. */
-export interface OpenStoreOptions extends Omit<TableStoreOptions, "arbiter"> {
+export interface OpenStoreOptions extends DirectoryStoreOptions {
   readonly directory: string;
   readonly limits: Limits & { readonly lockFilesMax: number };
   /** The file calls of a local store. */

@@ -25,10 +25,8 @@ import {
   type SavedRequest,
   type SavedSession,
   shiftTimes,
-  type TakenSession,
-  weightOf,
-  type Weights,
-} from "../journal_records.ts";
+} from "../journal/records.ts";
+import { type TakenSession, weightOf, type Weights } from "./takeover.ts";
 import { JOURNAL_NAME, type Run, slotsOfJournals, TEMP_SUFFIX, TOMBSTONE_DIRECTORY } from "./journal.ts";
 import { DeadJournal, type JournalReader } from "./dead_journal.ts";
 

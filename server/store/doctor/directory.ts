@@ -29,7 +29,8 @@ import {
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
-import { CLOCK_START_MS, Ledger, ledgerClockMs, LedgerError } from "../directory/ledger.ts";
+import { CLOCK_START_MS } from "../token_floor.ts";
+import { Ledger, ledgerClockMs, LedgerError } from "../directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../directory/lock_files.ts";
 import { type Mount, mountOf, nfsFacts } from "../directory/nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";

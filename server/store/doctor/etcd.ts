@@ -1,13 +1,13 @@
 /**
- * Health checks for an etcd cluster: reads each member's status, and writes a test key with a lease.
+ * Health checks for an etcd cluster: reads each member's status, and writes a test key.
  *
- * Sources: etcd's change logs for 3.4.31 and 3.5.13 (stop a deposed leader from revoking leases), and for
- * 3.4.38, 3.5.23 and 3.6.5 (stop the renewal of a revoked lease from succeeding);
- * https://etcd.io/docs/v3.5/op-guide/maintenance/ (space quota, compaction, defragmentation).
+ * Sources: https://etcd.io/docs/v3.5/op-guide/maintenance/ (space quota, compaction, defragmentation), and
+ * etcd's postmortem on the data inconsistency in 3.5.0 to 3.5.2.
  *
  * @module
  */
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
+import type { Log } from "../../runtime/log.ts";
 import {
   type EndpointStatus,
   type EtcdCalls,
@@ -15,13 +15,15 @@ import {
   type MemberHealth,
   type MemberStatus,
   put,
-  remove,
 } from "../etcd/calls.ts";
 import type { GrpcCalls } from "../etcd/grpc_calls.ts";
-import { type Finding, findings } from "./finding.ts";
+import { type Finding, findings, formatFinding } from "./finding.ts";
 
-/** TTL of the test lease, which cleans up after an interrupted check. */
-const TEST_TTL_S = 10;
+/** The first check of a running daemon is delayed, because the etcd members may still be starting. */
+const FIRST_CHECK_MS = 5_000;
+const CHECK_INTERVAL_MS = 3_600_000;
+/** More revisions than a busy cluster writes between two compactions. An idle one takes three days. */
+const UNCOMPACTED_REVISIONS_MAX = 500_000;
 /** Warning threshold for the write test. Slow writes delay every lock operation. */
 const SLOW_MS = 500;
 /** etcd's default quota for the database, in bytes. */
@@ -30,8 +32,27 @@ const QUOTA_BYTES = 2 ** 31;
 const QUOTA_FRACTION = 0.8;
 /** Fragmentation is reported only for databases above this size. */
 const FRAGMENTED_BYTES_MIN = 2 ** 28;
-/** For each 3.x minor version, the first patch release without known lease bugs. */
-const LEASE_FIX_PATCH: Readonly<Record<number, number>> = { 4: 38, 5: 23, 6: 5 };
+
+/** Checks a cluster hourly until disposed, and logs the problems. */
+export function watchCluster(calls: EtcdCalls, prefix: string, log: Log): Disposable {
+  let isDisposed = false;
+  const check = async () => {
+    const found = await checkCluster(calls, prefix);
+    if (isDisposed) return;
+    for (const finding of found) {
+      if (finding.verdict === "fail") log.error("etcd.check_failed", { finding: formatFinding(finding) });
+      if (finding.verdict === "warn") log.warn("etcd.check_warning", { finding: formatFinding(finding) });
+    }
+    timer = setTimeout(check, CHECK_INTERVAL_MS);
+  };
+  let timer = setTimeout(check, FIRST_CHECK_MS);
+  return {
+    [Symbol.dispose]() {
+      isDisposed = true;
+      clearTimeout(timer);
+    },
+  };
+}
 
 /** Checks a cluster. The test key is written under `prefix`. */
 export async function checkCluster(
@@ -39,22 +60,40 @@ export async function checkCluster(
   prefix: string,
 ): Promise<Finding[]> {
   const [members, isFull] = await Promise.all([calls.status(), orFault(() => calls.isFull())]);
+  const key = `${prefix}doctor`;
+  const range = { key, end: `${key}\0`, limit: 1 };
   const trial = await orFault(async () => {
-    const key = `${prefix}doctor/${crypto.randomUUID()}`;
-    const lease = Math.floor(Math.random() * Number.MAX_SAFE_INTEGER) + 1;
+    // A read finds a member that responds, because it is retried.
+    await calls.list(range);
     const sinceMs = SYSTEM_CLOCK.now();
-    await calls.grantLease(lease, TEST_TTL_S);
-    await calls.transact({ when: [], then: [put(key, "", lease)], otherwise: [] });
-    await calls.transact({ when: [], then: [remove(key)], otherwise: [] });
-    await calls.revokeLease(lease);
+    await calls.transact({ when: [], then: [put(key, new Uint8Array())], otherwise: [] });
+    await calls.transact({ when: [], then: [{ do: "delete", key }], otherwise: [] });
     return SYSTEM_CLOCK.now() - sinceMs;
   });
   const found = assessCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
+  if (typeof trial === "number") found.push(await checkCompaction(calls, range));
   if (calls.isUserIgnored) {
     const text = "authentication is disabled in etcd, so --etcd-user has no effect";
     found.push(findings("user").warn(text, "set --etcd-user on all daemons, then run etcdctl auth enable"));
   }
   return found;
+}
+
+/** Checks that old revisions are gone, by trying to read one. */
+async function checkCompaction(calls: EtcdCalls, range: Parameters<EtcdCalls["list"]>[0]): Promise<Finding> {
+  const { ok, skip, warn } = findings("compaction");
+  const advice = "start etcd with --auto-compaction-retention=1m, or its database will fill up";
+  const latest = await orFault(() => calls.list(range));
+  if (latest instanceof EtcdFault) return skip(`not checked: ${latest.message}`);
+  const revision = Math.max(1, latest.revision - UNCOMPACTED_REVISIONS_MAX);
+  const old = await orFault(() => calls.list({ ...range, revision }));
+  if (old instanceof EtcdFault) {
+    return old.reason === "compacted"
+      ? ok("old revisions are compacted")
+      : skip(`not checked: ${old.message}`);
+  }
+  if (revision > 1) return warn(`at least ${UNCOMPACTED_REVISIONS_MAX} old revisions are kept`, advice);
+  return skip(`etcd has not compacted yet; unless it is managed, ${advice}`);
 }
 
 async function orFault<T>(work: () => Promise<T>): Promise<T | EtcdFault> {
@@ -72,7 +111,7 @@ export interface ClusterState {
   readonly members: readonly EndpointStatus[];
   /** Whether the NOSPACE alarm is raised, or undefined if unknown. */
   readonly isFull: boolean | undefined;
-  /** The duration of the write test (grant, put, delete, revoke) in milliseconds, or its error. */
+  /** The duration of the write test (put and delete) in milliseconds, or its error. */
   readonly trial: number | EtcdFault;
 }
 
@@ -139,10 +178,12 @@ function assessVersion({ endpoint, version }: MemberStatus): Finding {
     return warn(`${endpoint} reports the unrecognized version ${JSON.stringify(version)}`);
   }
   const text = `${endpoint} runs ${version}`;
-  const advice = major === 3 && minor === 6 ? "use 3.6.5 or later" : "use 3.5.23 or later";
+  const advice = "use the latest release of 3.5 or 3.6";
   if (major < 3 || (major === 3 && minor < 4)) return fail(`${text}, which is not supported`, advice);
-  if (major > 3 || patch >= (LEASE_FIX_PATCH[minor] ?? 0)) return ok(text);
-  return warn(`${text}, which has known lease bugs: renewing a revoked lease may succeed`, advice);
+  if (major === 3 && minor === 5 && patch < 3) {
+    return warn(`${text}, which can lose writes in a crash`, advice);
+  }
+  return ok(text);
 }
 
 function assessSpace({ endpoint, dbBytes, dbBytesInUse }: MemberStatus): Finding {
@@ -164,7 +205,7 @@ function assessAlarm(isFull: boolean | undefined): Finding {
   if (isFull === undefined) return skip("not checked: the cluster's alarms could not be read");
   if (!isFull) return ok("no NOSPACE alarm");
   return fail(
-    "the database is full: locks can be released but not acquired",
+    "the database is full: sessions keep their locks, but nothing can change",
     "compact, defragment each member, then run etcdctl alarm disarm",
   );
 }
@@ -174,9 +215,9 @@ function assessWriteTest(trial: number | EtcdFault): Finding {
   if (typeof trial !== "number") {
     const isDenied = trial.reason === "denied";
     const advice = isDenied ? "grant the user read and write permission on --etcd-prefix" : undefined;
-    return fail(`cannot write a test key with a lease: ${trial.message}`, advice);
+    return fail(`cannot write a test key: ${trial.message}`, advice);
   }
-  const text = `creating and deleting a lease and a key took ${Math.round(trial)} ms`;
+  const text = `creating and deleting a key took ${Math.round(trial)} ms`;
   return trial > SLOW_MS ? warn(text, "check the members' disk and network latency") : ok(text);
 }
 

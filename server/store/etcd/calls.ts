@@ -1,11 +1,8 @@
 /**
- * The subset of the etcd API that the store uses. `grpc_calls.ts` implements it for a real cluster. Tests use
- * a fake that can drop and delay responses, and expire leases on demand.
+ * The subset of the etcd API that the cluster uses. `grpc_calls.ts` implements it for a real etcd, and tests
+ * use a fake that can drop and delay calls. Keys are ASCII strings, and revisions are safe integers.
  *
- * Keys are strings with one byte per character. Lease ids and revisions are safe integers. A comparison with
- * an `end` applies to every key in [key, end), and is true for an empty range.
- *
- * Source: etcd API reference, "Transaction" (https://etcd.io/docs/v3.4/learning/api/).
+ * Source: etcd API reference, "Transaction" (https://etcd.io/docs/v3.5/learning/api/).
  *
  * @module
  */
@@ -16,8 +13,6 @@ export type FaultReason =
    * The database is full. Puts fail but deletes succeed. The put that exceeded the quota was still applied.
    */
   | "no-space"
-  /** The lease has expired or was revoked. */
-  | "lease-gone"
   /** The requested revision has been compacted. */
   | "compacted"
   /** etcd rejected the password or certificate, or the user lacks a permission. */
@@ -49,11 +44,6 @@ export class EtcdFault extends Error {
     this.ambiguous = ambiguous;
     this.reason = reason;
   }
-
-  /** Whether the same call should be retried, as after a timeout. */
-  get isTransient(): boolean {
-    return this.ambiguous || this.reason === "denied" || this.reason === "failed";
-  }
 }
 
 /** One page of a range read, sorted by key. */
@@ -71,33 +61,6 @@ export interface PageQuery {
   /** The revision to read at. Defaults to a linearizable read of the latest revision. */
   readonly revision?: number;
   readonly limit: number;
-}
-
-/** A stream that renews leases. */
-export interface KeepAliveStream {
-  /** Requests a lease renewal. Responses arrive in request order. */
-  renew(lease: number): void;
-  close(): void;
-  /** Closes an unresponsive stream and fails over to another member. */
-  abandon(): void;
-}
-
-/** Receives the responses of a {@link KeepAliveStream} stream. */
-export interface KeepAliveListener {
-  /** Reports that the lease lasts `ttlS` seconds from the renewal request. 0 means that it was not found. */
-  renewed(lease: number, ttlS: number): void;
-  /** Called at most once, if the stream terminates without being closed by the caller. */
-  ended(fault: EtcdFault): void;
-}
-
-/** Receives the events of a watch. */
-export interface ChangeListener {
-  /** Called once the watch is established. Every change after `revision` will be delivered. */
-  started(revision: number): void;
-  /** Delivers changes in order. A revision is never split across calls. */
-  changed(changes: readonly Change[]): void;
-  /** Called at most once, if the stream terminates without being closed by the caller. */
-  ended(fault: EtcdFault): void;
 }
 
 /** What any etcd user can learn about a member. */
@@ -123,150 +86,62 @@ export type EndpointStatus = MemberStatus | MemberHealth | {
   readonly fault: EtcdFault;
 };
 
-/**
- * The store's etcd client. Every call resolves, or rejects with an {@link EtcdFault}, within the call
- * timeout.
- */
+/** An etcd client. Every call resolves, or rejects with an {@link EtcdFault}, within its timeout. */
 export interface EtcdCalls {
-  /** Executes a transaction. Never retries, because transactions need not be idempotent. */
-  transact(transaction: Transaction): Promise<Outcome>;
+  /** Executes a transaction, without retrying. After a timeout, the next call goes to another member. */
+  transact(transaction: Transaction, timeoutMs?: number): Promise<Outcome>;
   list(query: PageQuery): Promise<Page>;
-  /**
-   * Creates a lease with a unique, caller-chosen id. If an earlier attempt whose response was lost has
-   * already created the lease, its TTL is not refreshed.
-   */
-  grantLease(lease: number, ttlS: number): Promise<"created" | "existed">;
-  /** Revokes a lease, which deletes its keys. Does nothing if the lease no longer exists. */
-  revokeLease(lease: number): Promise<void>;
-  keepAlive(listener: KeepAliveListener): KeepAliveStream;
-  /** Watches the keys in [key, end), starting at revision `from` or, by default, now. */
-  watch(
-    range: { readonly key: string; readonly end: string; readonly from?: number },
-    listener: ChangeListener,
-  ): Disposable;
   /** Returns the member status, or the error, for each endpoint. */
   status(): Promise<readonly EndpointStatus[]>;
   /** Whether the cluster has raised the NOSPACE alarm. */
   isFull(): Promise<boolean>;
-  /** Aborts all calls and streams. */
+  /** Aborts all calls. */
   close(): void;
 }
 
-/** One condition of a transaction. */
+/** A condition: the key has this value or, if that is undefined, does not exist. */
 export interface Comparison {
   readonly key: string;
-  /** The exclusive end of a key range. If absent, only `key` is compared. */
-  readonly end?: string;
-  /** Selects the create revision or the mod revision. Both are 0 for a missing key. */
-  readonly of: "created" | "modified";
-  readonly is: "equal" | "not-equal";
-  readonly revision: number;
+  readonly value: Uint8Array | undefined;
 }
 
-/** One operation of a transaction. */
+/** One operation of a transaction. `end` is the exclusive end of a key range. */
 export type Operation =
-  | { readonly do: "put"; readonly key: string; readonly value: string; readonly lease?: number }
+  | { readonly do: "put"; readonly key: string; readonly value: Uint8Array }
   | { readonly do: "delete"; readonly key: string; readonly end?: string }
-  | { readonly do: "get"; readonly key: string; readonly end?: string }
-  | { readonly do: "try"; readonly txn: Transaction };
+  | { readonly do: "get"; readonly key: string };
 
-/** Atomically executes `then` if all comparisons hold, and `otherwise` if not. */
+/**
+ * Atomically executes `then` if all comparisons hold, and `otherwise` if not. It is linearizable only if it
+ * has at least one operation: etcd serves an empty transaction from the member's own, possibly stale, state.
+ */
 export interface Transaction {
   readonly when: readonly Comparison[];
   readonly then: readonly Operation[];
   readonly otherwise: readonly Operation[];
 }
 
-/** The default of etcd's `--max-txn-ops`. */
-export const OPERATIONS_MAX = 128;
-
-/** The etcd settings that the largest acquire needs: 256 names of 1,024 bytes each. */
-export const TRANSACTION_LIMITS = { "max-txn-ops": "1024", "max-request-bytes": "8388608" } as const;
-
-/**
- * Counts a transaction's operations as etcd does: the longest of its three lists, plus the count of its
- * largest nested transaction. Source: `checkTxnRequest` in etcd's server/etcdserver/api/v3rpc/key.go.
- */
-export function countOperations({ when, then, otherwise }: Transaction): number {
-  const nested = [...then, ...otherwise].map((each) => each.do === "try" ? countOperations(each.txn) : 0);
-  return Math.max(when.length, then.length, otherwise.length) + Math.max(0, ...nested);
-}
-
 /** One key with its value. */
 export interface Entry {
   readonly key: string;
-  readonly value: string;
-  /** The create revision. */
-  readonly created: number;
-  /** The mod revision: the revision of the latest put. */
+  readonly value: Uint8Array;
+  /** The revision of the latest put. */
   readonly modified: number;
-  /** The lease id, or 0 if the key has no lease. */
-  readonly lease: number;
 }
 
-/**
- * The result of one operation: `entries` for a get, `branch` for a nested transaction, and `changed` for a
- * put or delete.
- */
-export interface OperationResult {
-  readonly entries: readonly Entry[];
-  readonly changed?: boolean;
-  readonly branch?: Branch;
-}
-
-/** The branch that a transaction took, with one result per operation. */
-export interface Branch {
+/** The response to a transaction. */
+export interface Outcome {
   readonly succeeded: boolean;
-  readonly results: readonly OperationResult[];
-}
-
-/** The response to a top-level transaction. */
-export interface Outcome extends Branch {
+  /** One element per operation of the branch taken. It is defined for a get that has found its key. */
+  readonly found: readonly (Entry | undefined)[];
   /** The revision of the transaction's writes, if it made any. */
   readonly revision: number;
 }
 
-/** A watch event. */
-export type Change =
-  | { readonly put: Entry }
-  | { readonly deleted: string; readonly revision: number };
-
-/** Whether a branch changed any key. If not, the watch will not deliver an event for its revision. */
-export function hasChanged({ results }: Branch): boolean {
-  return results.some(({ changed = false, branch }) => changed || (branch && hasChanged(branch)));
+export function put(key: string, value: Uint8Array): Operation {
+  return { do: "put", key, value };
 }
 
-/** Condition: the key does not exist, or the range is empty. */
-export function absent(key: string, end?: string): Comparison {
-  return { key, ...(end === undefined ? {} : { end }), of: "created", is: "equal", revision: 0 };
-}
-
-/** Condition: the key exists. */
-export function present(key: string): Comparison {
-  return { key, of: "created", is: "not-equal", revision: 0 };
-}
-
-/** Condition: the key was created at `revision` and has not been deleted since. */
-export function createdAt(key: string, revision: number): Comparison {
-  return { key, of: "created", is: "equal", revision };
-}
-
-/** Condition: the key was last written at `revision`. Revision 0 means that the key does not exist. */
-export function unchanged(key: string, revision: number): Comparison {
-  return { key, of: "modified", is: "equal", revision };
-}
-
-/** Puts a key, with a lease if one is given. */
-export function put(key: string, value: string, lease?: number): Operation {
-  return { do: "put", key, value, ...(lease === undefined ? {} : { lease }) };
-}
-
-/** Deletes a key. */
-export function remove(key: string): Operation {
-  return { do: "delete", key };
-}
-
-/** Reads a key, or a range. */
-export function get(key: string, end?: string): Operation {
-  return { do: "get", key, ...(end === undefined ? {} : { end }) };
+export function get(key: string): Operation {
+  return { do: "get", key };
 }

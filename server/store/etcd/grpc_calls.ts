@@ -1,7 +1,6 @@
 /**
- * The etcd gRPC client. It uses one member at a time and fails over to the next, aborting all calls and
- * streams to the failed member. A stalled member is detected by the first call that times out. While a watch
- * is open, periodic probes ensure that there is such a call.
+ * The etcd gRPC client. It uses one member at a time, and fails over to the next when a call times out or
+ * loses its connection.
  *
  * Sources: etcd API reference (https://etcd.io/docs/v3.5/learning/api/), gRPC status codes
  * (https://grpc.io/docs/guides/status-codes/).
@@ -9,27 +8,17 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { create, type MessageInitShape } from "@bufbuild/protobuf";
-import { type CallOptions, Code, ConnectError, createClient, type Interceptor } from "@connectrpc/connect";
-import { createGrpcTransport, Http2SessionManager } from "@connectrpc/connect-node";
-import type { ClientHttp2Stream, Http2Session } from "node:http2";
-import { DenoTlsStream } from "../../../client/transport/deno_tls.ts";
+import type { MessageInitShape } from "@bufbuild/protobuf";
 import { assert } from "../../runtime/assert.ts";
 import {
-  type Branch,
-  type Change,
-  type ChangeListener,
   type Comparison,
   type EndpointStatus,
   type Entry,
   type EtcdCalls,
   EtcdFault,
   type FaultReason,
-  type KeepAliveListener,
-  type KeepAliveStream,
   type MemberStatus,
   type Operation,
-  type OperationResult,
   type Outcome,
   type Page,
   type PageQuery,
@@ -39,25 +28,17 @@ import {
   AlarmType,
   Auth,
   Cluster,
-  Compare_CompareResult as Result,
   Compare_CompareTarget as Target,
-  CompareSchema,
-  Event_EventType,
+  type CompareSchema,
   type KeyValue,
   KV,
-  Lease,
-  type LeaseKeepAliveRequest,
   Maintenance,
   type Member,
-  RequestOpSchema,
+  type RequestOpSchema,
   type ResponseHeader,
   type ResponseOp,
-  TxnRequestSchema,
-  type TxnResponse,
-  Watch,
-  type WatchRequest,
-  type WatchResponse,
 } from "./gen/etcd_pb.ts";
+import { type CallOptions, CODE, GrpcChannel, GrpcError } from "./grpc_channel.ts";
 
 /** PEM-encoded credentials. `cert` and `key` must be given together. */
 export interface TlsCredentials {
@@ -84,123 +65,48 @@ export interface ClusterOptions {
 export class GrpcCalls implements EtcdCalls {
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;
-  readonly #callMs: number;
-  /** The number of calls started, used to detect idleness. */
-  #calls = 0;
 
   /** `onReplaced` is called when the cluster was replaced by another one. */
   constructor(options: ClusterOptions, onReplaced: (fault: EtcdFault) => void = () => {}) {
     assert(options.endpoints.length > 0, "a cluster has at least one endpoint");
     this.#endpoints = new Endpoints(options);
-    this.#callMs = options.callMs;
-    this.#identity = new ClusterIdentity((fault) => {
-      // Abort the streams too, because their events would come from the wrong cluster.
-      this.#endpoints.disconnect();
-      onReplaced(fault);
-    });
+    this.#identity = new ClusterIdentity(onReplaced);
   }
 
-  transact(transaction: Transaction): Promise<Outcome> {
-    return this.#call(async ({ kv }, options) => {
+  transact({ when, then, otherwise }: Transaction, timeoutMs?: number): Promise<Outcome> {
+    const request = {
+      compare: when.map(compareInit),
+      success: then.map(operationInit),
+      failure: otherwise.map(operationInit),
+    };
+    return this.#call(async (channel, options) => {
       const since = this.#identity.revision;
-      const response = await kv.txn(create(TxnRequestSchema, txnInit(transaction)), options);
-      this.#identity.check(response.header, since);
-      return { ...branchOf(response), revision: Number(response.header?.revision ?? 0n) };
-    });
+      const { header, succeeded, responses } = await channel.call(KV.method.txn, request, options);
+      this.#identity.check(header, since);
+      return { succeeded, found: responses.map(foundBy), revision: Number(header?.revision ?? 0n) };
+    }, timeoutMs);
   }
 
   list({ key, end, revision = 0, limit }: PageQuery): Promise<Page> {
     const range = { ...rangeInit({ key, end }), revision: BigInt(revision), limit: BigInt(limit) };
-    return this.#callAnyMember(async ({ kv }, options) => {
+    return this.#callAnyMember(async (channel, options) => {
       const since = this.#identity.revision;
-      const { header, kvs, more } = await kv.range(range, options);
+      const { header, kvs, more } = await channel.call(KV.method.range, range, options);
       this.#identity.check(header, since);
       return { entries: kvs.map(entryOf), revision: Number(header?.revision ?? 0n), more };
     });
-  }
-
-  grantLease(id: number, ttlS: number): Promise<"created" | "existed"> {
-    return this.#callAnyMember(async ({ lease }, options) => {
-      try {
-        await lease.leaseGrant({ ID: BigInt(id), TTL: BigInt(ttlS) }, options);
-        return "created";
-      } catch (error) {
-        // Lease ids are random, so an existing lease must come from this daemon's earlier attempt.
-        if (codeOf(error) !== Code.FailedPrecondition || !/lease already exists/.test(String(error))) {
-          throw error;
-        }
-        return "existed";
-      }
-    });
-  }
-
-  revokeLease(id: number): Promise<void> {
-    return this.#callAnyMember(async ({ lease }, options) => {
-      try {
-        await lease.leaseRevoke({ ID: BigInt(id) }, options);
-      } catch (error) {
-        if (codeOf(error) !== Code.NotFound) throw error;
-      }
-    });
-  }
-
-  keepAlive(listener: KeepAliveListener): KeepAliveStream {
-    const requests = new AsyncQueue<LeaseKeepAliveRequest>();
-    const endpoint = this.#endpoints.current;
-    const close = this.#stream(endpoint, listener, requests, async (signal) => {
-      for await (const { ID, TTL, header } of endpoint.lease.leaseKeepAlive(requests, { signal })) {
-        this.#identity.check(header);
-        listener.renewed(Number(ID), Number(TTL));
-      }
-    });
-    return {
-      renew: (lease) => requests.push({ ID: BigInt(lease) } as LeaseKeepAliveRequest),
-      close,
-      abandon: () => {
-        close();
-        this.#endpoints.failOver(endpoint);
-      },
-    };
-  }
-
-  watch(
-    { key, end, from = 0 }: { readonly key: string; readonly end: string; readonly from?: number },
-    listener: ChangeListener,
-  ): Disposable {
-    const requests = new AsyncQueue<WatchRequest>();
-    const value = { ...rangeInit({ key, end }), startRevision: BigInt(from), progressNotify: true };
-    const endpoint = this.#endpoints.current;
-    requests.push({ requestUnion: { case: "createRequest", value } } as WatchRequest);
-    const close = this.#stream(endpoint, listener, requests, async (signal) => {
-      const read = () => this.list({ key, end: `${key}\0`, limit: 1 });
-      using _probing = this.#probeWhenIdle(read);
-      for await (const response of endpoint.watch.watch(requests, { signal })) {
-        const { created, canceled, compactRevision, cancelReason, header } = response;
-        const revision = Number(header?.revision ?? 0n);
-        this.#identity.check(header);
-        // Either the member is lagging, or the cluster was reset and a watch on a future revision would stay
-        // silent for a long time. A linearizable read detects the reset.
-        if (created && revision < from - 1) await read();
-        if (canceled && compactRevision > 0n) {
-          const message = `etcd has compacted its history up to revision ${compactRevision}`;
-          throw new EtcdFault(message, { ambiguous: false, reason: "compacted" });
-        }
-        if (canceled) throw faultOfWatch(cancelReason);
-        if (created) listener.started(revision);
-        else listener.changed(changesOf(response));
-      }
-    });
-    return { [Symbol.dispose]: close };
   }
 
   async status(): ReturnType<EtcdCalls["status"]> {
     // Log in through any reachable member. If there is none, each endpoint's error is reported below.
     await this.#callAnyMember(() => Promise.resolve()).catch(() => {});
     return await Promise.all(this.#endpoints.all.map(async (endpoint) => {
-      const { url, maintenance } = endpoint;
+      const { url } = endpoint;
       try {
         this.#identity.check();
-        const status = await this.#endpoints.callAuthenticated((options) => maintenance.status({}, options));
+        const status = await this.#endpoints.callAuthenticated((options) =>
+          endpoint.call(Maintenance.method.status, {}, options)
+        );
         const { header, version, dbSize, dbSizeInUse, leader, errors } = status;
         return {
           endpoint: url,
@@ -215,6 +121,9 @@ export class GrpcCalls implements EtcdCalls {
       } catch (error) {
         const fault = faultOf(error, url);
         return fault.reason === "denied" ? await this.#probe(endpoint) : { endpoint: url, fault };
+      } finally {
+        // An idle connection may die unnoticed, which would slow down a later failover.
+        if (endpoint !== this.#endpoints.current) endpoint.disconnect();
       }
     }));
   }
@@ -223,13 +132,16 @@ export class GrpcCalls implements EtcdCalls {
    * Checks a member without `Status`. An empty transaction requires no permission and is served locally. With
    * the `hasleader` header, a member that has no leader rejects the transaction as unavailable.
    */
-  async #probe({ url, kv }: Endpoint): Promise<EndpointStatus> {
-    const send = (headers: HeadersInit) =>
-      this.#endpoints.callAuthenticated((options) => kv.txn({}, { ...options, headers }));
+  async #probe(channel: GrpcChannel): Promise<EndpointStatus> {
+    const { url } = channel;
+    const send = (more: CallOptions["headers"]) =>
+      this.#endpoints.callAuthenticated(({ timeoutMs, headers }) =>
+        channel.call(KV.method.txn, {}, { timeoutMs, headers: { ...headers, ...more } })
+      );
     try {
       const { header } = await send({});
       const hasLeader = await send({ hasleader: "true" }).then(() => true, (error) => {
-        if (codeOf(error) === Code.Unavailable) return false;
+        if (codeOf(error) === CODE.unavailable) return false;
         throw error;
       });
       return { endpoint: url, clusterId: (header?.clusterId ?? 0n).toString(16), hasLeader };
@@ -239,8 +151,8 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   isFull(): Promise<boolean> {
-    return this.#callAnyMember(async ({ maintenance }, options) => {
-      const { alarms } = await maintenance.alarm({}, options);
+    return this.#callAnyMember(async (channel, options) => {
+      const { alarms } = await channel.call(Maintenance.method.alarm, {}, options);
       return alarms.some(({ alarm }) => alarm === AlarmType.NOSPACE);
     });
   }
@@ -254,26 +166,10 @@ export class GrpcCalls implements EtcdCalls {
     this.#endpoints.close();
   }
 
-  /**
-   * Runs `call` as a probe whenever the client is idle. A member with a stalled disk still responds to pings
-   * and renews leases, but delivers no watch events, so grants and breaks would go unnoticed.
-   */
-  #probeWhenIdle(call: () => Promise<unknown>): Disposable {
-    let seen = this.#calls;
-    const timer = setInterval(() => {
-      const isQuiet = seen === this.#calls;
-      seen = this.#calls;
-      // A failed probe triggers failover, and the watch then reports the error.
-      if (isQuiet) call().catch(() => {});
-    }, this.#callMs / 2);
-    return { [Symbol.dispose]: () => clearInterval(timer) };
-  }
-
   /** Calls the current member, without retrying. */
-  async #call<T>(ask: Call<T>): Promise<T> {
-    this.#calls++;
+  async #call<T>(ask: Call<T>, timeoutMs?: number): Promise<T> {
     this.#identity.check();
-    return await this.#endpoints.callCurrent(ask);
+    return await this.#endpoints.callCurrent(ask, timeoutMs);
   }
 
   /** Tries each member in turn. Only for idempotent calls. */
@@ -282,40 +178,10 @@ export class GrpcCalls implements EtcdCalls {
       try {
         return await this.#call(ask);
       } catch (error) {
-        const isLast = left <= 1 || this.#endpoints.signal.aborted;
+        const isLast = left <= 1 || this.#endpoints.isClosed;
         if (!(error instanceof EtcdFault) || !error.ambiguous || isLast) throw error;
       }
     }
-  }
-
-  /** Runs a stream and notifies the listener when it terminates. The returned function closes it silently. */
-  #stream(
-    endpoint: Endpoint,
-    listener: { ended(fault: EtcdFault): void },
-    requests: AsyncQueue<unknown>,
-    run: (signal: AbortSignal) => Promise<void>,
-  ): () => void {
-    const abort = new AbortController();
-    const signal = AbortSignal.any([abort.signal, this.#endpoints.signal]);
-    const runToEnd = async () => {
-      try {
-        await this.#endpoints.login();
-        this.#identity.check();
-        await run(signal);
-        throw new EtcdFault(`${endpoint.url} closed the stream`, { ambiguous: true, reason: "failed" });
-      } catch (error) {
-        if (signal.aborted) return;
-        const fault = faultOf(error, endpoint.url);
-        if (fault.ambiguous) this.#endpoints.failOver(endpoint);
-        if (isStaleLogin(error)) await this.#endpoints.login(true).catch(() => {});
-        listener.ended(fault);
-      }
-    };
-    void runToEnd();
-    return () => {
-      requests.end();
-      abort.abort();
-    };
   }
 }
 
@@ -343,20 +209,26 @@ export class GrpcMembership implements Disposable {
   }
 
   async list(): Promise<readonly ClusterMember[]> {
-    const call = this.#endpoints.callCurrent(({ cluster }, options) => cluster.memberList({}, options));
+    const call = this.#endpoints.callCurrent((channel, options) =>
+      channel.call(Cluster.method.memberList, {}, options)
+    );
     return (await call).members.map(memberOf);
   }
 
   /** Adds a voting member; resolves to all members. */
   async add(peerUrl: string): Promise<readonly ClusterMember[]> {
     const request = { peerURLs: [peerUrl] };
-    const call = this.#endpoints.callCurrent(({ cluster }, options) => cluster.memberAdd(request, options));
+    const call = this.#endpoints.callCurrent((channel, options) =>
+      channel.call(Cluster.method.memberAdd, request, options)
+    );
     return (await call).members.map(memberOf);
   }
 
   async remove(id: string): Promise<void> {
     const request = { ID: BigInt(`0x${id}`) };
-    await this.#endpoints.callCurrent(({ cluster }, options) => cluster.memberRemove(request, options));
+    await this.#endpoints.callCurrent((channel, options) =>
+      channel.call(Cluster.method.memberRemove, request, options)
+    );
   }
 
   [Symbol.dispose](): void {
@@ -368,43 +240,7 @@ function memberOf({ ID, name, peerURLs }: Member): ClusterMember {
   return { id: ID.toString(16), name, peerUrls: peerURLs };
 }
 
-/**
- * Interval for pings to a member with open streams, in milliseconds. etcd closes connections that ping more
- * often than every 5 s (its `--grpc-keepalive-min-time`).
- */
-const PING_INTERVAL_MS = 6_000;
-/**
- * Idle timeout of a connection. Members other than the current one are rarely called, and reconnecting is
- * safer than reusing a connection that may have died.
- */
-const IDLE_MS = 100;
-
-type Endpoint = ReturnType<typeof endpointOf>;
-type Call<T> = (endpoint: Endpoint, options: CallOptions) => Promise<T>;
-
-/** Creates the connection and the service clients for one member. */
-function endpointOf(url: string, options: ClusterOptions, interceptors: Interceptor[]) {
-  const createConnection = (target: URL) =>
-    new DenoTlsStream(() => connectSecurely(target, options)).on("error", (error) => TLS_ERRORS.add(error));
-  const secured = url.startsWith("https:") ? { createConnection } : {};
-  const pings = {
-    pingIntervalMs: PING_INTERVAL_MS,
-    pingTimeoutMs: options.callMs,
-    idleConnectionTimeoutMs: IDLE_MS,
-  };
-  const connection = new Http2Sessions(url, pings, secured);
-  const transport = createGrpcTransport({ baseUrl: url, sessionManager: connection, interceptors });
-  return {
-    url,
-    connection,
-    auth: createClient(Auth, transport),
-    cluster: createClient(Cluster, transport),
-    kv: createClient(KV, transport),
-    lease: createClient(Lease, transport),
-    maintenance: createClient(Maintenance, transport),
-    watch: createClient(Watch, transport),
-  };
-}
+type Call<T> = (channel: GrpcChannel, options: CallOptions) => Promise<T>;
 
 /** Opens a TLS connection to a member with freshly loaded credentials. */
 async function connectSecurely(
@@ -425,9 +261,9 @@ async function connectSecurely(
 
 /** Tracks the current member and the authentication token. */
 class Endpoints {
-  readonly all: readonly Endpoint[];
+  readonly all: readonly GrpcChannel[];
   readonly #options: ClusterOptions;
-  readonly #ended = new AbortController();
+  isClosed = false;
   #index = 0;
   /** Empty if etcd had authentication disabled at the last login. */
   #token: string | undefined;
@@ -437,20 +273,9 @@ class Endpoints {
 
   constructor(options: ClusterOptions) {
     this.#options = options;
-    const interceptors: Interceptor[] = [(next) => (request) => {
-      if (this.#token) request.header.set("token", this.#token);
-      // With this header, a member that loses its leader closes the stream instead of going silent.
-      if (request.stream) request.header.set("hasleader", "true");
-      return next(request);
-    }];
-    // Adding the same listener again is a no-op, so multiple clients register it only once.
-    globalThis.addEventListener("error", ignoreLostConnections);
-    this.all = options.endpoints.map((url) => endpointOf(url, options, interceptors));
-  }
-
-  /** Aborted when the client is closed. */
-  get signal(): AbortSignal {
-    return this.#ended.signal;
+    this.all = options.endpoints.map((url) =>
+      new GrpcChannel(url, (target) => connectSecurely(target, options))
+    );
   }
 
   get isUserIgnored(): boolean {
@@ -458,15 +283,15 @@ class Endpoints {
   }
 
   /** The member in use. */
-  get current(): Endpoint {
-    return this.all[this.#index] as Endpoint;
+  get current(): GrpcChannel {
+    return this.all[this.#index]!;
   }
 
   /** Calls the current member once. After an ambiguous failure, the next call goes to another member. */
-  async callCurrent<T>(ask: Call<T>): Promise<T> {
+  async callCurrent<T>(ask: Call<T>, timeoutMs?: number): Promise<T> {
     const endpoint = this.current;
     try {
-      return await this.callAuthenticated((options) => ask(endpoint, options));
+      return await this.callAuthenticated((options) => ask(endpoint, options), timeoutMs);
     } catch (error) {
       const fault = faultOf(error, endpoint.url);
       if (fault.ambiguous) this.failOver(endpoint);
@@ -475,27 +300,30 @@ class Endpoints {
   }
 
   /** Makes an authenticated call. If the token is no longer valid, logs in again and retries once. */
-  async callAuthenticated<T>(ask: (options: CallOptions) => Promise<T>): Promise<T> {
-    const options = { timeoutMs: this.#options.callMs, signal: this.signal };
+  async callAuthenticated<T>(
+    ask: (options: CallOptions) => Promise<T>,
+    timeoutMs = this.#options.callMs,
+  ): Promise<T> {
+    const options = () => ({ timeoutMs, headers: this.#token ? { token: this.#token } : {} });
     await this.login();
     const { isUserIgnored } = this;
     try {
-      return await ask(options);
+      return await ask(options());
     } catch (error) {
       // Authentication may have been enabled since the last login. Without a token, etcd then treats the
       // certificate's common name as the user, and denies permission.
-      const needsLogin = isUserIgnored && codeOf(error) === Code.PermissionDenied;
+      const needsLogin = isUserIgnored && codeOf(error) === CODE.permissionDenied;
       if (!needsLogin && !isStaleLogin(error)) throw error;
       await this.login(true);
-      return await ask(options);
+      return await ask(options());
     }
   }
 
   /** Fails over to the next member, unless another call has already moved on from `failed`. */
-  failOver(failed: Endpoint): void {
+  failOver(failed: GrpcChannel): void {
     if (failed !== this.current) return;
     this.#index = (this.#index + 1) % this.all.length;
-    disconnect(failed);
+    failed.disconnect();
   }
 
   /** Logs in if a user is configured and there is no token yet. `force` discards the current token. */
@@ -503,7 +331,7 @@ class Endpoints {
     const { user, callMs: timeoutMs } = this.#options;
     if (!user || (this.#token !== undefined && !force)) return Promise.resolve();
     const authenticate = async (password: string) => {
-      const call = this.current.auth.authenticate({ name: user.name, password }, { timeoutMs });
+      const call = this.current.call(Auth.method.authenticate, { name: user.name, password }, { timeoutMs });
       this.#token = await call.then(({ token }) => token, (error) => {
         // Not an error: daemons must be given their credentials before authentication is enabled.
         if (/authentication is not enabled/.test(String(error))) return "";
@@ -517,7 +345,7 @@ class Endpoints {
       try {
         await authenticate(password);
       } catch (error) {
-        const isRefused = codeOf(error) === Code.InvalidArgument;
+        const isRefused = codeOf(error) === CODE.invalidArgument;
         if (!isRefused || previous === undefined || previous === password) throw error;
         // During a rotation, the password file is updated before etcd is.
         await authenticate(previous);
@@ -526,24 +354,15 @@ class Endpoints {
     return this.#login ??= login().finally(() => this.#login = undefined);
   }
 
-  /** Aborts all calls and streams. Later calls reconnect. */
-  disconnect(): void {
-    this.all.forEach(disconnect);
-  }
-
   close(): void {
-    this.#ended.abort();
-    this.disconnect();
+    this.isClosed = true;
+    for (const channel of this.all) channel.close();
   }
-}
-
-function disconnect({ connection }: Endpoint): void {
-  connection.abort(new ConnectError("the daemon closed its connection to this member", Code.Unavailable));
 }
 
 /**
  * Detects that the cluster was restored from a snapshot or recreated at the same addresses. Such a cluster
- * has lost current locks, and would issue tokens below those already granted. The signs are a different
+ * has lost current locks, and would grant them again. The signs are a different
  * cluster id, or a linearizable response with a lower revision than before. A cluster that kept its id and
  * has already passed the old revision goes undetected.
  */
@@ -577,165 +396,79 @@ export class ClusterIdentity {
     this.revision = Math.max(this.revision, revision);
     if (fault === undefined) return;
     const message = `the etcd cluster was replaced or restored from a snapshot: its ${fault}. ` +
-      "New fencing tokens may be lower than earlier ones. Restart the daemons once that is safe";
+      "It may lack locks that are still held. Restart the daemons once their holders have stopped";
     this.#fault = new EtcdFault(message, { ambiguous: false, reason: "failed" });
     this.#onReplaced(this.#fault);
     throw this.#fault;
   }
 }
 
-/** The connection to one member, opened lazily. */
-class Http2Sessions extends Http2SessionManager {
-  readonly #known = new WeakSet<Http2Session>();
-
-  override async request(
-    ...call: Parameters<Http2SessionManager["request"]>
-  ): ReturnType<Http2SessionManager["request"]> {
-    const stream = await super.request(...call);
-    if (stream.session && !this.#known.has(stream.session)) {
-      this.#known.add(stream.session);
-      deferDestroyOnGoaway(stream.session);
-    }
-    if (call[1].endsWith("/LeaseKeepAlive")) writeWithoutWaiting(stream);
-    return stream;
-  }
-}
-
-/**
- * Acknowledges writes immediately. connect-node waits for each write, which takes an event loop iteration, so
- * a busy daemon could renew only a few hundred leases per second. Write errors still surface as stream
- * events.
- */
-function writeWithoutWaiting(stream: ClientHttp2Stream): void {
-  const write = stream.write.bind(stream);
-  stream.write = ((chunk: Uint8Array, _encoding: unknown, done: () => void) => {
-    const hasRoom = write(chunk);
-    done();
-    return hasRoom;
-  }) as typeof stream.write;
-}
-
-/**
- * Defers destroying a connection until its GOAWAY event (RFC 9113 section 6.8) has been handled. A member
- * sends GOAWAY on graceful shutdown. connect-node then destroys an idle connection while Deno is still
- * reading from it, which often crashes the process (Deno 2.9.6).
- */
-export function deferDestroyOnGoaway(session: Http2Session): void {
-  const { destroy } = session;
-  session.prependListener("goaway", () => {
-    session.destroy = (...why) => void setTimeout(() => destroy.apply(session, why), 0);
-  });
-  session.on("goaway", () => void (session.destroy = destroy));
-}
-
-/** Errors raised by our TLS connections, so that {@link ignoreLostConnections} can recognize them. */
-const TLS_ERRORS = new WeakSet<Error>();
-
-/**
- * Prevents a socket error on a closed connection from terminating the process. The HTTP/2 client has removed
- * its listeners by then, so a failed write or late TLS alert is an uncaught error. Without TLS, such an error
- * can only be recognized by a stack that lies entirely within Deno's socket internals.
- */
-function ignoreLostConnections(event: ErrorEvent): void {
-  const { stack } = (event.error ?? {}) as { readonly stack?: string };
-  const frames = stack?.split("\n").filter((line) => /^\s+at /.test(line)) ?? [];
-  const isSocketError = frames.length > 0 &&
-    frames.every((frame) => frame.includes("ext:deno_node/internal"));
-  if (isSocketError || TLS_ERRORS.has(event.error)) event.preventDefault();
-}
-
 /** Status codes that guarantee that the call was not applied. */
-const DEFINITE: ReadonlySet<Code> = new Set([
-  Code.InvalidArgument,
-  Code.NotFound,
-  Code.FailedPrecondition,
-  Code.ResourceExhausted,
-  Code.PermissionDenied,
-  Code.Unauthenticated,
-  Code.OutOfRange,
-  Code.AlreadyExists,
-  Code.Unimplemented,
+const DEFINITE: ReadonlySet<number> = new Set([
+  CODE.invalidArgument,
+  CODE.notFound,
+  CODE.failedPrecondition,
+  CODE.resourceExhausted,
+  CODE.permissionDenied,
+  CODE.unauthenticated,
+  CODE.outOfRange,
+  CODE.alreadyExists,
+  CODE.unimplemented,
 ]);
 
 /** Returns the gRPC status code, or undefined for a non-gRPC error. */
-function codeOf(error: unknown): Code | undefined {
-  return error instanceof ConnectError ? error.code : undefined;
+function codeOf(error: unknown): number | undefined {
+  return error instanceof GrpcError ? error.code : undefined;
 }
 
 /**
- * Whether a call failed because the auth token has expired, or predates a change to users or permissions. For
- * a watch, etcd 3.4 reports only "permission denied".
+ * Whether a call failed because the auth token has expired, or predates a change to users or permissions.
  */
 function isStaleLogin(error: unknown): boolean {
-  if (error instanceof EtcdFault) return error.reason === "denied";
   const code = codeOf(error);
   // In etcd 3.4, maintenance calls report these errors with the code Unknown.
-  return code === Code.Unauthenticated ||
-    ((code === Code.InvalidArgument || code === Code.Unknown) &&
+  return code === CODE.unauthenticated ||
+    ((code === CODE.invalidArgument || code === CODE.unknown) &&
       /invalid auth token|auth store is old|user name is empty/.test(String(error)));
-}
-
-/** Builds the fault for a watch that etcd cancelled. */
-function faultOfWatch(cancelReason: string): EtcdFault {
-  const denied = /permission denied|invalid auth token|auth store is old|user name is empty/.test(
-    cancelReason,
-  );
-  const message = `etcd cancelled the watch: ${cancelReason}`;
-  return new EtcdFault(message, { ambiguous: !denied, reason: denied ? "denied" : "failed" });
 }
 
 /** Converts a call's error to an {@link EtcdFault}. */
 function faultOf(error: unknown, endpoint: string): EtcdFault {
   if (error instanceof EtcdFault) return error;
-  const { code, rawMessage } = ConnectError.from(error);
+  const code = codeOf(error) ?? CODE.unknown;
+  const rawMessage = error instanceof Error ? error.message : String(error);
   const message = `${endpoint}: ${rawMessage}`;
   const reason = reasonOf(code, rawMessage);
   return new EtcdFault(message, { ambiguous: !DEFINITE.has(code), reason, cause: error });
 }
 
-function reasonOf(code: Code, message: string): FaultReason {
-  if (code === Code.ResourceExhausted && /space exceeded/.test(message)) return "no-space";
-  if (code === Code.NotFound && /lease not found/.test(message)) return "lease-gone";
-  if (code === Code.OutOfRange && /compacted/.test(message)) return "compacted";
-  if (code === Code.Unauthenticated || code === Code.PermissionDenied) return "denied";
+function reasonOf(code: number, message: string): FaultReason {
+  if (code === CODE.resourceExhausted && /space exceeded/.test(message)) return "no-space";
+  if (code === CODE.outOfRange && /compacted/.test(message)) return "compacted";
+  if (code === CODE.unauthenticated || code === CODE.permissionDenied) return "denied";
   if (/authentication failed|user name is empty/.test(message)) return "denied";
-  const isInvalid = code === Code.InvalidArgument && !/auth store is old/.test(message);
+  const isInvalid = code === CODE.invalidArgument && !/auth store is old/.test(message);
   return isInvalid || /larger than max/.test(message) ? "invalid" : "failed";
 }
 
 const DECODER = new TextDecoder();
 
-function txnInit({ when, then, otherwise }: Transaction): MessageInitShape<typeof TxnRequestSchema> {
-  return {
-    compare: when.map(compareInit),
-    success: then.map(operationInit),
-    failure: otherwise.map(operationInit),
-  };
-}
-
-function compareInit({ key, end, of, is, revision }: Comparison): MessageInitShape<typeof CompareSchema> {
-  const value = BigInt(revision);
-  return {
-    result: is === "equal" ? Result.EQUAL : Result.NOT_EQUAL,
-    target: of === "created" ? Target.CREATE : Target.MOD,
-    targetUnion: of === "created" ? { case: "createRevision", value } : { case: "modRevision", value },
-    ...rangeInit({ key, end }),
-  };
+function compareInit({ key, value }: Comparison): MessageInitShape<typeof CompareSchema> {
+  return value
+    ? { key: Buffer.from(key), target: Target.VALUE, targetUnion: { case: "value", value } }
+    : { key: Buffer.from(key), target: Target.CREATE, targetUnion: { case: "createRevision", value: 0n } };
 }
 
 function operationInit(operation: Operation): MessageInitShape<typeof RequestOpSchema> {
   switch (operation.do) {
-    case "put": {
-      const { key, value, lease = 0 } = operation;
-      const put = { key: Buffer.from(key), value: Buffer.from(value), lease: BigInt(lease) };
-      return { request: { case: "requestPut", value: put } };
-    }
+    case "put":
+      return {
+        request: { case: "requestPut", value: { key: Buffer.from(operation.key), value: operation.value } },
+      };
     case "delete":
       return { request: { case: "requestDeleteRange", value: rangeInit(operation) } };
     case "get":
       return { request: { case: "requestRange", value: rangeInit(operation) } };
-    case "try":
-      return { request: { case: "requestTxn", value: txnInit(operation.txn) } };
   }
 }
 
@@ -746,61 +479,11 @@ function rangeInit(
   return { key: Buffer.from(key), ...(end === undefined ? {} : { rangeEnd: Buffer.from(end) }) };
 }
 
-function branchOf({ succeeded, responses }: TxnResponse): Branch {
-  return { succeeded, results: responses.map(resultOf) };
+function foundBy({ response }: ResponseOp): Entry | undefined {
+  const [found] = response.case === "responseRange" ? response.value.kvs : [];
+  return found && entryOf(found);
 }
 
-function resultOf({ response }: ResponseOp): OperationResult {
-  if (response.case === "responseRange") return { entries: response.value.kvs.map(entryOf) };
-  if (response.case === "responsePut") return { entries: [], changed: true };
-  if (response.case === "responseDeleteRange") return { entries: [], changed: response.value.deleted > 0n };
-  if (response.case === "responseTxn") return { entries: [], branch: branchOf(response.value) };
-  return { entries: [] };
-}
-
-function changesOf({ events }: WatchResponse): Change[] {
-  return events.flatMap(({ type, kv }): Change[] => {
-    if (!kv) return [];
-    if (type === Event_EventType.PUT) return [{ put: entryOf(kv) }];
-    return [{ deleted: DECODER.decode(kv.key), revision: Number(kv.modRevision) }];
-  });
-}
-
-function entryOf({ key, value, createRevision, modRevision, lease }: KeyValue): Entry {
-  return {
-    key: DECODER.decode(key),
-    value: DECODER.decode(value),
-    created: Number(createRevision),
-    modified: Number(modRevision),
-    lease: Number(lease),
-  };
-}
-
-/** Buffers a stream's outgoing messages until the transport consumes them. Can be iterated only once. */
-class AsyncQueue<T> implements AsyncIterable<T> {
-  readonly #items: T[] = [];
-  #wake = Promise.withResolvers<void>();
-  #isEnded = false;
-
-  /** Adds an item; does nothing when the queue has ended. */
-  push(item: T): void {
-    if (this.#isEnded) return;
-    this.#items.push(item);
-    this.#wake.resolve();
-  }
-
-  /** Ends the iteration once the buffered items have been consumed. */
-  end(): void {
-    this.#isEnded = true;
-    this.#wake.resolve();
-  }
-
-  async *[Symbol.asyncIterator](): AsyncIterator<T> {
-    for (;;) {
-      while (this.#items.length > 0) yield this.#items.shift() as T;
-      if (this.#isEnded) return;
-      await this.#wake.promise;
-      this.#wake = Promise.withResolvers<void>();
-    }
-  }
+function entryOf({ key, value, modRevision }: KeyValue): Entry {
+  return { key: DECODER.decode(key), value, modified: Number(modRevision) };
 }

@@ -3,8 +3,8 @@
  *
  * @module
  */
-import { Buffer } from "node:buffer";
 import { dirname } from "node:path";
+import { decodeLines, encodeLine, encodeLines, JournalDamagedError } from "../journal/codec.ts";
 
 const CHUNK_BYTES = 2 ** 20;
 /** A file is compacted once it exceeds this size and has doubled since the last compaction. */
@@ -60,8 +60,8 @@ export function parseJson<T>(text: string): T | undefined {
   }
 }
 
-/** An append-only file with one JSON record per line. A record is recovered completely or not at all. */
-export class RecordFile<T> implements Disposable {
+/** An append-only file of journal lines (`../journal/codec.ts`). */
+export class RecordFile<T extends object> implements Disposable {
   readonly #path: string;
   #file: Deno.FsFile | undefined;
   #bytes = 0;
@@ -79,20 +79,22 @@ export class RecordFile<T> implements Disposable {
     return this.#file ??= openFile(this.#path);
   }
 
-  /** Yields the records, and cuts the file off at the first line that a crash has damaged. */
-  *recover(): Generator<T> {
-    const decoder = new TextDecoder();
-    reading: for (let length = CHUNK_BYTES;;) {
-      const chunk = readAt(this.#current, this.#bytes, length);
-      let start = 0;
-      for (let end; (end = chunk.indexOf(0x0a, start) + 1) > 0; start = end) {
-        const record = parseJson<T>(decoder.decode(chunk.subarray(start, end)));
-        if (record === undefined) break reading;
-        this.#bytes += end - start;
-        yield record;
+  /**
+   * Yields the records, and cuts off an incomplete final line. Throws a {@link JournalDamagedError} for a
+   * damaged line, or skips it if `onDamaged` is given.
+   */
+  *recover(onDamaged?: () => void): Generator<T> {
+    for (let length = CHUNK_BYTES;;) {
+      const start = this.#bytes;
+      const chunk = readAt(this.#current, start, length);
+      for (const { records, end } of decodeLines(chunk)) {
+        if (records) yield* records as readonly T[];
+        else if (onDamaged) onDamaged();
+        else throw new JournalDamagedError(this.#path, `bad checksum at byte ${this.#bytes}`);
+        this.#bytes = start + end;
       }
       if (chunk.length < length) break;
-      if (start === 0) length *= 2;
+      if (this.#bytes === start) length *= 2;
     }
     this.#current.truncateSync(this.#bytes);
   }
@@ -101,9 +103,9 @@ export class RecordFile<T> implements Disposable {
     return this.#bytes > this.#bytesMax && !this.#next;
   }
 
-  /** Appends a record. The remains of a failed write lack a newline, and the next record overwrites them. */
-  append(record: T): void {
-    const line = Buffer.from(`${JSON.stringify(record)}\n`);
+  /** Appends one line. The remains of a failed write lack a newline, and the next line overwrites them. */
+  append(records: readonly T[]): void {
+    const line = encodeLine(records);
     const file = this.#current;
     if (file !== this.#positioned) file.seekSync(this.#bytes, Deno.SeekMode.Start);
     this.#positioned = undefined;
@@ -117,20 +119,13 @@ export class RecordFile<T> implements Disposable {
   }
 
   /** Starts a new file with these records. Appends go to both files until {@link finishCompaction}. */
-  beginCompaction(records: Iterable<T>): void {
+  beginCompaction(records: readonly T[]): void {
     this.abortCompaction();
     // If this compaction fails, do not retry it at every append.
     this.#bytesMax = this.#bytes + COMPACTION_BYTES_MIN;
     const next = this.#next = { file: openFile(`${this.#path}.new`), bytes: 0 };
     next.file.truncateSync();
-    let text = "";
-    for (const record of records) {
-      text += `${JSON.stringify(record)}\n`;
-      if (text.length < CHUNK_BYTES) continue;
-      next.bytes += writeAt(next.file, next.bytes, Buffer.from(text));
-      text = "";
-    }
-    next.bytes += writeAt(next.file, next.bytes, Buffer.from(text));
+    for (const line of encodeLines(records)) next.bytes += writeAt(next.file, next.bytes, line);
   }
 
   /** Replaces the file, durably. */

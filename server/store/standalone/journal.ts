@@ -3,28 +3,21 @@
  * batch's responses, so the journal survives `kill -9`.
  *
  * There are no grace marks to fall back on. If locks may be missing from the journal, the next daemon starts
- * with a _recovery pause_, in which it grants and resumes nothing until their grace periods have passed:
+ * with a _recovery pause_, in which it grants nothing until their grace periods have passed:
  *
  * - A power failure loses unsynced lines. Changes to locks with a grace period above
- *   {@link UNSYNCED_GRACE_MS_MAX} are synced, so the pause ends at most that long after the host has booted.
+ *   {@link UNSYNCED_GRACE_MS_MAX} are synced, so the pause is at most that long.
  * - After a failed write, the journal is void until it has been rewritten.
+ *
+ * The journal's time continues across restarts. Within one boot the uptime shows how long the daemon was down.
+ * After a reboot no clock can be trusted, so the downtime does not count, and locks end late rather than early.
  *
  * @module
  */
-import type { Fault } from "../../../client/protocol/codes.ts";
 import { graceMsOf } from "../../lock/request.ts";
-import { type Clock, epochMsOf, zeroMsOf } from "../../runtime/clock.ts";
-import type { Timers } from "../../runtime/deadlines.ts";
-import {
-  type Entry,
-  type SavedSession,
-  type SessionJournals,
-  shiftTimes,
-  type TakenSession,
-  type Weights,
-} from "../journal_records.ts";
-import type { AbandonedNames } from "../store.ts";
-import { AbandonedSessions } from "./abandoned.ts";
+import { type Clock, epochMsOf } from "../../runtime/clock.ts";
+import { isEntry, type JournalRecord, type JournalSink, type SavedLock } from "../journal/records.ts";
+import { Replay } from "../journal/replay.ts";
 import { parseJson, readAt, type RecordFile, writeAt } from "./files.ts";
 
 /** The longest grace period of a lock that is journaled without an fsync. */
@@ -32,23 +25,41 @@ export const UNSYNCED_GRACE_MS_MAX = 60_000;
 /** Boot times this close belong to the same boot. Without libc, the uptime is in whole seconds. */
 const BOOT_TOLERANCE_MS = 3_000;
 const STATUS_BYTES = 128;
+/** A line gets a new {@link Timestamp} when the last one is this old. */
+export const TIMESTAMP_INTERVAL_MS = 1_000;
 
 /** The current boot of the host. */
 export interface Boot {
   /** The kernel's boot id, if it can be read. */
   readonly id: string | undefined;
+  /** How far {@link uptimeMs} may lag. Default: 0. */
+  readonly resolutionMs?: number;
   /** Returns the milliseconds since boot. */
   uptimeMs(): number;
 }
 
-/** The first line of a journal. `bootWallMs` is the boot time by the clock that the entries use. */
-interface Header {
+/** The journal's time, and the host's clocks at the same instant. */
+interface Timestamp {
+  readonly atMs: number;
   readonly bootId: string | undefined;
-  readonly bootWallMs: number;
+  readonly uptimeMs: number;
+  readonly wallMs: number;
 }
 
-/** A line of the journal. */
-export type JournalRecord = Header | readonly Entry[];
+export type StandaloneRecord = JournalRecord | Timestamp;
+
+/** Replays a journal file. Returns the state, and the last timestamp unless the file is empty. */
+export function replayFile(
+  records: Iterable<StandaloneRecord>,
+): { replay: Replay; last: Timestamp | undefined } {
+  const replay = new Replay();
+  let last: Timestamp | undefined;
+  for (const record of records) {
+    if ("atMs" in record) last = record;
+    else replay.apply(record);
+  }
+  return { replay, last };
+}
 
 /** What the journal may lack. It is overwritten in place in the owner file, which needs no free space. */
 interface Status {
@@ -61,22 +72,21 @@ interface Status {
 
 /** Options of {@link Journal}. */
 export interface JournalOptions {
-  readonly file: RecordFile<JournalRecord>;
+  readonly file: RecordFile<StandaloneRecord>;
   readonly owner: Deno.FsFile;
   readonly boot: Boot;
   readonly clock: Clock;
-  readonly timers: Timers;
   /** Called if the status cannot be written. The daemon must then send no more responses. */
   readonly onBroken: (error: unknown) => void;
 }
 
 /** Recovers the journal, and then writes it. Nothing is written before the first {@link replace}. */
-export class Journal implements SessionJournals {
-  readonly abandoned: AbandonedSessions;
-  onFailed?: NonNullable<SessionJournals["onFailed"]>;
+export class Journal implements JournalSink {
+  readonly recovered: Replay;
+  /** The journal's time at monotonic zero. */
+  readonly epochMs: number;
+  onFailed?: NonNullable<JournalSink["onFailed"]>;
   readonly #options: JournalOptions;
-  /** Changes to abandoned sessions, which go into the next line. */
-  readonly #pending: Entry[] = [];
   /** The status on disk, or undefined until this daemon has written it. */
   #written: Status | undefined;
   #pauseMs: number;
@@ -84,28 +94,24 @@ export class Journal implements SessionJournals {
   /** An upper bound on the grace periods of all locks since the last {@link replace}. */
   #graceMs = 0;
   #needsSync = false;
+  #stampedWallMs = 0;
 
+  /** Throws a JournalDamagedError or an OS error. */
   constructor(options: JournalOptions) {
-    const { file, owner, boot, clock, timers } = this.#options = options;
+    const { file, owner, boot, clock } = this.#options = options;
     const { unsyncedMs = 0, pauseMs = 0, isVoid = false } =
       parseJson<Status>(new TextDecoder().decode(readAt(owner, 0, STATUS_BYTES))) ?? {};
-    const records = file.recover();
-    const header: Header | undefined = records.next().value;
-    const apartMs = this.#header.bootWallMs - (header?.bootWallMs ?? 0);
-    const hasIds = boot.id !== undefined && header?.bootId !== undefined;
-    const isSameBoot = hasIds ? boot.id === header.bootId : Math.abs(apartMs) < BOOT_TOLERANCE_MS;
-    // Within one boot, a different boot time means that the wall clock was stepped.
-    const shiftMs = (hasIds && isSameBoot ? apartMs : 0) - epochMsOf(clock);
-    const entries = records.flatMap((record) => isVoid ? [] : record as readonly Entry[])
-      .map(([id, lock, value]): Entry => value ? [id, lock, shiftTimes(value, shiftMs)] : [id, lock]);
-    this.abandoned = new AbandonedSessions(entries, clock, timers);
-    this.abandoned.onChanged = (entry) => {
-      this.#pending.push(entry);
-      // A broken lock must not reappear after a power failure.
-      if (entry[2] && "brokenWhy" in entry[2]) this.#needsSync = true;
-    };
-    this.#pauseMs = Math.ceil(Math.max(pauseMs, isSameBoot ? 0 : unsyncedMs - boot.uptimeMs()));
+    const { replay, last } = replayFile(isVoid ? [] : file.recover());
+    const downMs = last && downtimeSince(last, boot, clock);
+    this.recovered = replay;
+    this.epochMs = last ? last.atMs + (downMs ?? 0) - clock.now() : epochMsOf(clock);
+    // The uptime does not shorten the pause, because the disk may have moved to another host.
+    this.#pauseMs = Math.max(pauseMs, downMs === undefined ? unsyncedMs : 0);
     this.#isVoid = isVoid;
+    // A lock whose changes were not synced may have passed to another holder in the lines that were lost.
+    for (const lock of this.#pauseMs > 0 ? [...replay.requests()] : []) {
+      if (graceMsOfSaved(lock) <= UNSYNCED_GRACE_MS_MAX) replay.apply([lock.id, lock.lock]);
+    }
   }
 
   /** The length of the recovery pause, or 0 if there is none or it has ended. */
@@ -136,20 +142,21 @@ export class Journal implements SessionJournals {
     return this.#options.file.needsCompaction;
   }
 
-  append(entries: readonly Entry[]): void {
-    const { file } = this.#options;
-    const line = this.#pending.length > 0 ? [...this.#pending.splice(0), ...entries] : entries;
+  append(records: readonly JournalRecord[]): void {
+    const { file, clock } = this.#options;
+    // Use the wall clock, which also advances while the host is suspended, as the uptime does.
+    const isStale = Math.abs(clock.wallMs() - this.#stampedWallMs) >= TIMESTAMP_INTERVAL_MS;
     this.#write(() => {
-      if (this.#isVoid || line.length === 0) return;
-      file.append(line);
+      if (this.#isVoid || (records.length === 0 && !isStale)) return;
+      file.append(isStale ? [this.#stamp(), ...records] : records);
       if (this.#needsSync) file.sync();
       this.#needsSync = false;
     });
   }
 
-  /** Writes the changes to abandoned sessions, if no append has done so. */
-  flush(): void {
-    if (this.#pending.length === 0) return;
+  /** Records the time. Otherwise a power failure would extend the locks of an idle daemon by its idle time. */
+  recordTime(): void {
+    this.#stampedWallMs = 0;
     try {
       this.append([]);
     } catch (error) {
@@ -157,27 +164,18 @@ export class Journal implements SessionJournals {
     }
   }
 
-  replace(entries: readonly Entry[]): void {
-    this.#pending.length = 0;
-    this.#protectOnly(entries);
-    this.beginCompaction(entries);
+  replace(records: readonly JournalRecord[]): void {
+    // Forget the grace periods of ended locks, so that they do not prolong the pause after a full disk.
+    this.#graceMs = 0;
+    for (const lock of replayFile(records.filter(isEntry)).replay.requests()) {
+      this.protect(graceMsOfSaved(lock));
+    }
+    this.beginCompaction(records);
     this.finishCompaction();
   }
 
-  /** Forgets the grace periods of ended locks, so that they do not prolong the pause after a full disk. */
-  #protectOnly(snapshot: readonly Entry[]): void {
-    this.#graceMs = 0;
-    for (const { graceMs } of this.abandoned.reservations()) this.protect(graceMs);
-    const sessions = new Map<string, SavedSession>();
-    for (const [id, , saved] of snapshot) {
-      if (!saved) continue;
-      if (!("wanted" in saved)) sessions.set(id, saved);
-      else this.protect(graceMsOf(sessions.get(id)!, saved.ttlMs ?? Infinity, saved.wanted.atLeastMs));
-    }
-  }
-
-  beginCompaction(entries: readonly Entry[]): void {
-    this.#write(() => this.#options.file.beginCompaction(this.#snapshot(entries)));
+  beginCompaction(records: readonly JournalRecord[]): void {
+    this.#write(() => this.#options.file.beginCompaction([this.#stamp(), ...records]));
   }
 
   finishCompaction(): void {
@@ -187,14 +185,10 @@ export class Journal implements SessionJournals {
     });
   }
 
-  *#snapshot(entries: readonly Entry[]): Generator<JournalRecord> {
-    yield this.#header;
-    for (const each of [this.abandoned.entries(), entries]) for (const entry of each) yield [entry];
-  }
-
-  get #header(): Header {
+  #stamp(): Timestamp {
     const { boot, clock } = this.#options;
-    return { bootId: boot.id, bootWallMs: epochMsOf(clock) - zeroMsOf(clock, () => boot.uptimeMs()) };
+    const wallMs = this.#stampedWallMs = clock.wallMs();
+    return { atMs: this.epochMs + clock.now(), bootId: boot.id, uptimeMs: boot.uptimeMs(), wallMs };
   }
 
   #write(write: () => void): void {
@@ -224,27 +218,9 @@ export class Journal implements SessionJournals {
     }
   }
 
-  take(
-    session: string,
-    isAuthentic: (saved: SavedSession) => boolean,
-    proceed: (taken: TakenSession | Fault | undefined) => boolean,
-  ): void {
-    // A journaled lock may have passed to another holder in the lines that were lost.
-    const message = this.outage;
-    if (message !== undefined) proceed({ code: "STORE_UNAVAILABLE", message });
-    else this.abandoned.take(session, isAuthentic, proceed);
-  }
-
-  listAbandoned(done: (left: AbandonedNames) => void): void {
-    done(this.abandoned);
-  }
-
-  tidy(done: (weights: Weights) => void): void {
-    done(this.abandoned.weights());
-  }
-
   /** Syncs the journal, so that a reboot after a clean stop needs no pause. */
   close(): void {
+    this.recordTime();
     try {
       this.#options.file.sync();
     } catch {
@@ -252,4 +228,18 @@ export class Journal implements SessionJournals {
     }
     this.#writeStatus(0);
   }
+}
+
+/** Returns a lower bound on the time since a timestamp, or undefined if it is from another boot. */
+function downtimeSince(last: Timestamp, boot: Boot, clock: Clock): number | undefined {
+  const elapsedMs = boot.uptimeMs() - last.uptimeMs;
+  const isSameBoot = boot.id !== undefined && last.bootId !== undefined
+    ? boot.id === last.bootId
+    : Math.abs(clock.wallMs() - last.wallMs - elapsedMs) < BOOT_TOLERANCE_MS;
+  return isSameBoot ? Math.max(0, elapsedMs - (boot.resolutionMs ?? 0)) : undefined;
+}
+
+/** Returns how long a lock's holder may rely on it without a server. */
+export function graceMsOfSaved({ session, saved }: SavedLock): number {
+  return graceMsOf(session, saved.ttlMs ?? Infinity, saved.wanted.atLeastMs);
 }

@@ -9,7 +9,6 @@ import { VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
-import { Timers } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
 import { graceOf, markNumber, readMark, runOf } from "../directory/grace_marks.ts";
 import { Recovery } from "../directory/recovery.ts";
@@ -28,11 +27,12 @@ import {
   slotAt,
   writeLine,
 } from "../directory/record.ts";
+import type { JournalRecord, SavedLock } from "../journal/records.ts";
+import type { StoredValue } from "../memory_store.ts";
 import { ifExists, openFile, readAt, RecordFile, syncDirectory, writeAt } from "./files.ts";
-import { Journal, type JournalOptions, type JournalRecord } from "./journal.ts";
+import { graceMsOfSaved, Journal, type JournalOptions, type StandaloneRecord } from "./journal.ts";
 import { pathOf } from "./owner.ts";
-import type { StoredValue } from "./standalone_store.ts";
-import { ValueFile, type ValueRecord } from "./value_file.ts";
+import { ValueFile } from "./value_file.ts";
 
 /** The combined mode and longest grace period of the locks that the other kind of daemon left on a name. */
 export interface Reservation {
@@ -102,25 +102,30 @@ function truncate(path: string, length: number): void {
 export function exportLockFiles(
   calls: FileCalls,
   directory: string,
-  options: Omit<JournalOptions, "file" | "timers"> & { readonly log: Log },
+  options: Omit<JournalOptions, "file"> & { readonly log: Log },
 ): void {
   const [valuesPath, sessionsPath] = [pathOf(directory, "values"), pathOf(directory, "sessions")];
   using mutex = ifExists(() => Deno.openSync(valuesPath, { write: true }));
   // Daemons that start together wait here for the first one, which deletes the file.
   mutex?.lockSync(true);
   if (!mutex || !ifExists(() => Deno.statSync(valuesPath))) return;
-  using file = new RecordFile<JournalRecord>(sessionsPath);
-  const { abandoned, pauseMs } = new Journal({ ...options, file, timers: new Timers() });
+  using file = new RecordFile<StandaloneRecord>(sessionsPath);
+  const { recovered, epochMs, pauseMs } = new Journal({ ...options, file });
   if (pauseMs > 0) {
     throw new SharingError(
       `Cannot use ${directory}: its standalone server has not recovered from a power failure or disk error. ` +
         `Run the server with --standalone for ${Math.ceil(pauseMs / 1_000)} s first.`,
     );
   }
-  using valueRecords = new RecordFile<ValueRecord>(valuesPath);
+  using valueRecords = new RecordFile<JournalRecord>(valuesPath);
   const values = new Map(new ValueFile(valueRecords, options.log).export());
   const reserved = new Map<string, Reservation>();
-  for (const lock of abandoned.reservations()) reserve(reserved, lockFileName(lock.name), lock);
+  for (const lock of recovered.requests()) {
+    const graceMs = remainingMs(lock, epochMs + options.clock.now());
+    for (const { name, mode, token } of lock.saved.places) {
+      if (token > 0 && mode !== "NL" && graceMs > 0) reserve(reserved, lockFileName(name), { mode, graceMs });
+    }
+  }
   for (const fileName of new Set([...values.keys(), ...reserved.keys()])) {
     writeLockFile(calls, directory, fileName, {
       value: values.get(fileName),
@@ -131,6 +136,14 @@ export function exportLockFiles(
   truncate(pathOf(directory, "owner"), 0);
   for (const path of [sessionsPath, valuesPath]) Deno.removeSync(path);
   syncDirectory(`${directory}/${PRIVATE_DIRECTORY}`);
+}
+
+/** Returns how much longer a lock's holder may rely on it, at the journal's time `nowMs`. */
+function remainingMs(lock: SavedLock, nowMs: number): number {
+  const { session: { detachedUntilMs = Infinity }, saved: { endsMs, sinceMs, wanted: { atLeastMs = 0 } } } =
+    lock;
+  const untilMs = Math.max(Math.min(endsMs ?? Infinity, detachedUntilMs), sinceMs + atLeastMs);
+  return Math.min(graceMsOfSaved(lock), untilMs - nowMs);
 }
 
 function writeLockFile(

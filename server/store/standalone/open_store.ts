@@ -5,38 +5,40 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import type { Break } from "../../lock/commands.ts";
 import { compatible } from "../../lock/mode.ts";
 import { Deadlines, type Task, type Timed } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
-import type { ExternalLocks, OnBroken } from "../arbiter.ts";
+import { type ExternalLocks, NO_EXTERNAL_LOCKS } from "../arbiter.ts";
 import { lockFileName, lockNameOf } from "../directory/lock_files.ts";
 import { SECRET_BYTES } from "../directory/secret.ts";
+import type { JournalRecord } from "../journal/records.ts";
+import type { Replay } from "../journal/replay.ts";
+import { MemoryStore, type MemoryStoreOptions, type Persistence } from "../memory_store.ts";
 import { ifExists, openFile, readAt, RecordFile, writeAt } from "./files.ts";
-import { Journal, type JournalOptions, type JournalRecord } from "./journal.ts";
+import { Journal, type JournalOptions, type StandaloneRecord, TIMESTAMP_INTERVAL_MS } from "./journal.ts";
 import { importLockFiles, removeLockFile, type Reservation } from "./migration.ts";
 import { ownDirectory, pathOf } from "./owner.ts";
-import { type Persistence, StandaloneStore, type StandaloneStoreOptions } from "./standalone_store.ts";
 import { readFloor, TokenCounter } from "./token_counter.ts";
-import { ValueFile, type ValueRecord } from "./value_file.ts";
+import { ValueFile } from "./value_file.ts";
 
 /** Interval for checking that the owner file has not been deleted or moved. */
 const OWNER_CHECK_MS = 1_000;
 
 /** Options of {@link openStandaloneStore}. */
 export interface OpenStandaloneOptions
-  extends Omit<StandaloneStoreOptions, "persistence">, Pick<JournalOptions, "boot" | "onBroken"> {
+  extends Omit<MemoryStoreOptions, "persistence">, Pick<JournalOptions, "boot" | "onBroken"> {
   /** The directory. Its private subdirectory must exist. */
   readonly directory: string;
   readonly log: Log;
 }
 
-/** Opens the store. Throws a LedgerError, a SharingError or an OS error. */
-export function openStandaloneStore(options: OpenStandaloneOptions): StandaloneStore {
-  const persistence = new DirectoryPersistence(options, (name, now) => {
+/** Opens the store. Throws a LedgerError, a SharingError, a JournalDamagedError or an OS error. */
+export function openStandaloneStore(options: OpenStandaloneOptions): MemoryStore {
+  const retry: Retry = (name, now) => {
     for (const each of name === undefined ? [...store.resources.keys()] : [name]) store.retry(each, now);
-  });
-  const store = new StandaloneStore({ ...options, persistence });
+  };
+  const persistence = new DirectoryPersistence(options, retry, () => store.lockCount > 0);
+  const store: MemoryStore = new MemoryStore({ ...options, persistence });
   return store;
 }
 
@@ -55,15 +57,19 @@ type Retry = (name: string | undefined, now: number) => void;
 
 /** Owns the files of a standalone directory. */
 class DirectoryPersistence implements Persistence {
+  readonly guarantee = "local";
   readonly log: Log;
   readonly values: ValueFile;
-  readonly journals: Journal;
+  readonly journal: Journal;
+  readonly recovered: Replay;
+  readonly epochMs: number;
+  readonly #onBroken: (error: unknown) => void;
   readonly #tokens: TokenCounter;
   /** The locks that daemons of the directory store left behind, by file name. */
   readonly #reserved: Map<string, Reservation>;
   readonly #resources: DisposableStack;
 
-  constructor(options: OpenStandaloneOptions, retry: Retry) {
+  constructor(options: OpenStandaloneOptions, retry: Retry, hasLocks: () => boolean) {
     const { directory, clock, timers, log } = options;
     using opening = new DisposableStack();
     const owner = opening.use(ownDirectory(directory));
@@ -71,15 +77,17 @@ class DirectoryPersistence implements Persistence {
     const ledger = opening.use(openFile(ledgerPath));
     this.log = log;
     this.#tokens = new TokenCounter(ledger, readFloor(ledger, ledgerPath, clock.wallMs()));
-    this.values = new ValueFile(opening.use(new RecordFile<ValueRecord>(pathOf(directory, "values"))), log);
+    this.values = new ValueFile(opening.use(new RecordFile<JournalRecord>(pathOf(directory, "values"))), log);
     this.#reserved = importLockFiles(directory, this.values);
-    const file = opening.use(new RecordFile<JournalRecord>(pathOf(directory, "sessions")));
-    this.journals = new Journal({ ...options, file, owner });
-    this.journals.abandoned.onFreed = retry;
+    const file = opening.use(new RecordFile<StandaloneRecord>(pathOf(directory, "sessions")));
+    this.journal = new Journal({ ...options, file, owner });
+    ({ recovered: this.recovered, epochMs: this.epochMs } = this.journal);
+    this.#onBroken = options.onBroken;
     const tasks = [
       this.#watchOwner(owner, options),
       this.#awaitMarks(options, retry),
       this.#pause(options, retry),
+      this.#recordTime(options, hasLocks),
     ];
     opening.defer(() => tasks.forEach((task) => timers.set(task, Infinity)));
     this.#resources = opening.move();
@@ -97,6 +105,16 @@ class DirectoryPersistence implements Persistence {
     return task;
   }
 
+  #recordTime({ clock, timers }: OpenStandaloneOptions, hasLocks: () => boolean): Task {
+    const run = (now: number) => {
+      if (hasLocks()) this.journal.recordTime();
+      timers.set(task, now + TIMESTAMP_INTERVAL_MS);
+    };
+    const task = { dueMs: Infinity, heapIndex: -1, run };
+    timers.set(task, clock.now() + TIMESTAMP_INTERVAL_MS);
+    return task;
+  }
+
   #awaitMarks({ directory, clock, timers }: OpenStandaloneOptions, retry: Retry): Task {
     const deadlines = new Deadlines<Timed & { readonly fileName: string }>(timers, ({ fileName }, now) => {
       this.#reserved.delete(fileName);
@@ -111,13 +129,13 @@ class DirectoryPersistence implements Persistence {
 
   #pause({ clock, timers, log }: OpenStandaloneOptions, retry: Retry): Task {
     const run = (now: number) => {
-      this.journals.endPause();
+      this.journal.endPause();
       retry(undefined, now);
     };
     const task = { dueMs: Infinity, heapIndex: -1, run };
     if (this.outage === undefined) return task;
     log.warn("store.recovery_pause", { warning: this.outage });
-    timers.set(task, clock.now() + this.journals.pauseMs);
+    timers.set(task, clock.now() + this.journal.pauseMs);
     return task;
   }
 
@@ -130,7 +148,7 @@ class DirectoryPersistence implements Persistence {
   }
 
   get outage(): string | undefined {
-    return this.journals.outage;
+    return this.journal.outage;
   }
 
   nextToken(): number | Fault {
@@ -143,33 +161,28 @@ class DirectoryPersistence implements Persistence {
   }
 
   protect(graceMs: number): void {
-    this.journals.protect(graceMs);
+    this.journal.protect(graceMs);
   }
 
   commit(): void {
-    this.journals.flush();
+    try {
+      this.values.commit();
+    } catch (error) {
+      // The response that confirms the value is already queued, and must not be sent.
+      this.#onBroken(error);
+    }
   }
 
   blocks(name: string, mode: Mode): boolean {
-    if (this.journals.pauseMs > 0 || this.journals.abandoned.blocks(name, mode)) return true;
+    if (this.journal.pauseMs > 0) return true;
     return this.#reserved.size > 0 && !compatible(this.#reserved.get(lockFileName(name))?.mode ?? "NL", mode);
   }
 
   locksOn(name: string): ExternalLocks {
     const reservation = this.#reserved.size > 0 && this.#reserved.get(lockFileName(name));
-    const found = reservation
-      ? { mode: reservation.mode, holder: undefined }
-      : this.journals.abandoned.locksOn(name);
+    const found = reservation ? { mode: reservation.mode, holder: undefined } : NO_EXTERNAL_LOCKS;
     const message = this.outage;
     return message === undefined ? found : { ...found, fault: { code: "STORE_UNAVAILABLE", message } };
-  }
-
-  hasWriter(name: string): boolean {
-    return this.journals.abandoned.hasWriter(name);
-  }
-
-  break(command: Break, now: number, done: OnBroken): void {
-    this.journals.abandoned.break(command, now, (holders) => done(holders, now));
   }
 
   close(): void {

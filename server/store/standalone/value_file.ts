@@ -7,10 +7,9 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Log } from "../../runtime/log.ts";
 import { lockFileName, lockNameOf } from "../directory/lock_files.ts";
 import type { RecordFile } from "./files.ts";
-import type { StoredValue, Values } from "./standalone_store.ts";
-
-/** A change. Without a value, it is a deletion. */
-export type ValueRecord = readonly [key: string, value?: StoredValue];
+import { type JournalRecord, type Row, VALUES_TABLE } from "../journal/records.ts";
+import { Replay } from "../journal/replay.ts";
+import type { StoredValue, Values } from "../memory_store.ts";
 
 /**
  * A value's key is its lock name. A value imported from a lock file whose name is a hash has no known lock
@@ -20,14 +19,17 @@ const HASHED = "\0";
 
 /** Values that survive a restart. */
 export class ValueFile implements Values {
-  readonly #file: RecordFile<ValueRecord>;
+  readonly #file: RecordFile<JournalRecord>;
   readonly #log: Log;
   readonly #values = new Map<string, StoredValue>();
+  readonly #replay = new Replay();
   #hasHashedKeys = false;
+  #needsSync = false;
 
-  constructor(file: RecordFile<ValueRecord>, log: Log) {
+  constructor(file: RecordFile<JournalRecord>, log: Log) {
     this.#file = file;
     this.#log = log;
+    this.#replay.tables.set(VALUES_TABLE, this.#values);
     for (const record of file.recover()) this.#apply(record);
   }
 
@@ -43,10 +45,12 @@ export class ValueFile implements Values {
     const key = this.#keyOf(name);
     try {
       if (this.#file.needsCompaction) {
-        this.#file.beginCompaction(this.#values);
+        this.#file.beginCompaction([...this.#replay.records()]);
         this.#file.finishCompaction();
       }
-      this.#write(value ? [key, value] : [key]);
+      this.#write(key, value);
+      // Losing the record of a release is safe, because the value is then marked invalid.
+      this.#needsSync ||= value?.isReleased === false;
       return undefined;
     } catch (error) {
       this.#file.abortCompaction();
@@ -58,7 +62,7 @@ export class ValueFile implements Values {
 
   /** Stores the value of a lock file. */
   import(fileName: string, value: StoredValue): void {
-    this.#write([lockNameOf(fileName) ?? HASHED + fileName, value]);
+    this.#write(lockNameOf(fileName) ?? HASHED + fileName, value);
   }
 
   /** Yields each value with the name of its lock file. */
@@ -70,6 +74,12 @@ export class ValueFile implements Values {
 
   sync(): void {
     this.#file.sync();
+    this.#needsSync = false;
+  }
+
+  /** Syncs new values. Otherwise a power failure could bring back an older one, marked as valid. */
+  commit(): void {
+    if (this.#needsSync) this.sync();
   }
 
   #keyOf(name: string): string {
@@ -78,14 +88,14 @@ export class ValueFile implements Values {
     return this.#values.has(key) ? key : name;
   }
 
-  #write(record: ValueRecord): void {
-    this.#file.append(record);
-    this.#apply(record);
+  #write(key: string, value: StoredValue | undefined): void {
+    const row = { table: VALUES_TABLE, key, value };
+    this.#file.append([row]);
+    this.#apply(row);
   }
 
-  #apply([key, value]: ValueRecord): void {
-    if (value) this.#values.set(key, value);
-    else this.#values.delete(key);
-    this.#hasHashedKeys ||= key.startsWith(HASHED);
+  #apply(record: JournalRecord): void {
+    this.#replay.apply(record);
+    this.#hasHashedKeys ||= (record as Row).key.startsWith(HASHED);
   }
 }

@@ -144,7 +144,7 @@ Deno.test({
 Deno.test("a command that exits while its daemon is unresponsive releases at another daemon", async () => {
   const etcd = new FakeEtcd();
   await using home = await startOnEtcd({ etcd });
-  await using other = await startOnEtcd({ etcd, run: "other" });
+  await using other = await startOnEtcd({ etcd });
   await using client = await connect(other.url);
   using relay = await Relay.open(home.tcpPort);
   const servers = `distrilock://127.0.0.1:${relay.port},${other.url}`;

@@ -31,6 +31,7 @@ const DEFAULTS: Config = {
   httpAddress: { host: "127.0.0.1", port: 13_124 },
   directory: "./locks",
   serverName: null,
+  peerAddress: null,
   apiKey: null,
   logLevel: "info",
   auditLog: null,

@@ -13,7 +13,8 @@ import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mo
 import type { AbandonedName } from "../../store.ts";
 import { Recovery } from "../recovery.ts";
 import { JournalWriter, slotsOfJournals } from "../journal.ts";
-import { entriesOf, type Entry, type TakenSession } from "../../journal_records.ts";
+import { type Entry } from "../../journal/records.ts";
+import { entriesOf, type TakenSession } from "../takeover.ts";
 import { type BreakRequest, slotOf, type Slots } from "../grace_marks.ts";
 import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
 import { LockFiles, PRIVATE_DIRECTORY } from "../lock_files.ts";

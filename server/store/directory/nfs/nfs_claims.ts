@@ -43,14 +43,8 @@ import {
   type Verdict,
 } from "../../arbiter.ts";
 import type { AbandonedNames } from "../../store.ts";
-import type {
-  Entry,
-  ResumeCaller,
-  SavedSession,
-  SessionJournals,
-  TakenSession,
-  Weights,
-} from "../../journal_records.ts";
+import type { Entry, SavedSession } from "../../journal/records.ts";
+import type { ResumeCaller, SessionJournals, TakenSession, Weights } from "../takeover.ts";
 import { displayName } from "../../../lock/paths.ts";
 import { idleTimeoutMs, type LeaseValidity } from "./lease_validity.ts";
 import {

@@ -17,7 +17,8 @@ import type { Clock } from "../../../runtime/clock.ts";
 import { addTo, removeFrom } from "../../../lock/request.ts";
 import type { AbandonedNames } from "../../store.ts";
 import type { BreakRequest } from "../grace_marks.ts";
-import type { Entry, TakenSession, Weights } from "../../journal_records.ts";
+import type { Entry } from "../../journal/records.ts";
+import type { TakenSession, Weights } from "../takeover.ts";
 import { fnv1a } from "../record.ts";
 
 /** One operation for a worker. */

@@ -7,7 +7,6 @@
  * @module
  */
 import { isIP, isIPv6 } from "node:net";
-import { TRANSACTION_LIMITS } from "../calls.ts";
 
 /** The address of one member. */
 export interface MemberHost {
@@ -126,13 +125,11 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     "initial-cluster-state": state,
     "initial-cluster-token": TOKEN,
     // The default since etcd 3.5. Without pre-vote, a partitioned member forces an election when it
-    // reconnects. Every election refreshes all leases, so a flapping link would keep dead holders' locks
-    // alive.
+    // reconnects.
     "pre-vote": "true",
-    // Each lock leaves about 200 bytes of unused history, and one client can produce megabytes per second.
+    // The journal leaves up to a few megabytes of unused history per second.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1m",
-    ...TRANSACTION_LIMITS,
     // The gateway would let any website opened in a browser on this host read and delete all locks.
     "enable-grpc-gateway": "false",
     "logger": "zap",

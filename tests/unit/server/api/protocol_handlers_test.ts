@@ -1,19 +1,14 @@
 import fc from "fast-check";
 // Protocol handler behavior that only appears with a slow store. The protocol rules themselves are tested in
 // tests/conformance/.
-import type { Fault } from "../../../../client/protocol/codes.ts";
-import { deepEqual, equal, match, ok } from "node:assert/strict";
-import type { ErrorResponse, HelloResponse, PingResponse } from "../../../../client/protocol/messages.ts";
+import { deepEqual, equal, ok } from "node:assert/strict";
+import type { HelloResponse, PingResponse } from "../../../../client/protocol/messages.ts";
 import type { Channel } from "../../../../server/api/protocol_handler.ts";
 import { COMMAND, LegacyHandler } from "../../../../server/api/compat/original.ts";
 import { NativeHandler, type NativeOptions } from "../../../../server/api/native.ts";
 import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
-import { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
-import type { Cluster } from "../../../../server/store/store.ts";
 import { startOnEtcd } from "../../../support/daemon.ts";
-import { within } from "../../../support/eventually.ts";
-import { FakeEtcd } from "../../../support/fake_etcd.ts";
 import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
 import { SessionBench } from "../../../support/session_bench.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
@@ -296,7 +291,7 @@ function nativeClient(bench: SessionBench): (request: object) => HelloResponse &
 
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-15] [P-59] large grants are sent before the response to a later bye (${transport})`, async () => {
-    await using daemon = await startOnEtcd({});
+    await using daemon = await startOnEtcd();
     await using peer = await connectRaw(daemon, transport);
     const names = ["a", "b", "c"];
     let id = 1;
@@ -327,77 +322,9 @@ Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping res
   equal(nativeClient(bench)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
 });
 
-Deno.test("[P-15] NativeHandler resumes a session once the store confirms that no other daemon owns it", () => {
-  using bench = new SessionBench();
-  const { secret, session } = nativeClient(bench)({ op: "hello", version: 1, grace: 1_000 });
-  const resume = { session, secret };
-  const ask = nativeClient(bench);
-  let answer = (_fault?: Fault) => {};
-  joinCluster(bench, { resumed: (_session, _attempt, done) => answer = done });
-  equal(ask({ op: "hello", version: 1, resume }), null);
-  answer({ code: "STORE_UNAVAILABLE", message: "Cannot resume the session" });
-  const { id, error } = ask({ op: "ping", id: 2 }) as unknown as ErrorResponse;
-  deepEqual([id, error.code], [2, "BAD_REQUEST"], "there is no session yet");
-  ask({ op: "hello", version: 1, resume, id: 3 });
-  equal(bench.sessions.counts.resumed, 0);
-  answer();
-  equal(ask({ op: "ping", id: 4 }).id, 4);
-  equal(bench.sessions.counts.resumed, 1);
-});
-
-Deno.test("[P-15] NativeHandler closes a connection that resumed a session with a deferred bye", () => {
-  using bench = new SessionBench();
-  const [first, second] = [nativeClient(bench), nativeClient(bench)];
-  const { secret, session } = first({ op: "hello", version: 1, grace: 1_000 });
-  let end = () => {};
-  joinCluster(bench, { deferEnd: (_session, given) => Boolean(end = given) });
-  first({ op: "bye", id: 2 });
-  equal(second({ op: "hello", version: 1, resume: { session, secret }, id: 3 }).id, 3);
-  end();
-  match(JSON.stringify(second({ op: "ping", id: 4 })), /"push":"closing".*ended by a bye/);
-});
-
-Deno.test("[P-15] a deferred bye does not close a session that has since visited another daemon", async () => {
-  const etcd = new FakeEtcd();
-  const bye = Promise.withResolvers<() => void>();
-  class Store extends EtcdStore {
-    override deferEnd(_session: string, end: () => void): boolean {
-      bye.resolve(end);
-      return true;
-    }
-  }
-  await using one = await startOnEtcd({ etcd, run: "one", Store });
-  await using two = await startOnEtcd({ etcd, run: "two" });
-  await using first = await connectRaw(one, "tcp", { hello: false });
-  const { session, secret } = await first.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
-  await first.request({ id: 2, op: "acquire", name: "x" });
-  await first.send({ id: 3, op: "bye" });
-  const end = await bye.promise;
-  const resume = { id: 4, op: "hello", version: 1, resume: { session, secret } };
-  await using second = await connectRaw(two, "tcp", { hello: false });
-  equal((await second.request(resume)).resumed, true);
-  await using third = await connectRaw(one, "tcp", { hello: false });
-  equal((await third.request({ ...resume, id: 5 })).locks.length, 1);
-  end();
-  equal((await within("the answer", third.request({ id: 6, op: "verify", lock: 2 }))).ok, true);
-});
-
 Deno.test("[P-18] NativeHandler omits the lease validity on a store without leases", () => {
   using bench = new SessionBench();
   const ask = nativeClient(bench);
   equal("validFor" in ask({ op: "hello", version: 1 }), false);
   equal("validFor" in ask({ op: "ping" }), false);
 });
-
-/** Makes the bench's store appear to be part of a cluster. */
-function joinCluster({ store }: SessionBench, overrides: Partial<Cluster>): void {
-  const cluster: Cluster = {
-    daemonOf: () => undefined,
-    resumed: (_session, _attempt, done) => done(undefined),
-    checkSession: () => {},
-    deferEnd: () => false,
-    settled: () => Promise.resolve(),
-    ...overrides,
-  };
-  Object.assign(store, { cluster });
-}

@@ -380,6 +380,7 @@ Deno.test("[P-81] administration requires the admin permission, and denials are 
     daemon: { version: "1", server: "s", store: "directory", directory: "d", limits: {} },
     connectionCount: () => 0,
     drain: () => drains.push(1),
+    drainTimeoutMs: 1,
   });
   const eve = bench.open(new RecordingListener(), 0, new PartialAccess("eve", "read,acquire,break:*"));
   for (const verb of ["sessions", "kick", "status", "drain"] as const) {

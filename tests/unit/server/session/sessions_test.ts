@@ -1,21 +1,14 @@
 // The session lifecycle (see the table in server/session/sessions.ts), minimum holds and periodic jobs, on a
 // simulated clock.
-import type { Fault } from "../../../../client/protocol/codes.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
-import { LockCounters } from "../../../../server/observe/counters.ts";
 import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
 import { BUFFERED_EFFECTS_MAX, type Command, type Session } from "../../../../server/session/session.ts";
-import { adoptSession, Sessions } from "../../../../server/session/sessions.ts";
+import { Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
-import type { Transaction } from "../../../../server/store/etcd/calls.ts";
-import type { EtcdStore } from "../../../../server/store/etcd/etcd_store.ts";
-import { RESPONSE_TIMEOUT_MS } from "../../../../server/store/etcd/sessions.ts";
-import type { SessionId } from "../../../../server/store/store.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
-import { runBackgroundTasks, steps, turnsPass } from "../../../support/stage_steps.ts";
-import { FakeEtcdStage } from "../../../support/store_stage.ts";
+import { DirectoryStage } from "../../../support/store_stage.ts";
 
 const GRACE_MS = 10_000;
 
@@ -83,19 +76,19 @@ Deno.test("[P-15] the detached session limit only refuses sessions that request 
   const [session, late] = [bench.open(first, GRACE_MS), bench.open(second, GRACE_MS)];
   bench.acquire(session, 1, { name: "a" });
   bench.acquire(late, 1, { name: "b" });
-  equal(bench.sessions.refusal(GRACE_MS), undefined);
+  equal(bench.refusal(GRACE_MS), undefined);
   session.detach(first);
-  equal(bench.sessions.refusal(GRACE_MS)?.code, "LIMIT");
+  equal(bench.refusal(GRACE_MS)?.code, "LIMIT");
   equal(
     bench.sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }),
     undefined,
   );
-  equal(bench.sessions.refusal(0), undefined);
+  equal(bench.refusal(0), undefined);
   // A grace period that was already granted is honored.
   late.detach(second);
   deepEqual([late.stage, bench.sessions.detachedCount], ["detached", 2]);
   bench.pass(GRACE_MS);
-  equal(bench.sessions.refusal(GRACE_MS), undefined);
+  equal(bench.refusal(GRACE_MS), undefined);
 });
 
 Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
@@ -110,7 +103,7 @@ Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
   const all = [left(), left("a"), left(), left()];
   deepEqual(all.map(({ stage }) => stage), ["ended", "detached", "ended", "detached"]);
   left("b");
-  equal(bench.sessions.refusal(GRACE_MS)?.code, "LIMIT");
+  equal(bench.refusal(GRACE_MS)?.code, "LIMIT");
 });
 
 Deno.test("[P-90] evicting an idle detached session makes room for only one session", () => {
@@ -123,10 +116,10 @@ Deno.test("[P-90] evicting an idle detached session makes room for only one sess
     return { ear, session };
   });
   for (const { ear, session } of sessions) session.detach(ear);
-  equal(bench.sessions.refusal(GRACE_MS, "eve")?.code, "LIMIT");
+  equal(bench.refusal(GRACE_MS, "eve")?.code, "LIMIT");
   // Sessions that became idle after detaching can be evicted too.
   bench.pass(100);
-  equal(bench.sessions.refusal(GRACE_MS, "eve"), undefined);
+  equal(bench.refusal(GRACE_MS, "eve"), undefined);
   equal(bench.sessions.detachedCount, 6);
 });
 
@@ -150,7 +143,7 @@ Deno.test("[P-90] the detached session quota leaves room for other subjects", ()
   using bench = new SessionBench({ detachedSessionsMax: 8 });
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
   let count = 0;
-  for (; !bench.sessions.refusal(GRACE_MS, "eve"); count++) {
+  for (; !bench.refusal(GRACE_MS, "eve"); count++) {
     const ear = new RecordingListener();
     const session = bench.open(ear, GRACE_MS, eve);
     bench.acquire(session, 1, { name: `n${count}` });
@@ -158,7 +151,7 @@ Deno.test("[P-90] the detached session quota leaves room for other subjects", ()
   }
   equal(count, 7);
   match(
-    bench.sessions.refusal(GRACE_MS, "eve")?.message ?? "",
+    bench.refusal(GRACE_MS, "eve")?.message ?? "",
     /eve has reached its quota \(7 of 8.*detachedSessionsMax/,
   );
   equal(bench.open(new RecordingListener(), GRACE_MS, ana).stage, "open");
@@ -174,15 +167,15 @@ Deno.test("[P-90] sessions that detach beyond their quota do not starve other cl
       return { ear, session };
     });
     for (const { ear, session } of sessions) session.detach(ear);
-    equal(bench.sessions.refusal(GRACE_MS, subject)?.code, "LIMIT");
+    equal(bench.refusal(GRACE_MS, subject)?.code, "LIMIT");
   }
   equal(bench.sessions.detachedCount, 90);
-  equal(bench.sessions.refusal(GRACE_MS, "ana"), undefined);
+  equal(bench.refusal(GRACE_MS, "ana"), undefined);
   bench.pass(GRACE_MS);
   // One batch expires only some of the sessions.
   bench.pass(0);
   equal(bench.sessions.detachedCount, 0);
-  equal(bench.sessions.refusal(GRACE_MS, "eve"), undefined);
+  equal(bench.refusal(GRACE_MS, "eve"), undefined);
 });
 
 Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room for others", () => {
@@ -227,7 +220,7 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
   bench.sessions.drain(30_000);
   equal(bench.sessions.disconnect("idle"), 1);
   deepEqual([holder.stage, waiter.stage], ["detached", "ended"]);
-  equal(bench.sessions.refusal()?.code, "DRAINING");
+  equal(bench.refusal()?.code, "DRAINING");
   bench.pass(4_000);
   equal(bench.sessions.drainsInMs, 26_000);
   equal(
@@ -695,69 +688,27 @@ const LIMITS = {
   outputBytesMax: 1_048_576,
 };
 
-/** Two daemons' session layers on one in-memory etcd, for testing sessions that move or are lost. */
-class Bench extends FakeEtcdStage {
-  readonly daemons: readonly [Sessions, Sessions];
-  readonly #tally = new LockCounters();
+/** A session layer on an NFS store, which responds asynchronously. */
+class Bench extends DirectoryStage {
   #ids = 0;
-  #attempts = 0;
+  readonly sessions: Sessions = new Sessions({
+    store: this.stores[0],
+    timers: this.timers,
+    clock: this.clock,
+    gate: OPEN_GATE,
+    newId: () => `session-${++this.#ids}`,
+    newSecret: () => `secret-${this.#ids}`,
+    limits: LIMITS,
+    audit: () => {},
+  });
 
   constructor() {
-    super({ daemons: 2, deliver: (effect, store) => this.daemons[store]?.deliver(effect) });
-    this.daemons = this.stores.map((store) => this.#over(store)) as [
-      Sessions,
-      Sessions,
-    ];
-  }
-
-  /** The lock count according to the metrics. */
-  get countedLocks(): number {
-    return this.#tally.cells.reduce((sum, _, cell) => sum + this.#tally.heldIn(cell), 0);
-  }
-
-  /** Has a daemon adopt a session. Resolves to the result, or null if the daemon does not attempt it. */
-  adopt(
-    at: Sessions,
-    {
-      id,
-      secret,
-      attempt = ++this.#attempts,
-      subject = "anybody",
-      ear = new RecordingListener(),
-      isConnected = () => true,
-    }: {
-      readonly id: string;
-      readonly secret: string;
-      readonly attempt?: number;
-      readonly subject?: string;
-      readonly ear?: RecordingListener;
-      readonly isConnected?: () => boolean;
-    },
-  ): Promise<Session | undefined | Fault | null> {
-    const access = { ...OPEN_ACCESS, subject };
-    return new Promise((resolve) => {
-      const options = { attempt, listener: ear, access, transport: "tcp", isConnected };
-      if (!adoptSession(at, { session: id, secret }, options, resolve)) resolve(null);
-    });
-  }
-
-  #over(store: EtcdStore): Sessions {
-    return new Sessions({
-      store,
-      timers: this.timers,
-      clock: this.clock,
-      gate: OPEN_GATE,
-      newId: () => `session-${++this.#ids}`,
-      newSecret: () => `secret-${this.#ids}`,
-      limits: LIMITS,
-      audit: () => {},
-      observer: this.#tally,
-    });
+    super({ over: "nfs", deliver: (effect) => this.sessions.deliver(effect) });
   }
 }
 
 async function holding(bench: Bench, ear: RecordingListener): Promise<{ id: string; secret: string }> {
-  const session = bench.daemons[0].open(ear, { name: "a" }, {
+  const session = bench.sessions.open(ear, { name: "a" }, {
     access: OPEN_ACCESS,
     graceMs: HANDOVER_GRACE_MS,
   });
@@ -767,34 +718,12 @@ async function holding(bench: Bench, ear: RecordingListener): Promise<{ id: stri
   return { id: session.id, secret: session.secret?.reveal() ?? "" };
 }
 
-Deno.test("[P-15] adoptSession requires the secret and subject, and transfers locks and waits", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const [ear, again] = [new RecordingListener(), new RecordingListener()];
-  const { id, secret } = await holding(bench, ear);
-  equal(await bench.adopt(two, { id, secret: "wrong" }), undefined);
-  equal(await bench.adopt(two, { id, secret, subject: "mallory" }), undefined);
-  equal(await bench.adopt(two, { id, secret, isConnected: () => false }), undefined);
-  equal(await bench.adopt(two, { id: "no-such", secret }), undefined);
-  equal(one.size, 1);
-  const moved = await bench.adopt(two, { id, secret, ear: again });
-  ok(moved && "graceMs" in moved);
-  await bench.settle();
-  deepEqual([one.size, two.size, ear.hungUp], [0, 1, null]);
-  deepEqual([moved.graceMs, moved.client], [HANDOVER_GRACE_MS, { name: "a" }]);
-  deepEqual(bench.stores[1]?.holdingsOf(moved.id).locks.map(({ lock, name }) => [lock, name]), [[1, "x"]]);
-  moved.execute({ id: 2, op: "release", lock: 1 });
-  await bench.settle();
-  deepEqual(again.effectTypes, ["released"]);
-  equal(await bench.adopt(two, { id, secret }), null, "it is here: resume is for that");
-});
-
 for (const isEarly of [true, false]) {
   const when = isEarly ? "before" : "after";
-  Deno.test(`[I-5] [P-45] on etcd, a releaseAll retried ${when} its response releases nothing more`, async () => {
+  Deno.test(`[I-5] [P-45] on NFS, a releaseAll retried ${when} its response releases nothing more`, async () => {
     await using bench = new Bench();
     const ear = new RecordingListener();
-    const session = bench.daemons[0].find((await holding(bench, ear)).id)!;
+    const session = bench.sessions.find((await holding(bench, ear)).id)!;
     acquire(session, 2);
     await bench.settle();
     session.execute({ id: 3, op: "releaseAll" });
@@ -808,31 +737,10 @@ for (const isEarly of [true, false]) {
   });
 }
 
-Deno.test("[P-100] an adopted session does not regain a kept lock, which is freed on time", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const ear = new RecordingListener();
-  const { id, secret } = await holding(bench, new RecordingListener());
-  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-  await bench.settle();
-  one.find(id)?.execute({ id: 3, op: "release", lock: 2 });
-  await bench.settle();
-  const moved = await bench.adopt(two, { id, secret, ear });
-  ok(moved && "graceMs" in moved);
-  moved.execute({ id: 4, op: "release", lock: 2 });
-  equal(last(ear), "NOT_HELD");
-  deepEqual([two.kept.has(moved.id, 2), two.kept.has(moved.id, 1)], [true, false]);
-  deepEqual(two.store.countsOf(moved.id), { locks: 2, waits: 0 });
-  await bench.at(bench.nowMs + 500);
-  deepEqual(two.store.countsOf(moved.id), { locks: 1, waits: 0 });
-});
-
-Deno.test("[P-100] the minimum hold applies even if the holder gives up before etcd grants the lock", async () => {
+Deno.test("[P-100] the minimum hold applies even if the holder gives up before the store grants the lock", async () => {
   await using bench = new Bench();
   const ears = [new RecordingListener(), new RecordingListener()];
-  const [session, other] = bench.daemons.map((daemon, index) => {
-    return daemon.open(ears[index]!, undefined, { access: OPEN_ACCESS })!;
-  });
+  const [session, other] = ears.map((ear) => bench.sessions.open(ear, undefined, { access: OPEN_ACCESS })!);
   acquire(session!, 1, { atLeast: 500 });
   session?.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
   session?.execute({ id: 3, op: "release", lock: 1 });
@@ -850,7 +758,7 @@ Deno.test("[P-100] the minimum hold applies even if the holder gives up before e
 Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast do not block other commands`, async () => {
   await using bench = new Bench();
   const ear = new RecordingListener();
-  const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
+  const session = bench.sessions.open(ear, undefined, { access: OPEN_ACCESS })!;
   acquire(session, 1, { atLeast: 5_000 });
   session.execute({ id: 2, op: "verify", lock: 1 });
   session.execute({ id: 3, op: "renew", lock: 1, ttl: 100 });
@@ -866,7 +774,7 @@ Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast d
 for (const isQueryOnly of [false, true]) {
   Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
     await using bench = new Bench();
-    const [daemon] = bench.daemons;
+    const daemon = bench.sessions;
     if (isQueryOnly) daemon.drain(30_000);
     const session = daemon.open(new RecordingListener(), undefined, {
       access: OPEN_ACCESS,
@@ -895,32 +803,6 @@ for (const isQueryOnly of [false, true]) {
   });
 }
 
-Deno.test("[I-18] [P-100] a session can resume elsewhere if its daemon exits with a release pending", async () => {
-  await using bench = new Bench();
-  // Only the fixture's first daemon shares a wall clock with its store.
-  const [next, leaving] = bench.daemons;
-  const session = leaving.open(new RecordingListener(), undefined, {
-    access: OPEN_ACCESS,
-    graceMs: GRACE_MS,
-  })!;
-  const resume = { id: session.id, secret: session.secret?.reveal() ?? "" };
-  acquire(session, 1, { atLeast: 5_000 });
-  await bench.settle();
-  session.execute({ id: 2, op: "release", lock: 1 });
-  leaving.drain(30_000);
-  leaving.disconnect("connected");
-  await bench.settle();
-  const moved = await bench.adopt(next, resume);
-  ok(moved && "id" in moved);
-  moved.execute({ id: 2, op: "release", lock: 1 });
-  const ear = new RecordingListener();
-  acquire(next.open(ear, undefined, { access: OPEN_ACCESS })!, 1);
-  await bench.settle();
-  deepEqual(ear.effectTypes, []);
-  await bench.at(bench.nowMs + 6_000);
-  deepEqual(ear.effectTypes, ["granted"]);
-});
-
 const FINAL_RESPONSES = {
   "releases it": "released",
   "releases all": "released-all",
@@ -930,7 +812,7 @@ for (const [how, answer] of Object.entries(FINAL_RESPONSES)) {
   Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, async () => {
     for (const terms of [{}, { atLeast: 5_000 }]) {
       await using bench = new Bench();
-      const [ear, [daemon]] = [new RecordingListener(), bench.daemons];
+      const [ear, daemon] = [new RecordingListener(), bench.sessions];
       const session = daemon.open(ear, undefined, { access: OPEN_ACCESS })!;
       acquire(session, 1, terms);
       session.execute({ id: 8, op: "watch", prefix: "y" });
@@ -948,21 +830,9 @@ for (const [how, answer] of Object.entries(FINAL_RESPONSES)) {
   });
 }
 
-Deno.test("[P-15] an ended session cannot be resumed anywhere, even during a minimum hold", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new RecordingListener());
-  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-  await bench.settle();
-  one.find(id)?.end();
-  await bench.settle();
-  for (const daemon of [one, two]) equal(await bench.adopt(daemon, { id, secret }), undefined);
-  deepEqual(one.store.countsOf(id as SessionId), { locks: 1, waits: 0 });
-});
-
 Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", async () => {
   await using bench = new Bench();
-  const [one] = bench.daemons;
+  const one = bench.sessions;
   const [writer, ear] = [
     one.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
     new RecordingListener(),
@@ -984,224 +854,13 @@ Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer 
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
 });
 
-Deno.test("[P-15] [P-100] a session resumed elsewhere while ending here keeps its locks when it returns", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new RecordingListener());
-  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-  await bench.settle();
-  bench.etcd.fate = (transaction) => JSON.stringify(transaction).includes("run-1") ? "fine" : "request-lost";
-  one.find(id)?.end();
-  const moved = await bench.adopt(two, { id, secret });
-  bench.etcd.fate = () => "fine";
-  ok(moved && "stage" in moved);
-  moved.execute({ id: 3, op: "acquire", names: ["z"], mode: "EX" });
-  await bench.settle();
-  ok(await bench.adopt(one, { id, secret }));
-  await bench.settle();
-  const names = () => one.store.holdingsOf(moved.id).locks.map(({ name }) => name);
-  deepEqual(names(), ["x", "y", "z"]);
-  await bench.at(bench.nowMs + 500);
-  deepEqual(names(), ["x", "y", "z"]);
-});
-
-Deno.test("[P-15] [P-100] ending a session has no effect if a resume elsewhere reaches etcd first", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new RecordingListener());
-  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-  await bench.settle();
-  const ends = (text: string) => text.includes("run-0");
-  bench.etcd.fate = ({ then }) => ends(JSON.stringify(then)) ? "request-lost" : "fine";
-  const ended = one.find(id)?.end();
-  await runBackgroundTasks();
-  ok(await bench.adopt(two, { id, secret }));
-  bench.etcd.fate = () => "fine";
-  equal((await ended)?.code, "SESSION_GONE");
-  await bench.at(bench.nowMs + 500);
-  deepEqual(two.store.holdingsOf(id as SessionId).locks.map(({ name }) => name), ["x", "y"]);
-});
-
-Deno.test("[P-100] a cancelled lock is not restored at the next daemon, despite its minimum hold", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const ear = new RecordingListener();
-  const { id, secret } = await holding(bench, ear);
-  one.find(id)?.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-  await bench.settle();
-  one.find(id)?.execute({ id: 3, op: "cancel", request: 2 });
-  while (last(ear) !== "cancelled") await turnsPass(1);
-  // The daemon dies right after responding.
-  bench.etcd.fate = (transaction) => JSON.stringify(transaction).includes("isKept") ? "request-lost" : "fine";
-  const moved = await bench.adopt(two, { id, secret });
-  ok(moved && "stage" in moved);
-  deepEqual([two.kept.has(moved.id, 1), two.kept.has(moved.id, 2)], [false, true]);
-});
-
-Deno.test("[P-45] on etcd, releaseAll releases every lock granted before its response", async () => {
-  for (let count = 0; count < 40; count += 2) {
-    await using bench = new Bench();
-    const ear = new RecordingListener();
-    const [session, other] = bench.daemons.map((daemon, index) => {
-      return daemon.open(index === 0 ? ear : new RecordingListener(), undefined, { access: OPEN_ACCESS })!;
-    });
-    acquire(session!, 1, { names: ["y"] });
-    acquire(other!, 1);
-    await bench.settle();
-    acquire(session!, 2);
-    await bench.settle();
-    other?.execute({ id: 2, op: "release", lock: 1 });
-    await steps(count);
-    session?.execute({ id: 3, op: "releaseAll" });
-    await bench.settle();
-    const isHeld = bench.daemons[0].store.countsOf(session!.id).locks > 0;
-    const { effectTypes } = ear;
-    equal(
-      isHeld,
-      effectTypes.lastIndexOf("granted") > effectTypes.indexOf("released-all"),
-      `after ${count} steps`,
-    );
-  }
-});
-
-Deno.test("[P-45] on etcd, a wait unblocked by releaseAll is granted after the response", async () => {
+Deno.test("[P-45] on NFS, a wait unblocked by releaseAll is granted after the response", async () => {
   await using bench = new Bench();
   const ear = new RecordingListener();
-  const session = bench.daemons[0].open(ear, undefined, { access: OPEN_ACCESS })!;
+  const session = bench.sessions.open(ear, undefined, { access: OPEN_ACCESS })!;
   for (const id of [1, 2]) acquire(session, id);
   await bench.settle();
   session.execute({ id: 3, op: "releaseAll" });
   await bench.settle();
   deepEqual(ear.effectTypes, ["granted", "released-all", "granted"]);
-});
-
-for (const op of ["cancel", "releaseAll"] as const) {
-  Deno.test(`[P-45] on etcd, a ${op} during a pending releaseAll leaves the client's view consistent`, async () => {
-    await using bench = new Bench();
-    const ear = new RecordingListener();
-    const { id } = await holding(bench, ear);
-    const [one] = bench.daemons;
-    const session = one.find(id);
-    const releases = ({ then }: Transaction) => then.some((operation) => operation.do === "delete");
-    bench.etcd.fate = (transaction) => releases(transaction) ? "request-lost" : "fine";
-    session?.execute({ id: 2, op: "releaseAll" });
-    for (const lock of [3, 4]) session?.execute({ id: lock, op: "acquire", names: [`${lock}`], mode: "EX" });
-    await runBackgroundTasks();
-    session?.execute(op === "cancel" ? { id: 5, op, request: 3 } : { id: 5, op });
-    session?.execute({ id: 6, op: "acquire", names: ["6"], mode: "EX" });
-    await runBackgroundTasks();
-    bench.etcd.fate = () => "fine";
-    await bench.at(bench.nowMs + 400);
-    const believed = new Set<number>();
-    for (const effect of ear.effects) {
-      if (effect.type === "granted") believed.add(effect.request);
-      else if (effect.type === "cancelled") believed.delete(effect.target);
-      else if (effect.type === "released-all") believed.clear();
-    }
-    const held = one.store.holdingsOf(id as SessionId).locks.map(({ lock }) => lock);
-    deepEqual([...believed], held);
-    deepEqual(held, op === "cancel" ? [4, 6] : [6]);
-    equal(bench.countedLocks, held.length);
-  });
-}
-
-for (const end of [{ op: "release", lock: 1 }, { op: "cancel", request: 1 }, { op: "releaseAll" }] as const) {
-  Deno.test(`on etcd, metrics stop counting a lock whose ${end.op} succeeded after timing out`, async () => {
-    await using bench = new Bench();
-    const ear = new RecordingListener();
-    const { id } = await holding(bench, ear);
-    bench.etcd.fate = ({ then }) => then.some((each) => each.do === "delete") ? "request-lost" : "fine";
-    bench.daemons[0].find(id)?.execute({ id: 2, ...end });
-    for (let ms = 0; ms <= RESPONSE_TIMEOUT_MS; ms += 250) {
-      bench.nowMs += 250;
-      bench.tick();
-      await runBackgroundTasks();
-    }
-    equal(bench.countedLocks, 1);
-    bench.etcd.fate = () => "fine";
-    await bench.at(bench.nowMs + 2_000);
-    deepEqual(ear.effects.slice(1).map((each) => "code" in each && each.code), ["STORE_UNAVAILABLE"]);
-    deepEqual([bench.daemons[0].store.lockCount, bench.countedLocks], [0, 0]);
-  });
-}
-
-for (const op of ["release", "releaseAll"] as const) {
-  Deno.test(`[P-100] the minimum hold applies to a ${op} during a pending releaseAll`, async () => {
-    await using bench = new Bench();
-    const [one, two] = bench.daemons;
-    const [ear, other] = [new RecordingListener(), new RecordingListener()];
-    const { id } = await holding(bench, ear);
-    const session = one.find(id);
-    const releases = ({ then }: Transaction) => then.some((operation) => operation.do === "delete");
-    bench.etcd.fate = (transaction) => releases(transaction) ? "request-lost" : "fine";
-    session?.execute({ id: 2, op: "releaseAll" });
-    session?.execute({ id: 3, op: "acquire", names: ["y"], mode: "EX", atLeast: 500 });
-    await runBackgroundTasks();
-    equal(last(ear), "granted", "that of x");
-    session?.execute(op === "release" ? { id: 4, op, lock: 3 } : { id: 4, op });
-    bench.etcd.fate = () => "fine";
-    await bench.at(bench.nowMs + 400);
-    equal(ear.effectTypes.filter((heard) => heard === "granted").length, 2);
-    acquire(two.open(other, undefined, { access: OPEN_ACCESS })!, 1, { names: ["y"], wait: 0 });
-    await bench.settle();
-    equal(last(other), "BUSY");
-  });
-}
-
-Deno.test("[P-16] adoptSession rejects a stale attempt at any daemon", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const { id, secret } = await holding(bench, new RecordingListener());
-  const ear = new RecordingListener();
-  ok(await bench.adopt(two, { id, secret, attempt: 7, ear }));
-  await bench.settle();
-  // This hello was stuck in the socket buffer of a paused daemon.
-  for (const attempt of [7, 6]) {
-    const late = await bench.adopt(one, { id, secret, attempt });
-    ok(late && "code" in late);
-    equal(late.code, "BAD_REQUEST");
-    equal(
-      await bench.adopt(one, { id, secret: "wrong", attempt }),
-      undefined,
-      "whoever guesses learns nothing",
-    );
-  }
-  await bench.settle();
-  deepEqual([two.size, ear.hungUp], [1, undefined]);
-  const options = { attempt: 7, access: { ...OPEN_ACCESS, subject: "anybody" }, transport: "tcp" };
-  const again = two.resume(new RecordingListener(), { session: id, secret }, options);
-  ok(again && "code" in again);
-  equal(ear.hungUp, undefined);
-  ok(await bench.adopt(one, { id, secret, attempt: 8 }));
-});
-
-Deno.test("[I-18] a drain serves resumable sessions until exit, leaves active ones in the store, and adopts none", async () => {
-  await using bench = new Bench();
-  const [one, two] = bench.daemons;
-  const [ear, idle, bound] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
-  const { id, secret } = await holding(bench, ear);
-  one.open(idle, undefined, { access: OPEN_ACCESS, graceMs: HANDOVER_GRACE_MS });
-  const other = one.open(bound, undefined, { access: OPEN_ACCESS });
-  other?.execute({ id: 1, op: "acquire", names: ["y"], mode: "EX", wait: 0 });
-  await bench.settle();
-  one.drain(5_000);
-  await bench.settle();
-  deepEqual([ear.hungUp, idle.hungUp, bound.hungUp], [undefined, undefined, undefined]);
-  deepEqual(
-    [ear.drainedMs, bound.drainedMs],
-    [undefined, 5_000],
-    "a resumable session gets no drain notice [P-51]",
-  );
-  const resumed = { attempt: 5, access: { ...OPEN_ACCESS, subject: "anybody" }, transport: "tcp" };
-  const back = new RecordingListener();
-  ok(
-    one.resume(back, { session: id, secret }, resumed),
-    "the session stays connected while the daemon waits for others",
-  );
-  one.disconnect("connected");
-  await bench.settle();
-  deepEqual([back.hungUp, idle.hungUp], [null, null]);
-  equal(await bench.adopt(one, { id, secret, attempt: 6 }), null);
-  ok(await bench.adopt(two, { id, secret, attempt: 7 }));
-  deepEqual(bench.etcd.keys("t/s/"), ["t/s/session-1"]);
 });

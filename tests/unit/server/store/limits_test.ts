@@ -2,17 +2,17 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
 import { type BenchDaemon, StoreBench } from "../../../support/store_bench.ts";
-import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support/store_stage.ts";
+import { DirectoryStage, EtcdStage, type StoreStage } from "../../../support/store_stage.ts";
 
 const STAGES = {
   "a directory": (options = {}) => new DirectoryStage(options),
-  "etcd": (options = {}) => new FakeEtcdStage({ daemons: 1, ...options }),
+  "etcd": (options = {}) => EtcdStage.open(options),
 };
 
 for (const [what, open] of Object.entries(STAGES)) {
   Deno.test(`[P-92] the lock quota leaves memory for other clients on ${what}`, async () => {
     // The fixture allows 2,000 locks.
-    await using stage = open();
+    await using stage = await open();
     const [store] = stage.stores;
     const [ana, ...eves] = ["ana", "eve1", "eve2", "eve3"] as SessionId[];
     for (const id of eves) store?.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
@@ -40,7 +40,7 @@ for (const [what, open] of Object.entries(STAGES)) {
   for (const [kind, eves, anas] of [["name", "x", "x"], ["directory", "repo/eve", "repo/ana"]] as const) {
     Deno.test(`[P-93] the queue quota of a ${kind} leaves room for other clients on ${what}`, async () => {
       // The fixture allows 1,000 waiters per queue.
-      await using stage = open({ limits: { locksMax: 10_000 } });
+      await using stage = await open({ limits: { locksMax: 10_000 } });
       const [store] = stage.stores;
       const [ana, ...others] = ["ana", "eve1", "eve2", "eve3", "eve4"] as SessionId[];
       for (const id of others) store?.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
@@ -68,7 +68,7 @@ const ON_NFS = (options = {}) => new DirectoryStage({ over: "nfs", ...options })
 
 for (const [what, open] of Object.entries({ ...STAGES, "NFS": ON_NFS })) {
   Deno.test(`[P-92] refused requests do not consume quota on ${what}`, async () => {
-    await using stage = open({ limits: { locksMax: 8, lockFilesMax: 8, waitersPerSessionMax: 1 } });
+    await using stage = await open({ limits: { locksMax: 8, lockFilesMax: 8, waitersPerSessionMax: 1 } });
     const [store, session] = [stage.home("a"), "a" as SessionId];
     let request = 0;
     const ask = async (names: string[], more: { waitMs: number; owner?: string }) => {
@@ -107,7 +107,7 @@ function countYields({ effects }: StoreStage): number {
 
 for (const [what, open] of Object.entries(STAGES)) {
   Deno.test(`[P-53] yield notices for earlier waits on other names are not repeated on ${what}`, async () => {
-    await using stage = open();
+    await using stage = await open();
     await withYieldingHolders(stage);
     const wait = { session: "eve" as SessionId, mode: "EX", waitMs: Infinity } as const;
     for (let index = 0; index < 32; index++) {

@@ -2,17 +2,15 @@
  * Combines every way a lock can end with every state of a pending conversion or renewal. The lock must become
  * free immediately, and every request must get exactly one response.
  *
- * Session `a` holds `x` and sends a command, and the lock ends a given number of event loop iterations later.
+ * Session `a` holds `x` and sends a command, and the lock ends before or after that has completed.
  * Session `b` may share `x`, and `z` waits for it. Once `b` has released too, `z` must hold the lock.
  *
  * @module
  */
-import { deepEqual, ok } from "node:assert/strict";
+import { deepEqual } from "node:assert/strict";
 import type { SessionId, Store } from "../../../../server/store/store.ts";
-import type { TransactionFault } from "../../../support/fake_etcd.ts";
-import { adopt, turnsPass } from "../../../support/stage_steps.ts";
-import { DirectoryStage, FakeEtcdStage, type StoreStage } from "../../../support/store_stage.ts";
-import { sampleOf } from "../../../support/short_run.ts";
+import { yieldEventLoop } from "../../../support/event_loop.ts";
+import { DirectoryStage, type StoreStage } from "../../../support/store_stage.ts";
 
 const [A, B, Z] = ["a", "b", "z"] as unknown as readonly [SessionId, SessionId, SessionId];
 /** The TTL or maximum hold of a lock that is meant to expire. */
@@ -23,10 +21,8 @@ const GRACE = { graceMs: 5_000, digest: "d1" };
 interface End<Stage extends StoreStage> {
   /** The options for the acquire. */
   readonly wish?: { readonly ttlMs: number } | { readonly maxHoldMs: number };
-  /** The session ends or moves to another daemon, so its pending commands get no response here. */
-  readonly isMoved?: true;
-  /** The lock may or may not survive at the other daemon, which then also responds. */
-  readonly isUnsure?: true;
+  /** The session ends, so its pending commands get no response. */
+  readonly endsSession?: true;
   end(stage: Stage, store: Store): void | Promise<void>;
 }
 
@@ -50,57 +46,11 @@ const ENDS: Readonly<Record<string, End<StoreStage>>> = {
       if (token !== undefined) breaker.break({ ...command, token }, stage.nowMs);
     },
   },
-  "its session ends": { isMoved: true, end: ({ nowMs }, store) => void store.endSession(A, nowMs) },
+  "its session ends": { endsSession: true, end: ({ nowMs }, store) => void store.endSession(A, nowMs) },
   "it is released in a drain": {
     end({ nowMs }, store) {
       store.drain(nowMs);
       release(store, nowMs);
-    },
-  },
-};
-
-const ETCD_ENDS: Readonly<Record<string, End<FakeEtcdStage>>> = {
-  ...ENDS,
-  "the lease of its session ends": {
-    isMoved: true,
-    end({ etcd }) {
-      for (const { key, lease } of [...etcd.entries.values()]) if (key === "t/s/a") etcd.endLease(lease);
-    },
-  },
-  "etcd is not heard of for too long": {
-    async end(stage, store) {
-      stage.etcd.renews = false;
-      stage.nowMs += 60_000;
-      store.cluster?.checkSession(A, stage.nowMs);
-      stage.etcd.renews = true;
-      stage.tick();
-      await turnsPass(3);
-    },
-  },
-  "its session is taken over, and releases it there": {
-    isMoved: true,
-    end: async (stage) => await moveSession(stage, (there) => release(there, stage.nowMs)),
-  },
-  "its session is taken over, and its longest hold ends there": {
-    wish: { maxHoldMs: LIFE_MS },
-    isMoved: true,
-    end: async (stage) => await moveSession(stage, () => advanceToExpiry(stage)),
-  },
-  "its session is left, and taken over, and ended": {
-    isMoved: true,
-    async end(stage, store) {
-      store.leaveSession(A);
-      await moveSession(stage, (there) => there.endSession(A, stage.nowMs));
-    },
-  },
-  "its time to live is over, and its session is taken over": {
-    wish: { ttlMs: LIFE_MS },
-    isMoved: true,
-    isUnsure: true,
-    async end(stage) {
-      advanceToExpiry(stage);
-      // If the move won the race, the lock survives at the other daemon.
-      await moveSession(stage, (there) => void (there.locksOf(A) > 0 && release(there, stage.nowMs)));
     },
   },
 };
@@ -125,19 +75,10 @@ function advanceToExpiry(stage: StoreStage): void {
   stage.tick();
 }
 
-async function moveSession(stage: FakeEtcdStage, then: (there: Store) => void): Promise<void> {
-  const there = stage.stores[1] as Store;
-  const adopted = await adopt(there, GRACE.digest);
-  // The lock already ended with its session.
-  if (!adopted) return;
-  ok("graceMs" in adopted, JSON.stringify(adopted));
-  then(there);
-}
-
 /** Runs one combination and returns any violations. */
 async function runCase<Stage extends StoreStage>(
   stage: Stage,
-  { wish, isMoved, isUnsure, end }: End<Stage>,
+  { wish, endsSession, end }: End<Stage>,
   { asked, others, begin }: {
     readonly asked: (store: Store, now: number) => void;
     readonly others: typeof OTHERS[number];
@@ -146,7 +87,7 @@ async function runCase<Stage extends StoreStage>(
   },
 ): Promise<string[]> {
   const [first, last] = [stage.stores[0], stage.stores.at(-1)] as [Store, Store];
-  first.openSession(A, undefined, 0, isMoved ? GRACE : undefined);
+  first.openSession(A, undefined, 0, endsSession ? GRACE : undefined);
   for (const session of [B, Z]) last.openSession(session, undefined, 0);
   const plain = { names: ["x"], waitMs: Infinity } as const;
   first.acquire({ session: A, request: 1, mode: "PR", ...plain, ...wish }, 0);
@@ -168,11 +109,11 @@ async function runCase<Stage extends StoreStage>(
     last.acquire({ session: Z, request: 5, mode: "EX", ...plain, waitMs: 0 }, stage.nowMs);
   }
   const holds = () => last.holdingsOf(Z).locks.length === 1;
-  for (let turn = 0; turn < 50 && !holds(); turn++) await turnsPass(1).then(() => stage.settle());
+  for (let turn = 0; turn < 50 && !holds(); turn++) await yieldEventLoop(1).then(() => stage.settle());
   const answers = stage.effects.filter((effect) => {
     return effect.session === A && "request" in effect && effect.request === 7;
   });
-  const isAnswered = isUnsure || answers.length === 1 || (isMoved && answers.length === 0);
+  const isAnswered = answers.length === 1 || (endsSession && answers.length === 0);
   return [
     ...(holds() ? [] : ["z waits"]),
     ...(isAnswered ? [] : [`${answers.length} answers`]),
@@ -189,34 +130,6 @@ async function runAllCases(
     )
   );
   deepEqual((await Promise.all(faults)).flat(), []);
-}
-
-const FATES: readonly TransactionFault[] = ["fine", "answer-lost", "request-lost", "late"];
-const MOMENTS = FATES.flatMap((fate) => [0, 1, 2, 3, 5, 8].map((turns) => ({ fate, turns })));
-
-for (const [what, end] of Object.entries(ETCD_ENDS)) {
-  Deno.test(`[P-34] [P-35] [I-15] EtcdStore: a lock is freed when ${what}, whatever command is pending`, async () => {
-    const one = async (
-      asked: (store: Store, now: number) => void,
-      others: typeof OTHERS[number],
-      { fate, turns }: { readonly fate: TransactionFault; readonly turns: number },
-    ) => {
-      await using stage = new FakeEtcdStage();
-      const { etcd } = stage;
-      let isNext = false;
-      etcd.fate = () => isNext ? (isNext = false, fate) : "fine";
-      const faults = await runCase(stage, end, {
-        asked: (store, now) => (isNext = true, asked(store, now)),
-        others,
-        begin: () => turnsPass(turns),
-      });
-      etcd.deliver();
-      await stage.settle();
-      const left = etcd.keys("t/").filter((key) => /^t\/[hwc]/.test(key) && !/\dz\.\d$/.test(key));
-      return [...faults, ...left].map((fault) => `${fate}, ${turns} turns: ${fault}`);
-    };
-    await runAllCases((asked, others) => sampleOf(MOMENTS).map((moment) => one(asked, others, moment)));
-  });
 }
 
 for (const over of ["local", "nfs"] as const) {

@@ -12,13 +12,12 @@ import { readFloor, TokenCounter } from "../../../../server/store/standalone/tok
 import type { SessionId } from "../../../../server/store/store.ts";
 import { type BenchDaemon, LIBC, StoreBench } from "../../../support/store_bench.ts";
 
-const STANDALONE = { standalone: true };
 const GRACE_MS = 2_000;
 const GRACED = { session: "g", graceMs: GRACE_MS };
 
-function restart(bench: StoreBench): BenchDaemon {
+function restart(bench: StoreBench): Promise<BenchDaemon> {
   bench.daemons.at(-1)?.kill();
-  return bench.daemon(STANDALONE);
+  return bench.standalone();
 }
 
 function restartShared(bench: StoreBench): BenchDaemon {
@@ -48,12 +47,12 @@ function intercept(method: "append" | "sync" | "beginCompaction", replacement: (
   return { [Symbol.dispose]: () => void Object.assign(RecordFile.prototype, { [method]: original }) };
 }
 
-Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting modes, and can be resumed", () => {
+Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting modes, and can be resumed", async () => {
   using bench = new StoreBench();
-  const first = restart(bench);
+  const first = await restart(bench);
   const tokens = MODES.map((mode, index) => first.grant(index + 1, mode, { ...GRACED, name: mode }));
-  restart(bench);
-  const daemon = restart(bench);
+  await restart(bench);
+  const daemon = await restart(bench);
   let id = 0;
   for (const [name, mode] of MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const))) {
     if (!compatible(name, mode)) equal(daemon.refusal(++id, mode, { name }), "BUSY");
@@ -62,28 +61,28 @@ Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting mod
       daemon.release(id);
     }
   }
-  deepEqual(daemon.adopt("g")?.lost, []);
+  ok(daemon.resume("g"));
   deepEqual(MODES.map((_, index) => daemon.verified(index + 1, "g")), tokens);
   daemon.end("g");
-  equal(waitedMs(bench, restart(bench), "EX"), 0);
+  equal(waitedMs(bench, await restart(bench), "EX"), 0);
 });
 
-Deno.test("[I-12] a lock is reserved for one grace period despite restarts and clock steps, and then stays lost", () => {
+Deno.test("[I-12] a lock is reserved for one grace period despite restarts and clock steps, and then stays lost", async () => {
   using bench = new StoreBench();
-  restart(bench).grant(1, "EX", GRACED);
-  restart(bench);
+  (await restart(bench)).grant(1, "EX", GRACED);
+  await restart(bench);
   bench.pass(500);
   bench.wallOffsetMs += 3_600_000;
-  equal(waitedMs(bench, restart(bench)), GRACE_MS - 500);
+  equal(waitedMs(bench, await restart(bench)), GRACE_MS - 500);
   bench.daemons.at(-1)?.close();
   bench.boot = "second";
   bench.wallOffsetMs -= 7_200_000;
-  deepEqual(restart(bench).adopt("g")?.lost.map(({ reason }) => reason), ["expired"]);
+  equal((await restart(bench)).resume("g"), false);
 });
 
-Deno.test("[P-59] values survive a kill, and an unreleased value is valid only while its writer can resume", () => {
+Deno.test("[P-59] values survive a kill, and an unreleased value is valid only while its writer can resume", async () => {
   using bench = new StoreBench();
-  const first = restart(bench);
+  const first = await restart(bench);
   first.grant(1, "EX", GRACED);
   first.setValue(1, "open", "g");
   for (const [id, name] of [[1, "done"], [2, "dead"]] as const) {
@@ -95,7 +94,7 @@ Deno.test("[P-59] values survive a kill, and an unreleased value is valid only w
   for (const file of ["values", "sessions"] as const) {
     Deno.writeTextFileSync(pathOf(bench.directory, file), '["torn', { append: true });
   }
-  const daemon = restart(bench);
+  const daemon = await restart(bench);
   deepEqual(valueOf(daemon, 1, "done"), { text: "done", valid: true });
   deepEqual(valueOf(daemon, 2, "dead"), { text: "dead", valid: false });
   deepEqual(valueOf(daemon, 3), { text: "open", valid: true });
@@ -103,9 +102,9 @@ Deno.test("[P-59] values survive a kill, and an unreleased value is valid only w
   deepEqual(valueOf(daemon, 4), { text: "open", valid: false });
 });
 
-Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", () => {
+Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", async () => {
   using bench = new StoreBench();
-  const first = restart(bench);
+  const first = await restart(bench);
   const path = pathOf(bench.directory, "sessions");
   const synced = Deno.readFileSync(path);
   first.grant(1, "EX", GRACED);
@@ -113,17 +112,17 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   Deno.writeFileSync(path, synced);
   bench.boot = "second";
   bench.nowMs = 500;
-  const paused = restart(bench);
+  const paused = await restart(bench);
   equal(paused.refusal(1, "EX"), "STORE_UNAVAILABLE");
   match(JSON.stringify(paused.answer(1)), /grants no locks for 2 s after starting/);
   throws(() => restartShared(bench), /Run the server with --standalone for 2 s first/);
-  equal(waitedMs(bench, restart(bench)), GRACE_MS - 500);
-  equal(waitedMs(bench, restart(bench)), 0);
+  equal(waitedMs(bench, await restart(bench)), GRACE_MS - 500);
+  equal(waitedMs(bench, await restart(bench)), 0);
 });
 
-Deno.test("[I-12] only locks that could outlast the recovery pause are synced", () => {
+Deno.test("[I-12] only locks that could outlast the recovery pause are synced", async () => {
   using bench = new StoreBench();
-  const daemon = restart(bench);
+  const daemon = await restart(bench);
   let syncs = 0;
   using _counting = intercept("sync", () => syncs++);
   daemon.grant(1, "PR", { graceMs: UNSYNCED_GRACE_MS_MAX });
@@ -132,10 +131,10 @@ Deno.test("[I-12] only locks that could outlast the recovery pause are synced", 
   equal(syncs, 1);
 });
 
-Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and resumable once there is space", () => {
+Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and resumable once there is space", async () => {
   for (const isRepaired of [false, true]) {
     using bench = new StoreBench();
-    const first = restart(bench);
+    const first = await restart(bench);
     first.grant(1, "EX", { ...GRACED, name: "released" });
     {
       using _full = intercept("append", () => {
@@ -145,22 +144,22 @@ Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and 
       first.release(1, "g");
     }
     if (isRepaired) bench.pass(1_000);
-    const daemon = restart(bench);
+    const daemon = await restart(bench);
     if (!isRepaired) equal(waitedMs(bench, daemon), GRACE_MS);
-    daemon.adopt("g");
+    daemon.resume("g");
     deepEqual([daemon.holds(1, "g"), daemon.holds(2, "g")], [false, isRepaired]);
   }
 });
 
-Deno.test("[I-12] the pause after a full disk covers the held and abandoned locks, but not released ones", () => {
+Deno.test("[I-12] the pause after a full disk covers the held and abandoned locks, but not released ones", async () => {
   const fail = () => {
     throw new Error("ENOSPC");
   };
   for (const isAbandoned of [false, true]) {
     using bench = new StoreBench();
-    let daemon = restart(bench);
+    let daemon = await restart(bench);
     daemon.grant(1, "EX", GRACED);
-    if (isAbandoned) daemon = restart(bench);
+    if (isAbandoned) daemon = await restart(bench);
     daemon.grant(1, "EX", { name: "released", graceMs: 86_400_000 });
     {
       using _append = intercept("append", fail);
@@ -169,16 +168,16 @@ Deno.test("[I-12] the pause after a full disk covers the held and abandoned lock
       bench.pass(1_000);
       daemon.kill();
     }
-    equal(waitedMs(bench, restart(bench)), isAbandoned ? GRACE_MS - 1_000 : GRACE_MS);
+    equal(waitedMs(bench, await restart(bench)), isAbandoned ? GRACE_MS - 1_000 : GRACE_MS);
   }
 });
 
 for (const name of ["order/1", "@".repeat(190)]) {
-  Deno.test(`[I-2] [I-12] switching kinds keeps values, token order and grace periods (${name.slice(0, 7)})`, () => {
+  Deno.test(`[I-2] [I-12] switching kinds keeps values, token order and grace periods (${name.slice(0, 7)})`, async () => {
     using bench = new StoreBench();
     let token = 0;
     for (const [round, start] of [restartShared, restart, restartShared, restart].entries()) {
-      const daemon = start(bench);
+      const daemon = await start(bench);
       if (round > 0) {
         ok(waitedMs(bench, daemon, name) >= GRACE_MS);
         daemon.release(900);
@@ -193,10 +192,10 @@ for (const name of ["order/1", "@".repeat(190)]) {
   });
 }
 
-Deno.test("compaction keeps values, held locks and abandoned locks", () => {
+Deno.test("compaction keeps values, held locks and restored locks", async () => {
   using bench = new StoreBench();
-  restart(bench).grant(1, "EX", GRACED);
-  const daemon = restart(bench);
+  (await restart(bench)).grant(1, "EX", GRACED);
+  const daemon = await restart(bench);
   daemon.grant(1, "EX", { name: "held", graceMs: GRACE_MS });
   daemon.setValue(1, "kept");
   const text = "x".repeat(1_500_000);
@@ -209,8 +208,8 @@ Deno.test("compaction keeps values, held locks and abandoned locks", () => {
   for (const file of ["values", "sessions"] as const) {
     ok(Deno.statSync(pathOf(bench.directory, file)).size < 20e6);
   }
-  const next = restart(bench);
-  for (const session of ["g", "s"]) ok(next.adopt(session) && next.holds(1, session));
+  const next = await restart(bench);
+  for (const session of ["g", "s"]) ok(next.resume(session) && next.holds(1, session));
   deepEqual(valueOf(next, 99, "held"), { text: "kept", valid: true });
 });
 
@@ -222,9 +221,9 @@ Deno.test("[I-2] the ledger stays ahead of the tokens when a block runs out", ()
   ok(tokens.next() <= readFloor(ledger, "ledger", 0));
 });
 
-Deno.test("[I-11] the number of values is limited", () => {
+Deno.test("[I-11] the number of values is limited", async () => {
   using bench = new StoreBench();
-  const daemon = bench.daemon({ ...STANDALONE, locksMax: 4 });
+  const daemon = await bench.standalone({ locksMax: 4 });
   for (let id = 1; id <= 5; id++) {
     daemon.grant(id, "EX", { name: `${id}` });
     daemon.store.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });
@@ -236,9 +235,9 @@ Deno.test("[I-11] the number of values is limited", () => {
   ]);
 });
 
-Deno.test("[I-1] a daemon stops when its owner file is deleted", () => {
+Deno.test("[I-1] a daemon stops when its owner file is deleted", async () => {
   using bench = new StoreBench();
-  const daemon = restart(bench);
+  const daemon = await restart(bench);
   bench.pass(1_000);
   deepEqual(daemon.reports, []);
   Deno.removeSync(pathOf(bench.directory, "owner"));

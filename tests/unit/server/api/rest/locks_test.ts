@@ -262,16 +262,14 @@ Deno.test("[H-9] an idempotency key is remembered for the retention period after
   await bench.checkEmpty();
 });
 
-Deno.test("[H-6] an expired lock closes its session and calls onEnd", async () => {
+Deno.test("[H-6] an expired lock closes its session", async () => {
   using bench = new LockBench();
-  let ended = 0;
-  const lock = await bench.ask({ ttl: 1_000, onEnd: () => ended++ }).lock;
+  const lock = await bench.ask({ ttl: 1_000 }).lock;
   const key = bench.locks.keyOf(lock);
   equal(await bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }), lock);
   bench.pass(999);
   equal(await bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }), lock);
   bench.pass(1);
-  equal(ended, 1);
   await rejects(
     () => bench.locks.find(lock.id, { key, caller: OPEN_ACCESS }),
     refusedAs("NOT_HELD"),
@@ -339,7 +337,7 @@ Deno.test("[H-15] a persistent lock can be released during a drain, and is not g
 Deno.test("[H-6] [P-18] expiresInMs is the remaining TTL, capped by the lease validity", async () => {
   using bench = new LockBench();
   const lock = await bench.ask({ ttl: 30_000 }).lock;
-  const { expires } = await lock.granted;
+  const { expires } = (await lock.granted)!;
   bench.nowMs += 1_000.5;
   equal(bench.locks.expiresInMs(lock, expires), 28_999);
   bench.store.validForMs = () => 12_345.6;
@@ -375,11 +373,11 @@ Deno.test("[H-8] LockKeys does not expose its secret when logged", () => {
 });
 
 Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
-  const replays = new IdempotencyKeys<string>({ endedMax: 10 });
+  const replays = new IdempotencyKeys({ endedMax: 10 });
   equal(replays.find("k", 0), undefined);
-  replays.begin("k", "asked", "lock");
-  deepEqual(replays.find("k", 0), { fingerprint: "asked", active: "lock" });
-  deepEqual(replays.find("k", 10 * RETENTION_MS), { fingerprint: "asked", active: "lock" });
+  replays.begin("k", "asked", { id: "lock" });
+  deepEqual(replays.find("k", 0), { fingerprint: "asked", active: { id: "lock" } });
+  deepEqual(replays.find("k", 10 * RETENTION_MS), { fingerprint: "asked", active: { id: "lock" } });
   replays.end("k", { account: "a", now: 100 });
   deepEqual(replays.find("k", 99 + RETENTION_MS), { fingerprint: "asked", active: undefined });
   equal(replays.find("k", 100 + RETENTION_MS), undefined);
@@ -388,8 +386,8 @@ Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
 
 Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active ones", () => {
   for (const endedMax of [0, 1, 3]) {
-    const replays = new IdempotencyKeys<number>({ endedMax });
-    for (let key = 0; key < 10; key++) replays.begin(`${key}`, "asked", key);
+    const replays = new IdempotencyKeys({ endedMax });
+    for (let key = 0; key < 10; key++) replays.begin(`${key}`, "asked", { id: `${key}` });
     for (let key = 0; key < 5; key++) replays.end(`${key}`, { account: "a", now: key });
     const known = Array.from({ length: 10 }, (_, key) => key).filter((key) => replays.find(`${key}`, 5));
     deepEqual(known, [...[0, 1, 2, 3, 4].slice(5 - endedMax), 5, 6, 7, 8, 9]);
@@ -398,9 +396,9 @@ Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active 
 });
 
 Deno.test("[H-9] [I-11] IdempotencyKeys does not let one client evict another's only key", () => {
-  const replays = new IdempotencyKeys<string>({ endedMax: 10 });
+  const replays = new IdempotencyKeys({ endedMax: 10 });
   const end = (key: string, account: string) => {
-    replays.begin(key, "asked", "lock");
+    replays.begin(key, "asked", { id: "lock" });
     replays.end(key, { account, now: 0 });
   };
   end("polite", "ana");

@@ -20,7 +20,7 @@ import {
   worstOf,
 } from "../../../../../server/store/doctor/finding.ts";
 import { findMount, type Mount } from "../../../../../server/store/directory/nfs/mount.ts";
-import { CLOCK_START_MS } from "../../../../../server/store/directory/ledger.ts";
+import { CLOCK_START_MS } from "../../../../../server/store/token_floor.ts";
 
 const MIB = 1024 * 1024;
 const DAY_MS = 24 * 3_600_000;

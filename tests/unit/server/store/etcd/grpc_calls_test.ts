@@ -1,11 +1,5 @@
-import { deepEqual, equal, ok, throws } from "node:assert/strict";
-import { EventEmitter } from "node:events";
-import type { Http2Session } from "node:http2";
-import {
-  ClusterIdentity,
-  deferDestroyOnGoaway,
-  GrpcCalls,
-} from "../../../../../server/store/etcd/grpc_calls.ts";
+import { equal, ok, throws } from "node:assert/strict";
+import { ClusterIdentity, GrpcCalls } from "../../../../../server/store/etcd/grpc_calls.ts";
 import { within } from "../../../../support/eventually.ts";
 
 const header = (clusterId: bigint, revision: number) => ({ clusterId, revision: BigInt(revision) });
@@ -60,24 +54,4 @@ Deno.test("an idle connection to a member is closed", async () => {
   ok(answer && "fault" in answer, "it has never answered");
   equal(await within("the connection ends", ended), undefined);
   calls.close();
-});
-
-Deno.test("deferDestroyOnGoaway defers destroy() only during a GOAWAY event", async () => {
-  const happened: unknown[] = [];
-  const ended = Promise.withResolvers<void>();
-  const session = Object.assign(new EventEmitter(), {
-    destroy(why: string) {
-      happened.push(why);
-      if (why === "farewell") ended.resolve();
-    },
-  }) as unknown as Http2Session & { destroy(why: string): void };
-  // Imitate connect-node.
-  session.on("goaway", () => session.destroy("farewell"));
-  deferDestroyOnGoaway(session);
-  session.destroy("before");
-  session.emit("goaway");
-  happened.push("event over");
-  session.destroy("after");
-  await ended.promise;
-  deepEqual(happened, ["before", "event over", "after", "farewell"]);
 });

@@ -9,7 +9,7 @@ import {
 import { type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
 import { MODES } from "../../../../../../client/protocol/modes.ts";
 import type { Command, SessionId } from "../../../../../../server/lock/commands.ts";
-import type { DirectoryStore } from "../../../../../../server/store/directory/directory_store.ts";
+import type { TableStore } from "../../../../../../server/store/table_store.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
 import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/nfs/worker_claims.ts";
 import { idleTimeoutMs } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
@@ -340,7 +340,7 @@ Deno.test("a multi-name waiter backs off between attempts, whatever mode waited 
 
 const LIST = { prefix: "", after: "", limit: 1, isVisible: () => true };
 /** Requests that need a worker, sent by a session that holds lock 1. */
-const FLOODS: Record<string, (store: DirectoryStore, command: Command) => void> = {
+const FLOODS: Record<string, (store: TableStore, command: Command) => void> = {
   list: (store, { session, request }) => store.list(session, request, LIST),
   who: (store, { session, request }) => store.who(session, request, "polite", 0),
   verify: (store, command) => store.verify({ ...command, lock: 1 }, 0),

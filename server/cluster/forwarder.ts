@@ -1,0 +1,305 @@
+/**
+ * A standby's side of forwarding, for one term: its link to the active daemon, and its clients' connections.
+ * It copies bytes without parsing them, so every protocol, limit and permission works as on the active daemon.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { LOCAL_PATHS } from "../net/http.ts";
+import {
+  closeQuietly,
+  isDisconnect,
+  LINGER_MS,
+  PrefixedSocket,
+  READ_BYTES,
+  type Socket,
+  writeAll,
+} from "../net/socket.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Log } from "../runtime/log.ts";
+import { randomString } from "../runtime/random_string.ts";
+import type { ActiveDaemon } from "../store/etcd/keys.ts";
+import {
+  type ActiveStatus,
+  type Hello,
+  LENGTH_BYTES,
+  MessageReader,
+  type PortKind,
+  STATUS_INTERVAL_MS,
+  writeJson,
+} from "./wire.ts";
+
+const LINK_ID_BYTES = 12;
+/** How long the link may take to connect. */
+const CONNECT_TIMEOUT_MS = 2_000;
+/** After this much silence, new clients are no longer forwarded. */
+const SILENT_MS = 1_500;
+
+export interface ForwarderOptions {
+  readonly active: ActiveDaemon;
+  /** This daemon's name. */
+  readonly name: string;
+  readonly clock: Clock;
+  readonly log: Log;
+  /** How long the link may be silent before all clients are disconnected. */
+  readonly silenceMsMax: number;
+  /** Returns the time left until this daemon's drain times out, if it is draining. */
+  readonly drainsInMs: () => number | undefined;
+  /** Called when the active daemon has sent its status, or the link has failed. */
+  readonly onChange: () => void;
+}
+
+export class Forwarder {
+  readonly active: ActiveDaemon;
+  /** Whether the active daemon was reachable in this term, and now refuses connections. */
+  isGone = false;
+  readonly #options: ForwarderOptions;
+  readonly #id = randomString(LINK_ID_BYTES);
+  readonly #tunnels = new Set<Tunnel>();
+  readonly #timer: ReturnType<typeof setInterval>;
+  readonly #closed = new AbortController();
+  /** Undefined while the link is down. */
+  #link: Socket | undefined;
+  #linking: Promise<void> | undefined;
+  #status: ActiveStatus | undefined;
+  #heardMs = -Infinity;
+  /** Ticks of the timer since the last status. Unlike the time, they stop while this process is paused. */
+  #silentTicks = 0;
+
+  constructor(options: ForwarderOptions) {
+    this.#options = options;
+    this.active = options.active;
+    this.#timer = setInterval(() => this.#tick(), STATUS_INTERVAL_MS);
+    this.#tick();
+  }
+
+  /** The active daemon's status, unless the link is down or silent. */
+  get status(): ActiveStatus | undefined {
+    return this.#options.clock.now() - this.#heardMs < SILENT_MS ? this.#status : undefined;
+  }
+
+  get connectionCount(): number {
+    return this.#tunnels.size;
+  }
+
+  /** Resolves when the HTTP requests that are pending now have been responded to, or have failed. */
+  async responded(): Promise<void> {
+    await Promise.all(this.#tunnels.values().map(({ response }) => response?.promise));
+  }
+
+  /** Opens a connection to the active daemon for one client. Resolves to undefined on failure. */
+  async connect(kind: PortKind, peer: string, timeoutMs: number): Promise<Socket | undefined> {
+    try {
+      return await this.#dial({ key: this.active.key, link: this.#id, kind, peer }, timeoutMs);
+    } catch (error) {
+      this.#logUnreachable(error);
+      return undefined;
+    }
+  }
+
+  /**
+   * Relays between a client and its connection until either ends. If the client sends a request that this
+   * daemon must answer itself, resolves to a socket that starts with that request. Never rejects.
+   */
+  async forward(kind: PortKind, client: Socket, upstream: Socket): Promise<Socket | undefined> {
+    const tunnel = new Tunnel(kind, client, upstream, this.#options.log);
+    this.#tunnels.add(tunnel);
+    if (this.#closed.signal.aborted) tunnel.destroy();
+    try {
+      return await tunnel.run();
+    } finally {
+      this.#tunnels.delete(tunnel);
+    }
+  }
+
+  /** Sends this daemon's status now. */
+  report(): void {
+    // The read loop notices a failed link.
+    if (this.#link) writeJson(this.#link, { drainsInMs: this.#options.drainsInMs() }).catch(() => {});
+  }
+
+  /** Closes the link and disconnects all clients. Resolves when the link is closed. */
+  async close(): Promise<void> {
+    clearInterval(this.#timer);
+    this.#closed.abort();
+    this.#disconnect();
+    await this.#linking;
+  }
+
+  #disconnect(): void {
+    if (this.#link) closeQuietly(this.#link);
+    for (const tunnel of this.#tunnels) tunnel.destroy();
+  }
+
+  #tick(): void {
+    // Clients of the older protocols learn only from a disconnect that their locks may be lost.
+    if (++this.#silentTicks * STATUS_INTERVAL_MS >= this.#options.silenceMsMax) {
+      this.#silentTicks = 0;
+      this.#disconnect();
+    }
+    this.report();
+    this.#linking ??= this.#follow().finally(() => this.#linking = undefined);
+  }
+
+  /** Connects the link, and reads from it until it fails. */
+  async #follow(): Promise<void> {
+    const { active: { key }, name, clock, onChange } = this.#options;
+    try {
+      const link = this.#link = await this.#dial(
+        { key, link: this.#id, kind: "link", name },
+        CONNECT_TIMEOUT_MS,
+      );
+      const reader = new MessageReader(link);
+      while (!this.#closed.signal.aborted) {
+        this.#status = await reader.nextJson<ActiveStatus>();
+        this.#heardMs = clock.now();
+        this.#silentTicks = 0;
+        this.isGone = false;
+        onChange();
+      }
+    } catch (error) {
+      this.isGone = error instanceof Deno.errors.ConnectionRefused && this.#heardMs > -Infinity;
+      // A link that was working usually ends with a handover.
+      if (!this.#status) this.#logUnreachable(error);
+    }
+    if (this.#link) closeQuietly(this.#link);
+    this.#link = this.#status = undefined;
+    onChange();
+  }
+
+  async #dial(hello: Hello, timeoutMs: number): Promise<Socket> {
+    const { host: hostname, port, tls } = this.active;
+    const attempt = new AbortController();
+    const abort = () =>
+      attempt.abort(new Deno.errors.TimedOut(`no response within ${Math.round(timeoutMs)} ms`));
+    const timer = setTimeout(abort, timeoutMs);
+    const { signal } = attempt;
+    this.#closed.signal.addEventListener("abort", abort, { signal });
+    let socket: Socket | undefined;
+    try {
+      const tcp = await Deno.connect({ hostname, port, signal });
+      tcp.setNoDelay(true);
+      socket = tcp;
+      if (tls) socket = await Deno.startTls(tcp, { hostname: tls.hostname, caCerts: [tls.certificate] });
+      // The write includes the TLS handshake, which a frozen daemon never completes.
+      const aborted = new Promise((_, reject) =>
+        signal.addEventListener("abort", () => reject(signal.reason))
+      );
+      await Promise.race([writeJson(socket, hello), aborted]);
+      return socket;
+    } catch (error) {
+      if (socket) closeQuietly(socket);
+      throw error;
+    } finally {
+      clearTimeout(timer);
+      this.#closed.signal.removeEventListener("abort", abort);
+    }
+  }
+
+  #logUnreachable(error: unknown): void {
+    if (this.#closed.signal.aborted) return;
+    const { active: { name, host, port }, log } = this.#options;
+    const finding =
+      `Cannot reach the active server ${name} at ${host} port ${port}: ${(error as Error).message}. ` +
+      "If it is running, check its --peer-address and the firewall.";
+    log.warn("cluster.active_unreachable", { finding });
+  }
+}
+
+/** Whether these bytes start an HTTP request for this daemon's own health or metrics. */
+export function isLocalRequest(bytes: Uint8Array): boolean {
+  const start = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("latin1", 0, 16);
+  const [, path = ""] = /^(?:GET|HEAD) (\/\w+)[ ?]/.exec(start) ?? [];
+  return LOCAL_PATHS.test(path);
+}
+
+/** Copies one client's bytes to the active daemon and back. */
+class Tunnel {
+  /** Set while the last bytes that were copied came from an HTTP client. */
+  response: PromiseWithResolvers<void> | undefined;
+  readonly #kind: PortKind;
+  readonly #client: Socket;
+  readonly #upstream: Socket;
+  readonly #log: Log;
+  /** "detached" means that the client's socket has been handed to this daemon's own HTTP server. */
+  #state: "open" | "detached" | "closed" = "open";
+  #linger: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(kind: PortKind, client: Socket, upstream: Socket, log: Log) {
+    this.#kind = kind;
+    this.#client = client;
+    this.#upstream = upstream;
+    this.#log = log;
+  }
+
+  /** See {@link Forwarder.forward}. */
+  async run(): Promise<Socket | undefined> {
+    const responses = this.#copyResponses();
+    const local = await this.#copyRequests();
+    if (!local) await responses;
+    this.destroy();
+    return local;
+  }
+
+  destroy(): void {
+    clearTimeout(this.#linger);
+    this.response?.resolve();
+    if (this.#state === "closed") return;
+    if (this.#state === "open") closeQuietly(this.#client);
+    this.#state = "closed";
+    closeQuietly(this.#upstream);
+  }
+
+  async #copyRequests(): Promise<Socket | undefined> {
+    const message = Buffer.allocUnsafeSlow(LENGTH_BYTES + READ_BYTES);
+    const body = message.subarray(LENGTH_BYTES);
+    try {
+      for (let count = -1; count !== 0;) {
+        // A reset is a disconnect too, and must reach the active daemon as one.
+        count = await this.#client.read(body).catch(() => null) ?? 0;
+        if (this.#state === "closed") break;
+        const isHttp = this.#kind === "http" && count > 0;
+        if (isHttp && !this.response && isLocalRequest(body.subarray(0, count))) {
+          this.#state = "detached";
+          return new PrefixedSocket(body.subarray(0, count), this.#client);
+        }
+        if (isHttp) this.response ??= Promise.withResolvers();
+        message.writeUInt16BE(count);
+        await writeAll(this.#upstream, message.subarray(0, LENGTH_BYTES + count));
+      }
+    } catch (error) {
+      // The active daemon has closed the connection, and its last response may still be on the way.
+      this.#logUnexpected(error);
+    }
+    return undefined;
+  }
+
+  async #copyResponses(): Promise<void> {
+    let buffer = new Uint8Array(READ_BYTES);
+    let isClientReading = true;
+    try {
+      for (let count; (count = await this.#upstream.read(buffer)) !== null;) {
+        const { response } = this;
+        this.response = undefined;
+        // Keep reading after the client is gone. Closing now could overtake the message that says so.
+        if (isClientReading) {
+          await writeAll(this.#client, buffer.subarray(0, count)).catch(() => isClientReading = false);
+        }
+        response?.resolve();
+        if (count === READ_BYTES) buffer = new Uint8Array(8 * READ_BYTES);
+      }
+      if (this.#state !== "open") return;
+      this.#linger = setTimeout(() => this.destroy(), LINGER_MS);
+      await this.#client.closeWrite();
+    } catch (error) {
+      this.#logUnexpected(error);
+      this.destroy();
+    }
+  }
+
+  #logUnexpected(error: unknown): void {
+    if (!isDisconnect(error)) {
+      this.#log.warn("connection.failed", { peer: this.#client.remoteAddr.hostname, error });
+    }
+  }
+}

@@ -1,0 +1,16 @@
+/**
+ * Joins a cluster through a real etcd. Loaded on demand, so that other stores start faster.
+ *
+ * @module
+ */
+import type { Libc } from "../../ffi/libc.ts";
+import type { ServiceContext } from "../service.ts";
+import { openCluster } from "../store/etcd/connect.ts";
+import { ClusterNode } from "./node.ts";
+
+/** See `ClusterNode.start`. Also rejects if a credential file cannot be read. */
+export async function joinCluster(context: ServiceContext, libc: Libc | undefined): Promise<ClusterNode> {
+  const { config, limits, log } = context;
+  const calls = openCluster(config, limits.etcdCallMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
+  return await ClusterNode.start(context, { calls });
+}

@@ -1,0 +1,496 @@
+/**
+ * One daemon's role in a cluster, and the routing of its clients. See
+ * `docs/internals/design/0017-etcd-store.md`.
+ *
+ * ```text
+ *   STANDBY ──▶ RESTORING ──▶ ACTIVE
+ *      ▲────────────┴───────────┘      [fenced, etcd unreachable, handover]
+ * ```
+ *
+ * - STANDBY: polls etcd, and forwards clients to the active daemon.
+ * - RESTORING: has won a term and is reading the journal. New clients wait. A damaged journal ends it here.
+ * - ACTIVE: runs a {@link Service}, which is discarded with the term.
+ *
+ * A second, idle service exists throughout. It answers health checks and metrics when this daemon is not
+ * active, and reports "unavailable" in each client's own protocol when no daemon is.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { createSecureContext } from "node:tls";
+import { type Config, peerAddressOf } from "../config/config.ts";
+import { Listener } from "../net/listener.ts";
+import { closeQuietly, PrefixedSocket, READ_BYTES, type Socket, whileIdle } from "../net/socket.ts";
+import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
+import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
+import { randomString } from "../runtime/random_string.ts";
+import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS, within } from "../service.ts";
+import { watchCluster } from "../store/doctor/etcd.ts";
+import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
+import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
+import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "../store/etcd/journal.ts";
+import { type ActiveDaemon, Keys } from "../store/etcd/keys.ts";
+import { jobTable } from "../store/job_store.ts";
+import { JournalDamagedError } from "../store/journal/codec.ts";
+import type { Replay } from "../store/journal/replay.ts";
+import { MemoryStore } from "../store/memory_store.ts";
+import { Forwarder, isLocalRequest } from "./forwarder.ts";
+import { Standbys } from "./standbys.ts";
+import type { PortKind } from "./wire.ts";
+
+const TERM_BYTES = 9;
+const PEER_KEY_BYTES = 24;
+/** How often a standby reads the head while the active daemon is serving, and otherwise. */
+const POLL_MS = 250;
+const EAGER_POLL_MS = 50;
+/** A poll that takes longer may have spanned an etcd election, during which no daemon could write. */
+const SLOW_POLL_MS = 500;
+/** How long a daemon may take at startup to find its role, before it reports that it has started. */
+const SETTLE_MS = 3_000;
+/** Connections are closed this early, as a fraction of `validFor`, to allow for drift and delivery. */
+const STEP_DOWN_FRACTION = 0.9;
+/** How long a stopping standby waits for the responses to forwarded HTTP requests. */
+const RESPONSE_WAIT_MS = 1_000;
+
+/** The connection to etcd, which the node closes when it stops. */
+export interface ClusterOptions extends Pick<EtcdJournalOptions, "sizes"> {
+  readonly calls: EtcdCalls;
+}
+
+/** The state of this daemon's own term. */
+interface Term {
+  readonly journal: EtcdJournal;
+  readonly standbys: Standbys;
+  /** Undefined while RESTORING. */
+  service?: Service;
+}
+
+export class ClusterNode {
+  readonly #context: ServiceContext;
+  readonly #options: ClusterOptions;
+  readonly #keys: Keys;
+  readonly #election: Election;
+  readonly #log: Log;
+  readonly #resources = new DisposableStack();
+  /** Unfinished background work, which {@link close} waits for. */
+  readonly #tasks = new Set<Promise<unknown>>();
+  /** Called whenever the role or the active daemon's status changes. */
+  readonly #observers = new Set<() => void>();
+  readonly #listener: Listener;
+  /** What this daemon publishes when it takes over. */
+  readonly #identity: Omit<ActiveDaemon, "term" | "key">;
+  #idle!: Service;
+  #term: Term | undefined;
+  #forwarder: Forwarder | undefined;
+  /** Why the last poll failed, if it did. */
+  #pollFailure: string | undefined;
+  #drainEndsMs: number | undefined;
+  #isStopping = false;
+  /** The peer key of this daemon's last term. */
+  #lastKey: string | undefined;
+
+  private constructor(context: ServiceContext, options: ClusterOptions, tls: PeerTls | undefined) {
+    const { config, serverName: name, log } = context;
+    this.#context = context;
+    this.#options = options;
+    this.#keys = new Keys(config.etcdPrefix);
+    this.#election = new Election(options.calls, this.#keys);
+    const { host, listenHost, port } = peerAddressOf(config);
+    const secureContext = tls && createSecureContext({ cert: tls.certificate, key: tls.key });
+    this.#listener = new Listener("peer", { host: listenHost, port }, secureContext);
+    context.tunePort(this.#listener.addr.port);
+    const published = tls && { certificate: tls.certificate, hostname: tls.hostname };
+    this.#identity = { name, host, port: this.#listener.addr.port, tls: published };
+    this.#log = throttledLog(log, this.#resources.use(new Throttle()));
+  }
+
+  /**
+   * Joins the cluster, and resolves once this daemon can serve or has found that it cannot yet. Rejects with a
+   * KeyLayoutError, or an OS error for the peer port.
+   */
+  static async start(context: ServiceContext, options: ClusterOptions): Promise<ClusterNode> {
+    const tls = usesTls(context.config)
+      ? await (await import("./certificate.ts")).createPeerCertificate()
+      : undefined;
+    const node = new ClusterNode(context, options, tls);
+    node.#idle = await node.#openIdleService();
+    const { connections } = node.#idle;
+    node.#background(node.#listener.serve(connections, async (socket) => {
+      if (node.#term) await node.#term.standbys.accept(socket, connections);
+      else closeQuietly(socket);
+    }));
+    const running = node.#run();
+    try {
+      await Promise.race([running, node.#until(() => node.#isSettled, SETTLE_MS)]);
+    } catch (error) {
+      await node.stop(() => {});
+      throw error;
+    }
+    node.#background(running);
+    node.#resources.use(watchCluster(options.calls, node.#keys.prefix, context.log));
+    return node;
+  }
+
+  get #isSettled(): boolean {
+    return this.#isStopping || this.#canServe || this.#pollFailure !== undefined ||
+      !!this.#term?.standbys.damage;
+  }
+
+  get #canServe(): boolean {
+    return this.#term?.service !== undefined || this.#forwarder?.status?.isServing === true;
+  }
+
+  /** The service that currently answers this daemon's own health checks. */
+  get service(): Service {
+    return this.#term?.service ?? this.#idle;
+  }
+
+  /** The service that accounts for this daemon's listeners. */
+  get idle(): Service {
+    return this.#idle;
+  }
+
+  /** Serves or forwards a client until its connection is closed. Never rejects. */
+  async serve(kind: PortKind, accepted: Socket): Promise<void> {
+    if (this.#term?.service) return await this.#term.service.serve(kind, accepted);
+    const { connections: { admission, limits } } = this.#idle;
+    const routed = await whileIdle(
+      accepted,
+      admission,
+      limits.requestTimeoutMs,
+      () => this.#route(kind, accepted),
+    )
+      .catch(() => closeQuietly(accepted));
+    if (!routed) return;
+    const { client, forwarder, upstream } = routed;
+    const local = forwarder && upstream ? await forwarder.forward(kind, client, upstream) : client;
+    if (local) await this.service.serve(kind, local);
+  }
+
+  /** Connects a client to the active daemon, if that is another one. Waits briefly during a failover. */
+  async #route(
+    kind: PortKind,
+    client: Socket,
+  ): Promise<{ client: Socket; forwarder?: Forwarder; upstream?: Socket }> {
+    const { clock } = this.#context;
+    if (kind === "http") {
+      const buffer = new Uint8Array(READ_BYTES);
+      const first = buffer.subarray(0, await client.read(buffer) ?? 0);
+      client = new PrefixedSocket(first, client);
+      if (first.length === 0 || isLocalRequest(first)) return { client };
+    }
+    const endMs = clock.now() + WAIT_SLACK_MS;
+    await this.#until(() => this.#canServe || this.#isStopping, WAIT_SLACK_MS);
+    const forwarder = this.#forwarder;
+    if (!forwarder?.status?.isServing || this.#isStopping) return { client };
+    const timeoutMs = Math.max(endMs - clock.now(), POLL_MS);
+    const upstream = await forwarder.connect(kind, client.remoteAddr.hostname, timeoutMs);
+    return upstream ? { client, forwarder, upstream } : { client };
+  }
+
+  /** Resolves once the clients that cannot move to another daemon have finished, or after the timeout. */
+  async drain(): Promise<void> {
+    const { clock, limits: { drainTimeoutMs } } = this.#context;
+    this.#drainEndsMs ??= clock.now() + drainTimeoutMs;
+    const [term, forwarder] = [this.#term, this.#forwarder];
+    if (term?.service) return await term.service.drain(false);
+    await this.#idle.drain(false);
+    forwarder?.report();
+    const isDrained = () =>
+      this.#forwarder !== forwarder || !forwarder?.connectionCount || !!forwarder.status?.isDrained;
+    await this.#until(isDrained, this.#drainEndsMs - clock.now());
+  }
+
+  /** Hands over if this daemon is active, and frees everything. `closePorts` stops the client listeners. */
+  async stop(closePorts: () => void): Promise<void> {
+    this.#isStopping = true;
+    this.#notify();
+    const term = this.#term;
+    const finished = term?.service?.finish();
+    if (term && await within(term.journal.release(), STOP_TIMEOUT_MS) === undefined) {
+      this.#context.log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
+      term.journal.close();
+    }
+    await finished;
+    closePorts();
+    this.#listener.close();
+    this.#options.calls.close();
+    if (this.#forwarder) await within(this.#forwarder.responded(), RESPONSE_WAIT_MS);
+    await this.#forwarder?.close();
+    await this.#idle.close();
+    this.#idle.connections.admission.evictIdle();
+    while (this.#tasks.size > 0) await Promise.all(this.#tasks);
+    this.#resources.dispose();
+  }
+
+  async #run(): Promise<void> {
+    while (!this.#isStopping) {
+      const candidate = {
+        ...this.#identity,
+        term: randomString(TERM_BYTES),
+        key: randomString(PEER_KEY_BYTES),
+      };
+      const won = await this.#standBy(candidate);
+      if (won && !this.#isStopping) await this.#lead(won, candidate);
+    }
+  }
+
+  /** Follows the active daemons until this one has won a term, or stops. */
+  async #standBy(candidate: ActiveDaemon): Promise<StoredHead | undefined> {
+    const { clock, limits: { etcdCallMs } } = this.#context;
+    /** The last head, and since when it is known to have been unchanged while etcd was working. */
+    let seen: { readonly revision: number | undefined; readonly sinceMs: number } | undefined;
+    for (let timeoutMs = SLOW_POLL_MS; !this.#isStopping;) {
+      const sentMs = clock.now();
+      try {
+        const state = await this.#election.read(timeoutMs);
+        const { stored } = state;
+        // An earlier takeover with an unknown outcome has succeeded.
+        if (stored?.head.term === candidate.term) return stored;
+        this.#pollFailure = undefined;
+        this.#follow(state);
+        const isSlow = clock.now() - sentMs > SLOW_POLL_MS;
+        if (!seen || seen.revision !== stored?.revision || isSlow) {
+          seen = { revision: stored?.revision, sinceMs: clock.now() };
+        }
+        if (!isSlow) timeoutMs = SLOW_POLL_MS;
+        if (this.#mayTakeOver(state, Math.max(0, sentMs - seen.sinceMs))) {
+          const won = await this.#election.takeOver(state, candidate, clock.wallMs());
+          if (won) return won;
+          continue;
+        }
+      } catch (error) {
+        if (!(error instanceof EtcdFault || error instanceof JournalDamagedError)) throw error;
+        seen = undefined;
+        timeoutMs = Math.min(1.25 * timeoutMs, etcdCallMs);
+        this.#onPollFailed(error);
+      }
+      const wasServing = this.#canServe;
+      await this.#until(
+        () => this.#isStopping || (wasServing && !this.#canServe),
+        wasServing ? POLL_MS : EAGER_POLL_MS,
+      );
+    }
+    return undefined;
+  }
+
+  /** Decides whether to replace the active daemon, whose head has been unchanged for `unchangedMs`. */
+  #mayTakeOver({ stored }: ClusterState, unchangedMs: number): boolean {
+    if (this.#drainEndsMs !== undefined || this.#isStopping) return false;
+    const forwarder = this.#forwarder;
+    // There is no forwarder if the last term was this daemon's own.
+    if (!stored || stored.head.isReleased || !forwarder || forwarder.isGone) return true;
+    const { status } = forwarder;
+    if (status?.isConfirmed) return false;
+    const { etcdCallMs } = this.#context.limits;
+    // A daemon that still responds may be failing over to another etcd member.
+    return unchangedMs >= (status ? etcdCallMs : Math.max(etcdCallMs / 2, 2 * HEARTBEAT_MS));
+  }
+
+  /** Links this standby to the daemon of the current term. */
+  #follow({ stored, active }: ClusterState): void {
+    const { clock, serverName: name, log } = this.#context;
+    const isOther = active && !stored?.head.isReleased && active.key !== this.#lastKey;
+    if (this.#forwarder?.active.term === (isOther ? active.term : undefined) || this.#isStopping) return;
+    // Connections of an earlier term must end, because their clients may believe that they hold locks.
+    this.#unfollow();
+    if (!isOther) return;
+    log.info("cluster.standby", { active: active.name, term: active.term });
+    this.#forwarder = new Forwarder({
+      active,
+      name,
+      clock,
+      log: this.#log,
+      silenceMsMax: this.#stepDownMs,
+      drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
+      onChange: () => {
+        if (this.#forwarder?.status?.mustDrain && this.#drainEndsMs === undefined) {
+          this.#context.requestDrain();
+        }
+        this.#notify();
+      },
+    });
+  }
+
+  #unfollow(): void {
+    if (this.#forwarder) this.#background(this.#forwarder.close());
+    this.#forwarder = undefined;
+    this.#notify();
+  }
+
+  #onPollFailed(error: EtcdFault | JournalDamagedError): void {
+    if (this.#isStopping) return;
+    const isDamage = error instanceof JournalDamagedError;
+    if (!isDamage) this.#log.warn("etcd.call_failed", { error: error.message });
+    else if (this.#pollFailure !== error.message) {
+      this.#context.log.error("store.journal_damaged", { finding: error.message });
+    }
+    this.#pollFailure = isDamage ? error.message : describeFault(error);
+    this.#notify();
+  }
+
+  /** Is the active daemon until the term ends. */
+  async #lead(won: StoredHead, { key, term: id }: ActiveDaemon): Promise<void> {
+    const { clock, log, limits } = this.#context;
+    this.#unfollow();
+    this.#lastKey = key;
+    const times = { stepDownMs: this.#stepDownMs, availableMs: limits.etcdCallMs };
+    const journal = new EtcdJournal({
+      ...this.#options,
+      keys: this.#keys,
+      clock,
+      log: this.#log,
+      won,
+      ...times,
+    });
+    const standbys = new Standbys({ key, journal, clock, log: this.#log, silenceMsMax: limits.etcdLeaseMs });
+    const term: Term = this.#term = { journal, standbys };
+    const restoring = this.#restore(term, won);
+    const reason = await journal.ended;
+    this.#term = undefined;
+    term.service?.fence();
+    standbys.close();
+    if (reason === "released") log.info("cluster.handed_over", { term: id });
+    else if (!this.#isStopping) log.warn("cluster.stepped_down", { term: id, reason });
+    this.#notify();
+    this.#background(restoring.then(async () => {
+      await term.service?.finish();
+      await term.service?.close();
+    }));
+  }
+
+  /** Builds the term's service from the journal. */
+  async #restore(term: Term, won: StoredHead): Promise<void> {
+    const { clock, log, onBroken } = this.#context;
+    const { journal, standbys } = term;
+    const sinceMs = clock.now();
+    try {
+      const service = await this.#openService(journal, await this.#election.replay(won));
+      if (this.#term !== term || this.#isStopping) return await service.close();
+      journal.host = service;
+      term.service = service;
+      standbys.serve(service);
+      log.info("cluster.active", {
+        term: won.head.term,
+        locks: service.lockCount,
+        restoreMs: Math.round(clock.now() - sinceMs),
+      });
+    } catch (error) {
+      if (error instanceof JournalDamagedError) {
+        // Keep the term, so that no other daemon tries, and managed etcd stays up for the repair.
+        log.error("store.journal_damaged", { finding: standbys.damage = error.message });
+      } else if (error instanceof EtcdFault) {
+        this.#log.warn("etcd.call_failed", { error: error.message });
+        journal.close();
+      } else onBroken(error);
+    }
+    this.#notify();
+  }
+
+  #openService(journal: EtcdJournal, recovered: Replay): Promise<Service> {
+    const { clock, limits, log } = this.#context;
+    const persistence = {
+      guarantee: "quorum",
+      log,
+      journal,
+      recovered,
+      epochMs: journal.epochMs,
+      validForMs: limits.etcdLeaseMs,
+      get outage() {
+        return journal.outage;
+      },
+      nextToken: () => journal.nextToken(),
+    } as const;
+    return Service.open(this.#context, (parts) => {
+      const store = new MemoryStore({ ...parts, clock, limits, persistence });
+      const secrets = store.table<string>("secrets");
+      if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
+      const keySecret = Buffer.from(secrets.get("lock-keys")!);
+      return { store, jobRecords: jobTable(store.table("jobs")), keySecret, replication: journal };
+    });
+  }
+
+  async #openIdleService(): Promise<Service> {
+    const { clock, limits } = this.#context;
+    const outage = () => this.#outage;
+    const replication = {
+      wake() {},
+      get outage() {
+        return outage();
+      },
+    };
+    const service = await Service.open(this.#context, (parts) => ({
+      store: new StandbyStore({ ...parts, clock, limits }, outage),
+      jobRecords: jobTable(new Map()),
+      keySecret: new Uint8Array(),
+      replication,
+      forwardedCount: () => this.#forwarder?.connectionCount ?? 0,
+    }));
+    service.fence();
+    return service;
+  }
+
+  /** Why this daemon's clients cannot be served, unless it is active. */
+  get #outage(): string | undefined {
+    if (this.#term) return this.#term.standbys.damage ?? "a failover is in progress.";
+    const status = this.#forwarder?.status;
+    if (status) return status.outage ?? (status.isServing ? undefined : "a failover is in progress.");
+    return this.#pollFailure ??
+      (this.#forwarder ? "the active server is not responding." : "no server is active.");
+  }
+
+  get #stepDownMs(): number {
+    return STEP_DOWN_FRACTION * this.#context.limits.etcdLeaseMs;
+  }
+
+  /** Resolves when `isDone` holds after a change, or after `timeoutMs`. */
+  async #until(isDone: () => boolean, timeoutMs: number): Promise<void> {
+    if (isDone()) return;
+    const { promise, resolve } = Promise.withResolvers<void>();
+    const check = () => isDone() && resolve();
+    this.#observers.add(check);
+    await within(promise, timeoutMs);
+    this.#observers.delete(check);
+  }
+
+  #notify(): void {
+    for (const check of this.#observers) check();
+  }
+
+  #background(work: Promise<unknown>): void {
+    const task: Promise<unknown> = work.catch(this.#context.onBroken).finally(() => this.#tasks.delete(task));
+    this.#tasks.add(task);
+  }
+}
+
+type PeerTls = NonNullable<ActiveDaemon["tls"]> & { readonly key: string };
+
+/** Forwarded traffic is encrypted if the traffic to clients or to etcd is. */
+function usesTls({ tlsCert, etcd }: Config): boolean {
+  return tlsCert !== null || (etcd ?? []).some((url) => url.startsWith("https:"));
+}
+
+/** Describes a failed call to clients, who must not learn etcd's addresses. */
+function describeFault({ reason }: EtcdFault): string {
+  if (reason === "denied") return "etcd rejects this server's credentials.";
+  return reason === "no-space" ? "etcd's database is full." : "etcd is not responding.";
+}
+
+/** The store of the idle service. It stays empty, and reports the health of the cluster. */
+class StandbyStore extends MemoryStore {
+  override readonly guarantee = "quorum";
+  readonly #outage: () => string | undefined;
+
+  constructor(options: ConstructorParameters<typeof MemoryStore>[0], outage: () => string | undefined) {
+    super(options);
+    this.#outage = outage;
+  }
+
+  override get available(): boolean {
+    return this.#outage() === undefined;
+  }
+
+  override get trouble(): string | undefined {
+    return this.#outage();
+  }
+}

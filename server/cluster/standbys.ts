@@ -1,0 +1,198 @@
+/**
+ * The active daemon's side of forwarding: it authenticates standbys, keeps their links, and presents each
+ * forwarded connection to the service as an ordinary socket with the real client's address.
+ *
+ * @module
+ */
+import { constantTimeEqual } from "../api/rest/locks.ts";
+import type { Connections } from "../net/connections.ts";
+import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Log } from "../runtime/log.ts";
+import type { Service } from "../service.ts";
+import type { Forwarding, Standby } from "../session/session.ts";
+import type { EtcdJournal } from "../store/etcd/journal.ts";
+import { type Hello, MessageReader, type StandbyStatus, STATUS_INTERVAL_MS, writeJson } from "./wire.ts";
+
+export interface StandbysOptions {
+  /** See `ActiveDaemon.key`. */
+  readonly key: string;
+  readonly journal: Pick<EtcdJournal, "isConfirmed" | "outage">;
+  readonly clock: Clock;
+  readonly log: Log;
+  /** How long a standby may be silent before its connections count as broken. */
+  readonly silenceMsMax: number;
+}
+
+/** The standbys of one term. */
+export class Standbys {
+  readonly #options: StandbysOptions;
+  readonly #links = new Map<string, StandbyLink>();
+  readonly #timer: ReturnType<typeof setInterval>;
+  #service: Service | undefined;
+  /** Why there is no service, if it is not merely being restored. */
+  damage: string | undefined;
+  #isClosed = false;
+
+  constructor(options: StandbysOptions) {
+    this.#options = options;
+    this.#timer = setInterval(() => this.#links.forEach((link) => this.#check(link)), STATUS_INTERVAL_MS);
+  }
+
+  /** Starts accepting clients. */
+  serve(service: Service): void {
+    this.#service = service;
+    for (const link of this.#links.values()) this.#report(link);
+  }
+
+  /** Serves a connection to the peer port until it is closed. Never rejects. */
+  async accept(socket: Socket, connections: Connections): Promise<void> {
+    const { key, log } = this.#options;
+    const reader = new MessageReader(socket);
+    try {
+      const timeoutMs = connections.limits.helloTimeoutMs;
+      const hello = await whileIdle(
+        socket,
+        connections.admission,
+        timeoutMs,
+        () => reader.nextJson<Hello | null>(),
+      );
+      if (typeof hello?.key !== "string" || !constantTimeEqual(key, hello.key)) {
+        log.warn("cluster.peer_refused", { peer: socket.remoteAddr.hostname });
+      } else if (this.#isClosed) return closeQuietly(socket);
+      else if (hello.kind === "link") return await this.#follow(hello, socket, reader);
+      else {
+        const link = this.#links.get(hello.link);
+        if (link && this.#service) {
+          return await this.#service.serve(hello.kind, new ForwardedSocket(socket, reader, link, hello.peer));
+        }
+      }
+    } catch (error) {
+      if (!isDisconnect(error) && !(error instanceof SyntaxError)) log.warn("connection.failed", { error });
+    }
+    closeQuietly(socket);
+  }
+
+  /** Closes the links, which makes the standbys look for the next active daemon. */
+  close(): void {
+    this.#isClosed = true;
+    clearInterval(this.#timer);
+    for (const { socket } of this.#links.values()) closeQuietly(socket);
+  }
+
+  async #follow(
+    { link: id, name }: Hello & { kind: "link" },
+    socket: Socket,
+    reader: MessageReader,
+  ): Promise<void> {
+    const { clock, log } = this.#options;
+    // A standby that reconnects its link keeps its clients.
+    const link = this.#links.getOrInsertComputed(id, () => new StandbyLink(id, name, socket));
+    if (link.socket !== socket) closeQuietly(link.socket);
+    link.socket = socket;
+    log.info("cluster.standby_joined", { name });
+    this.#report(link);
+    for (;;) {
+      link.silentChecks = 0;
+      const { drainsInMs } = await reader.nextJson<StandbyStatus>();
+      if (drainsInMs === undefined || link.drainEndsMs !== undefined || !this.#service) continue;
+      link.drainEndsMs = clock.now() + drainsInMs;
+      this.#service.drainStandby(link);
+      this.#report(link);
+    }
+  }
+
+  #check(link: StandbyLink): void {
+    const { log, silenceMsMax } = this.#options;
+    // Count the checks instead of the time, in case this process was the one that paused.
+    if (++link.silentChecks * STATUS_INTERVAL_MS < silenceMsMax) return this.#report(link);
+    if (link.clients.size > 0) {
+      log.warn("cluster.standby_lost", { name: link.name, clients: link.clients.size });
+    }
+    this.#links.delete(link.id);
+    closeQuietly(link.socket);
+    for (const client of link.clients) client.break();
+  }
+
+  #report(link: StandbyLink): void {
+    const { journal: { isConfirmed, outage } } = this.#options;
+    const isDrained = link.drainEndsMs !== undefined && !!this.#service?.isStandbyDrained(link);
+    const status = { isServing: !!this.#service, isConfirmed, outage: this.damage ?? outage, isDrained };
+    // The read loop notices a failed link.
+    link.writing = link.writing.then(() => writeJson(link.socket, { ...status, mustDrain: link.mustDrain }))
+      .catch(() => {});
+  }
+}
+
+class StandbyLink implements Standby {
+  readonly clients = new Set<ForwardedSocket>();
+  drainEndsMs: number | undefined;
+  mustDrain = false;
+  silentChecks = 0;
+  writing = Promise.resolve();
+
+  constructor(readonly id: string, readonly name: string, public socket: Socket) {}
+
+  requestDrain(): void {
+    this.mustDrain = true;
+  }
+}
+
+/** A client's connection, as it arrives through a standby. */
+class ForwardedSocket implements Socket, Forwarding {
+  readonly remoteAddr: Deno.NetAddr;
+  readonly forwarding: Forwarding = this;
+  readonly #socket: Socket;
+  readonly #reader: MessageReader;
+  /** The part of the last message that has not been read yet. */
+  #unread: Uint8Array = new Uint8Array();
+  #state: "open" | "ended" | "broken" = "open";
+
+  constructor(socket: Socket, reader: MessageReader, readonly standby: StandbyLink, peer: string) {
+    this.remoteAddr = { transport: "tcp", hostname: peer, port: 0 };
+    this.#socket = socket;
+    this.#reader = reader;
+    standby.clients.add(this);
+  }
+
+  get isBroken(): boolean {
+    return this.#state === "broken";
+  }
+
+  async read(buffer: Uint8Array): Promise<number | null> {
+    if (this.#unread.length === 0 && this.#state !== "ended") {
+      this.#unread = await this.#reader.next().catch(this.#fail);
+    }
+    const count = Math.min(this.#unread.length, buffer.length);
+    if (count === 0) {
+      this.#state = "ended";
+      return null;
+    }
+    buffer.set(this.#unread.subarray(0, count));
+    this.#unread = this.#unread.subarray(count);
+    return count;
+  }
+
+  write(bytes: Uint8Array): Promise<number> {
+    return this.#socket.write(bytes).catch(this.#fail);
+  }
+
+  closeWrite(): Promise<void> {
+    return this.#socket.closeWrite();
+  }
+
+  close(): void {
+    if (this.standby.clients.delete(this)) this.#socket.close();
+  }
+
+  /** Closes the connection as if it had failed, because the client may not have noticed. */
+  break(): void {
+    if (this.#state === "open") this.#state = "broken";
+    this.close();
+  }
+
+  readonly #fail = (error: unknown): never => {
+    if (this.#state === "open") this.#state = "broken";
+    throw error;
+  };
+}

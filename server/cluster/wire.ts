@@ -1,0 +1,90 @@
+/**
+ * The protocol between a standby and the active daemon, on the active daemon's `--peer-address`.
+ *
+ * A standby opens one *link*, and one more connection for each client. Every connection starts with a {@link
+ * Hello}. A message is a 16-bit length and that many bytes.
+ *
+ * - On the link, both sides send their status as JSON messages, several times a second.
+ * - For a client, the standby sends the client's bytes as messages, and an empty message when the client has
+ *   disconnected. A connection that ends without one has failed on the way. Responses are sent unframed.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { READ_BYTES, type Socket, writeAll } from "../net/socket.ts";
+
+export const LENGTH_BYTES = 2;
+/** How often each side of a link sends its status. */
+export const STATUS_INTERVAL_MS = 250;
+
+/** The client port through which a connection has arrived. */
+export type PortKind = "tcp" | "http";
+
+export type Hello = {
+  /** See `ActiveDaemon.key`. */
+  readonly key: string;
+  /** A random id of the standby's link. */
+  readonly link: string;
+} & ({ readonly kind: "link"; readonly name: string } | { readonly kind: PortKind; readonly peer: string });
+
+/** What a standby sends on its link. */
+export interface StandbyStatus {
+  /** The time left until its drain times out. Absent unless it is draining. */
+  readonly drainsInMs?: number | undefined;
+}
+
+/** What the active daemon sends on a link. */
+export interface ActiveStatus {
+  /** Whether it has restored the lock table and accepts clients. */
+  readonly isServing: boolean;
+  /** Whether etcd has recently confirmed its term. */
+  readonly isConfirmed: boolean;
+  /** Why it cannot commit changes, if that is the case. */
+  readonly outage: string | undefined;
+  /** Whether an administrator has asked the standby to shut down. */
+  readonly mustDrain: boolean;
+  /** Whether the draining standby has only clients left that can move to another daemon. */
+  readonly isDrained: boolean;
+}
+
+export function writeJson(socket: Socket, message: Hello | StandbyStatus | ActiveStatus): Promise<void> {
+  const bytes = Buffer.from(`\0\0${JSON.stringify(message)}`);
+  bytes.writeUInt16BE(bytes.length - LENGTH_BYTES);
+  return writeAll(socket, bytes);
+}
+
+/** Splits a socket's input into messages. */
+export class MessageReader {
+  readonly #socket: Socket;
+  readonly #buffer = Buffer.allocUnsafeSlow(LENGTH_BYTES + READ_BYTES);
+  #start = 0;
+  #end = 0;
+
+  constructor(socket: Socket) {
+    this.#socket = socket;
+  }
+
+  /**
+   * Resolves to the next message, which is valid until the next call. Rejects with a disconnect error at the
+   * end of the input, and if the message exceeds {@link READ_BYTES}.
+   */
+  async next(): Promise<Buffer> {
+    const buffer = this.#buffer;
+    for (;;) {
+      const body = this.#start + LENGTH_BYTES;
+      const end = this.#end >= body ? body + buffer.readUInt16BE(this.#start) : Infinity;
+      if (end <= this.#end) return buffer.subarray(body, this.#start = end);
+      buffer.copyWithin(0, this.#start, this.#end);
+      this.#end -= this.#start;
+      this.#start = 0;
+      const count = this.#end < buffer.length ? await this.#socket.read(buffer.subarray(this.#end)) : null;
+      if (count === null) throw new Deno.errors.UnexpectedEof("The peer closed the connection.");
+      this.#end += count;
+    }
+  }
+
+  /** Like {@link next}, and also rejects with a SyntaxError. */
+  async nextJson<T>(): Promise<T> {
+    return JSON.parse((await this.next()).toString());
+  }
+}

@@ -1,0 +1,140 @@
+/**
+ * Enforces a cluster's safety rule: *every output waits for an etcd transaction that was sent after the output
+ * was computed*. All transports pass their output through {@link OutputGate.hold}. The journal takes a {@link
+ * OutputGate.mark} before each transaction, and releases up to that mark once the transaction has succeeded.
+ * See `docs/internals/design/0017-etcd-store.md`.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { Clock } from "./clock.ts";
+import type { Task, Timers } from "./deadlines.ts";
+
+/** How long a response may be held after its request's wait has ended. With the sweep, that is under 1 s. */
+export const WAIT_SLACK_MS = 800;
+/** How long other responses may be held. Longer than an etcd election, so that most clients just see a pause. */
+export const RESPONSE_TIMEOUT_MS = 5_000;
+/** How often held outputs are checked against their deadlines. */
+const SWEEP_INTERVAL_MS = 100;
+
+/** A frame, response or chunk of a stream. Exactly one of its methods is called, once. */
+export interface Output {
+  /** When to give up on the confirmation, or Infinity. */
+  readonly dueMs: number;
+  /** Whether it only says that the session is alive, and so need not wait for other sessions' changes. */
+  readonly isPong?: boolean | undefined;
+  deliver(): void;
+  /** Called when the output is overdue, or the gate has closed. Its changes may still be committed. */
+  giveUp(fault: Fault): void;
+}
+
+export interface OutputGateOptions {
+  readonly clock: Clock;
+  readonly timers: Timers;
+  /** Runs work that may produce output. */
+  readonly batch: (work: () => void) => void;
+  /** Requests a transaction. It must not start within this call. */
+  readonly onHeld: () => void;
+  /** Returns a sentence that explains why transactions are not succeeding. */
+  readonly outage: () => string | undefined;
+}
+
+export class OutputGate {
+  readonly #options: OutputGateOptions;
+  /** In order. An output that has left early leaves a hole, so that marks stay valid. */
+  #held: (Output | undefined)[] = [];
+  /** The number of outputs before the first in `#held`. */
+  #offset = 0;
+  #isClosed = false;
+  readonly #sweep: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#giveUpOverdue(now) };
+
+  constructor(options: OutputGateOptions) {
+    this.#options = options;
+  }
+
+  /** Whether no output will ever be delivered, because the daemon is not active. */
+  get isClosed(): boolean {
+    return this.#isClosed;
+  }
+
+  /** The error that replaces an output. */
+  get fault(): Fault {
+    const outage = this.#options.outage() ?? "etcd is not responding.";
+    return { code: "STORE_UNAVAILABLE", message: `The cluster is unavailable: ${outage} Retry later.` };
+  }
+
+  /** Delivers an output once it is confirmed. Call it in a batch. */
+  hold(output: Output): void {
+    if (this.#isClosed) return output.giveUp(this.fault);
+    const { clock, timers, onHeld } = this.#options;
+    this.#held.push(output);
+    if (this.#sweep.heapIndex === -1) timers.set(this.#sweep, clock.now() + SWEEP_INTERVAL_MS);
+    onHeld();
+  }
+
+  /** Resolves when the output so far is confirmed, or to an error after `timeoutMs`. */
+  confirmed(timeoutMs: number): Promise<Fault | undefined> {
+    const { clock, batch } = this.#options;
+    return new Promise((resolve) => {
+      batch(() =>
+        this.hold({ dueMs: clock.now() + timeoutMs, deliver: () => resolve(undefined), giveUp: resolve })
+      );
+    });
+  }
+
+  /** Identifies the outputs so far. */
+  get mark(): number {
+    return this.#offset + this.#held.length;
+  }
+
+  /** Delivers the outputs before `mark`, because everything that they depend on is committed. */
+  release(mark: number): void {
+    if (mark <= this.#offset) return;
+    const confirmed = this.#held.splice(0, mark - this.#offset);
+    this.#offset = mark;
+    const now = this.#options.clock.now();
+    this.#options.batch(() => {
+      for (const output of confirmed) {
+        if (output && output.dueMs < now) output.giveUp(this.fault);
+        else output?.deliver();
+      }
+    });
+  }
+
+  /** Delivers the pongs before `mark`, because the term is confirmed although etcd accepts no writes. */
+  releasePongs(mark: number): void {
+    this.#options.batch(() => {
+      for (const pong of this.#take(mark, ({ isPong }) => isPong === true)) pong.deliver();
+    });
+  }
+
+  /** Gives up on all present and future outputs. */
+  close(): void {
+    this.#isClosed = true;
+    this.#options.timers.set(this.#sweep, Infinity);
+    const held = this.#take(this.mark, () => true);
+    this.#options.batch(() => held.forEach((output) => output.giveUp(this.fault)));
+  }
+
+  #giveUpOverdue(now: number): void {
+    for (const output of this.#take(this.mark, ({ dueMs }) => dueMs <= now)) output.giveUp(this.fault);
+    if (this.#held.length > 0) this.#options.timers.set(this.#sweep, now + SWEEP_INTERVAL_MS);
+  }
+
+  /** Removes and returns the selected outputs before `mark`. */
+  #take(mark: number, isSelected: (output: Output) => boolean): Output[] {
+    const held = this.#held;
+    const taken: Output[] = [];
+    for (let index = 0; index < mark - this.#offset; index++) {
+      const output = held[index];
+      if (!output || !isSelected(output)) continue;
+      taken.push(output);
+      held[index] = undefined;
+    }
+    const first = held.findIndex((output) => output !== undefined);
+    const holes = first === -1 ? held.length : first;
+    this.#held = held.slice(holes);
+    this.#offset += holes;
+    return taken;
+  }
+}

@@ -1,0 +1,504 @@
+/**
+ * The lock service: a store, its sessions, and the protocols that serve them on accepted sockets. A daemon on
+ * a directory has one. In a cluster the active daemon has one per term, so that no state outlives its term.
+ *
+ * ```text
+ *   open ──▶ SERVING ──▶ DRAINING ──▶ FINISHING ──▶ CLOSED
+ *                └───────────────────────▲
+ * ```
+ *
+ * - DRAINING [drain]: sessions that cannot outlive this daemon get no more locks, and keep theirs until they
+ *   release them or the drain timeout expires.
+ * - FINISHING [finish]: clients are being disconnected.
+ * - CLOSED [close]: no connection, lock, timer or file descriptor is left.
+ *
+ * @module
+ */
+import process from "node:process";
+import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
+import type { Transport, TransportEvents } from "../client/transport/transport.ts";
+import { TextHandler } from "./api/compat/godistlock.ts";
+import { LegacyHandler } from "./api/compat/original.ts";
+import { NativeHandler } from "./api/native.ts";
+import type { Protocols } from "./api/protocol_handler.ts";
+import type { HttpContext, Monitoring } from "./api/rest/context.ts";
+import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
+import type { HttpApp } from "./api/rest/routes.ts";
+import type { Config } from "./config/config.ts";
+import { isLoopback } from "./config/options.ts";
+import { Jobs } from "./jobs/jobs.ts";
+import type { Effect } from "./lock/commands.ts";
+import { Connections } from "./net/connections.ts";
+import { HttpServer } from "./net/http.ts";
+import { connectInProcess } from "./net/in_process.ts";
+import type { DaemonAddresses } from "./net/ports.ts";
+import type { Socket } from "./net/socket.ts";
+import { TcpConnection } from "./net/tcp.ts";
+import type { Audit } from "./observe/audit.ts";
+import { LockCounters, StoreCounters } from "./observe/counters.ts";
+import { isHealthy, readinessChecks } from "./observe/health.ts";
+import { EventLoopLag, History } from "./observe/history.ts";
+import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
+import { NameClasses } from "./observe/name_classes.ts";
+import { assert } from "./runtime/assert.ts";
+import { type BatchClock, epochMsOf } from "./runtime/clock.ts";
+import { Timers } from "./runtime/deadlines.ts";
+import type { IoPoll } from "./runtime/io_poll.ts";
+import type { Limits } from "./runtime/limits.ts";
+import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
+import { OutputGate } from "./runtime/output_gate.ts";
+import { randomString } from "./runtime/random_string.ts";
+import { Scheduler } from "./runtime/scheduler.ts";
+import type { Gate } from "./session/access.ts";
+import { Administration } from "./session/administration.ts";
+import type { Standby } from "./session/session.ts";
+import { type Observer, observers, Sessions } from "./session/sessions.ts";
+import type { JobStore } from "./store/job_store.ts";
+import { MemoryStore } from "./store/memory_store.ts";
+import type { TableStore } from "./store/table_store.ts";
+
+/** Longest delay of the service's single timer, in milliseconds. */
+const TIMER_MS_MAX = 60_000;
+/** How long shutdown waits for peers to disconnect and for the store to finish pending work. */
+export const STOP_TIMEOUT_MS = 2_000;
+/** Long enough for random session ids to be unique across all daemons. */
+const SESSION_ID_BYTES = 12;
+/** Long enough for session secrets to be unguessable. */
+const SECRET_BYTES = 16;
+/** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
+const STREAM_ID_BYTES = 12;
+export const KEY_SECRET_BYTES = 32;
+
+/** What a daemon provides to its services. */
+export interface ServiceContext {
+  readonly config: Config;
+  readonly storeKind: "directory" | "standalone" | "etcd";
+  readonly serverName: string;
+  /** The configured limits, lowered to fit the available memory and file descriptors. */
+  readonly limits: Limits & { readonly lockFilesMax: number };
+  readonly clock: BatchClock;
+  readonly poll: IoPoll;
+  readonly log: Log;
+  readonly audit: Audit;
+  readonly gate: Gate;
+  readonly reloads: MetricSources["reloads"];
+  /** Additional session observers, such as tracing. Metrics are always collected. */
+  readonly extraObservers?: readonly Observer[] | undefined;
+  /** Creates the HTTP routes. Without it, only WebSockets are served. */
+  readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
+  /** Returns the daemon's addresses. Clients are served only once they are known. */
+  addresses(): DaemonAddresses | undefined;
+  /** Applies the daemon's socket options to the connections of a listening port. */
+  tunePort(port: number): void;
+  /** Starts shutting the daemon down, at an administrator's request. */
+  requestDrain(): void;
+  /** See `DaemonOptions.onBroken`. */
+  onBroken(error: unknown): void;
+}
+
+/** What a service provides to its store. */
+export interface StoreParts {
+  readonly effects: (effect: Effect) => void;
+  readonly timers: Timers;
+  /** Schedules a batch for work that the store has completed asynchronously. */
+  readonly wake: () => void;
+  readonly operations: StoreCounters;
+  /** Disposed when the service closes. */
+  readonly resources: DisposableStack;
+}
+
+/** A store, and what it keeps besides locks. */
+export interface OpenedStore {
+  readonly store: TableStore;
+  readonly jobRecords: JobStore;
+  /** The secret from which HTTP lock keys are derived. */
+  readonly keySecret: Uint8Array;
+  /** In a cluster, the journal that confirms all output. */
+  readonly replication?: { wake(): void; readonly outage: string | undefined };
+  /** Returns the number of connections that this daemon forwards. */
+  readonly forwardedCount?: () => number;
+}
+
+export class Service {
+  readonly connections: Connections;
+  readonly #context: ServiceContext;
+  readonly #opened: OpenedStore;
+  readonly #resources: DisposableStack;
+  readonly #timers: Timers;
+  readonly #sessions: Sessions;
+  readonly #locks: LockCounters;
+  readonly #operations = new StoreCounters();
+  readonly #gate: OutputGate | undefined;
+  readonly #jobs: Jobs;
+  readonly #administration: Administration;
+  readonly #protocols: Protocols;
+  #http: HttpServer | undefined;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #timerDueMs = Infinity;
+  /** Whether the timer is suspended until the event loop has polled for I/O. */
+  #isAwaitingPoll = false;
+  #isWakeScheduled = false;
+  #drained: PromiseWithResolvers<void> | undefined;
+  #finished: Promise<void> | undefined;
+  #isClosing = false;
+
+  private constructor(
+    context: ServiceContext,
+    openStore: (parts: StoreParts) => OpenedStore,
+    resources: DisposableStack,
+  ) {
+    const { config, clock, limits, log, onBroken } = this.#context = context;
+    this.#resources = resources;
+    const timers = this.#timers = new Timers(() => clock.running.now());
+    const effects = (effect: Effect) => this.#sessions.deliver(effect);
+    const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
+    const { store, replication, jobRecords: records } = this.#opened = openStore(parts);
+    this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
+    const sessions = this.#sessions = new Sessions({
+      store,
+      timers,
+      clock,
+      gate: context.gate,
+      newId: () => randomString(SESSION_ID_BYTES),
+      newSecret: () => randomString(SECRET_BYTES),
+      limits,
+      keepMsMax: config.limits.graceMsMax,
+      audit: throttledAudit(context.audit, resources.use(new Throttle())),
+      observer: observers(this.#locks, ...context.extraObservers ?? []),
+    });
+    const batch = this.#batch;
+    this.#gate = replication &&
+      new OutputGate({
+        clock,
+        timers,
+        batch,
+        onHeld: () => replication.wake(),
+        outage: () => replication.outage,
+      });
+    this.connections = new Connections({
+      clock,
+      timers,
+      // Throttled so that clients cannot flood the log with connection errors.
+      log: throttledLog(log, resources.use(new Throttle())),
+      limits,
+      scheduler: new Scheduler(clock, () => context.poll.next()),
+      afterBatch: () => this.#afterBatch(),
+      // In a cluster the journal collects the changes itself, when its previous transaction has completed.
+      commit: replication ? () => store.hasChanges && replication.wake() : () => store.commit(),
+      outputGate: this.#gate,
+      onBroken,
+    });
+    const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
+    this.#jobs = new Jobs({ records, sessions, timers, limits, log: jobLog, batch });
+    this.#administration = this.#createAdministration();
+    this.#protocols = createProtocols(context, sessions, this.#administration, this.#jobs);
+  }
+
+  /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
+  static async open(
+    context: ServiceContext,
+    openStore: (parts: StoreParts) => OpenedStore,
+  ): Promise<Service> {
+    const resources = new DisposableStack();
+    try {
+      const service = new Service(context, openStore, resources);
+      const { store } = service.#opened;
+      const canRestore = store instanceof MemoryStore && store.restoresSessions;
+      const restored = canRestore ? await store.restoreAll(() => context.poll.next()) : [];
+      service.#batch(() => service.#sessions.restore(restored));
+      service.#startHttp();
+      return service;
+    } catch (error) {
+      resources.dispose();
+      throw error;
+    }
+  }
+
+  get guarantee(): TableStore["guarantee"] {
+    return this.#opened.store.guarantee;
+  }
+
+  get lockCount(): number {
+    return this.#opened.store.lockCount;
+  }
+
+  get sessionCount(): number {
+    return this.#sessions.size;
+  }
+
+  /** See `JournalHost`. */
+  get gate(): OutputGate {
+    assert(this.#gate, "the service belongs to a cluster");
+    return this.#gate;
+  }
+
+  /** See `JournalHost`. */
+  commit(): void {
+    this.#batch(() => this.#opened.store.commit());
+  }
+
+  /** Serves a client until its connection is closed. Never rejects. */
+  async serve(kind: "tcp" | "http", socket: Socket): Promise<void> {
+    if (this.#isClosing || (kind === "http" && !this.#http)) return socket.close();
+    if (kind === "http") return await this.#http!.serve(socket);
+    const httpPort = this.#context.addresses()?.http?.port;
+    await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort })
+      .serve();
+  }
+
+  /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
+  join(events: TransportEvents): Transport {
+    assert(!this.#gate, "in-process clients do not pass the output gate");
+    return connectInProcess(this.connections, this.#protocols.native, events);
+  }
+
+  /** Applies reloaded access keys to the open sessions. */
+  onAccessKeysReloaded(haveRulesChanged: boolean): void {
+    const sessions = this.#sessions;
+    this.#batch(() => {
+      sessions.terminateRevoked();
+      // Watchers need a resync, because they missed events for names that have just become readable [P-62].
+      if (haveRulesChanged) sessions.watches.missed(sessions.clock.now());
+    });
+  }
+
+  /**
+   * Resolves when only sessions that the next daemon can restore are left, or the drain timeout expires.
+   * `isFinal` means that there will be no next daemon, so the drain waits for those sessions too.
+   */
+  async drain(isFinal: boolean): Promise<void> {
+    const { limits: { drainTimeoutMs }, log } = this.#context;
+    const sessions = this.#sessions;
+    if (this.#finished) return;
+    if (!this.#drained) {
+      this.#drained = Promise.withResolvers<void>();
+      this.#batch(() => sessions.drain(drainTimeoutMs, isFinal));
+      const ending = [...sessions.all()].filter((session) => !sessions.survivesDrain(session));
+      const locks = ending.reduce((sum, { id }) => sum + sessions.store.countsOf(id).locks, 0);
+      log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
+    } else if (isFinal) this.#batch(() => sessions.drain(sessions.drainsInMs ?? 0, isFinal));
+    await within(this.#drained.promise, sessions.drainsInMs ?? 0);
+  }
+
+  /** Starts draining the clients of a standby that is shutting down. */
+  drainStandby(standby: Standby): void {
+    this.#batch(() => this.#sessions.drainStandby(standby));
+  }
+
+  /** See `Sessions.isStandbyDrained`. */
+  isStandbyDrained(standby: Standby): boolean {
+    let isDrained = false;
+    this.#batch(() => isDrained = this.#sessions.isStandbyDrained(standby));
+    return isDrained;
+  }
+
+  /** Drops all unconfirmed output, and responds "unavailable" from now on. */
+  fence(): void {
+    const { gate } = this;
+    gate.close();
+    this.#batch(() => this.connections.abortAll(gate.fault));
+  }
+
+  /** Disconnects the clients, and waits a limited time for them to receive their last responses. */
+  finish(): Promise<void> {
+    if (this.#finished) return this.#finished;
+    this.#drained?.resolve();
+    const empty = this.connections.close();
+    this.#batch(() => this.#sessions.disconnect("connected"));
+    const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.settled()]);
+    return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
+  }
+
+  /** Closes all connections and the store. */
+  async close(): Promise<void> {
+    this.#isClosing = true;
+    this.#gate?.close();
+    this.#batch(() => this.connections.destroyAll());
+    await this.#http?.stop();
+    this.#batch(() => this.#sessions.disconnect("all"));
+    clearTimeout(this.#timer);
+    await this.#opened.store.close();
+    // Ignores later wake-ups.
+    this.#isWakeScheduled = true;
+    this.#resources.dispose();
+  }
+
+  readonly #batch = (work: () => void): void => this.connections.batch(work);
+
+  /** Completes a finished drain, and arms the single timer for the next deadline. */
+  #afterBatch(): void {
+    const { config: { address, httpAddress }, clock } = this.#context;
+    if (this.#drained && this.#sessions.isDrained()) this.#drained.resolve();
+    if (this.#finished || this.#isClosing || this.#isAwaitingPoll) return;
+    const dueMs = Math.min(this.#timers.nextMs(), this.#opened.store.nextDueMs);
+    if (dueMs >= this.#timerDueMs) return;
+    clearTimeout(this.#timer);
+    this.#timerDueMs = dueMs;
+    const delayMs = Math.min(Math.max(0, dueMs - clock.now()), TIMER_MS_MAX);
+    this.#timer = setTimeout(() => this.#onTimer(), delayMs);
+    // An embedded daemon must not keep the host process alive. Its client does that while a request is
+    // pending.
+    if (!address && !httpAddress) Deno.unrefTimer(this.#timer);
+  }
+
+  /**
+   * Runs due work. If more is already due, waits for an I/O poll first, because the runtime would otherwise
+   * run due timers back to back and starve the sockets.
+   */
+  async #onTimer(): Promise<void> {
+    this.#batch(() => this.#tick());
+    if (this.#timerDueMs > this.#context.clock.now()) return;
+    clearTimeout(this.#timer);
+    this.#timerDueMs = Infinity;
+    this.#isAwaitingPoll = true;
+    await this.#context.poll.next();
+    this.#isAwaitingPoll = false;
+    this.#batch(() => {});
+  }
+
+  #tick(): void {
+    this.#timerDueMs = Infinity;
+    const now = this.#context.clock.now();
+    this.#timers.run(now);
+    this.#opened.store.tick(now);
+    this.#sessions.endCommand();
+  }
+
+  /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
+  #wake(): void {
+    if (this.#isWakeScheduled) return;
+    this.#isWakeScheduled = true;
+    queueMicrotask(() => {
+      this.#isWakeScheduled = false;
+      this.#batch(() => this.#tick());
+    });
+  }
+
+  /** Creates the routes, which also take over the restored HTTP locks, and the HTTP server. */
+  #startHttp(): void {
+    const { config, gate, serverName, limits, createApp, addresses, tunePort } = this.#context;
+    const { store, keySecret } = this.#opened;
+    const { connections } = this;
+    const sample = () => ({ locks: store.lockCount, waiters: store.waiterCount, grants: this.#locks.grants });
+    const app = createApp?.({
+      sessions: this.#sessions,
+      administration: this.#administration,
+      history: this.#resources.use(new History(sample)),
+      serverName,
+      limits,
+      log: connections.log,
+      batch: this.#batch,
+      jobs: this.#jobs,
+      monitoring: this.#monitoring(),
+      apiKey: config.apiKey,
+      newStreamId: () => randomString(STREAM_ID_BYTES),
+      keySecret,
+    });
+    // A standby may forward HTTP clients although this daemon's own HTTP port is off.
+    if (!config.httpAddress && !(this.#gate && app)) return;
+    const { httpAddress, allowOrigin: origins } = config;
+    const pages = new OriginGuard({
+      origins,
+      host: httpAddress?.host ?? "",
+      isLoopback: !!httpAddress && isLoopback(httpAddress),
+      allowsAnonymous: () => gate.allowsAnonymous,
+    });
+    const answer = app?.handle ?? NOT_FOUND;
+    const tcpPort = () => addresses()?.tcp?.port;
+    this.#http = new HttpServer({ connections, protocols: this.#protocols, gate, answer, pages, tcpPort });
+    tunePort(this.#http.innerPort());
+  }
+
+  /** Builds the data sources for the health and metrics endpoints. */
+  #monitoring(): Monitoring {
+    const { storeKind, limits, audit, clock, reloads } = this.#context;
+    const { store, forwardedCount = () => 0 } = this.#opened;
+    const { connections } = this;
+    const sessions = this.#sessions;
+    const readiness = () => readinessChecks({ store, sessions, refusal: () => connections.refusal });
+    const sources: Omit<MetricSources, "jobs"> = {
+      jobRuns: this.#jobs.counts,
+      build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
+      limits,
+      locks: this.#locks,
+      operations: this.#operations,
+      sessions,
+      connections,
+      forwardedCount,
+      isActive: () => !this.#gate?.isClosed,
+      lags: this.#resources.use(new EventLoopLag(clock)).lags,
+      audit: audit.counts,
+      reloads,
+      ready: () => isHealthy(readiness()),
+      process: () => processStats(epochMsOf(clock) / 1_000),
+    };
+    return {
+      readiness,
+      metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
+    };
+  }
+
+  #createAdministration(): Administration {
+    const { config, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
+    const where = store !== "etcd" ? { directory: Deno.realPathSync(config.directory) } : {};
+    return new Administration({
+      sessions: this.#sessions,
+      clock,
+      daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
+      connectionCount: () => this.connections.size,
+      // Draining runs its own batch, so it must start after the request's batch.
+      drain: () => queueMicrotask(requestDrain),
+      drainTimeoutMs: limits.drainTimeoutMs,
+    });
+  }
+}
+
+/** Resolves like `promise`, or to undefined after `timeoutMs`. */
+export async function within<T>(promise: Promise<T>, timeoutMs: number): Promise<T | undefined> {
+  const timeout = Promise.withResolvers<undefined>();
+  const timer = setTimeout(() => timeout.resolve(undefined), timeoutMs);
+  try {
+    return await Promise.race([promise, timeout.promise]);
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+function processStats(startSeconds: number): ProcessStats {
+  const { user, system } = process.cpuUsage();
+  return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
+}
+
+/** The HTTP handler used when `createApp` is not given. */
+const NOT_FOUND: RequestHandler = () => Promise.resolve({ status: 404, headers: {} });
+
+/** Limits repeated denials to one audit record per second, so that clients cannot flood the audit log. */
+function throttledAudit(audit: Audit, throttle: Throttle): (event: string, fields: LogFields) => void {
+  return (event, fields) => {
+    if (!event.startsWith("denied.")) return audit.record(event, fields);
+    const write = (repeated: LogFields) => audit.record(event, { ...fields, ...repeated });
+    throttle.write(event, String(fields.subject), write);
+  };
+}
+
+function createProtocols(
+  { serverName, limits }: ServiceContext,
+  sessions: Sessions,
+  administration: Administration,
+  jobs: Jobs,
+): Protocols {
+  const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;
+  const options = {
+    sessions,
+    administration,
+    jobs,
+    server: { name: serverName, version: SOFTWARE_VERSION },
+    limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
+    heartbeatMs,
+  };
+  return {
+    native: (channel) => new NativeHandler(options, channel),
+    text: (channel) => new TextHandler({ sessions, textSilenceMs }, channel),
+    legacy: (channel, access) => new LegacyHandler({ sessions, access }, channel),
+  };
+}

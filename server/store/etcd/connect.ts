@@ -1,0 +1,125 @@
+/**
+ * Creates the etcd client from the daemon's configuration.
+ *
+ * @module
+ */
+import { X509Certificate } from "node:crypto";
+import type { Log } from "../../runtime/log.ts";
+import { TlsFilesError, withErrorContext } from "../../runtime/system_error.ts";
+import type { Config } from "../../config/config.ts";
+import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "./grpc_calls.ts";
+import { Keys } from "./keys.ts";
+
+/**
+ * Creates a client for the configured cluster, which logs an error if the cluster is replaced. Throws the
+ * same errors as {@link clusterOptions}.
+ */
+export function openCluster(
+  config: Config,
+  callMs: number,
+  { log, ...more }: { readonly log?: Log } & Pick<ClusterOptions, "tune"> = {},
+): GrpcCalls {
+  return new GrpcCalls({ ...clusterOptions(config, callMs, log), ...more }, ({ message }) => {
+    log?.error("etcd.check_failed", { finding: message });
+  });
+}
+
+/** Runs an operator's command against the configured cluster. */
+export async function withEtcd<T>(
+  config: Config,
+  work: (calls: GrpcCalls, keys: Keys) => Promise<T>,
+): Promise<T> {
+  const calls = openCluster(config, config.limits.etcdCallMs);
+  const keys = new Keys(config.etcdPrefix);
+  try {
+    // A read finds a member that responds, because it is retried.
+    await calls.list({ key: keys.head, end: `${keys.head}\0`, limit: 1 });
+    return await work(calls, keys);
+  } finally {
+    calls.close();
+  }
+}
+
+/**
+ * Loads the configured endpoints and credentials. Credential files are reread on each use, so they can be
+ * rotated. Throws a {@link TlsFilesError} or an OS error.
+ */
+export function clusterOptions(config: Config, callMs: number, log?: Log): ClusterOptions {
+  const { etcd, etcdCa, etcdCert, etcdKey, etcdUser: name, etcdPasswordFile } = config;
+  const texts = new Map<string, string>();
+  const read = (path: string | null) => {
+    if (path === null) return undefined;
+    return withErrorContext(`Cannot read ${JSON.stringify(path)} for etcd`, () => {
+      // A pipe can be read only once.
+      if (texts.has(path) && !Deno.statSync(path).isFile) return texts.get(path);
+      const text = Deno.readTextFileSync(path).trimEnd();
+      // An empty file is probably being rewritten.
+      if (text === "") throw Object.assign(new Error("the file is empty"), { code: "ENODATA" });
+      texts.set(path, text);
+      return text;
+    });
+  };
+  const readTls = () => {
+    const texts = { ca: read(etcdCa), cert: read(etcdCert), key: read(etcdKey) };
+    checkTls(texts, [etcdCa, etcdCert, etcdKey].filter((path) => path !== null));
+    return texts;
+  };
+  const tls = reloadable(readTls, log);
+  const password = reloadable(() => read(etcdPasswordFile) ?? "", log);
+  return { endpoints: etcd ?? [], callMs, tls, ...(name === null ? {} : { user: { name, password } }) };
+}
+
+/**
+ * Reads credentials now, and returns a function that reloads them. If a reload fails, as it can halfway
+ * through a rotation, the function logs a warning and returns the last valid credentials.
+ */
+function reloadable<T>(read: () => T, log: Log | undefined): () => T {
+  let last = read();
+  let problem: string | undefined;
+  return () => {
+    try {
+      last = read();
+      problem = undefined;
+    } catch (error) {
+      if (!(error instanceof Error)) throw error;
+      const finding =
+        `Cannot reload the etcd credentials, so the previous ones stay in use. ${error.message}`;
+      if (finding !== problem) log?.warn("etcd.check_warning", { finding });
+      problem = finding;
+    }
+    return last;
+  };
+}
+
+/** Throws if the PEM data is invalid, or the certificate does not match its key or is server-only. */
+function checkTls({ ca, cert, key }: TlsCredentials, paths: readonly string[]): void {
+  if (paths.length === 0) return;
+  const identity = cert !== undefined && key !== undefined ? { cert, key } : {};
+  try {
+    // Deno silently treats text without a certificate as an empty CA list.
+    if (ca && !ca.includes("-----BEGIN CERTIFICATE-----")) {
+      throw new Error("--etcd-ca contains no PEM certificate");
+    }
+    Deno.createHttpClient({ caCerts: ca === undefined ? [] : [ca], ...identity }).close();
+    if (cert !== undefined && !allowsClientAuth(cert)) {
+      throw new Error(
+        "--etcd-cert is not a client certificate: its extendedKeyUsage must include clientAuth",
+      );
+    }
+  } catch (error) {
+    throw error instanceof Error ? new TlsFilesError(paths, error) : error;
+  }
+}
+
+/** DER-encoded OIDs for extended key usage (RFC 5280 section 4.2.1.12), which Deno does not expose. */
+const KEY_USAGE = { extension: "0603551d25", any: "0604551d2500", clientAuth: "06082b06010505070302" };
+
+/**
+ * Whether the first certificate allows client authentication. If not, etcd disconnects without an error
+ * message.
+ */
+function allowsClientAuth(pem: string): boolean {
+  const { raw } = new X509Certificate(pem.slice(pem.indexOf("-----BEGIN CERTIFICATE-----")));
+  const has = (identifier: string) => raw.includes(identifier, 0, "hex");
+  return !has(KEY_USAGE.extension) || has(KEY_USAGE.any) || has(KEY_USAGE.clientAuth);
+}

@@ -1,0 +1,142 @@
+/**
+ * The etcd operations of a takeover: reading who is active, winning a term, and reading the journal. The
+ * decision when to take over is in `server/cluster/node.ts`.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { decodeLines } from "../journal/codec.ts";
+import type { JournalRecord } from "../journal/records.ts";
+import { Replay } from "../journal/replay.ts";
+import { tokenFloorAt } from "../token_floor.ts";
+import { type Entry, type EtcdCalls, get, put } from "./calls.ts";
+import { type ActiveDaemon, decodeChunk, decodeValue, encodeValue, type Head, type Keys } from "./keys.ts";
+
+const CHUNKS_PER_PAGE = 200;
+/** The folders of the key layout in which every lock had its own keys. */
+const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
+
+/** etcd contains data that this version cannot use. */
+export class KeyLayoutError extends Error {
+  override readonly name = "KeyLayoutError";
+}
+
+/** A head as it is stored. */
+export interface StoredHead {
+  readonly head: Head;
+  readonly bytes: Uint8Array;
+  /** The revision at which it was written. */
+  readonly revision: number;
+}
+
+/** The result of one linearizable read. */
+export interface ClusterState {
+  /** Undefined in a new installation. */
+  readonly stored: StoredHead | undefined;
+  readonly active: ActiveDaemon | undefined;
+  readonly tokenFloor: number;
+}
+
+/** Methods reject with an EtcdFault or a JournalDamagedError. */
+export class Election {
+  readonly #calls: EtcdCalls;
+  readonly #keys: Keys;
+
+  constructor(calls: EtcdCalls, keys: Keys) {
+    this.#calls = calls;
+    this.#keys = keys;
+  }
+
+  async read(timeoutMs?: number): Promise<ClusterState> {
+    const keys = this.#keys;
+    const then = [get(keys.head), get(keys.active), get(keys.floor)];
+    const { found: [head, active, floor] } = await this.#calls.transact(
+      { when: [], then, otherwise: [] },
+      timeoutMs,
+    );
+    if (!head && active) throw keys.damaged("its head is missing");
+    return {
+      stored: head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified },
+      active: active && this.#decode<ActiveDaemon>(active),
+      tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
+    };
+  }
+
+  #decode<T extends object>({ key, value }: Entry): T {
+    const decoded = decodeValue<T>(value);
+    if (!decoded) throw this.#keys.damaged(`bad checksum in the key "${key}"`);
+    return decoded;
+  }
+
+  /**
+   * Starts the term of `active`, unless the head has changed since `state` was read. If the outcome is
+   * unknown, the next {@link read} shows it. Also rejects with a {@link KeyLayoutError}.
+   */
+  async takeOver(
+    { stored, tokenFloor }: ClusterState,
+    active: ActiveDaemon,
+    wallMs: number,
+  ): Promise<StoredHead | undefined> {
+    const keys = this.#keys;
+    if (!stored) await this.#checkIsEmpty();
+    const { sequence = 0, first = 0, end = 0, token = 0, atMs = wallMs } = stored?.head ?? {};
+    const floor = Math.max(token, tokenFloor, tokenFloorAt(wallMs));
+    const head: Head = { term: active.term, sequence: sequence + 1, first, end, token: floor, atMs };
+    const bytes = encodeValue(head);
+    const { succeeded, revision } = await this.#calls.transact({
+      when: [{ key: keys.head, value: stored?.bytes }],
+      then: [put(keys.head, bytes), put(keys.active, encodeValue(active))],
+      otherwise: [],
+    });
+    return succeeded ? { head, bytes, revision } : undefined;
+  }
+
+  async #checkIsEmpty(): Promise<void> {
+    const { prefix } = this.#keys;
+    const hasKeys = async (folder: string) => {
+      const range = { key: `${prefix}${folder}/`, end: `${prefix}${folder}0`, limit: 1 };
+      return (await this.#calls.list(range)).entries.length > 0;
+    };
+    const [hasChunks, ...old] = await Promise.all(["log", ...OLD_FOLDERS].map(hasKeys));
+    // Another daemon may have started the journal since the last read.
+    if (hasChunks && !(await this.read()).stored) throw this.#keys.damaged("its head is missing");
+    if (!old.includes(true)) return;
+    throw new KeyLayoutError(
+      `Cannot use the etcd keys under "${prefix}": an earlier version of distrilock wrote them in another ` +
+        `layout. Stop its servers and run "etcdctl del --prefix ${prefix}", or choose another --etcd-prefix.`,
+    );
+  }
+
+  /** Replays the journal as of the takeover that wrote `head`. Other work can run between its pages. */
+  async replay({ head: { first, end }, revision }: StoredHead): Promise<Replay> {
+    const replay = new Replay();
+    let next = first;
+    let rest: Uint8Array = new Uint8Array();
+    for await (const page of this.pages(first, end, revision)) {
+      for (const { key } of page) {
+        if (key !== this.#keys.chunk(next++)) throw this.#keys.damaged(`chunk ${next - 1} is missing`);
+      }
+      const bytes = Buffer.concat([rest, ...page.map(({ value }) => decodeChunk(value))]);
+      rest = bytes;
+      for (const { records, end } of decodeLines(bytes)) {
+        if (!records) throw this.#keys.damaged(`bad checksum before chunk ${next}`);
+        for (const record of records) replay.apply(record as JournalRecord);
+        rest = bytes.subarray(end);
+      }
+    }
+    if (next < end) throw this.#keys.damaged(`chunk ${next} is missing`);
+    if (rest.length > 0) throw this.#keys.damaged(`chunk ${end - 1} is incomplete`);
+    return replay;
+  }
+
+  /** Yields the chunks in a range of numbers. Revision 0 is the latest. */
+  async *pages(first: number, end: number, revision: number): AsyncGenerator<readonly Entry[]> {
+    const query = { end: this.#keys.chunk(end), revision, limit: CHUNKS_PER_PAGE };
+    for (let key = this.#keys.chunk(first), more = first < end; more;) {
+      const page = await this.#calls.list({ ...query, key });
+      yield page.entries;
+      more = page.more;
+      key = `${page.entries.at(-1)?.key}\0`;
+    }
+  }
+}

@@ -1,0 +1,146 @@
+/**
+ * Unary gRPC calls to one server. A general-purpose gRPC library needs several times more CPU per call, which
+ * would directly limit how many batches a cluster can commit.
+ *
+ * Source: "gRPC over HTTP2" (https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import http2, { type ClientHttp2Session, type IncomingHttpHeaders } from "node:http2";
+import net from "node:net";
+import { unescape } from "node:querystring";
+import {
+  create,
+  type DescMessage,
+  type DescMethodUnary,
+  fromBinary,
+  type MessageInitShape,
+  type MessageShape,
+  toBinary,
+} from "@bufbuild/protobuf";
+import { DenoTlsStream } from "../../../client/transport/deno_tls.ts";
+
+/** The status codes that callers distinguish. */
+export const CODE = {
+  unknown: 2,
+  invalidArgument: 3,
+  deadlineExceeded: 4,
+  notFound: 5,
+  alreadyExists: 6,
+  permissionDenied: 7,
+  resourceExhausted: 8,
+  failedPrecondition: 9,
+  outOfRange: 11,
+  unimplemented: 12,
+  unavailable: 14,
+  unauthenticated: 16,
+} as const;
+
+/** A message is preceded by a compression flag and its length. */
+const PREFIX_BYTES = 5;
+
+export class GrpcError extends Error {
+  override readonly name = "GrpcError";
+
+  constructor(readonly code: number, message: string, options?: ErrorOptions) {
+    super(message, options);
+  }
+}
+
+export interface CallOptions {
+  readonly timeoutMs: number;
+  readonly headers?: Readonly<Record<string, string>>;
+}
+
+/** One HTTP/2 connection, opened on demand. */
+export class GrpcChannel {
+  readonly #connectTls: (url: URL) => Promise<Deno.TlsConn>;
+  #session: ClientHttp2Session | undefined;
+  #isClosed = false;
+
+  constructor(readonly url: string, connectTls: (url: URL) => Promise<Deno.TlsConn>) {
+    this.#connectTls = connectTls;
+  }
+
+  /** Calls a method. Rejects with a {@link GrpcError}. */
+  async call<I extends DescMessage, O extends DescMessage>(
+    { parent, name, input, output }: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    options: CallOptions,
+  ): Promise<MessageShape<O>> {
+    if (this.#isClosed) throw new GrpcError(CODE.unavailable, "the client is closed");
+    const message = toBinary(input, create(input, request));
+    const body = Buffer.allocUnsafe(PREFIX_BYTES + message.length);
+    body.writeUInt8(0);
+    body.writeUInt32BE(message.length, 1);
+    body.set(message, PREFIX_BYTES);
+    const response = await this.#post(`/${parent.typeName}/${name}`, body, options);
+    return fromBinary(output, response.subarray(PREFIX_BYTES));
+  }
+
+  /** Fails all calls. Later calls reconnect. */
+  disconnect(): void {
+    this.#session?.destroy();
+    this.#session = undefined;
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.disconnect();
+  }
+
+  #post(path: string, body: Buffer, { timeoutMs, headers }: CallOptions): Promise<Buffer> {
+    const { promise, resolve, reject } = Promise.withResolvers<Buffer>();
+    const stream = this.#connect().request({
+      ":method": "POST",
+      ":path": path,
+      "content-type": "application/grpc",
+      "te": "trailers",
+      ...headers,
+    });
+    const timer = setTimeout(() => {
+      reject(new GrpcError(CODE.deadlineExceeded, `no response within ${Math.round(timeoutMs)} ms`));
+      stream.close(http2.constants.NGHTTP2_CANCEL);
+    }, timeoutMs);
+    const chunks: Buffer[] = [];
+    // A failed call may have its status in the headers instead of the trailers.
+    let status: IncomingHttpHeaders = {};
+    let cause: Error | undefined;
+    stream.on("response", (received) => status = received).on("trailers", (received) => status = received);
+    stream.on("data", (chunk: Buffer) => chunks.push(chunk)).on("error", (error) => cause = error);
+    stream.on("close", () => {
+      clearTimeout(timer);
+      if (status["grpc-status"] === "0" && !cause) resolve(Buffer.concat(chunks));
+      else reject(errorOf(status, cause));
+    });
+    stream.end(body);
+    return promise;
+  }
+
+  #connect(): ClientHttp2Session {
+    if (this.#session && !this.#session.closed && !this.#session.destroyed) return this.#session;
+    const createConnection = (url: URL) => {
+      const socket = url.protocol === "https:"
+        ? new DenoTlsStream(() => this.#connectTls(url))
+        : net.connect({
+          host: url.hostname.replace(/^\[|\]$/g, ""),
+          port: Number(url.port || 80),
+          noDelay: true,
+        });
+      // Errors reach the callers through their streams. One that comes later must not end the process.
+      return socket.on("error", () => {});
+    };
+    return this.#session = http2.connect(this.url, { createConnection }).on("error", () => {});
+  }
+}
+
+function errorOf(status: IncomingHttpHeaders, cause: Error | undefined): GrpcError {
+  const code = Number(status["grpc-status"]);
+  if (code > 0) return new GrpcError(code, unescape(String(status["grpc-message"] ?? `status ${code}`)));
+  const reason = cause?.cause instanceof Error ? cause.cause : cause;
+  const fallback = status[":status"]
+    ? `no gRPC response (HTTP ${status[":status"]})`
+    : "the connection was closed";
+  return new GrpcError(CODE.unavailable, reason?.message || fallback, { cause });
+}

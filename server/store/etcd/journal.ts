@@ -1,0 +1,331 @@
+/**
+ * The active daemon's journal in etcd, for one term. It sends one transaction at a time, each conditional on
+ * the head that the previous one wrote, and releases the output that each transaction confirms. The safety
+ * argument is in `docs/internals/design/0017-etcd-store.md`.
+ *
+ * ```text
+ *   WRITING ◀──▶ FULL
+ *      └──────────┴──▶ ENDED      [fenced, no confirmation for too long, release, close]
+ * ```
+ *
+ * - WRITING: batches are committed, or retried until their outcome is known.
+ * - FULL: etcd refuses writes. Reads keep confirming the term, so that holders keep their locks.
+ * - ENDED: nothing more is sent. The daemon must discard its table.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import type { Fault } from "../../../client/protocol/codes.ts";
+import { assert } from "../../runtime/assert.ts";
+import type { Clock } from "../../runtime/clock.ts";
+import type { Log } from "../../runtime/log.ts";
+import type { OutputGate } from "../../runtime/output_gate.ts";
+import { encodeLines } from "../journal/codec.ts";
+import type { JournalRecord, JournalSink } from "../journal/records.ts";
+import { type EtcdCalls, EtcdFault, get, type Operation, type Outcome, put } from "./calls.ts";
+import type { StoredHead } from "./election.ts";
+import { encodeChunk, encodeValue, type Head, type Keys } from "./keys.ts";
+
+/** The head is written at least this often. That records the time, and shows standbys that we are alive. */
+export const HEARTBEAT_MS = 500;
+/** A third of etcd's default `--max-request-bytes`. */
+const CHUNK_BYTES_MAX = 512 * 1_024;
+/** A snapshot starts when the journal exceeds this weight, and twice that of the last snapshot. */
+const SNAPSHOT_WEIGHT_MIN = 2 * 2 ** 20;
+/** What a key costs etcd and a takeover, expressed in bytes of records. */
+const KEY_WEIGHT = 512;
+/** The first timeout of a transaction. etcd drops proposals silently when its leader changes. */
+const TIMEOUT_MS_MIN = 500;
+const RETRY_PAUSE_MS = 50;
+const FULL_PAUSE_MS = 200;
+
+const FULL = "etcd's database is full.";
+
+/** Why a term has ended. */
+export type TermEnd = "fenced" | "unconfirmed" | "released";
+
+export interface EtcdJournalOptions {
+  readonly calls: EtcdCalls;
+  readonly keys: Keys;
+  readonly clock: Clock;
+  readonly log: Log;
+  /** The head with which the term was won. */
+  readonly won: StoredHead;
+  /** How long to keep trying without any confirmation of the term. */
+  readonly stepDownMs: number;
+  /** How old the last confirmation may be while the journal counts as available. */
+  readonly availableMs: number;
+  /** For tests. */
+  readonly sizes?: { readonly chunkBytesMax: number; readonly snapshotWeightMin: number } | undefined;
+}
+
+/** The source of the changes and outputs. */
+export interface JournalHost {
+  /** Appends all pending changes. */
+  commit(): void;
+  readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
+}
+
+export class EtcdJournal implements JournalSink {
+  /** The journal's time at monotonic zero. The time between two terms does not count. */
+  readonly epochMs: number;
+  /** Resolves when the term has ended. Rejects only on an internal error. */
+  readonly ended: Promise<TermEnd>;
+  /** Undefined while the table is being restored. */
+  host: JournalHost | undefined;
+  readonly #options: EtcdJournalOptions;
+  readonly #sizes: NonNullable<EtcdJournalOptions["sizes"]>;
+  #state: "writing" | "full" | { readonly end: TermEnd } = "writing";
+  #head: Head;
+  #headBytes: Uint8Array;
+  #token: number;
+  /** The lines for the next batch. */
+  #lines: Buffer[] = [];
+  #isWanted = false;
+  #isReleasing = false;
+  /** Ends the current pause of the loop. */
+  #resume: (() => void) | undefined;
+  #isIdle = false;
+  /** When the last successful transaction, and the last write, were sent. */
+  #confirmedMs: number;
+  #writtenMs: number;
+  #timeoutMs = TIMEOUT_MS_MIN;
+  /** The running snapshot. `first` is its first chunk, once that is known. */
+  #snapshot: { first?: number; isComplete: boolean } | undefined;
+  /** The weight of the chunks since the last snapshot began. */
+  #weight: number;
+  #weightMax: number;
+
+  /** Starts the heartbeats. */
+  constructor(options: EtcdJournalOptions) {
+    const { won: { head, bytes }, clock } = this.#options = options;
+    this.#sizes = options.sizes ?? { chunkBytesMax: CHUNK_BYTES_MAX, snapshotWeightMin: SNAPSHOT_WEIGHT_MIN };
+    this.#head = head;
+    this.#headBytes = bytes;
+    this.#token = head.token;
+    this.#confirmedMs = this.#writtenMs = clock.now();
+    this.epochMs = head.atMs - clock.now();
+    this.#weight = (head.end - head.first) * KEY_WEIGHT;
+    this.#weightMax = this.#sizes.snapshotWeightMin;
+    this.ended = this.#run();
+  }
+
+  /** Whether etcd has recently confirmed that this daemon is active. */
+  get isConfirmed(): boolean {
+    const { clock, availableMs } = this.#options;
+    return !this.#end && clock.now() - this.#confirmedMs < availableMs;
+  }
+
+  /** Why nothing can be committed at the moment, if that is the case. */
+  get outage(): string | undefined {
+    if (this.#end) return "this server is no longer active.";
+    if (this.#state === "full") return FULL;
+    return this.isConfirmed ? undefined : "etcd is not responding.";
+  }
+
+  get #end(): TermEnd | undefined {
+    return typeof this.#state === "object" ? this.#state.end : undefined;
+  }
+
+  nextToken(): number | Fault {
+    if (this.#state !== "full") return ++this.#token;
+    return { code: "STORE_UNAVAILABLE", message: `Cannot grant the lock: ${FULL}` };
+  }
+
+  append(records: readonly JournalRecord[]): void {
+    if (this.#end || records.length === 0) return;
+    for (const line of encodeLines(records)) this.#lines.push(line);
+    this.wake();
+  }
+
+  get needsCompaction(): boolean {
+    return this.#weight > this.#weightMax && !this.#snapshot;
+  }
+
+  beginCompaction(records: readonly JournalRecord[]): void {
+    this.#snapshot = { isComplete: false };
+    this.#weight = 0;
+    this.append(records);
+  }
+
+  finishCompaction(): void {
+    assert(this.#snapshot, "a snapshot is in progress");
+    this.#snapshot.isComplete = true;
+    this.wake();
+  }
+
+  replace(records: readonly JournalRecord[]): void {
+    this.#lines = [];
+    this.beginCompaction(records);
+    this.finishCompaction();
+  }
+
+  /** Requests a transaction. It starts after the current task, or after the transaction in flight. */
+  wake(): void {
+    this.#isWanted = true;
+    if (this.#isIdle) this.#resume?.();
+  }
+
+  /** Commits what is pending, and ends the term so that a standby can take over at once. */
+  release(): Promise<TermEnd> {
+    this.#isReleasing = true;
+    this.wake();
+    return this.ended;
+  }
+
+  /** Ends the term without telling etcd. */
+  close(): void {
+    this.#finish("unconfirmed");
+  }
+
+  #finish(end: TermEnd): void {
+    if (!this.#end) this.#state = { end };
+    this.#resume?.();
+  }
+
+  async #run(): Promise<TermEnd> {
+    for (;;) {
+      if (!this.#isWanted) {
+        this.#isIdle = true;
+        await this.#pause(this.#writtenMs + HEARTBEAT_MS - this.#options.clock.now());
+        this.#isIdle = false;
+      }
+      if (!this.#end) await this.#commitBatch();
+      if (this.#end) return this.#end;
+    }
+  }
+
+  /** Commits all changes so far, and then releases all output so far. */
+  async #commitBatch(): Promise<void> {
+    const { clock, keys } = this.#options;
+    const { host } = this;
+    const isHeartbeat = !this.#isWanted || clock.now() >= this.#writtenMs + HEARTBEAT_MS;
+    host?.commit();
+    this.#isWanted = false;
+    const mark = host?.gate.mark ?? 0;
+    const chunks = this.#takeChunks();
+    const next = this.#nextHead(chunks.length);
+    const { first, end, token } = this.#head;
+    if (
+      !isHeartbeat && next.end === end && next.first === first && next.token === token && !next.isReleased
+    ) {
+      await this.#transact([], this.#head);
+    } else {
+      const puts = chunks.map((chunk, index) => put(keys.chunk(end + index), chunk));
+      // The chunks do not count until the last transaction has extended the range.
+      for (const staged of puts.slice(0, -1)) await this.#write([staged], this.#head);
+      const obsolete: Operation = { do: "delete", key: keys.chunk(first), end: keys.chunk(next.first) };
+      await this.#write([...puts.slice(-1), ...next.first > first ? [obsolete] : []], next);
+    }
+    if (this.#end) return;
+    host?.gate.release(mark);
+    if (next.isReleased) this.#finish("released");
+  }
+
+  #takeChunks(): Uint8Array[] {
+    if (this.#lines.length === 0) return [];
+    const bytes = this.#lines.length === 1 ? this.#lines[0]! : Buffer.concat(this.#lines);
+    this.#lines = [];
+    const { chunkBytesMax } = this.#sizes;
+    const chunks: Uint8Array[] = [];
+    for (let start = 0; start < bytes.length; start += chunkBytesMax) {
+      chunks.push(encodeChunk(bytes.subarray(start, start + chunkBytesMax)));
+    }
+    this.#weight += bytes.length + chunks.length * KEY_WEIGHT;
+    return chunks;
+  }
+
+  /** Returns the head that commits this many new chunks. */
+  #nextHead(chunks: number): Head {
+    const { end } = this.#head;
+    let { first } = this.#head;
+    const snapshot = this.#snapshot;
+    if (snapshot) snapshot.first ??= end;
+    if (snapshot?.isComplete) {
+      first = snapshot.first!;
+      this.#snapshot = undefined;
+      this.#weightMax = Math.max(this.#sizes.snapshotWeightMin, 2 * this.#weight);
+    }
+    const atMs = Math.floor(this.epochMs + this.#options.clock.now());
+    const head = { ...this.#head, first, end: end + chunks, token: this.#token, atMs };
+    return this.#isReleasing ? { ...head, isReleased: true } : head;
+  }
+
+  #write(operations: readonly Operation[], head: Head): Promise<void> {
+    this.#writtenMs = this.#options.clock.now();
+    return this.#transact(operations, { ...head, sequence: this.#head.sequence + 1 });
+  }
+
+  /**
+   * Replaces the head by `next`, or only checks the head if `next` is the current one. Retries unchanged until
+   * that has succeeded or the term has ended.
+   */
+  async #transact(operations: readonly Operation[], next: Head): Promise<void> {
+    const { keys, log } = this.#options;
+    const check = [get(keys.head)];
+    const bytes = next === this.#head ? this.#headBytes : encodeValue(next);
+    const then = next === this.#head ? check : [...operations, put(keys.head, bytes)];
+    while (!this.#end) {
+      let outcome = await this.#attempt(then);
+      if (outcome === "no-space") {
+        if (this.#state === "writing") {
+          log.error("etcd.full", { finding: `${FULL} See "distrilock doctor".` });
+        }
+        if (!this.#end) this.#state = "full";
+        const mark = this.host?.gate.mark ?? 0;
+        outcome = await this.#attempt(check);
+        // etcd applies the write that fills it up although it reports an error, so we may find `next` here.
+        if (typeof outcome === "object" && outcome.succeeded && !this.#end) {
+          this.host?.gate.releasePongs(mark);
+          await this.#pause(FULL_PAUSE_MS);
+          continue;
+        }
+      }
+      if (typeof outcome === "string" || this.#end) continue;
+      const found = outcome.found[0]?.value;
+      if (!outcome.succeeded && !(found && Buffer.compare(found, bytes) === 0)) return this.#finish("fenced");
+      if (outcome.succeeded) this.#state = "writing";
+      this.#head = next;
+      this.#headBytes = bytes;
+      return;
+    }
+  }
+
+  /** Sends one transaction that is conditional on the current head. If that fails, it returns the new head. */
+  async #attempt(then: readonly Operation[]): Promise<Outcome | "no-space" | "failed"> {
+    const { calls, keys, clock, log, stepDownMs } = this.#options;
+    const sentMs = clock.now();
+    const transaction = {
+      when: [{ key: keys.head, value: this.#headBytes }],
+      then,
+      otherwise: [get(keys.head)],
+    };
+    // After a pause of this process, the time may be up although etcd is healthy, so always try once.
+    const leftMs = Math.max(this.#confirmedMs + stepDownMs - sentMs, TIMEOUT_MS_MIN);
+    try {
+      const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
+      this.#confirmedMs = sentMs;
+      // Follow a slow etcd's latency, and forget it gradually, because reads are faster than writes.
+      this.#timeoutMs = Math.max(TIMEOUT_MS_MIN, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
+      return outcome;
+    } catch (error) {
+      if (!(error instanceof EtcdFault)) throw error;
+      if (error.reason === "no-space") return "no-space";
+      if (this.#end) return "failed";
+      log.warn("etcd.call_failed", { error: error.message });
+      if (clock.now() - sentMs >= this.#timeoutMs) this.#timeoutMs *= 1.25;
+      else await this.#pause(RETRY_PAUSE_MS);
+      if (clock.now() >= this.#confirmedMs + stepDownMs) this.#finish("unconfirmed");
+      return "failed";
+    }
+  }
+
+  async #pause(ms: number): Promise<void> {
+    if (this.#end) return;
+    const { promise, resolve } = Promise.withResolvers<void>();
+    const timer = setTimeout(resolve, ms);
+    this.#resume = resolve;
+    await promise;
+    clearTimeout(timer);
+  }
+}

@@ -1,0 +1,99 @@
+/**
+ * What a cluster stores in etcd. All keys share the prefix `--etcd-prefix`.
+ *
+ * | key | content |
+ * |---|---|
+ * | `head` | the {@link Head}, which every write replaces |
+ * | `active` | the {@link ActiveDaemon}, written once per term |
+ * | `log/NUMBER` | a chunk of the journal; the committed chunks, concatenated, are its lines |
+ * | `floor` | a lower bound for fencing tokens, from `distrilock raise-tokens` |
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { deflateRawSync, inflateRawSync } from "node:zlib";
+import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.ts";
+
+/** Smaller chunks take longer to compress than to send. */
+const COMPRESSED_BYTES_MIN = 2_048;
+/** Starts a compressed chunk. It cannot occur in UTF-8. */
+const COMPRESSED = 0xff;
+
+/** The state of the journal. No two writes produce the same head. */
+export interface Head {
+  /** A random id for the time that one daemon is active. */
+  readonly term: string;
+  /** Counts the writes. */
+  readonly sequence: number;
+  /** The committed chunks are numbered from `first` to just before `end`. */
+  readonly first: number;
+  readonly end: number;
+  /** No fencing token has exceeded this. */
+  readonly token: number;
+  /** The journal's time, see `../journal/records.ts`. */
+  readonly atMs: number;
+  /** Whether the daemon has handed over, so that a standby need not wait. */
+  readonly isReleased?: true;
+}
+
+/** How standbys reach the active daemon. */
+export interface ActiveDaemon {
+  readonly term: string;
+  readonly name: string;
+  readonly host: string;
+  readonly port: number;
+  /** Authenticates the standbys during this term. */
+  readonly key: string;
+  /** The certificate (PEM) to trust for the connection, and its host name. Absent without TLS. */
+  readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
+}
+
+export class Keys {
+  readonly head: string;
+  readonly active: string;
+  readonly floor: string;
+
+  constructor(readonly prefix: string) {
+    this.head = `${prefix}head`;
+    this.active = `${prefix}active`;
+    this.floor = `${prefix}floor`;
+  }
+
+  chunk(number: number): string {
+    return `${this.prefix}log/${String(number).padStart(16, "0")}`;
+  }
+
+  numberOf(chunkKey: string): number {
+    return Number(chunkKey.slice(chunkKey.lastIndexOf("/") + 1));
+  }
+
+  damaged(fault: string): JournalDamagedError {
+    return new JournalDamagedError(`in etcd, under "${this.prefix}",`, fault);
+  }
+}
+
+/** Encodes the value of a key other than a chunk, with a checksum. */
+export function encodeValue(value: object): Uint8Array {
+  return encodeLine([value]);
+}
+
+/** Returns undefined if the value is damaged. */
+export function decodeValue<T extends object>(bytes: Uint8Array): T | undefined {
+  const [line] = decodeLines(bytes);
+  return line?.records?.[0] as T | undefined;
+}
+
+export function encodeChunk(bytes: Uint8Array): Uint8Array {
+  if (bytes.length < COMPRESSED_BYTES_MIN) return bytes;
+  return Buffer.concat([Uint8Array.of(COMPRESSED), deflateRawSync(bytes, { level: 1 })]);
+}
+
+/** A chunk that cannot be decompressed is returned unchanged, and then fails its checksum. */
+export function decodeChunk(value: Uint8Array): Uint8Array {
+  if (value[0] !== COMPRESSED) return value;
+  try {
+    return inflateRawSync(value.subarray(1));
+  } catch {
+    return value;
+  }
+}

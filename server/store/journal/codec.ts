@@ -1,0 +1,127 @@
+/**
+ * The journal's format, on every store. A line is a CRC-32 in hexadecimal, a space, and a JSON array of
+ * records. A line is recovered completely or not at all.
+ *
+ * ```text
+ * 1c9f0a52 [["SESSION",7,{"names":["a"],"mode":"EX","waitMs":0},4711,52,1780272000000],["SESSION",6]]
+ * ```
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { crc32 } from "node:zlib";
+import { type Entry, isEntry, type SavedRequest } from "./records.ts";
+
+const CHECKSUM_BYTES = 8;
+const NEWLINE = 0x0a;
+/** Bounds the lines of a snapshot, so that neither side builds one huge string. */
+const RECORDS_PER_LINE = 1_000;
+
+/** Stored state fails its checksum or is incomplete, so it may lack locks that are still held. */
+export class JournalDamagedError extends Error {
+  override readonly name = "JournalDamagedError";
+
+  /** `where` names the file or the etcd keys. */
+  constructor(where: string, fault: string) {
+    super(
+      `The journal ${where} is damaged: ${fault}. No locks are granted, because some may be missing from ` +
+        'it. Run "distrilock repair" with the options of this server.',
+    );
+  }
+}
+
+/** A request as it is stored. Trailing defaults are omitted, and a token stands for the one usual entry. */
+type PackedRequest = [
+  session: string,
+  lock: number,
+  wanted: SavedRequest["wanted"],
+  places: SavedRequest["places"] | number,
+  arrival: number,
+  sinceMs: number,
+  endsMs?: number | null,
+  ttlMs?: number | null,
+  brokenWhy?: string | undefined,
+];
+
+/** Encodes records as one line. Besides entries and rows, a store may write header objects of its own. */
+export function encodeLine(records: readonly object[]): Buffer<ArrayBuffer> {
+  const line = Buffer.from(`00000000 ${JSON.stringify(records.map(pack))}\n`);
+  line.write(checksumOf(line.subarray(0, -1)), "latin1");
+  return line;
+}
+
+/** Encodes any number of records, for callers that do not need them to be recovered atomically. */
+export function* encodeLines(records: readonly object[]): Generator<Buffer<ArrayBuffer>> {
+  for (let start = 0; start < records.length; start += RECORDS_PER_LINE) {
+    yield encodeLine(records.slice(start, start + RECORDS_PER_LINE));
+  }
+}
+
+/** One line of a journal. */
+export interface Line {
+  /** Undefined if the line is damaged. */
+  readonly records: readonly object[] | undefined;
+  /** The offset after the line. */
+  readonly end: number;
+}
+
+/**
+ * Yields the lines in `bytes`. A final line without a newline is an interrupted write, and is left out.
+ *
+ * ```ts
+ * import { deepEqual } from "node:assert/strict";
+ *
+ * const line = encodeLine([["session", 7]]);
+ * deepEqual([...decodeLines(line)], [{ records: [["session", 7]], end: line.length }]);
+ * deepEqual([...decodeLines(line.subarray(0, -1))], []);
+ * ```
+ */
+export function* decodeLines(bytes: Uint8Array): Generator<Line> {
+  const buffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
+  let start = 0;
+  for (let end; (end = buffer.indexOf(NEWLINE, start) + 1) > 0; start = end) {
+    yield { records: decode(buffer.subarray(start, end - 1)), end };
+  }
+  // A write cannot be interrupted after its last byte, so here the newline itself has been overwritten.
+  if (decode(buffer.subarray(start, -1))) yield { records: undefined, end: buffer.length };
+}
+
+function decode(line: Buffer): object[] | undefined {
+  if (line.length <= CHECKSUM_BYTES) return undefined;
+  if (line.toString("latin1", 0, CHECKSUM_BYTES) !== checksumOf(line)) return undefined;
+  return JSON.parse(line.toString("utf8", CHECKSUM_BYTES)).map(unpack);
+}
+
+function checksumOf(line: Buffer): string {
+  return crc32(line.subarray(CHECKSUM_BYTES)).toString(16).padStart(CHECKSUM_BYTES, "0");
+}
+
+function pack(record: object): object {
+  if (!isEntry(record) || record[1] === null || !record[2]) return record;
+  const { wanted, places, arrival, sinceMs, endsMs, ttlMs, brokenWhy } = record[2] as SavedRequest;
+  const first = places[0]!;
+  const isUsual = places.length === 1 && first.name === wanted.names[0] && first.mode === wanted.mode &&
+    !first.valueOpen;
+  const packed: PackedRequest = [
+    record[0],
+    record[1],
+    wanted,
+    isUsual ? first.token : places,
+    arrival,
+    sinceMs,
+  ];
+  if (brokenWhy !== undefined) packed.push(endsMs, ttlMs, brokenWhy);
+  else if (endsMs !== null || ttlMs !== null) packed.push(endsMs, ttlMs);
+  return packed;
+}
+
+function unpack(record: object): object {
+  if (!Array.isArray(record) || record.length <= 3) return record;
+  const [session, lock, wanted, packed, arrival, sinceMs, endsMs = null, ttlMs = null, brokenWhy] =
+    record as PackedRequest;
+  const places = typeof packed === "number"
+    ? [{ name: wanted.names[0]!, mode: wanted.mode, token: packed, valueOpen: false }]
+    : packed;
+  const saved: SavedRequest = { wanted, places, arrival, sinceMs, endsMs, ttlMs };
+  return [session, lock, brokenWhy === undefined ? saved : { ...saved, brokenWhy }] satisfies Entry;
+}

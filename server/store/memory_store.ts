@@ -1,0 +1,316 @@
+/**
+ * The store of a daemon that shares its locks with no other process: a lock table, one token counter and a
+ * map of values. A free name without a value takes no space. The standalone store adds {@link Persistence} in
+ * local files, and a cluster's active daemon adds it in etcd. This module does no I/O, and also runs on Node.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { Guarantee, ValueBlock } from "../../client/protocol/messages.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
+import type { Admission, Candidate } from "../lock/claims.ts";
+import type { Break, SessionId, SetValue } from "../lock/commands.ts";
+import { CONFLICTS } from "../lock/mode.ts";
+import type { LockRequest, QueueEntry } from "../lock/request.ts";
+import { assert } from "../runtime/assert.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Log } from "../runtime/log.ts";
+import { getOrCreate } from "../runtime/portable.ts";
+import {
+  type Arbiter,
+  type ExternalLocks,
+  type ExternalLookup,
+  NO_EXTERNAL_LOCKS,
+  type OnBroken,
+  type Verdict,
+} from "./arbiter.ts";
+import { Recorder } from "./journal/recorder.ts";
+import {
+  compareForRestore,
+  type JournalSink,
+  type SavedLock,
+  sessionOfKept,
+  VALUES_TABLE,
+} from "./journal/records.ts";
+import type { Replay } from "./journal/replay.ts";
+import type { RestoredSession, SessionStatus } from "./store.ts";
+import { TableStore, type TableStoreOptions } from "./table_store.ts";
+
+/** How many requests {@link MemoryStore.restoreAll} restores between two pauses. */
+const RESTORES_PER_SLICE = 2_000;
+
+/** A name's value. Until its writer has released the lock, it is valid only while that writer is alive. */
+export interface StoredValue {
+  readonly text: string;
+  readonly isReleased: boolean;
+}
+
+/** The values by lock name. */
+export interface Values {
+  readonly size: number;
+  get(name: string): StoredValue | undefined;
+  /** Stores or deletes a value. After a fault the previous value remains. */
+  put(name: string, value: StoredValue | undefined): Fault | undefined;
+}
+
+/** The state that outlives a daemon. */
+export interface Persistence {
+  readonly guarantee: Guarantee;
+  readonly log: Log;
+  readonly journal: JournalSink;
+  /** What earlier daemons have left in the journal. */
+  readonly recovered: Replay;
+  /** The journal's time at monotonic zero. */
+  readonly epochMs: number;
+  /** In a cluster, how long the locks of a session without a grace period survive its daemon. */
+  readonly validForMs?: number;
+  /** By default, values are rows in the journal. */
+  readonly values?: Values;
+  /** Why no lock can be granted at the moment, if that is the case. */
+  readonly outage: string | undefined;
+  /** Returns a token above all earlier tokens. */
+  nextToken(): number | Fault;
+  /** Announces that the next journal write changes a lock with this grace period. */
+  protect?(graceMs: number): void;
+  /** Called after each journal write, before any response. */
+  commit?(): void;
+  /** Whether a lock that is not in the journal may conflict with a grant. */
+  blocks?(name: string, mode: Mode): boolean;
+  /** Returns the locks on a name that are not in the journal. */
+  locksOn?(name: string): ExternalLocks;
+  close?(): void;
+}
+
+/** Options of {@link MemoryStore}. */
+export interface MemoryStoreOptions
+  extends Pick<TableStoreOptions, "effects" | "clock" | "timers" | "limits"> {
+  /** Without it, nothing is saved and tokens start at 1. */
+  readonly persistence?: Persistence;
+}
+
+export class MemoryStore extends TableStore {
+  readonly #persistence: Persistence | undefined;
+  readonly #clock: Clock;
+  #isRestoring = false;
+
+  /** With `persistence`, call {@link restoreAll} before anything else. */
+  constructor({ persistence, ...options }: MemoryStoreOptions) {
+    const { clock, timers, limits } = options;
+    const recorder = persistence && new Recorder({
+      ...persistence,
+      clock,
+      timers,
+      epochMs: () => persistence.epochMs,
+      requests: () => this.allRequests(),
+      tables: persistence.recovered.tables,
+      recordsAll: persistence.validForMs !== undefined,
+    });
+    const values = persistence?.values ?? valuesIn(recorder?.table(VALUES_TABLE) ?? new Map());
+    const arbiter = () => new MemoryArbiter(persistence, values, limits.locksMax ?? Infinity);
+    super({ ...options, limits: { ...limits, lockFilesMax: Infinity }, daemon: "", arbiter });
+    this.recorder = recorder;
+    this.#persistence = persistence;
+    this.#clock = clock;
+  }
+
+  /**
+   * Puts all recovered locks and waits back into the table, in their order, and returns their sessions. It
+   * awaits `pause` regularly, because a large table takes seconds. No waiter is granted yet.
+   */
+  async restoreAll(pause: () => Promise<void>): Promise<RestoredSession[]> {
+    const { recovered, epochMs, validForMs } = this.#persistence!;
+    const sessions = this.#restoreSessions(recovered, epochMs);
+    const requests = [...recovered.requests()].sort((one, other) =>
+      compareForRestore(one.saved, other.saved)
+    );
+    recovered.sessions.clear();
+    this.#isRestoring = true;
+    for (const [index, request] of requests.entries()) {
+      if (index % RESTORES_PER_SLICE === RESTORES_PER_SLICE - 1) await pause();
+      this.#restoreRequest(request, sessions, epochMs);
+    }
+    this.#isRestoring = false;
+    // A cluster continues its journal. A local file is replaced, which drops any records that were ignored.
+    if (validForMs === undefined) this.recorder!.rewrite();
+    return [...sessions.values()];
+  }
+
+  #restoreSessions({ sessions }: Replay, epochMs: number): Map<string, RestoredSession> {
+    const restored = new Map<string, RestoredSession>();
+    for (const [key, { saved, requests, highestId }] of sessions) {
+      if (sessionOfKept(key) !== undefined) continue;
+      const id = key as SessionId;
+      const { client, sinceMs, detachedUntilMs, ...params } = saved;
+      this.openSession(id, client, sinceMs - epochMs, params);
+      this.sessions.get(id)!.highestId = highestId;
+      this.recorder!.restore(id, saved, requests.has(highestId) ? 0 : highestId);
+      const times = { sinceMs: sinceMs - epochMs, dueMs: (detachedUntilMs ?? Infinity) - epochMs };
+      restored.set(id, {
+        id,
+        account: saved.account ?? "",
+        state: { client, ...params, ...times },
+        kept: [],
+      });
+    }
+    return restored;
+  }
+
+  #restoreRequest(
+    { id: key, lock, saved, session: { client, account = "" } }: SavedLock,
+    sessions: Map<string, RestoredSession>,
+    epochMs: number,
+  ): void {
+    const keptFor = sessionOfKept(key);
+    const id = (keptFor ?? key) as SessionId;
+    const { kept } = getOrCreate(sessions, id, () => ({ id, account, state: undefined, kept: [] }));
+    // The session of a kept lock may have ended.
+    if (!this.sessions.has(id)) this.openUnrecordedSession(id, client, { account });
+    for (const { name, mode, token } of saved.places) {
+      const heldModes = token > 0 ? this.resources.get(name)?.heldModes ?? 0 : 0;
+      assert((heldModes & CONFLICTS[mode]) === 0, "the locks in a journal are compatible");
+    }
+    this.restoreSaved(id, lock, saved, { epochMs, run: 0, generations: 0 }, this.#clock.now());
+    if (keptFor === undefined) return;
+    this.lockOf({ session: id, lock })!.isKept = true;
+    kept.push({ lock, untilMs: saved.sinceMs - epochMs + (saved.wanted.atLeastMs ?? 0) });
+  }
+
+  override get restoresSessions(): boolean {
+    return this.#persistence !== undefined;
+  }
+
+  override updateSession(id: SessionId, status: SessionStatus): void {
+    if (!this.recorder?.update(id, status)) return;
+    const { graceMs = 0 } = this.sessions.get(id) ?? {};
+    this.#persistence?.protect?.(graceMs);
+  }
+
+  override table<T>(name: string): Map<string, T> {
+    return this.recorder?.table(name) ?? new Map();
+  }
+
+  override validForMs(session: SessionId): number {
+    // A takeover gives other sessions a full grace period, and HTTP locks their remaining TTL.
+    const { graceMs, countsTtl } = this.sessions.get(session) ?? {};
+    return graceMs === 0 && !countsTtl ? this.#persistence?.validForMs ?? Infinity : Infinity;
+  }
+
+  override commit(): void {
+    super.commit();
+    this.#persistence?.commit?.();
+  }
+
+  protected override changed(request: LockRequest): void {
+    if (this.#isRestoring) return;
+    this.#persistence?.protect?.(request.graceMs);
+    super.changed(request);
+  }
+}
+
+function valuesIn(rows: Map<string, StoredValue>): Values {
+  return {
+    get size() {
+      return rows.size;
+    },
+    get: (name) => rows.get(name),
+    put: (name, value) => void (value ? rows.set(name, value) : rows.delete(name)),
+  };
+}
+
+/** Issues tokens and keeps values. There are no claims to take, so most other operations are trivial. */
+class MemoryArbiter implements Arbiter {
+  readonly guarantee: Guarantee;
+  readonly #persistence: Persistence | undefined;
+  readonly #values: Values;
+  readonly #valuesMax: number;
+  /** The names whose value was set by a lock that is still held. */
+  readonly #writing = new Set<string>();
+  #token = 0;
+
+  constructor(persistence: Persistence | undefined, values: Values, valuesMax: number) {
+    this.guarantee = persistence?.guarantee ?? "local";
+    this.#persistence = persistence;
+    this.#values = values;
+    this.#valuesMax = valuesMax;
+  }
+
+  get available(): boolean {
+    return this.trouble === undefined;
+  }
+
+  get trouble(): string | undefined {
+    return this.outage;
+  }
+
+  get outage(): string | undefined {
+    return this.#persistence?.outage;
+  }
+
+  admit({ resource, mode }: Candidate): Admission {
+    if (!this.#persistence) return ++this.#token;
+    return this.#persistence.blocks?.(resource.name, mode) ? "outside" : this.#persistence.nextToken();
+  }
+
+  /** Always succeeds, because nothing was granted between the journal's last record and the restore. */
+  reclaim({ resource, valueOpen }: QueueEntry): boolean {
+    if (valueOpen) this.#writing.add(resource.name);
+    return true;
+  }
+
+  settle(): void {}
+
+  /** Needs no polling, because the persistence retries the waiters of a name that it stops blocking. */
+  awaitOutside(): void {}
+
+  isBlockedExternally(): boolean {
+    return false;
+  }
+
+  value(name: string): ValueBlock | undefined {
+    const value = this.#values.get(name);
+    return value && { text: value.text, valid: value.isReleased || this.#writing.has(name) };
+  }
+
+  setValue({ value: text }: SetValue, name: string): Fault | undefined {
+    if (this.#values.size >= this.#valuesMax && !this.#values.get(name)) {
+      const message =
+        `Cannot set the value of "${name}": the server has memory for ${this.#valuesMax} values. ` +
+        'Delete unused values by setting them to "".';
+      return { code: "LIMIT", message };
+    }
+    const fault = this.#values.put(name, { text, isReleased: false });
+    if (!fault) this.#writing.add(name);
+    return fault;
+  }
+
+  closeValue(name: string, how: "released" | "died"): void {
+    this.#writing.delete(name);
+    const value = this.#values.get(name);
+    if (!value || how === "died") return;
+    // A failed write is safe, because the next holder then sees an invalid value.
+    this.#values.put(name, value.text === "" ? undefined : { text: value.text, isReleased: true });
+  }
+
+  outsideHolder(): undefined {}
+
+  inspect(_names: readonly string[], _now: number, done: (outside: ExternalLookup) => void): void {
+    done((name) => this.#persistence?.locksOn?.(name) ?? NO_EXTERNAL_LOCKS);
+  }
+
+  verify(_name: string, _lock: QueueEntry, now: number, done: (verdict: Verdict, now: number) => void): void {
+    done(true, now);
+  }
+
+  break(_command: Break, now: number, done: OnBroken): void {
+    done([], now);
+  }
+
+  validForMs(): number {
+    return Infinity;
+  }
+
+  close(): Promise<void> {
+    this.#persistence?.close?.();
+    return Promise.resolve();
+  }
+}
