@@ -483,8 +483,8 @@ export class Failover implements SessionEvents {
       }
       const error = combineFailures(failures);
       // An idle session has nothing to lose, so replace it with a new session on any server. A cluster is the
-      // exception: a request that failed as "unavailable" may have been granted, and only a resume reveals that
-      // ([P-109]).
+      // exception: a request that failed as "unavailable" may have been granted, and only a resume reveals
+      // that ([P-109]).
       if (reconnect && session.isIdle && !isCluster) session.terminate(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);

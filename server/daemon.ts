@@ -1,6 +1,6 @@
 /**
- * A daemon: its ports, its configuration and its lifecycle. It serves clients through a {@link Service} on its
- * own store, or through a `ClusterNode`.
+ * A daemon: its ports, its configuration and its lifecycle. It serves clients through a {@link Service} on
+ * its own store, or through a `ClusterNode`.
  *
  * @module
  */
@@ -72,7 +72,9 @@ export interface DaemonOptions extends Pick<ServiceContext, "log" | "extraObserv
    * that the kernel releases every lock.
    */
   readonly onBroken: (error: unknown) => void;
-  /** Joins the etcd cluster. Injected, like `createApp`, so that an embedded daemon does not load the code. */
+  /**
+   * Joins the etcd cluster. Injected, like `createApp`, so that an embedded daemon does not load the code.
+   */
   readonly joinCluster?: (context: ServiceContext, libc: Libc | undefined) => Promise<ClusterNode>;
 }
 

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { type Command, EXIT_CODES } from "../client/cli/command.ts";
+import { type Command, EXIT_CODES, type OptionSpec } from "../client/cli/command.ts";
 import { run } from "../client/cli/main.ts";
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
@@ -17,10 +17,6 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
   const { OUTPUT_OPTION } = await import("../client/cli/output.ts");
   const { configOptions } = await import("./config/options.ts");
   const options = configOptions();
-  const showingOnly = (names: RegExp) =>
-    options.map(({ group: _group, isAdvanced: _isAdvanced, ...option }) =>
-      names.test(option.name) ? option : { ...option, help: "" }
-    );
   return [
     {
       name: "serve",
@@ -33,6 +29,37 @@ Every option can also be set in the environment or in the --config file: --http-
       examples: [["distrilock serve --directory /srv/locks", "Run a single server on localhost"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).serve(args),
     },
+    ...storeCommands(options, OUTPUT_OPTION),
+    {
+      name: "access-key",
+      operands: "new|hash|check …",
+      summary: "Generate, hash or check access keys",
+      description:
+        `"new SUBJECT RULE… [expires:DATE]" generates an access key. It prints the secret key to standard error, and the entry for the server's --access-keys file to standard output.
+
+"hash SUBJECT RULE… [expires:DATE]" prints the entry for an existing key, read from standard input.
+
+"check FILE" validates an access keys file.
+
+SUBJECT names the user or service. RULE grants permissions on lock names, as in read,acquire:invoice/* or read,acquire,break,admin:*. A leading ! denies them, as in !break:invoice/*. DATE has the form 2027-07-01 or 2027-07-01T12:00Z.`,
+      options: [],
+      examples: [[
+        "distrilock access-key new billing 'read,acquire:*' >>access-keys 2>billing.key",
+        "Create a key for the billing service",
+      ]],
+      run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
+    },
+    ...(await import("./agents/commands.ts")).AGENT_COMMANDS,
+  ];
+}
+
+/** The commands that work on a store directly. They accept the `options` of `serve`. */
+function storeCommands(options: readonly OptionSpec[], outputOption: OptionSpec): Command[] {
+  const showingOnly = (names: RegExp) =>
+    options.map(({ group: _group, isAdvanced: _isAdvanced, ...option }) =>
+      names.test(option.name) ? option : { ...option, help: "" }
+    );
+  return [
     {
       name: "doctor",
       operands: "",
@@ -41,7 +68,7 @@ Every option can also be set in the environment or in the --config file: --http-
         `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions, free space and compaction, and writes a test key. Exits with 1 if a check fails.
 
 The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
-      options: [OUTPUT_OPTION, ...showingOnly(/^(directory|standalone|etcd|config)/)],
+      options: [outputOption, ...showingOnly(/^(directory|standalone|etcd|config)/)],
       examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
@@ -67,26 +94,6 @@ Pass the options of "serve" that select the store. With etcd, leave the servers 
       examples: [["distrilock repair --directory /srv/locks", "After the server has reported damage"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).repair(args),
     },
-    {
-      name: "access-key",
-      operands: "new|hash|check …",
-      summary: "Generate, hash or check access keys",
-      description:
-        `"new SUBJECT RULE… [expires:DATE]" generates an access key. It prints the secret key to standard error, and the entry for the server's --access-keys file to standard output.
-
-"hash SUBJECT RULE… [expires:DATE]" prints the entry for an existing key, read from standard input.
-
-"check FILE" validates an access keys file.
-
-SUBJECT names the user or service. RULE grants permissions on lock names, as in read,acquire:invoice/* or read,acquire,break,admin:*. A leading ! denies them, as in !break:invoice/*. DATE has the form 2027-07-01 or 2027-07-01T12:00Z.`,
-      options: [],
-      examples: [[
-        "distrilock access-key new billing 'read,acquire:*' >>access-keys 2>billing.key",
-        "Create a key for the billing service",
-      ]],
-      run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
-    },
-    ...(await import("./agents/commands.ts")).AGENT_COMMANDS,
   ];
 }
 

@@ -46,7 +46,7 @@ import { Timers } from "./runtime/deadlines.ts";
 import type { IoPoll } from "./runtime/io_poll.ts";
 import type { Limits } from "./runtime/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
-import { OutputGate } from "./runtime/output_gate.ts";
+import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import type { Gate } from "./session/access.ts";
@@ -285,11 +285,16 @@ export class Service {
     this.#batch(() => this.#sessions.drainStandby(standby));
   }
 
-  /** See `Sessions.isStandbyDrained`. */
-  isStandbyDrained(standby: Standby): boolean {
+  /**
+   * Resolves to whether a draining standby has only clients left that can move to another daemon. The others
+   * have then been sent their last responses.
+   */
+  async isStandbyDrained(standby: Standby): Promise<boolean> {
     let isDrained = false;
     this.#batch(() => isDrained = this.#sessions.isStandbyDrained(standby));
-    return isDrained;
+    if (!isDrained) return false;
+    this.#http?.refuseWaitsOf(standby);
+    return !await this.gate.confirmed(RESPONSE_TIMEOUT_MS);
   }
 
   /** Drops all unconfirmed output, and responds "unavailable" from now on. */

@@ -1,5 +1,5 @@
 /**
- * The test runner: `deno run -A tests/run.ts [--short | --smoke] [--store=NAME] [PATH…] [--filter TEXT] [--FLAG=VALUE…]`.
+ * The test runner: `deno run -A tests/run.ts [--short | --smoke] [--store=NAME] [PATH…] [FLAG…]`.
  *
  * - By default, runs every test except the NFS tests (`deno task nfs`).
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.

@@ -1,6 +1,7 @@
 /**
  * A standby's side of forwarding, for one term: its link to the active daemon, and its clients' connections.
- * It copies bytes without parsing them, so every protocol, limit and permission works as on the active daemon.
+ * It copies bytes without parsing them, so every protocol, limit and permission works as on the active
+ * daemon.
  *
  * @module
  */

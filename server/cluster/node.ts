@@ -19,6 +19,7 @@
 import { Buffer } from "node:buffer";
 import { createSecureContext } from "node:tls";
 import { type Config, peerAddressOf } from "../config/config.ts";
+import { isLoopback } from "../config/options.ts";
 import { Listener } from "../net/listener.ts";
 import { closeQuietly, PrefixedSocket, READ_BYTES, type Socket, whileIdle } from "../net/socket.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
@@ -105,8 +106,8 @@ export class ClusterNode {
   }
 
   /**
-   * Joins the cluster, and resolves once this daemon can serve or has found that it cannot yet. Rejects with a
-   * KeyLayoutError, or an OS error for the peer port.
+   * Joins the cluster, and resolves once this daemon can serve or has found that it cannot yet. Rejects with
+   * a KeyLayoutError, or an OS error for the peer port.
    */
   static async start(context: ServiceContext, options: ClusterOptions): Promise<ClusterNode> {
     const tls = usesTls(context.config)
@@ -197,7 +198,8 @@ export class ClusterNode {
     await this.#idle.drain(false);
     forwarder?.report();
     const isDrained = () =>
-      this.#forwarder !== forwarder || !forwarder?.connectionCount || !!forwarder.status?.isDrained;
+      this.#isStopping || this.#forwarder !== forwarder || !forwarder?.connectionCount ||
+      !!forwarder.status?.isDrained;
     await this.#until(isDrained, this.#drainEndsMs - clock.now());
   }
 
@@ -280,7 +282,11 @@ export class ClusterNode {
     const forwarder = this.#forwarder;
     // There is no forwarder if the last term was this daemon's own.
     if (!stored || stored.head.isReleased || !forwarder || forwarder.isGone) return true;
-    const { status } = forwarder;
+    const { status, active: { host, port } } = forwarder;
+    // This process could not listen at that address if its predecessor were still running.
+    if (host === this.#identity.host && port === this.#identity.port && !isLoopback({ host, port })) {
+      return true;
+    }
     if (status?.isConfirmed) return false;
     const { etcdCallMs } = this.#context.limits;
     // A daemon that still responds may be failing over to another etcd member.

@@ -116,10 +116,14 @@ export class Standbys {
 
   #report(link: StandbyLink): void {
     const { journal: { isConfirmed, outage } } = this.#options;
-    const isDrained = link.drainEndsMs !== undefined && !!this.#service?.isStandbyDrained(link);
+    const { isDrained, mustDrain } = link;
+    // The result goes into the next report, so that it cannot overtake the clients' last responses.
+    if (link.drainEndsMs !== undefined) {
+      void this.#service?.isStandbyDrained(link).then((result) => link.isDrained = result);
+    }
     const status = { isServing: !!this.#service, isConfirmed, outage: this.damage ?? outage, isDrained };
     // The read loop notices a failed link.
-    link.writing = link.writing.then(() => writeJson(link.socket, { ...status, mustDrain: link.mustDrain }))
+    link.writing = link.writing.then(() => writeJson(link.socket, { ...status, mustDrain }))
       .catch(() => {});
   }
 }
@@ -128,6 +132,7 @@ class StandbyLink implements Standby {
   readonly clients = new Set<ForwardedSocket>();
   drainEndsMs: number | undefined;
   mustDrain = false;
+  isDrained = false;
   silentChecks = 0;
   writing = Promise.resolve();
 

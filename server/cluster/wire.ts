@@ -78,7 +78,7 @@ export class MessageReader {
       this.#end -= this.#start;
       this.#start = 0;
       const count = this.#end < buffer.length ? await this.#socket.read(buffer.subarray(this.#end)) : null;
-      if (count === null) throw new Deno.errors.UnexpectedEof("The peer closed the connection.");
+      if (count === null) throw new Deno.errors.UnexpectedEof("the peer closed the connection");
       this.#end += count;
     }
   }

@@ -15,7 +15,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
 import { errorAsFalse } from "../api/compat/double_dutch.ts";
 import type { HandlerFactory, Protocols } from "../api/protocol_handler.ts";
-import { problemResponse } from "../api/rest/problem.ts";
+import { problemResponse, Refusal } from "../api/rest/problem.ts";
 import {
   HttpRequest,
   type OriginGuard,
@@ -26,6 +26,7 @@ import {
 import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
 import type { OutputGate } from "../runtime/output_gate.ts";
 import { accessOf, type Gate, isAccess } from "../session/access.ts";
+import type { Standby } from "../session/session.ts";
 import type { Connections } from "./connections.ts";
 import { BACKLOG } from "./listener.ts";
 import { Relay } from "./relay.ts";
@@ -66,6 +67,7 @@ export class HttpServer {
   readonly #relayBySourcePort = new Map<number, Relay>();
   /** The completion of the latest response on each relay. */
   readonly #responses = new Map<Relay, Promise<void>>();
+  readonly #executing = new Set<HttpRequest>();
 
   /** Throws if the inner listener cannot be opened. */
   constructor(options: HttpServerOptions) {
@@ -81,6 +83,14 @@ export class HttpServer {
   /** Resolves when the requests in progress have been responded to. */
   async settled(): Promise<void> {
     await Promise.all(this.#responses.values());
+  }
+
+  /** Ends the waits that a standby has forwarded, because it is about to exit. */
+  refuseWaitsOf(standby: Standby): void {
+    const message = "The server is shutting down. Retry, or use another server.";
+    for (const request of this.#executing) {
+      if (request.forwarding?.standby === standby) request.abort(new Refusal({ code: "DRAINING", message }));
+    }
   }
 
   /** Closes all connections. */
@@ -212,10 +222,12 @@ export class HttpServer {
     relay.setTimeout(Infinity);
     relay.onHangUp = () => request.abort();
     if (relay.hasHungUp) request.abort();
+    this.#executing.add(request);
     let answer = await new Promise<HttpResponse>((resolve) => {
       // Bound to the async context, so that queued work stays in the trace of its request.
       void connections.scheduler.run(AsyncLocalStorage.bind(() => resolve(this.#route(request, relay))));
     });
+    this.#executing.delete(request);
     const { outputGate } = connections;
     if (outputGate && !LOCAL_PATHS.test(request.path)) {
       answer = await this.#confirm(outputGate, request, answer);

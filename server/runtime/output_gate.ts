@@ -1,8 +1,8 @@
 /**
- * Enforces a cluster's safety rule: *every output waits for an etcd transaction that was sent after the output
- * was computed*. All transports pass their output through {@link OutputGate.hold}. The journal takes a {@link
- * OutputGate.mark} before each transaction, and releases up to that mark once the transaction has succeeded.
- * See `docs/internals/design/0017-etcd-store.md`.
+ * Enforces a cluster's safety rule: *every output waits for an etcd transaction that was sent after the
+ * output was computed*. All transports pass their output through {@link OutputGate.hold}. The journal takes a
+ * {@link OutputGate.mark} before each transaction, and releases up to that mark once the transaction has
+ * succeeded. See `docs/internals/design/0017-etcd-store.md`.
  *
  * @module
  */
@@ -12,7 +12,9 @@ import type { Task, Timers } from "./deadlines.ts";
 
 /** How long a response may be held after its request's wait has ended. With the sweep, that is under 1 s. */
 export const WAIT_SLACK_MS = 800;
-/** How long other responses may be held. Longer than an etcd election, so that most clients just see a pause. */
+/**
+ * How long other responses may be held. Longer than an etcd election, so that most clients just see a pause.
+ */
 export const RESPONSE_TIMEOUT_MS = 5_000;
 /** How often held outputs are checked against their deadlines. */
 const SWEEP_INTERVAL_MS = 100;

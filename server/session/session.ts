@@ -609,7 +609,9 @@ export class KeptLocks {
   }
 }
 
-/** Cancels a session's waits from the back of each queue, conversions last, so that none of them is granted. */
+/**
+ * Cancels a session's waits from the back of each queue, conversions last, so that none of them is granted.
+ */
 export function cancelWaits(store: Store, session: SessionId, now: number): void {
   const { locks, waiting } = store.holdingsOf(session);
   const conversions = new Set(locks.flatMap(({ lock }) => store.conversionsOf(session, lock)));

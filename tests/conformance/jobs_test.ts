@@ -6,7 +6,7 @@ import { JobFiles } from "../../server/store/job_files.ts";
 import { jobTable } from "../../server/store/job_store.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { ON_DIRECTORY, ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { SimulatedJob } from "../support/job_calendar.ts";
@@ -24,7 +24,7 @@ function test(name: string, body: (one: Client, other: Client) => Promise<void>)
       const open = async (host: string) => {
         if (memory) return await memory.connect({ host });
         const { url } = sole ||
-          stack.use(await (store === "etcd" ? startOnEtcd({ etcd }) : startDaemon(path)));
+          stack.use(await (store === "etcd" ? startOnEtcd({ etcd }) : startDaemon(path, [ON_DIRECTORY])));
         return stack.use(await connect(url, { host }));
       };
       await body(await open("app1"), await open("app2"));
@@ -91,7 +91,7 @@ Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () =
   using directory = temporaryDirectory();
   const keys = `${directory.path}/keys`;
   writeAccessKeys(keys, { root: "read,acquire,break:*", anonymous: "read,acquire:a/*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", keys, "--jobs-max=2"]);
+  await using daemon = await startDaemon(directory.path, [ONE_SERVER, "--access-keys", keys, "--jobs-max=2"]);
   await using root = await connect(daemon.url, { accessKey: testAccessKey("root") });
   await using guest = await connect(daemon.url);
   for (const name of ["a/1", "secret"]) await root.once(name, YEARLY, work);
@@ -113,7 +113,7 @@ Deno.test("the documented Prometheus key receives the metrics that the job alert
   using directory = temporaryDirectory();
   const keys = `${directory.path}/keys`;
   writeAccessKeys(keys, { prometheus, anonymous: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", keys]);
+  await using daemon = await startDaemon(directory.path, [ONE_SERVER, "--access-keys", keys]);
   await using client = await connect(daemon.url);
   await client.once("nightly", YEARLY, work);
   const headers = { authorization: `Bearer ${testAccessKey("prometheus")}` };
@@ -124,7 +124,7 @@ Deno.test("the documented Prometheus key receives the metrics that the job alert
 for (const flags of [[], ["--standalone"]]) {
   Deno.test(`[P-102] a success is confirmed only once its file and folder are synced ${flags}`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
+    await using daemon = await startDaemon(directory.path, [ON_DIRECTORY], flags);
     await using client = await connect(daemon.url);
     const lock = await client.acquire("job");
     await startJob(lock, YEARLY, performance.now());

@@ -3,7 +3,7 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
 import { GobDecoder, GobEncoder } from "../../server/api/compat/original.ts";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
@@ -136,7 +136,7 @@ Deno.test("[L-13] gob is detected on TCP regardless of the Go release", async ()
 
 Deno.test("[P-89] a gob client on the HTTP port gets a gob error naming the correct port", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon(directory.path, [ONE_SERVER]);
   using socket = await Deno.connect({ port: daemon.httpPort });
   await socket.write(bytesOf(SESSION));
   const Reason = `This port speaks HTTP/1.1. TCP clients are served on port ${daemon.tcpPort}.`;

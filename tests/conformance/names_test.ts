@@ -3,7 +3,13 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import fc from "fast-check";
 import { type Client, connect } from "../../client/mod.ts";
 import { ANY_NAME, AWKWARD_NAMES } from "../support/any_text.ts";
-import { startDaemon, type StartedDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import {
+  ON_DIRECTORY,
+  startDaemon,
+  type StartedDaemon,
+  startOnEtcd,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
@@ -63,8 +69,8 @@ for (const [store, start] of Object.entries(STORES)) {
 
 Deno.test("[P-20] daemons on one directory agree on names, and show the holder of a long path", async () => {
   using directory = temporaryDirectory();
-  await using first = await startDaemon(directory.path);
-  await using second = await startDaemon(directory.path);
+  await using first = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using second = await startDaemon(directory.path, [ON_DIRECTORY]);
   await using one = await connect(first.url);
   await using other = await connect(second.url);
   for (const name of AWKWARD_NAMES) {

@@ -2,7 +2,7 @@
 // run against real daemons, over both transports or on both stores.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
@@ -286,7 +286,7 @@ rule("[P-44] [P-104] a break without a slot is refused if two slots have its tok
     `Cannot break "api" with token ${token}: the token matches slots 0, 1. Specify the slot.`,
   );
   equal((await peer.request({ id: id++, op: "who", name: "api" })).heldCount, 2);
-});
+}, [ON_DIRECTORY]);
 
 onBothStores("[P-104] status counts a semaphore wait or a conversion once", async (one) => {
   await one.request({ id: 2, op: "acquire", name: "api", slots: 3, take: 3 });

@@ -1,5 +1,6 @@
 // The server rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { GUARANTEE } from "../support/daemon.ts";
 import { rule } from "../support/stage.ts";
 import { withLimit } from "../support/limits.ts";
 
@@ -17,11 +18,12 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     ok: true,
     version: 1,
     session: "",
-    guarantee: "local",
+    guarantee: GUARANTEE,
     server: "",
     limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000, waitersPerSessionMax: 10_000 },
     heartbeatMs: 15_000,
     now: 0,
+    ...GUARANTEE === "quorum" && { validFor: 10_000 },
   });
 });
 

@@ -1,6 +1,6 @@
 // Value blocks, verify, and holders at other daemons, over both transports, against real daemons.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { rule } from "../support/stage.ts";
@@ -15,11 +15,12 @@ rule(
     const value = { text: "\ufeffpage 7 – done", valid: true };
     deepEqual((await reader.request({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
     await reader.request({ id: 3, op: "release", lock: 2 });
-    await using other = await startDaemon(stage.directory);
+    await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
     await using peer = await connectRaw(other, stage.transport);
     const grant = await peer.request({ id: 2, op: "acquire", names: ["b", "a"], mode: "PR" });
     deepEqual([grant.value, grant.all[1]?.value], [value, undefined]);
   },
+  [ON_DIRECTORY],
 );
 
 rule("[P-59] a dead writer's value is invalid until it is set again", async ({ connect }) => {
@@ -70,6 +71,7 @@ rule(
     equal((await peer.request({ id: 5, op: "verify", lock: 2 })).error.code, "NOT_HELD");
     equal((await peer.request({ id: 6, op: "who", name: "a" })).heldCount, 0);
   },
+  [ON_DIRECTORY],
 );
 
 rule(
@@ -89,7 +91,7 @@ rule(
 
 rule("[P-40] who and BUSY name a holder at another daemon once its note is written", async (stage) => {
   const peer = await stage.connect();
-  await using other = await startDaemon(stage.directory);
+  await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
   await using holder = await connectRaw(other, stage.transport, { name: "elsewhere" });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
   let id = 1;
@@ -110,13 +112,13 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
   equal(error.blockedBy[0].token, token);
   await holder.request({ id: 3, op: "release", lock: 2 });
   equal((await peer.request({ id: ++id, op: "who", name: "a" })).outsideHolder, undefined);
-});
+}, [ON_DIRECTORY]);
 
 rule(
   "[P-40] a former holder is not reported: a daemon ignores its own note and notes that the kernel contradicts",
   async (stage) => {
     const peer = await stage.connect();
-    await using other = await startDaemon(stage.directory);
+    await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
     await using holder = await connectRaw(other, stage.transport, { name: "holder" });
     await peer.request({ id: 2, op: "acquire", name: "a", reason: "gone" });
     await eventually("the note", async () => {
@@ -137,6 +139,7 @@ rule(
     equal(error.code, "BUSY");
     equal(JSON.stringify(error).includes("gone"), false, error.message);
   },
+  [ON_DIRECTORY],
 );
 
 /** Requests pipelined with a bye, and the state that the next client should find. */

@@ -1,6 +1,6 @@
 // The rules of docs/internals/http.md section 5: events, over real sockets against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { connectRaw } from "../support/raw_peer.ts";
@@ -324,6 +324,7 @@ testRest(
     equal(await events.nextLockEvent(), "draining");
     equal(await events.next(), undefined);
   },
+  [ONE_SERVER],
 );
 
 testRest(
@@ -340,6 +341,7 @@ testRest(
     while (await events.nextLockEvent() !== "draining") count++;
     ok(count >= 100, `${count} events`);
   },
+  [ONE_SERVER],
 );
 
 testRest("[H-20] disconnected streams are evicted to make room for a new one", async (peer) => {

@@ -1,6 +1,6 @@
 // The rules of docs/internals/http.md section 2, over real sockets against a real daemon.
 import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { GUARANTEE, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
@@ -36,7 +36,7 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
   });
   equal(response.status, 201);
   const { lock, session, key, expires, expiresIn, token, ...rest } = response.body;
-  deepEqual(rest, { name: "invoice/42", mode: "PW", guarantee: "local", ttl: 30_000 });
+  deepEqual(rest, { name: "invoice/42", mode: "PW", guarantee: GUARANTEE, ttl: 30_000 });
   ok(expiresIn > 0 && expiresIn <= 30_000, `${expiresIn}`);
   equal(response.headers.get("location"), `/v1/locks/${lock}`);
   equal(lock, `${session}.1`);

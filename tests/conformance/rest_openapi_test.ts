@@ -13,7 +13,7 @@ import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { STATUS_OF } from "../../server/api/rest/problem.ts";
 import type { HttpContext } from "../../server/api/rest/context.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import {
   type RestBody,
   type RestGrant,
@@ -36,7 +36,8 @@ Deno.test("[H-19] routes and OpenAPI operations correspond one to one", () => {
   const parts = {
     limits: {},
     keySecret: new Uint8Array(32),
-    sessions: { clock: SYSTEM_CLOCK },
+    sessions: { clock: SYSTEM_CLOCK, store: { table: () => new Map() }, all: () => [] },
+    batch: (work: () => void) => work(),
   } as unknown as HttpContext;
   const routes = createApp(parts).routes
     .filter(({ method, path }) => method !== "ALL" && path.startsWith("/v1/"))
@@ -131,6 +132,7 @@ class ResponseValidator {
 Deno.test("[H-19] responses match the documented schemas and statuses", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [
+    ONE_SERVER,
     withLimit("httpWaitMsMax", 60_000),
     withLimit("frameBytesMax", 4_096),
   ]);

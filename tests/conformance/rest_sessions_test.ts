@@ -3,7 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
 import { json } from "node:stream/consumers";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ON_DIRECTORY, ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -189,14 +189,16 @@ testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
 });
 
 testRest("[H-12] a name held at another daemon on the directory is not free", async (peer, daemon) => {
-  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory);
+  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, [
+    ON_DIRECTORY,
+  ]);
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.request("GET /v1/names/a");
   deepEqual([body.free, body.outside, body.heldCount], [false, "EX", 0]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/names/a")).body.free, true);
   ok(daemon);
-});
+}, [ON_DIRECTORY]);
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
   for (const name of ["x/1", "x/2", "x/3", "y"]) await peer.acquire({ name });
@@ -278,7 +280,7 @@ testRest("[H-15] a draining daemon refuses waits and waits for holders", async (
   equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
   await peer.release(holder);
   await daemon.daemon.stopped;
-});
+}, [ONE_SERVER]);
 
 testRest("[H-15] a pending response is still sent at shutdown", async (peer, daemon) => {
   await peer.acquire({ name: "a" });
@@ -286,7 +288,7 @@ testRest("[H-15] a pending response is still sent at shutdown", async (peer, dae
   await peer.untilWaiting("a", 1);
   await daemon.daemon.stop();
   deepEqual(codeOf(await waiting), [503, "DRAINING"]);
-});
+}, [ONE_SERVER]);
 
 testRest(
   "[H-20] locks and waits over httpLocksMax are refused without affecting existing ones",
@@ -386,10 +388,10 @@ Deno.test("[H-30] locks recovered after a restart do not use other callers' quot
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
   const takeShare = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
-  await using first = await startDaemon(directory.path, flags);
+  await using first = await startDaemon(directory.path, [ON_DIRECTORY], flags);
   const old = await takeShare(new RestPeer(first), "old");
   await first.daemon.stop();
-  await using next = await startDaemon(directory.path, flags);
+  await using next = await startDaemon(directory.path, [ON_DIRECTORY], flags);
   const peer = new RestPeer(next);
   await takeShare(peer, "new");
   for (const { lock, key } of old) {

@@ -20,7 +20,7 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { GUARANTEE, ON_DIRECTORY, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
@@ -57,15 +57,19 @@ export function testScenarios(file: string): void {
   const vectors = readVectors<ScenarioVector>(file);
   const fragmented = sampleOf(vectors);
   for (const vector of vectors) {
-    const foreign = vector.steps.some((step) => typeof step === "string" && step.startsWith("F"));
     for (const feed of ["whole", "byte by byte"] as const) {
       Deno.test({
         name: `${vector.name} (${feed})`,
-        ignore: (foreign && !python) || (feed !== "whole" && !fragmented.includes(vector)),
+        ignore: (hasPrograms(vector) && !python) || (feed !== "whole" && !fragmented.includes(vector)),
         fn: () => runScenario(vector, feed),
       });
     }
   }
+}
+
+/** Whether external programs lock files in the scenario. */
+function hasPrograms({ steps }: ScenarioVector): boolean {
+  return steps.some((step) => typeof step === "string" && step.startsWith("F"));
 }
 
 async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
@@ -76,13 +80,14 @@ async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
   if (accessKeys) writeAccessKeys(accessKeysFile, accessKeys);
   await using daemon = await startDaemon(directory.path, [
     ...flags,
+    ...(hasPrograms(vector) ? [ON_DIRECTORY] : []),
     withLimits(limits),
     ...(accessKeys ? ["--access-keys", accessKeysFile, withLimit("refusalPauseMs", 1)] : []),
   ]);
   await using players = new AsyncDisposableStack();
   const peers = new Map<string, Peer>();
   const programs = new Map<string, ForeignLocker>();
-  const known = new Map<string, string>();
+  const known = new Map<string, string>([["guarantee", GUARANTEE]]);
   const drained: Promise<void>[] = [];
   const peerOf = async (name: string): Promise<Peer> => {
     const peer = peers.get(name) ?? players.use(await connectPeer(name, daemon));

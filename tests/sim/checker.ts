@@ -30,8 +30,26 @@ export interface Request {
   queuedAtMs?: number;
 }
 
-export interface Hold extends Request {
-  readonly lock: Lock;
+/** What the checker needs to know about a lock of the client library or of the REST API. */
+export type ObservedLock = Pick<
+  Lock,
+  | "id"
+  | "session"
+  | "name"
+  | "names"
+  | "mode"
+  | "token"
+  | "tokens"
+  | "slot"
+  | "slots"
+  | "values"
+  | "held"
+  | "remaining"
+  | "signal"
+>;
+
+export interface Hold<L extends ObservedLock = ObservedLock> extends Request {
+  readonly lock: L;
   /** The modes that the lock may be in: several while the outcome of a conversion is unknown. */
   modes: readonly Mode[];
   /** Until when `lock.held` would be true if the client received nothing more. */
@@ -77,7 +95,7 @@ export class Checker {
     }
   }
 
-  granted(request: Request, lock: Lock): Hold {
+  granted<L extends ObservedLock>(request: Request, lock: L): Hold<L> {
     const { id, names, options } = request;
     const hold = { ...request, lock, modes: [options.mode], heldUntilMs: 0, changedAtMs: 0 };
     this.holds.add(hold);
@@ -86,6 +104,7 @@ export class Checker {
     this.#world.check(tokensOf(lock).size === count, `[I-8] ${id} got only ${lock.names}`);
     this.changed(hold, true);
     if (this.#isProtected(hold)) this.#checkOrder(hold);
+    if (this.#isProtected(hold)) this.#checkMinimumHolds(hold);
     return hold;
   }
 
@@ -132,14 +151,11 @@ export class Checker {
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
   }
 
-  #checkValue({ id, lock, sentAtMs }: Hold, name: string): void {
+  #checkValue({ id, lock }: Hold, name: string): void {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
     const writer = this.writers.get(value?.text ?? "");
-    // P-59 allows a wrong flag in a CR or NL grant while an etcd watch lags by more than 0.2 s.
-    const lagEndMs = Math.min(this.#world.nowMs, Math.max(...this.cluster.etcd.watchLagUntilMs.values()));
-    const mayBeWrong = !conflict(lock.mode, "PW") && lagEndMs > sentAtMs + 0.99 * 200;
-    if (writer && value?.valid === false && !mayBeWrong) {
+    if (writer && value?.valid === false) {
       const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);
       this.#world.check(
         mayHaveDied,
@@ -160,11 +176,18 @@ export class Checker {
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;
       const isOvertaken = keepsPosition && !options.any && other.sentAtMs > queuedAtMs;
       world.check(!isOvertaken, `[I-16] ${other.id} overtook ${id}`);
+    }
+  }
+
+  #checkMinimumHolds({ id, lock, options }: Hold): void {
+    const { world, store, journal } = this.cluster;
+    for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
+      if (other.id === id || !conflict(other.options.mode, options.mode)) continue;
       const isEarly = world.nowMs < other.sentAtMs + 0.99 * Number(other.options.atLeast ?? 0);
-      world.check(
-        !isEarly || !this.#mustSurvive(other),
-        `[P-100] ${id} cut the minimum hold of ${other.id} short`,
-      );
+      // A cluster journals every lock, and has no exceptions for power loss or a full disk.
+      const isDurable = store === "etcd" && journal === "intact" && !this.isRevoked(other.lock);
+      const isPromised = isDurable || this.#mustSurvive(other);
+      world.check(!isEarly || !isPromised, `[I-20] ${id} cut the minimum hold of ${other.id} short`);
     }
   }
 
@@ -185,18 +208,18 @@ export class Checker {
     // On NFS, the journal lags behind the responses.
     const isRecent = this.crashesAtMs.some((atMs) => Math.abs(atMs - hold.changedAtMs) < 1_000);
     if (this.cluster.store === "nfs" && isRecent) return false;
-    return !this.#isRevoked(hold) &&
+    return !this.isRevoked(hold.lock) &&
       (this.severity === "none" || (this.severity === "mild" && hold.hasGrace));
   }
 
   /** Whether the application may rely on the lock now [I-12]. */
   #isProtected(hold: Hold): boolean {
     const { process, heldUntilMs, hasGrace } = hold;
-    return process.isAlive && heldUntilMs > this.#world.nowMs && !this.#isRevoked(hold) &&
+    return process.isAlive && heldUntilMs > this.#world.nowMs && !this.isRevoked(hold.lock) &&
       (hasGrace || !this.cluster.network.isHalfOpen(process));
   }
 
-  #isRevoked({ lock }: Hold): boolean {
+  isRevoked(lock: ObservedLock): boolean {
     return [lock.session, ...tokensOf(lock).values()].some((key) => this.revoked.has(key));
   }
 }
@@ -205,7 +228,7 @@ export function conflict(one: Mode, other: Mode): boolean {
   return !COMPATIBLE_MODES[one].includes(other);
 }
 
-function tokensOf({ name, slots, tokens }: Lock): ReadonlyMap<string, number> {
+function tokensOf({ name, slots, tokens }: ObservedLock): ReadonlyMap<string, number> {
   return slots.size > 0 ? new Map([...slots].map(([slot, token]) => [`${name}#${slot}`, token])) : tokens;
 }
 

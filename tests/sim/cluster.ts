@@ -7,9 +7,12 @@ import { readConfig } from "../../server/config/config.ts";
 import { Daemon } from "../../server/daemon.ts";
 import { AssertionError } from "../../server/runtime/assert.ts";
 import type { LogFields } from "../../server/runtime/log.ts";
-import { openEtcdStore } from "../../server/store/etcd/open_store.ts";
+import { createApp } from "../../server/api/rest/routes.ts";
+import { ClusterNode } from "../../server/cluster/node.ts";
+import { JournalDamagedError } from "../../server/store/journal/codec.ts";
 import { Disk } from "./disk.ts";
 import { Etcd } from "./etcd.ts";
+import { HTTP_PORT, replaceServe } from "./http.ts";
 import { Network } from "./network.ts";
 import { replaceSystem } from "./system.ts";
 import { Channel, Host, Killed, Process, type World } from "./world.ts";
@@ -29,17 +32,36 @@ export class Cluster {
   readonly disk: Disk;
   readonly etcd: Etcd;
   readonly servers: readonly Server[];
+  /** Small journal sizes make every run split its batches and write snapshots. */
+  readonly sizes;
+  /** The daemon that has last become active. */
+  active: Server | undefined;
+  /** Whether a journal has been damaged, and whether a daemon has reported that. */
+  journal: "intact" | "damaged" | "reported" = "intact";
 
   constructor(readonly world: World, readonly store: StoreKind) {
     this.network = new Network(world);
     this.disk = new Disk(world);
     this.etcd = new Etcd(world);
     replaceSystem(world, this.disk, store === "nfs");
+    replaceServe(world);
+    const { pick } = world.random;
+    this.sizes = { chunkBytesMax: pick([150, 1_000, 100_000]), snapshotWeightMin: pick([1, 8_000, 50_000]) };
     const shared = store === "directory" ? new Host(world, "host") : undefined;
     const length = store === "standalone" ? 1 : world.random.pick([1, 2, 2, 3]);
     this.servers = Array.from({ length }, (_, index) => {
       return new Server(this, `d${index}`, shared ?? new Host(world, `d${index}`));
     });
+  }
+
+  onDamageReported(): void {
+    this.world.check(this.journal !== "intact", "[I-21] An intact journal is reported as damaged.");
+    this.journal = "reported";
+  }
+
+  /** Whether any daemon can renew any HTTP lock. */
+  get servesHttp(): boolean {
+    return this.store === "etcd" || this.store === "standalone";
   }
 
   /** Whether all requests share one queue, which FIFO order and deadlock detection require. */
@@ -87,19 +109,26 @@ export class Server {
   }
 
   async #start(): Promise<void> {
-    const { world, store, etcd } = this.cluster;
-    const flags = [...FLAGS[store], "--http-address=off", "--drain-timeout=2s", `--server-name=${this.name}`];
-    const write = (event: string, fields: LogFields = {}) =>
+    const { cluster, cluster: { world, store, etcd, sizes, servesHttp }, name } = this;
+    const flags = [
+      ...FLAGS[store],
+      ...store === "etcd" ? [`--peer-address=${name}`] : [],
+      `--http-address=${servesHttp ? `127.0.0.1:${HTTP_PORT}` : "off"}`,
+      "--drain-timeout=2s",
+      `--server-name=${name}`,
+    ];
+    const write = (event: string, fields: LogFields = {}) => {
+      if (event === "cluster.active") cluster.active = this;
+      if (event === "store.journal_damaged") cluster.onDamageReported();
       world.log(
         `${event} ${JSON.stringify(fields, (_, value) => value instanceof Error ? value.message : value)}`,
       );
+    };
     this.#daemon = await Daemon.start(readConfig(flags, () => undefined, () => ""), {
       log: { debug: write, info: write, warn: write, error: write },
-      openEtcdStore(config, options, resources) {
-        const opened = openEtcdStore(config, options, resources, (_, timeoutMs) => etcd.connect(timeoutMs));
-        world.current.afterEvent = () => opened.checkInvariants();
-        return opened;
-      },
+      ...servesHttp && { createApp },
+      joinCluster: (context) =>
+        ClusterNode.start(context, { calls: etcd.connect(context.limits.etcdCallMs), sizes }),
       onBroken: (error) => {
         this.#onFatalError(error);
         throw new Killed();
@@ -107,12 +136,13 @@ export class Server {
     });
   }
 
-  /** Only a failing disk is a valid reason for a daemon to give up. */
+  /** Only a failing disk and a damaged journal are valid reasons for a daemon to give up. */
   #onFatalError(error: unknown): void {
     const { world, disk } = this.cluster;
     const isBug = [AssertionError, TypeError, RangeError].some((kind) => error instanceof kind);
     world.log(`fatal: ${error}`);
-    if (isBug || world.nowMs > Math.max(disk.flakyUntilMs, disk.fullUntilMs)) world.uncaught(error);
+    if (error instanceof JournalDamagedError) this.cluster.onDamageReported();
+    else if (isBug || world.nowMs > Math.max(disk.flakyUntilMs, disk.fullUntilMs)) world.uncaught(error);
     world.current.kill();
   }
 }

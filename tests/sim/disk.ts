@@ -58,6 +58,11 @@ export class Disk implements FileCalls {
 
   constructor(readonly world: World) {}
 
+  /** Whether the disk has ever been full or flaky. */
+  get hasFailed(): boolean {
+    return this.fullUntilMs + this.flakyUntilMs > 0;
+  }
+
   open = (path: string, mode: OpenMode): number =>
     this.#call(`open ${path} ${mode}`, ERRNO.EMFILE, () => {
       const isNew = mode === "create-new" || (mode === "open-or-create" && !this.paths.has(path));

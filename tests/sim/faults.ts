@@ -3,9 +3,16 @@
  *
  * @module
  */
+import { runRepair } from "../../server/cli/repair.ts";
+import { readConfig } from "../../server/config/config.ts";
+import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
+import { Keys } from "../../server/store/etcd/keys.ts";
+import { repairEtcd } from "../../server/store/etcd/repair.ts";
+import { pathOf } from "../../server/store/standalone/owner.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
 import { type Application, GRACE_MS } from "./workload.ts";
-import type { Process, Random } from "./world.ts";
+import { HTTP_TTL_MS_MAX } from "./http_workload.ts";
+import { Host, Process, type Random } from "./world.ts";
 
 /** The randomly chosen targets and duration of a fault. */
 interface Context {
@@ -22,6 +29,8 @@ interface Fault {
   readonly stores?: readonly StoreKind[];
   /** Whether the fault can cost a session with a grace period its locks even if it is brief. */
   readonly isSevere?: true;
+  /** Whether sessions with a grace period survive the fault in a cluster, however long it lasts. */
+  readonly isSurvivable?: true;
   /** How often the fault is chosen. Default: 1. */
   readonly weight?: number;
   inject(context: Context): void;
@@ -33,6 +42,7 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "daemon crash",
     weight: 5,
+    isSurvivable: true,
     async inject({ cluster: { world, network }, server, application, random, untilMs }) {
       const crash = (process: Process, calls: number) => {
         application.checker.crashesAtMs.push(world.nowMs);
@@ -47,7 +57,12 @@ export const FAULTS: readonly Fault[] = [
     },
   },
   { name: "daemon restart", weight: 2, inject: ({ server }) => server.terminate() },
-  { name: "daemon pause", inject: ({ server, untilMs }) => server.process.pausedUntilMs = untilMs },
+  {
+    name: "daemon pause",
+    weight: 2,
+    isSurvivable: true,
+    inject: ({ server, untilMs }) => server.process.pausedUntilMs = untilMs,
+  },
   { name: "daemon partition", inject: ({ server, untilMs }) => server.host.offlineUntilMs = untilMs },
   { name: "client crash", inject: ({ application }) => application.process.kill() },
   { name: "client pause", inject: ({ application, untilMs }) => application.process.pausedUntilMs = untilMs },
@@ -59,7 +74,8 @@ export const FAULTS: readonly Fault[] = [
     name: "connection resets",
     weight: 2,
     inject({ cluster, random }) {
-      for (const connection of cluster.network.connections) if (random.oneIn(2)) connection.reset();
+      const { connections, endpoints } = cluster.network;
+      for (const connection of [...connections, ...endpoints]) if (random.oneIn(2)) connection.reset();
     },
   },
   {
@@ -68,12 +84,13 @@ export const FAULTS: readonly Fault[] = [
     inject({ server, application, random }) {
       const host = random.pick([server.host, server.host, application.process.host]);
       host.wallOffsetMs += random.pick([-1, 1]) * random.pick([2_000, 30_000, 3_600_000]);
-      host.world.hadWrongClock ||= Math.abs(host.wallOffsetMs) > 300_000;
+      host.world.mayRepeatJobs ||= Math.abs(host.wallOffsetMs) > 300_000;
     },
   },
   {
     name: "store partition",
     weight: 4,
+    isSurvivable: true,
     stores: ["nfs", "etcd"],
     inject({ cluster: { world, disk, store }, server: { host }, untilMs }) {
       host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
@@ -121,19 +138,29 @@ export const FAULTS: readonly Fault[] = [
     inject: ({ cluster, untilMs }) => cluster.etcd.process.pausedUntilMs = untilMs,
   },
   {
-    name: "etcd watch lag",
-    weight: 2,
+    name: "etcd compaction",
     stores: ["etcd"],
-    inject: ({ cluster, server, untilMs }) => cluster.etcd.watchLagUntilMs.set(server.host, untilMs),
+    inject: ({ cluster: { etcd }, random }) =>
+      etcd.process.after(random.ms(3_000), () => etcd.state.compact()),
   },
   {
-    name: "etcd disconnect",
+    name: "host partition",
+    weight: 2,
     stores: ["etcd"],
-    inject({ cluster: { etcd }, random }) {
-      etcd.disconnect();
-      if (random.oneIn(2)) etcd.process.after(random.ms(100), () => etcd.state.compact());
+    isSurvivable: true,
+    inject: ({ server: { host }, untilMs }) => host.offlineUntilMs = host.storeOfflineUntilMs = untilMs,
+  },
+  {
+    name: "wrong clock at a takeover",
+    stores: ["etcd"],
+    inject({ cluster, server, random }) {
+      for (const other of cluster.servers) {
+        if (other !== server) other.host.wallOffsetMs = random.pick([-9e4, 9e4]);
+      }
+      server.process.kill();
     },
   },
+  { name: "journal damage", stores: ["etcd", "standalone"], isSevere: true, inject: damageJournal },
   {
     name: "full etcd",
     weight: 2,
@@ -142,3 +169,36 @@ export const FAULTS: readonly Fault[] = [
     inject: ({ cluster, untilMs }) => cluster.etcd.fullUntilMs = untilMs,
   },
 ];
+
+/** Flips a bit in the journal, and crashes the daemon, so that the next one must read it. */
+function damageJournal({ cluster, application: { checker }, random }: Context): void {
+  const { world, etcd, disk, store, servers } = cluster;
+  const config = readConfig(["--directory=/locks"], () => undefined, () => "");
+  const keys = new Keys(config.etcdPrefix);
+  const key = random.pick([keys.head, ...etcd.state.keys(`${keys.prefix}log/`)]);
+  const stored = store === "etcd"
+    ? etcd.state.get(key)?.value
+    : disk.paths.get(pathOf("/locks", "sessions"))?.bytes;
+  // Both documented kinds of data loss at once could leave no trace of a lock.
+  if (!stored?.length || cluster.journal !== "intact" || etcd.state.space !== "free" || disk.hasFailed) {
+    return;
+  }
+  const bytes = store === "etcd" ? Uint8Array.from(stored) : stored;
+  bytes[random.below(bytes.length)]! ^= 1 << random.below(8);
+  if (store === "etcd") etcd.state.set(key, bytes);
+  cluster.journal = "damaged";
+  (cluster.active ?? servers[0]!).process.kill();
+  // The operator follows the documentation, and waits until the locks have expired.
+  const operator = new Process(new Host(world, "ops"));
+  operator.after(0, async () => {
+    while (cluster.journal !== "reported") await world.sleep(5_000);
+    await world.sleep(1.1 * HTTP_TTL_MS_MAX);
+    checker.mayLoseValues = world.mayRepeatJobs = true;
+    const repair = () =>
+      store === "etcd" ? repairEtcd(etcd.connect(2_000), keys, SYSTEM_CLOCK) : runRepair(config);
+    while (await repair().then(() => false, (error) => (world.log(`repair fails: ${error}`), true))) {
+      await world.sleep(1_000);
+    }
+    world.log("the journal is repaired");
+  });
+}

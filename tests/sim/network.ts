@@ -1,5 +1,5 @@
 /**
- * Simulated TCP between the client's `Transport` and the daemon's `Deno.listen`.
+ * Simulated TCP to a daemon's `Deno.listen`, from the client's `Transport` and from `Deno.connect`.
  *
  * @module
  */
@@ -7,6 +7,9 @@ import { Buffer } from "node:buffer";
 import type { Dial } from "../../client/address.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { Channel, type Process, type World } from "./world.ts";
+
+const LOOPBACK = "127.0.0.1";
+const TCP_PORT = 13123;
 
 /** A queue with one asynchronous reader. */
 class Inbox<T> {
@@ -31,6 +34,81 @@ class Inbox<T> {
   }
 }
 
+async function readFrom(input: Inbox<Uint8Array | null>, into: Uint8Array): Promise<number | null> {
+  const bytes = await input.take();
+  if (!bytes || bytes.length > into.length) input.items.unshift(bytes && bytes.subarray(into.length));
+  if (!bytes) return null;
+  into.set(bytes.subarray(0, into.length));
+  return Math.min(bytes.length, into.length);
+}
+
+/** One end of a byte stream between two processes, with the methods of `Deno.TcpConn` that are in use. */
+class Endpoint {
+  other!: Endpoint;
+  readonly input = new Inbox<Uint8Array | null>();
+  readonly #incoming: Channel;
+  #state: "open" | "reset" | "closed" = "open";
+
+  constructor(
+    readonly network: Network,
+    readonly process: Process,
+    readonly localAddr: Deno.NetAddr,
+    blockedUntilMs: () => number,
+  ) {
+    const isLoopback = localAddr.hostname === LOOPBACK;
+    this.#incoming = isLoopback ? new Channel(process, () => 0, 0.1) : new Channel(process, blockedUntilMs);
+    if (!isLoopback) network.endpoints.add(this);
+    process.exitHooks.push(() => this.close());
+  }
+
+  get remoteAddr(): Deno.NetAddr {
+    return this.other.localAddr;
+  }
+
+  read(into: Uint8Array): Promise<number | null> {
+    return readFrom(this.input, into);
+  }
+
+  write(bytes: Uint8Array): Promise<number> {
+    if (this.#state !== "open") return Promise.reject(new Deno.errors.BrokenPipe());
+    this.#send(Uint8Array.from(bytes));
+    return Promise.resolve(bytes.length);
+  }
+
+  closeWrite(): Promise<void> {
+    return Promise.resolve(this.#send(null));
+  }
+
+  close(): void {
+    this.#send(null);
+    this.#state = "closed";
+    // Waking the reader of a dead process would run its code in the process that has killed it.
+    if (this.process.isAlive) this.input.fail(new Deno.errors.BadResource());
+    this.network.endpoints.delete(this);
+  }
+
+  /** Drops the data in flight. Each side notices at its own time. */
+  reset(): void {
+    for (const end of [this, this.other]) {
+      if (end.#state === "open") end.#state = "reset";
+      end.process.after(
+        end.process.random.ms(1_000),
+        () => end.input.fail(new Deno.errors.ConnectionReset()),
+      );
+    }
+  }
+
+  setNoDelay(): void {}
+  setKeepAlive(): void {}
+
+  #send(bytes: Uint8Array | null): void {
+    const { other } = this;
+    if (this.#state === "open") {
+      other.#incoming.send(() => other.#state === "open" && other.input.push(bytes));
+    }
+  }
+}
+
 function idOf(frame: string): string | undefined {
   return /^\{"id":(\d+)/.exec(frame)?.[1];
 }
@@ -41,6 +119,8 @@ class Connection implements Transport {
   /** The requests without a response, by id. The client's own timeouts would hide a missing response. */
   readonly unanswered = new Map<string | undefined, string>();
   #isReset = false;
+  /** The start of a frame whose end the daemon has not written yet. */
+  #partial = "";
   readonly #input = new Inbox<Uint8Array | null>();
   readonly #up: Channel;
   readonly #down: Channel;
@@ -85,16 +165,10 @@ class Connection implements Transport {
   }
 
   /** Returns the daemon's end, with the methods of `Deno.TcpConn` that it uses. */
-  socket(): object {
+  socket() {
     return {
       remoteAddr: { transport: "tcp", hostname: this.client.name, port: 1 },
-      read: async (into: Uint8Array) => {
-        const bytes = await this.#input.take();
-        if (!bytes) return null;
-        if (bytes.length > into.length) this.#input.items.unshift(bytes.subarray(into.length));
-        into.set(bytes.subarray(0, into.length));
-        return Math.min(bytes.length, into.length);
-      },
+      read: (into: Uint8Array) => readFrom(this.#input, into),
       write: (bytes: Uint8Array) => Promise.try(() => this.#write(bytes)),
       closeWrite: () => Promise.resolve(this.#closeServerSide()),
       close: () => {
@@ -108,7 +182,8 @@ class Connection implements Transport {
 
   #write(bytes: Uint8Array): number {
     this.server.systemCall();
-    const frames = Buffer.from(bytes).toString().trimEnd().split("\n");
+    const frames = (this.#partial + Buffer.from(bytes)).split("\n");
+    this.#partial = frames.pop()!;
     for (const frame of frames) {
       this.server.world.log(`to ${this.client.name}: ${frame}`);
       this.unanswered.delete(idOf(frame));
@@ -128,12 +203,49 @@ class Connection implements Transport {
 export class Network {
   /** The connections whose clients have not seen them close. */
   readonly connections = new Set<Connection>();
+  /** The ends of the other connections between hosts. */
+  readonly endpoints = new Set<Endpoint>();
+  #lastPort = 20_000;
   /** Called just before a daemon reads a frame. */
   readonly onFrame = new Set<(frame: string, connection: Connection) => void>();
-  readonly #listeners = new Map<string, { readonly server: Process; readonly backlog: Inbox<object> }>();
+  readonly #listeners = new Map<
+    string,
+    { readonly server: Process; readonly backlog: Inbox<{ close(): void }> }
+  >();
 
   constructor(readonly world: World) {
-    world.replace(Deno, { listen: ({ port }: Deno.ListenOptions) => this.#listen(port) });
+    world.replace(Deno, {
+      listen: ({ port }: Deno.ListenOptions) => this.#listen(port),
+      connect: (options: Deno.ConnectOptions) => this.#connect(options),
+    });
+  }
+
+  async #connect({ hostname = LOOPBACK, port, signal }: Deno.ConnectOptions): Promise<Endpoint> {
+    const { world, world: { current: client } } = this;
+    const isLoopback = hostname === LOOPBACK;
+    const find = () => this.#listeners.get(`${isLoopback ? client.name : hostname}:${port}`);
+    const blockedUntilMs = () =>
+      isLoopback ? 0 : Math.max(client.host.offlineUntilMs, find()?.server.host.offlineUntilMs ?? 0);
+    await new Promise<void>((resolve, reject) => {
+      signal?.addEventListener("abort", () => reject(signal.reason));
+      new Channel(client, blockedUntilMs, isLoopback ? 0.1 : world.latencyMsMax).send(resolve);
+    });
+    const listener = find();
+    if (!listener?.server.isAlive) throw new Deno.errors.ConnectionRefused("refused");
+    const { server, backlog } = listener;
+    const open = (process: Process, port: number) => {
+      const address = { transport: "tcp", hostname: isLoopback ? LOOPBACK : process.name, port } as const;
+      return new Endpoint(
+        this,
+        process,
+        address,
+        () => Math.max(client.host.offlineUntilMs, server.host.offlineUntilMs),
+      );
+    };
+    const [near, far] = [open(client, ++this.#lastPort), open(server, port)];
+    [near.other, far.other] = [far, near];
+    server.after(0, () => find() === listener ? backlog.push(far) : far.close());
+    return near;
   }
 
   /** Connects to the daemon whose process has the address's host name. */
@@ -142,7 +254,7 @@ export class Network {
       const client = this.world.current;
       await this.world.sleep(client.random.ms(this.world.latencyMsMax));
       signal.throwIfAborted();
-      const listener = this.#listeners.get(hostname);
+      const listener = this.#listeners.get(`${hostname}:${TCP_PORT}`);
       if (!listener?.server.isAlive) throw Object.assign(new Error("refused"), { code: "ECONNREFUSED" });
       const connection: Connection = new Connection(this, client, listener.server, {
         onMessage: (text) => events.onMessage(text),
@@ -153,7 +265,9 @@ export class Network {
         },
       });
       this.connections.add(connection);
-      listener.server.after(0, () => listener.backlog.push(connection.socket()));
+      const isListening = () => this.#listeners.get(`${hostname}:${TCP_PORT}`) === listener;
+      const socket = connection.socket();
+      listener.server.after(0, () => isListening() ? listener.backlog.push(socket) : socket.close());
       return connection;
     });
 
@@ -182,13 +296,14 @@ export class Network {
   #listen(port: number | undefined): object {
     // Makes `IoPoll` fall back to a timer.
     if (port === 0) throw new Deno.errors.AddrNotAvailable("no loopback in the simulator");
-    const [server, backlog] = [this.world.current, new Inbox<object>()];
-    this.#listeners.set(server.name, { server, backlog });
+    const [server, backlog] = [this.world.current, new Inbox<{ close(): void }>()];
+    this.#listeners.set(`${server.name}:${port}`, { server, backlog });
     return {
       addr: { transport: "tcp", hostname: server.name, port },
       accept: () => backlog.take(),
       close: () => {
-        this.#listeners.delete(server.name);
+        this.#listeners.delete(`${server.name}:${port}`);
+        for (const socket of backlog.items.splice(0)) socket.close();
         backlog.fail(new Deno.errors.BadResource());
       },
     };

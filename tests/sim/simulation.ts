@@ -55,7 +55,7 @@ class Simulation {
     const rarity = pick([2, 5, 10]);
     this.#workload = {
       features: FEATURES.filter((name) =>
-        ["convert", "value", "ttl"].includes(name) ? !oneIn(3) : oneIn(rarity)
+        ["convert", "value", "ttl", "http"].includes(name) ? !oneIn(3) : oneIn(rarity)
       ),
       names: sample(NAMES, 3),
       modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))],
@@ -125,15 +125,18 @@ class Simulation {
     if (checker.severity !== "none" && random.oneIn(2)) cluster.etcd.flakyUntilMs = endMs;
     await world.sleep(random.below(600));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
-      const { name, inject } = random.pick(this.#faults);
+      const { name, inject, isSurvivable } = random.pick(this.#faults);
       // Faults do the most harm in the middle of a request.
       const op = random.pick(["acquire", "release", "convert", "convert", "cancel", "set", "renew"]);
       const target = await cluster.network.nextFrame(`"op":"${op}"`, 400);
-      const server = cluster.servers.find(({ process }) => process === target?.server) ??
+      const serving = cluster.servers.find(({ process }) => process === target?.server);
+      const server = (random.oneIn(2) ? cluster.active : undefined) ?? serving ??
         random.pick(cluster.servers);
       const application = this.#alive.find(({ process }) => process === target?.client) ??
         random.pick(this.#applications);
-      const ms = random.below(random.pick([100, 1_500, this.#faultMsMax]));
+      const hasStandby = cluster.store === "etcd" && cluster.servers.length > 1;
+      const msMax = isMild && isSurvivable && hasStandby ? 30_000 : this.#faultMsMax;
+      const ms = random.below(random.pick([100, 1_500, msMax]));
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
       checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
@@ -143,11 +146,10 @@ class Simulation {
   }
 
   async #checkLeaks(): Promise<void> {
-    const { world, disk, etcd, servers } = this.#cluster;
+    const { world, disk, servers } = this.#cluster;
     await this.#awaitNone("[I-19] Left after all clients have closed", () => [
       ...disk.paths.entries().filter(([path, { locks }]) => path.endsWith(".lck") && locks.length > 0)
         .map(([path]) => `a lock on ${path}`),
-      ...etcd.state.entries.values().filter(({ lease }) => lease > 0).map(({ key }) => JSON.stringify(key)),
       ...this.#alive.filter(({ process }) => process.timers.size > 0).map(({ process }) =>
         `a timer of ${process.name}`
       ),

@@ -141,6 +141,8 @@ function fileApiOf(disk: Disk): object {
     lstatSync: statSync,
     mkdirSync,
     realPathSync: (path: string) => path,
+    chownSync() {},
+    readFileSync: (path: string) => existing(disk.paths.get(path)).bytes.slice(),
     readTextFileSync: (path: string) => new TextDecoder().decode(existing(disk.paths.get(path)).bytes),
     readDirSync: (path: string) => disk.list(path).map((name) => ({ name, ...statSync(`${path}/${name}`) })),
     removeSync: (path: string) => orThrow(disk.unlink(path)),

@@ -7,16 +7,18 @@ import type { Client } from "../../client/client.ts";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
+import type { Lock } from "../../client/lock.ts";
 import type { Party } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Server } from "./cluster.ts";
+import { HttpLock } from "./http_workload.ts";
 import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
   ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
-  ...["convert", "value", "nest", "inspect", "revoke", "releaseAll"],
+  ...["convert", "value", "nest", "inspect", "revoke", "releaseAll", "http"],
 ] as const;
 export type Feature = typeof FEATURES[number];
 
@@ -57,6 +59,7 @@ export class Application {
     this.#spawn(async (task) => {
       while (this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
+        if (this.checker.cluster.servesHttp && this.#uses("http", 4)) await this.#useHttpLock(task);
         if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
         if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
@@ -180,14 +183,15 @@ export class Application {
   async #useLock(task: string, isNested: boolean): Promise<void> {
     const { pick, below, ms, oneIn } = this.#random;
     const [names, target] = this.#chooseTarget();
+    const ttl = this.#uses("ttl", 2) ? pick([2_000, 4_000, 30_000]) : undefined;
     let isYielding = false;
     const hold = await this.#acquire(task, names, {
       ...target,
       ...this.#waitOptions(isNested),
-      ...this.#uses("ttl", 2) && { ttl: pick([2_000, 4_000, 30_000]), renew: !oneIn(3) },
+      ...ttl && { ttl, renew: !oneIn(3) },
       ...this.#uses("maxHold", 5)
         ? { maxHold: 200 + below(2_000) }
-        : this.#uses("atLeast", 6) && { atLeast: 1_000 },
+        : this.#uses("atLeast", 6) && { atLeast: pick([1_000, ttl ? 2_000 : 5_000]) },
       ...this.#uses("yield", 3) && { onYield: () => isYielding = true },
       owner: task,
     }, isNested);
@@ -206,12 +210,19 @@ export class Application {
     await this.#release(task, () => hold.lock.release());
   }
 
+  async #useHttpLock(task: string): Promise<void> {
+    const { checker, process, options: { names, modes } } = this;
+    const id = `${task}#${++this.#lastId}`;
+    this.tasks.set(task, `use ${id} over HTTP`);
+    await new HttpLock(checker, process, this.#random.pick(names), this.#random.pick(modes)).use(id);
+  }
+
   async #acquire(
     task: string,
     names: string[],
     options: Request["options"],
     isNested = false,
-  ): Promise<Hold> {
+  ): Promise<Hold<Lock>> {
     const { process, checker } = this;
     const [id, sentAtMs] = [`${task}#${++this.#lastId}`, this.#world.nowMs];
     const hasGrace = this.options.graceMs > 0;
@@ -232,7 +243,7 @@ export class Application {
     }
   }
 
-  async #step(task: string, hold: Hold, isNested: boolean): Promise<unknown> {
+  async #step(task: string, hold: Hold<Lock>, isNested: boolean): Promise<unknown> {
     const { id, lock, names, options } = hold;
     const isPlain = names.length === 1 && NAMES.includes(lock.name);
     if (
@@ -255,7 +266,7 @@ export class Application {
     });
   }
 
-  async #convert(task: string, hold: Hold): Promise<void> {
+  async #convert(task: string, hold: Hold<Lock>): Promise<void> {
     const { id, lock, modes } = hold;
     const to = this.#random.oneIn(5) ? "NL" : this.#random.pick(this.options.modes);
     const isUpgrade = modes.every((from) =>
@@ -294,7 +305,7 @@ export class Application {
     try {
       const outcome = await this.#client.once(name, { every: "1d", tz: "UTC" }, async ({ token }) => {
         this.#world.check(
-          token < (doneJobs.get(name) ?? Infinity) || this.#world.hadWrongClock,
+          token < (doneJobs.get(name) ?? Infinity) || this.#world.mayRepeatJobs,
           `[P-101] ${name} runs again after a success`,
         );
         await this.#world.sleep(this.#random.ms(300));
@@ -303,7 +314,7 @@ export class Application {
       if (outcome.ran) doneJobs.set(name, outcome.result);
     } catch (error) {
       // Jobs are refused after a large clock step.
-      if (!this.#world.hadWrongClock || !(error instanceof LockError)) throw error;
+      if (!this.#world.mayRepeatJobs || !(error instanceof LockError)) throw error;
     }
   }
 

@@ -125,8 +125,8 @@ export class Channel {
 }
 
 export class World implements Disposable {
-  /** Whether a wall clock was ever so far off that a job may run again [P-107]. */
-  hadWrongClock = false;
+  /** Whether a job may run again, because a wall clock was far off [P-107] or its record was damaged. */
+  mayRepeatJobs = false;
   nowMs = 0;
   readonly random: Random;
   readonly latencyMsMax: number;

@@ -32,6 +32,15 @@ export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "directory") as
   | "standalone"
   | "standby";
 
+/** A flag for {@link startDaemon}, in tests of the directory store itself. It overrides {@link TEST_STORE}. */
+export const ON_DIRECTORY = "directory store";
+/** Likewise in tests in which the whole service shuts down, which a cluster does not do. */
+export const ONE_SERVER = "one server";
+/** What `guarantee` is with {@link TEST_STORE}. */
+export const GUARANTEE = TEST_STORE === "standby" ? "quorum" : "local";
+/** Daemons that would share a directory share an etcd instead. */
+const ETCD_BY_DIRECTORY = new Map<string, FakeEtcd>();
+
 /** Creates a directory that is removed on disposal. */
 export function temporaryDirectory(): Disposable & { readonly path: string } {
   const path = Deno.makeTempDirSync({ prefix: "distrilock-" });
@@ -62,18 +71,24 @@ export interface StartedDaemon extends DaemonAddress, AsyncDisposable {
 }
 
 /**
- * Starts an in-process daemon on the store that {@link TEST_STORE} selects, unless `flags` select one. A failed
- * assertion in the daemon fails the test as an uncaught error.
+ * Starts an in-process daemon on the store that {@link TEST_STORE} selects, unless `flags` select one. A
+ * failed assertion in the daemon fails the test as an uncaught error.
  */
 export function startDaemon(
   directory: string,
   flags: readonly string[] = [],
   options: Partial<DaemonOptions> = {},
 ): Promise<StartedDaemon> {
-  const hasStore = flags.some((flag) => /^--(etcd|standalone)/.test(flag));
+  const hasStore = flags.some((flag) => /^--(etcd|standalone)/.test(flag) || flag === ON_DIRECTORY) ||
+    (TEST_STORE === "standby" && flags.includes(ONE_SERVER));
+  flags = flags.filter((flag) => flag !== ON_DIRECTORY && flag !== ONE_SERVER);
   if (hasStore || TEST_STORE === "directory") return startOne(directory, flags, options);
   if (TEST_STORE === "standalone") return startOne(directory, ["--standalone", ...flags], options);
-  return startBehindStandby({ ...options, flags });
+  return startBehindStandby({
+    ...options,
+    flags,
+    etcd: ETCD_BY_DIRECTORY.getOrInsert(directory, new FakeEtcd()),
+  });
 }
 
 async function startOne(
@@ -137,8 +152,11 @@ export async function startBehindStandby(options: FakeClusterOptions = {}): Prom
   const active = both.use(await startOnEtcd(shared));
   const standby = both.use(await startOnEtcd(shared));
   // An operator changes the access keys on every host.
-  const reload = standby.daemon.reload.bind(standby.daemon);
-  standby.daemon.reload = () => active.daemon.reload().then(reload);
+  const reloads = [...active.daemon.reloads].map(([name, reload]) => {
+    const other = standby.daemon.reloads.get(name)!;
+    return [name, () => Promise.all([reload(), other()]).then(() => {})] as const;
+  });
+  Object.defineProperty(standby.daemon, "reloads", { value: new Map(reloads) });
   const started = both.move();
   return { ...standby, history: active.history, [Symbol.asyncDispose]: () => started.disposeAsync() };
 }

@@ -189,9 +189,10 @@ export class EtcdStage extends StoreStage {
       outage: undefined,
       nextToken: () => journal.nextToken(),
     } as const;
-    const effects = (effect: Effect) => this.effects.push(effect);
+    // The effects of a restore, and of a store whose term has ended, reach no client.
+    const effects = (effect: Effect) => void (this.stores.includes(store) && this.effects.push(effect));
     const limits = { ...LIMITS, ...this.#options.limits };
-    const store = new MemoryStore({ effects, clock, timers, limits, persistence });
+    const store: MemoryStore = new MemoryStore({ effects, clock, timers, limits, persistence });
     await store.restoreAll(() => Promise.resolve());
     this.stores = [store];
     const pending = () => this.#onCommitted;
@@ -210,20 +211,20 @@ export class EtcdStage extends StoreStage {
       this.#onCommitted = { mark: this.#onCommitted.mark + 1, resolve };
       this.#journal.wake();
     });
-    // Pending conversions are not journaled, because their clients resend them.
-    const isConverting = this.stores[0]!.resources.values().some(({ convertingModes }) =>
-      convertingModes !== 0
+    // Clients resend pending conversions and cancels, and tolerate repeated notices, so none are journaled.
+    const hasUnsavedState = this.stores[0]!.resources.values().some(({ convertingModes, held }) =>
+      convertingModes !== 0 ||
+      [...held].some(({ request, valueOpen }) => request.wanted.yieldNotice || valueOpen)
     );
-    if (!this.#options.failsOver || isConverting) return;
+    const hasNotice = this.effects.some(({ type }) => type === "expiring" || type === "cancelled");
+    if (!this.#options.failsOver || hasUnsavedState || hasNotice) return;
     await this.#handOver();
     await this.#takeOver();
   }
 
   async #handOver(): Promise<void> {
     await this.#journal.release();
-    const effects = [...this.effects];
     await this.stores[0]!.close();
-    this.effects = effects;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -30,13 +30,13 @@ export const LAYERS: readonly Layer[] = [
   { place: "server/runtime/", may: ["server/runtime/", "client/protocol/"] },
   { place: "server/lock/", may: ["server/lock/", "server/runtime/", "client/protocol/"] },
   {
-    // Builds the store from the configuration, and runs the same cluster checks as `doctor`.
-    place: "server/store/etcd/open_store.ts",
+    // Builds the etcd client from the configuration.
+    place: "server/store/etcd/connect.ts",
     may: ["server/store/", "server/config/", "ffi/", "server/runtime/"],
   },
   {
     // Reuses the client's certificate verification for etcd members.
-    place: "server/store/etcd/grpc_calls.ts",
+    place: "server/store/etcd/grpc_channel.ts",
     may: ["client/transport/deno_tls.ts", "server/store/", "server/runtime/"],
   },
   {
@@ -73,6 +73,7 @@ export const LAYERS: readonly Layer[] = [
       "client/cli/command.ts",
     ],
   },
+  { place: "server/cluster/", may: ["server/", "ffi/"] },
   { place: "server/*", may: ["server/", "client/", "ffi/"] },
   {
     place: "server/testing/",
@@ -93,10 +94,11 @@ export const LAYERS: readonly Layer[] = [
 /** Approved packages by import map name, with the paths that may import them. */
 export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "@bufbuild/protobuf": ["server/store/etcd/"],
-  "@connectrpc/connect": ["server/store/etcd/"],
-  "@connectrpc/connect-node": ["server/store/etcd/"],
   // The runtime tests and the test server import our own client by its published name.
   "@distrilock/client": ["tests/e2e/runtimes/", "server/testing/"],
+  "@peculiar/x509": ["server/cluster/certificate.ts"],
+  "reflect-metadata": [],
+  "reflect-metadata/lite": ["server/cluster/certificate.ts"],
   "@redis/client": ["tests/"],
   "@seriousme/openapi-schema-validator": ["tests/"],
   "ajv": ["tests/"],

@@ -173,6 +173,7 @@ export class HttpLocks {
     signal.addEventListener("abort", leave);
     try {
       if (waits) await woken;
+      if (signal.reason instanceof Refusal) throw signal.reason;
       // This request has disconnected. The acquire stays pending for other retries, or until it is cancelled.
       if ((signal.aborted || !entry.hasEnded) && entry.session.isPending(entry.request)) {
         throw new Refusal({ code: "CANCELLED", message: "The client disconnected." });
@@ -184,6 +185,7 @@ export class HttpLocks {
       signal.removeEventListener("abort", leave);
     }
     entry.waiters.delete(wake);
+    if (signal.reason instanceof Refusal) throw signal.reason;
     if (entry.hasEnded) throw entry.session.closeError ?? notHeld(entry.id);
     entry.keepForRetry = true;
     entry.responses++;

@@ -41,7 +41,7 @@ export class HttpRequest {
   forwarding: Forwarding | undefined;
   readonly #body: Body;
   readonly #disconnect = new AbortController();
-  /** Aborted if the client disconnects before the response. */
+  /** See {@link abort}. */
   readonly signal = this.#disconnect.signal;
 
   constructor(
@@ -65,10 +65,10 @@ export class HttpRequest {
     return { caller: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
   }
 
-  /** Signals that the client has disconnected. */
-  abort(): void {
-    // Pass a reason, because constructing the default DOMException is slow.
-    this.#disconnect.abort("left");
+  /** Signals that the client has disconnected or, with a `refusal`, that a wait must end with that error. */
+  abort(refusal?: Refusal): void {
+    // Always pass a reason, because constructing the default DOMException is slow.
+    this.#disconnect.abort(refusal ?? "left");
   }
 
   /** Parses the query string, rejecting duplicates. Parameters named in `numbers` are converted. */

@@ -272,6 +272,8 @@ async function convert(
   request.signal.addEventListener("abort", withdraw);
   try {
     return json(await converted);
+  } catch (error) {
+    throw request.signal.reason instanceof Refusal ? request.signal.reason : error;
   } finally {
     request.signal.removeEventListener("abort", withdraw);
   }

@@ -257,8 +257,8 @@ export class EtcdJournal implements JournalSink {
   }
 
   /**
-   * Replaces the head by `next`, or only checks the head if `next` is the current one. Retries unchanged until
-   * that has succeeded or the term has ended.
+   * Replaces the head by `next`, or only checks the head if `next` is the current one. Retries unchanged
+   * until that has succeeded or the term has ended.
    */
   async #transact(operations: readonly Operation[], next: Head): Promise<void> {
     const { keys, log } = this.#options;
@@ -291,7 +291,9 @@ export class EtcdJournal implements JournalSink {
     }
   }
 
-  /** Sends one transaction that is conditional on the current head. If that fails, it returns the new head. */
+  /**
+   * Sends one transaction that is conditional on the current head. If that fails, it returns the new head.
+   */
   async #attempt(then: readonly Operation[]): Promise<Outcome | "no-space" | "failed"> {
     const { calls, keys, clock, log, stepDownMs } = this.#options;
     const sentMs = clock.now();

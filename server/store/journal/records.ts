@@ -26,7 +26,9 @@ export interface SavedSession {
    */
   readonly earlierRuns?: readonly number[];
   readonly sinceMs: number;
-  /** When the grace period ends, if the session is detached. A shared directory omits the last four fields. */
+  /**
+   * When the grace period ends, if the session is detached. A shared directory omits the last four fields.
+   */
   readonly detachedUntilMs?: number | undefined;
   /** See `Store.validForMs`. */
   readonly validForMs?: number | undefined;

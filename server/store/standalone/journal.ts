@@ -9,8 +9,9 @@
  *   {@link UNSYNCED_GRACE_MS_MAX} are synced, so the pause is at most that long.
  * - After a failed write, the journal is void until it has been rewritten.
  *
- * The journal's time continues across restarts. Within one boot the uptime shows how long the daemon was down.
- * After a reboot no clock can be trusted, so the downtime does not count, and locks end late rather than early.
+ * The journal's time continues across restarts. Within one boot the uptime shows how long the daemon was
+ * down. After a reboot no clock can be trusted, so the downtime does not count, and locks end late rather
+ * than early.
  *
  * @module
  */
@@ -154,7 +155,9 @@ export class Journal implements JournalSink {
     });
   }
 
-  /** Records the time. Otherwise a power failure would extend the locks of an idle daemon by its idle time. */
+  /**
+   * Records the time. Otherwise a power failure would extend the locks of an idle daemon by its idle time.
+   */
   recordTime(): void {
     this.#stampedWallMs = 0;
     try {

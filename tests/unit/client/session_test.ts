@@ -819,39 +819,6 @@ Deno.test("Client resumes on another daemon of a cluster", async () => {
   await client.close();
 });
 
-for (const isBack of [true, false]) {
-  Deno.test(`[P-15] Client waits for a daemon that may still store its first request (recovers: ${isBack})`, async () => {
-    const opened = await openClient({ grace: 60_000, reconnect: true }, TWO, { guarantee: "quorum" });
-    const { client, network, clock, server } = opened;
-    const acquiring = client.acquire("a");
-    const { id } = server.take("acquire");
-    network.faults.set("one", REFUSED);
-    server.cut();
-    const nextHello = async () => {
-      for (const last = network.server; network.server === last;) await clock.advance(10);
-      await settle();
-      return network.server.received[0] as { id: number; resume?: unknown };
-    };
-    const cutMs = clock.now();
-    let hello = await nextHello();
-    while (hello.resume && network.dialled.at(-1)?.address === "two") {
-      if (isBack) network.faults.clear();
-      network.server.refuse(network.server.take("hello").id, "SESSION_GONE");
-      hello = await nextHello();
-    }
-    equal(hello.resume !== undefined, isBack);
-    ok(isBack || (clock.now() - cutMs >= 5_000 && clock.now() - cutMs < 7_000));
-    const resumed = { resumed: true, grace: 60_000, locks: [], waiting: [], lost: [] } as const;
-    network.server.welcome({ guarantee: "quorum", ...(isBack ? resumed : { session: "s2" }) });
-    await settle();
-    const asked = network.server.take("acquire");
-    ok(!isBack || asked.id === id);
-    network.server.grant(asked);
-    equal((await acquiring).session, isBack ? "s1" : "s2");
-    await client.close();
-  });
-}
-
 Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover requests", async () => {
   const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
@@ -1759,4 +1726,15 @@ Deno.test("[P-107] A delayed startJob reports the current time and keeps its inv
   deepEqual([now, waited], [first.now! + 100, first.waited! + 100]);
   opened.network.server.say({ id, ok: true, run: true, due: 0, next: 1 });
   await starting;
+});
+
+Deno.test("[P-15] in a cluster, a long grace period does not delay the move from a frozen daemon", async () => {
+  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO, { guarantee: "quorum" });
+  const { network, clock, server } = opened;
+  await clock.advance(4_100);
+  ok(network.server !== server, "the client has reconnected");
+  equal(network.dialled.at(-1)?.address, "two");
+  await clock.advance(1_200);
+  equal(network.dialled.at(-1)?.address, "one", "the client has given up on the second frozen daemon");
+  await opened.client.close();
 });

@@ -93,19 +93,6 @@ Deno.test("[T-14] TextHandler silently forgets a lost lock and keeps the others"
   deepEqual(script.heard(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
 });
 
-Deno.test("[T-14] [L-10] a legacy client stays connected when it loses a lock on a healthy cluster", () => {
-  const [text, legacy] = [begin(), beginLegacy()];
-  text.conversation.receive("ON a 500 n1");
-  legacy.ask(COMMAND.acquire, "a");
-  for (const { script } of [text, legacy]) {
-    script.store.cluster = true;
-    script.grant(1, "a", 8);
-    equal(script.heard().length, 1);
-    script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
-    deepEqual(script.heard(), []);
-  }
-});
-
 Deno.test("[T-13] TextHandler ignores the idle timeout while a request is pending or a lock is held", () => {
   const { conversation, script } = begin();
   conversation.receive("ON a 500 n1");

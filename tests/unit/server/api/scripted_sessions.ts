@@ -22,8 +22,6 @@ export class ScriptedSessions {
   full = false;
   /** Authenticates clients. */
   gate: Gate = OPEN_GATE;
-  /** Behaves like a directory store by default. */
-  readonly store = { cluster: false };
   #listener: SessionListener | undefined;
 
   /** Implements only the subset that protocol handlers use. */
@@ -53,6 +51,7 @@ export class ScriptedSessions {
         this.asked.push([op, id, ...shown.map(text)].join(" "));
       },
       end: () => void this.asked.push("end"),
+      detach: () => void this.asked.push("end"),
     };
     return session as unknown as Session;
   }

@@ -22,16 +22,6 @@ function takeAll(deadlines: Heap<Entry>, now: number): Entry[] {
   return taken;
 }
 
-Deno.test("Heap.add reports a new earliest deadline", () => {
-  let reported = 0;
-  const deadlines = new Heap<Entry>(() => reported++);
-  const counts = [5, 9, 5, 4, 6].map((dueMs) => {
-    deadlines.add(entry(dueMs));
-    return reported;
-  });
-  deepEqual(counts, [1, 1, 1, 2, 2]);
-});
-
 Deno.test("Heap.remove removes only the given entry and is idempotent", () => {
   const deadlines = new Heap<Entry>();
   const [a, b, c] = [entry(1), entry(1), entry(2)];

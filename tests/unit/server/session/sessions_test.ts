@@ -645,7 +645,7 @@ Deno.test("[P-25] [P-100] a retried acquire gets its grant even when the kept lo
   acquire(session, 2, { names: ["y"], atLeast: LEAST_MS });
   session.execute({ id: 3, op: "release", lock: 2 });
   acquire(session, 1, { atLeast: LEAST_MS });
-  deepEqual(ear.effects.at(-1), ear.effects[0]);
+  deepEqual(ear.effects.at(-1), { ...ear.effects[0], isRepeat: true });
 });
 
 Deno.test("[P-100] [I-19] breaking an ended session's kept lock frees its quota", () => {

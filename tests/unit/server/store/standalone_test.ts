@@ -111,12 +111,13 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   first.kill();
   Deno.writeFileSync(path, synced);
   bench.boot = "second";
-  bench.nowMs = 500;
+  // The volume has moved to a host that has been up for a long time.
+  bench.nowMs = 86_400_000;
   const paused = await restart(bench);
   equal(paused.refusal(1, "EX"), "STORE_UNAVAILABLE");
   match(JSON.stringify(paused.answer(1)), /grants no locks for 2 s after starting/);
   throws(() => restartShared(bench), /Run the server with --standalone for 2 s first/);
-  equal(waitedMs(bench, await restart(bench)), GRACE_MS - 500);
+  equal(waitedMs(bench, await restart(bench)), GRACE_MS);
   equal(waitedMs(bench, await restart(bench)), 0);
 });
 
@@ -151,15 +152,15 @@ Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and 
   }
 });
 
-Deno.test("[I-12] the pause after a full disk covers the held and abandoned locks, but not released ones", async () => {
+Deno.test("[I-12] the pause after a full disk covers the held and restored locks, but not released ones", async () => {
   const fail = () => {
     throw new Error("ENOSPC");
   };
-  for (const isAbandoned of [false, true]) {
+  for (const isRestored of [false, true]) {
     using bench = new StoreBench();
     let daemon = await restart(bench);
     daemon.grant(1, "EX", GRACED);
-    if (isAbandoned) daemon = await restart(bench);
+    if (isRestored) daemon = await restart(bench);
     daemon.grant(1, "EX", { name: "released", graceMs: 86_400_000 });
     {
       using _append = intercept("append", fail);
@@ -168,7 +169,7 @@ Deno.test("[I-12] the pause after a full disk covers the held and abandoned lock
       bench.pass(1_000);
       daemon.kill();
     }
-    equal(waitedMs(bench, await restart(bench)), isAbandoned ? GRACE_MS - 1_000 : GRACE_MS);
+    equal(waitedMs(bench, await restart(bench)), GRACE_MS);
   }
 });
 

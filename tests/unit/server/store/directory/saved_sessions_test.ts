@@ -1,4 +1,5 @@
 // Restoring sessions from the journal of a dead daemon.
+import { encodeLine } from "../../../../../server/store/journal/codec.ts";
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { ERRNO } from "../../../../../ffi/errno.ts";
@@ -799,7 +800,7 @@ Deno.test("[P-100] after a crash, a lock is protected for its grace period or on
   }
 });
 
-Deno.test("truncated and foreign journal lines are skipped", () => {
+Deno.test("[I-21] an incomplete final journal line is skipped, and long lines are read", () => {
   using bench = new StoreBench();
   const one = bench.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
@@ -807,14 +808,14 @@ Deno.test("truncated and foreign journal lines are skipped", () => {
   const [name = ""] = journals(bench);
   const path = bench.path(`${PRIVATE_DIRECTORY}/${name}`);
   const text = Deno.readTextFileSync(path);
-  Deno.writeTextFileSync(path, `${text}5\nnull\n[]\n["h"]\n["h",1]\n{}\n["g",1,`);
+  Deno.writeTextFileSync(path, `${text}${encodeLine([["h", 1]])}0badf00d [["g",1,`);
   const other = bench.daemon({ saves: true });
   equal(other.adopt("unknown"), undefined);
   Deno.writeTextFileSync(path, text.slice(0, 40));
   equal(other.adopt("unknown"), undefined);
   // Both the journal and one of its lines exceed the read chunk size.
   const [run = "", ...lines] = text.split("\n");
-  const others = `["h",1]\n`.repeat(500_000) + `["${"h".repeat(5_000_000)}",null]\n`;
+  const others = `${encodeLine([["h", 1]])}`.repeat(250_000) + encodeLine([["h".repeat(5_000_000), null]]);
   Deno.writeTextFileSync(path, `${run}\n${others}${lines.join("\n")}`);
   deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
 });
@@ -903,8 +904,8 @@ Deno.test("[H-6] [I-12] a journal over 32 MiB is dropped after its grace periods
   small.kill();
   large.kill();
   const path = bench.path(`${PRIVATE_DIRECTORY}/${journals(bench).sort()[1]}`);
-  // Blank lines are read faster than locks.
-  const line = new TextEncoder().encode(`${" ".repeat(2 ** 19)}\n`);
+  // One large tombstone is read faster than many locks.
+  const line = encodeLine([["h".repeat(2 ** 19), null]]);
   for (let count = 0; count < 64; count++) Deno.writeFileSync(path, line, { append: true });
   const next = bench.daemon({ saves: true });
   equal(next.refusal(1, "EX", { name: "large" }), "BUSY");

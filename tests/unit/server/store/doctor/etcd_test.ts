@@ -51,21 +51,13 @@ Deno.test("assessCluster detects an endpoint of another cluster, even if others 
   deepEqual(complaints({ members: [{}, { clusterId: "abd" }, DOWN] }), ["members fail"]);
 });
 
-Deno.test("assessCluster flags versions with lease bugs", () => {
-  const verdicts = ["3.3.27", "3.4.23", "3.4.38", "3.5.22", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
+Deno.test("assessCluster flags unsupported and unknown versions", () => {
+  const verdicts = ["3.3.27", "3.4.23", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
     (version) => {
       return complaints({ members: [{ version }, {}, {}] }).join();
     },
   );
-  deepEqual(verdicts, ["version fail", "version warn", "", "version warn", "", "", "", "version warn"]);
-});
-
-Deno.test("assessCluster warns about the lease bug in etcd 3.6.0 to 3.6.4, and recommends 3.6.5", () => {
-  for (const version of ["3.6.0", "3.6.4"]) {
-    const found = assessCluster({ members: [{ ...HEALTHY, version }], isFull: false, trial: 5 });
-    const finding = found.find(({ check }) => check === "version");
-    deepEqual([finding?.verdict, finding?.advice], ["warn", "use 3.6.5 or later"]);
-  }
+  deepEqual(verdicts, ["version fail", "", "", "", "", "version warn"]);
 });
 
 Deno.test("assessCluster lists the checks that it skips when etcd restricts Status to root", () => {

@@ -39,10 +39,10 @@ Deno.test("ClusterIdentity reports a changed id or a revision rollback once, and
 /** An empty SETTINGS frame, which each side of HTTP/2 sends first (RFC 9113 section 3.4). */
 const SETTINGS = Uint8Array.of(0, 0, 0, 4, 0, 0, 0, 0, 0);
 
-Deno.test("an idle connection to a member is closed", async () => {
+Deno.test("a status call leaves no connection to a member that is not in use", async () => {
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = listener.addr as Deno.NetAddr;
-  const calls = new GrpcCalls({ endpoints: [`http://127.0.0.1:${port}`], callMs: 200 });
+  const calls = new GrpcCalls({ endpoints: ["http://127.0.0.1:1", `http://127.0.0.1:${port}`], callMs: 200 });
   const asked = calls.status();
   using connection = await listener.accept();
   await connection.write(SETTINGS);
@@ -50,7 +50,7 @@ Deno.test("an idle connection to a member is closed", async () => {
     const buffer = new Uint8Array(4_096);
     while (await connection.read(buffer) !== null);
   })();
-  const [answer] = await asked;
+  const [, answer] = await asked;
   ok(answer && "fault" in answer, "it has never answered");
   equal(await within("the connection ends", ended), undefined);
   calls.close();

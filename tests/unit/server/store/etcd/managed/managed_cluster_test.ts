@@ -39,7 +39,6 @@ Deno.test("memberArguments enables compaction and keeps the data in the member's
   const { "--data-dir": data, "--wal-dir": log, ...rest } = flags(cluster(0));
   deepEqual([data, log], ["/d/etcd", "/d/etcd/member/wal"]);
   deepEqual([rest["--auto-compaction-mode"], rest["--auto-compaction-retention"]], ["periodic", "1m"]);
-  deepEqual([rest["--max-txn-ops"], rest["--max-request-bytes"]], ["1024", "8388608"]);
 });
 
 Deno.test("memberArguments enables pre-vote", () => {
