@@ -2,37 +2,36 @@
  * The benchmarked application: a Node process that runs empty critical sections through one lock library.
  * Reads one JSON command per line, and prints one result for each.
  *
- * Arguments: the library, the server's port, and the path of the packed distrilock client.
+ * Arguments: the library, the servers' ports, and the path of the packed distrilock client.
  *
  * @module
  */
 import { createRequire } from "node:module";
 import process from "node:process";
 import { createInterface } from "node:readline";
-import { setTimeout as sleep } from "node:timers/promises";
 import type { Client, ConnectOptions, Lock } from "../../client/mod.ts";
+import { openEtcdLock, openZooKeeper, type Section } from "./lock_services.ts";
 
 export interface Workload {
   readonly tasks: number;
   readonly names: "own" | "new" | "hot";
+  /** The tasks take turns on this many connections, which take turns on the servers. Default: 1. */
+  readonly connections?: number;
 }
 
 export type Library = keyof typeof LIBRARIES;
 export type Commands = typeof COMMANDS;
 
-/** Acquires a lock, runs an empty body, and releases the lock. */
-type Section = (name: string) => Promise<unknown>;
-
-const [library, port, clientPath] = process.argv.slice(2) as [Library, string, string];
+const [library, portList, clientPath] = process.argv.slice(2) as [Library, string, string];
+const ports = portList.split(",").map(Number);
+const port = ports[0]!;
 const require = createRequire(import.meta.url);
 const HOST = "127.0.0.1";
 /** The retry delay of libraries that poll. redlock's default of 200 ms would inflate its waits. */
 const RETRY_MS = 10;
-/** The default of `--locks-per-session-max`. */
-const LOCKS_PER_CLIENT = 10_000;
 
 const body = async () => {};
-const openRedis = (options = {}) => new (require("ioredis").Redis)(Number(port), HOST, options);
+const openRedis = (options = {}) => new (require("ioredis").Redis)(port, HOST, options);
 
 function openRedlock(enableAutoPipelining: boolean): Section {
   const options = { retryCount: -1, retryDelay: RETRY_MS, retryJitter: RETRY_MS / 2 };
@@ -40,13 +39,15 @@ function openRedlock(enableAutoPipelining: boolean): Section {
   return (name) => redlock.using([name], 10_000, body);
 }
 
-function openClient(options: ConnectOptions = {}): Promise<Client> {
-  return require(clientPath).connect(`distrilock://${HOST}:${port}`, options);
+/** Opens a client that knows all servers, and prefers the one at `index`. */
+function openClient(index: number, options: ConnectOptions = {}): Promise<Client> {
+  const urls = ports.map((_, offset) => `distrilock://${HOST}:${ports[(index + offset) % ports.length]}`);
+  return require(clientPath).connect(urls, options);
 }
 
 const LIBRARIES = {
-  async distrilock(): Promise<Section> {
-    const client = await openClient();
+  async distrilock(index: number): Promise<Section> {
+    const client = await openClient(index);
     return (name) => client.request(name, body);
   },
   redlock: () => openRedlock(false),
@@ -72,19 +73,8 @@ const LIBRARIES = {
       connection.release();
     };
   },
-  etcd3(): Section {
-    const { Etcd3, EtcdLockFailedError } = require("etcd3");
-    const etcd = new Etcd3({ hosts: `${HOST}:${port}` });
-    return async (name) => {
-      for (;; await sleep(RETRY_MS)) {
-        try {
-          return await etcd.lock(name).do(body);
-        } catch (error) {
-          if (!(error instanceof EtcdLockFailedError)) throw error;
-        }
-      }
-    };
-  },
+  "etcd-lock": () => openEtcdLock(HOST, port),
+  zookeeper: () => openZooKeeper(HOST, port),
 };
 
 function concurrently<T>(count: number, task: (index: number) => Promise<T>): Promise<T[]> {
@@ -93,19 +83,20 @@ function concurrently<T>(count: number, task: (index: number) => Promise<T>): Pr
 
 let serial = 0;
 const NAMES = { own: (task: number) => `task/${task}`, new: () => `order/${serial++}`, hot: () => "hot" };
-const section = await LIBRARIES[library]();
+const sections: Section[] = [];
 /** The locks that `hold` acquired, by client. */
 const held: Lock[][] = [];
 
 const COMMANDS = {
   /** Runs a workload for `ms`. */
-  async run({ tasks, names }: Workload, ms: number) {
+  async run({ tasks, names, connections = 1 }: Workload, ms: number) {
+    while (sections.length < connections) sections.push(await LIBRARIES[library](sections.length));
     const [startMs, startCpu] = [performance.now(), process.cpuUsage()];
     let [count, worstMs] = [0, 0];
     await concurrently(tasks, async (task) => {
       for (let nowMs = performance.now(); nowMs < startMs + ms; count++) {
         const calledMs = nowMs;
-        await section(NAMES[names](task));
+        await sections[task % connections]!(NAMES[names](task), task);
         nowMs = performance.now();
         worstMs = Math.max(worstMs, nowMs - calledMs);
       }
@@ -113,12 +104,13 @@ const COMMANDS = {
     const { user, system } = process.cpuUsage(startCpu);
     return { count, worstMs, elapsedMs: performance.now() - startMs, cpuMicros: user + system };
   },
-  /** Acquires `count` locks and keeps them. */
-  async hold(count: number) {
-    for (let first = 0; first < count; first += LOCKS_PER_CLIENT) {
-      const client = await openClient({ grace: "2m" });
-      const share = Math.min(LOCKS_PER_CLIENT, count - first);
-      held.push(await concurrently(share, (index) => client.acquire(`held/${first + index}`)));
+  /** Acquires `count` locks, divided among `sessions`, and keeps them. */
+  async hold(count: number, sessions: number, options: ConnectOptions) {
+    const share = Math.ceil(count / sessions);
+    for (let first = 0; first < count; first += share) {
+      const client = await openClient(held.length, options);
+      const acquire = (index: number) => client.acquire(`held/${first + index}`);
+      held.push(await concurrently(Math.min(share, count - first), acquire));
     }
     return count;
   },

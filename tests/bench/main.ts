@@ -4,19 +4,23 @@
  *
  * @module
  */
+import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { NO_ETCD } from "../support/etcd_cluster.ts";
+import { NO_ETCDCTL } from "../support/etcd_operator.ts";
+import { type ManagedHost, ManagedHosts } from "../support/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
 import type { Library, Workload } from "./application.ts";
-import { type Application, cpuMicros, memoryMb, type Server, Testbed } from "./processes.ts";
+import { type Application, cpuMicros, HAS_ZOOKEEPER, memoryMb, type Server, Testbed } from "./processes.ts";
 import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
 
 const NEW_NAMES = { title: "64 tasks, a new name every time", tasks: 64, names: "new" } as const;
+const ONE_TASK = { title: "1 task, a new name every time", tasks: 1, names: "new" } as const;
 const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
   { title: "64 tasks, one name each", tasks: 64, names: "own" },
   NEW_NAMES,
-  { title: "1 task, a new name every time", tasks: 1, names: "new" },
+  ONE_TASK,
   { title: "16 tasks, one hot name", tasks: 16, names: "hot" },
 ];
 const STORES = { directory: [], standalone: ["--standalone"] };
@@ -76,14 +80,77 @@ async function measureApplication(bed: Testbed): Promise<string> {
   return comparisonTable(rows, "redlock");
 }
 
-async function measureEtcd(bed: Testbed): Promise<string> {
-  const etcd = await bed.etcd();
-  const { port, pids } = await bed.daemon(current, ["--etcd", `http://127.0.0.1:${etcd.port}`]);
-  const rows = await measure({
-    "distrilock, etcd": start(bed, "distrilock", { port, pids: [...pids, ...etcd.pids] }),
-    etcd3: start(bed, "etcd3", etcd),
+/** Starts daemons on an etcd of their own, with one member per daemon. */
+async function startCluster(bed: Testbed, size: 1 | 3): Promise<Application> {
+  const { urls, pids } = await bed.etcd(size);
+  const daemons: Server[] = [];
+  while (daemons.length < size) daemons.push(await bed.daemon(current, ["--etcd", urls]));
+  const [port, ...otherPorts] = daemons.map((daemon) => daemon.port) as [number, ...number[]];
+  return start(bed, "distrilock", {
+    port,
+    otherPorts,
+    pids: [...pids, ...daemons.flatMap(({ pids }) => pids)],
   });
-  return comparisonTable(rows, "etcd3");
+}
+
+async function measureEtcd(): Promise<string> {
+  const connections = { ...NEW_NAMES, title: "64 connections", connections: 64 };
+  const rows: Row[] = [];
+  for (const size of [1, 3] as const) {
+    await using bed = new Testbed();
+    const systems = {
+      distrilock: await startCluster(bed, size),
+      "etcd's lock": start(bed, "etcd-lock", await bed.etcd(size)),
+      ...size === 1 && HAS_ZOOKEEPER && { ZooKeeper: start(bed, "zookeeper", await bed.zooKeeper()) },
+    };
+    const workloads = size === 1
+      ? [NEW_NAMES, connections, ...WORKLOADS.slice(2)]
+      : [{ ...connections, title: "64 connections, three hosts" }];
+    rows.push(...await measure(systems, workloads));
+  }
+  return comparisonTable(rows, "etcd's lock");
+}
+
+/** What can happen to the host that has both the active daemon and the etcd leader. */
+const HOST_FAULTS = {
+  "Handover (SIGTERM)": ({ daemon }: ManagedHost) => daemon.kill("SIGTERM"),
+  "Host crash": (host: ManagedHost) => host.crash(),
+  "Host freeze": ({ daemon, memberPid }: ManagedHost) =>
+    [daemon.pid, memberPid].forEach((pid) => Deno.kill(pid, "SIGSTOP")),
+};
+
+/** Holds locks in 100 sessions through a fault, and returns the pause and the number of lost locks. */
+async function survive(bed: Testbed, server: Server, count: number, fault: () => unknown): Promise<string[]> {
+  const [holder, probe] = [start(bed, "distrilock", server), start(bed, "distrilock", server)];
+  await holder.call("hold", count, 100, {});
+  await probe.call("run", ONE_TASK, roundMs);
+  const [{ worstMs }] = await Promise.all([probe.call("run", ONE_TASK, 15_000), sleep(1_000).then(fault)]);
+  const lost = count - await holder.call("resume");
+  return [count.toLocaleString("en"), `${(worstMs / 1_000).toFixed(1)} s`, lost.toLocaleString("en")];
+}
+
+async function measureFailover(): Promise<string> {
+  const rows: string[][] = [];
+  const cases = [["Handover (SIGTERM)", 2_000], ["Host crash", 2_000], ["Host freeze", 2_000], [
+    "Host crash",
+    100_000,
+  ]] as const;
+  for (const [title, count] of cases) {
+    console.error(`… ${title}`);
+    await using bed = new Testbed();
+    const cluster = bed.use(new ManagedHosts(bed.directory(), 3, [], { isTuned: false }));
+    await cluster.start("--bootstrap");
+    const host = await cluster.concentrate();
+    const otherPorts = cluster.hosts.filter((other) => other !== host).map(({ tcpPort }) => tcpPort);
+    const server = { port: host.tcpPort, otherPorts, pids: [] };
+    rows.push([title, ...await survive(bed, server, count, () => HOST_FAULTS[title](host))]);
+  }
+  await using bed = new Testbed();
+  const flags = [...STORES.standalone, "--directory", bed.directory()];
+  const daemon = await bed.daemon(current, flags);
+  const restart = () => daemon[Symbol.asyncDispose]().then(() => bed.daemon(current, flags, daemon.port));
+  rows.push(["Standalone: SIGKILL and restart", ...await survive(bed, daemon, 100_000, restart)]);
+  return markdownTable(["Fault", "Locks held", "Pause", "Locks lost"], rows);
 }
 
 async function measureScale(bed: Testbed): Promise<string> {
@@ -92,7 +159,7 @@ async function measureScale(bed: Testbed): Promise<string> {
   const daemon = await bed.daemon(current, fullFlags);
   const holder = start(bed, "distrilock", daemon);
   console.error(`… acquiring ${format(lockCount)} locks`);
-  await holder.call("hold", lockCount);
+  await holder.call("hold", lockCount, Math.ceil(lockCount / 10_000), { grace: "2m" });
   const systems = { empty: await startWithDaemon(bed, flags), full: start(bed, "distrilock", daemon) };
   const [empty, full] = await measure(systems, [NEW_NAMES]) as [Row, Row];
   const [residentMb, peakMb] = [memoryMb(daemon, "VmRSS"), memoryMb(daemon, "VmHWM")];
@@ -136,6 +203,7 @@ const NO_PEERS = "Redis or PostgreSQL is not installed (Debian: redis-server, po
 const SECTIONS = [
   { name: "application", run: measureApplication, missing: REDIS_SERVER && POSTGRES ? undefined : NO_PEERS },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
+  { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL },
   { name: "scale", run: measureScale, missing: undefined },
 ];
 

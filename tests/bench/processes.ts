@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { existsSync } from "node:fs";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
@@ -18,6 +19,18 @@ import type { Commands, Library } from "./application.ts";
 
 export const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 
+const ZOOKEEPER_JARS = [
+  "zookeeper",
+  "zookeeper-jute",
+  "slf4j-api",
+  "slf4j-simple",
+  "metrics-core",
+  "snappy-java",
+  "commons-io",
+]
+  .map((name) => `/usr/share/java/${name}.jar`);
+export const HAS_ZOOKEEPER = existsSync(ZOOKEEPER_JARS[0]!);
+
 /** A source tree, and the entry point of the client that was packed from it. */
 export interface Build {
   readonly root: string;
@@ -26,6 +39,8 @@ export interface Build {
 
 export interface Server {
   readonly port: number;
+  /** The other servers of a cluster. */
+  readonly otherPorts?: readonly number[];
   /** The processes whose CPU time counts as the server's. */
   readonly pids: readonly number[];
 }
@@ -67,12 +82,24 @@ export class Testbed extends AsyncDisposableStack {
     }
     await runProgram("npm", ["ci", "--ignore-scripts", "--no-audit", "--prefer-offline"], { cwd });
     const outfile = `${cwd}/application.mjs`;
-    buildSync({ entryPoints: [`${ROOT}tests/bench/application.ts`], outfile });
+    buildSync({
+      entryPoints: [`${ROOT}tests/bench/application.ts`],
+      outfile,
+      bundle: true,
+      platform: "node",
+      format: "esm",
+    });
     return outfile;
   }
 
   application(path: string, library: Library, server: Server, { client }: Build): Application {
-    const args = ["--max-old-space-size=4096", path, library, String(server.port), client];
+    const args = [
+      "--max-old-space-size=4096",
+      path,
+      library,
+      [server.port, ...server.otherPorts ?? []].join(),
+      client,
+    ];
     const child = spawn("node", args, { stdio: ["pipe", "pipe", "inherit"] });
     const closed = once(child, "close");
     this.defer(async () => {
@@ -112,9 +139,33 @@ export class Testbed extends AsyncDisposableStack {
     return { port, pids: [this.use(await startPostgres(this.directory(), settings)).pid] };
   }
 
-  async etcd(): Promise<Server> {
-    const { urls, members } = this.use(await EtcdCluster.start({ members: 1 }));
-    return { port: Number(new URL(urls).port), pids: [members[0]!.pid!] };
+  /** Starts etcd. The leader comes first, which is the best case for its clients. */
+  async etcd(count: 1 | 3): Promise<Server & { readonly urls: string }> {
+    const cluster = this.use(await EtcdCluster.start({ members: count }));
+    const members = [...new Set([await cluster.leader(), ...cluster.members])];
+    const urls = members.map(({ url }) => url).join();
+    return { urls, port: Number(new URL(members[0]!.url).port), pids: members.map(({ pid }) => pid!) };
+  }
+
+  async zooKeeper(): Promise<Server> {
+    const [directory, port] = [this.directory(), freePorts(1)[0]!];
+    const settings = {
+      dataDir: directory,
+      clientPort: port,
+      clientPortAddress: "127.0.0.1",
+      maxClientCnxns: 0,
+      maxSessionTimeout: 900_000,
+    };
+    await Deno.writeTextFile(
+      `${directory}/zoo.cfg`,
+      Object.entries(settings).map((each) => each.join("=")).join("\n"),
+    );
+    const args = [
+      ...["-Xmx1g", "-Dzookeeper.admin.enableServer=false", "-cp", ZOOKEEPER_JARS.join(":")],
+      ...["org.apache.zookeeper.server.ZooKeeperServerMain", `${directory}/zoo.cfg`],
+    ];
+    const options = { ready: /Using checkIntervalMs/, signal: "SIGKILL", limitMs: 60_000 } as const;
+    return { port, pids: [this.use(await startServer("java", args, options)).pid] };
   }
 }
 

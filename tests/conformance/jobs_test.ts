@@ -124,7 +124,7 @@ Deno.test("the documented Prometheus key receives the metrics that the job alert
 for (const flags of [[], ["--standalone"]]) {
   Deno.test(`[P-102] a success is confirmed only once its file and folder are synced ${flags}`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, [ON_DIRECTORY], flags);
+    await using daemon = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
     await using client = await connect(daemon.url);
     const lock = await client.acquire("job");
     await startJob(lock, YEARLY, performance.now());

@@ -388,10 +388,10 @@ Deno.test("[H-30] locks recovered after a restart do not use other callers' quot
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
   const takeShare = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
-  await using first = await startDaemon(directory.path, [ON_DIRECTORY], flags);
+  await using first = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
   const old = await takeShare(new RestPeer(first), "old");
   await first.daemon.stop();
-  await using next = await startDaemon(directory.path, [ON_DIRECTORY], flags);
+  await using next = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
   const peer = new RestPeer(next);
   await takeShare(peer, "new");
   for (const { lock, key } of old) {

@@ -69,7 +69,9 @@ export class ClusterStorm implements AsyncDisposable {
 
   static async open(directory: string, random: Random): Promise<ClusterStorm> {
     const cluster = await EtcdCluster.start();
-    const places = await Promise.all([0, 1, 2].map(() => RestartableDaemon.open(cluster, directory)));
+    const open = () => RestartableDaemon.open(cluster, directory);
+    // The first daemon becomes active.
+    const places = [await open(), ...await Promise.all([open(), open()])];
     return new ClusterStorm(cluster, places, random);
   }
 

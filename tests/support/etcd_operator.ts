@@ -114,3 +114,14 @@ export async function restoreSnapshot(member: EtcdMember, file: string, token?: 
   ok(success, new TextDecoder().decode(stderr));
   member.start();
 }
+
+/** Makes the member at `url` the leader. `flags` are passed to etcdctl. */
+export function moveLeader(urls: readonly string[], url: string, flags: readonly string[] = []): void {
+  const run = (endpoints: string, ...args: string[]) => {
+    const { success, stdout, stderr } = etcdctl([`--endpoints=${endpoints}`, ...flags, ...args]);
+    if (!success) throw new Error(`etcdctl ${args[0]}: ${new TextDecoder().decode(stderr)}`);
+    return new TextDecoder().decode(stdout);
+  };
+  const [, id = ""] = run(url, "endpoint", "status").split(", ");
+  run(urls.join(), "move-leader", id);
+}

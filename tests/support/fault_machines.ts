@@ -84,7 +84,7 @@ export class DaemonMachine implements Machine, AsyncDisposable {
       directory,
       [
         ...flags,
-        ...["--address", `${host}:${port}`, "--insecure"],
+        ...["--address", `${host}:${port}`, "--peer-address", host, "--insecure"],
       ],
       {},
       more,

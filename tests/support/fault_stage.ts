@@ -71,7 +71,7 @@ export class FaultStage implements AsyncDisposable {
   ) {
     this.players = new StormWorkload(random);
     this.#members = cluster.members.map((member, index) => new MemberMachine(member, spaces[index]!));
-    const hosts = this.#members.map(({ space }) => space.host);
+    const hosts = spaces.slice(0, 6).map(({ host }) => host);
     const daemonPorts = freePorts(3);
     this.#daemons = spaces.slice(3, 6).map((space, index) => {
       const port = daemonPorts[index] ?? 0;

@@ -4,7 +4,8 @@
  * @module
  */
 import { GrpcMembership } from "../../server/store/etcd/grpc_calls.ts";
-import { type DaemonProcess, startDaemonProcess } from "./daemon.ts";
+import { type DaemonProcess, scrape, startDaemonProcess } from "./daemon.ts";
+import { moveLeader } from "./etcd_operator.ts";
 import { eventually, within } from "./eventually.ts";
 import { freePairs } from "./ports.ts";
 import { withLimit } from "./limits.ts";
@@ -35,11 +36,24 @@ export class ManagedHost implements AsyncDisposable {
   readonly #permissions: readonly string[];
   #daemon: DaemonProcess | undefined;
 
-  constructor(directory: string, self: string, tcpPort: number, flags: readonly string[]) {
+  constructor(
+    directory: string,
+    self: string,
+    tcpPort: number,
+    flags: readonly string[],
+    readonly isTuned = true,
+  ) {
     this.directory = directory;
     this.self = self;
     this.tcpPort = tcpPort;
-    this.#flags = [...FLAGS, ...flags, "--etcd-self", self, "--etcd-data", `${directory}/data`];
+    this.#flags = [
+      ...isTuned ? FLAGS : [],
+      ...flags,
+      "--etcd-self",
+      self,
+      "--etcd-data",
+      `${directory}/data`,
+    ];
     this.#permissions = ["--allow-run=etcd", `--allow-read=${directory}/..`];
     Deno.mkdirSync(directory);
   }
@@ -58,7 +72,12 @@ export class ManagedHost implements AsyncDisposable {
   async start(...flags: readonly string[]): Promise<DaemonProcess> {
     await this.#daemon?.[Symbol.asyncDispose]();
     const all = [...this.#flags, "--address", `127.0.0.1:${this.tcpPort}`, ...flags];
-    const starting = startDaemonProcess(this.directory, all, ENVIRONMENT, this.#permissions);
+    const starting = startDaemonProcess(
+      this.directory,
+      all,
+      this.isTuned ? ENVIRONMENT : {},
+      this.#permissions,
+    );
     return this.#daemon = await within(`${this.self} is ready`, starting, START_MS);
   }
 
@@ -149,19 +168,29 @@ export class ManagedHosts implements AsyncDisposable {
   /** The value for `--etcd-managed`. */
   readonly members: string;
 
-  /** Allocates ports and directories without starting anything. */
-  constructor(directory: string, count: number, flags: readonly string[] = []) {
+  /** Allocates ports and directories without starting anything. Tuned hosts have short timeouts. */
+  constructor(directory: string, count: number, flags: readonly string[] = [], { isTuned = true } = {}) {
     const ports = freePairs(2 * count);
     const members = ports.slice(count).map((port) => `127.0.0.1:${port}`);
     this.members = members.join(",");
     const all = [...flags, "--etcd-managed", this.members];
     this.hosts = members.map((self, index) => {
-      return new ManagedHost(`${directory}/host${index}`, self, ports[index]!, all);
+      return new ManagedHost(`${directory}/host${index}`, self, ports[index]!, all, isTuned);
     });
   }
 
   get urls(): string[] {
     return this.hosts.map(({ url }) => url);
+  }
+
+  /** Makes the active daemon's member the etcd leader, and returns their host. */
+  async concentrate(): Promise<ManagedHost> {
+    const active = await eventually("a daemon is active", async () => {
+      const samples = await Promise.all(this.hosts.map(({ daemon }) => scrape(daemon.httpPort)));
+      return this.hosts[samples.findIndex((sample) => sample.get("distrilock_active") === 1)];
+    });
+    moveLeader(this.hosts.map(({ self }) => `http://${self}`), `http://${active.self}`);
+    return active;
   }
 
   /** Starts all daemons at once. */

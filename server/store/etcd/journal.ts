@@ -118,7 +118,7 @@ export class EtcdJournal implements JournalSink {
 
   /** Why nothing can be committed at the moment, if that is the case. */
   get outage(): string | undefined {
-    if (this.#end) return "this server is no longer active.";
+    if (this.#end && this.#end !== "unconfirmed") return "this server is no longer active.";
     if (this.#state === "full") return FULL;
     return this.isConfirmed ? undefined : "etcd is not responding.";
   }

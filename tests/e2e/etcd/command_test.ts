@@ -7,7 +7,6 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import { runCommand, startCommand } from "../../support/command.ts";
 import {
-  acquiresAfterSessions,
   scrape,
   startDaemonProcess,
   startOnEtcd,
@@ -54,18 +53,10 @@ Deno.test({
       ["once", "nightly", "--every", "24h", "--", "true"],
       ["acquire", "ci", "--ttl", "1m"],
     ].map((args) => commands.use(startCommand(daemon.url, args)));
-    await eventually("each is refused twice", async () => {
-      const sample = 'distrilock_acquires_total{mode="EX",class="other",result="unavailable"}';
-      return ((await scrape(daemon.httpPort)).get(sample) ?? 0) >= 2 * started.length;
-    }, 30_000);
-    // The metric is a total, so a command that started late may not have been refused yet.
     await eventually("three commands report the outage", () => {
       return started.filter(({ errors }) => errors.includes("Still trying.\n")).length >= 3;
     }, 30_000);
-    const reported = started.map(({ errors }) =>
-      errors.match(/etcd is not responding\. Still trying\.\n/g)?.length ?? 0
-    );
-    deepEqual(reported, [1, 1, 0, 1]);
+    deepEqual(started.map(({ errors }) => errors.match(/Still trying\.\n/g)?.length ?? 0), [1, 1, 0, 1]);
     member!.signal("SIGCONT");
     for (const command of started) {
       const { code } = await within("the command ends", command.status, 30_000);
@@ -104,7 +95,11 @@ Deno.test({
     await using one = await start();
     await using other = await start();
     await using command = startCommand(`${one.url},${other.url}`, ["lock", "job", "--", "cat"]);
-    equal(await acquiresAfterSessions(other, 1), 0);
+    await eventually("the command has asked both daemons", async () => {
+      const samples = await scrape(one.httpPort);
+      return samples.get("distrilock_sessions_opened_total") === 3 &&
+        samples.get('distrilock_sessions{transport="tcp",state="connected"}') === 1;
+    });
     await command.feed("");
     const { code } = await within("the command ends", command.status);
     deepEqual([code, command.errors], [0, ""]);

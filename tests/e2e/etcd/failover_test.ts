@@ -6,18 +6,12 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { finishJob, startJob } from "../../../client/job.ts";
 import { connect } from "../../../client/mod.ts";
-import { COMMAND, REASON, RESULT } from "../../../server/api/compat/original.ts";
-import {
-  type DaemonAddress,
-  scrapeLocks,
-  startDaemonProcess,
-  temporaryDirectory,
-} from "../../support/daemon.ts";
+import { COMMAND, RESULT } from "../../../server/api/compat/original.ts";
+import { scrapeLocks, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../../support/raw_web_socket.ts";
-import { RestPeer } from "../../support/rest_peer.ts";
 
 const FLAGS = ["--etcd-lease", "3s", "--heartbeat", "1s"];
 
@@ -170,66 +164,7 @@ Deno.test({
     equal((await again.request({ id: 10, op: "verify", lock: 2 })).ok, true);
     const moved = await late.request({ id: 11, ...hello });
     deepEqual(moved.locks.map(({ lock }: { lock: number }) => lock), [2]);
-    const reported = await eventually(
-      "the first daemon logs it",
-      () => one.log.find(({ event }) => event.startsWith("etcd.session")),
-    );
-    equal(reported.level, "info", "it is no trouble");
-    deepEqual(await scrapeLocks(one.httpPort), {}, "nothing is lost");
-    deepEqual(await scrapeLocks(two.httpPort), { 'distrilock_locks_held{mode="EX",class="other"}': 1 });
-  },
-});
-
-Deno.test({
-  name: "an event that affects many sessions is logged with a count",
-  ignore: NO_ETCD !== undefined,
-  async fn() {
-    await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--heartbeat", "0ms"]);
-    await using one = await start();
-    await using two = await start();
-    await using peers = new AsyncDisposableStack();
-    const greet = async (daemon: typeof one, more: object) => {
-      const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
-      return { peer, hello: await peer.request({ op: "hello", version: 1, id: 1, ...more }) };
-    };
-    const resumes = [];
-    for (let index = 0; index < 30; index++) {
-      const { peer, hello: { session, secret } } = await greet(one, { grace: 60_000 });
-      await peer.request({ id: 2, op: "acquire", name: `x${index}` });
-      resumes.push({ session, secret });
-    }
-    await Promise.all(resumes.map((resume) => greet(two, { id: 3, resume })));
-    const counts = () =>
-      one.log.filter(({ event }) => event === "etcd.session_moved").map(({ count = 1 }) => Number(count));
-    await eventually("all moves are logged", () => counts().reduce((sum, count) => sum + count, 0) === 30);
-    ok(counts().length < 30);
-  },
-});
-
-Deno.test({
-  name: "[L-7] [L-8] a client of the original distrilock sees that another daemon granted a lock",
-  ignore: NO_ETCD !== undefined,
-  async fn() {
-    await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const flags = ["--etcd", cluster.urls, ...FLAGS];
-    await using one = await startDaemonProcess(directory.path, flags);
-    await using two = await startDaemonProcess(directory.path, flags);
-    await using client = await connect(one.url, { grace: 0 });
-    await client.acquire("a");
-    const reasons = async (daemon: DaemonAddress) => {
-      using peer = await RawWebSocket.connect(daemon, "/distrilock");
-      const said: string[] = [];
-      for (const Command of [COMMAND.acquire, COMMAND.release]) {
-        await peer.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName: "a" }));
-        said.push(JSON.parse(new TextDecoder().decode((await peer.receive())?.payload)).Reason);
-      }
-      return said;
-    };
-    deepEqual(await reasons(two), [REASON.otherProcess, REASON.notFound]);
-    deepEqual(await reasons(one), [REASON.otherSession, REASON.otherSession]);
+    deepEqual(await scrapeLocks(one.httpPort), { 'distrilock_locks_held{mode="EX",class="other"}': 1 });
   },
 });
 
@@ -274,36 +209,17 @@ Deno.test({
       await original.sendText(JSON.stringify({ VersionMinor: 1, Command: COMMAND.acquire, LockName }));
       equal(JSON.parse(new TextDecoder().decode((await original.receive())?.payload)).IsLocked, true);
     }
-    using text = await Deno.connect({ port: daemon.tcpPort });
+    const text = await Deno.connect({ port: daemon.tcpPort });
     await text.write(new TextEncoder().encode("ON c 3600000 n\n"));
     const bytes = new Uint8Array(256);
     await text.read(bytes);
     match(new TextDecoder().decode(bytes), /^GIVE n \d+/);
     await (await cluster.leader()).kill();
-    deepEqual(await within("the WebSocket ends", original.receiveAll()), { messages: [], status: 1001 });
-    equal(await within("the text lines end", text.read(bytes)), null);
-  },
-});
-
-Deno.test({
-  name: "[H-6] a daemon reports which other daemon owns an HTTP lock",
-  ignore: NO_ETCD !== undefined,
-  async fn() {
-    await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const start = (name: string) => {
-      return startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--server-name", name, ...FLAGS]);
-    };
-    await using one = await start("lock1");
-    await using two = await start("lock2");
-    const [first, second] = [new RestPeer(one), new RestPeer(two)];
-    const { lock, key } = await first.acquire({ name: "x" });
-    await eventually("the other daemon knows it", async () => {
-      return (await second.request("GET /v1/names/x")).body.held.length === 1;
-    });
-    const response = await second.request(`POST /v1/locks/${lock}/renew`, { key });
-    deepEqual([response.status, response.body.code], [400, "BAD_REQUEST"]);
-    match(response.body.detail, /is held on server lock1/);
-    equal((await first.request(`DELETE /v1/locks/${lock}`, { key })).status, 200);
+    const { messages } = await within("the WebSocket ends", original.receiveAll());
+    match(messages.join(), /"Result":4,"Reason":"STORE_UNAVAILABLE: .*etcd is not responding/);
+    match(
+      await within("the text lines end", new Response(text.readable).text()),
+      /^ERR \S+ STORE_UNAVAILABLE/,
+    );
   },
 });

@@ -5,7 +5,7 @@ const PROGRAM = fileURLToPath(new URL("../../support/farewell_program.ts", impor
 /** The runtime crash occurs in only one of three attempts, so repeat the scenario. */
 const TIMES = 12;
 
-Deno.test("Http2Sessions survives a member's GOAWAY on an idle connection", async () => {
+Deno.test("GrpcCalls survives a member's GOAWAY on an idle connection", async () => {
   const runs = await Promise.all(Array.from({ length: TIMES }, async () => {
     const args = ["run", "-A", "--no-check", "--quiet", PROGRAM];
     const { code, stderr } = await new Deno.Command(Deno.execPath(), {

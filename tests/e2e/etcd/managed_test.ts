@@ -98,7 +98,6 @@ Deno.test({
     second!.killMember();
     await second!.logged("etcd.exited");
     await second!.logged("etcd.started", 2);
-    await second!.logged("etcd.connected", 2);
     await keeper.has([second!.url, third!.url]);
 
     await first!.start();

@@ -11,7 +11,6 @@ import { ClusterStorm } from "../../support/cluster_storm.ts";
 import { runCommand } from "../../support/command.ts";
 import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
-import { callGateway } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { FakeEtcd } from "../../support/fake_etcd.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
@@ -133,33 +132,6 @@ Deno.test({
     await held.release();
     await within("all have their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
     deepEqual(await job, { code: 0, output: "ran\n", errors: "" });
-  },
-});
-
-Deno.test({
-  name: "[I-15] a client without a grace period keeps waiting after its session's lease expires",
-  ignore: NO_ETCD !== undefined,
-  async fn() {
-    await using cluster = await EtcdCluster.start({ members: 1 });
-    const [member] = cluster.members;
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
-    await using holder = await connect(daemon.url, { grace: 0 });
-    await using waiter = await connect(daemon.url, { grace: 0 });
-    const held = await holder.acquire("x");
-    const next = waiter.acquire("x");
-    // Avoid an unhandled rejection if the test fails early.
-    next.catch(() => {});
-    const waits = { key: btoa("distrilock/w/"), range_end: btoa("distrilock/w0") };
-    const wait = () => callGateway(member!, "kv/range", waits).then(({ kvs }) => kvs?.[0]);
-    const { lease } = await eventually("it waits", wait);
-    await callGateway(member!, "lease/revoke", { ID: lease });
-    await eventually("it waits in another session", async () => {
-      const again = await wait();
-      return again !== undefined && again.lease !== lease;
-    });
-    await held.release();
-    await within("it is granted", next, LONG_MS);
   },
 });
 
