@@ -461,7 +461,7 @@ export class Service {
 /** Resolves like `promise`, or to undefined after `timeoutMs`. */
 export async function within<T>(promise: Promise<T>, timeoutMs: number): Promise<T | undefined> {
   const timeout = Promise.withResolvers<undefined>();
-  const timer = setTimeout(() => timeout.resolve(undefined), timeoutMs);
+  const timer = setTimeout(() => timeout.resolve(undefined), Math.max(0, timeoutMs));
   try {
     return await Promise.race([promise, timeout.promise]);
   } finally {

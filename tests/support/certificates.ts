@@ -48,12 +48,19 @@ export async function startTlsDaemon(
   };
 }
 
-/** Creates a CA and a certificate for `localhost` and 127.0.0.1, in files prefixed with `name`. */
-export function makeCertificates(folder: string, name: string, days = 2): Certificates {
+/**
+ * Creates a CA and a certificate for `localhost`, 127.0.0.1 and `addresses`, in files prefixed with `name`.
+ */
+export function makeCertificates(
+  folder: string,
+  name: string,
+  days = 2,
+  addresses: readonly string[] = [],
+): Certificates {
   const path = (ending: string) => `${folder}/${name}${ending}`;
   const [ca, cert, key] = [path("-ca.pem"), path("-cert.pem"), path("-key.pem")];
   const [caKey, request, extensions] = [path("-ca-key.pem"), path(".csr"), path(".ext")];
-  Deno.writeTextFileSync(extensions, `${NAMES}\nbasicConstraints=CA:FALSE\n`);
+  Deno.writeTextFileSync(extensions, `${[NAMES, ...addresses].join(",IP:")}\nbasicConstraints=CA:FALSE\n`);
   run("req", "-x509", ...NEW_KEY, "-keyout", caKey, "-out", ca, ...DAYS, "-subj", `/CN=${name} authority`);
   run("req", ...NEW_KEY, "-keyout", key, "-out", request, "-subj", `/CN=${name}`);
   const signed = ["-CA", ca, "-CAkey", caKey, "-CAcreateserial", "-extfile", extensions];

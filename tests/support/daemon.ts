@@ -32,7 +32,9 @@ export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "directory") as
   | "standalone"
   | "standby";
 
-/** A flag for {@link startDaemon}, in tests of the directory store itself. It overrides {@link TEST_STORE}. */
+/**
+ * A flag for {@link startDaemon}, in tests of the directory store itself. It overrides {@link TEST_STORE}.
+ */
 export const ON_DIRECTORY = "directory store";
 /** Likewise in tests in which the whole service shuts down, which a cluster does not do. */
 export const ONE_SERVER = "one server";

@@ -325,7 +325,7 @@ export class EtcdJournal implements JournalSink {
   async #pause(ms: number): Promise<void> {
     if (this.#end) return;
     const { promise, resolve } = Promise.withResolvers<void>();
-    const timer = setTimeout(resolve, ms);
+    const timer = setTimeout(resolve, Math.max(0, ms));
     this.#resume = resolve;
     await promise;
     clearTimeout(timer);

@@ -102,6 +102,25 @@ Deno.test("[P-59] values survive a kill, and an unreleased value is valid only w
   deepEqual(valueOf(daemon, 4), { text: "open", valid: false });
 });
 
+Deno.test("[P-59] an acknowledged value survives a power failure", async () => {
+  using bench = new StoreBench();
+  const first = await restart(bench);
+  const path = pathOf(bench.directory, "values");
+  let synced = Deno.readFileSync(path);
+  {
+    using _syncs = intercept("sync", () => synced = Deno.readFileSync(path));
+    for (const [index, text] of ["one", "two"].entries()) {
+      first.grant(index + 1, "EX");
+      first.setValue(index + 1, text);
+      first.release(index + 1);
+    }
+  }
+  first.kill();
+  Deno.writeFileSync(path, synced);
+  bench.boot = "second";
+  equal(valueOf(await restart(bench), 1)?.text, "two");
+});
+
 Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", async () => {
   using bench = new StoreBench();
   const first = await restart(bench);

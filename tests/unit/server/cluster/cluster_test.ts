@@ -1,0 +1,345 @@
+// Real daemons on a fake etcd: forwarding, handover and stalls. The simulator covers crashes and races.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { Buffer } from "node:buffer";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "../../../../client/mod.ts";
+import { writeJson } from "../../../../server/cluster/wire.ts";
+import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { type Log, type LogFields, SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { type ActiveDaemon, decodeValue, Keys } from "../../../../server/store/etcd/keys.ts";
+import { raiseEtcdTokens, repairEtcd } from "../../../../server/store/etcd/repair.ts";
+import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";
+import { hasOpenssl, makeCertificates } from "../../../support/certificates.ts";
+import {
+  type FakeClusterOptions,
+  scrape,
+  type StartedDaemon,
+  startOnEtcd,
+  temporaryDirectory,
+} from "../../../support/daemon.ts";
+import { eventually, within } from "../../../support/eventually.ts";
+import { FakeEtcd } from "../../../support/fake_etcd.ts";
+import { connectRaw } from "../../../support/raw_peer.ts";
+import { RestPeer } from "../../../support/rest_peer.ts";
+
+const KEYS = new Keys("distrilock/");
+const LOCK_INFO = { ID: "9db590f1", Operation: "OperationTypeApply", Who: "ana@app3" };
+
+/** Daemons that share an etcd and a log. The first one to start is active. */
+class TestCluster extends AsyncDisposableStack {
+  readonly etcd = new FakeEtcd();
+  readonly log: (LogFields & { readonly event: string })[] = [];
+
+  async start(options: FakeClusterOptions = {}): Promise<StartedDaemon & { readonly rest: RestPeer }> {
+    const write = (event: string, fields?: LogFields) => void this.log.push({ ...fields, event });
+    const log: Log = { ...SILENT_LOG, info: write, warn: write, error: write };
+    const daemon = this.use(await startOnEtcd({ etcd: this.etcd, log, ...options }));
+    return { ...daemon, rest: new RestPeer(daemon) };
+  }
+
+  logged(event: string): Promise<LogFields> {
+    return eventually(`${event} is logged`, () => this.log.find((line) => line.event === event));
+  }
+
+  get active(): ActiveDaemon {
+    return decodeValue<ActiveDaemon>(this.etcd.get(KEYS.active)!.value)!;
+  }
+}
+
+Deno.test("[H-6] [H-9] HTTP locks are acquired, retried, renewed and released at any daemon", async () => {
+  await using cluster = new TestCluster();
+  const [one, two, three] = [await cluster.start(), await cluster.start(), await cluster.start()];
+  const retry = { headers: { "idempotency-key": "k" } };
+  const { lock, key } = await two.rest.acquire({ name: "a" }, retry);
+  for (const { rest } of [one, two, three]) {
+    equal((await rest.acquire({ name: "a" }, retry)).lock, lock);
+    equal((await rest.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
+    equal((await rest.request("GET /v1/status")).body.counts.locks, 1);
+  }
+  await three.rest.release({ lock, key });
+  equal((await two.rest.request("LOCK /terraform/prod", { body: LOCK_INFO })).status, 200);
+  equal((await three.rest.request("UNLOCK /terraform/prod", { body: LOCK_INFO })).status, 200);
+  const { body: dutchKey } = await three.rest.request("GET /getLock/d");
+  equal((await one.rest.request(`GET /releaseLock/d/${dutchKey}`)).body, "released");
+});
+
+Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next daemon's clock is ahead", async () => {
+  await using cluster = new TestCluster();
+  const old = await cluster.start();
+  const { rest, url } = await cluster.start({
+    clock: { ...SYSTEM_CLOCK, wallMs: () => Date.now() + 90_000 },
+  });
+  const retry = { headers: { "idempotency-key": "k" } };
+  const { lock, key, token } = await old.rest.acquire({ name: "http", ttl: 60_000 }, retry);
+  await old.rest.request("LOCK /terraform/prod", { body: LOCK_INFO });
+  const { body: dutchKey } = await old.rest.request("GET /getLock/dutch/60");
+  await using client = await connect([old.url, url]);
+  await client.request("kept", { atLeast: "1m" }, () => {});
+  await client.request("value", (held) => held.setValue("v"));
+  await client.once("job", { schedule: "@yearly" }, () => {});
+  const native = await client.acquire("native");
+  await old.daemon.drain();
+
+  for (const name of ["http", "terraform/prod", "dutch", "kept", "native"]) {
+    equal(await client.tryAcquire(name), null, name);
+  }
+  ok(await native.verify());
+  const value = await client.acquire("value");
+  deepEqual([value.value, value.token > Math.max(token, native.token)], [{ text: "v", valid: true }, true]);
+  equal((await client.once("job", { schedule: "@yearly" }, () => {})).ran, false);
+  const again = await rest.acquire({ name: "http", ttl: 60_000 }, retry);
+  deepEqual([again.lock, again.key, again.expiresIn > 50_000], [lock, key, true]);
+  equal((await rest.request("UNLOCK /terraform/prod", { body: LOCK_INFO })).status, 200);
+  equal((await rest.request(`GET /releaseLock/dutch/${dutchKey}`)).body, "released");
+});
+
+Deno.test("[I-16] waiters keep their order through a handover, in whatever order they reconnect", async () => {
+  await using cluster = new TestCluster();
+  const [old, next] = [await cluster.start(), await cluster.start()];
+  const holder = await old.rest.acquire({ name: "x" });
+  const resumes = [];
+  for (const name of ["first", "second", "third"]) {
+    const peer = cluster.use(await connectRaw(old, "tcp", { hello: false }));
+    const { session, secret } = await peer.request({
+      id: 1,
+      op: "hello",
+      version: 1,
+      grace: 60_000,
+      client: { name },
+    });
+    await peer.send({ id: 2, op: "acquire", name: "x" });
+    await old.rest.untilWaiting("x", resumes.push({ session, secret }));
+  }
+  await old.daemon.drain();
+  for (const resume of resumes.toReversed()) {
+    const peer = cluster.use(await connectRaw(next, "tcp", { hello: false }));
+    deepEqual((await peer.request({ id: 3, op: "hello", version: 1, resume })).waiting, [2]);
+  }
+  await next.rest.release(holder);
+  const { held, waiting } = (await next.rest.request("GET /v1/names/x")).body;
+  deepEqual([...held, ...waiting].map(({ client }) => client.name), ["first", "second", "third"]);
+});
+
+for (const role of ["active daemon", "standby"]) {
+  Deno.test(`[I-18] [P-51] a draining ${role} waits for holders without a grace period, and serves the others`, async () => {
+    await using cluster = new TestCluster();
+    const daemons = [await cluster.start(), await cluster.start()] as const;
+    const [leaving, staying] = role === "standby" ? [daemons[1], daemons[0]] : daemons;
+    await using holder = await connectRaw(leaving, "tcp");
+    await holder.request({ id: 2, op: "acquire", name: "x" });
+    const drained = leaving.daemon.drain();
+    equal((await holder.receive()).push, "draining");
+    equal((await leaving.rest.request("GET /readyz")).status, 503);
+    equal((await staying.rest.request("GET /readyz")).status, 200);
+    await using client = await connect([leaving.url, staying.url]);
+    const lock = await client.acquire("y");
+    await leaving.rest.acquire({ name: "z" });
+    const waiting = leaving.rest.request("POST /v1/locks", { body: { name: "z", wait: 60_000 } });
+    await staying.rest.untilWaiting("z", 1);
+    equal((await holder.request({ id: 3, op: "release", lock: 2 })).ok, true);
+    await within("the daemon stops", drained);
+    const { status, body } = await waiting;
+    deepEqual([status, body.code, await lock.verify()], [503, "DRAINING", true]);
+  });
+}
+
+Deno.test("the first of two concurrent tries from one client wins", async () => {
+  await using cluster = new TestCluster();
+  await cluster.start();
+  await using client = await connect((await cluster.start()).url);
+  for (let round = 0; round < 40; round++) {
+    const [first, second] = await Promise.all([client.tryAcquire("o"), client.tryAcquire("o")]);
+    equal(second, null);
+    await first!.release();
+  }
+});
+
+Deno.test("[P-109] [I-4] [I-17] while etcd stalls, requests fail in time and their grants are withdrawn", async () => {
+  await using cluster = new TestCluster();
+  await cluster.start();
+  const standby = await cluster.start();
+  await using peer = await connectRaw(standby, "tcp");
+  cluster.etcd.fate = () => "response-lost";
+  const sinceMs = performance.now();
+  const [{ error }, { status }] = await Promise.all([
+    peer.request({ id: 2, op: "acquire", name: "a", wait: 0 }),
+    standby.rest.request("POST /v1/locks", { body: { name: "b" } }),
+  ]);
+  deepEqual([error.code, status], ["STORE_UNAVAILABLE", 503]);
+  ok(performance.now() - sinceMs < 4_000, "the errors do not wait for the daemon to step down");
+  cluster.etcd.fate = () => "fine";
+  await eventually(
+    "the names are free",
+    async () => (await standby.rest.request("GET /v1/names")).body.names?.length === 0,
+  );
+  equal(cluster.log.some(({ event }) => event === "cluster.stepped_down"), false);
+});
+
+Deno.test("[P-109] a daemon that has been replaced without noticing answers no ping and no read", async () => {
+  for (const request of [{ op: "ping" }, { op: "who", name: "a" }]) {
+    await using cluster = new TestCluster();
+    const { etcd } = cluster;
+    await using peer = await connectRaw(await cluster.start(), "tcp");
+    await peer.request({ id: 2, op: "acquire", name: "a" });
+    // Another daemon's takeover replaces the head. The next heartbeat is still half a second away.
+    etcd.set(KEYS.head, Buffer.from("taken"));
+    await peer.send({ id: 3, ...request });
+    equal((await peer.receive()).error?.code, "STORE_UNAVAILABLE", request.op);
+    equal((await cluster.logged("cluster.stepped_down")).reason, "fenced");
+  }
+});
+
+Deno.test("[I-1] the lock of a session without a grace period stays reserved for validFor after a takeover", async () => {
+  await using cluster = new TestCluster();
+  const flags = ["--etcd-lease", "3s"];
+  const old = await cluster.start({ flags, name: "old" });
+  const next = await cluster.start({ flags });
+  await using peer = await connectRaw(old, "tcp");
+  await peer.request({ id: 2, op: "acquire", name: "a" });
+  const sentMs = performance.now();
+  const { validFor } = await peer.request({ id: 3, op: "ping" });
+  cluster.etcd.fate = (_transaction, client) => client === "old" ? "request-lost" : "fine";
+  await eventually(
+    "the standby takes over",
+    async () => (await scrape(next.httpPort)).get("distrilock_active") === 1,
+  );
+  await next.rest.acquire({ name: "a", wait: 9_000 });
+  ok(performance.now() - sentMs > validFor);
+});
+
+Deno.test("a standby reports its own health and metrics, also on a connection that it has forwarded", async () => {
+  await using cluster = new TestCluster();
+  const [active, standby] = [await cluster.start(), await cluster.start()];
+  await standby.rest.acquire({ name: "a" });
+  const samples = [await scrape(active.httpPort), await scrape(standby.httpPort)];
+  deepEqual(samples.map((each) => each.get("distrilock_active")), [1, 0]);
+  equal((await standby.rest.request("GET /v1/names/a")).body.heldCount, 1);
+  cluster.etcd.isDown = true;
+  await eventually("the standby reports the outage", async () => {
+    return /store failed: .*etcd is not responding/.test(
+      (await standby.rest.request("GET /readyz?verbose")).body,
+    );
+  });
+  equal((await standby.rest.request("GET /livez")).status, 200);
+  cluster.etcd.isDown = false;
+});
+
+Deno.test("[I-10] the active daemon sees a forwarded client's own address and access key", async () => {
+  await using cluster = new TestCluster();
+  const keys = `${cluster.use(temporaryDirectory()).path}/access-keys`;
+  writeAccessKeys(keys, { ana: "read,acquire:ana/*" });
+  const flags = ["--access-keys", keys];
+  await cluster.start({ flags });
+  const { httpPort } = await cluster.start({ flags });
+  using client = Deno.createHttpClient({ localAddress: "127.0.0.9" });
+  const post = async (path: string, body: object, subject = "ana") => {
+    const headers = { authorization: `Bearer ${testAccessKey(subject)}`, "content-type": "application/json" };
+    const init = { client, method: "POST", headers, body: JSON.stringify(body) };
+    return await (await fetch(`http://127.0.0.1:${httpPort}${path}`, init)).json();
+  };
+  await post("/v1/locks", { name: "ana/1" });
+  equal((await post("/v1/locks", { name: "ana/1" })).blockedBy[0].client.host, "127.0.0.9");
+  equal((await post("/v1/locks", { name: "bob/1" })).code, "DENIED");
+  await post("/v1/break", { name: "ana/1", token: 1, reason: "test" });
+  match(
+    JSON.stringify(cluster.log.filter(({ event }) => event.includes("denied.break"))),
+    /"ana".*127\.0\.0\.9/,
+  );
+});
+
+Deno.test("[I-10] the peer port serves only daemons that have read the term's key from etcd", async () => {
+  await using cluster = new TestCluster();
+  await cluster.start();
+  const { port, key } = cluster.active;
+  const isServed = async (key: string) => {
+    using socket = await Deno.connect({ port });
+    await writeJson(socket, { key, link: "id", kind: "link", name: "intruder" });
+    return await socket.read(new Uint8Array(1)) !== null;
+  };
+  deepEqual([await isServed(""), await isServed(key.toLowerCase()), await isServed(key)], [
+    false,
+    false,
+    true,
+  ]);
+  await cluster.logged("cluster.peer_refused");
+});
+
+Deno.test(
+  { name: "with TLS, connections between daemons are encrypted", ignore: !hasOpenssl() },
+  async () => {
+    await using cluster = new TestCluster();
+    const { ca, cert, key } = makeCertificates(cluster.use(temporaryDirectory()).path, "test");
+    const flags = ["--tls-cert", cert, "--tls-key", key];
+    await cluster.start({ flags });
+    const { tcpPort } = await cluster.start({ flags });
+    await using client = await connect(`distrilocks://localhost:${tcpPort}`, {
+      ca: Deno.readTextFileSync(ca),
+    });
+    await client.acquire("a");
+    using socket = await Deno.connect({ port: cluster.active.port });
+    await writeJson(socket, { key: cluster.active.key, link: "id", kind: "link", name: "plain" });
+    await cluster.logged("tcp.wrong_port");
+    equal(cluster.log.some(({ name }) => name === "plain"), false);
+  },
+);
+
+Deno.test("a daemon refuses to start on the keys of the earlier etcd store", async () => {
+  await using cluster = new TestCluster();
+  cluster.etcd.set("distrilock/h/invoice", Buffer.from("{}"));
+  await rejects(cluster.start(), /earlier version of distrilock wrote them in another layout/);
+});
+
+Deno.test("the journal stays bounded, and a table larger than an etcd request survives a handover", async () => {
+  await using cluster = new TestCluster();
+  const [old, next] = [await cluster.start(), await cluster.start()];
+  await using client = await connect([old.url, next.url], { grace: 60_000 });
+  const reason = () => crypto.getRandomValues(new Uint8Array(192)).toBase64();
+  const acquireAll = () =>
+    Promise.all(
+      Array.from({ length: 9_000 }, (_, index) => client.acquire(`${index}`, { reason: reason() })),
+    );
+  for (let round = 0; round < 6; round++) await acquireAll().then(() => client.releaseAll());
+  const locks = await acquireAll();
+  await sleep(500);
+  const bytes = cluster.etcd.keys().reduce((sum, key) => sum + cluster.etcd.get(key)!.value.length, 0);
+  ok(bytes > 1.6e6 && bytes < 9e6, `${bytes} bytes`);
+  await old.daemon.drain();
+  ok(await locks[0]!.verify());
+  ok(locks.every(({ held }) => held));
+});
+
+const DAMAGE: Record<string, (etcd: FakeEtcd, chunk: string) => void> = {
+  "a changed byte": (etcd, chunk) => etcd.set(chunk, etcd.get(chunk)!.value.with(20, 0)),
+  "a deleted chunk": (etcd, chunk) => etcd.set(chunk),
+  "a deleted head": (etcd) => etcd.set(KEYS.head),
+  "a changed head": (etcd) => etcd.set(KEYS.head, etcd.get(KEYS.head)!.value.with(20, 0)),
+};
+
+for (const [what, damage] of Object.entries(DAMAGE)) {
+  Deno.test(`[I-2] [I-21] ${what} in etcd stops all grants until the journal is repaired`, async () => {
+    await using cluster = new TestCluster();
+    const { etcd } = cluster;
+    const old = await cluster.start();
+    const intact = await old.rest.acquire({ name: "intact" });
+    const { token } = await old.rest.acquire({ name: "damaged" });
+    await old.daemon.stop();
+    equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), false);
+    damage(etcd, etcd.keys().find((key) => Buffer.from(etcd.get(key)!.value).includes('"damaged"'))!);
+    const { rest } = await cluster.start();
+    match(`${(await cluster.logged("store.journal_damaged")).finding}`, /Run "distrilock repair"/);
+    const refused = await rest.request("POST /v1/locks", { body: { name: "damaged" } });
+    deepEqual([refused.status, /is damaged/.test(refused.body.detail)], [503, true]);
+    equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), true);
+    await eventually("the daemon is ready", async () => (await rest.request("GET /readyz")).status === 200);
+    ok((await rest.acquire({ name: "new" })).token > token);
+    await rest.release(intact);
+  });
+}
+
+Deno.test("[I-2] raise-tokens applies from the next term", async () => {
+  await using cluster = new TestCluster();
+  const [old, next] = [await cluster.start(), await cluster.start()];
+  await raiseEtcdTokens(cluster.etcd.calls(), KEYS, 2 ** 50);
+  await old.daemon.drain();
+  equal((await next.rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
+});
